@@ -152,6 +152,30 @@ pub enum Op {
 }
 
 impl Op {
+    /// Whether it reports its result in [`Applied::policies`], which has room for one in each entry.
+    #[must_use]
+    pub fn has_outcome(&self) -> bool {
+        matches!(
+            self,
+            Self::Found { .. }
+                | Self::FoundWithWitnesses(_)
+                | Self::AddWitness(_)
+                | Self::SetPolicies(_)
+                | Self::FollowGateway(_)
+                | Self::Compressed(_)
+                | Self::ChangePolicies(..)
+                | Self::AddRegion(_)
+                | Self::RemoveRegion(_)
+                | Self::ResetBucket(_)
+                | Self::SetBucket(_)
+                | Self::SetCustomers(_)
+                | Self::TopUp(_)
+                | Self::TakeBack(_)
+                | Self::Restart(_)
+                | Self::GiveBack(_)
+        )
+    }
+
     #[must_use]
     pub fn as_rate_request(&self) -> Option<&RateRequest> {
         match self {

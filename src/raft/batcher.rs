@@ -221,11 +221,11 @@ impl Batch {
         self.replies.is_empty()
             || self.ops.len() + next.ops.len() <= OPS_MAX
                 && self.bytes + next.bytes <= ENTRY_BYTES_MAX
-                && !(self.has_policy_outcome && next.ops.iter().any(reports_policy_outcome))
+                && !(self.has_policy_outcome && next.ops.iter().any(Op::has_outcome))
     }
 
     fn add(&mut self, proposal: Proposal) {
-        self.has_policy_outcome |= proposal.ops.iter().any(reports_policy_outcome);
+        self.has_policy_outcome |= proposal.ops.iter().any(Op::has_outcome);
         self.ops.extend(proposal.ops.iter().cloned());
         self.bytes += proposal.bytes;
         self.replies.push(proposal.reply);
@@ -241,29 +241,6 @@ impl Batch {
             let _ = reply.send(outcome.clone());
         }
     }
-}
-
-/// Whether `op` reports its result in [`Applied::policies`].
-fn reports_policy_outcome(op: &Op) -> bool {
-    matches!(
-        op,
-        Op::Found { .. }
-            | Op::FoundWithWitnesses(_)
-            | Op::AddWitness(_)
-            | Op::SetPolicies(_)
-            | Op::FollowGateway(_)
-            | Op::Compressed(_)
-            | Op::ChangePolicies(..)
-            | Op::AddRegion(_)
-            | Op::RemoveRegion(_)
-            | Op::ResetBucket(_)
-            | Op::SetBucket(_)
-            | Op::SetCustomers(_)
-            | Op::TopUp(_)
-            | Op::TakeBack(_)
-            | Op::Restart(_)
-            | Op::GiveBack(_)
-    )
 }
 
 /// Commits an entry and replies to its proposers. openraft accepts it only under the leadership that stamped

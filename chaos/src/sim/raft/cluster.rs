@@ -427,7 +427,18 @@ impl SmallRaft {
         while self.node(me).leads() && self.stamp(me).is_none() {
             sleep(Micros::millis(10)).await;
         }
-        let (ops, replies) = self.node(me).take_batch();
+        let batches = self.node(me).take_batches();
+        for batch in batches {
+            self.append_batch(me, batch, opened).await;
+        }
+    }
+
+    async fn append_batch(
+        self: &Arc<Self>,
+        me: usize,
+        (ops, replies): (Vec<Op>, Vec<Reply>),
+        opened: Option<Stamp>,
+    ) {
         let stamp = self.stamp(me).filter(|_| self.node(me).leads());
         let Some(stamp) = (if planted(Bug::StampAtBatchOpen) { opened.or(stamp) } else { stamp }) else {
             return self.refuse(me, replies);

@@ -479,13 +479,19 @@ impl Node {
         self.queue.len() == 1
     }
 
-    pub fn take_batch(&mut self) -> (Vec<Op>, Vec<Reply>) {
-        let mut all = (Vec::new(), Vec::new());
+    /// Proposals share an entry, unless both have an outcome.
+    pub fn take_batches(&mut self) -> Vec<(Vec<Op>, Vec<Reply>)> {
+        let has_outcome = |ops: &[Op]| ops.iter().any(Op::has_outcome);
+        let (mut closed, mut open) = (Vec::new(), (Vec::new(), Vec::new()));
         for (ops, reply) in std::mem::take(&mut self.queue) {
-            all.0.extend(ops);
-            all.1.push(reply);
+            if has_outcome(&ops) && has_outcome(&open.0) {
+                closed.push(std::mem::take(&mut open));
+            }
+            open.0.extend(ops);
+            open.1.push(reply);
         }
-        all
+        closed.push(open);
+        closed
     }
 
     /// Appends in the current term, which may be later than the stamp's. Returns the replies if the node does
