@@ -25,6 +25,7 @@
 //! | `liveness.rs` | renews the one deadline of the region's leases |
 //! | `sweep.rs` | finds idle leases that must shrink or go back |
 //! | `expiries.rs` | reads how many permits of an idle lease have expired |
+//! | `debts.rs` | tells the limiter what other regions owe |
 //! | `memory.rs` | keeps tracked buckets and ledgers within their memory |
 //! | `policies.rs` | activates and acknowledges policies |
 //! | `absent.rs` | knows what absent buckets hold after a policy change |
@@ -41,6 +42,7 @@ mod borrowed;
 pub mod borrower;
 mod clock_reports;
 mod contact;
+mod debts;
 mod demand;
 mod drain;
 mod expiries;

@@ -39,7 +39,7 @@ mod types;
 use crate::pool::{LastRequest, LeaseRecord, Op};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{Liveness, Part};
-use denials::Denials;
+use denials::{Denials, Retry};
 use estimate::DemandEstimate;
 use exchange::Exchange;
 use outlook::{Advice, Outlook};
@@ -135,6 +135,7 @@ impl Borrower {
         if now - self.demand.last() > LULL {
             self.denials.iter_mut().for_each(|denials| denials.resumed_at = now);
         }
+        self.denials.iter_mut().for_each(|denials| denials.note_request(largest));
         self.demand.add(now, offered, largest, lag);
         let requests =
             offered.0.checked_div(self.demand.grain().0).unwrap_or(0).max(offered.is_positive().into());
@@ -170,7 +171,7 @@ impl Borrower {
             denying_for,
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
             insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
-            retry_cost: self.retry(s.now).map(|(cost, _)| cost),
+            retry_cost: self.retry(s.now).map(|retry| retry.cost),
             busy_for: self
                 .denials
                 .as_ref()
@@ -201,16 +202,16 @@ impl Borrower {
         self.pace(s, &advice)
     }
 
-    /// The cost of a denied caller who is expected back, and until when.
-    fn retry(&self, now: Micros) -> Option<(Tokens, Micros)> {
-        self.denials.as_ref()?.retry(self.demand.last()).filter(|(_, until)| *until > now)
+    fn retry(&self, now: Micros) -> Option<Retry> {
+        self.denials.as_ref()?.retry(now)
     }
 
     /// A denied caller stays queued until a lease request has left for it, which may have to wait its turn.
     fn with_retry<'a>(&self, s: &Situation<'a>) -> Situation<'a> {
-        let is_unasked = s.queued == Tokens::ZERO && self.exchange.is_after_request(self.demand.last());
-        match self.retry(s.now) {
-            Some((cost, _)) if is_unasked && cost > s.level => {
+        let is_unasked =
+            |retry: &Retry| s.queued == Tokens::ZERO && self.exchange.is_after_request(retry.denied_at);
+        match self.retry(s.now).filter(is_unasked) {
+            Some(Retry { cost, .. }) if cost > s.level => {
                 Situation { queued: cost, denied: cost, queued_max: cost, ..*s }
             }
             _ => *s,
@@ -234,7 +235,7 @@ impl Borrower {
         // No event tells that the region is heard again, or what waiting requests have spent.
         let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
         let later = is_open.then_some(s.now + outlook::REPORT_WITHIN);
-        let retry = self.retry(s.now).filter(|_| s.kind == Kind::Quota).map(|(_, until)| until);
+        let retry = self.retry(s.now).filter(|_| s.kind == Kind::Quota).map(|retry| retry.until);
         let times =
             [due, poll, later, retry, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {
@@ -256,7 +257,7 @@ impl Borrower {
             let denials = self.denials.get_or_insert_default();
             (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
             if s.denied.is_positive() {
-                denials.last_request = (self.demand.last(), s.scale().down(s.queued_max));
+                denials.last_request = Some((self.demand.last(), s.scale().down(s.queued_max)));
             }
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };

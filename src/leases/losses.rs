@@ -10,6 +10,7 @@ use crate::quota::bucket::BucketId;
 use crate::quota::policy::Fraction;
 use crate::raft::Log;
 use crate::store::RegionStore;
+use std::collections::BTreeMap;
 
 /// The most policies in the list, which replicas read every second.
 const POLICIES_MAX: usize = 4_096;
@@ -33,7 +34,13 @@ pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withhe
     Some(Withheld { at, parts: region.pool().withheld(at) })
 }
 
-pub(super) fn publish(region: &Region<impl Log, impl RegionStore>, withheld: Option<&Withheld>, now: Micros) {
+/// For `moving_at`, see [`Pool::moved_of_customers`].
+pub(super) fn publish(
+    region: &Region<impl Log, impl RegionStore>,
+    withheld: Option<&Withheld>,
+    moving_at: &mut BTreeMap<u32, Micros>,
+    now: Micros,
+) {
     let (Some(me), Some(session)) = (region.id(), region.session()) else { return };
     let (core, pool) = (region.core(), region.pool());
     let is_felt = |part: &&Withholding| {
@@ -42,7 +49,7 @@ pub(super) fn publish(region: &Region<impl Log, impl RegionStore>, withheld: Opt
             || !part.causes.iter().all(is_elsewhere)
     };
     let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(is_felt);
-    let moved = withheld.map(|withheld| pool.moved_of_customers(withheld.at)).unwrap_or_default();
+    let moved = withheld.map(|withheld| pool.moved_of_customers(withheld.at, moving_at)).unwrap_or_default();
     let all = listed.map(|of| (of.id, of.tokens, of.whole)).chain(moved);
     let all = all.map(|(id, tokens, whole)| (id, part(tokens, whole)));
     let withheld = all.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);

@@ -138,6 +138,7 @@ impl Round {
                 held_in,
                 feature_level: pool.cluster().feature_level(),
                 share: spec.share_if(has_started),
+                credit: spec.credit,
                 now,
                 store_now,
                 seen: seen.stamp,

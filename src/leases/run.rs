@@ -2,6 +2,7 @@
 
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
+use super::debts::Debts;
 use super::demand::Planner;
 use super::drain::{self, Drain};
 use super::expiries::Expiries;
@@ -20,14 +21,13 @@ use super::region::Region;
 use super::request::{Proposals, Round};
 use super::resets::Resets;
 use super::session::{self, Joining};
-use super::spec::Specs;
 use super::standby::Takeover;
 use super::sweep::Sweep;
 use super::usage::UsageReports;
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::{Core, alone};
-use crate::pool::{Gaps, Op, RegionId, UncoveredDebt};
+use crate::pool::{Gaps, Op, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::LIVENESS_DEFAULT;
@@ -36,7 +36,7 @@ use crate::raft::{Changes, Log};
 use crate::store::link::UNATTENDED_MAX;
 use crate::store::{RegionStore, Session};
 use crate::telemetry::metrics::InvariantCheck;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,6 +94,9 @@ pub struct LeaseLoop<L, S> {
     /// When the region last had no policies, because the cluster was not founded or had not added it.
     unfounded: Last,
     losses: Last,
+    /// By policy id: the last cluster time at which its shares were moving.
+    moving_at: BTreeMap<u32, Micros>,
+    debts: Debts,
     /// What the region's data lacked at the last look.
     gaps: Option<Gaps>,
     handed_back: Last,
@@ -135,6 +138,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             giving_back: GivingBack::default(),
             unfounded: Last::default(),
             losses: Last::default(),
+            moving_at: BTreeMap::new(),
+            debts: Debts::default(),
             gaps: None,
             handed_back: Last::default(),
             usage: UsageReports::default(),
@@ -326,7 +331,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if is_stale || !self.losses.is_within(losses::interval(core), now) {
             self.losses.set(now);
             let withheld = losses::look(&self.region);
-            losses::publish(&self.region, withheld.as_ref(), now);
+            losses::publish(&self.region, withheld.as_ref(), &mut self.moving_at, now);
             if let Some(op) = self.giving_back.next(&self.region, withheld.as_ref(), now) {
                 self.proposals.send(&self.region, Round::of(vec![op]));
             }
@@ -355,6 +360,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
         self.sweep.run(region, borrowed, &self.memory, self.proposals.len(), now);
         self.overuse.run(region, borrowed, now);
+        self.debts.renew(region, now);
         let mut ops = Vec::new();
         ops.extend(self.joining.join(region, now));
         ops.extend(self.joining.report_data(region, now));
@@ -401,7 +407,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         } else {
             changes.records.iter().map(|(_, bucket)| *bucket).collect()
         };
-        self.publish_debts(changes);
+        self.debts.follow(&self.region, changes);
         self.borrowed.track_claimed(&self.region, &buckets);
         self.installer.read_records(&self.region, &mut self.borrowed, buckets);
     }
@@ -417,7 +423,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);
-        losses::publish(&self.region, losses::look(&self.region).as_ref(), clock::now());
+        losses::publish(&self.region, losses::look(&self.region).as_ref(), &mut self.moving_at, clock::now());
         self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         // Another daemon had the store in between, so this one knows no more of it than after a restart.
@@ -467,34 +473,5 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 .filter(|_| self.region.is_on_offer() && !planted(Bug::GateWithoutLiveness)),
         };
         self.progress.send_if_modified(|progress| std::mem::replace(progress, next.clone()) != next);
-    }
-
-    /// Tells the limiter of debts and closed credit, after records or policies have changed.
-    fn publish_debts(&self, changes: &Changes) {
-        let Some(me) = self.region.id() else { return };
-        let (debts, pool) = (self.region.core().pool().debts(), self.region.pool());
-        let raft_time = self.region.raft_time(&pool, clock::now());
-        let with_closed_credit = |bucket: BucketId, debt: UncoveredDebt| {
-            let lasts = pool.closes_credit(bucket, raft_time, debts.closes_credit(&bucket))?;
-            let spec = Specs::new(&self.region).of_policy(
-                pool.ledgers().policy_of(bucket)?,
-                bucket,
-                pool.ledgers().window(bucket),
-            )?;
-            Some(UncoveredDebt { closed_credit: spec.credit, lasts: lasts.max(debt.lasts), ..debt })
-        };
-        let publish = |bucket: BucketId| {
-            let debt = pool.uncovered_debt(me, bucket, raft_time);
-            debts.set(bucket, with_closed_credit(bucket, debt.unwrap_or_default()).or(debt));
-        };
-        // An acknowledgement gives the pool what a region's reserve has shrunk by, which may cover a debt.
-        if changes.everything || changes.policies || changes.acknowledged {
-            debts.buckets().into_iter().for_each(publish);
-        }
-        if changes.everything {
-            pool.ledgers().buckets_in_debt().for_each(publish);
-        } else {
-            changes.records.iter().for_each(|(_, bucket)| publish(*bucket));
-        }
     }
 }

@@ -125,10 +125,12 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> Losses {
         Kind::TokenBucket => faults.lack_of(shape, initial, now),
         _ => Tokens::ZERO,
     };
+    let capped = policy.count.map(|(_, span)| policy.allowance(span)).filter(|of| now < of.capped_until);
+    let unmoved = capped.map_or(Tokens::ZERO, |allowance| Tokens::whole(allowance.limit - allowance.cap));
     Losses {
         part: faults.losses().withheld.get(&policy.id).copied(),
         age: faults.lost_at().map(|at| now - at),
-        of_reserve: lack_of(policy.shape, policy.initial.into()),
+        of_reserve: lack_of(policy.shape, policy.initial.into()).max(unmoved),
         of_whole: lack_of(policy.whole_shape(), Initial::Full),
     }
 }
@@ -155,14 +157,15 @@ pub async fn again_if_stale(core: &Core, order: &Order<'_>, sights: &mut [Sight]
     }
 }
 
-/// Whether a replica's news is old, or from before the lease that its store has.
+/// Whether a replica's news is old, or tells of another lease than its store has.
 fn is_stale(line: &Line<'_>, sight: &Sight) -> bool {
     let leased = line.stored().and_then(|got| match line.kind {
         Kind::TokenBucket => Some(got.cap - line.shape().cap),
         Kind::Count(..) => got.level.is_positive().then(|| got.level + got.in_use - line.share().burst),
         _ => None,
     });
-    let is_current = |news: News| news.age <= LEVEL_AGE_MAX && leased <= Some(news.reach.counted());
+    let is_current =
+        |news: News| news.age <= LEVEL_AGE_MAX && leased.is_none_or(|leased| leased == news.reach.counted());
     line.is_pooled() && sight.is_replica && !sight.news.is_some_and(is_current)
 }
 

@@ -223,7 +223,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     fn reply(&mut self, (replica, bucket): Waiter, policy: u32, outcome: Option<LeaseOutcome>) {
         let demand = self.core.demand().get(policy, &bucket);
         let mut reach = self.core.pool().reach(policy, bucket, demand.as_deref());
-        if let Some(demand) = demand.as_ref().filter(|_| self.core.faults().is_cut_off()) {
+        if let Some(demand) = &demand {
             reach = reach.map(|reach| reach.returning(demand.last_request()));
         }
         let pool_level = reach.map(Reach::level).or(demand.as_ref().map(|d| d.pool_level()));

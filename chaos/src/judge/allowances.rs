@@ -2,7 +2,7 @@
 //! `docs/design/rare-cases.md`.
 
 use super::books::Books;
-use super::bucket::{Bucket, Kind, Lean};
+use super::bucket::{Bucket, Kind, Lean, size_of};
 use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::lease_times::{LIVENESS_DEFAULT, UNEVEN_PERCENT};
@@ -130,6 +130,26 @@ impl Books<'_> {
                 .all(|call| call.is_read() || history.agreed_at(call.span.to) <= self.call.span.from)
     }
 
+    /// Whether a fault has just ended. The region's own tokens, which alone it counts, grow with its first lease.
+    pub fn is_healing(&self) -> bool {
+        self.bucket.history.faults_during(self.call.span).any(|fault| fault.span.to <= self.call.span.from)
+    }
+
+    /// Whether the region's `split` share has been lost since this time, with the corrections that it had.
+    pub fn has_lost_share_since(&self, from: Micros) -> bool {
+        let mut faults = self.bucket.history.faults_during(Span { from, to: self.call.span.to });
+        self.is_split
+            && faults.any(|fault| (fault.region, fault.trouble) == (self.call.region, Trouble::DataLoss))
+    }
+
+    /// A token bucket may lack "the refill of a kept part". A `cost` that needs that part may wait until it is full.
+    pub fn kept_part_fills(&self, cost: Tokens) -> Micros {
+        let (size, rate) = self.share_at(self.call.span.to);
+        let is_kept = self.bucket.policy.on_partition == Some(OnPartition::Keep) && !self.is_split;
+        let fills = rate.time_for(size).filter(|_| is_kept && cost + self.reserves.burst > size.percent(50));
+        fills.unwrap_or_default().percent(105)
+    }
+
     /// Whether another region has had a call within this time before this one.
     pub fn is_used_elsewhere(&self, within: Micros) -> bool {
         let is_recent = |call: &Call| call.span.to + within >= self.call.span.from;
@@ -160,10 +180,18 @@ impl Books<'_> {
         }
     }
 
-    /// Whether a quota has changed to `split`, and its next window leaves the region less than this `cost`.
+    /// Whether a quota's next window is `split`, and leaves the region less than this `cost`. It has no top-up.
     pub fn exceeds_next_share(&self, cost: Tokens) -> bool {
-        let division = self.bucket.division_at(self.call.span.to, false);
-        self.bucket.kind == Kind::Quota && !division.pooled && cost > division.share(self.call.region).cap()
+        let (bucket, now) = (self.bucket, self.call.span.to);
+        let division = bucket.division_at(now, false);
+        let share = division.share(self.call.region).cap();
+        let next = || share.mul_div(size_of(&bucket.limit_at(now)), bucket.size_at(now).floor());
+        bucket.kind == Kind::Quota && !division.pooled && cost > next()
+    }
+
+    /// Whether this `cost` needs a top-up of a quota, which ends with its window.
+    pub fn needs_top_up(&self, cost: Tokens) -> bool {
+        self.bucket.kind == Kind::Quota && cost.floor() > size_of(&self.bucket.limit_at(self.call.span.to))
     }
 
     /// "A refund can miss 1% of the burst for each region that has been idle", and `not_refunded` is rounded.
@@ -302,7 +330,9 @@ impl Books<'_> {
     fn lost_in(&self, fault: &Fault) -> Tokens {
         let (bucket, history, now) = (self.bucket, self.bucket.history, self.call.span.from);
         let healed = history.agreed_at(fault.span.to);
-        let has_leased = self.earlier().any(|call| call.span.from <= healed && !call.is_read());
+        let has_leased = self.earlier().any(|call| call.span.from <= healed && !call.is_read())
+            || bucket.kind == Kind::Sliding
+                && bucket.actions_by(healed).any(|action| matches!(action.change, Change::Correct(Some(_))));
         let is_given_back = bucket.actions_by(now).any(|Action { span, change, .. }| {
             matches!(change, Change::GiveBack) && span.from >= fault.span.to && bucket.kind.has_windows()
         });

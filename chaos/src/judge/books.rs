@@ -13,6 +13,9 @@ use quorate::quota::limit::Limit;
 use quorate::quota::policy::{OnPartition, OnStoreFailure, Share};
 use quorate::quota::verdict::Reason;
 
+/// What rounding can take from a rate when it is divided.
+const ROUNDING: Rate = Rate(1);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     Least,
@@ -103,7 +106,11 @@ impl<'a> Books<'a> {
     /// "Rates are enforced 1% low", and reserves refill only themselves.
     pub fn rate(&self, side: Side) -> Rate {
         let rate = self.share_at(self.call.span.to).1;
-        if side == Side::Least { (rate - self.reserves.rate).discount(2 * DRIFT_PPM) } else { rate }
+        if side == Side::Least {
+            (rate - self.reserves.rate - ROUNDING).or_zero().discount(2 * DRIFT_PPM)
+        } else {
+            rate
+        }
     }
 
     /// The calls that count on this side, with their costs.
@@ -174,9 +181,10 @@ impl<'a> Books<'a> {
 
     fn is_in_outage(&self, call: &Call) -> bool {
         let mut faults = self.bucket.history.faults_during(call.span);
-        faults.any(|fault| {
-            fault.region == call.region && matches!(fault.trouble, Trouble::StoreDown | Trouble::DataLoss)
-        })
+        call.said(self.bucket.number).is_some_and(|said| said.reason == Reason::StoreUnavailable)
+            || faults.any(|fault| {
+                fault.region == call.region && matches!(fault.trouble, Trouble::StoreDown | Trouble::DataLoss)
+            })
     }
 
     /// Whether the region must count this call by now.
@@ -331,9 +339,13 @@ impl<'a> Books<'a> {
         let left = left.map_or(size, |left| Tokens::whole(left).mul_div(size.0, whole.0));
         if side == Side::Least {
             let refill = if left < size { reference.rate.during(applied - from) } else { Tokens::ZERO };
-            // A correction assumes that a cut-off region holds all that it could have.
-            let assumed = if history.is_disturbed(Span { from, to: applied }) { size } else { Tokens::ZERO };
+            // A correction assumes that a cut-off region holds all that it could have, and misses its debts.
+            let unknown = size.max(reference.used());
+            let assumed =
+                if history.is_disturbed(Span { from, to: applied }) { unknown } else { Tokens::ZERO };
             reference.set_left(left - rounding - refill - assumed, self.until_from(applied, Lean::Late));
+        } else if self.has_lost_share_since(from) {
+            reference.set_left(size, None);
         } else {
             reference.set_left(left + rounding, self.corrected_until(from));
         }

@@ -221,15 +221,16 @@ impl<'a> Case<'a> {
         // Only a lack that `remaining` shows may put the retry off.
         let lack = (least.left() - Tokens::whole(said.remaining)).or_zero().min(books.uneven());
         let uneven = books.rate(Side::Least).time_for(lack).unwrap_or_default();
-        let latest =
-            latest.filter(|_| !self.missing.is_positive() && cost <= least.size).map(|time| time + uneven);
+        let latest = latest
+            .filter(|_| !self.missing.is_positive() && cost <= least.size)
+            .map(|time| (time + uneven).max(books.kept_part_fills(cost)));
         let fits = || format!("it fits in {} to {}", story::time(soonest), story::time(latest));
-        let is_due = latest.is_some() && !books.exceeds_next_share(cost);
+        let is_due = latest.is_some() && !books.exceeds_next_share(cost) && !books.needs_top_up(cost);
         let Some(retry) = said.retry else { return breach(is_due, Rule::RetryMissing, fits) };
         if said.reason != Reason::OverLimit {
             return breach(retry > FAULT_RETRY_MAX, Rule::RetryLate, || "it is a minute at most".into());
         }
-        let is_too_large = cost > books.largest_cost() && !books.may_be_alone();
+        let is_too_large = cost > books.largest_cost() && !books.may_be_alone() || books.needs_top_up(cost);
         // A split bucket is judged by its largest cost alone, since its next window may have a pool.
         if (soonest.is_none() && !said.is_split || is_too_large) && !self.missing.is_positive() {
             return Some((Rule::RetryInVain, "it can never pass".into()));
@@ -285,11 +286,13 @@ impl<'a> Case<'a> {
             is_beside && call.is_read() && denial.asked().is_some() && !denial.is_allowed()
         })?;
         let (said, then) = (denial.said(bucket.number)?, Books::new(bucket, denial));
-        let (elapsed, partial) = (call.span.to - denial.span.to, [Reason::NoLease, Reason::StoreUnavailable]);
+        let (elapsed, partial) =
+            (call.span.to - denial.span.from, [Reason::NoLease, Reason::StoreUnavailable]);
         let is_partial = partial.contains(&said.reason) || partial.contains(&read.reason);
         let may_have_changed = then.is_used_elsewhere(AGREE_WITHIN)
             || then.is_in_transition()
             || self.books.is_in_transition()
+            || then.is_healing() && read.remaining > said.remaining
             || (Micros(1)..=elapsed).contains(&said.reset);
         // A token may come in between, which moves the times.
         let gained = self.books.rate(Side::Most).during(elapsed).ceil_to_whole().floor();

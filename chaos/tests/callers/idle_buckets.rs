@@ -24,3 +24,21 @@ fn an_idle_bucket_keeps_its_tokens_after_data_loss() {
     idle(&mut sim, s(480));
     assert_eq!((0..60).filter(|_| sim.request(1).admitted).count(), 41);
 }
+
+#[test]
+fn a_lease_that_a_large_reserve_refills_is_not_evened_out_again_and_again() {
+    let mut cases = Cases::default();
+    for (first, second) in [(25, 50), (40, 30), (45, 45)] {
+        let reserve = Reserve { rate: Fraction::percent(50), burst: Fraction::percent(10) };
+        let mut sim = three(&Policy { reserve, ..waiting(s(1), strict(240, Minute, 100)) });
+        for (region, requests) in [(0, first), (1, second)] {
+            (0..requests).for_each(|_| drop(ask(&sim, region, 1)));
+        }
+        idle(&mut sim, s(3));
+        let before = sim.lease_requests();
+        idle(&mut sim, s(45));
+        let requests = sim.lease_requests() - before;
+        cases.check(requests <= 2, format!("after {first} and {second} requests: {requests} lease requests"));
+    }
+    cases.assert_all_met();
+}

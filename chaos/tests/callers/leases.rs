@@ -95,3 +95,22 @@ fn regions_without_callers_pay_their_debts_with_few_lease_requests() {
     assert!(sim.lease_requests() <= 80, "{}", sim.lease_requests());
     assert_eq!(spike(&mut sim, 1, 90), 90);
 }
+
+#[test]
+fn leases_fit_a_lowered_limit_after_one_request_each() {
+    let mut cases = Cases::default();
+    for rates in [[600, 200, 50], [100, 400, 400], [300, 300, 300]] {
+        let mut sim = three(&reserving(0, strict(900, Second, 900)));
+        offer(&mut sim, &SimRng::new(1), &per_second(&rates), s(2));
+        idle(&mut sim, ms(500));
+        sim.change_policy(reserving(0, strict(20, Second, 20)));
+        let before = sim.lease_requests();
+        let fits = |sim: &Script| (0..3).map(|r| sim.leased_rate(r)).sum::<Rate>() <= Rate::per_second(20);
+        while !fits(&sim) && sim.now() < s(10) {
+            idle(&mut sim, ms(5));
+        }
+        let requests = sim.lease_requests() - before;
+        cases.check(fits(&sim) && requests <= 3, format!("{rates:?} a second: {requests} lease requests"));
+    }
+    cases.assert_all_met();
+}

@@ -21,4 +21,5 @@ mod spikes;
 mod steady;
 mod support;
 mod true_answers;
+mod true_retries;
 mod turns;

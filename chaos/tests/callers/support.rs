@@ -7,6 +7,7 @@ pub use quorate_chaos::sim::{Call, Script, SimRng};
 
 use quorate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
 use quorate::quota::policy::Mode;
+use quorate::quota::verdict::LimitVerdict;
 
 pub const fn s(seconds: i64) -> Micros {
     Micros::seconds(seconds)
@@ -73,6 +74,10 @@ pub fn three(policy: &Policy) -> Script {
 
 pub fn idle(sim: &mut Script, time: Micros) {
     sim.play([], sim.now() + time);
+}
+
+pub fn ask(sim: &Script, region: usize, cost: i64) -> LimitVerdict {
+    sim.verdict(region, Tokens::whole(cost)).expect("a verdict")
 }
 
 /// Sends `count` simultaneous requests to a region, and runs for a second. Returns how many it admits.

@@ -3,7 +3,7 @@
 use crate::support::*;
 use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
 use quorate::quota::policy::{Mode, OnStoreFailure};
-use quorate::quota::verdict::{LimitVerdict, Reason};
+use quorate::quota::verdict::Reason;
 
 /// With the default `wait`.
 fn bucket(per_minute: u64, burst: u64) -> Policy {
@@ -18,10 +18,6 @@ fn daily(algorithm: Algorithm, quota: u64) -> Policy {
 /// Limits of 100 that hardly grow during a test.
 fn hundreds() -> [Policy; 3] {
     [bucket(1, 100), daily(Algorithm::FixedWindow, 100), daily(Algorithm::SlidingLog, 100)]
-}
-
-fn ask(sim: &Script, region: usize, cost: i64) -> LimitVerdict {
-    sim.verdict(region, Tokens::whole(cost)).expect("a verdict")
 }
 
 #[test]

@@ -22,7 +22,7 @@ pub(super) fn is_overstated(s: &Situation<'_>) -> bool {
     s.debt() + s.scale().one() <= s.pool.debt_of(s.region, s.bucket, s.raft_time())
 }
 
-/// Whether the debt is a token or more above what other regions deduct from their `remaining`.
+/// Whether the debt is half a token or more above what other regions deduct from their `remaining`.
 pub(super) fn is_understated(s: &Situation<'_>) -> bool {
-    s.debt().is_positive() && s.debt() >= s.pool.debt_of(s.region, s.bucket, s.raft_time()) + s.scale().one()
+    (s.debt() - s.pool.debt_of(s.region, s.bucket, s.raft_time())).percent(200) >= s.scale().one()
 }

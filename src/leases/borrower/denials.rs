@@ -16,13 +16,20 @@ pub(super) struct Denials {
     pub(super) since: Option<Micros>,
     /// When it last denied one.
     pub(super) last_at: Micros,
-    /// When that request came, and its cost.
-    pub(super) last_request: (Micros, Tokens),
+    /// When that request came, and its cost. `None` once it may have been repeated.
+    pub(super) last_request: Option<(Micros, Tokens)>,
     /// When requests last resumed after a lull.
     pub(super) resumed_at: Micros,
     streak: Streak,
     /// How long a streak must last.
     required: Micros,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Retry {
+    pub(super) denied_at: Micros,
+    pub(super) cost: Tokens,
+    pub(super) until: Micros,
 }
 
 /// Denials, each of which came by the time that a retry of the one before was due.
@@ -66,10 +73,15 @@ impl Denials {
         (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
     }
 
-    /// The cost of the request at `last_demand` if that was denied, and until when to expect its retry.
-    pub(super) fn retry(&self, last_demand: Micros) -> Option<(Tokens, Micros)> {
-        let (at, cost) = self.last_request;
-        (at == last_demand && cost.is_positive()).then_some((cost, at + BACK_WITHIN))
+    /// Notes requests of at most this cost. One that is as large as the last denied one may be its retry.
+    pub(super) fn note_request(&mut self, largest: Tokens) {
+        self.last_request.take_if(|(_, cost)| largest >= *cost);
+    }
+
+    /// The denied caller who is expected back.
+    pub(super) fn retry(&self, now: Micros) -> Option<Retry> {
+        let (denied_at, cost) = self.last_request.filter(|(_, cost)| cost.is_positive())?;
+        Some(Retry { denied_at, cost, until: denied_at + BACK_WITHIN }).filter(|retry| now < retry.until)
     }
 
     /// The cost of callers that keep coming back, and would use all the refill that they could get.

@@ -52,8 +52,8 @@ pub(super) struct Exchange {
 struct Sent {
     /// The store's clock before the request was sent.
     store_time: Micros,
-    /// The reserve that its level includes.
-    reserve: Tokens,
+    /// The reserve that its level includes, and the credit that it leaves out.
+    reserve: (Tokens, Tokens),
     want: Tokens,
     /// The cost of the callers that waited when the request left.
     waiting: Tokens,
@@ -155,9 +155,9 @@ impl Exchange {
         self.sent.is_some()
     }
 
-    /// Whether the region's reserve has another size than at its last request.
+    /// Whether the region's reserve or credit has another size than at its last request.
     pub(super) fn is_resized(&self, s: &Situation<'_>) -> bool {
-        self.sent.is_some_and(|sent| sent.reserve != s.share.burst)
+        self.sent.is_some_and(|sent| sent.reserve != (s.share.burst, s.credit))
     }
 
     pub(super) fn requested_at(&self) -> Micros {
@@ -219,7 +219,7 @@ impl Exchange {
     pub(super) fn has_unread_push(&self, s: &Situation<'_>) -> bool {
         !self.is_in_flight
             && self.awaits_pushes(s)
-            && s.pool.lease(s.bucket, s.region).is_some_and(|record| self.accept(record).is_some())
+            && s.pool.record(s.bucket, s.region).is_some_and(|record| self.accept(record).is_some())
     }
 
     /// Whether the pool still counts what a lost request gave up of a lease or its kept part, and could hear
@@ -354,7 +354,7 @@ impl Exchange {
         self.sent = Some(Sent {
             kept,
             store_time: context.store_now,
-            reserve: context.share.burst,
+            reserve: (context.share.burst, context.credit),
             want,
             waiting,
             asks_more,

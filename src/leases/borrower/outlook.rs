@@ -36,7 +36,7 @@ pub(super) struct Outlook<'a> {
     pub(super) denial_times: Option<(Micros, Micros)>,
     /// The cost of callers that keep coming back after denials.
     pub(super) insisting: Option<Tokens>,
-    /// The cost of the last request, if that was denied and its caller is expected back.
+    /// The cost of a denied caller who is expected back.
     pub(super) retry_cost: Option<Tokens>,
     /// The part of `denying_for` since the last lull in the requests.
     pub(super) busy_for: Micros,
@@ -73,6 +73,15 @@ pub(super) struct Advice {
 }
 
 impl Outlook<'_> {
+    /// What the region keeps of its `own` lease, once a lowered limit has only this `whole`. Holders shrink in
+    /// proportion, each by its own view of the `others`. None keeps more than an equal part unless all fit, so
+    /// one request of each is enough.
+    pub(super) fn fitted(&self, own: i64, others: i64, whole: i64) -> i64 {
+        let (own, all, whole) = (Tokens(own), Tokens(own) + Tokens(others), Tokens(whole));
+        let equal = whole.mul_div(1, i64::try_from(self.s.pool.regions().len()).unwrap_or(i64::MAX));
+        own.mul_div(whole.min(all).0, all.0).min(equal.max(whole - Tokens(others))).0
+    }
+
     /// A plan that keeps `hold`, reports `demand`, and asks for nothing.
     pub(super) fn plan(&self, hold: Holding, demand: Rate) -> LeasePlan {
         LeasePlan { demand, waiting: self.s.waiting(), ..LeasePlan::holding(hold, self.largest_cost) }

@@ -4,7 +4,8 @@
 //! spares, and returns spares as soon as another region waits. The store keeps the permits in use regardless
 //! of the plan, so the plan decides only about spares.
 //!
-//! A region without callers reports how many of its permits are in use, so that others count on the rest.
+//! A region reports how many of its permits are in use. Others count on the rest if it has no callers, and
+//! otherwise hope for them.
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
 use super::types::{Chore, Holding, LeasePlan};
@@ -115,11 +116,14 @@ impl<'a> Planner<'a> {
     }
 
     /// Tells the pool of the spares once callers have stopped, and that it must not count on them afterwards.
+    /// Meanwhile it tells only of large changes.
     fn report(&self) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         let spare = if self.has_callers() { Tokens::ZERO } else { self.left.min(self.held) };
         let is_due = s.now >= o.exchange.requested_at() + REPORT_WITHIN && !s.is_cut_off;
-        (is_due && self.held.is_positive() && spare != self.view.spare)
+        let unused = self.left.min(self.held);
+        let is_off = (unused - self.view.unused).max(self.view.unused - unused) > self.spare + self.spare;
+        (is_due && self.held.is_positive() && (spare != self.view.spare || is_off))
             .then(|| self.keep(self.held, Tokens::ZERO))
     }
 

@@ -113,9 +113,10 @@ impl<'a> Planner<'a> {
         (self.view.claimed.is_positive() || self.o.s.level.is_positive()).then(|| self.keep(Tokens::ZERO))
     }
 
-    /// The least that other regions think this one has.
+    /// The least that other regions think this one has. In a short window only its last tokens matter.
     fn promised(&self) -> Tokens {
-        if self.view.is_budget { self.view.claimed - self.o.s.share.burst } else { Tokens::ZERO }
+        let is_read = self.view.is_budget || self.is_scarce;
+        if is_read { self.view.claimed - self.o.s.share.burst } else { Tokens::ZERO }
     }
 
     /// Whether the region's record is too far from its level.
@@ -131,8 +132,11 @@ impl<'a> Planner<'a> {
 
     fn take(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
+        // Smaller requests may have spent some of what has come for a retry.
+        let retry = o.retry_cost.filter(|cost| o.is_used_since_request() && *cost <= s.level + view.left);
+        let queued = s.queued.max(retry.unwrap_or_default());
         // A part of a token only signals a debt. Claiming it would draw a whole token that others need.
-        let lacks = (s.scale().down(s.queued) - s.level).or_zero();
+        let lacks = (s.scale().down(queued) - s.level).or_zero();
         let plan = LeasePlan { asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) };
         // A region without callers may not know its level, and must not compete for the last tokens.
         if lacks.is_positive() && (self.is_active || s.debt().is_positive()) {
@@ -140,7 +144,7 @@ impl<'a> Planner<'a> {
             // Other regions return their spare tokens when they see that a request waits here.
             let is_useful = view.left.is_positive() || view.elsewhere.is_positive() && !is_claimed;
             let crowd = if self.is_scarce { Tokens::ZERO } else { o.crowd().min(self.most) };
-            let want = s.queued + self.stock.max(crowd);
+            let want = queued + self.stock.max(crowd);
             let is_urgent =
                 view.left.is_positive() || s.waiting().is_positive() && !o.exchange.has_asked_in_vain();
             return is_useful.then_some(LeasePlan { want, shortfall: lacks, is_urgent, ..plan });

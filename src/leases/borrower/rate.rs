@@ -97,7 +97,8 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
     let turn_at = turn.map(|turn| p.follow_at(turn));
-    let timers = [refill, turn_at, Some(idle_at), stops_at, debt_at, postponed_to, p.even_at()];
+    let timers =
+        [refill, turn_at, Some(idle_at), stops_at, debt_at, postponed_to, p.even_at(), p.update_at()];
     let promised = if p.is_record_stale() { None } else { p.promised() };
     Advice {
         is_flooded: false,
@@ -253,13 +254,12 @@ impl<'a> Planner<'a> {
         self.keep(burst, (s.share.burst + kept).max(request) + s.waiting())
     }
 
-    /// After a limit is lowered, all holders shrink in proportion.
+    /// Shrinks the lease after a limit is lowered.
     fn fit(&self) -> Option<LeasePlan> {
         let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
-        let (all_rate, all_burst) = (self.rate + other_rate, self.burst + other_burst);
         let hold = Hold {
-            burst: self.burst.mul_div(burst.min(all_burst).0, all_burst.0),
-            rate: self.rate.mul_div(rate.min(all_rate).0, all_rate.0),
+            burst: Tokens(self.o.fitted(self.burst.0, other_burst.0, burst.0)),
+            rate: Rate(self.o.fitted(self.rate.0, other_rate.0, rate.0)),
             ..Hold::ALL
         };
         (hold.burst < self.burst || hold.rate < self.rate)
@@ -317,7 +317,7 @@ impl<'a> Planner<'a> {
         let (o, lacked) = (self.o, self.view.lacked_elsewhere);
         let spare = (self.spare() - self.ahead).or_zero();
         let kept = if o.s.now < o.stops_at { spare.percent(50) } else { Tokens::ZERO };
-        let tokens = self.undivided(spare - kept).max(lacked).min(spare);
+        let tokens = self.whole_if_scattered(spare - kept).max(lacked).min(spare);
         let missing = lacked.min(o.largest_cost) - self.view.free_tokens;
         if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
     }
@@ -338,7 +338,8 @@ impl<'a> Planner<'a> {
     fn take(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_debt_due = self.debt_due_at().is_some_and(|at| at <= s.now);
-        let is_used = s.queued.is_positive() || o.is_used_since_request() || is_debt_due;
+        let has_callers = o.is_used_since_request() && s.now < o.last_demand + IDLE_AFTER;
+        let is_used = s.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
         let is_first_visit = s.saves_ledgers && !self.burst.is_positive() && !s.queued.is_positive();
         if !is_used || is_first_visit || s.level >= self.half().max(self.least()).max(s.queued) {
             return None;
@@ -367,6 +368,12 @@ impl<'a> Planner<'a> {
             is_urgent: self.lacks().is_positive() && serves_waiting && !self.is_overloaded(),
             ..plan
         })
+    }
+
+    /// Whether other regions have given something for a denied caller, who has yet to retry.
+    fn is_pushed_for_retry(&self) -> bool {
+        let s = self.o.s;
+        self.o.retry_cost.is_some() && s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0)
     }
 
     /// A full pool loses its refill, which one bucket for all regions would add to what this one has spent.
@@ -402,8 +409,10 @@ impl<'a> Planner<'a> {
         let usual = (self.o.s.queued.max(self.least()) - self.o.s.level).or_zero();
         if self.is_scattered && self.needs_next().is_positive() {
             let (lacks, free) = (self.lacks().max(self.needs_next()), self.view.free_tokens);
-            let is_enough = free < lacks && free + self.o.unused_credit() >= lacks;
-            return usual.min(if is_enough { free } else { lacks.max(free) });
+            let (beside_credit, obtainable) =
+                (lacks - self.o.unused_credit(), free + self.view.spare_elsewhere);
+            let needs_credit = free >= beside_credit || (beside_credit..lacks).contains(&obtainable);
+            return usual.min(free.max(if needs_credit { beside_credit } else { lacks }));
         }
         usual
     }
@@ -423,14 +432,14 @@ impl<'a> Planner<'a> {
         let usual = if self.is_slow { half.min(o.idle_stock(whole).max(self.burst)) } else { half };
         let crowd = if self.is_overloaded() { Tokens::ZERO } else { o.crowd() };
         let debt = if o.s.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
-        let more = self.undivided(usual).max(crowd).max(debt).max(shortfall + shortfall);
+        let more = self.whole_if_scattered(usual).max(crowd).max(debt).max(shortfall + shortfall);
         let leaves_little = free - more < whole.percent(REST_PERCENT) && !self.is_slow;
         if leaves_little { free } else { more.min(free) }.max(shortfall)
     }
 
     /// Rounds a scattered bucket's `tokens` up to whole ones. A part of one would end in a reserve, which no
     /// claim reaches and refill is slow to complete.
-    fn undivided(&self, tokens: Tokens) -> Tokens {
+    fn whole_if_scattered(&self, tokens: Tokens) -> Tokens {
         if self.is_scattered { self.o.s.scale().up(tokens) } else { tokens }
     }
 
@@ -482,11 +491,10 @@ impl<'a> Planner<'a> {
         }
         let is_low = s.level < self.least() && o.is_used_since_request() && self.burst.is_positive();
         let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;
-        let is_overrated =
-            self.view.spare_on_record - self.spare() > self.burst.percent(50).max(o.requests(2));
+        let error_max = self.burst.percent(50).max(o.requests(2)).min(self.error_max(REPORT_EVERY));
+        let is_overrated = self.view.spare_on_record - self.spare() > error_max;
         // The pool takes what it pushes for spent, although a denied caller has yet to retry.
-        let is_pushed = s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0);
-        let is_underrated = is_pushed
+        let is_underrated = self.is_pushed_for_retry()
             && o.retry_cost.is_some_and(|cost| self.spare() - self.view.spare_on_record > cost.percent(50));
         let is_due = is_low && (is_hungry || is_overrated)
             || is_underrated
@@ -533,9 +541,18 @@ impl<'a> Planner<'a> {
 
     /// The tokens that other regions count on this one to have, if refill does not soon make that true.
     fn promised(&self) -> Option<Tokens> {
+        (self.is_read() && self.fills_slowly).then_some(self.view.spare_on_record)
+    }
+
+    /// Whether other regions go by the record of this one's lease.
+    fn is_read(&self) -> bool {
         let s = self.o.s;
-        let is_read = s.pool.regions().len() > 1 && !s.is_cut_off;
-        (is_read && self.fills_slowly && self.burst.is_positive()).then_some(self.view.spare_on_record)
+        s.pool.regions().len() > 1 && !s.is_cut_off && self.burst.is_positive()
+    }
+
+    /// The error of a record that the lease's refill makes up for within this `time`.
+    fn error_max(&self, time: Micros) -> Tokens {
+        self.rate.during(time).max(RECORD_ERROR_MAX)
     }
 
     /// Whether their `remaining` is too high, or lacks more than this region's reserve.
@@ -544,16 +561,29 @@ impl<'a> Planner<'a> {
         // A record does not count on the reserve's refill, so reports of that would never end.
         let spare = self.spare() - s.share.rate.during(s.now - self.o.exchange.requested_at());
         let error = |promised: Tokens| (promised - s.level.or_zero()).max(spare - promised);
-        let error_max = self.rate.during(IDLE_AFTER).max(RECORD_ERROR_MAX);
-        self.promised().is_some_and(|promised| self.o.doubts_level || error(promised) > error_max)
+        let error_max = self.error_max(IDLE_AFTER);
+        match self.promised() {
+            Some(promised) => self.o.doubts_level || error(promised) > error_max,
+            // They presume that the last demand has gone on, and would deny for it.
+            None => {
+                self.is_read()
+                    && spare - self.view.spare_on_record
+                        > self.error_max(UNEVEN_FOR).max(self.o.largest_charge.min(self.burst.percent(5)))
+            }
+        }
     }
 
-    /// Once a slow bucket is idle, reports the level that other regions' `remaining` goes by.
+    /// Once callers have paused, reports the level that other regions' answers go by.
     fn update_record(&self) -> Option<LeasePlan> {
+        self.update_at().filter(|at| *at <= self.o.s.now)?;
+        Some(LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
+    }
+
+    /// When [`Self::update_record`] has something to do.
+    fn update_at(&self) -> Option<Micros> {
         let owes_more = self.o.is_used_since_request() && debts::is_understated(self.o.s);
         let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.o.s));
-        ((is_debt_stale || self.is_record_stale()) && self.o.s.now >= self.idle_at())
-            .then(|| LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
+        (is_debt_stale || self.is_record_stale()).then(|| self.uneven_until())
     }
 
     /// What an idle region keeps of a slow bucket. After a minute no refund in another region can reach its

@@ -64,8 +64,9 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let timers = [
         p.awaits_retry().then_some(o.s.now + SERVED_WITHIN),
         p.report_at(),
-        // The slots of a shorter window are free again by then.
-        (p.is_in_steady_use() && p.view.window > REPORT_WITHIN).then_some(o.s.now + REPORT_WITHIN),
+        // A record frees slots later than the store, and may hide their new use until then. Those of a shorter
+        // window are free again by that time.
+        (p.reuses_slots() && p.view.window > REPORT_WITHIN).then_some(o.s.now + REPORT_WITHIN),
         Some(p.idle_at()),
         p.leave_at(),
         p.is_overloaded().then_some(o.stops_at),
@@ -149,7 +150,7 @@ impl<'a> Planner<'a> {
     /// repeats that of waiting requests, and that of a starved region's denied callers.
     fn claim(&self, lease: Tokens) -> Tokens {
         let (s, view) = (self.o.s, &self.view);
-        if self.yields(lease) {
+        if self.leaves_occupied(lease) {
             return Tokens::ZERO;
         }
         let has_far_less = view.leased + self.o.requests(2) <= view.largest_elsewhere;
@@ -159,7 +160,7 @@ impl<'a> Planner<'a> {
 
     /// Whether this `lease` leaves occupied slots to a starved region. A claim would take those back first,
     /// which is worth it only for a slot that is surely free.
-    fn yields(&self, lease: Tokens) -> bool {
+    fn leaves_occupied(&self, lease: Tokens) -> bool {
         let (s, view) = (self.o.s, &self.view);
         let gives_occupied = view.owes && s.level < (view.leased - lease).or_zero();
         // Requests that are charged already have no cost queued, and wait for their debt.
@@ -171,11 +172,11 @@ impl<'a> Planner<'a> {
         Some(self.o.s.queued_max).filter(|cost| cost.is_positive()).unwrap_or(self.o.largest_cost)
     }
 
-    /// After a limit is lowered, all holders shrink in proportion.
+    /// Shrinks the lease after a limit is lowered.
     fn fit(&self) -> Option<LeasePlan> {
         let SlotView { whole, leased, leased_elsewhere, .. } = self.view;
-        let all = leased + leased_elsewhere;
-        (all > whole && leased.is_positive()).then(|| self.keep(leased.mul_div(whole.0, all.0), Tokens::MAX))
+        let lease = Tokens(self.o.fitted(leased.0, leased_elsewhere.0, whole.0));
+        (lease < leased).then(|| self.keep(lease, Tokens::MAX))
     }
 
     /// Answers the claims of other regions.
@@ -197,7 +198,7 @@ impl<'a> Planner<'a> {
             Tokens::ZERO
         };
         let lease = view.fair_lease.filter(|_| !awaited.is_positive()).unwrap_or(Tokens::MAX);
-        // The plan repeats this region's claim, so its requests must go on waiting for the answer.
+        // Requests go on waiting for the answer, since the plan may repeat their claim.
         let asks_more = s.waiting() > level.or_zero();
         Some(LeasePlan { is_urgent: true, asks_more, ..self.keep(lease, rest.max(needed)) })
     }
@@ -235,7 +236,11 @@ impl<'a> Planner<'a> {
         let (o, s, room) = (self.o, self.o.s, self.room());
         let is_used = s.queued.is_positive() || o.is_used_since_request();
         let is_first_visit = s.saves_ledgers && !self.view.leased.is_positive() && !s.queued.is_positive();
-        if !is_used || is_first_visit || s.level >= self.low().max(s.queued) || self.yields(Tokens::MAX) {
+        if !is_used
+            || is_first_visit
+            || s.level >= self.low().max(s.queued)
+            || self.leaves_occupied(Tokens::MAX)
+        {
             return None;
         }
         let stocks_up = room - self.view.lacked_elsewhere > s.debt() && !self.needs().is_positive();
@@ -281,7 +286,10 @@ impl<'a> Planner<'a> {
     fn reported_below(&self) -> Tokens {
         match self.report_at() {
             Some(_) => Tokens::ZERO,
-            None if self.is_in_steady_use() => self.view.level_on_record - self.tolerance(),
+            // The mark follows the record's level, or each request would wake the lease loop.
+            None if self.reuses_slots() && self.tolerance().is_positive() => {
+                self.view.level_on_record - self.tolerance()
+            }
             None => self.held() - self.tolerance(),
         }
     }
@@ -291,12 +299,11 @@ impl<'a> Planner<'a> {
         self.o.s.share.burst + self.view.leased
     }
 
-    /// Whether callers keep occupying slots while earlier ones free. The mark for a report then follows the
-    /// record's level, or each request would wake the lease loop.
-    fn is_in_steady_use(&self) -> bool {
+    /// Whether callers keep occupying slots while earlier ones free.
+    fn reuses_slots(&self) -> bool {
         let o = self.o;
         let is_busy = o.is_used_since_request() && o.s.now < o.last_demand + REPORT_WITHIN;
-        is_busy && self.tolerance().is_positive() && self.view.level_on_record < self.held()
+        is_busy && self.view.level_on_record < self.held()
     }
 
     /// When the region must tell the pool what callers have done since its last lease request.

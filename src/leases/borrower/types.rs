@@ -226,6 +226,8 @@ pub struct RequestContext {
     pub feature_level: u32,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,
+    /// See [`Situation::credit`].
+    pub credit: Tokens,
     /// The daemon's clock, before anything is sent.
     pub now: Micros,
     /// The store's time as `prepare` read it.

@@ -2,11 +2,12 @@
 
 use super::funds::Funds;
 use super::growth::{Growth, Refill, Turns};
-use super::sight::Sight;
+use super::sight::{Losses, Sight};
 use crate::limiter::line::{Line, Stored};
 use crate::pool::{News, Reach, Turn, UncoveredDebt};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
+use crate::quota::policy::OnPartition;
 
 pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let policy = &*line.policy;
@@ -24,10 +25,10 @@ pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let is_small = policy.is_slow() || !sight.is_cut_off && sight.reach().is_some_and(knows_none);
     let lost =
         if is_small { sight.losses.of_reserve } else { sight.losses.of_whole.max(sight.losses.of_reserve) };
-    let withheld = lost.max(sight.losses.of_every_bucket(line));
+    let withheld = lost.max(Losses::with_refill(line, sight.losses.of_every_bucket(line)));
     // Only the end of a change makes room for a larger cost.
-    let withheld = if line.cost_to_judge() > line.max_level().max(stored.cap) { most } else { withheld };
-    Funds { most, withheld, ..funds }
+    let unsettled = if line.cost_to_judge() > line.max_level().max(stored.cap) { most } else { Tokens::ZERO };
+    Funds { most, withheld: withheld.max(unsettled), ..funds }
 }
 
 /// The numbers of a tenant's whole limit at this `level`.
@@ -53,18 +54,16 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fu
         true => line.size() - (stored.cap - stored.level) - (here + sure + maybe),
         false => Tokens::ZERO,
     };
-    // An idle lease goes back, and its refill is lost on the way.
+    // An idle lease goes back, and then only the reserve refills the store.
     let may_shrink = leased.is_positive() && own.time_for(line.cost_to_judge()) > Some(UNEVEN_FOR);
+    let reserve = Refill { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
     Funds {
         maybe,
         stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
         credit: line.open_credit(),
         lease: Some(sight.lease(line)),
-        own_growth: Growth::Rate(
-            own,
-            if may_shrink { sight.lease_time + sight.lease_time } else { Micros::ZERO },
-        ),
-        growth: growth(line, sight, own, here + sure),
+        own_growth: Growth::Rate(if may_shrink { reserve } else { own }, Micros::ZERO),
+        growth: growth(line, sight, own, here + sure + maybe.or_zero()),
         ..funds
     }
 }
@@ -74,7 +73,7 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fu
 fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth {
     let policy = &*line.policy;
     // The reserve's own refill is left out, since it stops once the region's bucket is full.
-    let rate = (policy.leasable_rate() - policy.shape.rate()).max(own.rate);
+    let rate = policy.pool_rate().max(own.rate - policy.shape.rate());
     // Another region's idle lease may waste the refill of `UNEVEN_FOR` before it goes back, so the forecast
     // starts that much lower. Where regions could take turns, a caller who comes back late gets none. So
     // there it is lowered only by what the other regions' reserves can hold.
@@ -87,7 +86,11 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
     };
     let refill = Refill { level: level - lost.unwrap_or_default().or_zero(), rate, cap: Tokens::MAX };
     // The pool refills spent tokens only after it learns of them.
-    let after = Growth::Rate(refill, sight.lease_time + sight.lease_time);
+    let rate_of = |refill| Growth::Rate(refill, sight.lease_time + sight.lease_time);
+    let after = match kept_refill(line, own) {
+        Some(kept) => Growth::Both(Box::new([rate_of(refill), rate_of(kept)])),
+        None => rate_of(refill),
+    };
     let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));
     let Some(turn) = sight.news.and_then(turn) else { return after };
     let overdraft = policy.share.overdraft;
@@ -98,6 +101,18 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
         handover: Turn::handover(sight.lease_time),
         after: [Growth::Rate(own, Micros::ZERO), after],
     }))
+}
+
+/// Under `keep`, the empty burst of a kept part stays in the region, and has only that part's refill. This is
+/// how the tokens in reach grow once everything else is full.
+fn kept_refill(line: &Line<'_>, own: Refill) -> Option<Refill> {
+    let policy = &*line.policy;
+    let kept = (own.cap - policy.shape.cap).min(policy.pool_capacity.percent(50));
+    let empty = kept - (own.level - policy.share.burst).or_zero();
+    let rate = policy.pool_rate().mul_div(kept.0, policy.pool_capacity.0);
+    let level = policy.share.burst + policy.pool_capacity - empty;
+    let is_kept = policy.policy.on_partition == Some(OnPartition::Keep) && empty.is_positive();
+    (is_kept && rate.is_positive()).then_some(Refill { level, rate, cap: Tokens::MAX })
 }
 
 fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Funds {
@@ -121,9 +136,13 @@ fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fund
 /// The denial ends once the cost fits, and either the debtors have refilled or this bucket covers their debt.
 fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: Refill, debt: UncoveredDebt) -> Funds {
     // Debtors claim the refill of the pool and of all leases, which then take a while to come here.
-    let rate = (line.policy.leasable_rate() - line.policy.shape.rate()).max(debt.rate);
-    let (level, delay) = (own.level - debt.tokens, sight.lease_time.mul_div(4, 1));
-    let growth = Growth::Rate(Refill { level, rate, cap: Tokens::MAX }, delay);
+    let rate = line.policy.pool_rate().max(debt.rate);
+    // The debts within the debtors' credit are paid too, and then their reserves fill.
+    let owed = sight.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
+    let shares = line.policy.division.iter().flat_map(|division| &division.shares);
+    let reserve = shares.map(|share| share.burst).max().unwrap_or_default();
+    let refill = Refill { level: own.level - owed - reserve, rate, cap: Tokens::MAX };
+    let (growth, level) = (Growth::Rate(refill, sight.lease_time.mul_div(4, 1)), own.level - debt.tokens);
     Funds { here: own.level, sure: -debt.tokens, growth, ..with_level(line, level) }
 }
 

@@ -15,6 +15,8 @@ pub enum Growth {
     After(Micros),
     /// By refill, which is usable after a delay.
     Rate(Refill, Micros),
+    /// Once both have brought the cost.
+    Both(Box<[Growth; 2]>),
     /// By the refill of a bucket that regions take turns with.
     Turns(Box<Turns>),
     /// As slots free.
@@ -51,8 +53,10 @@ pub struct Freeing {
     pub age: Micros,
     /// The region's own slots that have freed ahead of their forecast, and must not count twice.
     pub early: Tokens,
-    /// The time of a lease or of a debt.
+    /// The time of a lease.
     pub soonest: Micros,
+    /// The longest that the region goes on deducting a debt whose slots have freed.
+    pub delay: Micros,
     /// The time if the forecasts have too few slots. `None` if nothing is occupied.
     pub otherwise: Option<Micros>,
 }
@@ -75,11 +79,12 @@ impl Growth {
             Self::Never => None,
             Self::After(time) => Some(*time),
             Self::Rate(refill, delay) => Some(*delay + refill.time_for(cost)?),
+            Self::Both(both) => Some(both[0].time_for(cost)?.max(both[1].time_for(cost)?)),
             Self::Turns(turns) => {
                 turns.time_for(cost).or_else(|| turns.after.iter().filter_map(|by| by.time_for(cost)).min())
             }
             Self::Forecast(freeing) => {
-                Some(freeing.time_for(cost).or(freeing.otherwise)?.max(freeing.soonest))
+                Some(freeing.time_for(cost).or(freeing.otherwise)?.max(freeing.soonest) + freeing.delay)
             }
         }
     }

@@ -9,7 +9,7 @@ use crate::quota::verdict::RETRY_HINT;
 /// `span` is the time for which the store keeps a permit.
 pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> Funds {
     let (policy, reach) = (&*line.policy, sight.reach().unwrap_or_default());
-    let lost_here = if sight.losses.is_within(span) { policy.share.burst } else { Tokens::ZERO };
+    let lost_here = if sight.losses.is_within(span) { policy.share.burst } else { sight.losses.of_reserve };
     let (most, in_pool) = (policy.settled_cap().max(line.max_level()), sight.level_or_guess(line).or_zero());
     let unsettled = (most - line.max_level()).max(sight.losses.of_every_bucket(line));
     // Nobody can release the permits that a store has lost.
@@ -32,9 +32,11 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
         let free_here = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
         return Funds { stranded: (line.size() - stored.in_use - free_here - lost_here).or_zero(), ..funds };
     }
-    // The pool counts a lease before the store has it, and after the store has given it up.
-    let coming = (reach.counted() + policy.share.burst - lost_here - stored.level - stored.in_use).or_zero();
+    // The pool counts a lease before the store has it, and the store's answer may be older than a return.
+    let moving = reach.counted() + policy.share.burst - lost_here - stored.level - stored.in_use;
+    let sure = if sight.news.is_some() { (in_pool + moving).or_zero() } else { in_pool };
+    let maybe = (sight.incoming - moving.or_zero()).or_zero() + (reach.possible() - in_pool).or_zero();
     let is_spoken_for = line.was_refused() && !reach.spare().is_positive();
     let lease = Lease { is_spoken_for, ..sight.lease(line) };
-    Funds { sure: in_pool + coming, maybe: (sight.incoming - coming).or_zero(), lease: Some(lease), ..funds }
+    Funds { sure, maybe, lease: Some(lease), ..funds }
 }

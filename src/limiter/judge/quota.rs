@@ -44,11 +44,15 @@ pub fn funds(
     funds
 }
 
-/// False if the policy has changed to `split`, and the cost exceeds the region's share of the next window.
+/// False if the cost needs a top-up, which ends with its window. Or the policy has changed to `split`, and the
+/// cost exceeds the region's share of the next window.
 fn fits_next_window(line: &Line<'_>) -> bool {
-    let next = line.policy.shared;
-    let share = || next.settled_share.cap().mul_div(line.size().0, next.bound().unwrap_or_default().1.0);
-    !line.policy.pooled || next.pooled || line.cost_to_judge() <= share()
+    let (next, size) = (line.policy.shared, line.size() - line.policy.topped_up);
+    let share = || match line.policy.pooled {
+        true => next.settled_share.cap().mul_div(size.0, next.bound().unwrap_or_default().1.0),
+        false => line.policy.settled_cap().max(line.max_level()).mul_div(size.0, line.size().0),
+    };
+    line.cost_to_judge() <= if next.pooled { size } else { share() }
 }
 
 fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds {
@@ -122,10 +126,13 @@ fn guess(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
 
 fn withheld(line: &Line<'_>, sight: &Sight, knows_usage: bool) -> Tokens {
     let of_every_bucket = sight.losses.of_every_bucket(line);
-    match sight.losses.part {
-        // Lost allotments are in no figure but the usage.
-        Some(_) if line.policy.pooled && knows_usage => Tokens::MAX,
-        Some(_) if line.policy.pooled => sight.reach().map_or(of_every_bucket, |reach| reach.out_of_reach()),
+    match (sight.losses.part.filter(|_| line.policy.pooled), sight.reach()) {
+        // Only the usage tells how much of the lost allotments was spent.
+        (Some(_), Some(reach)) if knows_usage => {
+            reach.out_of_reach().max(of_every_bucket) + reach.details().allotted_to_lost.or_zero()
+        }
+        (Some(_), None) if knows_usage => Tokens::MAX,
+        (Some(_), Some(reach)) => reach.out_of_reach(),
         _ => of_every_bucket,
     }
 }

@@ -4,6 +4,7 @@ use super::funds::Lease;
 use crate::limiter::line::{Line, Waited};
 use crate::pool::{Details, LastRequest, News, Reach, SlotProspect, UncoveredDebt};
 use crate::quota::amount::{Micros, Tokens};
+use crate::quota::lease_times::LEASE_MAX;
 use crate::quota::policy::Fraction;
 
 /// News denies a request without a wait up to this age. Resets and refunds elsewhere go unseen meanwhile.
@@ -65,7 +66,7 @@ pub struct Losses {
     pub part: Option<Fraction>,
     /// The time since the region's store lost its data.
     pub age: Option<Micros>,
-    /// What an unused token bucket lacks: the region's own, and one with the whole limit.
+    /// What an unused bucket lacks: the region's own, and a token bucket with the whole limit.
     pub of_reserve: Tokens,
     pub of_whole: Tokens,
 }
@@ -74,6 +75,13 @@ impl Losses {
     /// What every bucket of the line's policy lacks.
     pub fn of_every_bucket(&self, line: &Line<'_>) -> Tokens {
         self.part.map_or(Tokens::ZERO, |part| part.of_tokens(line.reported_limit().cost_max()))
+    }
+
+    /// What a token bucket lacks, if an unused one lacks these `tokens` since its shares have moved. One in use
+    /// has also missed its refill meanwhile.
+    pub fn with_refill(line: &Line<'_>, tokens: Tokens) -> Tokens {
+        let missed = line.policy.whole_shape().rate().during(LEASE_MAX);
+        if tokens.is_positive() { tokens + missed } else { Tokens::ZERO }
     }
 
     /// Whether the store has lost its data within this `span`, and presumes its reserve to be in use.

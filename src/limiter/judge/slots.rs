@@ -10,6 +10,9 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::Forecast;
 use crate::quota::policy::Share;
 
+/// The lease loop looks twice a second, and tells replicas once a second.
+const DEBT_READ_WITHIN: Micros = Micros::millis(1_600);
+
 pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let here = stored.level - line.policy.share.overdraft;
     let own = Funds { here, credit: line.open_credit(), reset: stored.next_free, ..Funds::default() };
@@ -47,11 +50,11 @@ impl Slots<'_> {
         let funds = Funds {
             stranded: prospect.stranded,
             withheld: (prospect.lost + self.lost_here().burst + unsettled).or_zero(),
-            most: if is_alone { line.size() } else { policy.settled_cap().max(line.max_level()) },
+            most: if is_alone { line.size() } else { self.largest_cost() },
             // Using credit may close it before the retry, unless the region is cut off.
             own_growth: stored.until_fits.filter(|_| is_open || sight.is_cut_off).into(),
             reset: next.into_iter().chain(own_next).min().unwrap_or(stored.next_free),
-            growth: Growth::Forecast(Box::new(freeing)),
+            growth: self.growth(freeing),
             ..own
         };
         let funds = match line.terms.source {
@@ -76,6 +79,24 @@ impl Slots<'_> {
             _ => Funds { sure: outside, lease: Some(sight.lease(line)), ..funds },
         };
         funds.at_most(self.unused())
+    }
+
+    /// The region's own forecast may be old. If no slot can come from elsewhere, its store knows better.
+    fn growth(&self, freeing: Freeing) -> Growth {
+        let here = self.stored.level - self.line.policy.share.overdraft;
+        let has_all = freeing.level <= here && freeing.elsewhere.end() <= self.age;
+        let forecast = Growth::Forecast(Box::new(freeing));
+        match self.stored.until_fits.filter(|_| has_all && !self.line.has_remote_debt()) {
+            Some(time) => Growth::Both(Box::new([forecast, Growth::After(time)])),
+            None => forecast,
+        }
+    }
+
+    /// A claim of slots is for a whole request, so a cost has either the pool or the credit.
+    fn largest_cost(&self) -> Tokens {
+        let policy = &*self.line.policy;
+        let with = |share: Share, pool: Tokens| share.burst + pool.max(share.overdraft);
+        with(policy.share, policy.pool_capacity).max(with(policy.settled_share, policy.settled_pool))
     }
 
     fn span(&self) -> Micros {
@@ -122,7 +143,8 @@ impl Slots<'_> {
             everywhere: Forecast::joined([elsewhere, &here]),
             age,
             early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
-            soonest: debt.map_or(Micros::ZERO, |debt| debt.lasts).max(sight.lease_time),
+            soonest: sight.lease_time,
+            delay: debt.map_or(Micros::ZERO, |_| DEBT_READ_WITHIN),
             otherwise: (!is_intact || self.unused() < line.size())
                 .then(|| stored.until_fits.filter(|_| debt.is_none()).or(until_empty).unwrap_or(self.span())),
         }

@@ -3,7 +3,7 @@
 
 use super::funds::Funds;
 use super::growth::{Growth, Refill};
-use super::sight::Sight;
+use super::sight::{Losses, Sight};
 use crate::limiter::charge::Kind;
 use crate::limiter::line::{Line, Source, Stored};
 use crate::quota::amount::{Micros, Tokens};
@@ -16,9 +16,10 @@ pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     // A larger share comes once the other regions have given up theirs.
     let most = line.policy.settled_cap().max(stored.cap);
     let moved = sight.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(most));
+    let moved = moved.max(line.policy.initial.map_or(Tokens::ZERO, |_| sight.losses.of_reserve));
     Funds {
         most,
-        withheld: (most - stored.cap).max(moved).max(sight.losses.of_reserve),
+        withheld: (most - stored.cap).max(Losses::with_refill(line, moved)).max(sight.losses.of_reserve),
         until_full: funds.until_full.filter(|_| most == stored.cap),
         ..funds
     }

@@ -78,6 +78,8 @@ impl ActiveCustomers {
         own.settled_pool = settled.as_ref().map_or(holdings.pool.1, |division| division.pool().1);
         own.settled_share = settled.map_or(share, |division| division.share(self.region));
         if let Some(start) = start {
+            own.topped_up =
+                policy.scale.tokens(self.book.adjustment(bucket).added.try_into().unwrap_or(i64::MAX));
             // The policy's own cap stands for a missed change of time zone.
             let is_late = shared.previous_share.is_some_and(|(before, _)| start < before);
             let share = if is_late { Share::default() } else { share };

@@ -54,6 +54,8 @@ pub struct ActivePolicy {
     pub pool_capacity: Tokens,
     /// The same once no former layout concerns the bucket.
     pub settled_pool: Tokens,
+    /// The part of a bucket's own quota that ends with its window.
+    pub topped_up: Tokens,
     /// Whether a gateway has asked without a cost of the descriptor's own.
     pub(in crate::limiter) checked_first: CheckedFirst,
     bound: Option<(Rate, Tokens)>,
@@ -144,6 +146,7 @@ impl ActivePolicy {
             pooled,
             pool_capacity,
             settled_pool: pool_capacity,
+            topped_up: Tokens::ZERO,
             checked_first: CheckedFirst::for_policy(),
             bound: division.map(|d| (d.rate, d.burst + d.overshoot())),
             count: CountKind::of(&policy),
@@ -171,12 +174,10 @@ impl ActivePolicy {
         self.settled_share.cap() + self.settled_pool
     }
 
-    /// A token bucket's refill with a lease of the whole pool. The Raft clock is slow too, so the discount
-    /// for drift counts twice.
-    pub(in crate::limiter) fn leasable_rate(&self) -> Rate {
-        let Some(division) = &self.division else { return Rate::ZERO };
-        let reserved: Rate = division.shares.iter().map(|share| share.rate).sum();
-        (division.rate - reserved + self.share.rate).discount(2 * DRIFT_PPM)
+    /// The refill of a token bucket's whole pool. The Raft clock is slow too, so the discount for drift counts
+    /// twice.
+    pub(in crate::limiter) fn pool_rate(&self) -> Rate {
+        self.division.as_ref().map_or(Rate::ZERO, |division| division.pool().0.discount(2 * DRIFT_PPM))
     }
 
     /// One token bucket for the whole limit. It refills slower than written, in case a clock is fast.

@@ -222,8 +222,8 @@ impl BucketDemand {
         Some(WaitGuard { demand: self.clone(), cost })
     }
 
-    /// Counts a timed-out request as denied, because its caller is likely to retry.
-    pub fn count_timeout(&self, cost: Tokens) {
+    /// Counts a request that has waited in vain as denied, because its caller is likely to retry.
+    pub fn count_denial(&self, cost: Tokens) {
         self.denied.fetch_add(cost.0, Ordering::Relaxed);
     }
 

@@ -204,9 +204,9 @@ impl<'c> Wait<'c> {
         let had_rivals = decided(order) != self.decided_before;
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
             let Some(demand) = &line.demand else { continue };
-            if outcome == WaitOutcome::TimedOut && line.kind == Kind::TokenBucket {
+            if line.kind == Kind::TokenBucket {
                 // The region keeps a late lease for the caller's retry.
-                demand.count_timeout(line.cost());
+                demand.count_denial(line.cost());
             }
             // On a replica a bucket is briefly idle after each answer of the member.
             let is_pending = core.pool().is_replica() || demand.request_state() != RequestState::Idle;

@@ -186,15 +186,18 @@ pub(super) fn lease(
     if is_awaited && record.state.shortage == Shortage::None && capacity.feature_level >= EXPLAINS_LACKS {
         record.state.shortage = Shortage::Waits;
     }
-    grant(record, (rate, burst), tokens);
+    let fills_reserve = is_awaited && capacity.feature_level >= EXPLAINS_LACKS;
+    let lacked_in_reserve = if fills_reserve { capacity.share_of(region).burst } else { Tokens::ZERO };
+    grant(record, (rate, burst), tokens, lacked_in_reserve);
     record.push = record.push.saturating_add(is_push.into());
     ledger.level.tokens -= tokens;
     is_push.then_some(region)
 }
 
-fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens) {
-    // A claim includes the debt, which is paid first. Waiting callers spend the rest of it.
-    let lacked = (record.need.wanted().min(tokens) - record.debt()).or_zero();
+fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens, lacked_in_reserve: Tokens) {
+    // A claim includes the debt, which is paid first. Waiting callers spend the rest of it. What
+    // then fills the reserve is out of other regions' reach.
+    let lacked = ((record.need.wanted() + lacked_in_reserve).min(tokens) - record.debt()).or_zero();
     record.rate += rate;
     record.offer_rate = record.rate;
     record.burst += burst;

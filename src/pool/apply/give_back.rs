@@ -11,8 +11,10 @@
 
 use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
+use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{Applied, GiveBack, PolicyOutcome, RegionId, ResetNote, SERVES_THROUGH_FAULTS};
 use crate::pool::given_back::Gift;
+use crate::pool::ledger::Ledger;
 use crate::pool::members::{Member, MemberPhase};
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::{Micros, Tokens};
@@ -120,7 +122,9 @@ impl Pool {
                 .iter()
                 .filter(|((region, data), _)| self.cluster.live_data(*region) != Some(*data));
             let used = self.scale(slot.id).tokens(lost.map(|(_, total)| *total).fold(0, i64::saturating_add));
-            let unused = self.lost_allotments(slot.id, row.bucket) - used.or_zero();
+            let ledger = self.ledger_at(slot.id, row.bucket, self.cluster.raft_time);
+            let allotted = ledger.map(|(capacity, ledger)| self.allotted_to_lost_data(&capacity, &ledger));
+            let unused = allotted.unwrap_or_default() - used.or_zero();
             // Usage says too little of a window that began before it, or that an operator has corrected.
             let is_whole = self.limits.given_back.has_counted(slot.id, row.period.window.start)
                 && !self.limits.corrections.has_adjusted(&row.bucket);
@@ -133,10 +137,11 @@ impl Pool {
     }
 
     /// What has left a bucket's pool for stores that have since lost their data.
-    fn lost_allotments(&self, id: u32, bucket: BucketId) -> Tokens {
-        let Some((capacity, ledger)) = self.ledger_at(id, bucket, self.cluster.raft_time) else {
-            return Tokens::ZERO;
-        };
+    pub(in crate::pool) fn allotted_to_lost_data(
+        &self,
+        capacity: &PoolCapacity<'_>,
+        ledger: &Ledger,
+    ) -> Tokens {
         let live = ledger.records.iter().filter(|record| self.cluster.can_spend(record));
         capacity.burst - ledger.level.tokens - live.map(|record| record.burst).sum()
     }

@@ -29,13 +29,23 @@ struct Holder {
 impl Pool {
     /// For each token bucket with customers: its id, the tokens that it lacks at cluster time `now`, and its
     /// burst. Only buckets that were in use during the change lack them, so nothing is given back.
+    ///
+    /// The pool does not keep when a change has settled. So the caller keeps, by id, when it was last under way.
     #[must_use]
-    pub fn moved_of_customers(&self, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
+    pub fn moved_of_customers(
+        &self,
+        now: Micros,
+        moving_at: &mut BTreeMap<u32, Micros>,
+    ) -> Vec<(u32, Tokens, Tokens)> {
+        moving_at.retain(|id, _| self.limits.policies.slot(*id).is_some());
         let sized = self.policies().filter(|view| is_token_bucket(view.policy) && view.policy.is_sized());
         let lack = |(view, before, at): (PolicyView<'_>, &Policy, Micros)| {
             let (new, old) = (view.division?, self.cluster.divide(before)?);
-            let is_settled = self.limits.policies.slot(view.id)?.is_settled();
-            let refilled_for = if is_settled { (now - at - LEASE_MAX).or_zero() } else { Micros::ZERO };
+            if self.limits.layouts().get(&view.id)?.is_capped(None) {
+                moving_at.insert(view.id, now);
+            }
+            let seen = moving_at.get(&view.id).copied().filter(|seen| *seen >= at);
+            let refilled_for = (now - seen.unwrap_or(at + LEASE_MAX)).or_zero();
             let parts = |of: &Division| -> Vec<_> {
                 of.shares.iter().map(|share| (share.rate, share.burst)).chain([of.pool()]).collect()
             };

@@ -14,6 +14,7 @@ use crate::pool::resets::Reset;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
 
 /// The tokens of a quota or token bucket outside one region's store, as far as the pool knows. Members
 /// send it to their replicas.
@@ -62,6 +63,8 @@ pub struct Details {
     pub contested_since: Micros,
     /// What operators' corrections have added to a quota's window.
     pub corrected: Tokens,
+    /// What the window's pool has allotted to data that is lost, whether it was spent or not.
+    pub allotted_to_lost: Tokens,
 }
 
 /// A reach as a request finds it. A member's is always new.
@@ -87,11 +90,12 @@ pub struct LastRequest {
 impl LastRequest {
     /// What the answer may bring: the tokens returned, and those of the present record that are unread.
     fn may_bring(self, answered: u64, granted: Tokens) -> Tokens {
-        match self.read {
-            (seq, read) if seq == answered => {
-                self.returned + self.returned_before + (granted - read).or_zero()
-            }
-            _ => self.returned + granted,
+        let (seq, read) = self.read;
+        match seq.cmp(&answered) {
+            Ordering::Less => self.returned + granted,
+            Ordering::Equal => self.returned + self.returned_before + (granted - read).or_zero(),
+            // The region has forgotten the record, and the pool presumes its tokens spent.
+            Ordering::Greater => self.returned + self.returned_before,
         }
     }
 }
@@ -151,18 +155,21 @@ impl Sight<'_> {
         let spare_of = |record| {
             if capacity.permits { views::spare_permits(record) } else { views::spare(ledger, record) }
         };
-        // A request that waits with a part of its cost has spent none of it.
-        let unserved = |record: &LeaseRecord| match rate::lacks(ledger, record) {
+        let possible = |record: &LeaseRecord| match rate::lacks(ledger, record) {
+            _ if capacity.permits => views::unused_permits(record),
+            // A request that waits with a part of its cost has spent none of it.
             lacks if lacks.is_positive() && !record.has_debt() => {
                 (record.largest_cost - lacks).min(record.burst)
             }
             _ => Tokens::ZERO,
         };
-        let spare: Tokens = heard().map(|record| spare_of(record).max(unserved(record))).sum();
+        let spare: Tokens = heard().map(|record| spare_of(record).max(possible(record))).sum();
         let staying = heard().filter(|record| capacity.permits || record.stays_in().is_some());
         let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
         let own = ledger.record(self.me);
         let (own_rate, counted) = own.filter(is_usable).map(LeaseRecord::offer).unwrap_or_default();
+        let on_its_way =
+            |own: &LeaseRecord| if is_of_lost_data(pool, own) { Tokens::ZERO } else { own.granted };
         let mut room = (ledger.free(capacity).1 - ledger.level.tokens).or_zero();
         if refunds::reaches_leases(pool.cluster.feature_level()) {
             room += self.others().map(|record| refunds::room(capacity, ledger, record)).sum();
@@ -179,7 +186,7 @@ impl Sight<'_> {
             elsewhere: ledger.level.tokens + spare - debts,
             refill: (capacity.rate - own_rate).or_zero(),
             counted,
-            granted: Some(own.map(|own| (own.seq, own.granted)).unwrap_or_default()),
+            granted: Some(own.map(|own| (own.seq, on_its_way(own))).unwrap_or_default()),
             room,
             is_reset: false,
             turn: Turn::of(capacity, ledger, self.me),
@@ -249,7 +256,11 @@ impl Sight<'_> {
             elsewhere,
             counted: counted + unasked,
             out_of_reach: self.withheld(),
-            details: Details { corrected: pool.limits.corrections.added(bucket), ..Details::default() },
+            details: Details {
+                corrected: pool.limits.corrections.added(bucket),
+                allotted_to_lost: pool.allotted_to_lost_data(&self.capacity, ledger),
+                ..Details::default()
+            },
             ..Reach::default()
         }
     }
@@ -275,9 +286,14 @@ impl Sight<'_> {
         let reserve = pool.limits.reserve(&self.capacity, region).burst;
         let untouched = if pool.cluster.has_reserve(region, start) { reserve } else { Tokens::ZERO };
         let most = record.map_or(untouched, LeaseRecord::balance);
+        let is_shadow = self.capacity.slot.policy().is_some_and(|policy| policy.shadow);
         let least = match pool.reported_use(self.capacity.slot.id, (self.bucket, start), region) {
             Some(_) if planted(Bug::ReservesNotShown) => most - reserve,
-            Some(used) => untouched + record.map_or(Tokens::ZERO, |record| record.burst) - used,
+            Some(used) => {
+                let unused = untouched + record.map_or(Tokens::ZERO, |record| record.burst) - used;
+                // A shadow's usage also has what did not fit.
+                if is_shadow { unused.max(most - reserve) } else { unused }
+            }
             None => most - reserve,
         };
         (least.or_zero().min(most), most)
@@ -290,6 +306,12 @@ impl Reach {
     #[must_use]
     pub fn level(self) -> Tokens {
         self.level
+    }
+
+    /// The same with those that other regions may have used since their last request.
+    #[must_use]
+    pub fn possible(self) -> Tokens {
+        self.elsewhere
     }
 
     /// [`Self::level`] less all debts.

@@ -28,11 +28,11 @@ pub struct SlotView {
     pub whole: Tokens,
     /// The region's lease, as far as its store can still use it.
     pub leased: Tokens,
-    pub leased_elsewhere: Tokens,
-    /// The largest lease of another region.
-    pub largest_elsewhere: Tokens,
     /// What a lease request would add to that at once. Negative if regions have occupied more than the limit.
     pub room: Tokens,
+    /// The leases of all other regions, and the largest of them.
+    pub leased_elsewhere: Tokens,
+    pub largest_elsewhere: Tokens,
     /// The free slots that other regions would return, and those that may be free too.
     pub spare_elsewhere: (Tokens, Tokens),
     /// What they think of this region: both sums together.

@@ -82,7 +82,8 @@ pub struct QuotaView {
 /// A bucket's permits as a region sees them when deciding whether to request or return some.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PermitsView {
-    /// The region's permits that others take to be unused.
+    /// The region's permits that were unused at its last request, and those of them that others count on.
+    pub unused: Tokens,
     pub spare: Tokens,
     /// Unleased permits.
     pub free: Tokens,
@@ -224,6 +225,7 @@ impl Pool {
         let lack = others().map(|r| permits::unmet_demand(&ledger, r)).sum::<Tokens>();
         Some(PermitsView {
             unmet: ledger.record(region).map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
+            unused: ledger.record(region).map_or(Tokens::ZERO, unused_permits),
             spare: ledger.record(region).map_or(Tokens::ZERO, spare_permits),
             free: free.or_zero(),
             offered: self
@@ -236,10 +238,14 @@ impl Pool {
     }
 }
 
-/// The permits that a region without demand holds beyond those in use.
+/// The permits that a region held at its last request, beyond those in use or wanted.
+pub(super) fn unused_permits(record: &LeaseRecord) -> Tokens {
+    if record.state.live { (record.offer_burst - record.need.wanted()).or_zero() } else { Tokens::ZERO }
+}
+
+/// The same, unless its callers may have taken them since.
 pub(super) fn spare_permits(record: &LeaseRecord) -> Tokens {
-    let is_idle = record.state.live && !record.demand.is_positive();
-    if is_idle { (record.offer_burst - record.need.wanted()).or_zero() } else { Tokens::ZERO }
+    if record.demand.is_positive() { Tokens::ZERO } else { unused_permits(record) }
 }
 
 /// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill
@@ -254,6 +260,9 @@ pub(in crate::pool) fn spare_after(ledger: &Ledger, record: &LeaseRecord, debt: 
         return Tokens::ZERO;
     }
     let age = ledger.at - record.turn_end().unwrap_or_default().max(record.requested_at);
-    let refilled = record.rate.during(age) - record.demand.min(record.rate).during(age.min(DEMAND_KNOWN_FOR));
+    // A region in debt serves no demand.
+    let in_debt_for = if debt.is_positive() { record.rate.time_for(debt) } else { None };
+    let served_for = (age.min(DEMAND_KNOWN_FOR) - in_debt_for.unwrap_or_default()).or_zero();
+    let refilled = record.rate.during(age) - record.demand.min(record.rate).during(served_for);
     (record.unspent() + refilled - debt).min(record.burst).or_zero()
 }

@@ -292,6 +292,11 @@ impl Script {
         self.runtime.block_on(check)?.limits.pop()
     }
 
+    /// Reports a cost after the fact. The checks allow no debt of a token bucket.
+    pub fn report(&self, region: usize, cost: Tokens) {
+        self.runtime.block_on(self.world.regions[region].report(&self.policy.name, VALUE, cost));
+    }
+
     /// Sets what is left, as `quorate bucket set` does at region 0. The regions that it reaches
     /// say at once what they have spent.
     ///

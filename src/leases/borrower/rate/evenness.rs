@@ -24,7 +24,7 @@ impl Planner<'_> {
         self.even_lease().map(|_| self.uneven_until())
     }
 
-    fn uneven_until(&self) -> Micros {
+    pub(super) fn uneven_until(&self) -> Micros {
         self.o.last_demand.max(self.o.exchange.requested_at()) + UNEVEN_FOR
     }
 
@@ -42,7 +42,9 @@ impl Planner<'_> {
         let (even, empty) = (in_all.mul_div(self.burst.0, all.0), self.burst - self.spare());
         let (low, high) = UNEVEN_PERCENT;
         let least = o.largest_cost.min(all.percent(high)).max(all.percent(low)).max(RECORD_ERROR_MAX);
-        if (self.spare() - even).max(even - self.spare()) <= least.max(self.rate.during(LATE_MAX)) {
+        // What the reserve's rate has added to an idle lease makes up for the refill that it will lose.
+        let extra = s.share.rate.during(s.now + UNEVEN_FOR - self.uneven_until());
+        if (self.spare() - extra - even).max(even - self.spare()) <= least.max(self.rate.during(LATE_MAX)) {
             return None;
         }
         let is_emptier = self.spare() < even;

@@ -1,0 +1,62 @@
+//! A retry passes at its time, whatever other regions owe or keep.
+
+use crate::support::*;
+use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate::quota::policy::OnPartition;
+use quorate::quota::verdict::Reason;
+
+/// Asks for a cost that is denied, and again after the whole seconds of `Retry-After`.
+fn retry(cases: &mut Cases, sim: &mut Script, region: usize, cost: i64) {
+    let denial = ask(sim, region, cost);
+    assert!(!denial.allowed, "{denial:?}");
+    let seconds = denial.retry_after.expect("a retry").ceil_seconds();
+    idle(sim, s(seconds));
+    let again = ask(sim, region, cost);
+    cases.check(again.allowed, format!("a cost of {cost} after {seconds} s: {:?}", again.retry_after));
+}
+
+#[test]
+fn a_kept_part_refills_at_its_own_rate() {
+    let mut cases = Cases::default();
+    for (per_minute, burst) in [(1, 5), (6, 5), (30, 20)] {
+        let policy = Policy { on_partition: Some(OnPartition::Keep), ..strict(per_minute, Minute, burst) };
+        let mut sim = start(&waiting(s(1), reserving(0, policy)), &apart(2, 50), 1);
+        assert!(ask(&sim, 1, 1).allowed && ask(&sim, 1, -1).allowed);
+        idle(&mut sim, s(1));
+        assert!(ask(&sim, 0, burst as i64 / 4).allowed);
+        retry(&mut cases, &mut sim, 0, burst as i64);
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_debt_of_slots_ends_when_enough_of_them_have_freed() {
+    let (per, algorithm) = (Period::Length { seconds: 60 }, Algorithm::SlidingLog);
+    let policy = Script::policy(Limit::Quota(Quota { quota: 100, per, algorithm })).as_written();
+    let mut sim = three(&waiting(s(1), reserving(0, policy)));
+    assert!(ask(&sim, 0, 60).allowed && ask(&sim, 2, 30).allowed);
+    for (region, cost) in [(0, 99), (1, 99)] {
+        idle(&mut sim, s(10));
+        sim.report(region, Tokens::whole(cost));
+    }
+    idle(&mut sim, s(3));
+    // The second charge slides out 47 s from now, and the last one 10 s later.
+    let retries = [0, 2].map(|region| ask(&sim, region, 0).retry_after.expect("a debt"));
+    assert!(retries.iter().all(|retry| (s(47)..s(51)).contains(retry)), "{retries:?}");
+    idle(&mut sim, retries[0].max(retries[1]));
+    assert_eq!([0, 2].map(|region| ask(&sim, region, 0).reason), [Reason::Ok; 2]);
+}
+
+#[test]
+fn a_small_request_does_not_take_the_place_of_a_denied_one() {
+    let mut cases = Cases::default();
+    for pause in [0, 30, 200] {
+        let mut sim = three(&waiting(s(0), hourly_quota(1_000)));
+        assert_eq!(ask(&sim, 1, 900).reason, Reason::NoLease);
+        idle(&mut sim, ms(pause));
+        assert!(ask(&sim, 1, 1).allowed);
+        idle(&mut sim, s(1));
+        cases.check(ask(&sim, 1, 900).allowed, format!("a small request after {pause} ms"));
+    }
+    cases.assert_all_met();
+}

@@ -1,0 +1,66 @@
+//! Tells the limiter of other regions' debts, and of the credit that debts have closed.
+
+use super::pace::ROUND_MAX;
+use super::region::Region;
+use super::spec::Specs;
+use crate::clock;
+use crate::pool::{Pool, UncoveredDebt};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::raft::{Changes, Log};
+use crate::store::RegionStore;
+use std::collections::{BTreeSet, HashMap};
+
+/// The limiter follows a debt that refill pays. One of slots falls in steps, so it is read again at each.
+#[derive(Debug, Default)]
+pub(super) struct Debts {
+    /// On the daemon's clock. Both have the same entries.
+    steps: BTreeSet<(Micros, BucketId)>,
+    step_of: HashMap<BucketId, Micros>,
+}
+
+impl Debts {
+    /// Call this after records or policies have changed.
+    pub(super) fn follow(&mut self, region: &Region<impl Log, impl RegionStore>, changes: &Changes) {
+        let pool = region.pool();
+        let mut publish = |bucket| self.publish(region, &pool, bucket);
+        // An acknowledgement gives the pool what a region's reserve has shrunk by, which may cover a debt.
+        if changes.everything || changes.policies || changes.acknowledged {
+            region.core().pool().debts().buckets().into_iter().for_each(&mut publish);
+        }
+        if changes.everything {
+            pool.ledgers().buckets_in_debt().for_each(publish);
+        } else {
+            changes.records.iter().for_each(|(_, bucket)| publish(*bucket));
+        }
+    }
+
+    /// Reads the debts again of which slots have freed.
+    pub(super) fn renew(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) {
+        let due = self.steps.iter().take_while(|(at, _)| *at <= now).take(ROUND_MAX);
+        for bucket in Vec::from_iter(due.map(|(_, bucket)| *bucket)) {
+            self.publish(region, &region.pool(), bucket);
+        }
+    }
+
+    fn publish(&mut self, region: &Region<impl Log, impl RegionStore>, pool: &Pool, bucket: BucketId) {
+        if let Some(at) = self.step_of.remove(&bucket) {
+            self.steps.remove(&(at, bucket));
+        }
+        let Some(me) = region.id() else { return };
+        let (debts, now) = (region.core().pool().debts(), clock::now());
+        let (policy, raft_time) = (pool.ledgers().policy_of(bucket), region.raft_time(pool, now));
+        let with_closed_credit = |debt: UncoveredDebt| {
+            let lasts = pool.closes_credit(bucket, raft_time, debts.closes_credit(&bucket))?;
+            let spec = Specs::new(region).of_policy(policy?, bucket, pool.ledgers().window(bucket))?;
+            Some(UncoveredDebt { closed_credit: spec.credit, lasts: lasts.max(debt.lasts), ..debt })
+        };
+        let debt = pool.uncovered_debt(me, bucket, raft_time);
+        debts.set(bucket, with_closed_credit(debt.unwrap_or_default()).or(debt));
+        let prospect = debt.and(policy).and_then(|policy| pool.slot_prospect(policy, bucket, raft_time, me));
+        if let Some((step, _)) = prospect.and_then(|prospect| prospect.elsewhere.steps().next()) {
+            self.step_of.insert(bucket, now + step);
+            self.steps.insert((now + step, bucket));
+        }
+    }
+}
