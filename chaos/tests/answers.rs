@@ -45,7 +45,7 @@ fn real(layout: &str, seed: u64) -> History {
     serde_json::from_slice(&history).expect("a history")
 }
 
-/// At `most` this percentage of the histories has an untrue answer. Lower it with each mend.
+/// At `most` this many of a thousand histories have an untrue answer. Lower it with each mend.
 fn assert_only_open_classes(most: usize, runs: impl IntoIterator<Item = (u64, History)>) {
     let mut survey = Survey::new(1);
     for (seed, history) in runs {
@@ -58,36 +58,36 @@ fn assert_only_open_classes(most: usize, runs: impl IntoIterator<Item = (u64, Hi
     let new = BTreeSet::from_iter(survey.classes().into_keys().filter(|class| !is_open(class)));
     assert!(new.is_empty(), "not listed: {new:?}");
     let [untrue, all] = [survey.untrue, survey.histories].map(|counts| counts.iter().sum::<usize>());
-    assert!(untrue * 100 <= all * most, "{untrue} of {all} histories have an untrue answer");
+    assert!(untrue * 1_000 <= all * most, "{untrue} of {all} histories have an untrue answer");
 }
 
 #[test]
 fn only_the_open_classes_of_answers_are_untrue() {
     let threads = SEEDS.map(|seed| (seed, std::thread::spawn(move || simulated(seed))));
-    assert_only_open_classes(3, threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
+    assert_only_open_classes(10, threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
 }
 
 #[test]
 fn at_length_in_ten_thousand_simulated_histories() {
-    assert_only_open_classes(1, (1..=100).map(|seed| (seed, simulated(seed))));
+    assert_only_open_classes(2, (1..=100).map(|seed| (seed, simulated(seed))));
 }
 
 #[test]
 fn at_length_on_redis_with_faults() {
-    assert_only_open_classes(8, [(1, real("redis", 1))]);
+    assert_only_open_classes(80, [(1, real("redis", 1))]);
 }
 
 #[test]
 fn at_length_on_redis_without_a_fault() {
-    assert_only_open_classes(8, [(2, real("redis", 2))]);
+    assert_only_open_classes(80, [(2, real("redis", 2))]);
 }
 
 #[test]
 fn at_length_with_replicas_and_faults() {
-    assert_only_open_classes(8, [(3, real("replicas", 3))]);
+    assert_only_open_classes(80, [(3, real("replicas", 3))]);
 }
 
 #[test]
 fn at_length_on_the_embedded_store() {
-    assert_only_open_classes(8, [(4, real("embedded", 4))]);
+    assert_only_open_classes(80, [(4, real("embedded", 4))]);
 }

@@ -208,9 +208,7 @@ impl Borrower {
 
     /// A denied caller stays queued until a lease request has left for it, which may have to wait its turn.
     fn with_retry<'a>(&self, s: &Situation<'a>) -> Situation<'a> {
-        let is_unasked =
-            |retry: &Retry| s.queued == Tokens::ZERO && self.exchange.is_after_request(retry.denied_at);
-        match self.retry(s.now).filter(is_unasked) {
+        match self.retry(s.now).filter(|retry| s.queued == Tokens::ZERO && !retry.is_asked_for) {
             Some(Retry { cost, .. }) if cost > s.level => {
                 Situation { queued: cost, denied: cost, queued_max: cost, ..*s }
             }
@@ -258,6 +256,7 @@ impl Borrower {
             (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
             if s.denied.is_positive() {
                 denials.last_request = Some((self.demand.last(), s.scale().down(s.queued_max)));
+                denials.has_asked = false;
             }
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
@@ -290,6 +289,7 @@ impl Borrower {
     /// Earlier requests whose tokens may be lost go before it.
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
         (self.chore, self.doubts_level) = (None, false);
+        self.denials.iter_mut().for_each(|denials| denials.has_asked |= plan.asks_more);
         self.refunds.send(|refund| self.exchange.request(plan, store, refund, context))
     }
 

@@ -50,7 +50,9 @@ pub(super) fn publish(
     };
     let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(is_felt);
     let moved = withheld.map(|withheld| pool.moved_of_customers(withheld.at, moving_at)).unwrap_or_default();
-    let all = listed.map(|of| (of.id, of.tokens, of.whole)).chain(moved);
+    // The limiter takes a token bucket's part of its burst, which is without the overshoot.
+    let burst = |id| pool.division(id).filter(|of| of.rate.is_positive()).map(|of| of.burst);
+    let all = listed.map(|of| (of.id, of.tokens, burst(of.id).unwrap_or(of.whole))).chain(moved);
     let all = all.map(|(id, tokens, whole)| (id, part(tokens, whole)));
     let withheld = all.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
     // From here on, the usage of the lost data counts as being elsewhere.

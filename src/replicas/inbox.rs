@@ -175,7 +175,9 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             demand.add_sample(&sample);
         }
         let seen_at = seen_at - shared.ahead_of_store.0;
-        if seen_at >= demand.level().1 {
+        // Of two levels of one moment, the lower is likely to be the later.
+        let (known, known_at) = demand.level();
+        if (seen_at, known) >= (known_at, level) {
             demand.set_level(level, seen_at);
         }
         let before = demand.waiting();

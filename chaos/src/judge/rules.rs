@@ -373,7 +373,9 @@ impl<'a> Case<'a> {
             Kind::Bucket => self.times_to_refill(next),
             Kind::Quota if self.said.reason != Reason::Withheld => (self.window_left(), self.window_left()),
             Kind::Sliding | Kind::Permits if self.is_exact() && !self.missing.is_positive() => {
-                let soonest = self.most.time_to_fit(next).filter(|_| self.books.bucket.kind == Kind::Sliding);
+                // A `remaining` that is too high is a breach of its own, where it is not allowed.
+                let is_known = self.books.bucket.kind == Kind::Sliding && next - ONE <= self.most.left();
+                let soonest = self.most.time_to_fit(next).filter(|_| is_known);
                 (soonest, self.least.time_to_fit(next + self.reserves).filter(|time| time.is_positive()))
             }
             _ => return None,

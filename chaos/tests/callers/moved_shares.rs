@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use quorate::quota::policy::Mode;
+use quorate::quota::verdict::Reason;
 
 fn split(policy: Policy) -> Policy {
     Policy { mode: Mode::Split, ..policy }
@@ -40,4 +41,13 @@ fn another_size_withholds_nothing() {
     for after in [split(strict(900, Hour, 1_800)), split(strict(90, Hour, 900))] {
         assert_eq!(after_change(&before, &after).withheld(), None, "{}", name(&after));
     }
+}
+
+#[test]
+fn an_unused_approximate_bucket_says_that_its_whole_burst_is_withheld() {
+    let pooled = reserving(0, approximate(4, Hour, 4));
+    let mut sim = three(&split(pooled.clone()));
+    sim.change_policy(pooled);
+    idle(&mut sim, s(18));
+    assert_eq!(ask(&sim, 2, 4).reason, Reason::Withheld);
 }

@@ -18,6 +18,8 @@ pub(super) struct Denials {
     pub(super) last_at: Micros,
     /// When that request came, and its cost. `None` once it may have been repeated.
     pub(super) last_request: Option<(Micros, Tokens)>,
+    /// Whether a lease request has asked for more since.
+    pub(super) has_asked: bool,
     /// When requests last resumed after a lull.
     pub(super) resumed_at: Micros,
     streak: Streak,
@@ -27,7 +29,7 @@ pub(super) struct Denials {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retry {
-    pub(super) denied_at: Micros,
+    pub(super) is_asked_for: bool,
     pub(super) cost: Tokens,
     pub(super) until: Micros,
 }
@@ -47,7 +49,7 @@ struct Streak {
 impl Default for Denials {
     fn default() -> Self {
         let (since, last_at, last_request, resumed_at, streak) = Default::default();
-        Self { since, last_at, last_request, resumed_at, streak, required: INSISTING_FOR }
+        Self { since, last_at, last_request, has_asked: false, resumed_at, streak, required: INSISTING_FOR }
     }
 }
 
@@ -81,7 +83,8 @@ impl Denials {
     /// The denied caller who is expected back.
     pub(super) fn retry(&self, now: Micros) -> Option<Retry> {
         let (denied_at, cost) = self.last_request.filter(|(_, cost)| cost.is_positive())?;
-        Some(Retry { denied_at, cost, until: denied_at + BACK_WITHIN }).filter(|retry| now < retry.until)
+        let until = denied_at + BACK_WITHIN;
+        (now < until).then_some(Retry { is_asked_for: self.has_asked, cost, until })
     }
 
     /// The cost of callers that keep coming back, and would use all the refill that they could get.

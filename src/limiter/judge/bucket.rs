@@ -91,6 +91,7 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
         Some(kept) => Growth::Both(Box::new([rate_of(refill), rate_of(kept)])),
         None => rate_of(refill),
     };
+    let after = Growth::Both(Box::new([after, Growth::After(until_even(line, sight, own, level))]));
     let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));
     let Some(turn) = sight.news.and_then(turn) else { return after };
     let overdraft = policy.share.overdraft;
@@ -101,6 +102,15 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
         handover: Turn::handover(sight.lease_time),
         after: [Growth::Rate(own, Micros::ZERO), after],
     }))
+}
+
+/// Until the region's lease is evened out, the rest of the bucket refills only as far as it has room. This is
+/// for how long that keeps the cost from fitting.
+fn until_even(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Micros {
+    let Some(reach) = sight.reach() else { return Micros::ZERO };
+    let level = level + reach.room(own.cap - line.policy.shape.cap, sight.last_request);
+    let time = Refill { level, cap: Tokens::MAX, ..own }.time_for(line.cost_to_judge());
+    time.unwrap_or_default().min(UNEVEN_FOR)
 }
 
 /// Under `keep`, the empty burst of a kept part stays in the region, and has only that part's refill. This is

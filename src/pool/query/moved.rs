@@ -9,6 +9,7 @@ use crate::pool::entry::{REFILLS_MOVED_SHARES, RegionId};
 use crate::pool::policies::PolicyView;
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
+use crate::quota::bucket::KEEP_MARGIN;
 use crate::quota::lease_times::LEASE_MAX;
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, Mode, Policy};
@@ -45,7 +46,8 @@ impl Pool {
                 moving_at.insert(view.id, now);
             }
             let seen = moving_at.get(&view.id).copied().filter(|seen| *seen >= at);
-            let refilled_for = (now - seen.unwrap_or(at + LEASE_MAX)).or_zero();
+            // A stored bucket gets its new share with its next request, or by expiring.
+            let refilled_for = (now - seen.unwrap_or(at + LEASE_MAX) - KEEP_MARGIN).or_zero();
             let parts = |of: &Division| -> Vec<_> {
                 of.shares.iter().map(|share| (share.rate, share.burst)).chain([of.pool()]).collect()
             };
