@@ -289,7 +289,9 @@ impl Borrower {
     /// Earlier requests whose tokens may be lost go before it.
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
         (self.chore, self.doubts_level) = (None, false);
-        self.denials.iter_mut().for_each(|denials| denials.has_asked |= plan.asks_more);
+        // Each request for a token bucket tells of the demand, by which the pool divides the rate.
+        let asks = plan.asks_more || matches!(plan.hold, Holding::Rate(_));
+        self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
         self.refunds.send(|refund| self.exchange.request(plan, store, refund, context))
     }
 

@@ -130,7 +130,8 @@ impl Books<'_> {
                 .all(|call| call.is_read() || history.agreed_at(call.span.to) <= self.call.span.from)
     }
 
-    /// Whether a fault has just ended. The region's own tokens, which alone it counts, grow with its first lease.
+    /// Whether a fault has just ended. The region's own tokens, which alone it counts, grow with its first
+    /// lease.
     pub fn is_healing(&self) -> bool {
         self.bucket.history.faults_during(self.call.span).any(|fault| fault.span.to <= self.call.span.from)
     }
@@ -142,7 +143,8 @@ impl Books<'_> {
             && faults.any(|fault| (fault.region, fault.trouble) == (self.call.region, Trouble::DataLoss))
     }
 
-    /// A token bucket may lack "the refill of a kept part". A `cost` that needs that part may wait until it is full.
+    /// A token bucket may lack "the refill of a kept part". A `cost` that needs that part may wait until it
+    /// is full.
     pub fn kept_part_fills(&self, cost: Tokens) -> Micros {
         let (size, rate) = self.share_at(self.call.span.to);
         let is_kept = self.bucket.policy.on_partition == Some(OnPartition::Keep) && !self.is_split;
@@ -180,7 +182,8 @@ impl Books<'_> {
         }
     }
 
-    /// Whether a quota's next window is `split`, and leaves the region less than this `cost`. It has no top-up.
+    /// Whether a quota's next window is `split`, and leaves the region less than this `cost`. It has no
+    /// top-up.
     pub fn exceeds_next_share(&self, cost: Tokens) -> bool {
         let (bucket, now) = (self.bucket, self.call.span.to);
         let division = bucket.division_at(now, false);

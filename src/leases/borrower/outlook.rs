@@ -73,9 +73,9 @@ pub(super) struct Advice {
 }
 
 impl Outlook<'_> {
-    /// What the region keeps of its `own` lease, once a lowered limit has only this `whole`. Holders shrink in
-    /// proportion, each by its own view of the `others`. None keeps more than an equal part unless all fit, so
-    /// one request of each is enough.
+    /// What the region keeps of its `own` lease, once a lowered limit has only this `whole`. Holders shrink
+    /// in proportion, each by its own view of the `others`. None keeps more than an equal part unless all
+    /// fit, so one request of each is enough.
     pub(super) fn fitted(&self, own: i64, others: i64, whole: i64) -> i64 {
         let (own, all, whole) = (Tokens(own), Tokens(own) + Tokens(others), Tokens(whole));
         let equal = whole.mul_div(1, i64::try_from(self.s.pool.regions().len()).unwrap_or(i64::MAX));

@@ -64,8 +64,8 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let timers = [
         p.awaits_retry().then_some(o.s.now + SERVED_WITHIN),
         p.report_at(),
-        // A record frees slots later than the store, and may hide their new use until then. Those of a shorter
-        // window are free again by that time.
+        // A record frees slots later than the store, and may hide their new use until then. Those of a
+        // shorter window are free again by that time.
         (p.reuses_slots() && p.view.window > REPORT_WITHIN).then_some(o.s.now + REPORT_WITHIN),
         Some(p.idle_at()),
         p.leave_at(),

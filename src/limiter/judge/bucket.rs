@@ -147,11 +147,14 @@ fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fund
 fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: Refill, debt: UncoveredDebt) -> Funds {
     // Debtors claim the refill of the pool and of all leases, which then take a while to come here.
     let rate = line.policy.pool_rate().max(debt.rate);
-    // The debts within the debtors' credit are paid too, and then their reserves fill.
-    let owed = sight.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
+    // Before the pool has tokens again, the debts within the debtors' credit are paid too, and their reserves
+    // fill.
+    let all_debts = sight.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
     let shares = line.policy.division.iter().flat_map(|division| &division.shares);
     let reserve = shares.map(|share| share.burst).max().unwrap_or_default();
-    let refill = Refill { level: own.level - owed - reserve, rate, cap: Tokens::MAX };
+    let needs_pool = line.cost_to_judge() > own.level.min(line.policy.share.burst);
+    let owed = if needs_pool { all_debts + reserve } else { debt.tokens };
+    let refill = Refill { level: own.level - owed, rate, cap: Tokens::MAX };
     let (growth, level) = (Growth::Rate(refill, sight.lease_time.mul_div(4, 1)), own.level - debt.tokens);
     Funds { here: own.level, sure: -debt.tokens, growth, ..with_level(line, level) }
 }

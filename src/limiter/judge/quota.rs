@@ -44,8 +44,8 @@ pub fn funds(
     funds
 }
 
-/// False if the cost needs a top-up, which ends with its window. Or the policy has changed to `split`, and the
-/// cost exceeds the region's share of the next window.
+/// False if the cost needs a top-up, which ends with its window. Or the policy has changed to `split`, and
+/// the cost exceeds the region's share of the next window.
 fn fits_next_window(line: &Line<'_>) -> bool {
     let (next, size) = (line.policy.shared, line.size() - line.policy.topped_up);
     let share = || match line.policy.pooled {

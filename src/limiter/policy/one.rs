@@ -174,8 +174,8 @@ impl ActivePolicy {
         self.settled_share.cap() + self.settled_pool
     }
 
-    /// The refill of a token bucket's whole pool. The Raft clock is slow too, so the discount for drift counts
-    /// twice.
+    /// The refill of a token bucket's whole pool. The Raft clock is slow too, so the discount for drift
+    /// counts twice.
     pub(in crate::limiter) fn pool_rate(&self) -> Rate {
         self.division.as_ref().map_or(Rate::ZERO, |division| division.pool().0.discount(2 * DRIFT_PPM))
     }

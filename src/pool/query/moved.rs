@@ -31,7 +31,8 @@ impl Pool {
     /// For each token bucket with customers: its id, the tokens that it lacks at cluster time `now`, and its
     /// burst. Only buckets that were in use during the change lack them, so nothing is given back.
     ///
-    /// The pool does not keep when a change has settled. So the caller keeps, by id, when it was last under way.
+    /// The pool does not keep when a change has settled. So the caller keeps, by id, when it was last under
+    /// way.
     #[must_use]
     pub fn moved_of_customers(
         &self,
