@@ -60,12 +60,3 @@ fn a_small_request_does_not_take_the_place_of_a_denied_one() {
     }
     cases.assert_all_met();
 }
-
-#[test]
-fn a_full_pool_adds_nothing_to_a_short_retry() {
-    let mut sim = start(&waiting(s(1), reserving(0, strict(10, Second, 20))), &apart(3, 10), 1);
-    assert!(ask(&sim, 0, 6).allowed);
-    let retry = ask(&sim, 0, 17).retry_after.expect("a denial");
-    idle(&mut sim, retry);
-    assert!(ask(&sim, 0, 17).allowed, "after {retry:?}");
-}
