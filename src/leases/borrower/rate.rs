@@ -564,7 +564,8 @@ impl<'a> Planner<'a> {
         let error_max = self.error_max(IDLE_AFTER);
         match self.promised() {
             Some(promised) => self.o.doubts_level || error(promised) > error_max,
-            // They presume that the last demand has gone on, and would deny for it. Above the rate they claim.
+            // They presume that the last demand has gone on, and would deny for it. Above the rate they
+            // claim.
             None => {
                 self.is_read()
                     && !self.view.is_contended
