@@ -144,11 +144,12 @@ impl Books<'_> {
     }
 
     /// A token bucket may lack "the refill of a kept part". A `cost` that needs that part may wait until it
-    /// is full.
+    /// has enough, at half of the rate.
     pub fn kept_part_fills(&self, cost: Tokens) -> Micros {
         let (size, rate) = self.share_at(self.call.span.to);
         let is_kept = self.bucket.policy.on_partition == Some(OnPartition::Keep) && !self.is_split;
-        let fills = rate.time_for(size).filter(|_| is_kept && cost + self.reserves.burst > size.percent(50));
+        let of_kept = (cost + self.reserves.burst - size.percent(50)).min(size.percent(50));
+        let fills = rate.percent(50).time_for(of_kept).filter(|_| is_kept && of_kept.is_positive());
         fills.unwrap_or_default().percent(105)
     }
 

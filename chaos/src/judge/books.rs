@@ -180,11 +180,16 @@ impl<'a> Books<'a> {
     }
 
     fn is_in_outage(&self, call: &Call) -> bool {
+        // A replica's store stays closed while its member is down.
+        let closes_store = |trouble| match trouble {
+            Trouble::StoreDown | Trouble::DataLoss => true,
+            Trouble::DaemonDown => {
+                call.said(self.bucket.number).is_some_and(|said| said.reason == Reason::StoreUnavailable)
+            }
+            _ => false,
+        };
         let mut faults = self.bucket.history.faults_during(call.span);
-        call.said(self.bucket.number).is_some_and(|said| said.reason == Reason::StoreUnavailable)
-            || faults.any(|fault| {
-                fault.region == call.region && matches!(fault.trouble, Trouble::StoreDown | Trouble::DataLoss)
-            })
+        faults.any(|fault| fault.region == call.region && closes_store(fault.trouble))
     }
 
     /// Whether the region must count this call by now.
