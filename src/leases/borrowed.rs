@@ -274,6 +274,15 @@ impl Borrowed {
         }
     }
 
+    /// Makes the buckets due that have had callers since their last lease request. A region that is cut off
+    /// reports nothing, so call this when it is heard again.
+    pub fn wake_unreported(&mut self, now: Micros) {
+        let unreported = self.iter().filter(|tracked| tracked.borrower.is_used_since_request());
+        for bucket in Vec::from_iter(unreported.map(|tracked| tracked.demand.bucket)) {
+            self.wake(bucket, now);
+        }
+    }
+
     /// Replaces the bucket's due time with `at`, but keeps it after `now`.
     pub fn reschedule(&mut self, bucket: BucketId, at: Micros, now: Micros) {
         self.set_wake(bucket, at.max(now + Micros(1)));

@@ -147,7 +147,7 @@ impl Borrower {
         self.refunds.add(tokens);
     }
 
-    /// Drops the refunds that the pool has not heard of, because a correction replaces what came before it.
+    /// Drops the refunds that the pool has not heard of. A correction, for one, replaces what came before it.
     pub fn drop_refunds(&mut self) {
         self.refunds = Refunds::default();
     }
@@ -172,6 +172,7 @@ impl Borrower {
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
             insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
             retry_cost: self.retry(s.now).map(|retry| retry.cost),
+            least_retry_cost: self.retry(s.now).map(|retry| retry.least_cost),
             busy_for: self
                 .denials
                 .as_ref()
@@ -196,6 +197,9 @@ impl Borrower {
         if advice.plan.is_none() {
             self.chore = None;
         }
+        if advice.drops_refunds {
+            self.drop_refunds();
+        }
         if self.exchange.has_unread_push(s) {
             return self.pace(s, &Advice { plan: None, tokens_may_come: true, ..advice });
         }
@@ -208,7 +212,8 @@ impl Borrower {
 
     /// A denied caller stays queued until a lease request has left for it, which may have to wait its turn.
     fn with_retry<'a>(&self, s: &Situation<'a>) -> Situation<'a> {
-        match self.retry(s.now).filter(|retry| s.queued == Tokens::ZERO && !retry.is_asked_for) {
+        let is_unasked = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
+        match self.retry(s.now).filter(|_| s.queued == Tokens::ZERO && is_unasked) {
             Some(Retry { cost, .. }) if cost > s.level => {
                 Situation { queued: cost, denied: cost, queued_max: cost, ..*s }
             }
@@ -230,7 +235,7 @@ impl Borrower {
         let gap = if self.exchange.has_just_left(s) { CROWD_GAP } else { WAITING_GAP };
         let poll = must_look.then_some(s.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
-        // No event tells that the region is heard again, or what waiting requests have spent.
+        // No event tells that a refund was lost on its way, or what waiting requests have spent.
         let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
         let later = is_open.then_some(s.now + outlook::REPORT_WITHIN);
         let retry = self.retry(s.now).filter(|_| s.kind == Kind::Quota).map(|retry| retry.until);
@@ -255,8 +260,11 @@ impl Borrower {
             let denials = self.denials.get_or_insert_default();
             (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
             if s.denied.is_positive() {
-                denials.last_request = Some((self.demand.last(), s.scale().down(s.queued_max)));
-                denials.has_asked = false;
+                denials.expect_retry(
+                    self.demand.last(),
+                    s.scale().down(s.queued_max),
+                    s.scale().down(s.denied),
+                );
             }
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
@@ -352,6 +360,12 @@ impl Borrower {
     #[must_use]
     pub fn last_demand(&self) -> Micros {
         self.demand.last()
+    }
+
+    /// Whether callers have come since the last lease request.
+    #[must_use]
+    pub fn is_used_since_request(&self) -> bool {
+        self.exchange.is_after_request(self.demand.last())
     }
 
     fn last_use(&self) -> Micros {

@@ -34,11 +34,24 @@ pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withhe
     Some(Withheld { at, parts: region.pool().withheld(at) })
 }
 
-/// For `moving_at`, see [`Pool::moved_of_customers`].
+/// The pool does not keep when a change has settled. This has, by policy id, the last cluster time at which
+/// the lease loop saw its shares move.
+#[derive(Debug, Default)]
+pub(super) struct Moves(BTreeMap<u32, Micros>);
+
+impl Moves {
+    /// See [`Pool::moved_of_customers`].
+    fn lacking(&mut self, pool: &Pool, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
+        self.0.retain(|id, _| pool.division(*id).is_some());
+        self.0.extend(pool.moving_of_customers().map(|id| (id, now)));
+        pool.moved_of_customers(now, &self.0)
+    }
+}
+
 pub(super) fn publish(
     region: &Region<impl Log, impl RegionStore>,
     withheld: Option<&Withheld>,
-    moving_at: &mut BTreeMap<u32, Micros>,
+    moves: &mut Moves,
     now: Micros,
 ) {
     let (Some(me), Some(session)) = (region.id(), region.session()) else { return };
@@ -49,7 +62,7 @@ pub(super) fn publish(
             || !part.causes.iter().all(is_elsewhere)
     };
     let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(is_felt);
-    let moved = withheld.map(|withheld| pool.moved_of_customers(withheld.at, moving_at)).unwrap_or_default();
+    let moved = withheld.map(|withheld| moves.lacking(&pool, withheld.at)).unwrap_or_default();
     // The limiter takes a token bucket's part of its burst, which is without the overshoot.
     let burst = |id| pool.division(id).filter(|of| of.rate.is_positive()).map(|of| of.burst);
     let all = listed.map(|of| (of.id, of.tokens, burst(of.id).unwrap_or(of.whole))).chain(moved);

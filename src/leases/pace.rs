@@ -1,6 +1,7 @@
 //! How much the lease loop does at a time, and how soon it tries again.
 
 use crate::quota::amount::Micros;
+use crate::quota::lease_times::LOOP_PAUSE_MAX;
 
 /// The least time between rounds, so that concurrent demand shares a proposal.
 pub(super) const ROUND_GAP: Micros = Micros::millis(10);
@@ -9,7 +10,7 @@ pub(super) const ROUND_MAX: usize = 512;
 /// The most buckets per store call, because the store serves no requests during the call.
 pub(super) const BATCH: usize = 64;
 /// The retry interval for an operation that has not taken effect.
-pub(super) const RETRY_INTERVAL: Micros = Micros::millis(500);
+pub(super) const RETRY_INTERVAL: Micros = LOOP_PAUSE_MAX;
 /// The retry interval for a failed prepare or install.
 pub(super) const RETRY_STORE: Micros = Micros::millis(20);
 

@@ -11,7 +11,7 @@ use super::handover::{LastRenewals, Resumption};
 use super::install::{self, Installer};
 use super::leader::Leader;
 use super::liveness::Renewals;
-use super::losses;
+use super::losses::{self, Moves};
 use super::memory::LedgerMemory;
 use super::offer::Offer;
 use super::overuse::Overuse;
@@ -36,7 +36,7 @@ use crate::raft::{Changes, Log};
 use crate::store::link::UNATTENDED_MAX;
 use crate::store::{RegionStore, Session};
 use crate::telemetry::metrics::InvariantCheck;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,8 +94,7 @@ pub struct LeaseLoop<L, S> {
     /// When the region last had no policies, because the cluster was not founded or had not added it.
     unfounded: Last,
     losses: Last,
-    /// By policy id: the last cluster time at which its shares were moving.
-    moving_at: BTreeMap<u32, Micros>,
+    moves: Moves,
     debts: Debts,
     /// What the region's data lacked at the last look.
     gaps: Option<Gaps>,
@@ -138,7 +137,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             giving_back: GivingBack::default(),
             unfounded: Last::default(),
             losses: Last::default(),
-            moving_at: BTreeMap::new(),
+            moves: Moves::default(),
             debts: Debts::default(),
             gaps: None,
             handed_back: Last::default(),
@@ -305,7 +304,11 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             self.unfounded.set(now);
             self.proposals.contact().forget_slowness();
         }
-        faults.set_cut_off(self.is_cut_off(now));
+        let is_cut_off = self.is_cut_off(now);
+        if faults.is_cut_off() && !is_cut_off {
+            self.borrowed.wake_unreported(now);
+        }
+        faults.set_cut_off(is_cut_off);
         if self.proposals.contact().finds_late(now) {
             faults.note_slowness();
         }
@@ -331,7 +334,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if is_stale || !self.losses.is_within(losses::interval(core), now) {
             self.losses.set(now);
             let withheld = losses::look(&self.region);
-            losses::publish(&self.region, withheld.as_ref(), &mut self.moving_at, now);
+            losses::publish(&self.region, withheld.as_ref(), &mut self.moves, now);
             if let Some(op) = self.giving_back.next(&self.region, withheld.as_ref(), now) {
                 self.proposals.send(&self.region, Round::of(vec![op]));
             }
@@ -423,7 +426,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);
-        losses::publish(&self.region, losses::look(&self.region).as_ref(), &mut self.moving_at, clock::now());
+        losses::publish(&self.region, losses::look(&self.region).as_ref(), &mut self.moves, clock::now());
         self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
         self.liveness.restart();
         // Another daemon had the store in between, so this one knows no more of it than after a restart.

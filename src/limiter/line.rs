@@ -176,7 +176,7 @@ impl<'a> Line<'a> {
             // The store has counted the credit as part of the allowance.
             ChargeOutcome::Count(got) => Stored {
                 fits: got.fits,
-                level: Tokens::whole(got.remaining.saturating_add(self.must_leave().floor())),
+                level: Tokens::whole(got.remaining.saturating_add(self.must_leave().floor().min(0))),
                 next_free: got.reset,
                 until_fits: got.wait,
                 in_use: Tokens::whole(got.used),

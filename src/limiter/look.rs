@@ -125,7 +125,8 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> Losses {
         Kind::TokenBucket => faults.lack_of(shape, initial, now),
         _ => Tokens::ZERO,
     };
-    let capped = policy.count.map(|(_, span)| policy.allowance(span)).filter(|of| now < of.capped_until);
+    let capped = policy.initial.and(policy.count).map(|(_, span)| policy.allowance(span));
+    let capped = capped.filter(|of| now < of.capped_until);
     let unmoved = capped.map_or(Tokens::ZERO, |allowance| Tokens::whole(allowance.limit - allowance.cap));
     Losses {
         part: faults.losses().withheld.get(&policy.id).copied(),

@@ -28,7 +28,8 @@ pub(super) struct Gift {
     pub(super) at: Micros,
     /// The pool has each of these regions' reserves, in the windows that began by its time.
     pub(super) reserves: Vec<(RegionId, Micros)>,
-    /// For buckets with usage: what lost stores had been allotted, less what they had used.
+    /// For buckets with usage: what lost stores had been allotted, less what they had used. Negative too for
+    /// those that a correction has filled.
     pub(super) unused: BTreeMap<BucketId, Tokens>,
 }
 

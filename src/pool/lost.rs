@@ -18,8 +18,9 @@ use std::collections::BTreeMap;
 pub(super) struct LostAllotments {
     /// By policy id, so that telling what is withheld needs no scan of the ledgers.
     worst: BTreeMap<u32, Worst>,
-    /// What the records showed as spent or returned of the lost reserves. Only for buckets with a ledger.
-    spent_reserves: LedgerMap<Tokens>,
+    /// What a bucket does not lack of the withheld tokens: its records showed them as spent or returned, or a
+    /// correction has made up for them. Only for buckets with a ledger.
+    not_lacking: LedgerMap<Tokens>,
 }
 
 /// The bucket that lacks the largest part of its quota.
@@ -42,14 +43,25 @@ impl LostAllotments {
         self.worst.get(&policy).is_some_and(|worst| now < worst.until)
     }
 
-    /// What a bucket's lost reserves are known not to have held.
-    pub(super) fn spent_reserves(&self, bucket: BucketId) -> Tokens {
-        self.spent_reserves.get(&bucket).copied().unwrap_or_default()
+    pub(super) fn not_lacking(&self, bucket: BucketId) -> Tokens {
+        self.not_lacking.get(&bucket).copied().unwrap_or_default()
+    }
+
+    pub(super) fn all_not_lacking(&self) -> impl Iterator<Item = (BucketId, Tokens)> {
+        self.not_lacking.iter().map(|(bucket, tokens)| (*bucket, *tokens))
+    }
+
+    pub(super) fn add_not_lacking(&mut self, bucket: BucketId, tokens: Tokens) {
+        if tokens.is_positive()
+            && let Some(all) = self.not_lacking.get_or_insert_with(bucket, Tokens::default)
+        {
+            *all += tokens;
+        }
     }
 
     /// Call this when a ledger is dropped.
     pub(super) fn forget(&mut self, bucket: &BucketId) {
-        self.spent_reserves.remove(bucket);
+        self.not_lacking.remove(bucket);
     }
 }
 
@@ -85,12 +97,7 @@ impl Ledgers {
     fn note_spent_reserves(&mut self, region: RegionId, is_budget: impl Fn(u32) -> bool) {
         for (bucket, ledger) in self.buckets.iter().filter(|(_, ledger)| is_budget(ledger.policy)) {
             let Some(record) = ledger.record(region) else { continue };
-            let spent = record.reserve() - record.balance().or_zero();
-            if spent.is_positive()
-                && let Some(all) = self.lost.spent_reserves.get_or_insert_with(*bucket, Tokens::default)
-            {
-                *all += spent;
-            }
+            self.lost.add_not_lacking(*bucket, record.reserve() - record.balance().or_zero());
         }
     }
 

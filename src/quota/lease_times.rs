@@ -33,6 +33,10 @@ pub const IDLE_AFTER: Micros = Micros::seconds(5);
 /// Regions take turns with a token bucket only if it refills a request within this time. A slower lease would
 /// be idle, and go back, before it has one.
 pub const TURNS_WITHIN: Micros = IDLE_AFTER;
+/// The longest that the lease loop sleeps.
+pub const LOOP_PAUSE_MAX: Micros = Micros::millis(500);
+/// How often a member publishes to its replicas.
+pub const PUBLISH_EVERY: Micros = Micros::seconds(1);
 /// The longest `ttl` of strict permits. Their leases last a little more than twice as long.
 pub const LEASED_TTL_MAX: Micros = Micros::seconds(300);
 /// The longest lease of permits.

@@ -251,6 +251,9 @@ impl OnStoreFailure {
     }
 }
 
+/// The part of a pool that all regions together may keep under [`OnPartition::Keep`], if several serve.
+pub const KEPT_PERCENT: i64 = 50;
+
 /// What a region has of a pooled limit while it reaches no majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnPartition {

@@ -14,6 +14,7 @@ use crate::pool::{Details, Reach, Resize, SlotProspect, Turn};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
+use crate::quota::lease_times::PUBLISH_EVERY;
 use crate::store::WindowPast;
 use crate::store::accounts::OpenRequest;
 use crate::telemetry::metrics::{Outcomes, UnmatchedKind};
@@ -25,7 +26,7 @@ use std::collections::HashMap;
 /// The first byte of every message.
 const FORMAT: u8 = 1;
 /// How often the member publishes, and how often a replica reads that and sends its status.
-pub(super) const PERIOD: Micros = Micros::seconds(1);
+pub(super) const PERIOD: Micros = PUBLISH_EVERY;
 /// Replicas count as cut off once their member has not published for this long.
 pub(super) const SILENT_AFTER: Micros = Micros::millis(1_500);
 

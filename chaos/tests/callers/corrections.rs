@@ -1,6 +1,7 @@
 //! After a correction, regions admit the stated amount and never more.
 
 use crate::support::*;
+use quorate::quota::verdict::Reason;
 
 fn set_left(sim: &mut Script, left: usize) {
     sim.set_left(Tokens::whole(left as i64)).expect("a quota");
@@ -98,4 +99,17 @@ fn a_lease_that_follows_a_correction_costs_only_what_is_spent() {
         cases.check(seen.iter().all(|seen| *seen >= least), format!("{requests} at -{before} ms: {seen:?}"));
     }
     cases.assert_all_met();
+}
+
+#[test]
+fn nothing_is_withheld_of_an_amount_that_was_set_after_data_loss() {
+    let mut sim = three(&waiting(s(1), reserving(30, hourly_quota(100))));
+    sim.lose_data(1);
+    idle(&mut sim, s(15));
+    set_left(&mut sim, 50);
+    idle(&mut sim, s(2));
+    assert_eq!(ask(&sim, 0, 51).reason, Reason::OverLimit);
+    sim.give_back();
+    idle(&mut sim, s(2));
+    assert_eq!(admit_all(&mut sim, 0, 20), 50);
 }

@@ -61,3 +61,18 @@ fn a_tenant_within_its_rate_is_not_over_its_limit_while_its_lost_lease_lasts() {
     assert!(denied > 0, "the lost lease is missed");
     assert_eq!(over_limit, 0, "of {denied} denials");
 }
+
+#[test]
+fn a_reserve_that_was_returned_before_the_loss_is_not_given_back() {
+    let mut sim =
+        three(&Policy { keeps_usage: Some(s(3_600)), ..waiting(s(0), reserving(30, hourly_quota(100))) });
+    // Its lease request draws all reserves, and it never comes back.
+    assert!(!ask(&sim, 1, 100).allowed);
+    idle(&mut sim, s(15));
+    sim.lose_data(2);
+    idle(&mut sim, s(15));
+    sim.give_back();
+    sim.report(0, Tokens::whole(40));
+    idle(&mut sim, s(5));
+    assert_eq!(sim.remaining(0), Some(60));
+}

@@ -60,3 +60,16 @@ fn a_small_request_does_not_take_the_place_of_a_denied_one() {
     }
     cases.assert_all_met();
 }
+
+#[test]
+fn a_cost_that_cannot_pass_does_not_hide_a_smaller_one() {
+    let mut sim = three(&waiting(s(0), reserving(0, hourly_quota(100))));
+    assert_eq!(ask(&sim, 1, 95).reason, Reason::NoLease);
+    idle(&mut sim, s(1));
+    assert!(ask(&sim, 1, 95).allowed);
+    idle(&mut sim, s(3));
+    // The lease loop learns of these together.
+    assert_eq!([99, 6, 5].map(|cost| ask(&sim, 1, cost).reason)[2], Reason::NoLease);
+    idle(&mut sim, s(1));
+    assert!(ask(&sim, 1, 5).allowed);
+}

@@ -16,8 +16,8 @@ pub(super) struct Denials {
     pub(super) since: Option<Micros>,
     /// When it last denied one.
     pub(super) last_at: Micros,
-    /// When that request came, and its cost. `None` once it may have been repeated.
-    pub(super) last_request: Option<(Micros, Tokens)>,
+    /// That request. `None` once it may have been repeated.
+    retry: Option<Retry>,
     /// Whether a lease request has asked for more since.
     pub(super) has_asked: bool,
     /// When requests last resumed after a lull.
@@ -29,8 +29,9 @@ pub(super) struct Denials {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retry {
-    pub(super) is_asked_for: bool,
     pub(super) cost: Tokens,
+    /// The least that a retry may cost. Of requests that were denied together, only the largest is known.
+    pub(super) least_cost: Tokens,
     pub(super) until: Micros,
 }
 
@@ -48,8 +49,8 @@ struct Streak {
 
 impl Default for Denials {
     fn default() -> Self {
-        let (since, last_at, last_request, resumed_at, streak) = Default::default();
-        Self { since, last_at, last_request, has_asked: false, resumed_at, streak, required: INSISTING_FOR }
+        let (since, last_at, retry, resumed_at, streak) = Default::default();
+        Self { since, last_at, retry, has_asked: false, resumed_at, streak, required: INSISTING_FOR }
     }
 }
 
@@ -70,6 +71,13 @@ impl Denials {
         self.streak = Streak { count, last_at: at, retry_by, cost, ..self.streak };
     }
 
+    /// Expects the callers back who were denied `at` this time: the largest `cost`, and `all` of them
+    /// together.
+    pub(super) fn expect_retry(&mut self, at: Micros, cost: Tokens, all: Tokens) {
+        let least_cost = if all > cost { Tokens(1) } else { cost };
+        (self.retry, self.has_asked) = (Some(Retry { cost, least_cost, until: at + BACK_WITHIN }), false);
+    }
+
     /// Notes that the callers have a turn, and need not be back before `retry_by`.
     pub(super) fn await_turn(&mut self, retry_by: Micros) {
         (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
@@ -77,14 +85,12 @@ impl Denials {
 
     /// Notes requests of at most this cost. One that is as large as the last denied one may be its retry.
     pub(super) fn note_request(&mut self, largest: Tokens) {
-        self.last_request.take_if(|(_, cost)| largest >= *cost);
+        self.retry.take_if(|retry| largest >= retry.cost);
     }
 
     /// The denied caller who is expected back.
     pub(super) fn retry(&self, now: Micros) -> Option<Retry> {
-        let (denied_at, cost) = self.last_request.filter(|(_, cost)| cost.is_positive())?;
-        let until = denied_at + BACK_WITHIN;
-        (now < until).then_some(Retry { is_asked_for: self.has_asked, cost, until })
+        self.retry.filter(|retry| retry.cost.is_positive() && now < retry.until)
     }
 
     /// The cost of callers that keep coming back, and would use all the refill that they could get.

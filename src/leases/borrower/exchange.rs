@@ -3,7 +3,7 @@
 //! The global bound depends on this file. A request reports what the store may still use, and no deadline
 //! counts from later than the request that earned it.
 
-use super::types::{Holding, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
+use super::types::{Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
 use crate::bugs::{Bug, planted};
 use crate::pool::{
     LeaseRecord, LeaseRequest, Op, RateRequest, RateTerms, SlotRequest, Tenure, WindowLeaseRequest,
@@ -52,8 +52,9 @@ pub(super) struct Exchange {
 struct Sent {
     /// The store's clock before the request was sent.
     store_time: Micros,
-    /// The reserve that its level includes, and the credit that it leaves out.
-    reserve: (Tokens, Tokens),
+    /// Its level includes the reserve, and leaves out the credit.
+    reserve: Tokens,
+    credit: Tokens,
     want: Tokens,
     /// The cost of the callers that waited when the request left.
     waiting: Tokens,
@@ -157,7 +158,7 @@ impl Exchange {
 
     /// Whether the region's reserve or credit has another size than at its last request.
     pub(super) fn is_resized(&self, s: &Situation<'_>) -> bool {
-        self.sent.is_some_and(|sent| sent.reserve != (s.share.burst, s.credit))
+        self.sent.is_some_and(|sent| (sent.reserve, sent.credit) != (s.share.burst, s.credit))
     }
 
     pub(super) fn requested_at(&self) -> Micros {
@@ -171,6 +172,11 @@ impl Exchange {
 
     pub(super) fn unanswered(&self) -> Option<u64> {
         self.is_in_flight.then_some(self.seq)
+    }
+
+    /// The cost of the callers that waited for the newest request, once that is answered.
+    pub(super) fn awaited(&self) -> Tokens {
+        self.sent.filter(|_| !self.is_in_flight).map_or(Tokens::ZERO, |sent| sent.waiting)
     }
 
     pub(super) fn is_answered(&self, seq: u64) -> bool {
@@ -223,10 +229,11 @@ impl Exchange {
     }
 
     /// Whether the pool still counts what a lost request gave up of a lease or its kept part, and could hear
-    /// of it now. A lease that stays would otherwise be of use to nobody.
+    /// of it now. The lease would otherwise be of use to nobody. Permits count until it ends.
     pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
         let is_lost = self.is_in_flight && !self.awaits_answer(s.now) && s.stamp_age < TIMEOUT_MAX;
-        let counted = || s.pool.lease(s.bucket, s.region).filter(|record| record.stays_in().is_some());
+        let lasts = |record: &&LeaseRecord| record.stays_in().is_some() || s.kind == Kind::Permits;
+        let counted = || s.pool.lease(s.bucket, s.region).filter(lasts);
         let counts_more = |record: &LeaseRecord| {
             s.pool.cluster().held(record).burst > self.held.burst
                 || self.sent.is_some_and(|sent| record.kept.less(sent.kept).is_any())
@@ -354,7 +361,8 @@ impl Exchange {
         self.sent = Some(Sent {
             kept,
             store_time: context.store_now,
-            reserve: (context.share.burst, context.credit),
+            reserve: context.share.burst,
+            credit: context.credit,
             want,
             waiting,
             asks_more,

@@ -15,6 +15,8 @@ const CROWD_GROWTH: i64 = 16;
 const DEBT_SIGNALS_PERCENT: i64 = 1;
 /// Other regions' `remaining`, and what is given back after a loss, lag by at most this.
 pub(super) const REPORT_WITHIN: Micros = Micros::seconds(2);
+/// No event tells that waiting requests have taken what has come for them, so the region looks this often.
+pub(super) const SERVED_WITHIN: Micros = Micros::millis(50);
 /// Data loss destroys a lease's tokens. So of a limit that takes long to refill, an idle region keeps only
 /// this part, or [`IDLE_REQUESTS`].
 const IDLE_PERCENT: i64 = 2;
@@ -38,6 +40,8 @@ pub(super) struct Outlook<'a> {
     pub(super) insisting: Option<Tokens>,
     /// The cost of a denied caller who is expected back.
     pub(super) retry_cost: Option<Tokens>,
+    /// The least that the retry of any such caller may cost.
+    pub(super) least_retry_cost: Option<Tokens>,
     /// The part of `denying_for` since the last lull in the requests.
     pub(super) busy_for: Micros,
     /// When the demand counts as stopped, unless a request comes first.
@@ -62,6 +66,8 @@ pub(super) struct Advice {
     pub(super) is_flooded: bool,
     /// No denied caller is expected back, so the borrower forgets the denials.
     pub(super) ends_denials: bool,
+    /// The pool need not hear of the refunds.
+    pub(super) drops_refunds: bool,
     /// Waiting requests may be served without a further lease request.
     pub(super) tokens_may_come: bool,
     /// When a token bucket's caller who is denied now should be back.
@@ -73,13 +79,9 @@ pub(super) struct Advice {
 }
 
 impl Outlook<'_> {
-    /// What the region keeps of its `own` lease, once a lowered limit has only this `whole`. Holders shrink
-    /// in proportion, each by its own view of the `others`. None keeps more than an equal part unless all
-    /// fit, so one request of each is enough.
-    pub(super) fn fitted(&self, own: i64, others: i64, whole: i64) -> i64 {
-        let (own, all, whole) = (Tokens(own), Tokens(own) + Tokens(others), Tokens(whole));
-        let equal = whole.mul_div(1, i64::try_from(self.s.pool.regions().len()).unwrap_or(i64::MAX));
-        own.mul_div(whole.min(all).0, all.0).min(equal.max(whole - Tokens(others))).0
+    /// See [`fitted`].
+    pub(super) fn fitted(&self, own: Tokens, others: Tokens, whole: Tokens) -> Tokens {
+        fitted(own, others, whole, self.s.pool.regions().len())
     }
 
     /// A plan that keeps `hold`, reports `demand`, and asks for nothing.
@@ -119,11 +121,39 @@ impl Outlook<'_> {
     /// Whether the region keeps a quota's tokens, and those that are still to come, for a caller's retry.
     pub(super) fn keeps_for_retry(&self, view: &QuotaView) -> bool {
         let obtainable = self.s.level.max(view.claimed) + view.left + view.elsewhere + self.unused_credit();
-        !view.others_wait && self.retry_cost.is_some_and(|cost| cost <= obtainable)
+        !view.others_wait && self.least_retry_cost.is_some_and(|cost| cost <= obtainable)
     }
 
     /// Whether a caller has come since the last lease request.
     pub(super) fn is_used_since_request(&self) -> bool {
         self.exchange.is_after_request(self.last_demand)
+    }
+}
+
+/// What a region keeps of its `own` lease, once a lowered limit has only this `whole`. Holders shrink in
+/// proportion, each by its own view of the `others`. None keeps more than an equal part unless all fit, so
+/// one request of each is enough.
+fn fitted(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {
+    let (all, equal) = (own + others, whole.mul_div(1, i64::try_from(regions).unwrap_or(i64::MAX)));
+    own.mul_div(whole.min(all).0, all.0).min(equal.max(whole - others))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leases_fit_once_each_has_shrunk_whatever_it_saw_of_the_others() {
+        let (whole, before) = (Tokens::whole(20), [600, 200, 50].map(Tokens::whole));
+        // Each bit says whether a region sees what an earlier one has kept.
+        for sees in 0..8 {
+            let mut after = before;
+            for (me, earlier) in [(0, &[][..]), (1, &[(0, 1)]), (2, &[(0, 2), (1, 4)])] {
+                let mut seen = before;
+                earlier.iter().filter(|(_, bit)| sees & bit != 0).for_each(|(of, _)| seen[*of] = after[*of]);
+                after[me] = fitted(before[me], seen.into_iter().sum::<Tokens>() - before[me], whole, 3);
+            }
+            assert!(after.into_iter().sum::<Tokens>() <= whole, "{sees:03b}: {after:?}");
+        }
     }
 }

@@ -4,8 +4,8 @@
 //! spares, and returns spares as soon as another region waits. The store keeps the permits in use regardless
 //! of the plan, so the plan decides only about spares.
 //!
-//! A region reports how many of its permits are in use. Others count on the rest if it has no callers, and
-//! otherwise hope for them.
+//! A region reports how many of its permits are in use. If it has no callers, other regions count the
+//! rest as remaining. Otherwise they only wait for those before they deny.
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
 use super::types::{Chore, Holding, LeasePlan};
@@ -129,7 +129,8 @@ impl<'a> Planner<'a> {
 
     fn renew(&self) -> Option<LeasePlan> {
         let now = self.o.s.now;
-        if self.o.chore == Some(Chore::Renew) && self.held.is_positive() {
+        if self.o.chore == Some(Chore::Renew) && (self.held.is_positive() || self.view.offered.is_positive())
+        {
             return Some(self.keep(self.held, Tokens::ZERO));
         }
         self.o.exchange.renew_at(now).filter(|at| *at <= now)?;

@@ -11,6 +11,7 @@
 //! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
 //! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
 //! | is idle, and emptier or fuller than the rest of the bucket | restores `evenness` |
+//! | has got tokens for waiting requests that another limit then denied | says so |
 //! | is idle, and holds other tokens of a slow bucket than its record shows | says so |
 //! | shares a bucket with `keep`, and is busy for the size of its kept part | reports its demand |
 //! | may be cut off | returns nothing of its kept part |
@@ -19,7 +20,7 @@ mod evenness;
 mod turns;
 
 use super::debts;
-use super::outlook::{Advice, IDLE_AFTER, Outlook};
+use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN};
 use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::{RateView, TurnsView};
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -89,7 +90,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let Some(p) = Planner::new(o) else { return Advice::default() };
     let (wanted, turn) = (p.plan(), p.turn());
     let plan = wanted.and_then(|plan| p.sparing_kept(plan));
-    // No event tells a bucket that its region is heard again.
+    // Only buckets with new callers are told that their region is heard again.
     let postponed_to = (wanted != plan).then_some(o.s.now + IDLE_AFTER);
     let refill = p.awaited_refill();
     let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
@@ -97,8 +98,19 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
     let turn_at = turn.map(|turn| p.follow_at(turn));
-    let timers =
-        [refill, turn_at, Some(idle_at), stops_at, debt_at, postponed_to, p.even_at(), p.update_at()];
+    let is_served = o.s.waiting().is_positive() && o.exchange.awaited().is_positive();
+    let served_at = is_served.then_some(o.s.now + SERVED_WITHIN);
+    let timers = [
+        refill,
+        turn_at,
+        Some(idle_at),
+        stops_at,
+        debt_at,
+        postponed_to,
+        served_at,
+        p.even_at(),
+        p.update_at(),
+    ];
     let promised = if p.is_record_stale() { None } else { p.promised() };
     Advice {
         is_flooded: false,
@@ -107,6 +119,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         least_claim: p.least_claim(),
         has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
         ends_denials: false,
+        drops_refunds: false,
         tokens_may_come: refill.is_some() || p.awaits_returns(),
         retry_by: p.retry_by(),
         awaits_turn: p.awaited_turn().is_some(),
@@ -257,9 +270,10 @@ impl<'a> Planner<'a> {
     /// Shrinks the lease after a limit is lowered.
     fn fit(&self) -> Option<LeasePlan> {
         let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
+        let [own, others, whole] = [self.rate, other_rate, rate].map(|rate| Tokens(rate.0));
         let hold = Hold {
-            burst: Tokens(self.o.fitted(self.burst.0, other_burst.0, burst.0)),
-            rate: Rate(self.o.fitted(self.rate.0, other_rate.0, rate.0)),
+            burst: self.o.fitted(self.burst, other_burst, burst),
+            rate: Rate(self.o.fitted(own, others, whole).0),
             ..Hold::ALL
         };
         (hold.burst < self.burst || hold.rate < self.rate)
@@ -498,6 +512,7 @@ impl<'a> Planner<'a> {
             && o.retry_cost.is_some_and(|cost| self.spare() - self.view.spare_on_record > cost.percent(50));
         let is_due = is_low && (is_hungry || is_overrated)
             || is_underrated
+            || self.has_awaited_left()
             || self.must_claim_kept_part()
             || o.has_refund
             || o.chore.is_some();
@@ -506,6 +521,13 @@ impl<'a> Planner<'a> {
         let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };
         let has_new_debt = debts::must_report(s, self.awaits_returns());
         (is_due || has_new_debt).then_some(keep)
+    }
+
+    /// Whether requests have left the tokens that they waited for, which the record counts as spent.
+    fn has_awaited_left(&self) -> bool {
+        let (o, awaited) = (self.o, self.o.exchange.awaited());
+        let is_over = awaited.is_positive() && !o.s.waiting().is_positive() && !o.is_used_since_request();
+        is_over && self.is_read() && self.spare() - self.view.spare_on_record > awaited.percent(50)
     }
 
     /// Whether to repeat the demand by which regions divide their kept parts. A region that stays quiet may

@@ -14,7 +14,7 @@
 //! | has had only a few requests, and none for a short window | returns its lease |
 //! | is idle | keeps its stock |
 
-use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
+use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN, SERVED_WITHIN};
 use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::SlotView;
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -33,8 +33,6 @@ const OVERLOAD_REQUESTS: i64 = 4;
 /// slack: the pool may save slots for others, and `Retry-After` counts whole seconds.
 const RETRY_WINDOW_PERCENT: i64 = 105;
 const RETRY_SLACK: Micros = Micros::seconds(3);
-/// No event tells that waiting requests have taken their slots, so the region looks this often.
-const SERVED_WITHIN: Micros = Micros::millis(50);
 /// An idle region looks at its lease once more by this time, before the bucket is forgotten.
 const LAST_LOOK: Micros = Micros::seconds(55);
 
@@ -79,6 +77,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
         is_flooded: p.is_overloaded() && o.demand.during(p.view.window) > p.view.whole,
         ends_denials: p.recent_denials().is_none(),
         tokens_may_come: p.awaits_returns() && !p.is_overloaded(),
+        drops_refunds: o.has_refund && !p.is_read() && o.exchange.unanswered().is_none(),
         awaits_return: p.leave_at().is_some(),
         again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
         ..Advice::default()
@@ -175,7 +174,7 @@ impl<'a> Planner<'a> {
     /// Shrinks the lease after a limit is lowered.
     fn fit(&self) -> Option<LeasePlan> {
         let SlotView { whole, leased, leased_elsewhere, .. } = self.view;
-        let lease = Tokens(self.o.fitted(leased.0, leased_elsewhere.0, whole.0));
+        let lease = self.o.fitted(leased, leased_elsewhere, whole);
         (lease < leased).then(|| self.keep(lease, Tokens::MAX))
     }
 
@@ -277,9 +276,9 @@ impl<'a> Planner<'a> {
 
     /// By how much the region's record may be off.
     fn tolerance(&self) -> Tokens {
-        let is_read =
+        let is_exact =
             self.view.is_shared || self.view.window > SHORT_WINDOW_MAX || self.o.s.level < self.least();
-        if is_read { Tokens::ZERO } else { self.view.whole.percent(UNREPORTED_PERCENT) }
+        if is_exact { Tokens::ZERO } else { self.view.whole.percent(UNREPORTED_PERCENT) }
     }
 
     /// The level below which a request may make a report due.
@@ -306,14 +305,19 @@ impl<'a> Planner<'a> {
         is_busy && self.view.level_on_record < self.held()
     }
 
+    /// Whether anybody goes by the region's record. Nobody counts on its reserve, and a sole region reads
+    /// its own forecast only to tell when a debt ends.
+    fn is_read(&self) -> bool {
+        let (s, view) = (self.o.s, &self.view);
+        let is_beyond_reserve =
+            (view.leased + view.ended).is_positive() || view.level_on_record < Tokens::ZERO;
+        s.debt().is_positive() || is_beyond_reserve && s.pool.regions().len() > 1
+    }
+
     /// When the region must tell the pool what callers have done since its last lease request.
     fn report_at(&self) -> Option<Micros> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_unaided =
-            !view.leased.is_positive() && !s.debt().is_positive() && view.level_on_record >= Tokens::ZERO;
-        // A sole region reads its own forecast, but only to tell when a debt ends.
-        let is_unread = s.pool.regions().len() == 1 && !s.debt().is_positive();
-        if s.is_cut_off || is_unaided || is_unread {
+        if s.is_cut_off || !self.is_read() {
             return None;
         }
         // Slots free unseen, so an empty bucket soon seems to have spent more than its record shows.
@@ -329,7 +333,9 @@ impl<'a> Planner<'a> {
         if !(has_spent || has_reused || o.has_refund || view.awaited.is_positive()) {
             // A lowered limit makes a debt of what the region has used of its former reserve.
             let owes_more = s.debt().is_positive() && s.level < view.level_on_record;
-            let is_in_doubt = o.doubts_level && self.tolerance() == Tokens::ZERO;
+            // The region has forgotten whether it has told what was used of a lease that has ended.
+            let is_in_doubt =
+                (o.doubts_level || view.ended.is_positive()) && self.tolerance() == Tokens::ZERO;
             return (owes_more || is_in_doubt).then(|| o.exchange.requested_at() + REPORT_WITHIN);
         }
         // Other regions would wait in vain, or deny what a refund has freed.

@@ -2,10 +2,10 @@
 
 use super::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
 use crate::pool::tests::fixtures::{A, BUCKET, apply, limit, live_cluster_of};
-use crate::pool::{FEATURE_LEVEL, Keeping, Op, Pool, Stamp};
+use crate::pool::{FEATURE_LEVEL, Keeping, Op, Pool, ResetBucket, SetBucket, Stamp};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{Hold, Part};
-use crate::quota::limit::{Limit, TokenBucket, Unit};
+use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::policy::{Policy, Share};
 
 struct Region {
@@ -201,4 +201,43 @@ fn a_lost_request_is_repeated_if_it_has_lowered_a_kept_part() {
         region.borrower.exchange.has_lost_return(&situation(&region.pool, region.store.level))
     });
     assert_eq!(repeats, [false, true, true]);
+}
+
+#[test]
+fn a_refund_of_slots_that_nobody_reads_lets_the_bucket_be_forgotten() {
+    let quota = Quota { quota: 100, per: Period::Length { seconds: 60 }, algorithm: Algorithm::SlidingLog };
+    let policy = Policy { limit: Limit::Quota(quota), ..limit(100, 100, 20) };
+    let mut pool = live_cluster_of(vec![policy], FEATURE_LEVEL, Micros::seconds(1_800_000_000));
+    let mut borrower = Borrower::new(pool.raft_time());
+    borrower.add_refund(Tokens::whole(1));
+    apply(&mut pool, 61_000, Vec::new());
+
+    let plan =
+        borrower.consider(&Situation { kind: Kind::Slots, ..situation(&pool, Tokens::whole(100)) }).plan;
+    assert_eq!((plan, borrower.is_idle(pool.raft_time())), (None, true));
+}
+
+#[test]
+fn a_correction_replaces_a_refund_that_is_on_its_way() {
+    let mut region = Region::refilling_per(Unit::Day);
+    region.lease(10, Caller::Waits(40));
+    let reset = ResetBucket { policy: 0, bucket: BUCKET, by: "operator".into(), reason: "test".into() };
+    let set = SetBucket { reset, start: None, left: Some(Tokens::whole(5)), spent: Vec::new() };
+    apply(&mut region.pool, 1, vec![Op::SetBucket(set)]);
+
+    region.borrower.add_refund(Tokens::whole(30));
+    region.send(&LeasePlan::holding(Holding::Rate(Hold::ALL), Tokens::whole(1)));
+    let record = region.pool.record(BUCKET, A).unwrap();
+    assert!((region.in_pool() + record.granted).floor() <= 5, "{:?} {record:?}", region.in_pool());
+}
+
+#[test]
+fn a_region_says_soon_that_a_waiting_request_has_left_its_tokens() {
+    let reports = [0, 40].map(|spent| {
+        let mut region = Region::refilling_per(Unit::Day);
+        region.lease(10, Caller::Waits(40));
+        region.store.level -= Tokens::whole(spent);
+        region.plan(250, Caller::None).is_some_and(|plan| !plan.asks_more)
+    });
+    assert_eq!(reports, [true, false]);
 }

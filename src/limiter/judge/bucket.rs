@@ -7,7 +7,7 @@ use crate::limiter::line::{Line, Stored};
 use crate::pool::{News, Reach, Turn, UncoveredDebt};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
-use crate::quota::policy::OnPartition;
+use crate::quota::policy::{KEPT_PERCENT, OnPartition};
 
 pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let policy = &*line.policy;
@@ -25,7 +25,7 @@ pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let is_small = policy.is_slow() || !sight.is_cut_off && sight.reach().is_some_and(knows_none);
     let lost =
         if is_small { sight.losses.of_reserve } else { sight.losses.of_whole.max(sight.losses.of_reserve) };
-    let withheld = lost.max(Losses::with_refill(line, sight.losses.of_every_bucket(line)));
+    let withheld = lost.max(Losses::with_missed_refill(line, sight.losses.of_every_bucket(line)));
     // Only the end of a change makes room for a larger cost.
     let unsettled = if line.cost_to_judge() > line.max_level().max(stored.cap) { most } else { Tokens::ZERO };
     Funds { most, withheld: withheld.max(unsettled), ..funds }
@@ -87,11 +87,8 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
     let refill = Refill { level: level - lost.unwrap_or_default().or_zero(), rate, cap: Tokens::MAX };
     // The pool refills spent tokens only after it learns of them.
     let rate_of = |refill| Growth::Rate(refill, sight.lease_time + sight.lease_time);
-    let after = match kept_refill(line, own) {
-        Some(kept) => Growth::Both(Box::new([rate_of(refill), rate_of(kept)])),
-        None => rate_of(refill),
-    };
-    let after = Growth::Both(Box::new([after, Growth::After(until_even(line, sight, own, level))]));
+    let uneven = Some(until_even(line, sight, own, level)).filter(|time| time.is_positive());
+    let after = rate_of(refill).and(kept_refill(line, own).map(rate_of)).and(uneven.map(Growth::After));
     let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));
     let Some(turn) = sight.news.and_then(turn) else { return after };
     let overdraft = policy.share.overdraft;
@@ -114,10 +111,10 @@ fn until_even(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Mic
 }
 
 /// Under `keep`, the empty burst of a kept part stays in the region, and has only that part's refill. This is
-/// how the tokens in reach grow once everything else is full.
+/// how the tokens in reach grow once everything else is full, if the next request keeps all that it may.
 fn kept_refill(line: &Line<'_>, own: Refill) -> Option<Refill> {
     let policy = &*line.policy;
-    let kept = (own.cap - policy.shape.cap).min(policy.pool_capacity.percent(50));
+    let kept = (own.cap - policy.shape.cap).min(policy.pool_capacity.percent(KEPT_PERCENT));
     let empty = kept - (own.level - policy.share.burst).or_zero();
     let rate = policy.pool_rate().mul_div(kept.0, policy.pool_capacity.0);
     let level = policy.share.burst + policy.pool_capacity - empty;

@@ -73,6 +73,15 @@ impl Refill {
 }
 
 impl Growth {
+    /// Once the `other`, if there is one, has brought the cost too.
+    #[must_use]
+    pub fn and(self, other: Option<Self>) -> Self {
+        match other {
+            Some(other) => Self::Both(Box::new([self, other])),
+            None => self,
+        }
+    }
+
     /// The time until a `cost` fits, or `None` if it never does this way.
     pub fn time_for(&self, cost: Tokens) -> Option<Micros> {
         match self {

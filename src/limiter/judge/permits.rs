@@ -32,11 +32,15 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
         let free_here = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
         return Funds { stranded: (line.size() - stored.in_use - free_here - lost_here).or_zero(), ..funds };
     }
+    let held = reach.counted() + policy.share.burst - lost_here - line.owed;
+    // A shadow has permits in use on credit, of which the store's level tells nothing.
+    let is_on_credit = policy.policy.shadow && sight.news.is_some() && stored.in_use > held;
+    let here = if is_on_credit { held - stored.in_use } else { stored.level };
     // The pool counts a lease before the store has it, and the store's answer may be older than a return.
-    let moving = reach.counted() + policy.share.burst - lost_here - stored.level - stored.in_use;
+    let moving = (held - here - stored.in_use).max(-here.or_zero());
     let sure = if sight.news.is_some() { (in_pool + moving).or_zero() } else { in_pool };
-    let maybe = (sight.incoming - moving.or_zero()).or_zero() + (reach.possible() - in_pool).or_zero();
+    let maybe = (sight.incoming - moving.or_zero()).or_zero() + (reach.level_at_most() - in_pool).or_zero();
     let is_spoken_for = line.was_refused() && !reach.spare().is_positive();
     let lease = Lease { is_spoken_for, ..sight.lease(line) };
-    Funds { sure, maybe, lease: Some(lease), ..funds }
+    Funds { here, sure, maybe, lease: Some(lease), ..funds }
 }

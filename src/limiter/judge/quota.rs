@@ -127,8 +127,8 @@ fn guess(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
 fn withheld(line: &Line<'_>, sight: &Sight, knows_usage: bool) -> Tokens {
     let of_every_bucket = sight.losses.of_every_bucket(line);
     match (sight.losses.part.filter(|_| line.policy.pooled), sight.reach()) {
-        // Only the usage tells how much of the lost allotments was spent.
-        (Some(_), Some(reach)) if knows_usage => {
+        // Only the usage tells how much of the lost allotments was spent, and not of a corrected window.
+        (Some(_), Some(reach)) if knows_usage && reach.details().corrected == Tokens::ZERO => {
             reach.out_of_reach().max(of_every_bucket) + reach.details().allotted_to_lost.or_zero()
         }
         (Some(_), None) if knows_usage => Tokens::MAX,

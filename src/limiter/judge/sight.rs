@@ -77,9 +77,9 @@ impl Losses {
         self.part.map_or(Tokens::ZERO, |part| part.of_tokens(line.reported_limit().cost_max()))
     }
 
-    /// What a token bucket lacks, if an unused one lacks these `tokens` since its shares have moved. One in
-    /// use has also missed its refill meanwhile.
-    pub fn with_refill(line: &Line<'_>, tokens: Tokens) -> Tokens {
+    /// What a token bucket lacks, if an unused one lacks these `tokens` since a loss or a move of shares. One
+    /// in use has also missed its refill meanwhile.
+    pub fn with_missed_refill(line: &Line<'_>, tokens: Tokens) -> Tokens {
         let missed = line.policy.whole_shape().rate().during(LEASE_MAX);
         if tokens.is_positive() { tokens + missed } else { Tokens::ZERO }
     }

@@ -8,10 +8,8 @@ use crate::limiter::line::{Line, Source, Stored};
 use crate::pool::SlotProspect;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::Forecast;
+use crate::quota::lease_times::{LOOP_PAUSE_MAX, PUBLISH_EVERY};
 use crate::quota::policy::Share;
-
-/// The lease loop looks twice a second, and tells replicas once a second.
-const DEBT_READ_WITHIN: Micros = Micros::millis(1_600);
 
 pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let here = stored.level - line.policy.share.overdraft;
@@ -144,7 +142,8 @@ impl Slots<'_> {
             age,
             early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
             soonest: sight.lease_time,
-            delay: debt.map_or(Micros::ZERO, |_| DEBT_READ_WITHIN),
+            // The lease loop must read that the debt has shrunk, and tell the replicas.
+            delay: debt.map_or(Micros::ZERO, |_| (LOOP_PAUSE_MAX + PUBLISH_EVERY).percent(110)),
             otherwise: (!is_intact || self.unused() < line.size())
                 .then(|| stored.until_fits.filter(|_| debt.is_none()).or(until_empty).unwrap_or(self.span())),
         }

@@ -16,10 +16,10 @@ pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     // A larger share comes once the other regions have given up theirs.
     let most = line.policy.settled_cap().max(stored.cap);
     let moved = sight.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(most));
-    let moved = moved.max(line.policy.initial.map_or(Tokens::ZERO, |_| sight.losses.of_reserve));
     Funds {
         most,
-        withheld: (most - stored.cap).max(Losses::with_refill(line, moved)).max(sight.losses.of_reserve),
+        withheld: (most - stored.cap)
+            .max(Losses::with_missed_refill(line, moved.max(sight.losses.of_reserve))),
         until_full: funds.until_full.filter(|_| most == stored.cap),
         ..funds
     }
@@ -28,10 +28,10 @@ pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
 /// Permits or a sliding limit in `split`, or the fallback's slots.
 pub fn of_count(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> Funds {
     let (share, settled) = (line.policy.share.burst, line.policy.settled_share.burst);
-    let lost = if sight.losses.is_within(span) { share } else { Tokens::ZERO };
+    let lost = if sight.losses.is_within(span) { share } else { sight.losses.of_reserve };
     Funds {
         here: stored.level,
-        withheld: lost.max(sight.losses.of_every_bucket(line)).max(settled - share),
+        withheld: (lost + (settled - share).or_zero()).max(sight.losses.of_every_bucket(line)),
         most: share.max(settled),
         own_growth: stored.until_fits.into(),
         growth: Growth::After(span + span),

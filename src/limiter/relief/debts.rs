@@ -31,10 +31,10 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
     if core.pool().debts().is_empty() && order.lines.iter().all(is_plain) {
         return;
     }
-    for line in order.lines.iter_mut().filter(|line| line.has_bucket()) {
+    for line in order.lines.iter_mut().filter(|line| line.has_bucket() || line.is_permits()) {
         let owed = look::owed(core, line);
         line.owed = owed.unwrap_or_default();
-        if is_plain(line) || !line.is_pooled() {
+        if is_plain(line) || !line.is_pooled() || line.is_permits() {
             continue;
         }
         line.in_pool = look::obtainable(core, line);

@@ -38,7 +38,7 @@ pub fn terms(
             (line.cost_to_take() + line.must_leave() <= level).then_some(line.terms)?
         } else {
             let is_in_time = wait::may_fit_within(core, line, look::time_left(wait::allowed(line), deadline));
-            let up_to = funds.in_reach() + funds.credit - level;
+            let up_to = funds.in_reach() + funds.credit - if line.is_permits() { funds.here } else { level };
             let is_covered = up_to.is_positive() && funds.lease_covers(line.cost_to_take());
             (is_in_time && is_covered).then_some(Terms::on_credit(up_to, Relief::Shadow))?
         };

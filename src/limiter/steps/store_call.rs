@@ -101,7 +101,7 @@ fn count_charge(line: &Line<'_>) -> Option<CountCharge> {
     // A usage report only checks whether permits are free.
     let checks_only = line.is_permits() && line.usage == Usage::Reported;
     let mut allowance = line.policy.allowance(span);
-    allowance.limit -= line.must_leave().floor();
+    allowance.limit = (allowance.limit - line.must_leave().floor()).max(0);
     let charge = CountCharge {
         bucket: line.bucket(),
         kind,

@@ -3,8 +3,10 @@
 use crate::limiter::testing::{self, Region};
 use crate::pool::UncoveredDebt;
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
-use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy};
+use crate::quota::counted::CountKind;
+use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
+use crate::quota::matching::bucket_id;
+use crate::quota::policy::{Charging, Fraction, Mode, OnStoreFailure, Policy, Reserve};
 use crate::quota::verdict::Verdict;
 
 fn new_region(policies: &[Policy]) -> Region {
@@ -111,5 +113,23 @@ async fn counted_limits_go_into_debt() {
         assert_eq!(remaining(&region.report("tenant", 1_000).await), (false, 0));
         assert_eq!(region.written_off().as_deref(), Some("850.0"));
         assert_eq!(remaining(&region.report("tenant", -250).await), (true, 50));
+    }
+}
+
+#[tokio::test]
+async fn permits_above_a_lowered_limit_close_as_much_of_the_reserve() {
+    let (ttl, fifth) = (Micros::seconds(60), Fraction::percent(20));
+    let (limit, reserve) =
+        (Limit::Concurrent(Concurrent { permits: 100, ttl }), Reserve { rate: fifth, burst: fifth });
+    let region =
+        new_region(&[Policy { limit, reserve, ..policy("tenant", Mode::Strict, Charging::Fitting) }]);
+    let bucket = CountKind::Permits.bucket_id(bucket_id("tenant", [("tenant", "7")]), ttl);
+    // The region's reserve has 10.
+    for (closed, most) in [(7, 3), (10, 0), (0, 10)] {
+        let debt = UncoveredDebt { tokens: Tokens::whole(closed), lasts: ttl, ..UncoveredDebt::default() };
+        region.core.pool().debts().set(bucket, Some(debt));
+        region.core.denials().invalidate_all();
+        assert!(region.check("tenant", most).await.allowed, "{most}");
+        assert!(!region.check("tenant", most + 1).await.allowed, "{most}");
     }
 }

@@ -33,7 +33,7 @@ pub(in crate::pool) fn answer(
 ) -> Option<Answer> {
     let (now, before) = (ledger.at, ledger.level.tokens);
     let released = ledger.release(capacity, request, sender)?;
-    let refund = refunds::due(capacity, *refund, released);
+    let refund = refunds::due(capacity, *refund, sender, released);
     let excess = refunds::add_to_pool(capacity, ledger, refund);
     let (free_before, tokens_before) = (ledger.free(capacity), ledger.level.tokens);
 

@@ -6,8 +6,10 @@
 
 use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{LeaseRequest, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS};
-use crate::pool::ledger::{Ledger, Released};
+use crate::pool::entry::{
+    LeaseRequest, ORDERS_CORRECTIONS, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS,
+};
+use crate::pool::ledger::{Ledger, PendingCorrection, Released, Sender};
 use crate::pool::query::views;
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Tokens};
@@ -15,9 +17,13 @@ use crate::quota::amount::{Micros, Tokens};
 /// A store installs nothing a minute after its lease request. This leaves time for the way there.
 const INSTALLS_WITHIN: Micros = Micros::seconds(55);
 
-/// A request's `refund`, with earlier ones that were granted to its region and that it has not read.
-pub(super) fn due(capacity: &PoolCapacity<'_>, refund: Tokens, released: Released) -> Tokens {
-    refund.or_zero() + if reaches_leases(capacity.feature_level) { released.kept } else { Tokens::ZERO }
+/// A request's `refund`, with earlier ones that were granted to its region and that it has not read. A
+/// correction replaces those that come before the region has taken it.
+pub(super) fn due(capacity: &PoolCapacity<'_>, refund: Tokens, sender: Sender, released: Released) -> Tokens {
+    let is_replaced =
+        sender.correction != PendingCorrection::None && capacity.feature_level >= ORDERS_CORRECTIONS;
+    let own = if is_replaced { Tokens::ZERO } else { refund.or_zero() };
+    own + if reaches_leases(capacity.feature_level) { released.kept } else { Tokens::ZERO }
 }
 
 pub(in crate::pool) fn reaches_leases(feature_level: u32) -> bool {

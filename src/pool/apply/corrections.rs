@@ -6,7 +6,7 @@
 //!   adjusts the window's total by the difference from the target. Regions report their spending just
 //!   beforehand, and an unreachable region counts with the most it could hold. Requests in flight and
 //!   partitions can therefore lower the result, but never raise it. If regions hold more than the target, the
-//!   pool's level stays negative until they return the excess.
+//!   pool's level stays negative until they return the excess. The target replaces what was withheld.
 //! - **Pooled token bucket.** Each region gets tokens in proportion to its reserve, and the pool gets the
 //!   rest.
 //! - **Pooled sliding limit.** Each region is told how many slots to have occupied.
@@ -14,8 +14,8 @@
 //! - **Permits.** Each region forgets the permits that it has issued.
 //!
 //! A region lowers its bucket to its target before it sends [`TakeReset`]. It adds
-//! missing tokens once, after that commits. Until then the pool discards tokens that the region returns,
-//! because the target already includes them. It includes none that are granted after the correction.
+//! missing tokens once, after that commits. Until then the pool discards tokens that the region returns or
+//! refunds, because the target already includes them. It includes none that are granted after the correction.
 
 use crate::pool::Pool;
 use crate::pool::allocate::allotments;
@@ -120,6 +120,9 @@ impl Pool {
         let unspent = holders.iter().map(|holder| holder.unspent(ledger) - holder.credit);
         let left = ledger.level.tokens + gain + unspent.sum();
         self.limits.corrections.add(bucket, wanted - left);
+        if self.cluster.feature_level() >= RECOVERS_LOSSES {
+            self.ledgers.lost.add_not_lacking(bucket, self.withheld_of(policy, bucket));
+        }
         let (capacity, ledger) = self.ledger_to_correct(&set.reset, Some(window))?;
         Ok(allotments::distribute(&capacity, ledger, None))
     }

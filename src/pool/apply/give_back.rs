@@ -6,13 +6,16 @@
 //! - **Allotments and prepaid credit** that lost stores held at their last report return to their pools.
 //! - **Where usage is kept**, a bucket's pool also gets what lost stores had been allotted, and loses what
 //!   they had reported as used.
+//! - **A corrected bucket** gets nothing that its correction has made up for.
 //! - **A `split` quota** has no pool. Its regions count the window as if it began now.
 //! - **A token bucket whose shares have moved** gets what its pool lacks, and its absent reserves are full.
 
 use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{Applied, GiveBack, PolicyOutcome, RegionId, ResetNote, SERVES_THROUGH_FAULTS};
+use crate::pool::entry::{
+    Applied, GiveBack, PolicyOutcome, RECOVERS_LOSSES, RegionId, ResetNote, SERVES_THROUGH_FAULTS,
+};
 use crate::pool::given_back::Gift;
 use crate::pool::ledger::Ledger;
 use crate::pool::members::{Member, MemberPhase};
@@ -68,7 +71,11 @@ impl Pool {
         }
         let mut unused = self.unused_in_lost_data(&policies.iter().copied().collect(), now);
         for &id in policies {
-            let (reserves, unused) = (self.lost_reserves(id, now), unused.remove(&id).unwrap_or_default());
+            let (reserves, mut unused) =
+                (self.lost_reserves(id, now), unused.remove(&id).unwrap_or_default());
+            for (bucket, tokens) in self.not_lacking(id) {
+                unused.entry(bucket).and_modify(|unused| *unused = (-tokens).min(*unused)).or_insert(-tokens);
+            }
             self.limits.give_back(id, Gift { at: now, reserves, unused });
             if self.leases_slots(id) {
                 self.give_back_slots(id);
@@ -76,6 +83,19 @@ impl Pool {
         }
         // A region must return a share that has come back, if the bucket's pool has spent it.
         self.limits.customers.note_reduction();
+    }
+
+    /// What the policy's buckets must not get back, beyond what their usage shows. A correction has made up
+    /// for it, or a region that used none of a bucket had returned its reserve.
+    fn not_lacking(&self, policy: u32) -> impl Iterator<Item = (BucketId, Tokens)> {
+        let is_known = self.cluster.feature_level() >= RECOVERS_LOSSES;
+        let keeps_usage = self.limits.policies.policy(policy).is_some_and(|of| of.keeps_usage.is_some());
+        self.ledgers.lost.all_not_lacking().filter(move |(bucket, _)| {
+            let is_unused = || keeps_usage && self.usage.row(*bucket).is_none();
+            is_known
+                && self.ledgers.policy_of(*bucket) == Some(policy)
+                && (self.limits.corrections.has_adjusted(bucket) || is_unused())
+        })
     }
 
     /// The regions whose reserves the pool of a quota takes over, each with the end of its store's gap.

@@ -7,6 +7,9 @@
 //!
 //! A token bucket's debt shrinks as the bucket refills. A quota's stays until the region updates it or the
 //! window ends.
+//!
+//! Permits have no debts, but their holders may have more than a lowered limit. That counts as one, so that
+//! the other regions leave their reserves alone.
 
 use super::slots::{self, SlotSight};
 use super::views;
@@ -42,6 +45,10 @@ impl Pool {
     /// What regions other than `me` owe beyond their credit and the pool cannot cover, if anything.
     #[must_use]
     pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
+        if let Some(policy) = self.ledgers.policy_of(bucket).filter(|policy| self.leases_permits(*policy)) {
+            let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
+            return self.excess_permits(me, &capacity, &ledger);
+        }
         let (capacity, ledger) = self.in_debt(bucket, raft_time)?;
         if let Some(slots) = SlotSight::of(self, &capacity, &ledger, me) {
             return slots.uncovered_debt();
@@ -63,6 +70,26 @@ impl Pool {
         let window = self.ledgers.window(bucket).zip(self.cluster.time(raft_time));
         let lasts = window.map_or(refilled, |(window, cluster_time)| (window.end - cluster_time).or_zero());
         Some(UncoveredDebt { tokens, lasts, ..debt })
+    }
+
+    /// The part of its reserve that a region must not use, because the others' permits leave no room for it.
+    fn excess_permits(
+        &self,
+        me: RegionId,
+        capacity: &PoolCapacity<'_>,
+        ledger: &Ledger,
+    ) -> Option<UncoveredDebt> {
+        if ledger.free(capacity).1 >= Tokens::ZERO {
+            return None;
+        }
+        let reserve = |region| self.limits.reserve(capacity, region).burst;
+        let in_use = |record: &LeaseRecord| record.burst.min(record.need.wanted());
+        let holders =
+            || ledger.records.iter().filter(|r| r.region != me && r.state.live && in_use(r).is_positive());
+        let held: Tokens = holders().map(|record| in_use(record) + reserve(record.region)).sum();
+        let tokens = (held + reserve(me) - capacity.division.burst).min(reserve(me));
+        let lasts = holders().map(|record| record.expires - ledger.at).min()?;
+        tokens.is_positive().then_some(UncoveredDebt { tokens, lasts, ..UncoveredDebt::default() })
     }
 
     /// The tokens in regions that are about to pay the debts. A holder's store has given them up before

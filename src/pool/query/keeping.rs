@@ -7,7 +7,7 @@ use crate::pool::entry::{Keeping, RegionId};
 use crate::pool::members::MemberPhase;
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::{BucketId, Part};
-use crate::quota::policy::{OnPartition, Policy};
+use crate::quota::policy::{KEPT_PERCENT, OnPartition, Policy};
 use shares::Share;
 
 /// What a failover of a region's store does to kept parts.
@@ -96,7 +96,7 @@ impl Pool {
             // By default, a failover must not leave a busy tenant with nothing.
             (None, Failovers::Strand) if is_alone => 50,
             (None | Some(OnPartition::Keep), _) if is_alone => 100,
-            (Some(OnPartition::Keep), _) => 50,
+            (Some(OnPartition::Keep), _) => KEPT_PERCENT,
             _ => return None,
         })
     }

@@ -28,24 +28,28 @@ struct Holder {
 }
 
 impl Pool {
+    /// The ids of the token buckets with customers whose shares are moving now.
+    pub fn moving_of_customers(&self) -> impl Iterator<Item = u32> {
+        let is_capped = |id: &u32| self.limits.layouts().get(id).is_some_and(|of| of.is_capped(None));
+        self.buckets_of_customers().map(|view| view.id).filter(is_capped)
+    }
+
+    fn buckets_of_customers(&self) -> impl Iterator<Item = PolicyView<'_>> {
+        let sized = self.policies().filter(|view| is_token_bucket(view.policy) && view.policy.is_sized());
+        sized.filter(|view| self.limits.layouts().get(&view.id).is_some())
+    }
+
     /// For each token bucket with customers: its id, the tokens that it lacks at cluster time `now`, and its
     /// burst. Only buckets that were in use during the change lack them, so nothing is given back.
-    ///
-    /// The pool does not keep when a change has settled. So the caller keeps, by id, when it was last under
-    /// way.
+    /// `moving_at` has, by id, the last cluster time at which they were moving.
     #[must_use]
     pub fn moved_of_customers(
         &self,
         now: Micros,
-        moving_at: &mut BTreeMap<u32, Micros>,
+        moving_at: &BTreeMap<u32, Micros>,
     ) -> Vec<(u32, Tokens, Tokens)> {
-        moving_at.retain(|id, _| self.limits.policies.slot(*id).is_some());
-        let sized = self.policies().filter(|view| is_token_bucket(view.policy) && view.policy.is_sized());
         let lack = |(view, before, at): (PolicyView<'_>, &Policy, Micros)| {
             let (new, old) = (view.division?, self.cluster.divide(before)?);
-            if self.limits.layouts().get(&view.id)?.is_capped(None) {
-                moving_at.insert(view.id, now);
-            }
             let seen = moving_at.get(&view.id).copied().filter(|seen| *seen >= at);
             // A stored bucket gets its new share with its next request, or by expiring.
             let refilled_for = (now - seen.unwrap_or(at + LEASE_MAX) - KEEP_MARGIN).or_zero();
@@ -58,7 +62,7 @@ impl Pool {
             let tokens: Tokens = parts(new).into_iter().zip(parts(&old)).map(lacks).sum();
             tokens.is_positive().then_some((view.id, tokens, new.burst))
         };
-        self.last_moves(sized).into_iter().filter_map(lack).collect()
+        self.last_moves(self.buckets_of_customers()).into_iter().filter_map(lack).collect()
     }
 
     /// What each token bucket withholds at cluster time `now`. A larger burst is not full either, but no

@@ -130,6 +130,12 @@ impl Pool {
         };
         Reach { is_reset: self.reset(&bucket).is_some_and(is_due), ..reach }
     }
+
+    /// The part of a quota's window that nobody holds now.
+    pub(in crate::pool) fn withheld_of(&self, policy: u32, bucket: BucketId) -> Tokens {
+        let found = self.ledger_at(policy, bucket, self.cluster.raft_time);
+        found.map_or(Tokens::ZERO, |(capacity, ledger)| withheld(self, &capacity, &ledger, bucket))
+    }
 }
 
 /// One bucket at one moment, as the region `me` sees it.
@@ -255,7 +261,7 @@ impl Sight<'_> {
             spare: (elsewhere - ledger.level.tokens).or_zero(),
             elsewhere,
             counted: counted + unasked,
-            out_of_reach: self.withheld(),
+            out_of_reach: withheld(pool, &self.capacity, ledger, *bucket),
             details: Details {
                 corrected: pool.limits.corrections.added(bucket),
                 allotted_to_lost: pool.allotted_to_lost_data(&self.capacity, ledger),
@@ -263,19 +269,6 @@ impl Sight<'_> {
             },
             ..Reach::default()
         }
-    }
-
-    /// The part of the window that nobody holds.
-    fn withheld(&self) -> Tokens {
-        let Self { pool, capacity, ledger, bucket, .. } = self;
-        let start = capacity.start.unwrap_or_default();
-        let is_late = |region| pool.limits.late_regions.until(capacity.slot.id, region) > Some(start);
-        let intact =
-            pool.cluster.holders().filter(|m| pool.cluster.has_reserve(m.id, start) && !is_late(m.id));
-        let reserves: Tokens = intact.map(|member| pool.limits.reserve(capacity, member.id).burst).sum();
-        let held = capacity.burst - pool.limits.corrections.added(bucket) + reserves;
-        let allotments: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
-        (capacity.division.burst - held - pool.ledgers.lost.spent_reserves(*bucket) + allotments).or_zero()
     }
 
     /// The least and the most that another region has of the window. It spends up to
@@ -310,7 +303,7 @@ impl Reach {
 
     /// The same with those that other regions may have used since their last request.
     #[must_use]
-    pub fn possible(self) -> Tokens {
+    pub fn level_at_most(self) -> Tokens {
         self.elsewhere
     }
 
@@ -433,6 +426,17 @@ impl Reach {
     pub fn at_best(self, leased: Tokens, last: LastRequest) -> Tokens {
         if self.is_reset { Tokens::MAX } else { self.elsewhere.max(self.beyond(leased, last)) }
     }
+}
+
+/// The part of a quota's window that nobody holds.
+fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: BucketId) -> Tokens {
+    let start = capacity.start.unwrap_or_default();
+    let is_late = |region| pool.limits.late_regions.until(capacity.slot.id, region) > Some(start);
+    let intact = pool.cluster.holders().filter(|m| pool.cluster.has_reserve(m.id, start) && !is_late(m.id));
+    let reserves: Tokens = intact.map(|member| pool.limits.reserve(capacity, member.id).burst).sum();
+    let held = capacity.burst - pool.limits.corrections.added(&bucket) + reserves;
+    let allotments: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
+    (capacity.division.burst - held - pool.ledgers.lost.not_lacking(bucket) + allotments).or_zero()
 }
 
 fn is_of_lost_data(pool: &Pool, record: &LeaseRecord) -> bool {

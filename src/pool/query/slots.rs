@@ -28,7 +28,10 @@ pub struct SlotView {
     pub whole: Tokens,
     /// The region's lease, as far as its store can still use it.
     pub leased: Tokens,
-    /// What a lease request would add to that at once. Negative if regions have occupied more than the limit.
+    /// What the pool still counts of a lease that has ended.
+    pub ended: Tokens,
+    /// What a lease request would add to the lease at once. Negative if regions have occupied more than the
+    /// limit.
     pub room: Tokens,
     /// The leases of all other regions, and the largest of them.
     pub leased_elsewhere: Tokens,
@@ -174,6 +177,7 @@ impl<'a> SlotSight<'a> {
         let &Self { pool, capacity, ledger, me, window } = self;
         let of_own = |read: &dyn Fn(&LeaseRecord) -> Tokens| self.own().map_or(Tokens::ZERO, read);
         let leased = of_own(&|own| pool.cluster.held(own).burst);
+        let ended = of_own(&|own| own.burst) - leased;
         let lost_here = self
             .others()
             .find(|lost| lost.region == me)
@@ -186,9 +190,10 @@ impl<'a> SlotSight<'a> {
             window,
             whole: capacity.burst,
             leased,
+            ended,
             leased_elsewhere: self.others().map(|other| pool.cluster.held(other).burst).sum(),
             largest_elsewhere: self.others().map(|other| other.burst).max().unwrap_or_default(),
-            room: room(capacity, ledger, me) + of_own(&|own| own.burst) - leased - lost_here,
+            room: room(capacity, ledger, me) + ended - lost_here,
             spare_elsewhere: (spares().map(|spare| spare.0).sum(), spares().map(|spare| spare.1).sum()),
             spare_on_record: of_own(&|own| self.spare(own).0 + self.spare(own).1),
             level_on_record: self.own().map_or(capacity.share_of(me).burst, LeaseRecord::free_slots),

@@ -7,7 +7,7 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::policy::*;
 
-fn correction(bucket: BucketId, start: Option<Micros>, left: Option<i64>) -> SetBucket {
+pub(super) fn correction(bucket: BucketId, start: Option<Micros>, left: Option<i64>) -> SetBucket {
     let (by, reason) = ("127.0.0.1".into(), "a test".into());
     let reset = ResetBucket { policy: 0, bucket, by, reason };
     SetBucket { reset, start, left: left.map(Tokens::whole), spent: Vec::new() }

@@ -196,3 +196,37 @@ fn more_waiting_callers_get_free_permits_at_once() {
     assert_eq!(run_borrower(&mut borrower, &mut pool, 1_000, 1), Some(1));
     assert_eq!(run_borrower(&mut borrower, &mut pool, 20, 10), Some(10));
 }
+
+#[test]
+fn a_region_repeats_a_return_of_permits_that_was_lost() {
+    let mut pool = cluster(vec![permits(10, 0, [1, 1])]);
+    let mut borrower = Borrower::new(pool.raft_time());
+    assert_eq!(run_borrower(&mut borrower, &mut pool, 1_000, 9), Some(9));
+    let context = RequestContext { now: pool.raft_time(), ..RequestContext::default() };
+    borrower.request(
+        &borrower.plan_return(Kind::Permits, Tokens::ZERO),
+        &PreparedBucket::default(),
+        &context,
+    );
+
+    assert_eq!(run_borrower(&mut borrower, &mut pool, 2_500, 0), Some(0));
+    assert_eq!(free(&pool), 10);
+}
+
+#[test]
+fn permits_above_a_lowered_limit_close_the_other_reserves() {
+    // Each region has a reserve of a tenth, and A holds 80 permits with its own.
+    for (limit, closed) in [(100, None), (90, None), (85, Some(3)), (50, Some(5))] {
+        let mut pool = cluster(vec![permits(100, 20, [1, 1])]);
+        assert_eq!(request(&mut pool, A, 1, 0, 70), 70);
+        apply(&mut pool, 1, set(vec![permits(limit, 20, [1, 1])]));
+        let reserve = pool.division(0).expect("a division").share(0).burst.floor();
+        request(&mut pool, A, 2, 80 - reserve, 80 - reserve);
+        let owed =
+            |pool: &Pool, me| pool.uncovered_debt(me, ID, pool.raft_time()).map(|debt| debt.tokens.floor());
+        assert_eq!((owed(&pool, A), owed(&pool, B)), (None, closed), "{limit}");
+
+        request(&mut pool, A, 3, 10, 10);
+        assert_eq!(owed(&pool, B), None, "{limit}");
+    }
+}

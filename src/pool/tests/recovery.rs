@@ -1,8 +1,9 @@
 //! After data loss: what is withheld and given back, and who may continue a region's data.
 
+use super::corrections::correction;
 use super::fixtures::{A, B, BUCKET, ack, apply, cluster_at, limit, set};
 use crate::pool::*;
-use crate::quota::amount::Micros;
+use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
 use crate::quota::policy::Policy;
@@ -132,4 +133,25 @@ fn a_removed_quota_keeps_its_id_until_its_window_has_ended() {
     at(&mut pool, MIDNIGHT + Micros::seconds(600));
     apply(&mut pool, 70_000, vec![]);
     assert_eq!(change(&mut pool, vec![daily()]), Some(1));
+}
+
+#[test]
+fn a_correction_makes_up_for_earlier_losses_only() {
+    let withheld = |pool: &Pool| pool.reach(0, BUCKET, pool.raft_time(), B).out_of_reach().floor();
+    let mut pool = at_noon();
+    lose_data(&mut pool, A);
+    assert_eq!(withheld(&pool), 100);
+
+    // The store presumes its reserve spent.
+    let spent = vec![(A, pool.epoch(A).0, Tokens::whole(100))];
+    let start = daily().window_at(NOON).map(|window| window.start);
+    apply(&mut pool, 1, vec![Op::SetBucket(SetBucket { spent, ..correction(BUCKET, start, None) })]);
+    assert_eq!((withheld(&pool), withheld_and_free(&pool).1), (0, 900));
+    assert!(give_back(&mut pool, 5_000, 1));
+    assert_eq!((withheld(&pool), withheld_and_free(&pool).1), (0, 900), "B has the last 100");
+
+    lose_data(&mut pool, B);
+    assert_eq!(withheld(&pool), 100);
+    assert!(give_back(&mut pool, 5_000, 1));
+    assert_eq!((withheld(&pool), withheld_and_free(&pool).1), (0, 1_000));
 }

@@ -110,3 +110,26 @@ fn a_bucket_that_was_decided_alone_gets_leases_again() {
         assert_eq!(ask(&mut sim, 1, 1).reason, Some(Reason::Ok), "after a refund of {refund}");
     }
 }
+
+#[test]
+fn other_regions_learn_what_a_region_has_used_or_refunded_in_a_partition() {
+    let mut cases = Cases::default();
+    // The longer partition outlasts the lease.
+    for (cost, lasts) in [(3, 6), (-10, 6), (3, 20), (-10, 20)] {
+        let mut sim = three(&reserving(0, log(100, 900)));
+        assert!(ask(&mut sim, 1, 10).admitted);
+        idle(&mut sim, s(5));
+        sim.partition(1);
+        idle(&mut sim, s(4));
+        assert!(crate::support::ask(&sim, 1, cost).allowed);
+        idle(&mut sim, s(lasts - 4));
+        sim.heal(1);
+        idle(&mut sim, s(5));
+        let seen = sim.remaining(0);
+        cases.check(
+            seen == Some((90 - cost) as u64),
+            format!("{cost} in a cut of {lasts} s: {seen:?} remain"),
+        );
+    }
+    cases.assert_all_met();
+}
