@@ -206,7 +206,7 @@ fn a_lost_request_is_repeated_if_it_has_lowered_a_kept_part() {
 #[test]
 fn a_refund_of_slots_that_nobody_reads_lets_the_bucket_be_forgotten() {
     let quota = Quota { quota: 100, per: Period::Length { seconds: 60 }, algorithm: Algorithm::SlidingLog };
-    let policy = Policy { limit: Limit::Quota(quota), ..limit(100, 100, 20) };
+    let policy = Policy { limit: Limit::Quota(quota), ..limit(100, 100, 20) }.as_written();
     let mut pool = live_cluster_of(vec![policy], FEATURE_LEVEL, Micros::seconds(1_800_000_000));
     let mut borrower = Borrower::new(pool.raft_time());
     borrower.add_refund(Tokens::whole(1));

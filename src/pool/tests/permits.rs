@@ -215,13 +215,12 @@ fn a_region_repeats_a_return_of_permits_that_was_lost() {
 
 #[test]
 fn permits_above_a_lowered_limit_close_the_other_reserves() {
-    // Each region has a reserve of a tenth, and A holds 80 permits with its own.
-    for (limit, closed) in [(100, None), (90, None), (85, Some(3)), (50, Some(5))] {
+    // Each region has a reserve of a tenth. A uses that, and 70 leased permits.
+    for (limit, closed) in [(100, None), (90, None), (85, Some(2)), (50, Some(5))] {
         let mut pool = cluster(vec![permits(100, 20, [1, 1])]);
         assert_eq!(request(&mut pool, A, 1, 0, 70), 70);
         apply(&mut pool, 1, set(vec![permits(limit, 20, [1, 1])]));
-        let reserve = pool.division(0).expect("a division").share(0).burst.floor();
-        request(&mut pool, A, 2, 80 - reserve, 80 - reserve);
+        request(&mut pool, A, 2, 70, 70);
         let owed =
             |pool: &Pool, me| pool.uncovered_debt(me, ID, pool.raft_time()).map(|debt| debt.tokens.floor());
         assert_eq!((owed(&pool, A), owed(&pool, B)), (None, closed), "{limit}");
