@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -24,6 +25,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
 
 @pytest.fixture
 def regions(cluster: Regions) -> Regions:
+    # An application releases after it has answered, so the last test may still have a call to make.
+    eventually(lambda: all(time.monotonic() > link.answered_at + 0.2 for link in cluster.links))
     for link in cluster.links:
         link.calls, link.losses, link.delay = 0, 0, 0
     return cluster

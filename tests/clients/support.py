@@ -40,6 +40,7 @@ class Link(socketserver.ThreadingTCPServer):
         self.target = ("127.0.0.1", httpx.URL(region).port)
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
         self.calls = 0
+        self.answered_at = 0.0
         self.losses = 0
         self.delay = 0.0
         Thread(target=self.serve_forever, daemon=True).start()
@@ -56,6 +57,7 @@ class _Relay(socketserver.BaseRequestHandler):
                 if self.server.losses:
                     self.server.losses -= 1
                     break
+                self.server.answered_at = time.monotonic()
                 self.request.sendall(answer)
             self.request.shutdown(socket.SHUT_RDWR)
 
