@@ -116,3 +116,25 @@ fn approximate_credit_needs_no_first_wait_and_stays_within_its_overshoot() {
     let more = (0..250).filter(|n| spend(&mut sim, n % 3, 50)).count();
     assert!((199..=205).contains(&more), "{more}");
 }
+
+#[test]
+fn credit_that_was_refunded_in_a_partition_is_usable_anywhere_afterwards() {
+    let mut cases = Cases::default();
+    // The region notices the partition after the first of these times.
+    for (after, lasts) in [(0, 10), (5, 10), (5, 150)] {
+        let mut sim = with_credit(1_000);
+        assert!(spend(&mut sim, 2, 900));
+        idle(&mut sim, s(5));
+        sim.partition(2);
+        idle(&mut sim, s(after));
+        assert!(ask(&sim, 2, -900).allowed);
+        idle(&mut sim, s(lasts));
+        sim.heal(2);
+        idle(&mut sim, s(10));
+        cases.check(
+            spend(&mut sim, 1, 1_000),
+            format!("a refund {after} s into a partition of {lasts} s more"),
+        );
+    }
+    cases.assert_all_met();
+}

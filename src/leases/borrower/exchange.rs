@@ -232,6 +232,11 @@ impl Exchange {
     /// of it now. The lease would otherwise be of use to nobody. Permits count until it ends.
     pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
         let is_lost = self.is_in_flight && !self.awaits_answer(s.now) && s.stamp_age < TIMEOUT_MAX;
+        if s.kind == Kind::Quota {
+            // Its record need not show the tokens: a refund may have brought them.
+            let returns = self.sent.is_some_and(|sent| sent.returns);
+            return is_lost && returns && s.pool.record(s.bucket, s.region).is_some();
+        }
         let lasts = |record: &&LeaseRecord| record.stays_in().is_some() || s.kind == Kind::Permits;
         let counted = || s.pool.lease(s.bucket, s.region).filter(lasts);
         let counts_more = |record: &LeaseRecord| {

@@ -7,6 +7,7 @@
 //! | holds more than [`CREDIT_HELD_PERCENT`] of the balance | returns the excess |
 //! | would not last through an election | fills its stock |
 //! | has spent or refunded something | says so soon, and fills its stock |
+//! | is cut off | returns nothing |
 //! | is idle | keeps its stock, so that a rare caller does not wait |
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
@@ -112,8 +113,9 @@ impl<'a> Planner<'a> {
 
     fn give(&self) -> Option<LeasePlan> {
         let (s, view) = (self.o.s, &self.view);
-        if (s.waiting().is_positive() || self.o.keeps_for_retry(view)) && !view.overdrawn {
-            // Tokens that have just arrived belong to the requests that wait, or will retry.
+        // Tokens that have just arrived belong to the requests that wait, or will retry. Those that a
+        // cut-off region returns would not arrive.
+        if (s.waiting().is_positive() || self.o.keeps_for_retry(view) || s.is_cut_off) && !view.overdrawn {
             return None;
         }
         // Other regions count on this region's recorded tokens until it reports them spent.
