@@ -15,6 +15,7 @@ use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::guarantee::Guarantee;
 use quorate::quota::lease_times::{LEASE_MAX, LIVENESS_DEFAULT};
 use quorate::quota::policy::{RESERVE_BURST_DEFAULT, RESERVE_RATE_DEFAULT, Reserve};
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 /// Time for a healed cluster to elect a leader, join and acknowledge policies, on top of the longest lease.
@@ -161,8 +162,13 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
         return Some(violation);
     }
     let (version, before) = (world.bound.with_pool(Pool::version), leases());
-    if let Some(violation) = world.run_until(world.time.now() + LIVENESS_DEFAULT).await {
-        return Some(violation);
+    // Only the requests that take effect count. One that the log refuses is sent again under a new number.
+    let (until, mut applied) = (world.time.now() + LIVENESS_DEFAULT, BTreeSet::new());
+    while world.time.now() < until {
+        if let Some(violation) = world.run_until(world.time.now() + Micros::millis(100)).await {
+            return Some(violation);
+        }
+        applied.extend(leases().into_iter().map(|(target, lease)| (target.bucket, lease.region, lease.seq)));
     }
     // After data loss, refill restores the lost credit first. A debt then outlasts the pool's estimate of it.
     let still_owes = |lease: &LeaseRecord| lease.requested_at > waited_until && lease.debt().is_positive();
@@ -181,8 +187,10 @@ pub async fn check_idle_leases(world: &World) -> Option<Violation> {
             before.iter().find(|(of, old)| of.bucket == target.bucket && old.region == lease.region);
         // The last callers may have emptied a slow bucket, which then asks once when the pool has tokens
         // again. A lease that refills slowly shrinks late, and that request may have to be sent twice.
-        let is_renewed =
-            earlier.is_some_and(|(_, old)| lease.seq > old.seq + if lease.burst < old.burst { 2 } else { 1 });
+        let is_renewed = earlier.is_some_and(|(_, old)| {
+            let [first, last] = [old.seq + 1, u64::MAX].map(|seq| (target.bucket, lease.region, seq));
+            applied.range(first..=last).count() > if lease.burst < old.burst { 2 } else { 1 }
+        });
         let what = match lease {
             _ if in_debt.contains(&target.bucket) => return None,
             _ if is_renewed => "causes lease requests",
