@@ -179,6 +179,10 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let (known, known_at) = demand.level();
         if (seen_at, known) >= (known_at, level) {
             demand.set_level(level, seen_at);
+        } else if seen_at == known_at && demand.window.is_some() {
+            // But a refund may have raised it, and no refill would mend that. This prompts a lease request,
+            // which reads the store.
+            demand.add_refund(level - known);
         }
         let before = demand.waiting();
         drop(earlier);
