@@ -7,7 +7,7 @@ use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::lease_times::{LIVENESS_DEFAULT, UNEVEN_PERCENT};
 use quorate::quota::limit::{Algorithm, Limit, Quota};
-use quorate::quota::policy::{OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share};
+use quorate::quota::policy::{KEPT_PERCENT, Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share};
 use quorate::quota::verdict::Reason;
 
 /// "Five seconds after the last call, every region has the `remaining` and `used` that a single counter would
@@ -148,8 +148,9 @@ impl Books<'_> {
     pub fn kept_part_fills(&self, cost: Tokens) -> Micros {
         let (size, rate) = self.share_at(self.call.span.to);
         let is_kept = self.bucket.policy.on_partition == Some(OnPartition::Keep) && !self.is_split;
-        let of_kept = (cost + self.reserves.burst - size.percent(50)).min(size.percent(50));
-        let fills = rate.percent(50).time_for(of_kept).filter(|_| is_kept && of_kept.is_positive());
+        let kept = size.percent(KEPT_PERCENT);
+        let of_kept = (cost + self.reserves.burst - size + kept).min(kept);
+        let fills = rate.percent(KEPT_PERCENT).time_for(of_kept).filter(|_| is_kept && of_kept.is_positive());
         fills.unwrap_or_default().percent(105)
     }
 
@@ -296,6 +297,20 @@ impl Books<'_> {
         let mut actions = self.bucket.actions_by(self.call.span.to).map(|action| action.span.from);
         let is_lowered = actions.any(|at| size(at) < size(at - Micros(1)));
         if is_lowered && !is_counted { self.reserves.burst } else { Tokens::ZERO }
+    }
+
+    /// "New shares for a policy with customers" may fill a token bucket once more.
+    pub fn refilled_by_change(&self) -> Tokens {
+        let (Bucket { policy, kind, .. }, now) = (self.bucket, self.call.span.to);
+        let moves = |action: &Action| match &action.change {
+            Change::Apply(next) => {
+                (next.mode == Mode::Split, next.reserve) != (policy.mode == Mode::Split, policy.reserve)
+            }
+            _ => false,
+        };
+        let is_refilled =
+            *kind == Kind::Bucket && policy.plans.is_some() && self.bucket.actions_by(now).any(moves);
+        if is_refilled { self.share_at(now).0 } else { Tokens::ZERO }
     }
 
     /// Whether the region may decide alone, with the whole limit. "A token bucket goes on alone for up to a

@@ -78,7 +78,13 @@ impl<'a> Books<'a> {
     pub fn used(&self, side: Side, after: Micros) -> Tokens {
         let all = Self { is_split: false, is_usage: true, ..*self };
         let counts = |(call, cost): &(&Call, Tokens)| all.until(call, lean(side, *cost)) > Some(after);
-        all.entries(side).filter(counts).map(|(_, cost)| cost).sum()
+        let mut by_region = vec![Tokens::ZERO; self.bucket.history.regions.len()];
+        for (call, cost) in all.entries(side).filter(counts) {
+            // "A region refunds only what it has charged", which a deferred refund's answer cannot tell.
+            let used = by_region[call.region] + cost;
+            by_region[call.region] = if side == Side::Least { used.or_zero() } else { used };
+        }
+        by_region.into_iter().sum()
     }
 
     /// The other calls that began before this one ended.

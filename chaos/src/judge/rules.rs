@@ -174,7 +174,10 @@ impl<'a> Case<'a> {
 
     /// The most that can be left on this side, with the overshoot.
     fn possible(&self, side: Side) -> Tokens {
-        self.books.reference(side).left() + self.books.overlooked() + self.overshoot
+        self.books.reference(side).left()
+            + self.books.overlooked()
+            + self.books.refilled_by_change()
+            + self.overshoot
     }
 
     fn decision(&self, cost: Tokens) -> Breach {
@@ -331,7 +334,7 @@ impl<'a> Case<'a> {
                     || books.is_guessed_by_replica()
                     || books.may_be_alone()) =>
             {
-                (most.left() + unreported - spent).clamp(Tokens::ZERO, size)
+                (most.left() + unreported + books.refilled_by_change() - spent).clamp(Tokens::ZERO, size)
             }
             _ => size,
         };
