@@ -9,7 +9,7 @@ use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::{BucketDemand, DemandSample, DemandTable};
-use crate::pool::{Op, OpenWindow, Pool, RegionId, Standing, StandingAsk};
+use crate::pool::{Known, Op, OpenWindow, Pool, RegionId, Standing, StandingAsk};
 use crate::quota::amount::{DRIFT_PPM, Level, Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, Lease};
 use crate::raft::Log;
@@ -127,7 +127,8 @@ impl BorrowedBucket {
 
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
-        self.demand.set_reach(pool.reach(self.demand.policy, self.demand.bucket, raft_time, me));
+        let BucketDemand { policy, bucket, window, .. } = *self.demand;
+        self.demand.set_reach(pool.reach_knowing((policy, bucket, Known::of(window)), raft_time, me));
     }
 
     pub fn is_window_over(&self, time: &ClusterTime) -> bool {
@@ -204,7 +205,7 @@ impl Borrowed {
                 continue;
             };
             let is_claimed = if pool.ledgers().window(bucket).is_some() {
-                let view = pool.quota(policy, bucket, raft_time, me);
+                let view = pool.quota((policy, bucket, Known::default()), raft_time, me);
                 view.is_some_and(|view| {
                     (view.others_wait || view.is_drained || is_overstocked(&view))
                         && view.claimed.is_positive()

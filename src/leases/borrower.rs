@@ -101,6 +101,10 @@ impl Borrower {
     /// Drops the lease and any request in flight, and keeps the demand. Call this in a new epoch or
     /// incarnation.
     pub fn restart(&mut self, now: Micros) {
+        if self.exchange.may_be_granted(now) {
+            // The pool would count a lease that the store never gets.
+            self.chore.get_or_insert(Chore::Renew);
+        }
         self.exchange.restart(now);
     }
 
@@ -168,11 +172,11 @@ impl Borrower {
             largest_cost,
             largest_charge: self.demand.grain(),
             last_demand: self.demand.last(),
+            is_used_since_request: self.is_used_since_request(),
             denying_for,
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
             insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
-            retry_cost: self.retry(s.now).map(|retry| retry.cost),
-            least_retry_cost: self.retry(s.now).map(|retry| retry.least_cost),
+            retry: self.retry(s.now),
             busy_for: self
                 .denials
                 .as_ref()

@@ -104,6 +104,9 @@ impl<'a> Planner<'a> {
         let sample = tracked.demand.take_sample();
         tracked.borrower.observe(now, sample.cost, sample.largest, core.replicas().demand_lag());
         tracked.borrower.add_refund(sample.refunded);
+        if tracked.demand.take_doubt() {
+            tracked.borrower.doubt_level();
+        }
         if sample.cost.is_positive() {
             tracked.read_permits_at = now + READ_AFTER;
         }
@@ -197,6 +200,7 @@ impl<'a> Planner<'a> {
             pool,
             policy: tracked.demand.policy,
             bucket,
+            window: tracked.demand.window,
             kind: spec.kind,
             region: me,
             share: spec.share_if(self.has_started),
@@ -222,7 +226,8 @@ impl<'a> Planner<'a> {
         }
         let again_at =
             if self.is_still_unheard(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
-        let is_over = plan.is_none() && tracked.borrower.is_idle(now);
+        // A region that is cut off has yet to tell what its callers have used or refunded.
+        let is_over = plan.is_none() && tracked.borrower.is_idle(now) && !situation.is_cut_off;
         if self.resets.holds_lease(pool, &bucket, me, epoch) {
             let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });
             return Step { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };

@@ -314,14 +314,14 @@ impl Proposed {
                 continue;
             };
             tracked.demand.set_partitioned(true);
-            if tracked.borrower.unanswered() != Some(seq) {
-                // A newer lease request may still succeed.
-                continue;
+            // A newer lease request may still succeed.
+            if tracked.borrower.unanswered() == Some(seq) {
+                tracked.demand.set_request_state(RequestState::Idle);
+                if matches!(error, ProposeError::NotSent { .. } | ProposeError::Refused) {
+                    tracked.borrower.void_request();
+                }
             }
-            tracked.demand.set_request_state(RequestState::Idle);
-            if matches!(error, ProposeError::NotSent { .. } | ProposeError::Refused) {
-                tracked.borrower.void_request();
-            }
+            // The bucket stays marked until it is considered again.
             borrowed.wake(bucket, now + RETRY_INTERVAL);
         }
     }

@@ -12,7 +12,7 @@ use super::region::Region;
 use crate::clock;
 use crate::limiter::active::ActivePolicy;
 use crate::limiter::{Core, alone};
-use crate::pool::{Correction, Op, Pool, RegionId, Reset, TakeReset};
+use crate::pool::{Correction, Known, Op, Pool, RegionId, Reset, TakeReset};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, EXACT_MAX};
 use crate::quota::calendar::Window;
@@ -285,7 +285,7 @@ impl DueReset {
             if let Some(tracked) = borrowed.get(&self.bucket) {
                 tracked.publish_pool_level(&pool, pool.raft_time(), me);
             }
-            pool.quota(self.policy, self.bucket, pool.raft_time(), me)
+            pool.quota((self.policy, self.bucket, Known::default()), pool.raft_time(), me)
         };
         if view.is_none_or(|view| !view.overdrawn || !view.claimed.is_positive()) {
             return true;

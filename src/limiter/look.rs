@@ -97,7 +97,7 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     }
     let (id, bucket) = (policy.id, line.bucket());
     // The pool may be ahead of the policies in force, and a denial must go by the pool.
-    sight.news = pool.news(id, bucket, Known { holdings: None, ..policy.known_in(line.window()) });
+    sight.news = pool.news(id, bucket, Known::of(line.window()));
     if let Some(remote) = pool.remote() {
         (sight.level, sight.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
     } else if let Some(reach) = sight.reach() {

@@ -98,7 +98,8 @@ impl<'a> Order<'a> {
 
     /// Whether a report or a settlement is complete once it is deferred. Otherwise its caller must repeat it.
     pub fn completes_in_backlog(&self) -> bool {
-        self.lines.iter().any(|line| line.is_deferrable())
-            && self.limited().all(|line| line.policy.policy.on_store_failure.allows())
+        let is_open =
+            |line: &Line<'_>| line.policy.policy.shadow || line.policy.policy.on_store_failure.allows();
+        self.lines.iter().any(|line| line.is_deferrable()) && self.limited().all(is_open)
     }
 }

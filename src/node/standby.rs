@@ -358,10 +358,10 @@ cluster: { name: test, regions: { a: 'http://127.0.0.1:7001', b: 'http://127.0.0
         let (standby, _) = Standby::split_off(&mut config).unwrap().unwrap();
         assert_eq!(&*config.region, "a-standby", "the pool has no tokens for this name");
         let core = standby.core(&Arc::new(Metrics::new(&config.region)), drained_pool());
-        let before = core.pool().reach(0, BUCKET, None).unwrap().level();
+        let before = core.pool().reach(0, BUCKET, Default::default()).unwrap().level();
         assert!(before < Tokens::whole(80_000), "{before:?}");
         sleep(Duration::from_millis(50)).await;
-        let after = core.pool().reach(0, BUCKET, None).unwrap().level();
+        let after = core.pool().reach(0, BUCKET, Default::default()).unwrap().level();
         assert!(after >= before + Tokens::whole(4), "{before:?}, then {after:?}");
     }
 }

@@ -6,6 +6,7 @@ use super::legacy::loans::BucketLoans;
 use super::liveness::Lives;
 use super::policies::slot::PolicySlot;
 use crate::quota::amount::{Level, Micros, Rate, Scale, Tokens};
+use crate::quota::calendar::Window;
 use crate::quota::policy::{Division, Share};
 use std::borrow::Cow;
 
@@ -42,6 +43,14 @@ pub struct Known<'a> {
     pub start: Option<Micros>,
     /// How a limit of the bucket's own is divided, and the burst of its pool.
     pub holdings: Option<(&'a Division, Tokens)>,
+}
+
+impl Known<'_> {
+    /// Only the bucket's `window`, if it has one.
+    #[must_use]
+    pub fn of(window: Option<Window>) -> Self {
+        Self { start: window.map(|window| window.start), holdings: None }
+    }
 }
 
 /// What keeps a bucket's holders within its limit while that changes.

@@ -259,6 +259,15 @@ pub(super) const EXPLAINS_LACKS: u32 = 8;
 /// From this feature level on, a refund pays another region's debt.
 pub(super) const REFUNDS_PAY_DEBTS: u32 = 8;
 
+/// From this feature level on, a region in debt gets less than one request too, if it asks for nothing else.
+pub(super) const PAYS_DEBTS_IN_PARTS: u32 = 8;
+
+/// From this feature level on, customers get their new shares when their own policy has settled.
+pub(super) const SETTLES_LAYOUTS_APART: u32 = 8;
+
+/// From this feature level on, a ledger stays for as long as it is fuller than a new one.
+pub(super) const KEEPS_FULLER_LEDGERS: u32 = 8;
+
 /// From this feature level on, `max_overshoot` has a default.
 pub(super) const OVERSHOOTS_BY_DEFAULT: u32 = 8;
 

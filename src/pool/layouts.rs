@@ -52,9 +52,11 @@ impl PolicyLayouts {
         self.0.values().any(|layouts| layouts.is_capped(None))
     }
 
-    /// The same for the buckets without a window, after the `span` of their policy.
-    pub(super) fn settle(&mut self, now: Micros, span: impl Fn(u32) -> Micros) {
-        self.0.iter_mut().for_each(|(id, layouts)| layouts.settle(now, span(*id)));
+    /// Ends the former layouts of the buckets without a window, after the `span` of each policy that has one.
+    pub(super) fn settle(&mut self, now: Micros, span: impl Fn(u32) -> Option<Micros>) {
+        for (id, layouts) in &mut self.0 {
+            span(*id).into_iter().for_each(|span| layouts.settle(now, span));
+        }
     }
 
     /// Drops the former layouts that concern no running window.

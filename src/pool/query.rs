@@ -49,7 +49,17 @@ impl Pool {
         bucket: BucketId,
         raft_time: Micros,
     ) -> Option<(PoolCapacity<'_>, Ledger)> {
-        let capacity = self.capacity(id, bucket, raft_time)?;
+        self.ledger_knowing(id, bucket, raft_time, Known::default())
+    }
+
+    fn ledger_knowing<'a>(
+        &'a self,
+        id: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        known: Known<'a>,
+    ) -> Option<(PoolCapacity<'a>, Ledger)> {
+        let capacity = self.capacity_knowing(id, bucket, raft_time, known)?;
         let ledger = self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time);
         Some((capacity, ledger))
     }

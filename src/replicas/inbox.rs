@@ -9,9 +9,10 @@ use crate::leases::Progress;
 use crate::limiter::Core;
 use crate::limiter::demand::{BucketDemand, RequestState, WaitGuard};
 use crate::limiter::denial_log::Minute;
-use crate::pool::Reach;
+use crate::pool::{Known, Reach};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
 use crate::store::StoreError;
 use crate::store::accounts::{Accounts, OpenRequest};
 use crate::store::link::{Mailbox, ReplicaLink, SharedClock};
@@ -177,12 +178,13 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let seen_at = seen_at - shared.ahead_of_store.0;
         // Of two levels of one moment, the lower is likely to be the later.
         let (known, known_at) = demand.level();
-        if (seen_at, known) >= (known_at, level) {
+        let is_later = (seen_at, known) >= (known_at, level);
+        // But a refund may have raised it, and a replica's time is an estimate.
+        let is_doubted = !is_later && level > known;
+        if is_later {
             demand.set_level(level, seen_at);
-        } else if seen_at == known_at && demand.window.is_some() {
-            // But a refund may have raised it, and no refill would mend that. This prompts a lease request,
-            // which reads the store.
-            demand.add_refund(level - known);
+        } else if is_doubted {
+            demand.doubt_level();
         }
         let before = demand.waiting();
         drop(earlier);
@@ -195,6 +197,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let installs = demand.installs();
         // A report without a cost tells of a refund or a release.
         if is_new
+            || is_doubted
             || lacks
             || demand.is_low(level)
             || sample.refunded.is_positive()
@@ -228,9 +231,11 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
 
     fn reply(&mut self, (replica, bucket): Waiter, policy: u32, outcome: Option<LeaseOutcome>) {
         let demand = self.core.demand().get(policy, &bucket);
-        let mut reach = self.core.pool().reach(policy, bucket, demand.as_deref());
+        let window =
+            demand.as_ref().map_or_else(|| self.running_window(policy, bucket), |demand| demand.window);
+        let mut reach = self.core.pool().reach(policy, bucket, Known::of(window));
         if let Some(demand) = &demand {
-            reach = reach.map(|reach| reach.returning(demand.last_request()));
+            reach = reach.map(|reach| reach.claiming(demand.least_claim()).returning(demand.last_request()));
         }
         let pool_level = reach.map(Reach::level).or(demand.as_ref().map(|d| d.pool_level()));
         let Some(pool_level) = pool_level else { return };
@@ -244,6 +249,16 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         unsent.turns.push(reach.and_then(Reach::turn));
         unsent.details.push(reach.map(Reach::details).unwrap_or_default());
         unsent.used_elsewhere.extend(self.core.pool().used_elsewhere(bucket));
+    }
+
+    /// An inquiry names no window, and the pool's clock may still be in the one before.
+    fn running_window(&self, policy: u32, bucket: BucketId) -> Option<Window> {
+        let active = self.core.active();
+        active.window_at(
+            active.policy(policy).filter(|of| of.period.is_some())?,
+            bucket,
+            self.core.time().now()?,
+        )
     }
 
     fn open(&mut self, request: &OpenRequest) -> Option<()> {

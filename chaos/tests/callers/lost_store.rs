@@ -76,3 +76,15 @@ fn a_reserve_that_was_returned_before_the_loss_is_not_given_back() {
     idle(&mut sim, s(5));
     assert_eq!(sim.remaining(0), Some(60));
 }
+
+#[test]
+fn a_returned_reserve_is_not_given_back_to_a_quota_without_usage() {
+    let mut sim = three(&waiting(s(1), reserving(30, hourly_quota(900))));
+    assert!(ask(&sim, 2, 900).allowed && ask(&sim, 2, -300).allowed);
+    idle(&mut sim, s(5));
+    sim.lose_data(1);
+    idle(&mut sim, s(6));
+    sim.give_back();
+    idle(&mut sim, s(5));
+    assert_eq!(spike(&mut sim, 2, 500), 300);
+}

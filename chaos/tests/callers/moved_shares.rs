@@ -51,3 +51,11 @@ fn an_unused_approximate_bucket_says_that_its_whole_burst_is_withheld() {
     idle(&mut sim, s(18));
     assert_eq!(ask(&sim, 2, 4).reason, Reason::Withheld);
 }
+
+#[test]
+fn a_reset_fills_a_bucket_whose_burst_has_just_been_raised() {
+    let mut sim = after_change(&strict(900, Day, 900), &waiting(s(1), strict(900, Day, 1_800)));
+    sim.set_left(Tokens::whole(1_800)).expect("a bucket");
+    idle(&mut sim, s(10));
+    assert!(ask(&sim, 1, 1_700).allowed);
+}

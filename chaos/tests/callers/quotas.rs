@@ -153,3 +153,70 @@ fn a_share_does_not_move_in_a_window_that_a_region_entered_early() {
     sim.play([], s(220));
     assert_eq!(spike(&mut sim, 2, 100), 100, "the third window has the new shares");
 }
+
+#[test]
+fn what_is_refunded_in_a_partition_is_usable_there_and_afterwards_anywhere() {
+    let mut cases = Cases::default();
+    for lasts in [10, 150] {
+        let mut sim = three(&waiting(s(1), reserving(0, hourly_quota(1_000))));
+        assert!(ask(&sim, 2, 900).allowed);
+        idle(&mut sim, s(5));
+        sim.partition(2);
+        idle(&mut sim, s(5));
+        assert!(ask(&sim, 2, -900).allowed);
+        idle(&mut sim, s(10));
+        let is_served = ask(&sim, 2, 500).allowed;
+        cases.check(is_served, format!("in a partition of {lasts} s more"));
+        idle(&mut sim, s(lasts));
+        sim.heal(2);
+        idle(&mut sim, s(10));
+        cases.check(
+            ask(&sim, 1, if is_served { 500 } else { 1_000 }).allowed,
+            format!("after {lasts} s more"),
+        );
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_request_that_needs_its_region_s_credit_too_waits_for_the_other_regions() {
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(10) };
+    let mut sim = three(&waiting(s(1), Policy { mode, ..hourly_quota(500) }));
+    assert!(ask(&sim, 0, 20).allowed && ask(&sim, 1, 20).allowed);
+    idle(&mut sim, s(4));
+    assert!(ask(&sim, 2, 465).allowed);
+}
+
+#[test]
+fn a_region_takes_no_stock_that_it_would_return_at_once() {
+    let mut cases = Cases::default();
+    for spent in [80, 160, 240] {
+        let mut sim = three(&waiting(s(1), hourly_quota(1_000)));
+        assert!(ask(&sim, 0, spent).allowed);
+        idle(&mut sim, s(10));
+        let before = sim.lease_requests();
+        assert!(ask(&sim, 1, 80).allowed);
+        idle(&mut sim, s(10));
+        let asked = sim.lease_requests() - before;
+        cases.check(asked <= 5, format!("{asked} lease requests after {spent} were spent"));
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_region_counts_on_the_pool_from_the_start_of_the_first_pooled_window() {
+    let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
+    let pooled = waiting(s(1), Script::policy(Limit::Quota(Quota { quota: 900, per, algorithm })));
+    let mut cases = Cases::default();
+    for (seed, start) in (1..).zip([Script::start, Script::with_replicas]) {
+        let split = Policy { mode: Mode::Split, ..pooled.clone() };
+        let mut sim = start(split, &apart(3, 180), seed).expect("the simulation starts");
+        sim.change_policy(pooled.clone());
+        idle(&mut sim, s(15));
+        let retry = ask(&sim, 1, 800).retry_after.expect("the next window");
+        idle(&mut sim, retry + ms(10));
+        let again = ask(&sim, 1, 800);
+        cases.check(again.allowed, format!("seed {seed}: {:?}", again.reason));
+    }
+    cases.assert_all_met();
+}

@@ -166,3 +166,11 @@ fn the_first_requests_of_all_regions_wait_and_are_admitted() {
     }
     cases.assert_all_met();
 }
+
+#[test]
+fn a_burst_of_one_serves_a_steady_caller_who_turns_to_another_region() {
+    let mut sim = three(&waiting(s(1), strict(10, Minute, 1)));
+    let region = |number: i64| if number % 12 == 11 { 2 } else { 1 };
+    let calls = sim.play((0..48).map(|number| (ms(7_500 * number), region(number))), s(360));
+    assert_eq!(admitted(calls), 48);
+}

@@ -160,3 +160,11 @@ fn an_approximate_sliding_limit_in_one_region_knows_when_its_slots_free() {
     let denial = ask(&sim, 0, 12);
     assert!(denial.retry_after.is_some_and(|retry| retry < s(84_000)), "{denial:?}");
 }
+
+#[test]
+fn remaining_counts_the_part_of_another_region_s_debt_that_its_credit_covers() {
+    let mut sim = three(&waiting(s(1), approximate(1_000, Day, 1_000)));
+    sim.report(2, Tokens::whole(1_001));
+    idle(&mut sim, s(5));
+    assert_eq!([0, 1, 2].map(|region| sim.remaining(region)), [Some(0); 3]);
+}

@@ -73,3 +73,13 @@ fn a_cost_that_cannot_pass_does_not_hide_a_smaller_one() {
     idle(&mut sim, s(1));
     assert!(ask(&sim, 1, 5).allowed);
 }
+
+#[test]
+fn after_another_region_s_debt_only_the_pool_s_rate_brings_a_large_cost() {
+    let mut cases = Cases::default();
+    let mut sim = three(&waiting(s(1), reserving(30, strict(1_500, Minute, 1_000))));
+    sim.report(0, Tokens::whole(1_000));
+    idle(&mut sim, s(5));
+    retry(&mut cases, &mut sim, 1, 700);
+    cases.assert_all_met();
+}

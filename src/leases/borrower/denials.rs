@@ -30,9 +30,16 @@ pub(super) struct Denials {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retry {
     pub(super) cost: Tokens,
-    /// The least that a retry may cost. Of requests that were denied together, only the largest is known.
-    pub(super) least_cost: Tokens,
+    /// Smaller requests may have been denied with it. Only the largest cost is known.
+    has_others: bool,
     pub(super) until: Micros,
+}
+
+impl Retry {
+    /// Whether these `tokens` may be enough for one of the denied callers.
+    pub(super) fn may_be_served_by(self, tokens: Tokens) -> bool {
+        self.cost <= tokens || self.has_others && tokens.is_positive()
+    }
 }
 
 /// Denials, each of which came by the time that a retry of the one before was due.
@@ -74,8 +81,8 @@ impl Denials {
     /// Expects the callers back who were denied `at` this time: the largest `cost`, and `all` of them
     /// together.
     pub(super) fn expect_retry(&mut self, at: Micros, cost: Tokens, all: Tokens) {
-        let least_cost = if all > cost { Tokens(1) } else { cost };
-        (self.retry, self.has_asked) = (Some(Retry { cost, least_cost, until: at + BACK_WITHIN }), false);
+        let retry = Retry { cost, has_others: all > cost, until: at + BACK_WITHIN };
+        (self.retry, self.has_asked) = (Some(retry), false);
     }
 
     /// Notes that the callers have a turn, and need not be back before `retry_by`.

@@ -196,6 +196,11 @@ impl Exchange {
         self.timeout_at().is_some_and(|at| now < at)
     }
 
+    /// Whether the request in flight may have been granted lately, or may yet be.
+    pub(super) fn may_be_granted(&self, now: Micros) -> bool {
+        self.in_flight().is_some() && now < self.requested_at + TIMEOUT_MAX
+    }
+
     /// Whether the region has waited so briefly that a larger request may replace the one in flight.
     pub(super) fn has_just_left(&self, s: &Situation<'_>) -> bool {
         self.in_flight().is_some() && s.now - self.awaited_since <= s.rtt.percent(50)
@@ -232,18 +237,22 @@ impl Exchange {
     /// of it now. The lease would otherwise be of use to nobody. Permits count until it ends.
     pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
         let is_lost = self.is_in_flight && !self.awaits_answer(s.now) && s.stamp_age < TIMEOUT_MAX;
-        if s.kind == Kind::Quota {
-            // Its record need not show the tokens: a refund may have brought them.
-            let returns = self.sent.is_some_and(|sent| sent.returns);
-            return is_lost && returns && s.pool.record(s.bucket, s.region).is_some();
-        }
-        let lasts = |record: &&LeaseRecord| record.stays_in().is_some() || s.kind == Kind::Permits;
-        let counted = || s.pool.lease(s.bucket, s.region).filter(lasts);
+        let lease = || s.pool.lease(s.bucket, s.region);
         let counts_more = |record: &LeaseRecord| {
             s.pool.cluster().held(record).burst > self.held.burst
                 || self.sent.is_some_and(|sent| record.kept.less(sent.kept).is_any())
         };
-        is_lost && counted().is_some_and(counts_more)
+        is_lost
+            && match s.kind {
+                Kind::Rate | Kind::Slots => {
+                    lease().is_some_and(|record| record.stays_in().is_some() && counts_more(record))
+                }
+                Kind::Permits => lease().is_some_and(counts_more),
+                // Its record need not show the tokens: a refund may have brought them.
+                Kind::Quota => {
+                    self.sent.is_some_and(|sent| sent.returns) && s.pool.record(s.bucket, s.region).is_some()
+                }
+            }
     }
 
     pub(super) fn void(&mut self) {

@@ -1,5 +1,6 @@
 //! What a planner knows of a bucket, and what it answers.
 
+use super::denials::Retry;
 use super::exchange::Exchange;
 use super::types::{Chore, Holding, LeasePlan, Situation};
 use crate::pool::QuotaView;
@@ -32,16 +33,16 @@ pub(super) struct Outlook<'a> {
     /// The largest recent cost, or sum of usage that callers have reported afterwards.
     pub(super) largest_charge: Tokens,
     pub(super) last_demand: Micros,
+    /// A caller has come since the last lease request.
+    pub(super) is_used_since_request: bool,
     /// How long the bucket has been denying requests, without a token to spare in between.
     pub(super) denying_for: Micros,
     /// When the first and the last of those denials were.
     pub(super) denial_times: Option<(Micros, Micros)>,
     /// The cost of callers that keep coming back after denials.
     pub(super) insisting: Option<Tokens>,
-    /// The cost of a denied caller who is expected back.
-    pub(super) retry_cost: Option<Tokens>,
-    /// The least that the retry of any such caller may cost.
-    pub(super) least_retry_cost: Option<Tokens>,
+    /// A denied caller who is expected back.
+    pub(super) retry: Option<Retry>,
     /// The part of `denying_for` since the last lull in the requests.
     pub(super) busy_for: Micros,
     /// When the demand counts as stopped, unless a request comes first.
@@ -79,11 +80,6 @@ pub(super) struct Advice {
 }
 
 impl Outlook<'_> {
-    /// See [`fitted`].
-    pub(super) fn fitted(&self, own: Tokens, others: Tokens, whole: Tokens) -> Tokens {
-        fitted(own, others, whole, self.s.pool.regions().len())
-    }
-
     /// A plan that keeps `hold`, reports `demand`, and asks for nothing.
     pub(super) fn plan(&self, hold: Holding, demand: Rate) -> LeasePlan {
         LeasePlan { demand, waiting: self.s.waiting(), ..LeasePlan::holding(hold, self.largest_cost) }
@@ -121,19 +117,19 @@ impl Outlook<'_> {
     /// Whether the region keeps a quota's tokens, and those that are still to come, for a caller's retry.
     pub(super) fn keeps_for_retry(&self, view: &QuotaView) -> bool {
         let obtainable = self.s.level.max(view.claimed) + view.left + view.elsewhere + self.unused_credit();
-        !view.others_wait && self.least_retry_cost.is_some_and(|cost| cost <= obtainable)
+        !view.others_wait && self.retry.is_some_and(|retry| retry.may_be_served_by(obtainable))
     }
 
-    /// Whether a caller has come since the last lease request.
-    pub(super) fn is_used_since_request(&self) -> bool {
-        self.exchange.is_after_request(self.last_demand)
+    /// The cost of the caller who is expected back.
+    pub(super) fn retry_cost(&self) -> Option<Tokens> {
+        self.retry.map(|retry| retry.cost)
     }
 }
 
 /// What a region keeps of its `own` lease, once a lowered limit has only this `whole`. Holders shrink in
 /// proportion, each by its own view of the `others`. None keeps more than an equal part unless all fit, so
 /// one request of each is enough.
-fn fitted(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {
+pub(super) fn fitted(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {
     let (all, equal) = (own + others, whole.mul_div(1, i64::try_from(regions).unwrap_or(i64::MAX)));
     own.mul_div(whole.min(all).0, all.0).min(equal.max(whole - others))
 }

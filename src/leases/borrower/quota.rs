@@ -13,7 +13,7 @@ use super::report::Report;
 use super::types::{Holding, LeasePlan};
 use super::{debts, prepaid};
 use crate::bugs::{Bug, planted};
-use crate::pool::QuotaView;
+use crate::pool::{Known, QuotaView};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::guarantee::ALLOTMENT_MAX_PERCENT;
 
@@ -45,7 +45,7 @@ struct Planner<'a> {
 
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let s = o.s;
-    let Some(view) = s.pool.quota(s.policy, s.bucket, s.raft_time(), s.region) else {
+    let Some(view) = s.pool.quota((s.policy, s.bucket, Known::of(s.window)), s.raft_time(), s.region) else {
         return Advice::default();
     };
     if view.is_prepaid {
@@ -53,7 +53,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     }
     let Some(p) = Planner::new(o, view) else { return Advice::default() };
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
-    let lacking = (s.queued_max - s.level.or_zero()).max(s.scale().one());
+    let lacking = (s.queued_max - s.level.or_zero() - o.unused_credit()).max(s.scale().one());
     let tokens_may_come = o.exchange.awaits_pushes(s) && p.view.elsewhere >= lacking;
     let timer = Report::new(o, p.is_level_untold());
     let want = if p.is_active { p.stock } else { Tokens::ZERO };
@@ -81,8 +81,8 @@ impl<'a> Planner<'a> {
         let is_active = s.queued.is_positive() || s.now < o.last_demand + IDLE_AFTER;
         let demand = if is_active { o.demand } else { Rate::ZERO };
         let is_alone = !view.is_budget && !view.is_shared;
-        let is_scarce =
-            !is_alone && view.left < quota.percent(SCARCE_PERCENT).max(o.requests(SCARCE_REQUESTS));
+        let scarce_below = quota.percent(SCARCE_PERCENT).max(o.requests(SCARCE_REQUESTS));
+        let is_scarce = !is_alone && view.left < scarce_below;
         let kept = s.share.burst - s.share.burst.percent(100 - KEPT_PERCENT);
         let idle = s.share.burst + o.idle_stock(quota);
         let idle = if is_alone { idle.max(s.scale().up(view.left.percent(50))) } else { idle };
@@ -90,12 +90,14 @@ impl<'a> Planner<'a> {
         // Keep whole tokens, because a leftover fraction could never be spent.
         let soon = s.scale().down(o.ahead(demand)).min(most);
         let is_spending = s.level >= o.largest_cost && s.now < o.last_demand + s.rtt;
+        // A stock that makes the quota scarce would go back at once.
+        let lasting = if is_alone { most } else { (s.level + view.left - scarce_below).max(soon).min(most) };
         let (low, stock) = match is_scarce {
             true if view.others_wait && !is_spending => Default::default(),
             true => (soon, soon),
             false => (
-                (soon + o.largest_cost).max(kept).min(most),
-                (demand.during(STOCK) + kept).clamp(idle.min(most), most),
+                (soon + o.largest_cost).max(kept).min(lasting),
+                (demand.during(STOCK) + kept).max(idle).min(lasting),
             ),
         };
         Some(Self { o, view, is_active, is_alone, is_scarce, low, stock, most })
@@ -133,7 +135,7 @@ impl<'a> Planner<'a> {
     fn take(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         // Smaller requests may have spent some of what has come for a retry.
-        let retry = o.retry_cost.filter(|cost| o.is_used_since_request() && *cost <= s.level + view.left);
+        let retry = o.retry_cost().filter(|cost| o.is_used_since_request && *cost <= s.level + view.left);
         let queued = s.queued.max(retry.unwrap_or_default());
         // A part of a token only signals a debt. Claiming it would draw a whole token that others need.
         let lacks = (s.scale().down(queued) - s.level).or_zero();
@@ -163,8 +165,8 @@ impl<'a> Planner<'a> {
         if o.keeps_for_retry(view) {
             return None;
         }
-        if s.is_cut_off && !view.is_budget {
-            // The return would not arrive, and the region lives on its kept part.
+        if s.is_cut_off {
+            // The return would not arrive, and the region lives on what it has.
             return None;
         }
         if self.is_scarce {

@@ -20,7 +20,7 @@ mod evenness;
 mod turns;
 
 use super::debts;
-use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN};
+use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
 use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::{RateView, TurnsView};
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -270,10 +270,11 @@ impl<'a> Planner<'a> {
     /// Shrinks the lease after a limit is lowered.
     fn fit(&self) -> Option<LeasePlan> {
         let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
-        let [own, others, whole] = [self.rate, other_rate, rate].map(|rate| Tokens(rate.0));
+        let ([own, others, whole], regions) =
+            ([self.rate, other_rate, rate].map(|rate| Tokens(rate.0)), self.o.s.pool.regions().len());
         let hold = Hold {
-            burst: self.o.fitted(self.burst, other_burst, burst),
-            rate: Rate(self.o.fitted(own, others, whole).0),
+            burst: fitted(self.burst, other_burst, burst, regions),
+            rate: Rate(fitted(own, others, whole, regions).0),
             ..Hold::ALL
         };
         (hold.burst < self.burst || hold.rate < self.rate)
@@ -352,7 +353,7 @@ impl<'a> Planner<'a> {
     fn take(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_debt_due = self.debt_due_at().is_some_and(|at| at <= s.now);
-        let has_callers = o.is_used_since_request() && s.now < o.last_demand + IDLE_AFTER;
+        let has_callers = o.is_used_since_request && s.now < o.last_demand + IDLE_AFTER;
         let is_used = s.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
         let is_first_visit = s.saves_ledgers && !self.burst.is_positive() && !s.queued.is_positive();
         if !is_used || is_first_visit || s.level >= self.half().max(self.least()).max(s.queued) {
@@ -387,14 +388,15 @@ impl<'a> Planner<'a> {
     /// Whether other regions have given something for a denied caller, who has yet to retry.
     fn is_pushed_for_retry(&self) -> bool {
         let s = self.o.s;
-        self.o.retry_cost.is_some() && s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0)
+        self.o.retry_cost().is_some()
+            && s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0)
     }
 
     /// A full pool loses its refill, which one bucket for all regions would add to what this one has spent.
     /// So the empty burst goes to the pool. The lease grows by as much, until its own rate keeps it full.
     fn swap(&self) -> Option<LeasePlan> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
-        let is_low = s.level < self.swap_below()? && o.is_used_since_request();
+        let is_low = s.level < self.swap_below()? && o.is_used_since_request;
         let is_heard = !s.is_cut_off && o.exchange.unanswered().is_none();
         let is_soon_full = view.free_tokens + o.ahead(view.whole.0) >= view.free_burst;
         let is_new = o.exchange.has_asked() && s.now < o.exchange.requested_at() + SWAP_AFTER;
@@ -464,7 +466,11 @@ impl<'a> Planner<'a> {
         let serves_next =
             needs.is_positive() && view.free_tokens >= (needs - self.o.unused_credit()).max(Tokens(1));
         if self.is_scattered {
-            return serves_next || view.free_tokens >= o.largest_cost;
+            // A pool that fills beside a debt would lose its refill.
+            let due = o.s.debt().min(view.free_burst.percent(50));
+            return serves_next
+                || view.free_tokens
+                    >= if due.is_positive() { due.min(o.largest_cost) } else { o.largest_cost };
         }
         let is_fraction = view.free_burst > self.burst.percent(1).max(Tokens(1_000));
         if serves_next {
@@ -503,16 +509,12 @@ impl<'a> Planner<'a> {
         if o.chore == Some(Chore::Return) && !is_in_use {
             return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
         }
-        let is_low = s.level < self.least() && o.is_used_since_request() && self.burst.is_positive();
+        let is_low = s.level < self.least() && o.is_used_since_request && self.burst.is_positive();
         let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;
         let error_max = self.burst.percent(50).max(o.requests(2)).min(self.error_max(REPORT_EVERY));
         let is_overrated = self.view.spare_on_record - self.spare() > error_max;
-        // The pool takes what it pushes for spent, although a denied caller has yet to retry.
-        let is_underrated = self.is_pushed_for_retry()
-            && o.retry_cost.is_some_and(|cost| self.spare() - self.view.spare_on_record > cost.percent(50));
         let is_due = is_low && (is_hungry || is_overrated)
-            || is_underrated
-            || self.has_awaited_left()
+            || self.is_underrated()
             || self.must_claim_kept_part()
             || o.has_refund
             || o.chore.is_some();
@@ -523,11 +525,16 @@ impl<'a> Planner<'a> {
         (is_due || has_new_debt).then_some(keep)
     }
 
-    /// Whether requests have left the tokens that they waited for, which the record counts as spent.
-    fn has_awaited_left(&self) -> bool {
-        let (o, awaited) = (self.o, self.o.exchange.awaited());
-        let is_over = awaited.is_positive() && !o.s.waiting().is_positive() && !o.is_used_since_request();
-        is_over && self.is_read() && self.spare() - self.view.spare_on_record > awaited.percent(50)
+    /// Whether the record counts tokens as spent that came for callers who have not taken them: they have yet
+    /// to retry, or another limit has denied them.
+    fn is_underrated(&self) -> bool {
+        let (o, s) = (self.o, self.o.s);
+        let has_waited = !s.waiting().is_positive() && !o.is_used_since_request && self.is_read();
+        let waited = Some(o.exchange.awaited()).filter(|cost| has_waited && cost.is_positive());
+        let cost = o.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
+        // Refill is no such token, although the record presumes that demand has used it.
+        let refill = self.demand.min(self.rate).during(s.now - o.exchange.requested_at());
+        cost.is_some_and(|cost| self.spare() - refill - self.view.spare_on_record > cost.percent(50))
     }
 
     /// Whether to repeat the demand by which regions divide their kept parts. A region that stays quiet may
@@ -535,7 +542,7 @@ impl<'a> Planner<'a> {
     fn must_claim_kept_part(&self) -> bool {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_scarce = self.burst + view.held_elsewhere.1 > view.whole.1.percent(50);
-        let is_due = o.is_used_since_request() && s.now >= o.exchange.requested_at() + REPORT_EVERY;
+        let is_due = o.is_used_since_request && s.now >= o.exchange.requested_at() + REPORT_EVERY;
         let kept_rate = || self.rate.mul_div(self.kept().0, self.burst.0);
         is_due
             && is_scarce
@@ -605,7 +612,7 @@ impl<'a> Planner<'a> {
 
     /// When [`Self::update_record`] has something to do.
     fn update_at(&self) -> Option<Micros> {
-        let owes_more = self.o.is_used_since_request() && debts::is_understated(self.o.s);
+        let owes_more = self.o.is_used_since_request && debts::is_understated(self.o.s);
         let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.o.s));
         (is_debt_stale || self.is_record_stale()).then(|| self.uneven_until())
     }

@@ -6,7 +6,7 @@
 //! | holds more than a lowered limit has | shrinks its lease to fit, occupied or not |
 //! | was starved, and has just got slots | keeps them for its caller's retry |
 //! | sees a claim of another | returns free slots, and occupied ones if the other is starved |
-//! | has given up occupied slots | claims none, unless others are known to have free ones |
+//! | has given up occupied slots | claims none, unless the pool or others are known to have free ones |
 //! | has less than half of its stock | fills it, from half of what is free |
 //! | lacks slots for a request | claims them, if the forecasts show enough |
 //! | is starved | claims slots once in a window, even if none is free, and with each report if it has far less |
@@ -14,7 +14,7 @@
 //! | has had only a few requests, and none for a short window | returns its lease |
 //! | is idle | keeps its stock |
 
-use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN, SERVED_WITHIN};
+use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN, SERVED_WITHIN, fitted};
 use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::SlotView;
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -146,7 +146,8 @@ impl<'a> Planner<'a> {
     }
 
     /// What a plan with this `lease` claims. Each lease request replaces the claim of the one before, so it
-    /// repeats that of waiting requests, and that of a starved region's denied callers.
+    /// repeats that of waiting requests, of a retry while that is under way, and of a starved region's
+    /// callers.
     fn claim(&self, lease: Tokens) -> Tokens {
         let (s, view) = (self.o.s, &self.view);
         if self.leaves_occupied(lease) {
@@ -154,7 +155,9 @@ impl<'a> Planner<'a> {
         }
         let has_far_less = view.leased + self.o.requests(2) <= view.largest_elsewhere;
         let is_owed = has_far_less && view.level_on_record >= Tokens::ZERO && self.is_starved();
-        if is_owed && s.level < self.next_cost() { s.waiting().max(self.next_cost()) } else { s.waiting() }
+        let owed = is_owed.then(|| self.next_cost());
+        let retry = self.o.retry_cost().filter(|_| self.o.exchange.awaits_pushes(s));
+        owed.max(retry).filter(|cost| s.level < *cost).unwrap_or_default().max(s.waiting())
     }
 
     /// Whether this `lease` leaves occupied slots to a starved region. A claim would take those back first,
@@ -162,8 +165,9 @@ impl<'a> Planner<'a> {
     fn leaves_occupied(&self, lease: Tokens) -> bool {
         let (s, view) = (self.o.s, &self.view);
         let gives_occupied = view.owes && s.level < (view.leased - lease).or_zero();
+        let free = (view.room + view.level_on_record.min(Tokens::ZERO)).or_zero() + view.spare_elsewhere.0;
         // Requests that are charged already have no cost queued, and wait for their debt.
-        gives_occupied && s.queued_max.is_positive() && view.spare_elsewhere.0 < self.next_cost()
+        gives_occupied && s.queued_max.is_positive() && free < self.next_cost()
     }
 
     /// The cost of the next request to serve. The pool answers no claim with fewer slots.
@@ -174,7 +178,7 @@ impl<'a> Planner<'a> {
     /// Shrinks the lease after a limit is lowered.
     fn fit(&self) -> Option<LeasePlan> {
         let SlotView { whole, leased, leased_elsewhere, .. } = self.view;
-        let lease = self.o.fitted(leased, leased_elsewhere, whole);
+        let lease = fitted(leased, leased_elsewhere, whole, self.o.s.pool.regions().len());
         (lease < leased).then(|| self.keep(lease, Tokens::MAX))
     }
 
@@ -185,7 +189,7 @@ impl<'a> Planner<'a> {
         // Parts of a request in two regions would serve neither.
         let awaited = if level >= s.waiting().min(self.next_cost()) { s.waiting() } else { Tokens::ZERO };
         let needed = if self.is_overloaded() { awaited.max(self.least()) } else { awaited };
-        let is_reported = o.exchange.has_asked() && !o.is_used_since_request();
+        let is_reported = o.exchange.has_asked() && !o.is_used_since_request;
         if !view.is_claimed()
             || view.fair_lease.is_none() && is_reported && needed.is_positive() && level <= needed
         {
@@ -233,7 +237,7 @@ impl<'a> Planner<'a> {
     /// Asks for more when the bucket runs low.
     fn take(&self) -> Option<LeasePlan> {
         let (o, s, room) = (self.o, self.o.s, self.room());
-        let is_used = s.queued.is_positive() || o.is_used_since_request();
+        let is_used = s.queued.is_positive() || o.is_used_since_request;
         let is_first_visit = s.saves_ledgers && !self.view.leased.is_positive() && !s.queued.is_positive();
         if !is_used
             || is_first_visit
@@ -301,7 +305,7 @@ impl<'a> Planner<'a> {
     /// Whether callers keep occupying slots while earlier ones free.
     fn reuses_slots(&self) -> bool {
         let o = self.o;
-        let is_busy = o.is_used_since_request() && o.s.now < o.last_demand + REPORT_WITHIN;
+        let is_busy = o.is_used_since_request && o.s.now < o.last_demand + REPORT_WITHIN;
         is_busy && self.view.level_on_record < self.held()
     }
 
@@ -323,11 +327,11 @@ impl<'a> Planner<'a> {
         // Slots free unseen, so an empty bucket soon seems to have spent more than its record shows.
         let is_fresh = s.level.is_positive() || s.now <= o.last_demand + IDLE_AFTER;
         let has_spent = is_fresh
-            && (o.is_used_since_request() || s.denied.is_positive())
+            && (o.is_used_since_request || s.denied.is_positive())
             && s.level < view.level_on_record - self.tolerance();
         // The store frees a slot a little before the record does, and a caller may have taken it since.
         let has_reused = is_fresh
-            && o.is_used_since_request()
+            && o.is_used_since_request
             && self.tolerance() == Tokens::ZERO
             && (s.level.or_zero() < view.spare_on_record || self.is_record_late());
         if !(has_spent || has_reused || o.has_refund || view.awaited.is_positive()) {

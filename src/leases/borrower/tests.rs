@@ -1,8 +1,8 @@
 //! A borrower in `A`, on a token bucket of 100 without reserves. Its store does not refill.
 
 use super::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
-use crate::pool::tests::fixtures::{A, BUCKET, apply, limit, live_cluster_of};
-use crate::pool::{FEATURE_LEVEL, Keeping, Op, Pool, ResetBucket, SetBucket, Stamp};
+use crate::pool::tests::fixtures::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
+use crate::pool::{FEATURE_LEVEL, Keeping, LeaseRequest, Op, Pool, ResetBucket, SetBucket, Stamp};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{Hold, Part};
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
@@ -30,6 +30,7 @@ fn situation(pool: &Pool, level: Tokens) -> Situation<'_> {
         pool,
         policy: 0,
         bucket: BUCKET,
+        window: None,
         kind: Kind::Rate,
         region: A,
         share: Share::default(),
@@ -240,4 +241,23 @@ fn a_region_says_soon_that_a_waiting_request_has_left_its_tokens() {
         region.plan(250, Caller::None).is_some_and(|plan| !plan.asks_more)
     });
     assert_eq!(reports, [true, false]);
+}
+
+#[test]
+fn a_debt_gets_the_tokens_of_a_shared_pool_that_has_less_than_one_request() {
+    let mut region = Region::refilling_per(Unit::Hour);
+    let spent = Tokens::whole(40);
+    let takes = LeaseRequest { want: spent, demand: Rate::ZERO, ..request(B, 1) };
+    let leaves = LeaseRequest { seq: 2, read_seq: 1, read_granted: spent, want: Tokens::ZERO, ..takes };
+    for request in [takes, leaves] {
+        let ops = rate_ops(&region.pool, request);
+        apply(&mut region.pool, 10, ops);
+    }
+    region.borrower.observe(region.pool.raft_time(), Tokens::whole(70), Tokens::whole(70), Micros::ZERO);
+    region.store.level = Tokens::whole(-90);
+    let plan = region.plan(10, Caller::None).expect("a plan");
+    assert!(plan.asks_more, "{plan:?}");
+    region.send(&plan);
+    region.read();
+    assert_eq!(region.store.level.floor(), -30);
 }

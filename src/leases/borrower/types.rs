@@ -3,6 +3,7 @@
 use crate::pool::{Booking, Keeping, Pool, RegionId, Stamp};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::{BucketId, Forecast, Hold, Incarnation, Lease};
+use crate::quota::calendar::Window;
 use crate::quota::policy::Share;
 
 /// What a region leases of a limit.
@@ -33,6 +34,8 @@ pub struct Situation<'a> {
     pub pool: &'a Pool,
     pub policy: u32,
     pub bucket: BucketId,
+    /// A quota's window, which the pool's clock may have yet to reach.
+    pub window: Option<Window>,
     pub kind: Kind,
     /// This region.
     pub region: RegionId,

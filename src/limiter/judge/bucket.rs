@@ -142,18 +142,21 @@ fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fund
 
 /// The denial ends once the cost fits, and either the debtors have refilled or this bucket covers their debt.
 fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: Refill, debt: UncoveredDebt) -> Funds {
-    // Debtors claim the refill of the pool and of all leases, which then take a while to come here.
-    let rate = line.policy.pool_rate().max(debt.rate);
     // Before the pool has tokens again, the debts within the debtors' credit are paid too, and their reserves
     // fill.
     let all_debts = sight.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
     let shares = line.policy.division.iter().flat_map(|division| &division.shares);
     let reserve = shares.map(|share| share.burst).max().unwrap_or_default();
     let needs_pool = line.cost_to_judge() > own.level.min(line.policy.share.burst);
-    let owed = if needs_pool { all_debts + reserve } else { debt.tokens };
+    // A replica's copy of the debt is up to a second older than its news.
+    let owed = if needs_pool { all_debts + reserve } else { debt.tokens.min(all_debts.or_zero()) };
+    // Debtors claim the refill of the pool and of all leases, which then take a while to come here. Their
+    // reserves' refill never does.
+    let pool_rate = line.policy.pool_rate();
+    let rate = if needs_pool && pool_rate.is_positive() { pool_rate } else { pool_rate.max(debt.rate) };
     let refill = Refill { level: own.level - owed, rate, cap: Tokens::MAX };
-    let (growth, level) = (Growth::Rate(refill, sight.lease_time.mul_div(4, 1)), own.level - debt.tokens);
-    Funds { here: own.level, sure: -debt.tokens, growth, ..with_level(line, level) }
+    let (growth, sure) = (Growth::Rate(refill, sight.lease_time.mul_div(4, 1)), -debt.tokens.max(all_debts));
+    Funds { here: own.level, sure, growth, ..with_level(line, own.level + sure) }
 }
 
 /// What one bucket of the whole limit would lack, as far as a region knows whose outage has `lasted` so long.

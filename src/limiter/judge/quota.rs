@@ -118,8 +118,6 @@ fn known_outside(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Option<Tok
 fn guess(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
     match sight.is_replica {
         false => sight.level.or(sight.old_level).unwrap_or_default(),
-        // A region returns its reserve only when the quota runs out.
-        true if allotted < Tokens::ZERO => Tokens::ZERO,
         true => line.size() - line.share().burst - allotted,
     }
 }

@@ -11,6 +11,9 @@ use crate::quota::bucket::Forecast;
 use crate::quota::lease_times::{LOOP_PAUSE_MAX, PUBLISH_EVERY};
 use crate::quota::policy::Share;
 
+/// The lease loop must read that a debt has shrunk, and tell the replicas. The rest is for the store's calls.
+const DEBT_SEEN_WITHIN: Micros = Micros(LOOP_PAUSE_MAX.0 + PUBLISH_EVERY.0 + Micros::millis(150).0);
+
 pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let here = stored.level - line.policy.share.overdraft;
     let own = Funds { here, credit: line.open_credit(), reset: stored.next_free, ..Funds::default() };
@@ -142,8 +145,7 @@ impl Slots<'_> {
             age,
             early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
             soonest: sight.lease_time,
-            // The lease loop must read that the debt has shrunk, and tell the replicas.
-            delay: debt.map_or(Micros::ZERO, |_| (LOOP_PAUSE_MAX + PUBLISH_EVERY).percent(110)),
+            delay: debt.map_or(Micros::ZERO, |_| DEBT_SEEN_WITHIN),
             otherwise: (!is_intact || self.unused() < line.size())
                 .then(|| stored.until_fits.filter(|_| debt.is_none()).or(until_empty).unwrap_or(self.span())),
         }

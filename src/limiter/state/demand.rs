@@ -54,6 +54,8 @@ pub struct BucketDemand {
     denied_total: AtomicI64,
     level: AtomicI64,
     level_at: AtomicI64,
+    /// Another level may be later than `level`.
+    is_level_doubted: AtomicBool,
     low_water: AtomicI64,
     least_claim: AtomicI64,
     /// The credit that the last request had. `low_water` includes it.
@@ -147,6 +149,16 @@ impl BucketDemand {
     pub fn set_level(&self, level: Tokens, at: Micros) {
         self.level.store(level.0, Ordering::Relaxed);
         self.level_at.store(at.0, Ordering::Relaxed);
+    }
+
+    /// Notes that a level which seems older may be the later one.
+    pub fn doubt_level(&self) {
+        self.is_level_doubted.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether that has happened since the last call.
+    pub fn take_doubt(&self) -> bool {
+        self.is_level_doubted.swap(false, Ordering::Relaxed)
     }
 
     /// The last known level and its store time, which is 0 if there is none.
@@ -316,7 +328,7 @@ impl BucketDemand {
     }
 
     /// The lease loop claims no tokens of other regions unless they have this many to spare.
-    pub(in crate::limiter) fn least_claim(&self) -> Tokens {
+    pub fn least_claim(&self) -> Tokens {
         Tokens(self.least_claim.load(Ordering::Relaxed))
     }
 

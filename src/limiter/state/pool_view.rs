@@ -82,13 +82,8 @@ impl PoolView {
         matches!(self.source, Source::Local(_))
     }
 
-    /// On a member: what waiting could bring a bucket with this `demand`. `None` while the pool is busy.
-    pub fn reach(&self, policy: u32, bucket: BucketId, demand: Option<&BucketDemand>) -> Option<Reach> {
-        let reach = self.reach_knowing(policy, bucket, Known::default())?;
-        Some(reach.claiming(demand.map_or(Tokens::ZERO, BucketDemand::least_claim)))
-    }
-
-    fn reach_knowing(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<Reach> {
+    /// On a member: what waiting could bring a bucket. `None` while the pool is busy.
+    pub fn reach(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<Reach> {
         // The view stands still in an outage, or the end of the region's leases would look like spending.
         let at = |pool: &Pool, now: Micros| (now - self.faults.cut_off_for()).max(pool.raft_time());
         self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), at(pool, now), me))
@@ -98,7 +93,7 @@ impl PoolView {
     pub(in crate::limiter) fn news(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<News> {
         match self.remote() {
             Some(pool) => pool.news(&bucket),
-            None => Some(News { reach: self.reach_knowing(policy, bucket, known)?, ..News::default() }),
+            None => Some(News { reach: self.reach(policy, bucket, known)?, ..News::default() }),
         }
     }
 
@@ -153,7 +148,7 @@ impl PoolView {
         demand: Option<&BucketDemand>,
     ) -> Option<Tokens> {
         let level = match &self.source {
-            Source::Local(_) => self.reach_knowing(policy, bucket, known)?.level(),
+            Source::Local(_) => self.reach(policy, bucket, known)?.level(),
             Source::Member(pool) => pool.level(policy, bucket)?,
             Source::Absent => return None,
         };

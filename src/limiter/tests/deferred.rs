@@ -61,6 +61,17 @@ fn usage(region: &Region) -> Vec<i64> {
 }
 
 #[tokio::test]
+async fn a_shadow_policy_does_not_keep_a_report_from_being_deferred() {
+    let tried =
+        Policy { name: "tried".into(), shadow: true, on_store_failure: OnStoreFailure::Deny, ..rate("q") };
+    let region = without_store(&[quota("q"), tried]);
+    let verdict = region.report("q", 7).await;
+    assert!(verdict.is_deferred && verdict.limits.len() == 2, "{verdict:?}");
+    recover(&region).await;
+    assert_eq!(usage(&region), [7]);
+}
+
+#[tokio::test]
 async fn costs_count_once_even_if_their_report_is_repeated() {
     let region = without_store(&[rate("r"), quota("q")]);
     for _ in 0..5 {

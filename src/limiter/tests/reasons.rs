@@ -14,7 +14,7 @@ use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBuck
 use crate::quota::matching::{Request, Subject, bucket_id};
 use crate::quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
 use crate::quota::verdict::Reason;
-use crate::store::{Install, Store as _};
+use crate::store::{Install, Keep, Prepare, Store as _};
 use futures::FutureExt as _;
 use std::sync::Arc;
 
@@ -108,6 +108,23 @@ async fn a_replica_counts_an_allotment_on_its_way_although_its_news_is_old() {
         replica.core.pool().remote().unwrap().set_levels(news.into_iter());
         assert_eq!(reason(&replica).await, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_without_its_member_does_not_take_a_returned_reserve_for_a_spent_quota() {
+    let demand = founded(yearly(Micros::ZERO)).await.1;
+    let replica = Region::wired(&[yearly(Micros::ZERO)], Micros::ZERO, Core::for_replica).knowing_time();
+    let window = demand.window.unwrap();
+    let returns_all = Prepare {
+        bucket: demand.bucket,
+        shape: replica.core.active().policy(POLICY).unwrap().shape_in(window),
+        initial: Initial::Window(replica.core.time().for_store(window).unwrap()),
+        seq: 1,
+        keep: Keep::Allotment { tokens: Tokens::ZERO, counted: Tokens::ZERO },
+    };
+    assert!(replica.store.prepare(vec![returns_all]).await.unwrap().1[0].burst < Tokens::ZERO);
+    replica.core.faults().set_cut_off(true);
+    assert_eq!(reason(&replica).await, Reason::NoLease);
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,8 @@ use super::offer::{Answer, max_min, note_demand};
 use super::{refunds, turns};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{
-    Booking, EXPLAINS_LACKS, KEEPS_BALANCES, Keeping, LeaseRequest, RateRequest, RegionId,
+    Booking, EXPLAINS_LACKS, KEEPS_BALANCES, Keeping, LeaseRequest, PAYS_DEBTS_IN_PARTS, RateRequest,
+    RegionId,
 };
 use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Shortage, Tenure};
@@ -56,8 +57,12 @@ pub(in crate::pool) fn answer(
 
     let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
     let granted_before = granted(ledger);
-    let mut regions = turns::serve(capacity, ledger, request.region)
-        .unwrap_or_else(|| serve_claims(capacity, ledger, (request.region, claims(request.want))));
+    // Its record shows the debt only once the grant is known.
+    let is_debtor = debt.is_positive() && capacity.feature_level >= PAYS_DEBTS_IN_PARTS;
+    let passed_over = passed_over(ledger, is_debtor.then_some(request.region));
+    let mut regions = turns::serve(capacity, ledger, request.region).unwrap_or_else(|| {
+        serve_claims(capacity, ledger, (request.region, claims(request.want)), &passed_over)
+    });
     if sender.is_active {
         ledger.keep(request.region, keeping.all);
     }
@@ -111,10 +116,10 @@ fn serve_claims(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
     (requester, want): (RegionId, Tokens),
+    passed_over: &[RegionId],
 ) -> Vec<RegionId> {
     let mut regions = vec![requester];
     let (free_burst, level) = (ledger.free(capacity).1.or_zero(), ledger.level.tokens);
-    let passed_over = passed_over(ledger);
     let is_crowded = ledger.records.iter().any(|r| r.region != requester && is_claiming(ledger, r));
     let is_served = |record: &LeaseRecord| {
         let is_open = record.stays_in().is_some() && is_claiming(ledger, record);
@@ -157,14 +162,14 @@ fn serve_claims(
 }
 
 /// The regions that claim only tokens, and whose next request the pool cannot complete, with earlier claims
-/// served first. A part of a request would serve nobody there.
-fn passed_over(ledger: &Ledger) -> Vec<RegionId> {
+/// served first. A part of a request would serve nobody there, but it pays a part of a debt.
+fn passed_over(ledger: &Ledger, debtor: Option<RegionId>) -> Vec<RegionId> {
     let mut claims: Vec<_> = ledger.records.iter().filter(|record| record.demand == Rate::ZERO).collect();
     claims.sort_by_key(|record| record.requested_at);
     let mut left = ledger.level.tokens;
     claims.retain(|record| {
         let needs = lacks(ledger, record).min(record.largest_cost);
-        let fits = needs <= left || record.debt().is_positive();
+        let fits = needs <= left || record.debt().is_positive() || debtor == Some(record.region);
         left -= if fits { needs.min(left) } else { Tokens::ZERO };
         !fits
     });

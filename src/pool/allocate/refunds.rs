@@ -17,8 +17,8 @@ use crate::quota::amount::{Micros, Tokens};
 /// A store installs nothing a minute after its lease request. This leaves time for the way there.
 const INSTALLS_WITHIN: Micros = Micros::seconds(55);
 
-/// A request's `refund`, with earlier ones that were granted to its region and that it has not read. A
-/// correction replaces those that come before the region has taken it.
+/// A request's `refund`, unless a correction that its region has yet to take replaces it. Earlier refunds
+/// that were granted to the region, and that it has not read, come on top in any case.
 pub(super) fn due(capacity: &PoolCapacity<'_>, refund: Tokens, sender: Sender, released: Released) -> Tokens {
     let is_replaced =
         sender.correction != PendingCorrection::None && capacity.feature_level >= ORDERS_CORRECTIONS;

@@ -7,7 +7,8 @@ use crate::pool::Pool;
 use crate::pool::calendars;
 use crate::pool::cluster::Cluster;
 use crate::pool::entry::{
-    Ack, AddRegion, Applied, ChangeNote, LEASES_STAY, PolicyOutcome, RegionId, RemoveRegion, SetPolicies,
+    Ack, AddRegion, Applied, ChangeNote, LEASES_STAY, PolicyOutcome, RegionId, RemoveRegion,
+    SETTLES_LAYOUTS_APART, SetPolicies,
 };
 use crate::pool::limits::Limits;
 use crate::pool::members::{MemberPhase, Members, REGIONS_MAX};
@@ -248,21 +249,33 @@ impl Pool {
     /// Ends the former layouts of the buckets without a window. Counts outlast them by their span, but pooled
     /// permits have delayed the settling already.
     fn settle_layouts(&mut self) {
-        if !self.limits.layouts.awaits_time() || !self.limits.policies.is_settled() {
+        if !self.limits.layouts.awaits_time() {
             return;
         }
+        let policies = &self.limits.policies;
+        // Every change of a sized policy's layout makes a revision.
+        let is_settled = |id: u32| {
+            policies.is_settled()
+                || self.cluster.feature_level() >= SETTLES_LAYOUTS_APART
+                    && policies.slot(id).is_some_and(|slot| slot.is_sized() && slot.is_settled())
+        };
         let span = |id: u32| {
             let policy = self.limits.policies.policy(id).filter(|policy| !policy.leases_permits())?;
             let span = policy.slides_over().or_else(|| Some(CountKind::of(policy)?.1))?;
             Some(span.max(self.limits.permit_lifetime(id, self.cluster.raft_time)))
         };
-        let capped = self.limits.layouts.all().iter().filter(|(_, layouts)| layouts.is_capped(None));
+        let capped = self
+            .limits
+            .layouts
+            .all()
+            .iter()
+            .filter(|(id, layouts)| layouts.is_capped(None) && is_settled(**id));
         let spans: BTreeMap<u32, Option<Micros>> = capped.map(|(id, _)| (*id, span(*id))).collect();
         let ends_now = |id| spans.get(&id) == Some(&None);
         if spans.values().any(Option::is_none) {
             self.advance(ends_now);
         }
-        let span = |id| spans.get(&id).copied().flatten().unwrap_or_default();
+        let span = |id| spans.get(&id).map(|span| span.unwrap_or_default());
         self.limits.layouts.settle(self.cluster.raft_time, span);
     }
 

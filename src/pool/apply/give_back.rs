@@ -70,12 +70,12 @@ impl Pool {
             self.ledgers.free_lost(id, |record| is_prepaid && !self.cluster.can_spend(record));
         }
         let mut unused = self.unused_in_lost_data(&policies.iter().copied().collect(), now);
+        for (id, bucket, tokens) in self.not_to_give_back() {
+            let unused = unused.entry(id).or_default().entry(bucket).or_insert(-tokens);
+            *unused = (-tokens).min(*unused);
+        }
         for &id in policies {
-            let (reserves, mut unused) =
-                (self.lost_reserves(id, now), unused.remove(&id).unwrap_or_default());
-            for (bucket, tokens) in self.not_lacking(id) {
-                unused.entry(bucket).and_modify(|unused| *unused = (-tokens).min(*unused)).or_insert(-tokens);
-            }
+            let (reserves, unused) = (self.lost_reserves(id, now), unused.remove(&id).unwrap_or_default());
             self.limits.give_back(id, Gift { at: now, reserves, unused });
             if self.leases_slots(id) {
                 self.give_back_slots(id);
@@ -85,16 +85,15 @@ impl Pool {
         self.limits.customers.note_reduction();
     }
 
-    /// What the policy's buckets must not get back, beyond what their usage shows. A correction has made up
-    /// for it, or a region that used none of a bucket had returned its reserve.
-    fn not_lacking(&self, policy: u32) -> impl Iterator<Item = (BucketId, Tokens)> {
+    /// What buckets must not get back beyond what their usage shows, each with its policy. A correction has
+    /// made up for it, or a record shows a lost reserve as spent or returned.
+    fn not_to_give_back(&self) -> impl Iterator<Item = (u32, BucketId, Tokens)> {
         let is_known = self.cluster.feature_level() >= RECOVERS_LOSSES;
-        let keeps_usage = self.limits.policies.policy(policy).is_some_and(|of| of.keeps_usage.is_some());
-        self.ledgers.lost.all_not_lacking().filter(move |(bucket, _)| {
-            let is_unused = || keeps_usage && self.usage.row(*bucket).is_none();
-            is_known
-                && self.ledgers.policy_of(*bucket) == Some(policy)
-                && (self.limits.corrections.has_adjusted(bucket) || is_unused())
+        self.ledgers.lost.all_not_lacking().filter(move |_| is_known).filter_map(|(bucket, tokens)| {
+            let id = self.ledgers.policy_of(bucket)?;
+            let goes_by_usage =
+                self.limits.policies.policy(id)?.keeps_usage.is_some() && self.usage.row(bucket).is_some();
+            (!goes_by_usage || self.limits.corrections.has_adjusted(&bucket)).then_some((id, bucket, tokens))
         })
     }
 

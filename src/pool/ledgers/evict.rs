@@ -2,13 +2,14 @@
 
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::cluster::Cluster;
+use crate::pool::entry::KEEPS_FULLER_LEDGERS;
 use crate::pool::ledger::Ledger;
 use crate::pool::ledgers::Ledgers;
 use crate::pool::legacy::loans::BucketLoans;
 use crate::pool::limits::Limits;
 use crate::pool::policies::slot::KEEPS_UNSPENT;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Level, Micros};
+use crate::quota::amount::{Level, Micros, Tokens};
 use crate::quota::bucket::BucketId;
 
 /// From this feature level on, the scan of a large pool also advances with time. Operations alone do not keep
@@ -56,7 +57,7 @@ impl Ledgers {
         ledgers.saturating_add(self.standing.bytes())
     }
 
-    /// Examines the next `count` ledgers. Evicts idle ones that are at least as full as a new ledger, and
+    /// Examines the next `count` ledgers. Evicts idle ones that are as full as a new ledger, and
     /// those whose window has ended.
     pub(in crate::pool) fn evict(&mut self, limits: &mut Limits, cluster: &Cluster, count: usize) {
         let (now, mut idle) = (cluster.now().unwrap_or_default(), Vec::new());
@@ -95,10 +96,11 @@ impl Ledgers {
     }
 }
 
-/// Whether a ledger without a window holds at least what a new one would.
+/// Whether a ledger without a window holds what a new one would.
 fn is_as_full_as_new(ledger: &Ledger, capacity: PoolCapacity<'_>, now: Micros) -> bool {
     let keeps_unspent =
         capacity.feature_level >= KEEPS_UNSPENT && !capacity.permits && !capacity.has_layout();
+    let keeps_fuller = capacity.feature_level >= KEEPS_FULLER_LEDGERS;
     let (slot, mut initial) =
         (capacity.slot, PoolCapacity { windowed: false, ..capacity.clone() }.new_ledger());
     initial.advance(&PoolCapacity { loans: BucketLoans::default(), ..capacity }, now);
@@ -108,5 +110,7 @@ fn is_as_full_as_new(ledger: &Ledger, capacity: PoolCapacity<'_>, now: Micros) -
         // Evicting a ledger that an unsettled change has emptied would refill it.
         if_evicted = if_evicted.max(amount(slot.unspent(now)));
     }
-    amount(ledger.level) >= if_evicted
+    // While new ledgers refill after a change, a reset or a refund can make one fuller.
+    let is_fuller = keeps_fuller && ledger.level.tokens >= if_evicted.0 + Tokens::whole(1);
+    amount(ledger.level) >= if_evicted && !is_fuller
 }

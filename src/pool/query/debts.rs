@@ -46,8 +46,7 @@ impl Pool {
     #[must_use]
     pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
         if let Some(policy) = self.ledgers.policy_of(bucket).filter(|policy| self.leases_permits(*policy)) {
-            let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
-            return self.excess_permits(me, &capacity, &ledger);
+            return self.excess_permits(me, (policy, bucket), raft_time);
         }
         let (capacity, ledger) = self.in_debt(bucket, raft_time)?;
         if let Some(slots) = SlotSight::of(self, &capacity, &ledger, me) {
@@ -76,13 +75,16 @@ impl Pool {
     fn excess_permits(
         &self,
         me: RegionId,
-        capacity: &PoolCapacity<'_>,
-        ledger: &Ledger,
+        (policy, bucket): (u32, BucketId),
+        raft_time: Micros,
     ) -> Option<UncoveredDebt> {
-        if ledger.free(capacity).1 >= Tokens::ZERO {
-            return None;
-        }
-        let reserve = |region| self.limits.reserve(capacity, region).burst;
+        let capacity = self.capacity(policy, bucket, raft_time)?;
+        let is_overdrawn = |ledger: &Ledger| ledger.free(&capacity).1 < Tokens::ZERO;
+        // Time only frees permits, so most ledgers need not be copied and advanced.
+        self.ledgers.buckets.get(&bucket).filter(|stored| is_overdrawn(stored))?;
+        let ledger = Some(self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time))
+            .filter(is_overdrawn)?;
+        let reserve = |region| self.limits.reserve(&capacity, region).burst;
         let in_use = |record: &LeaseRecord| record.burst.min(record.need.wanted());
         let holders =
             || ledger.records.iter().filter(|r| r.region != me && r.state.live && in_use(r).is_positive());

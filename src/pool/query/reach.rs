@@ -115,10 +115,9 @@ impl Pool {
         raft_time: Micros,
         region: RegionId,
     ) -> Reach {
-        let Some(capacity) = self.capacity_knowing(policy, bucket, raft_time, known) else {
+        let Some((capacity, ledger)) = self.ledger_knowing(policy, bucket, raft_time, known) else {
             return Reach::default();
         };
-        let ledger = self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time);
         let is_due =
             |reset: &Reset| reset.pending_for(region).is_some() || raft_time - reset.at < REQUEST_AGE_MAX;
         let sight = Sight { pool: self, capacity, ledger, bucket, me: region };

@@ -2,7 +2,7 @@
 
 use crate::pool::Pool;
 use crate::pool::allocate::{allotments, permits, rate};
-use crate::pool::capacity::PoolCapacity;
+use crate::pool::capacity::{Known, PoolCapacity};
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::members::Member;
@@ -174,12 +174,11 @@ impl Pool {
     #[must_use]
     pub fn quota(
         &self,
-        policy: u32,
-        bucket: BucketId,
+        (policy, bucket, known): (u32, BucketId, Known<'_>),
         raft_time: Micros,
         region: RegionId,
     ) -> Option<QuotaView> {
-        let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
+        let (capacity, ledger) = self.ledger_knowing(policy, bucket, raft_time, known)?;
         if !capacity.windowed || !capacity.division.pooled || !self.cluster.allots_quotas() {
             return None;
         }

@@ -462,3 +462,22 @@ fn only_windows_that_end_after_the_upgrade_name_their_plan() {
         assert_eq!(first_row(&pool), (plan, 100_000));
     }
 }
+
+#[test]
+fn a_customer_s_new_share_does_not_wait_for_a_later_change_of_another_policy() {
+    let policies = |mode: &str, quota: u32| {
+        let yaml = format!(
+            "policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, mode: {mode},
+              limit: {{ rate: 10/s, burst: 100 }} }},
+              {{ name: q, domain: d, match: [{{ key: k }}], mode: strict, limit: {{ quota: {quota}, per: day }} }}]"
+        );
+        crate::config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap()
+    };
+    let mut pool = live_cluster_of(policies("strict", 100), FEATURE_LEVEL, hour(12));
+    apply(&mut pool, 0, [set(policies("split", 100)), vec![ack(A, 2), ack(B, 2)]].concat());
+    apply(&mut pool, 5_000, set(policies("split", 200)));
+    assert!(pool.reserve(0, name(), A).burst < Tokens::whole(10));
+    apply(&mut pool, 60_000, Vec::new());
+    assert!(!pool.is_settled());
+    assert_eq!(pool.reserve(0, name(), A).burst, Tokens::whole(50));
+}

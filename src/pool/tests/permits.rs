@@ -139,6 +139,7 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
             queued_max: queued.min(Tokens::whole(1)),
             rtt: Micros::millis(50),
             stamp_age: Micros::ZERO,
+            window: None,
             kind: Kind::Permits,
             doubted_before: Micros::ZERO,
             is_cut_off: false,

@@ -129,6 +129,7 @@ fn plan(
         pool,
         policy: 0,
         bucket: BUCKET,
+        window: None,
         kind: Kind::Slots,
         region: B,
         share: Default::default(),

@@ -133,3 +133,19 @@ fn other_regions_learn_what_a_region_has_used_or_refunded_in_a_partition() {
     }
     cases.assert_all_met();
 }
+
+#[test]
+fn a_lease_request_from_the_end_of_a_partition_strands_no_slots() {
+    let mut cases = Cases::default();
+    for lasts in (20_000..22_000).step_by(350) {
+        let mut sim = start(&waiting(s(1), reserving(0, log(100, 900))), &apart(3, 150), 1);
+        sim.partition(2);
+        idle(&mut sim, ms(lasts));
+        assert!(sim.request(0).admitted && !sim.request(2).admitted);
+        idle(&mut sim, ms(100));
+        sim.heal(2);
+        idle(&mut sim, s(10));
+        cases.check(ask(&mut sim, 2, 99).admitted, format!("a partition of {lasts} ms"));
+    }
+    cases.assert_all_met();
+}

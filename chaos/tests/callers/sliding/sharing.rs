@@ -1,6 +1,7 @@
 //! Busy buckets in several regions.
 
 use super::*;
+use quorate::quota::policy::OnPartition;
 
 #[test]
 fn a_steady_tenant_below_its_limit_is_not_denied() {
@@ -127,6 +128,38 @@ fn other_regions_miss_at_most_a_tenth_of_what_a_region_uses_alone() {
         // Each report tells of a tenth or more. Three requests get the lease and fill the stock.
         let is_met = most <= allowed && asks <= 5 * used / 10 + 3;
         cases.check(is_met, format!("{used} of 100 in {seconds} s: up to {most} seem left, {asks} asks"));
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_region_that_has_given_up_occupied_slots_still_gets_the_free_ones() {
+    let mut sim = three(&waiting(s(1), reserving(0, log(100, 900))));
+    assert!(ask(&mut sim, 0, 60).admitted);
+    for _ in 0..3 {
+        idle(&mut sim, s(2));
+        assert!(!ask(&mut sim, 1, 90).admitted);
+    }
+    idle(&mut sim, s(5));
+    assert!(ask(&mut sim, 0, 10).admitted);
+    assert_eq!(remaining(&mut sim), [30; 3]);
+}
+
+#[test]
+fn the_renewal_of_a_kept_part_does_not_withdraw_the_claim_for_a_retry() {
+    let mut cases = Cases::default();
+    let policy = Policy { on_partition: Some(OnPartition::Keep), ..log(100, 70) };
+    for pause in (0..1_000).step_by(100) {
+        let mut sim = start(&waiting(s(0), policy.clone()), &apart(3, 200), 1);
+        for (region, cost) in [(1, 5), (1, 5), (2, 30), (2, 45)] {
+            ask(&mut sim, region, cost);
+            idle(&mut sim, s(1));
+        }
+        idle(&mut sim, ms(pause));
+        let left = sim.remaining(2).expect("an answer") as i64;
+        assert!(!ask(&mut sim, 2, left).admitted);
+        idle(&mut sim, s(2));
+        cases.check(ask(&mut sim, 2, left).admitted, format!("{left} after {pause} ms"));
     }
     cases.assert_all_met();
 }
