@@ -90,6 +90,8 @@ pub struct Stored {
     pub overflow: Tokens,
     /// The part of an unconditional charge that exceeded the largest debt.
     pub written_off: Tokens,
+    /// See [`TakenCharge::withheld`](crate::store::TakenCharge::withheld).
+    pub withheld: Tokens,
     /// For slots and counts: the time until the next one frees, or zero.
     pub next_free: Micros,
     /// For those that did not fit: the time until they do, if that needs no further lease.
@@ -165,6 +167,7 @@ impl<'a> Line<'a> {
             ChargeOutcome::Bucket(got) => Stored {
                 fits: got.fits,
                 level: got.stored_level(),
+                withheld: got.withheld,
                 rate: got.rate,
                 cap: got.cap,
                 overflow: got.level - got.stored_level() + got.slots.not_refunded,

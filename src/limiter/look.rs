@@ -115,8 +115,16 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     }
     (sight.lease_time, sight.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
     (sight.cut_off_for, sight.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
-    sight.passes_refunds = !pool.is_partitioned();
+    (sight.passes_refunds, sight.split_share) = (!pool.is_partitioned(), split_share(core, line));
     with_usage(core, line, sight)
+}
+
+/// See [`Sight::split_share`].
+fn split_share(core: &Core, line: &Line<'_>) -> Option<Tokens> {
+    let shared = line.policy.shared;
+    let start = line.window().filter(|_| !shared.pooled)?.end;
+    let bucket = shared.policy.window_bucket(line.name, start)?;
+    Some(core.active().sized(shared, bucket, Some(start), line.matched.quota()).settled_share.cap())
 }
 
 fn losses(core: &Core, line: &Line<'_>, now: Micros) -> Losses {

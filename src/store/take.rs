@@ -361,6 +361,8 @@ pub struct TakenCharge {
     pub rate: Rate,
     /// The current capacity.
     pub cap: Tokens,
+    /// If it did not fit: what its [account](super::accounts) has lost with the store's data, unspent.
+    pub withheld: Tokens,
     /// Empty unless the limit slides.
     pub slots: SlotOutcome,
 }
@@ -389,6 +391,7 @@ impl TakenCharge {
                 level: bucket.level(),
                 rate: bucket.rate(),
                 cap: bucket.cap(),
+                withheld: Tokens::ZERO,
                 slots,
             }
         };

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::OnStoreFailure;
+use quorate::quota::policy::{Mode, OnStoreFailure};
 use quorate::quota::verdict::Reason;
 
 /// Sends requests this many milliseconds `apart`. Counts their denials, and those that say `over_limit`.
@@ -36,6 +36,20 @@ fn a_quota_that_was_spent_before_the_loss_is_not_said_to_be_withheld() {
         spike(&mut sim, 2, 100);
         idle(&mut sim, s(5));
         assert_eq!([1, 2].map(|region| sim.request(region).reason), [Some(reason); 2]);
+    }
+}
+
+#[test]
+fn a_split_quota_says_withheld_for_what_its_account_has_lost_unspent() {
+    for (before, reason) in [(1_000, Reason::OverLimit), (10, Reason::Withheld)] {
+        let mut sim = three(&Policy { mode: Mode::Split, ..hourly_quota(3_000) });
+        assert!(ask(&sim, 1, before).allowed);
+        idle(&mut sim, s(5));
+        sim.lose_data(1);
+        idle(&mut sim, s(5));
+        let denial = ask(&sim, 1, (1_000 - before).max(1));
+        assert_eq!(denial.reason, reason, "after {before}");
+        assert_eq!(ask(&sim, 1, 1_001 - before).reason, Reason::OverLimit, "after {before}");
     }
 }
 

@@ -1,8 +1,9 @@
 //! A retry passes at its time, whatever other regions owe or keep.
 
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::OnPartition;
+use quorate::quota::customers::Terms;
+use quorate::quota::limit::{Algorithm, Amount, Limit, Period, Quota};
+use quorate::quota::policy::{Mode, OnPartition, Plans};
 use quorate::quota::verdict::Reason;
 
 /// Asks for a cost that is denied, and again after the whole seconds of `Retry-After`.
@@ -82,4 +83,21 @@ fn after_another_region_s_debt_only_the_pool_s_rate_brings_a_large_cost() {
     idle(&mut sim, s(5));
     retry(&mut cases, &mut sim, 1, 700);
     cases.assert_all_met();
+}
+
+#[test]
+fn a_customer_s_retry_goes_by_its_own_share_of_a_window_that_will_be_split() {
+    let amounts = [("small".into(), Amount::Quota(3))].into();
+    let plans = Plans { customer_key: (*hourly_quota(100).name).into(), amounts };
+    let pooled = Policy { plans: Some(plans.into()), ..hourly_quota(100) }.as_written();
+    let mut sim = three(&pooled);
+    sim.set_terms(Terms { plan: Some("small".into()), ..Terms::default() });
+    idle(&mut sim, s(1));
+    assert!(ask(&sim, 0, 3).allowed);
+    sim.change_policy(Policy { mode: Mode::Split, ..pooled });
+    idle(&mut sim, s(15));
+    for region in 0..3 {
+        let has_retry = [1, 2].map(|cost| ask(&sim, region, cost).retry_after.is_some());
+        assert_eq!(has_retry, [true, false], "region {region}");
+    }
 }

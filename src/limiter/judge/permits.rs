@@ -42,5 +42,5 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
     let maybe = (sight.incoming - moving.or_zero()).or_zero() + (reach.level_at_most() - in_pool).or_zero();
     let is_spoken_for = line.was_refused() && !reach.spare().is_positive();
     let lease = Lease { is_spoken_for, ..sight.lease(line) };
-    Funds { here, sure, maybe, lease: Some(lease), ..funds }
+    Funds { here, sure, maybe, stranded: reach.details().stranded, lease: Some(lease), ..funds }
 }

@@ -35,24 +35,22 @@ pub fn funds(
     // The next window may have a pool, or a larger share.
     let whole = if policy.pooled || line.policy.shared.pooled { line.size() } else { Tokens::ZERO };
     funds.most = whole.max(policy.settled_cap()).max(line.max_level());
-    if !fits_next_window(line) {
+    if !fits_next_window(line, sight) {
         funds.own_growth = Growth::Never;
     }
     let corrected = sight.reach().map_or(Tokens::ZERO, |reach| reach.details().corrected);
     let unused = used.map_or(Tokens::MAX, |used| line.size() + corrected - line.scale().tokens(used));
-    funds.withheld = withheld(line, sight, used.is_some()).min(unused - funds.unspent()).or_zero();
+    funds.withheld =
+        withheld(line, sight, used.is_some()).max(stored.withheld).min(unused - funds.unspent()).or_zero();
     funds
 }
 
 /// False if the cost needs a top-up, which ends with its window. Or the policy has changed to `split`, and
 /// the cost exceeds the region's share of the next window.
-fn fits_next_window(line: &Line<'_>) -> bool {
+fn fits_next_window(line: &Line<'_>, sight: &Sight) -> bool {
     let (next, size) = (line.policy.shared, line.size() - line.policy.topped_up);
-    let share = || match line.policy.pooled {
-        true => next.settled_share.cap().mul_div(size.0, next.bound().unwrap_or_default().1.0),
-        false => line.policy.settled_cap().max(line.max_level()).mul_div(size.0, line.size().0),
-    };
-    line.cost_to_judge() <= if next.pooled { size } else { share() }
+    let share = || line.policy.settled_cap().max(line.max_level()).mul_div(size.0, line.size().0);
+    line.cost_to_judge() <= if next.pooled { size } else { sight.split_share.unwrap_or_else(share) }
 }
 
 fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds {

@@ -54,6 +54,8 @@ pub struct Sight {
     pub lacks_refill: bool,
     /// A refund that overflows a token bucket would reach the pool.
     pub passes_refunds: bool,
+    /// For a pooled quota that has changed to `split`: the region's share of the next window.
+    pub split_share: Option<Tokens>,
     pub losses: Losses,
     /// Set if the answer is the fallback's: for how long that has served.
     pub fallback_for: Option<Micros>,
@@ -145,7 +147,7 @@ impl Sight {
     /// The most that waiting may bring a store that has `leased` this much capacity. In doubt, anything.
     pub fn at_best(&self, leased: Tokens) -> Tokens {
         match self.news.filter(|news| news.age < NEWS_AGE_MAX) {
-            Some(News { is_in_vain: true, .. }) => Tokens::ZERO,
+            Some(News { is_in_vain: true, reach, .. }) => reach.moving(leased, self.last_request).or_zero(),
             Some(News { reach, age, .. }) => {
                 reach.after(age).claiming(self.least_claim).at_best(leased, self.last_request)
             }

@@ -65,6 +65,8 @@ pub struct Details {
     pub corrected: Tokens,
     /// What the window's pool has allotted to data that is lost, whether it was spent or not.
     pub allotted_to_lost: Tokens,
+    /// The permits that regions without liveness may have in use, or may have released.
+    pub stranded: Tokens,
 }
 
 /// A reach as a request finds it. A member's is always new.
@@ -185,6 +187,11 @@ impl Sight<'_> {
         } else {
             (ledger.records.iter().map(|record| self.stranded_by(record)).sum(), Micros::ZERO)
         };
+        // No region is live unless some policy needs that.
+        let is_live = |region| pool.cluster.liveness.incarnation(region).is_some();
+        let is_out_of_touch =
+            |record: &&LeaseRecord| capacity.permits && is_live(self.me) && !is_live(record.region);
+        let in_doubt = |record: &LeaseRecord| (record.burst - views::unused_permits(record)).or_zero();
         Reach {
             level: ledger.level.tokens + staying.map(spare_of).sum(),
             spare,
@@ -197,6 +204,7 @@ impl Sight<'_> {
             turn: Turn::of(capacity, ledger, self.me),
             details: Details {
                 is_leased_elsewhere: self.others().any(|record| record.rate.is_positive()),
+                stranded: self.others().filter(is_usable).filter(is_out_of_touch).map(in_doubt).sum(),
                 ..self.contest(|record| self.presumed_spent(record))
             },
             out_of_reach,

@@ -1,6 +1,7 @@
 //! The rules for leasing permits.
 
 use super::fixtures::{A, B, ack, apply, cluster, set};
+use super::standing::{live, live_cluster};
 use super::support::*;
 use crate::leases::borrower::{Borrower, Holding, Kind, PreparedBucket, RequestContext, Situation};
 use crate::pool::*;
@@ -67,6 +68,22 @@ fn returned_permits_go_to_a_waiting_region() {
     apply(&mut pool, permit_lease_length(TTL).0 / 1_000, vec![]);
     assert_eq!(free(&pool), 8);
     assert_eq!(pool.check(), Ok(()));
+}
+
+#[test]
+fn the_permits_of_a_region_without_liveness_are_stranded() {
+    let mut pool = live_cluster(permits(10, 0, [1, 1]));
+    assert_eq!(request(&mut pool, A, 1, 0, 7), 7);
+    let stranded = |pool: &Pool| pool.reach(0, ID, pool.raft_time(), B).details().stranded.floor();
+    live(&mut pool, 2, &[A, B]);
+    assert_eq!(stranded(&pool), 0);
+    live(&mut pool, 14, &[B]);
+    assert_eq!(stranded(&pool), 7);
+    let mut without_liveness = pool.clone();
+    live(&mut without_liveness, 13, &[]);
+    assert_eq!((stranded(&without_liveness), free(&without_liveness)), (0, 3));
+    live(&mut pool, 60, &[B]);
+    assert_eq!((stranded(&pool), free(&pool)), (0, 10));
 }
 
 #[test]

@@ -7,6 +7,8 @@ use crate::quota::policy;
 use crate::store::{ChargeWindow, TakeCharge, WindowPast};
 use serde::{Deserialize, Serialize};
 
+/// How much of its share the region opens beyond current demand.
+pub(super) const OPEN_AHEAD_PERCENT: i64 = 1;
 /// How long an account outlives its window.
 const RETENTION: Micros = Micros::seconds(600);
 
@@ -42,6 +44,10 @@ pub(super) struct Account {
     pub(super) credit: Tokens,
     /// A lower bound on the tokens spent from this dataset, taken from the store's answers.
     pub(super) spent: Tokens,
+    /// Whether `spent` has followed this dataset's answers. The journal does not keep it.
+    pub(super) is_followed: bool,
+    /// The part of `lost` that was probably not spent. The journal does not keep it either.
+    pub(super) lost_unspent: Tokens,
     /// The total cost of requests in flight.
     pub(super) in_flight: Tokens,
     /// See [`Dataset::id`].
@@ -59,7 +65,18 @@ impl Account {
         // The margin grows with the window because clocks drift. A window that outlived its account would
         // look unused.
         let expires_at = window.window.end + window.window.length().mul_div(1, 32) + RETENTION;
-        Self { dataset_id: dataset.id, expires_at, is_overdue: is_overdue(charge), ..Self::default() }
+        let (dataset_id, is_overdue) = (dataset.id, is_overdue(charge));
+        Self { dataset_id, expires_at, is_overdue, is_followed: true, ..Self::default() }
+    }
+
+    /// What the dataset has been opened and has probably not spent, of this `share`.
+    pub(super) fn unspent(&self, share: Tokens) -> Tokens {
+        let open = (self.opened - self.lost - self.spent).or_zero();
+        match self.is_followed {
+            true => open,
+            false if self.opened < share + self.credit => open.min(share.percent(OPEN_AHEAD_PERCENT)),
+            false => Tokens::ZERO,
+        }
     }
 }
 

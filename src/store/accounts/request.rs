@@ -47,6 +47,10 @@ pub(super) trait AccountBook: Sync {
         dataset: &Dataset,
         outcome: &TakenCharge,
     ) -> (Tokens, bool);
+    /// Replicas go by what the pool lists.
+    fn withheld(&self, _charge: &TakeCharge) -> Tokens {
+        Tokens::ZERO
+    }
     fn finish(&self, charge: &TakeCharge);
 }
 
@@ -67,6 +71,10 @@ impl AccountBook for Accounts {
         outcome: &TakenCharge,
     ) -> (Tokens, bool) {
         self.record_answer(charge, opening, dataset, outcome)
+    }
+
+    fn withheld(&self, charge: &TakeCharge) -> Tokens {
+        self.withheld(charge)
     }
 
     fn finish(&self, charge: &TakeCharge) {
@@ -261,6 +269,9 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
             // What was lost with a dataset takes no refund, and a credit may exceed the share.
             (outcome.level, outcome.cap) =
                 (left + excess, if excess.is_positive() { left } else { charge.shape.cap.max(left) });
+            if !outcome.fits {
+                outcome.withheld = self.accounts.withheld(charge);
+            }
             if fits_now && (charge.enforce != taken.allowed) {
                 retry.push(window.charge);
             }

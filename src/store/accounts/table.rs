@@ -3,7 +3,7 @@
 mod credit;
 mod for_replicas;
 
-use super::account::{Account, Dataset, OpenRequest, advance, is_overdue, still_needed};
+use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, still_needed};
 use super::journal::{self, Journal, JournalRecord, Recovered};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
@@ -17,8 +17,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How much of its share the region opens beyond current demand.
-const OPEN_AHEAD_PERCENT: i64 = 1;
 /// The most accounts, at about 100 bytes each. Further buckets get none and depend on the store alone.
 const ACCOUNTS_MAX: usize = 1 << 20;
 const SHARDS: usize = 64;
@@ -138,7 +136,8 @@ impl Accounts {
             account.lost = account.lost.max(self.lost_advance(charge, window));
             account.opened = account.opened.max(account.lost);
         } else if window.past.given_back_at.is_some() {
-            account.credit = account.credit.max(account.lost.min(self.advance(charge, window)));
+            let given = account.lost.min(self.advance(charge, window).max(account.lost_unspent));
+            account.credit = account.credit.max(given);
         }
         account.in_flight += cost;
         self.open_up_to((charge, window), account, account.spent + account.in_flight);
@@ -263,6 +262,7 @@ impl Accounts {
         let share = share + account.credit;
         // With other requests in flight, this answer may be older than one already recorded.
         account.spent = if account.in_flight > cost { account.spent.max(spent) } else { spent.or_zero() };
+        account.is_followed = true;
         // The store shows what was spent, but not what replicas may still spend.
         let verifies = account.is_unverified && !self.has_advances();
         if account.lost + spent > account.opened || verifies {
@@ -280,6 +280,12 @@ impl Accounts {
         }
         // Even a charge without a positive cost can fail, if others opened and spent more after it was sent.
         (left, account.opened.min(share) - account.lost - spent >= cost)
+    }
+
+    /// What the bucket lacks since a loss of data, although its tenant has probably not spent it.
+    pub(super) fn withheld(&self, charge: &TakeCharge) -> Tokens {
+        let shard = self.shard(&charge.bucket);
+        shard.accounts.get(&charge.bucket).map_or(Tokens::ZERO, |of| (of.lost_unspent - of.credit).or_zero())
     }
 
     /// Removes the charge from the amount in flight, whatever its outcome.
@@ -369,7 +375,9 @@ impl AccountShard {
         }
         let (Account { opened, credit, expires_at, .. }, dataset_id) = (*account, dataset.id);
         let lost = if planted(Bug::OpenedBackAfterLoss) { Tokens::ZERO } else { opened };
-        *account = Account { opened, lost, credit, dataset_id, expires_at, is_overdue, ..Account::default() };
+        let lost_unspent = account.lost_unspent + account.unspent(charge.shape.cap);
+        let new = Account { dataset_id, expires_at, is_overdue, is_followed: true, ..Account::default() };
+        *account = Account { opened, lost, lost_unspent, credit, ..new };
     }
 
     fn has_space(&mut self, now: Micros) -> bool {

@@ -109,7 +109,7 @@ impl TakenReader<'_> {
             let bucket = self.charged.next().and_then(|index| self.buckets.get(usize::from(*index)));
             let (rate, cap) = *bucket.ok_or_else(malformed)?;
             let (fits, level) = (verdict == ALL_FIT || self.flags.flag()?, Tokens(self.numbers.number()?));
-            let charge = TakenCharge { fits, level, rate, cap, slots: SlotOutcome::default() };
+            let charge = TakenCharge { fits, level, rate, cap, ..TakenCharge::default() };
             outcomes.push(ChargeOutcome::Bucket(charge));
         }
         for place in places(layout.count_mask) {
