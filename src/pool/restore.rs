@@ -79,6 +79,9 @@ impl Pool {
             self.lose_usage(region);
         }
         self.replace_members(members, witnesses)?;
+        // No part of the changes that follow may settle before the last.
+        let recounting = self.cluster.holders().map(|member| member.id).collect();
+        self.restore = Some(Restore { version: u64::MAX, saved_at, recounting });
         self.ledgers.resets.clear();
         self.cluster.dataset_notes.offers.clear();
         self.cluster.liveness.end_all();
@@ -109,8 +112,7 @@ impl Pool {
         }
         // Stores void the leases of the old node ids. Acknowledgements add the wait for permits in use.
         self.limits.policies.settle_by(self.cluster.raft_time + LEASE_MIN);
-        let recounting = self.cluster.holders().map(|member| member.id).collect();
-        self.restore = Some(Restore { version: self.limits.policies.version(), saved_at, recounting });
+        self.restore.as_mut()?.version = self.limits.policies.version();
         Some(self)
     }
 

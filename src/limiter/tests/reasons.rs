@@ -115,14 +115,15 @@ async fn a_replica_without_its_member_does_not_take_a_returned_reserve_for_a_spe
     let demand = founded(yearly(Micros::ZERO)).await.1;
     let replica = Region::wired(&[yearly(Micros::ZERO)], Micros::ZERO, Core::for_replica).knowing_time();
     let window = demand.window.unwrap();
-    let returns_all = Prepare {
+    let shape = replica.core.active().policy(POLICY).unwrap().shape_in(window);
+    let has_returned_all = Prepare {
         bucket: demand.bucket,
-        shape: replica.core.active().policy(POLICY).unwrap().shape_in(window),
+        shape,
         initial: Initial::Window(replica.core.time().for_store(window).unwrap()),
         seq: 1,
-        keep: Keep::Allotment { tokens: Tokens::ZERO, counted: Tokens::ZERO },
+        keep: Keep::Allotment { tokens: Tokens::ZERO, counted: -shape.cap },
     };
-    assert!(replica.store.prepare(vec![returns_all]).await.unwrap().1[0].burst < Tokens::ZERO);
+    assert!(replica.store.prepare(vec![has_returned_all]).await.unwrap().1[0].burst < Tokens::ZERO);
     replica.core.faults().set_cut_off(true);
     assert_eq!(reason(&replica).await, Reason::NoLease);
 }

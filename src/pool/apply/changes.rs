@@ -253,11 +253,12 @@ impl Pool {
             return;
         }
         let policies = &self.limits.policies;
-        // Every change of a sized policy's layout makes a revision.
+        // Outside a restore, every change of a sized policy's layout makes a revision at once.
+        let is_apart = self.cluster.feature_level() >= SETTLES_LAYOUTS_APART;
         let is_settled = |id: u32| {
-            policies.is_settled()
-                || self.cluster.feature_level() >= SETTLES_LAYOUTS_APART
-                    && policies.slot(id).is_some_and(|slot| slot.is_sized() && slot.is_settled())
+            let is_alone_settled =
+                || policies.slot(id).is_some_and(|slot| slot.is_sized() && slot.is_settled());
+            self.unsettled_restore().is_none() && (policies.is_settled() || is_apart && is_alone_settled())
         };
         let span = |id: u32| {
             let policy = self.limits.policies.policy(id).filter(|policy| !policy.leases_permits())?;
