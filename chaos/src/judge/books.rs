@@ -12,6 +12,7 @@ use quorate::quota::lease_times::UNEVEN_FOR;
 use quorate::quota::limit::Limit;
 use quorate::quota::policy::{OnPartition, OnStoreFailure, Share};
 use quorate::quota::verdict::Reason;
+use std::collections::BTreeMap;
 
 /// What rounding can take from a rate when it is divided.
 const ROUNDING: Rate = Rate(1);
@@ -78,13 +79,13 @@ impl<'a> Books<'a> {
     pub fn used(&self, side: Side, after: Micros) -> Tokens {
         let all = Self { is_split: false, is_usage: true, ..*self };
         let counts = |(call, cost): &(&Call, Tokens)| all.until(call, lean(side, *cost)) > Some(after);
-        let mut by_region = vec![Tokens::ZERO; self.bucket.history.regions.len()];
+        let mut by_window = BTreeMap::<_, Tokens>::new();
         for (call, cost) in all.entries(side).filter(counts) {
+            let used = by_window.entry((call.region, all.until(call, Lean::Early))).or_default();
             // "A region refunds only what it has charged", which a deferred refund's answer cannot tell.
-            let used = by_region[call.region] + cost;
-            by_region[call.region] = if side == Side::Least { used.or_zero() } else { used };
+            *used = if side == Side::Least { (*used + cost).or_zero() } else { *used + cost };
         }
-        by_region.into_iter().sum()
+        by_window.into_values().sum()
     }
 
     /// The other calls that began before this one ended.
