@@ -69,7 +69,7 @@ fn only_the_open_classes_of_answers_are_untrue() {
 
 #[test]
 fn at_length_in_ten_thousand_simulated_histories() {
-    assert_only_open_classes(2, (1..=100).map(|seed| (seed, simulated(seed))));
+    assert_only_open_classes(1, (1..=100).map(|seed| (seed, simulated(seed))));
 }
 
 #[test]

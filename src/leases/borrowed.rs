@@ -128,7 +128,7 @@ impl BorrowedBucket {
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
         let BucketDemand { policy, bucket, window, .. } = *self.demand;
-        self.demand.set_reach(pool.reach_knowing((policy, bucket, Known::of(window)), raft_time, me));
+        self.demand.set_reach(pool.reach_knowing((policy, bucket, Known::only(window)), raft_time, me));
     }
 
     pub fn is_window_over(&self, time: &ClusterTime) -> bool {
@@ -275,10 +275,10 @@ impl Borrowed {
         }
     }
 
-    /// Makes the buckets due that have had callers since their last lease request. A region that is cut off
-    /// reports nothing, so call this when it is heard again.
+    /// Makes the buckets due that may have something to report. A region that is cut off reports nothing, so
+    /// call this when it is heard again.
     pub fn wake_unreported(&mut self, now: Micros) {
-        let unreported = self.iter().filter(|tracked| tracked.borrower.is_used_since_request());
+        let unreported = self.iter().filter(|tracked| tracked.borrower.may_have_unreported());
         for bucket in Vec::from_iter(unreported.map(|tracked| tracked.demand.bucket)) {
             self.wake(bucket, now);
         }

@@ -105,6 +105,7 @@ impl Borrower {
             // The pool would count a lease that the store never gets.
             self.chore.get_or_insert(Chore::Renew);
         }
+        self.doubts_level = self.may_have_unreported();
         self.exchange.restart(now);
     }
 
@@ -366,9 +367,15 @@ impl Borrower {
         self.demand.last()
     }
 
-    /// Whether callers have come since the last lease request.
+    /// Whether callers may have spent or refunded what the pool has not heard of.
     #[must_use]
-    pub fn is_used_since_request(&self) -> bool {
+    pub fn may_have_unreported(&self) -> bool {
+        let is_left_out = self.unanswered().is_some() || self.exchange.awaited().is_positive();
+        self.doubts_level || self.is_used_since_request() || is_left_out
+    }
+
+    /// Whether callers have come since the last lease request.
+    fn is_used_since_request(&self) -> bool {
         self.exchange.is_after_request(self.demand.last())
     }
 

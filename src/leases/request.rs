@@ -13,7 +13,7 @@ use super::spec::{BucketSpec, Specs};
 use crate::bugs::{Bug, planted};
 use crate::limiter::Core;
 use crate::limiter::demand::RequestState;
-use crate::pool::{Applied, Keeping, Op, Pool};
+use crate::pool::{Applied, Keeping, LastRequest, Op, Pool};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::{BucketId, Hold, Incarnation};
 use crate::raft::{Log, ProposeError};
@@ -50,6 +50,21 @@ struct Preparing {
     held_in: Option<Incarnation>,
     /// The last known level before the call, and its time.
     known: (Tokens, Micros),
+    /// The lease request before this one.
+    last: LastRequest,
+}
+
+impl Preparing {
+    /// Tells the limiter what a token bucket is about to return. Callers may see the smaller lease before
+    /// the lease loop does, and would take the difference for a grant on its way.
+    fn announce(&self, borrowed: &Borrowed, store_now: Micros) {
+        let (Holding::Rate(hold), Some(tracked)) = (self.plan.hold, borrowed.get(&self.bucket)) else {
+            return;
+        };
+        let kept = (self.spec.shape.cap + hold.burst).min(hold.tokens + self.spec.credit);
+        let returned = (tracked.level(&self.spec, store_now, clock::now()) - kept).or_zero();
+        tracked.demand.set_last_request(tracked.borrower.next_request(returned, self.last));
+    }
 }
 
 impl Round {
@@ -80,6 +95,7 @@ impl Round {
         plans: &[(BucketId, LeasePlan)],
     ) -> Result<(), StoreError> {
         let (prepares, preparing) = store_calls(region, borrowed, plans);
+        preparing.iter().for_each(|one| one.announce(borrowed, region.store().now()));
         let error = match region.session_store().prepare(prepares).await {
             Ok((store_now, prepared)) => {
                 self.span.get_or_insert(proposal_span(borrowed, &preparing));
@@ -92,8 +108,10 @@ impl Round {
         tracing::debug!(%error, "buckets could not be prepared; trying again");
         let now = clock::now();
         let later = if error == StoreError::Fenced { now + RETRY_INTERVAL } else { now + RETRY_STORE };
-        for Preparing { bucket, .. } in preparing {
-            if let Some(tracked) = borrowed.get_mut(&bucket).filter(|_| error == StoreError::Unknown) {
+        for Preparing { bucket, last, .. } in preparing {
+            let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
+            tracked.demand.set_last_request(last);
+            if error == StoreError::Unknown {
                 // The lease may have shrunk, and the pool must learn that even if the plan is dropped.
                 tracked.borrower.assign(Chore::Renew);
             }
@@ -115,7 +133,7 @@ impl Round {
         let (now, seen, has_started) =
             (clock::now(), region.raft().applied_at(), region.has_dataset_started());
         let pool = region.pool();
-        for (Preparing { bucket, plan, spec, keeping, held_in, known }, prepared) in prepared {
+        for (Preparing { bucket, plan, spec, keeping, held_in, known, last }, prepared) in prepared {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             // Requests that were served since the plan have left the level already.
             let plan = LeasePlan { waiting: plan.waiting.min(tracked.demand.waiting()), ..plan };
@@ -145,7 +163,6 @@ impl Round {
                 age: now - seen.at,
             };
             self.requests.push((bucket, tracked.borrower.next_seq()));
-            let last = tracked.demand.last_request();
             tracked.demand.set_last_request(tracked.borrower.next_request(store.returned, last));
             self.ops.extend(tracked.open_window(&plan, me, self.saves_memory));
             self.ops.extend(tracked.borrower.request(&plan, &store, &context));
@@ -196,9 +213,10 @@ fn store_calls(
         };
         let (initial, seq) = (spec.initial, tracked.borrower.next_seq());
         let held_in = pool.record_incarnation(bucket, region.id()?);
+        let (known, last) = (tracked.demand.level(), tracked.demand.last_request());
         Some((
             Prepare { bucket, shape, initial, seq, keep },
-            Preparing { bucket, plan, spec, keeping, held_in, known: tracked.demand.level() },
+            Preparing { bucket, plan, spec, keeping, held_in, known, last },
         ))
     };
     plans.iter().filter_map(call).unzip()

@@ -5,7 +5,7 @@ use super::order::Order;
 use super::policy::active::ActivePolicies;
 use super::relief::{alone, debts};
 use super::state::Core;
-use super::steps::{demand, store_call, take};
+use super::steps::{demand, store_call, take, usage};
 use crate::store::{Store, StoreError, Take};
 
 /// Sets the terms that are known beforehand, takes, and tells the lease loop.
@@ -22,6 +22,7 @@ pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> R
         look::await_levels(core, &order.lines).await;
     }
     debts::prepare(core, order);
+    usage::note_loss(core, store, &mut order.lines);
     take::first(core, store, order).await?;
     if !order.is_skipped() {
         demand::report(core, order);

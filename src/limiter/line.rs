@@ -18,6 +18,8 @@ pub struct Line<'a> {
     pub owed: Tokens,
     /// What the pool can pay of a debt that an unconditional charge makes.
     pub in_pool: Tokens,
+    /// The usage in lost data that a refund may take back.
+    pub lost_usage: i64,
     /// The bucket's entry in the demand table, if it has one.
     pub demand: Option<Arc<BucketDemand>>,
     pub waited: Waited,
@@ -130,8 +132,8 @@ impl<'a> Deref for Line<'a> {
 
 impl<'a> Line<'a> {
     pub fn new(charge: Charge<'a>) -> Self {
-        let (terms, owed, in_pool, demand, waited, stored, is_paid) = Default::default();
-        Self { charge, terms, owed, in_pool, demand, waited, stored, is_paid }
+        let (terms, owed, in_pool, lost_usage, demand, waited, stored, is_paid) = Default::default();
+        Self { charge, terms, owed, in_pool, lost_usage, demand, waited, stored, is_paid }
     }
 
     /// The same line for another `charge`.
@@ -280,9 +282,10 @@ impl<'a> Line<'a> {
         if self.window().is_some() && self.policy.pooled { with_pool.max(self.size()) } else { with_pool }
     }
 
-    /// Whether a lease could serve this line at all.
+    /// Whether a lease could serve this line at all. A claim of slots is for a whole request, without credit.
     pub fn may_lease(&self) -> bool {
-        self.cost_to_judge() <= self.max_level() && !self.has_remote_debt()
+        let unclaimed = if self.slides() { self.share().overdraft } else { Tokens::ZERO };
+        self.cost_to_judge() <= self.max_level() - unclaimed && !self.has_remote_debt()
     }
 
     /// Whether the pool has had its say, and the line has got too little.

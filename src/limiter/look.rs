@@ -97,7 +97,7 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     }
     let (id, bucket) = (policy.id, line.bucket());
     // The pool may be ahead of the policies in force, and a denial must go by the pool.
-    sight.news = pool.news(id, bucket, Known::of(line.window()));
+    sight.news = pool.news(id, bucket, Known::only(line.window()));
     if let Some(remote) = pool.remote() {
         (sight.level, sight.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
     } else if let Some(reach) = sight.reach() {
@@ -129,18 +129,23 @@ fn split_share(core: &Core, line: &Line<'_>) -> Option<Tokens> {
 
 fn losses(core: &Core, line: &Line<'_>, now: Micros) -> Losses {
     let (faults, policy) = (core.faults(), &*line.policy);
-    let lack_of = |shape, initial| match line.kind {
-        Kind::TokenBucket => faults.lack_of(shape, initial, now),
-        _ => Tokens::ZERO,
+    let lack_of = |shape, initial| faults.lack_of(shape, initial, now);
+    let (of_reserve, of_whole) = match line.kind {
+        Kind::TokenBucket => {
+            (lack_of(policy.shape, policy.initial.into()), lack_of(policy.whole_shape(), Initial::Full))
+        }
+        Kind::Quota(current) => (lack_of(line.shape(), Initial::Window(current.for_store)), Tokens::ZERO),
+        _ => {
+            let capped = policy.initial.and(policy.count).map(|(_, span)| policy.allowance(span));
+            let unmoved = capped.filter(|of| now < of.capped_until).map_or(0, |of| of.limit - of.cap);
+            (Tokens::whole(unmoved).or_zero(), Tokens::ZERO)
+        }
     };
-    let capped = policy.initial.and(policy.count).map(|(_, span)| policy.allowance(span));
-    let capped = capped.filter(|of| now < of.capped_until);
-    let unmoved = capped.map_or(Tokens::ZERO, |allowance| Tokens::whole(allowance.limit - allowance.cap));
     Losses {
         part: faults.losses().withheld.get(&policy.id).copied(),
         age: faults.lost_at().map(|at| now - at),
-        of_reserve: lack_of(policy.shape, policy.initial.into()).max(unmoved),
-        of_whole: lack_of(policy.whole_shape(), Initial::Full),
+        of_reserve,
+        of_whole,
     }
 }
 

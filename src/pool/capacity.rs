@@ -46,9 +46,9 @@ pub struct Known<'a> {
 }
 
 impl Known<'_> {
-    /// Only the bucket's `window`, if it has one.
+    /// The bucket's `window`, if it has one.
     #[must_use]
-    pub fn of(window: Option<Window>) -> Self {
+    pub fn only(window: Option<Window>) -> Self {
         Self { start: window.map(|window| window.start), holdings: None }
     }
 }

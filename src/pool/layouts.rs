@@ -52,7 +52,8 @@ impl PolicyLayouts {
         self.0.values().any(|layouts| layouts.is_capped(None))
     }
 
-    /// Ends the former layouts of the buckets without a window, after the `span` of each policy that has one.
+    /// Ends the former layouts of the buckets without a window, after the `span` of their policy. That is
+    /// `None` while the policy's change has not settled.
     pub(super) fn settle(&mut self, now: Micros, span: impl Fn(u32) -> Option<Micros>) {
         for (id, layouts) in &mut self.0 {
             span(*id).into_iter().for_each(|span| layouts.settle(now, span));

@@ -233,7 +233,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let demand = self.core.demand().get(policy, &bucket);
         let window =
             demand.as_ref().map_or_else(|| self.running_window(policy, bucket), |demand| demand.window);
-        let mut reach = self.core.pool().reach(policy, bucket, Known::of(window));
+        let mut reach = self.core.pool().reach(policy, bucket, Known::only(window));
         if let Some(demand) = &demand {
             reach = reach.map(|reach| reach.claiming(demand.least_claim()).returning(demand.last_request()));
         }

@@ -209,12 +209,12 @@ impl<'a> Books<'a> {
         if call.answer.is_none() || call.span.to > now {
             return false;
         }
+        if cost.is_positive() && !kind.has_windows() && self.may_be_waived(call) && !self.is_usage {
+            return false;
+        }
         if self.is_in_outage(call) {
             let counts = policy.on_store_failure == OnStoreFailure::AllowAndCount && call.is_allowed();
             return counts && is_agreed && !has_had(Trouble::DaemonDown) && !has_had(Trouble::DataLoss);
-        }
-        if cost.is_positive() && !kind.has_windows() && self.may_be_waived(call) && !self.is_usage {
-            return false;
         }
         if has_had(Trouble::DataLoss) {
             let loss = history

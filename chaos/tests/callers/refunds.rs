@@ -109,3 +109,18 @@ fn other_regions_learn_of_a_refund_that_races_with_a_report() {
     }
     cases.assert_all_met();
 }
+
+#[test]
+fn after_data_loss_usage_falls_by_what_the_answer_calls_refunded() {
+    for shadow in [false, true] {
+        let billed = Policy { shadow, keeps_usage: Some(s(86_400)), ..reserving(30, hourly_quota(1_000)) };
+        let mut sim = three(&waiting(s(1), billed).as_written());
+        assert!(ask(&sim, 1, 400).allowed);
+        idle(&mut sim, s(5));
+        sim.lose_data(1);
+        idle(&mut sim, s(5));
+        assert_eq!(ask(&sim, 1, -300).not_refunded, 200, "the region has room for its reserve");
+        idle(&mut sim, s(5));
+        assert_eq!(ask(&sim, 0, 0).used, Some(300), "shadow: {shadow}");
+    }
+}

@@ -4,7 +4,7 @@ use crate::support::*;
 use quorate::bugs::{Bug, plant};
 use quorate::quota::customers::Terms;
 use quorate::quota::limit::{Algorithm, Amount, Limit, Period, Quota};
-use quorate::quota::policy::{OnPartition, Plans};
+use quorate::quota::policy::{Mode, OnPartition, Plans};
 use quorate::quota::verdict::Reason;
 use std::sync::Arc;
 
@@ -202,4 +202,19 @@ fn an_ended_part_counts_in_the_window_in_which_its_region_returns() {
         idle(&mut sim, s(20));
         10 + spike(&mut sim, 2, 100)
     });
+}
+
+#[test]
+fn what_a_region_has_admitted_alone_counts_everywhere_after_the_partition() {
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(1) };
+    let mut sim = three(&Policy { mode, on_partition: Some(OnPartition::Local), ..quota(100, 60) });
+    sim.partition(1);
+    // The region knows of the partition by the next window, so no request waits for a lease there.
+    let window_left = ask(&sim, 1, 10).reset;
+    idle(&mut sim, window_left + s(1));
+    assert!(ask(&sim, 1, 60).allowed);
+    sim.heal(1);
+    idle(&mut sim, s(10));
+    assert_eq!(ask(&sim, 0, 50).reason, Reason::OverLimit);
+    assert!(ask(&sim, 0, 40).allowed);
 }

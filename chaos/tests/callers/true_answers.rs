@@ -168,3 +168,20 @@ fn remaining_counts_the_part_of_another_region_s_debt_that_its_credit_covers() {
     idle(&mut sim, s(5));
     assert_eq!([0, 1, 2].map(|region| sim.remaining(region)), [Some(0); 3]);
 }
+
+#[test]
+fn remaining_is_true_while_a_region_returns_empty_burst() {
+    let mut cases = Cases::default();
+    for seed in 1..=12 {
+        let sim = start(&reserving(0, bucket(1, 100_000)), &apart(3, 80), seed);
+        sim.slow_store(2, ms(8));
+        let mut left = 100_000;
+        for cost in [5_000, 30_000, 10_000] {
+            assert!(ask(&sim, 2, cost).allowed);
+            left -= cost as u64;
+            let most = (0..20).filter_map(|_| sim.remaining(2)).max();
+            cases.check(most <= Some(left + 1), format!("seed {seed}: up to {most:?} of {left}"));
+        }
+    }
+    cases.assert_all_met();
+}

@@ -101,3 +101,29 @@ fn a_customer_s_retry_goes_by_its_own_share_of_a_window_that_will_be_split() {
         assert_eq!(has_retry, [true, false], "region {region}");
     }
 }
+
+#[test]
+fn a_retry_does_not_wait_for_a_reserve_that_the_debtor_lacks() {
+    // A customer's reserves are whole tokens, so only the first region has one.
+    let policy = waiting(s(1), reserving(30, strict(5, Hour, 5)));
+    let plans = Plans { customer_key: (*policy.name).into(), amounts: [].into() };
+    let mut sim = three(&Policy { plans: Some(plans.into()), ..policy }.as_written());
+    sim.report(2, Tokens::whole(5));
+    idle(&mut sim, s(3));
+    // The debt and the cost are two tokens, which the pool refills in 35 minutes.
+    let retry = ask(&sim, 1, 1).retry_after.expect("a debt");
+    assert!(retry < s(36 * 60), "{retry:?}");
+    idle(&mut sim, retry);
+    assert_eq!(ask(&sim, 1, 1).reason, Reason::Ok);
+}
+
+#[test]
+fn a_cost_above_a_sliding_limit_does_not_hide_a_smaller_one() {
+    let (per, algorithm) = (Period::Length { seconds: 70 }, Algorithm::SlidingWindow);
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(5) };
+    let policy = Policy { mode, ..Script::policy(Limit::Quota(Quota { quota: 100, per, algorithm })) };
+    let mut sim = start(&waiting(s(0), policy).as_written(), &apart(1, 3), 1);
+    assert_eq!([101, 99].map(|cost| ask(&sim, 0, cost).reason), [Reason::OverLimit, Reason::NoLease]);
+    idle(&mut sim, s(1));
+    assert_eq!(ask(&sim, 0, 99).reason, Reason::Ok);
+}

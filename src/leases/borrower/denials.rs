@@ -31,14 +31,14 @@ pub(super) struct Denials {
 pub(super) struct Retry {
     pub(super) cost: Tokens,
     /// Smaller requests may have been denied with it. Only the largest cost is known.
-    has_others: bool,
+    may_hide_smaller: bool,
     pub(super) until: Micros,
 }
 
 impl Retry {
     /// Whether these `tokens` may be enough for one of the denied callers.
     pub(super) fn may_be_served_by(self, tokens: Tokens) -> bool {
-        self.cost <= tokens || self.has_others && tokens.is_positive()
+        self.cost <= tokens || self.may_hide_smaller && tokens.is_positive()
     }
 }
 
@@ -81,7 +81,7 @@ impl Denials {
     /// Expects the callers back who were denied `at` this time: the largest `cost`, and `all` of them
     /// together.
     pub(super) fn expect_retry(&mut self, at: Micros, cost: Tokens, all: Tokens) {
-        let retry = Retry { cost, has_others: all > cost, until: at + BACK_WITHIN };
+        let retry = Retry { cost, may_hide_smaller: all > cost, until: at + BACK_WITHIN };
         (self.retry, self.has_asked) = (Some(retry), false);
     }
 

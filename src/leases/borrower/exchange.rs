@@ -196,6 +196,11 @@ impl Exchange {
         self.timeout_at().is_some_and(|at| now < at)
     }
 
+    /// Whether the request in flight has waited too long for its answer.
+    pub(super) fn is_overdue(&self, now: Micros) -> bool {
+        self.is_in_flight && !self.awaits_answer(now)
+    }
+
     /// Whether the request in flight may have been granted lately, or may yet be.
     pub(super) fn may_be_granted(&self, now: Micros) -> bool {
         self.in_flight().is_some() && now < self.requested_at + TIMEOUT_MAX
@@ -236,7 +241,7 @@ impl Exchange {
     /// Whether the pool still counts what a lost request gave up of a lease or its kept part, and could hear
     /// of it now. The lease would otherwise be of use to nobody. Permits count until it ends.
     pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
-        let is_lost = self.is_in_flight && !self.awaits_answer(s.now) && s.stamp_age < TIMEOUT_MAX;
+        let is_lost = self.is_overdue(s.now) && s.stamp_age < TIMEOUT_MAX;
         let lease = || s.pool.lease(s.bucket, s.region);
         let counts_more = |record: &LeaseRecord| {
             s.pool.cluster().held(record).burst > self.held.burst

@@ -45,7 +45,8 @@ struct Planner<'a> {
 
 pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let s = o.s;
-    let Some(view) = s.pool.quota((s.policy, s.bucket, Known::of(s.window)), s.raft_time(), s.region) else {
+    let Some(view) = s.pool.quota((s.policy, s.bucket, Known::only(s.window)), s.raft_time(), s.region)
+    else {
         return Advice::default();
     };
     if view.is_prepaid {
@@ -91,13 +92,14 @@ impl<'a> Planner<'a> {
         let soon = s.scale().down(o.ahead(demand)).min(most);
         let is_spending = s.level >= o.largest_cost && s.now < o.last_demand + s.rtt;
         // A stock that makes the quota scarce would go back at once.
-        let lasting = if is_alone { most } else { (s.level + view.left - scarce_below).max(soon).min(most) };
+        let most_stock =
+            if is_alone { most } else { (s.level + view.left - scarce_below).max(soon).min(most) };
         let (low, stock) = match is_scarce {
             true if view.others_wait && !is_spending => Default::default(),
             true => (soon, soon),
             false => (
-                (soon + o.largest_cost).max(kept).min(lasting),
-                (demand.during(STOCK) + kept).max(idle).min(lasting),
+                (soon + o.largest_cost).max(kept).min(most_stock),
+                (demand.during(STOCK) + kept).max(idle).min(most_stock),
             ),
         };
         Some(Self { o, view, is_active, is_alone, is_scarce, low, stock, most })

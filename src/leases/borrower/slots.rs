@@ -57,8 +57,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     ];
     let plan = if p.awaits_retry() { p.fit() } else { rules.iter().find_map(|rule| rule(&p)) };
     // A return that never arrives would take from a region what it lives on in a partition.
-    let may_be_lost =
-        o.s.is_cut_off || o.exchange.unanswered().is_some() && !o.exchange.awaits_answer(o.s.now);
+    let may_be_lost = o.s.is_cut_off || o.exchange.is_overdue(o.s.now);
     let timers = [
         p.awaits_retry().then_some(o.s.now + SERVED_WITHIN),
         p.report_at(),
@@ -337,9 +336,7 @@ impl<'a> Planner<'a> {
         if !(has_spent || has_reused || o.has_refund || view.awaited.is_positive()) {
             // A lowered limit makes a debt of what the region has used of its former reserve.
             let owes_more = s.debt().is_positive() && s.level < view.level_on_record;
-            // The region has forgotten whether it has told what was used of a lease that has ended.
-            let is_in_doubt =
-                (o.doubts_level || view.ended.is_positive()) && self.tolerance() == Tokens::ZERO;
+            let is_in_doubt = self.may_be_untold() && self.tolerance() == Tokens::ZERO;
             return (owes_more || is_in_doubt).then(|| o.exchange.requested_at() + REPORT_WITHIN);
         }
         // Other regions would wait in vain, or deny what a refund has freed.
@@ -349,6 +346,14 @@ impl<'a> Planner<'a> {
             (is_scarce || is_understated || o.has_refund) && !self.is_overloaded() || !o.exchange.has_asked();
         let soonest = if s.waiting().is_positive() { s.now + SERVED_WITHIN } else { s.now };
         Some(if is_due_now { soonest } else { o.exchange.requested_at() + REPORT_WITHIN })
+    }
+
+    /// Whether the record may lack a use although no caller has come since the last lease request. That
+    /// request was lost, or callers waited for it. Or the region has forgotten what it has told.
+    fn may_be_untold(&self) -> bool {
+        let o = self.o;
+        let is_lost = o.exchange.is_overdue(o.s.now) && o.s.now < o.last_demand + LAST_LOOK;
+        is_lost || o.exchange.awaited().is_positive() || o.doubts_level || self.view.ended.is_positive()
     }
 
     /// Whether slots that the record counts as occupied may have freed and been taken again. The Raft clock

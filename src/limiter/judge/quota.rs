@@ -129,6 +129,10 @@ fn withheld(line: &Line<'_>, sight: &Sight, knows_usage: bool) -> Tokens {
         }
         (Some(_), None) if knows_usage => Tokens::MAX,
         (Some(_), Some(reach)) => reach.out_of_reach(),
-        _ => of_every_bucket,
+        // The pool lists a policy as long as any customer's window lacks tokens. This one may be newer.
+        _ => {
+            let unmoved = (line.policy.settled_share.cap() - line.share().cap()).or_zero();
+            of_every_bucket.min(sight.losses.of_reserve + unmoved)
+        }
     }
 }

@@ -166,7 +166,7 @@ impl ActivePolicy {
     pub(in crate::limiter) fn known_in(&self, window: Option<Window>) -> Known<'_> {
         let division = self.division.as_ref().filter(|_| self.policy.plans.is_some());
         let holdings = division.map(|division| (division, self.pool_capacity));
-        Known { holdings, ..Known::of(window) }
+        Known { holdings, ..Known::only(window) }
     }
 
     /// The most that a bucket of the region can hold once changes have settled: its reserve and the pool.

@@ -152,8 +152,8 @@ async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: 
 /// `is_late` if the lease loop has seen its demand, but no request that waited for it.
 fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
-    let is_on_credit = [Relief::Recovery, Relief::Shadow, Relief::Billing].map(|why| line.terms.has(why));
-    if is_late || is_on_credit.contains(&true) {
+    let on_credit = [Relief::Alone, Relief::Recovery, Relief::Shadow, Relief::Billing];
+    if is_late || on_credit.into_iter().any(|why| line.terms.has(why)) {
         if line.cost().is_positive() {
             demand.mark_used();
         }

@@ -1,14 +1,15 @@
 //! Counts what requests use of the policies that keep usage.
 
 use crate::bugs::{Bug, planted};
-use crate::limiter::charge::Charge;
+use crate::limiter::charge::{Charge, Kind};
 use crate::limiter::line::Line;
 use crate::limiter::state::Core;
 use crate::limiter::state::counter::Counter;
 use crate::quota::amount::{Scale, Tokens};
+use crate::quota::bucket::WindowStart;
 use crate::quota::matching::Request;
 use crate::quota::usage::{Label, UsagePeriod, Values};
-use crate::store::{ReceiptAction, ReceiptStep, UsageCharge, UsageRefund};
+use crate::store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -52,6 +53,20 @@ pub fn charge(line: &Line<'_>, step: Option<&ReceiptStep>) -> Option<UsageCharge
     Some(UsageCharge { bucket, cost, is_unconditional, refund, ttl, label: label.clone() })
 }
 
+/// Lets refunds reach the usage that the store has lost in their window. Their buckets have room for the lost
+/// reserve, and the answer calls that much refunded.
+pub fn note_loss(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) {
+    for line in lines.iter_mut().filter(|line| line.cost() < Tokens::ZERO) {
+        let (Kind::Quota(current), Some(counter)) = (line.kind, &line.counter) else { continue };
+        if let WindowStart::At(start) = current.for_store.start
+            && store.emptied_at() >= Some(start)
+        {
+            let elsewhere = core.pool().used_elsewhere(counter.bucket).unwrap_or(0);
+            line.lost_usage = line.scale().count(line.share().cap()).min(elsewhere).max(0);
+        }
+    }
+}
+
 /// The refund of usage that lost data has counted. It leaves at least 0 beside what the log has `elsewhere`.
 pub fn refund_of_lost(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
     let Counter { bucket, ttl, .. } = *line.counter.as_deref()?;
@@ -68,7 +83,7 @@ fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
     match (is_in_step, is_settlement) {
         _ if line.cost() >= Tokens::ZERO || planted(Bug::DroppedRefundCounted) => UsageRefund::Whole,
         (true, false) => UsageRefund::AsBucket,
-        (false, false) => UsageRefund::DownTo(0),
+        (false, false) => UsageRefund::DownTo(-line.lost_usage),
         (true, true) if line.policy.pooled => UsageRefund::AsBucket,
         // A reset may have filled a `split` bucket, and the estimate must leave the invoice all the same.
         (_, true) => UsageRefund::Whole,

@@ -57,10 +57,10 @@ pub(in crate::pool) fn answer(
 
     let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
     let granted_before = granted(ledger);
-    // Its record shows the debt only once the grant is known.
-    let is_debtor = debt.is_positive() && capacity.feature_level >= PAYS_DEBTS_IN_PARTS;
-    let passed_over = passed_over(ledger, is_debtor.then_some(request.region));
     let mut regions = turns::serve(capacity, ledger, request.region).unwrap_or_else(|| {
+        // Its record shows the debt only once the grant is known.
+        let is_debtor = debt.is_positive() && capacity.feature_level >= PAYS_DEBTS_IN_PARTS;
+        let passed_over = passed_over(ledger, is_debtor.then_some(request.region));
         serve_claims(capacity, ledger, (request.region, claims(request.want)), &passed_over)
     });
     if sender.is_active {

@@ -67,6 +67,8 @@ pub struct Details {
     pub allotted_to_lost: Tokens,
     /// The permits that regions without liveness may have in use, or may have released.
     pub stranded: Tokens,
+    /// The largest reserve of another region in debt. The refill of a token bucket fills that first.
+    pub reserve_in_debt: Tokens,
 }
 
 /// A reach as a request finds it. A member's is always new.
@@ -173,7 +175,7 @@ impl Sight<'_> {
         let spare: Tokens = heard().map(|record| spare_of(record).max(possible(record))).sum();
         let staying = heard().filter(|record| capacity.permits || record.stays_in().is_some());
         let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
-        let own = ledger.record(self.me);
+        let (own, debtors) = (ledger.record(self.me), self.others().filter(|record| record.has_debt()));
         let (own_rate, counted) = own.filter(is_usable).map(LeaseRecord::offer).unwrap_or_default();
         let on_its_way =
             |own: &LeaseRecord| if is_of_lost_data(pool, own) { Tokens::ZERO } else { own.granted };
@@ -205,6 +207,7 @@ impl Sight<'_> {
             details: Details {
                 is_leased_elsewhere: self.others().any(|record| record.rate.is_positive()),
                 stranded: self.others().filter(is_usable).filter(is_out_of_touch).map(in_doubt).sum(),
+                reserve_in_debt: debtors.map(|r| capacity.share_of(r.region).burst).max().unwrap_or_default(),
                 ..self.contest(|record| self.presumed_spent(record))
             },
             out_of_reach,

@@ -45,7 +45,7 @@ pub(super) struct Account {
     /// A lower bound on the tokens spent from this dataset, taken from the store's answers.
     pub(super) spent: Tokens,
     /// Whether `spent` has followed this dataset's answers. The journal does not keep it.
-    pub(super) is_followed: bool,
+    pub(super) knows_spent: bool,
     /// The part of `lost` that was probably not spent. The journal does not keep it either.
     pub(super) lost_unspent: Tokens,
     /// The total cost of requests in flight.
@@ -66,13 +66,13 @@ impl Account {
         // look unused.
         let expires_at = window.window.end + window.window.length().mul_div(1, 32) + RETENTION;
         let (dataset_id, is_overdue) = (dataset.id, is_overdue(charge));
-        Self { dataset_id, expires_at, is_overdue, is_followed: true, ..Self::default() }
+        Self { dataset_id, expires_at, is_overdue, knows_spent: true, ..Self::default() }
     }
 
     /// What the dataset has been opened and has probably not spent, of this `share`.
     pub(super) fn unspent(&self, share: Tokens) -> Tokens {
         let open = (self.opened - self.lost - self.spent).or_zero();
-        match self.is_followed {
+        match self.knows_spent {
             true => open,
             false if self.opened < share + self.credit => open.min(share.percent(OPEN_AHEAD_PERCENT)),
             false => Tokens::ZERO,

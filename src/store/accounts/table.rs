@@ -262,7 +262,7 @@ impl Accounts {
         let share = share + account.credit;
         // With other requests in flight, this answer may be older than one already recorded.
         account.spent = if account.in_flight > cost { account.spent.max(spent) } else { spent.or_zero() };
-        account.is_followed = true;
+        account.knows_spent = true;
         // The store shows what was spent, but not what replicas may still spend.
         let verifies = account.is_unverified && !self.has_advances();
         if account.lost + spent > account.opened || verifies {
@@ -376,7 +376,7 @@ impl AccountShard {
         let (Account { opened, credit, expires_at, .. }, dataset_id) = (*account, dataset.id);
         let lost = if planted(Bug::OpenedBackAfterLoss) { Tokens::ZERO } else { opened };
         let lost_unspent = account.lost_unspent + account.unspent(charge.shape.cap);
-        let new = Account { dataset_id, expires_at, is_overdue, is_followed: true, ..Account::default() };
+        let new = Account { dataset_id, expires_at, is_overdue, knows_spent: true, ..Account::default() };
         *account = Account { opened, lost, lost_unspent, credit, ..new };
     }
 

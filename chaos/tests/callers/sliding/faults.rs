@@ -149,3 +149,27 @@ fn a_lease_request_from_the_end_of_a_partition_strands_no_slots() {
     }
     cases.assert_all_met();
 }
+
+#[test]
+fn other_regions_learn_what_a_region_has_used_just_before_a_partition() {
+    let mut cases = Cases::default();
+    for (regions, is_first, lasts) in
+        [(2, true, 6), (2, true, 20), (2, false, 20), (3, true, 6), (3, false, 6)]
+    {
+        let mut sim = start(&reserving(0, log(100, 900)), &apart(regions, 80), 1);
+        if !is_first {
+            assert!(ask(&mut sim, 1, 10).admitted);
+            idle(&mut sim, s(3));
+            assert!(ask(&mut sim, 1, 1).admitted);
+            idle(&mut sim, ms(300));
+        }
+        assert!(ask(&mut sim, 1, 3).admitted);
+        sim.partition(1);
+        idle(&mut sim, s(lasts));
+        sim.heal(1);
+        idle(&mut sim, s(8));
+        let (seen, left) = (sim.remaining(0), if is_first { 97 } else { 86 });
+        cases.check(seen == Some(left), format!("{regions} regions, a cut of {lasts} s: {seen:?} of {left}"));
+    }
+    cases.assert_all_met();
+}

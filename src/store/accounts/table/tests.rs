@@ -352,3 +352,34 @@ async fn a_check_without_a_cost_passes_after_a_replica_has_spent_of_its_advance(
     assert!(region.store.take(by_replica).await.unwrap().allowed);
     assert_eq!(region.spend(1, 1_000, 0).await, (true, 998));
 }
+
+/// Whether a request is admitted, and what its answer calls withheld.
+async fn answer(region: &Region, take: Take) -> (bool, i64) {
+    let taken = region.store.take(take).await.unwrap();
+    (taken.allowed, taken.outcomes[0].as_bucket().unwrap().withheld.floor())
+}
+
+#[tokio::test]
+async fn giving_back_returns_what_lost_data_was_opened_and_had_not_spent() {
+    let mut region = Region::new();
+    assert!(region.spend(1, 1_000, 100).await.0);
+    region.lose_store_data();
+    let before = WindowStart::At(clock::now() - DAY.mul_div(1, 2));
+    assert_eq!(answer(&region, request(1, 1_000, 900, before)).await, (false, 10));
+    for (cost, is_admitted) in [(900, true), (1, false)] {
+        let mut take = request(1, 1_000, cost, WindowStart::At(clock::now() + Micros::seconds(3)));
+        take.accounts.windows[0].past.given_back_at = Some(NOON);
+        assert_eq!(answer(&region, take).await, (is_admitted, 0), "{cost}");
+    }
+}
+
+#[tokio::test]
+async fn after_a_restart_only_the_last_step_of_an_account_counts_as_unspent() {
+    let mut region = Region::new();
+    assert!(region.spend(1, 1_000, 100).await.0 && region.spend(2, 1_000, 1_000).await.0);
+    region.restart(|_| {});
+    let before = WindowStart::At(clock::now() - DAY.mul_div(1, 2));
+    for (tenant, withheld) in [(1, 10), (2, 0)] {
+        assert_eq!(answer(&region, request(tenant, 1_000, 900, before)).await, (false, withheld));
+    }
+}
