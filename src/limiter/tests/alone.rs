@@ -132,7 +132,10 @@ async fn only_a_cost_that_the_withheld_part_would_cover_is_put_down_to_it() {
     assert_eq!(reason(&region, "quota", 200).await, Reason::Ok);
     assert_eq!(reason(&region, "quota", 40).await, Reason::OverLimit);
     let losses = Losses { withheld: [(1, Fraction::percent(10))].into(), ..Losses::default() };
-    region.core.faults().set_losses(losses, DatasetOrigin { full: true, ..DatasetOrigin::default() });
+    region.core.faults().set_losses(losses.clone(), DatasetOrigin { start: clock::wall(), full: false });
     assert_eq!(reason(&region, "quota", 40).await, Reason::Withheld);
     assert_eq!(reason(&region, "quota", 41).await, Reason::OverLimit);
+    // The pool lists the policy for customers whose windows are older than this one.
+    region.core.faults().set_losses(losses, DatasetOrigin { start: Micros::seconds(1), full: false });
+    assert_eq!(reason(&region, "quota", 40).await, Reason::OverLimit, "the window began after the loss");
 }

@@ -3,13 +3,12 @@
 use crate::clock;
 use crate::limiter::calls::Call;
 use crate::limiter::demand::{BucketDemand, RequestState};
-use crate::limiter::faults::Losses;
 use crate::limiter::testing::{self, Region};
 use crate::limiter::{Core, Decide as _};
 use crate::pool::tests::fixtures::{A, B, apply, limit, live_cluster_of, rate_ops, request};
 use crate::pool::*;
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, DatasetOrigin, Initial, Lease, LeaseEnd, ReserveShape};
+use crate::quota::bucket::{BucketId, Initial, Lease, LeaseEnd, ReserveShape};
 use crate::quota::counted::CountKind;
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject, bucket_id};
@@ -217,18 +216,5 @@ async fn a_cut_off_region_goes_by_the_permits_in_use_and_not_by_the_pool() {
             assert_eq!(acquire().await, Reason::Ok);
         }
         assert_eq!(acquire().await, expected, "with {held} in use");
-    }
-}
-
-#[tokio::test]
-async fn a_split_quota_withholds_nothing_in_a_window_that_began_after_the_loss() {
-    let store_now = Micros::seconds(1_000 * 86_400);
-    for (lost_at, reason) in [(store_now, Reason::Withheld), (Micros::seconds(1), Reason::OverLimit)] {
-        let split = Policy { mode: Mode::Split, ..yearly(Micros::ZERO) };
-        let region = Region::at(&[split], store_now).knowing_time();
-        assert!(region.check("tenant", 450).await.allowed);
-        let losses = Losses { withheld: [(POLICY, Fraction::percent(10))].into(), ..Losses::default() };
-        region.core.faults().set_losses(losses, DatasetOrigin { start: lost_at, full: false });
-        assert_eq!(region.check("tenant", 100).await.limits[0].reason, reason);
     }
 }
