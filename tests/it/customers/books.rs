@@ -10,9 +10,12 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use reqwest::Method;
 use serde_json::json;
+use std::time::Duration;
 
 const HISTORIES: u64 = 9;
 const STEPS: u32 = 8;
+/// See "One set of books" in the guarantees.
+const AGREE_WITHIN: Duration = Duration::from_secs(5);
 
 /// One customer, and the counter that its bucket must agree with.
 struct History<'a> {
@@ -44,6 +47,10 @@ impl History<'_> {
         }
         self.compare().await;
         let left = self.left();
+        if left == 0 {
+            // After a reduction, a region shows that nothing remains before it has given up its reserve.
+            tokio::time::sleep(AGREE_WITHIN).await;
+        }
         for cost in [left / 2, left - left / 2].into_iter().filter(|cost| *cost > 0) {
             spend(&self.apis[0], self.bucket, cost).await;
         }
