@@ -174,7 +174,7 @@ impl Faults {
         Bucket::load(None, shape, initial.on_store_clock(now - clock::now()), origin, 0, Moment::at(now))
     }
 
-    /// What an unused token bucket lacks then, because data was lost or its policy has changed.
+    /// What an unused bucket lacks then, because data was lost or its policy has changed.
     pub(in crate::limiter) fn lack_of(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Tokens {
         let unused = self.unused(shape, initial, now);
         unused.cap() - unused.level()
