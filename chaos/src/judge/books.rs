@@ -202,7 +202,12 @@ impl<'a> Books<'a> {
     /// Whether the region must count this call by now.
     fn knows(&self, call: &Call, cost: Tokens, side: Side) -> bool {
         let (Bucket { history, policy, kind, .. }, now) = (self.bucket, self.call.span.from);
-        let since = Span { from: call.span.from, to: self.call.span.to };
+        let began = match call.request {
+            // After data loss "the estimate stays", although a lower cost still corrects the usage.
+            Request::Settle { call, .. } if side == Side::Least && !self.is_usage => self.bucket.call(call),
+            _ => call,
+        };
+        let since = Span { from: began.span.from, to: self.call.span.to };
         let has_had =
             |trouble| history.faults_during(since).any(|f| (f.region, f.trouble) == (call.region, trouble));
         let is_agreed = history.agreed_at(call.span.to) <= now;
@@ -320,7 +325,16 @@ impl<'a> Books<'a> {
             // "Sliding limits are charged what has not refilled meanwhile, without a debt."
             let is_spared =
                 self.bucket.kind == Kind::Sliding && self.is_in_outage(call) && side != Side::Least;
-            let cost = if is_spared { cost.min(reference.left().or_zero()) } else { cost };
+            let away = self.latest(call) - call.span.from;
+            let refilled = (reference.size + self.reserves.overdraft).mul_div(away.0, self.bucket.span().0);
+            let cost = if is_spared { (cost - refilled).min(reference.left()).or_zero() } else { cost };
+            // "A region refunds only what it has charged", which a deferred refund's answer cannot tell.
+            let is_deferred =
+                call.said(self.bucket.number).is_some_and(|said| said.reason == Reason::StoreUnavailable);
+            let charged =
+                || reference.held().filter(|held| held.region == region).map(|held| held.cost).sum();
+            let cost =
+                if is_deferred && side == Side::Least { cost.max(-Tokens::or_zero(charged())) } else { cost };
             return reference.hold(Held { cost, until, region });
         }
         // A refund cancels the region's newest use, and a settlement or a release its own request.
