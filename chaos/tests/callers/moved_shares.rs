@@ -59,3 +59,15 @@ fn a_reset_fills_a_bucket_whose_burst_has_just_been_raised() {
     idle(&mut sim, s(10));
     assert!(ask(&sim, 1, 1_700).allowed);
 }
+
+#[test]
+fn a_bucket_in_use_refills_its_new_share_between_two_requests() {
+    let pooled = strict(9_000, Second, 9_000);
+    let mut sim = three(&pooled);
+    sim.change_policy(split(pooled));
+    idle(&mut sim, s(8));
+    assert_eq!(ask(&sim, 1, 1).remaining, 149, "the change has yet to settle");
+    // Its key outlasts the pause.
+    idle(&mut sim, s(9));
+    assert_eq!(ask(&sim, 1, 3_000).reason, Reason::Ok);
+}

@@ -9,7 +9,6 @@ use crate::pool::entry::{REFILLS_MOVED_SHARES, RegionId};
 use crate::pool::policies::PolicyView;
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
-use crate::quota::bucket::KEEP_MARGIN;
 use crate::quota::lease_times::LEASE_MAX;
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, Mode, Policy};
@@ -51,8 +50,7 @@ impl Pool {
         let lack = |(view, before, at): (PolicyView<'_>, &Policy, Micros)| {
             let (new, old) = (view.division?, self.cluster.divide(before)?);
             let seen = moving_at.get(&view.id).copied().filter(|seen| *seen >= at);
-            // A stored bucket gets its new share with its next request, or by expiring.
-            let refilled_for = (now - seen.unwrap_or(at + LEASE_MAX) - KEEP_MARGIN).or_zero();
+            let refilled_for = (now - seen.unwrap_or(at + LEASE_MAX)).or_zero();
             let parts = |of: &Division| -> Vec<_> {
                 of.shares.iter().map(|share| (share.rate, share.burst)).chain([of.pool()]).collect()
             };

@@ -26,7 +26,7 @@ impl Moment {
     }
 }
 
-/// One bucket of a region. Call [`Bucket::settle`] before any other operation.
+/// One bucket of a region. [Load](Bucket::load) or [settle](Bucket::settle) it before any other operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bucket {
     pub(super) shape: ReserveShape,
@@ -75,7 +75,8 @@ impl Bucket {
             }
         }
         bucket.absent_full_at = dataset_origin.absent_full_at(shape, initial.level());
-        bucket.settle(bucket.usable_shape(shape, dataset_origin, when.now), session, when);
+        let raised_at = initial.level().map_or(Micros::ZERO, |initial| initial.at).max(dataset_origin.start);
+        bucket.advance((bucket.usable_shape(shape, dataset_origin, when.now), raised_at), session, when);
         bucket.take_standing(standing, session, when);
         // The lease of a removed policy is returned under an empty shape. Requests in flight still bring the
         // sliding one, and must find their slots occupied.
@@ -153,15 +154,22 @@ impl Bucket {
         if is_early { ReserveShape { cap: Tokens::ZERO, ..shape } } else { shape }
     }
 
-    /// Advances the bucket to `when` under `shape` and `session`.
-    ///
+    /// Advances the bucket to `when` under `session`, and gives it a `shape` from then on.
+    pub fn settle(&mut self, shape: ReserveShape, session: u64, when: Moment) {
+        self.advance((shape, when.now), session, when);
+    }
+
     /// The bucket refills at both rates until the lease ends. It is then clipped to the lease's kept part,
     /// and at last to the reserve. A lease of another Raft node is void, and time that runs backwards has no
     /// effect.
     ///
     /// If the shape changed, the elapsed time counts at the lower rate and the lower capacity. A bucket that
     /// is idle through two changes misses the first, but never exceeds the latest capacity.
-    pub fn settle(&mut self, shape: ReserveShape, session: u64, when: Moment) {
+    ///
+    /// A larger capacity and its rate count from `raised_at`, when absent buckets begin to refill to it.
+    /// Otherwise a tenant would have less for having called shortly before the change. A running lease has
+    /// settled all of that time already.
+    fn advance(&mut self, (shape, raised_at): (ReserveShape, Micros), session: u64, when: Moment) {
         let shape = shape.clamped();
         self.is_reserve_lost &= shape.is_windowed();
         if shape.is_windowed() && self.shape.is_windowed() {
@@ -170,7 +178,7 @@ impl Bucket {
             (self.level.tokens, self.shape.cap) =
                 ((self.level.tokens + gain).max(Tokens(-EXACT_MAX)), shape.cap);
         }
-        let (rate, cap) = (self.shape.rate().min(shape.rate()), self.shape.cap.min(shape.cap));
+        let (mut rate, mut cap) = (self.shape.rate().min(shape.rate()), self.shape.cap.min(shape.cap));
         self.lease = self.lease.and_then(|lease| lease.in_session(session));
         if let Some(lease) = self.lease {
             self.run_lease((rate, cap), lease.end.deadline(), lease.kept, when);
@@ -181,6 +189,10 @@ impl Bucket {
         self.lease = self.lease.filter(|lease| lease.fenced_until > when.late || lease.is_allotment());
         let burst = self.lease.map_or(Tokens::ZERO, |lease| lease.burst);
         self.settled_at = self.settled_at.max(self.refills_from.min(when.now));
+        if shape.cap > self.shape.cap && raised_at < when.now {
+            self.refill(rate, Rate::ZERO, raised_at, cap_sum(cap, burst));
+            (rate, cap) = (shape.rate(), shape.cap);
+        }
         self.refill(rate, Rate::ZERO, when.now, cap_sum(cap, burst));
         self.shape = shape;
     }

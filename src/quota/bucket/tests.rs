@@ -152,6 +152,19 @@ fn larger_shape_adds_no_tokens_and_smaller_shape_clips_at_once() {
 }
 
 #[test]
+fn stored_bucket_refills_to_a_larger_shape_from_when_absent_ones_do() {
+    let level = |initial: Option<i64>, dataset_origin| {
+        let initial = initial.map(|at| InitialLevel { level: Tokens::whole(10), at: Micros::seconds(at) });
+        let stored = Some(bucket(shape(1, 10), 0));
+        Bucket::load(stored, shape(100, 1_000), initial.into(), dataset_origin, SESSION, at(5))
+            .level()
+            .floor()
+    };
+    assert_eq!([Some(3), Some(6), None].map(|initial| level(initial, FULL)), [203, 5, 500]);
+    assert_eq!(level(None, DatasetOrigin { start: Micros::seconds(4), full: false }), 104);
+}
+
+#[test]
 fn request_is_charged_atomically() {
     let charge = |bucket, cost, enforce| BucketCharge {
         bucket,

@@ -36,11 +36,12 @@ function define_tables()
     end
   end
 
-  -- Advances a bucket to `now`, under the reserve `rate` and `cap`.
+  -- Advances a bucket to `now`, under the reserve `rate` and `cap`. See Bucket::advance.
   ---@param bucket Bucket
   ---@param rate number
   ---@param cap number
-  local function settle(bucket, rate, cap)
+  ---@param raised_at number
+  local function settle(bucket, rate, cap, raised_at)
     local stayed = bucket.seq and bucket.incarnation > 0
     local burst_before, rate_before = bucket.burst, bucket.lease_rate
     if rate >= 0 then
@@ -77,6 +78,10 @@ function define_tables()
       bucket.dirty = true
     end
     bucket.settled_at = max(bucket.settled_at, min(bucket.refills_from, now))
+    if cap > bucket.cap and raised_at < now then
+      refill(bucket, min_rate, 0, raised_at, min(min_cap + bucket.burst, EXACT_MAX))
+      min_rate, min_cap = rate, cap
+    end
     refill(bucket, min_rate, 0, now, min(min_cap + bucket.burst, EXACT_MAX))
     if bucket.rate ~= rate or bucket.cap ~= cap then
       bucket.rate, bucket.cap, bucket.dirty = rate, cap, true
@@ -178,7 +183,7 @@ function define_tables()
     if rate < 0 and level >= 0 then
       bucket.window_end = level
     end
-    settle(bucket, rate, cap)
+    settle(bucket, rate, cap, rate >= 0 and level >= 0 and max(at, dataset_start) or dataset_start)
     if standing > 0 and not bucket.seq and not bucket.is_reserve_lost then
       bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.deadline,
         bucket.fenced_until, bucket.incarnation = session, 0, 0, 0, standing, EXACT_MAX, now, 0
