@@ -140,7 +140,7 @@ impl Borrower {
         if now - self.demand.last() > LULL {
             self.denials.iter_mut().for_each(|denials| denials.resumed_at = now);
         }
-        self.denials.iter_mut().for_each(|denials| denials.note_request(largest));
+        self.denials.iter_mut().for_each(|denials| denials.note_request(largest, now - lag));
         self.demand.add(now, offered, largest, lag);
         let requests =
             offered.0.checked_div(self.demand.grain().0).unwrap_or(0).max(offered.is_positive().into());
@@ -370,8 +370,8 @@ impl Borrower {
     /// Whether callers may have spent or refunded what the pool has not heard of.
     #[must_use]
     pub fn may_have_unreported(&self) -> bool {
-        let is_left_out = self.unanswered().is_some() || self.exchange.awaited().is_positive();
-        self.doubts_level || self.is_used_since_request() || is_left_out
+        let is_untold = self.unanswered().is_some() || self.exchange.awaited().is_positive();
+        self.doubts_level || self.is_used_since_request() || is_untold
     }
 
     /// Whether callers have come since the last lease request.

@@ -3,7 +3,7 @@
 use crate::support::*;
 use quorate::quota::customers::Terms;
 use quorate::quota::limit::{Algorithm, Amount, Limit, Period, Quota};
-use quorate::quota::policy::{Mode, OnPartition, Plans};
+use quorate::quota::policy::{Mode, OnPartition, OnStoreFailure, Plans};
 use quorate::quota::verdict::Reason;
 
 /// Asks for a cost that is denied, and again after the whole seconds of `Retry-After`.
@@ -126,4 +126,43 @@ fn a_cost_above_a_sliding_limit_does_not_hide_a_smaller_one() {
     assert_eq!([101, 99].map(|cost| ask(&sim, 0, cost).reason), [Reason::OverLimit, Reason::NoLease]);
     idle(&mut sim, s(1));
     assert_eq!(ask(&sim, 0, 99).reason, Reason::Ok);
+}
+
+#[test]
+fn a_replica_s_late_report_is_not_taken_for_the_retry() {
+    let (per, algorithm) = (Period::Never, Algorithm::FixedWindow);
+    let policy = waiting(s(0), Script::policy(Limit::Quota(Quota { quota: 6, per, algorithm })).as_written());
+    let mut sim = Script::with_replicas(reserving(0, policy), &apart(3, 20), 1).expect("it starts");
+    let mut cases = Cases::default();
+    (0..6).for_each(|_| retry(&mut cases, &mut sim, 1, 1));
+    cases.assert_all_met();
+}
+
+#[test]
+fn without_its_store_a_split_bucket_counts_on_what_the_store_has_left() {
+    let policy =
+        Policy { mode: Mode::Split, on_store_failure: OnStoreFailure::Local, ..strict(7, Minute, 5) };
+    let mut sim = three(&policy);
+    sim.stop_store(0, s(60));
+    assert_eq!(ask(&sim, 0, 1).reason, Reason::StoreUnavailable);
+    idle(&mut sim, s(27));
+    assert!(ask(&sim, 0, 1).allowed);
+    // The share has two thirds of a token left, and a whole one takes 26 s.
+    let denial = ask(&sim, 0, 1);
+    assert!(denial.retry_after.is_some_and(|retry| (s(8)..s(10)).contains(&retry)), "{denial:?}");
+}
+
+#[test]
+fn tokens_for_a_caller_who_could_not_wait_give_others_a_short_retry() {
+    for gap in (0..600).step_by(50) {
+        let mut sim = start(&waiting(s(0), strict(20, Minute, 100)), &apart(3, 20), 1);
+        assert!(ask(&sim, 2, 3).reason == Reason::NoLease);
+        idle(&mut sim, s(1));
+        assert!(ask(&sim, 2, 3).allowed);
+        idle(&mut sim, s(1));
+        assert!(!ask(&sim, 1, 91).allowed);
+        idle(&mut sim, ms(gap));
+        let answer = ask(&sim, 2, 23);
+        assert!(answer.retry_after <= Some(s(5)), "after {gap} ms: {answer:?}");
+    }
 }

@@ -90,9 +90,10 @@ impl Denials {
         (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
     }
 
-    /// Notes requests of at most this cost. One that is as large as the last denied one may be its retry.
-    pub(super) fn note_request(&mut self, largest: Tokens) {
-        self.retry.take_if(|retry| largest >= retry.cost);
+    /// Notes requests of at most this cost, which came `since` then. One that follows the last denied one,
+    /// and is as large, may be its retry.
+    pub(super) fn note_request(&mut self, largest: Tokens, since: Micros) {
+        self.retry.take_if(|retry| largest >= retry.cost && since >= retry.until - BACK_WITHIN);
     }
 
     /// The denied caller who is expected back.

@@ -134,14 +134,15 @@ impl Sight {
     }
 
     /// Holders of slots answer a claim, so what is in doubt after a wait is still being waited for there. A
-    /// request that has got its tokens spends them, unless another limit denies it.
+    /// request that has got its tokens spends them, unless another limit denies it or it could not wait.
     fn contested(&self, line: &Line<'_>) -> Tokens {
         let News { reach, age, .. } = self.news.unwrap_or_default();
         let Details { contested, contested_since, .. } = reach.details();
-        let has_waited =
-            line.slides() && line.waited != Waited::Not && line.policy.policy.wait > self.lease_time;
+        let waits = line.policy.policy.wait > self.lease_time;
+        let has_waited = line.slides() && line.waited != Waited::Not && waits;
+        let may_be_left = line.slides() || self.is_stacked || !waits;
         let is_recent = contested_since + age <= self.lease_time + self.lease_time + REPORT_DELAY;
-        if has_waited || is_recent && (line.slides() || self.is_stacked) { contested } else { Tokens::ZERO }
+        if has_waited || is_recent && may_be_left { contested } else { Tokens::ZERO }
     }
 
     /// The most that waiting may bring a store that has `leased` this much capacity. In doubt, anything.

@@ -7,6 +7,7 @@ use super::sight::{Losses, Sight};
 use crate::limiter::charge::Kind;
 use crate::limiter::line::{Line, Source, Stored};
 use crate::quota::amount::{Micros, Tokens};
+use crate::quota::lease_times::LEASE_MAX;
 
 pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let funds = Funds::of_bucket(stored.level - line.owed, stored.rate, stored.cap);
@@ -16,10 +17,12 @@ pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     // A larger share comes once the other regions have given up theirs.
     let most = line.policy.settled_cap().max(stored.cap);
     let moved = sight.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(most));
+    let lost = sight.losses.of_reserve;
+    let coming = Refill { level: funds.here, rate: line.policy.settled_share.shape().rate(), cap: most };
     Funds {
         most,
-        withheld: (most - stored.cap)
-            .max(Losses::with_missed_refill(line, moved.max(sight.losses.of_reserve))),
+        withheld: (most - stored.cap + lost).max(Losses::with_missed_refill(line, moved.max(lost))),
+        growth: if most > stored.cap { Growth::Rate(coming, LEASE_MAX) } else { Growth::Never },
         until_full: funds.until_full.filter(|_| most == stored.cap),
         ..funds
     }
@@ -64,8 +67,8 @@ pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
     let whole = if line.policy.pooled { line.size() } else { share.cap() };
     let stranded = (kept_back + whole - share.cap()).or_zero();
     let growth = match line.kind {
-        Kind::TokenBucket if line.policy.pooled => {
-            let rate = line.policy.whole_shape().rate();
+        Kind::TokenBucket => {
+            let rate = if line.policy.pooled { line.policy.whole_shape().rate() } else { stored.rate };
             Growth::Rate(Refill { level: funds.here + stranded, rate, cap: line.bound() }, Micros::ZERO)
         }
         _ => funds.growth.clone(),

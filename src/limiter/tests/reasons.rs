@@ -1,18 +1,20 @@
 //! Why a request is denied. Most have a cost of 600 on a limit of 1,000, of which the pool has granted 700.
 
 use crate::clock;
+use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::calls::Call;
 use crate::limiter::demand::{BucketDemand, RequestState};
+use crate::limiter::faults::Losses;
 use crate::limiter::testing::{self, Region};
 use crate::limiter::{Core, Decide as _};
 use crate::pool::tests::fixtures::{A, B, apply, limit, live_cluster_of, rate_ops, request};
 use crate::pool::*;
 use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, Initial, Lease, LeaseEnd, ReserveShape};
+use crate::quota::bucket::{BucketId, DatasetOrigin, Initial, Lease, LeaseEnd, ReserveShape};
 use crate::quota::counted::CountKind;
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject, bucket_id};
-use crate::quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
+use crate::quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve, Share};
 use crate::quota::verdict::Reason;
 use crate::store::{Install, Keep, Prepare, Store as _};
 use futures::FutureExt as _;
@@ -217,4 +219,25 @@ async fn a_cut_off_region_goes_by_the_permits_in_use_and_not_by_the_pool() {
         }
         assert_eq!(acquire().await, expected, "with {held} in use");
     }
+}
+
+#[tokio::test]
+async fn a_split_share_that_is_still_to_come_adds_to_a_lost_one_and_gives_a_retry() {
+    let policy = testing::policy("tenant", Mode::Split, Micros::ZERO);
+    let (region, start) = (Region::new(std::slice::from_ref(&policy)), Micros::seconds(1_000));
+    let (core, division) = (&region.core, policy.divide(&["here".into(), "there".into()]).unwrap());
+    let usable = Share { burst: Tokens::whole(10), ..division.shares[0] };
+    let mut active =
+        ActivePolicy::new(POLICY, Arc::new(policy), Some(&division), usable, None, core.metrics());
+    active.settled_share = division.shares[0];
+    core.activate(ActivePolicies::new(2, vec![active], true, core.metrics()));
+    assert!(region.check("tenant", 10).await.allowed);
+
+    let denied = region.check("tenant", 195).await.limits.remove(0);
+    assert_eq!(denied.reason, Reason::OverLimit);
+    assert!(denied.retry_after.is_some(), "{denied:?}");
+
+    // Now the ten tokens may not be the tenant's own use.
+    core.faults().set_losses(Losses::default(), DatasetOrigin { start, full: false });
+    assert_eq!(region.check("tenant", 195).await.limits[0].reason, Reason::Withheld);
 }
