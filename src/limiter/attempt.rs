@@ -22,7 +22,7 @@ pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> R
         look::await_levels(core, &order.lines).await;
     }
     debts::prepare(core, order);
-    usage::note_loss(core, store, &mut order.lines);
+    usage::find_lost_usage(core, store, &mut order.lines);
     take::first(core, store, order).await?;
     if !order.is_skipped() {
         demand::report(core, order);

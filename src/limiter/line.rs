@@ -284,8 +284,8 @@ impl<'a> Line<'a> {
 
     /// Whether a lease could serve this line at all. A claim of slots is for a whole request, without credit.
     pub fn may_lease(&self) -> bool {
-        let unclaimed = if self.slides() { self.share().overdraft } else { Tokens::ZERO };
-        self.cost_to_judge() <= self.max_level() - unclaimed && !self.has_remote_debt()
+        let unusable_credit = if self.slides() { self.share().overdraft } else { Tokens::ZERO };
+        self.cost_to_judge() <= self.max_level() - unusable_credit && !self.has_remote_debt()
     }
 
     /// Whether the pool has had its say, and the line has got too little.

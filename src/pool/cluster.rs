@@ -199,8 +199,12 @@ impl Cluster {
 
     /// Whether the region serves, with a store that has seen all of the window that begins at `start`.
     pub(super) fn has_reserve(&self, region: RegionId, start: Micros) -> bool {
-        let lost_until = self.gaps(region).and_then(|gaps| gaps.store);
-        self.members.phase(region) == MemberPhase::Active && lost_until.is_none_or(|until| until < start)
+        self.members.phase(region) == MemberPhase::Active && !self.has_lost_window(region, start)
+    }
+
+    /// Whether the region's store lacks a part of the window that begins at `start`.
+    pub(super) fn has_lost_window(&self, region: RegionId, start: Micros) -> bool {
+        self.gaps(region).and_then(|gaps| gaps.store).is_some_and(|until| start <= until)
     }
 }
 

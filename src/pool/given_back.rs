@@ -56,6 +56,11 @@ impl GivenBack {
         self.gifts.get(&policy)
     }
 
+    /// See [`Gift::unused`].
+    pub(super) fn unused(&self, policy: u32, bucket: BucketId) -> Tokens {
+        self.of(policy).and_then(|gift| gift.unused.get(&bucket)).copied().unwrap_or_default()
+    }
+
     pub(super) fn set(&mut self, policy: u32, gift: Gift) {
         self.gifts.insert(policy, gift);
     }

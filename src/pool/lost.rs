@@ -1,7 +1,8 @@
 //! The unspent allotments of quotas, and of prepaid credit, that a store has lost with its data.
 //!
 //! They count as spent. But the region's record keeps what it showed as unspent, as an endless orphan, until
-//! it is given back.
+//! it is given back. What the region had returned of its reserve is a negative orphan, so that the pool keeps
+//! room for those tokens.
 
 use super::cluster::Cluster;
 use super::entry::{RECOVERS_LOSSES, RegionId};
@@ -18,8 +19,8 @@ use std::collections::BTreeMap;
 pub(super) struct LostAllotments {
     /// By policy id, so that telling what is withheld needs no scan of the ledgers.
     worst: BTreeMap<u32, Worst>,
-    /// What a bucket does not lack of the withheld tokens: its records showed them as spent or returned, or a
-    /// correction has made up for them. Only for buckets with a ledger.
+    /// What a bucket does not lack of the withheld tokens: its records showed them as spent, or a correction
+    /// has made up for them. Only for buckets with a ledger.
     not_lacking: LedgerMap<Tokens>,
 }
 
@@ -70,9 +71,10 @@ impl Ledgers {
     pub(super) fn lose_allotments(&mut self, (limits, cluster): (&Limits, &Cluster), region: RegionId) {
         let is_budget =
             |id| limits.policies.policy(id).is_some_and(|p| p.period().is_some() && !p.has_short_windows());
-        self.note_spent_reserves(region, is_budget);
+        let recovers = cluster.feature_level() >= RECOVERS_LOSSES;
+        self.note_spent_reserves(region, is_budget, recovers);
         let has_windows = |id| limits.policies.policy(id).is_some_and(|policy| policy.period().is_some());
-        let is_kept = |id| is_budget(id) || cluster.feature_level() >= RECOVERS_LOSSES && has_windows(id);
+        let is_kept = |id| is_budget(id) || recovers && has_windows(id);
         let (now, mut found) = (cluster.now().unwrap_or_default(), BTreeMap::new());
         self.advance((limits, cluster), &is_kept, |capacity, ledger, window| {
             for record in ledger.records.iter_mut().filter(|r| r.region == region && r.is_allotment()) {
@@ -80,6 +82,9 @@ impl Ledgers {
                 let reserve =
                     if capacity.has_layout() { record.reserve() } else { capacity.share_of(region).burst };
                 record.lose_beyond(reserve);
+                if recovers {
+                    record.set_aside(record.burst.min(Tokens::ZERO));
+                }
             }
             let lost: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
             let usual = capacity.slot.division().map_or(0, |usual| usual.burst.0);
@@ -94,10 +99,17 @@ impl Ledgers {
         self.lost.worst = found;
     }
 
-    fn note_spent_reserves(&mut self, region: RegionId, is_budget: impl Fn(u32) -> bool) {
+    /// What was returned of a reserve counts as spent, unless the record `keeps_returns`.
+    fn note_spent_reserves(
+        &mut self,
+        region: RegionId,
+        is_budget: impl Fn(u32) -> bool,
+        keeps_returns: bool,
+    ) {
         for (bucket, ledger) in self.buckets.iter().filter(|(_, ledger)| is_budget(ledger.policy)) {
             let Some(record) = ledger.record(region) else { continue };
-            self.lost.add_not_lacking(*bucket, record.reserve() - record.balance().or_zero());
+            let returned = if keeps_returns { (-record.burst).or_zero() } else { Tokens::ZERO };
+            self.lost.add_not_lacking(*bucket, record.reserve() - returned - record.balance().or_zero());
         }
     }
 
@@ -123,14 +135,29 @@ impl LeaseRecord {
         Some(lost)
     }
 
+    /// Lets what lost data had returned of its `reserve` shrink with that. Returns the tokens that the pool
+    /// must give up.
+    pub(super) fn fit_lost_return(&mut self, reserve: Tokens) -> Tokens {
+        let Some(orphan) = self.extra.orphan_mut() else { return Tokens::ZERO };
+        let excess = (-orphan.burst - reserve).or_zero();
+        orphan.burst += excess;
+        excess
+    }
+
     /// Sets aside what the record shows as unspent beyond the `reserve`. A debt stays.
-    fn lose_beyond(&mut self, reserve: Tokens) {
+    pub(super) fn lose_beyond(&mut self, reserve: Tokens) {
         let unspent = (self.balance() - reserve).min(self.burst).or_zero();
-        (self.burst, self.offer_burst) = (self.burst - unspent, self.offer_burst.min(Tokens::ZERO));
+        self.offer_burst = self.offer_burst.min(Tokens::ZERO);
         self.lose_reserve();
-        if unspent.is_positive() {
+        self.set_aside(unspent);
+    }
+
+    /// Moves these `tokens` of the allotment to the endless orphan, which outlasts the region's next request.
+    fn set_aside(&mut self, tokens: Tokens) {
+        if tokens != Tokens::ZERO {
+            self.burst -= tokens;
             let orphan = self.extra.orphan_or_new();
-            (orphan.burst, orphan.until) = (orphan.burst + unspent, Micros::MAX);
+            (orphan.burst, orphan.until) = (orphan.burst + tokens, Micros::MAX);
         }
     }
 }

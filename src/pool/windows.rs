@@ -33,8 +33,12 @@ impl LedgerWindow {
             return;
         }
         ledger.level.tokens += capacity.burst - std::mem::replace(&mut self.pool, capacity.burst);
-        if capacity.has_layout() {
-            ledger.records.iter_mut().for_each(|r| r.follow_reserve(capacity.share_of(r.region).burst));
+        for record in &mut ledger.records {
+            let reserve = capacity.share_of(record.region).burst;
+            ledger.level.tokens -= record.fit_lost_return(reserve);
+            if capacity.has_layout() {
+                record.follow_reserve(reserve);
+            }
         }
     }
 }

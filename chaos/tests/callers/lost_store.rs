@@ -102,3 +102,128 @@ fn a_returned_reserve_is_not_given_back_to_a_quota_without_usage() {
     idle(&mut sim, s(5));
     assert_eq!(spike(&mut sim, 2, 500), 300);
 }
+
+#[test]
+fn a_returned_reserve_outlasts_the_region_s_next_request() {
+    for asks_first in [true, false] {
+        let mut sim = three(&waiting(s(1), reserving(30, hourly_quota(900))));
+        assert!(ask(&sim, 2, 900).allowed && ask(&sim, 2, -900).allowed);
+        idle(&mut sim, s(5));
+        sim.lose_data(1);
+        idle(&mut sim, s(6));
+        assert!(!asks_first || ask(&sim, 1, 1).allowed);
+        sim.give_back();
+        idle(&mut sim, s(5));
+        assert!(asks_first || ask(&sim, 1, 1).allowed);
+        idle(&mut sim, s(5));
+        assert_eq!(spike(&mut sim, 2, 1_000), 899, "asks first: {asks_first}");
+    }
+}
+
+#[test]
+fn the_pool_and_the_store_agree_on_a_loss_just_before_a_window() {
+    let (per, algorithm) = (Period::Length { seconds: 120 }, Algorithm::FixedWindow);
+    let policy = reserving(30, Script::policy(Limit::Quota(Quota { quota: 900, per, algorithm })));
+    for before in [200, 700, 1_300, 1_800] {
+        let mut sim = three(&policy);
+        let left = ask(&sim, 0, 0).reset;
+        idle(&mut sim, left - ms(before));
+        sim.lose_data(1);
+        idle(&mut sim, s(8));
+        let (whole, is_listed) = (ask(&sim, 1, 900), sim.withheld().is_some());
+        assert_eq!(whole.reason, if is_listed { Reason::Withheld } else { Reason::Ok }, "{before} ms");
+        sim.give_back();
+        idle(&mut sim, s(5));
+        assert_eq!(spike(&mut sim, 1, 1_000), if is_listed { 900 } else { 0 }, "{before} ms");
+    }
+}
+
+#[test]
+fn a_lost_allotment_is_never_said_to_be_spent() {
+    let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
+    let policy = reserving(0, Script::policy(Limit::Quota(Quota { quota: 100, per, algorithm })));
+    for after in (0..1_200).step_by(100) {
+        let mut sim = three(&policy);
+        assert!(ask(&sim, 1, 60).allowed && ask(&sim, 1, -60).allowed);
+        idle(&mut sim, s(3));
+        sim.lose_data(1);
+        idle(&mut sim, ms(after));
+        assert_ne!(ask(&sim, 2, 100).reason, Reason::OverLimit, "{after} ms after the loss");
+    }
+}
+
+#[test]
+fn replicas_count_what_is_given_back_of_a_split_quota() {
+    let policy = Policy { mode: Mode::Split, ..hourly_quota(3_000) };
+    let mut sim = Script::with_replicas(policy, &apart(3, 80), 1).expect("the simulation starts");
+    let of_daemons = |sim: &Script| [(); 3].map(|()| sim.remaining(1));
+    sim.lose_data(1);
+    // Its Redis may have failed over, so the new data starts late.
+    idle(&mut sim, s(40));
+    assert!((0..3).all(|_| ask(&sim, 1, 1).allowed));
+    assert_eq!(of_daemons(&sim), [Some(897); 3]);
+    sim.give_back();
+    idle(&mut sim, s(3));
+    assert_eq!(of_daemons(&sim), [Some(997); 3]);
+    assert_eq!(spike(&mut sim, 1, 1_000), 997);
+}
+
+#[test]
+fn a_loss_of_data_does_not_hide_a_lease_that_a_partition_has_ended() {
+    let mut sim = three(&waiting(s(1), reserving(0, strict(5, Hour, 10))));
+    assert!(ask(&sim, 0, 2).allowed);
+    idle(&mut sim, ms(1_500));
+    sim.partition(0);
+    idle(&mut sim, s(11));
+    // Its lease request replaces the record once the region is back.
+    assert!(!ask(&sim, 0, 5).allowed);
+    idle(&mut sim, s(10));
+    sim.heal(0);
+    idle(&mut sim, s(3));
+    sim.lose_data(0);
+    idle(&mut sim, s(30));
+    assert_eq!(ask(&sim, 2, 8).reason, Reason::NoLease);
+}
+
+#[test]
+fn a_lost_standing_allotment_is_withheld_in_a_window_that_nobody_has_opened() {
+    let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
+    let mut sim = three(&reserving(0, Script::policy(Limit::Quota(Quota { quota: 100, per, algorithm }))));
+    let left = ask(&sim, 1, 30).reset;
+    idle(&mut sim, left + s(5));
+    sim.lose_data(1);
+    idle(&mut sim, s(5));
+    for region in [2, 1, 0] {
+        assert_eq!(ask(&sim, region, 100).reason, Reason::Withheld, "region {region}");
+        idle(&mut sim, s(3));
+    }
+}
+
+#[test]
+fn a_returned_reserve_that_is_lost_shrinks_with_its_quota() {
+    let quota =
+        |size| Policy { keeps_usage: Some(s(3_600)), ..waiting(s(1), reserving(30, hourly_quota(size))) };
+    let mut sim = three(&quota(900));
+    assert!(ask(&sim, 2, 900).allowed && ask(&sim, 2, -900).allowed);
+    idle(&mut sim, s(5));
+    sim.lose_data(1);
+    idle(&mut sim, s(5));
+    sim.change_policy(quota(300));
+    idle(&mut sim, s(20));
+    assert_eq!([300, 100].map(|count| spike(&mut sim, 2, count)), [300, 0]);
+}
+
+#[test]
+fn what_lost_data_had_used_is_not_withheld_after_a_give_back() {
+    let mut sim =
+        three(&Policy { keeps_usage: Some(s(3_600)), ..waiting(s(1), reserving(30, hourly_quota(900))) });
+    assert!(ask(&sim, 1, 20).allowed);
+    idle(&mut sim, s(5));
+    sim.lose_data(1);
+    idle(&mut sim, s(6));
+    sim.give_back();
+    idle(&mut sim, s(5));
+    assert!(ask(&sim, 2, 880).allowed);
+    // Its usage is not reported yet.
+    assert_eq!(ask(&sim, 0, 1).reason, Reason::OverLimit);
+}

@@ -166,6 +166,8 @@ fn remaining_counts_the_part_of_another_region_s_debt_that_its_credit_covers() {
     let mut sim = three(&waiting(s(1), approximate(1_000, Day, 1_000)));
     sim.report(2, Tokens::whole(1_001));
     idle(&mut sim, s(5));
+    let admitted = ask(&sim, 1, 1);
+    assert_eq!((admitted.allowed, admitted.remaining), (true, 0));
     assert_eq!([0, 1, 2].map(|region| sim.remaining(region)), [Some(0); 3]);
 }
 
@@ -179,8 +181,9 @@ fn remaining_is_true_while_a_region_returns_empty_burst() {
         for cost in [5_000, 30_000, 10_000] {
             assert!(ask(&sim, 2, cost).allowed);
             left -= cost as u64;
-            let most = (0..20).filter_map(|_| sim.remaining(2)).max();
-            cases.check(most <= Some(left + 1), format!("seed {seed}: up to {most:?} of {left}"));
+            let all = [(); 20].map(|()| ask(&sim, 2, 0).remaining);
+            let is_true = all.iter().all(|remaining| remaining.abs_diff(left) <= 1);
+            cases.check(is_true, format!("seed {seed}: {all:?} of {left}"));
         }
     }
     cases.assert_all_met();

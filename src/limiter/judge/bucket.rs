@@ -145,7 +145,7 @@ fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: Refill, debt: UncoveredDe
     // Before the pool has tokens again, the debts within the debtors' credit are paid too, and their reserves
     // fill.
     let all_debts = sight.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
-    let reserve = sight.reach().map_or(line.policy.share.burst, |reach| reach.details().reserve_in_debt);
+    let reserve = sight.reach().map_or(line.policy.share.burst, |reach| reach.details().debtor_reserve);
     let needs_pool = line.cost_to_judge() > own.level.min(line.policy.share.burst);
     // A replica's copy of the debt is up to a second older than its news.
     let owed = if needs_pool { all_debts + reserve } else { debt.tokens.min(all_debts.or_zero()) };

@@ -122,15 +122,17 @@ fn guess(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
 
 fn withheld(line: &Line<'_>, sight: &Sight, knows_usage: bool) -> Tokens {
     let of_every_bucket = sight.losses.of_every_bucket(line);
-    match (sight.losses.part.filter(|_| line.policy.pooled), sight.reach()) {
+    let goes_by_usage = knows_usage && line.policy.pooled && sight.losses.part.is_some();
+    match sight.reach() {
         // Only the usage tells how much of the lost allotments was spent, and not of a corrected window.
-        (Some(_), Some(reach)) if knows_usage && reach.details().corrected == Tokens::ZERO => {
+        Some(reach) if goes_by_usage && reach.details().corrected == Tokens::ZERO => {
             reach.out_of_reach().max(of_every_bucket) + reach.details().allotted_to_lost.or_zero()
         }
-        (Some(_), None) if knows_usage => Tokens::MAX,
-        (Some(_), Some(reach)) => reach.out_of_reach(),
+        None if goes_by_usage => Tokens::MAX,
+        // It knows of a loss before the lease loop has listed that.
+        Some(reach) => reach.out_of_reach(),
         // The pool lists a policy as long as any customer's window lacks tokens. This one may be newer.
-        _ => {
+        None => {
             let unmoved = (line.policy.settled_share.cap() - line.share().cap()).or_zero();
             of_every_bucket.min(sight.losses.of_reserve + unmoved)
         }

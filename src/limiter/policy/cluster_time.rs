@@ -34,6 +34,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 /// How far the region's time may differ from cluster time.
 const SLACK: Micros = Micros::millis(500);
+/// A store presumes a window to start this much earlier. Two clocks may each be off by the slack: the
+/// region's and the store's.
+const START_MARGIN: Micros = Micros(2 * SLACK.0);
 /// The least time that the store keeps a bucket after its window ends. Older daemons write this much; the
 /// current one writes more.
 const KEPT_FOR: Micros = Micros::seconds(5);
@@ -205,8 +208,7 @@ impl Agreed {
             return StoreWindow { start: WindowStart::Endless, end };
         }
         let may_have_expired = window.end - furthest + KEPT_FOR <= now;
-        // Two clocks may each be off by the slack: the region's and the store's.
-        let start = WindowStart::At(window.start - furthest - SLACK - SLACK);
+        let start = WindowStart::At(window.start - furthest - START_MARGIN);
         StoreWindow { start: if may_have_expired { WindowStart::LongAgo } else { start }, end }
     }
 }
@@ -321,6 +323,12 @@ impl ClusterTime {
     #[must_use]
     pub fn for_store(&self, window: Window) -> Option<StoreWindow> {
         self.agreed(|agreed| agreed.for_store(window, clock::now()))
+    }
+
+    /// The latest start of a window that a store takes for lost, if it was `emptied_at` this monotonic time.
+    #[must_use]
+    pub fn last_start_lost(&self, emptied_at: Micros) -> Option<Micros> {
+        self.agreed(|agreed| emptied_at + agreed.anchor.ahead() + START_MARGIN)
     }
 }
 

@@ -55,7 +55,7 @@ pub fn charge(line: &Line<'_>, step: Option<&ReceiptStep>) -> Option<UsageCharge
 
 /// Lets refunds reach the usage that the store has lost in their window. Their buckets have room for the lost
 /// reserve, and the answer calls that much refunded.
-pub fn note_loss(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) {
+pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) {
     for line in lines.iter_mut().filter(|line| line.cost() < Tokens::ZERO) {
         let (Kind::Quota(current), Some(counter)) = (line.kind, &line.counter) else { continue };
         if let WindowStart::At(start) = current.for_store.start

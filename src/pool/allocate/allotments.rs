@@ -80,7 +80,7 @@ pub(in crate::pool) fn answer(
     let wants = if sender.is_active { (request.demand, request.want) } else { Default::default() };
     note_demand(record, capacity, now, wants.0, Tokens::ZERO, request.largest_cost);
     ledger.level.tokens += counted - held;
-    // A store that lost its data has forgotten that it returned part of its reserve.
+    // Below feature level 8, the record has just forgotten what lost data had returned of its reserve.
     ledger.clip(capacity);
     let shortfall = if sender.is_active { request.shortfall.or_zero() } else { Tokens::ZERO };
     let left = left_for(capacity, ledger, Some(request.region));

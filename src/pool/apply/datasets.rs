@@ -1,7 +1,7 @@
 //! What regions say about the data in their stores.
 
 use crate::pool::Pool;
-use crate::pool::entry::{DescribeDataset, KEEPS_BALANCES, NameDataset, RegionId};
+use crate::pool::entry::{DescribeDataset, EXPLAINS_LACKS, KEEPS_BALANCES, NameDataset, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::lease_times::stored_ttl;
 use std::collections::BTreeMap;
@@ -35,13 +35,15 @@ impl Pool {
         if end == before {
             return;
         }
+        let has_traces = self.cluster.feature_level() >= EXPLAINS_LACKS;
         // Ledgers that were advanced meanwhile have noted the later end. Permits keep their own.
         let may_keep =
             |id| self.limits.policies.policy(id).is_none_or(|p| !p.leases_permits() && p.period().is_none());
         for (_, ledger) in self.ledgers.buckets.of_policies_mut(&may_keep) {
             for record in ledger.records.iter_mut().filter(|record| record.region == region) {
                 let occupied_for = record.extra.slots().map_or(Micros::ZERO, |slots| slots.window);
-                record.extra.orphan_mut().into_iter().for_each(|orphan| orphan.end_by(end + occupied_for));
+                let lease = record.extra.orphan_mut().filter(|orphan| !(has_traces && orphan.is_trace()));
+                lease.into_iter().for_each(|orphan| orphan.end_by(end + occupied_for));
             }
         }
     }

@@ -86,7 +86,7 @@ impl Pool {
     }
 
     /// What buckets must not get back beyond what their usage shows, each with its policy. A correction has
-    /// made up for it, or a record shows a lost reserve as spent or returned.
+    /// made up for it, or a record shows a lost reserve as spent.
     fn not_to_give_back(&self) -> impl Iterator<Item = (u32, BucketId, Tokens)> {
         let is_known = self.cluster.feature_level() >= RECOVERS_LOSSES;
         self.ledgers.lost.all_not_lacking().filter(move |_| is_known).filter_map(|(bucket, tokens)| {

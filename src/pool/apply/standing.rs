@@ -4,7 +4,7 @@ use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::allocate::allotments;
 use crate::pool::entry::{
-    AckKept, OpenWindow, RegionId, SERVES_THROUGH_FAULTS, SHARES_KEPT_PARTS, StandingAsk,
+    AckKept, OpenWindow, RECOVERS_LOSSES, RegionId, SERVES_THROUGH_FAULTS, SHARES_KEPT_PARTS, StandingAsk,
 };
 use crate::pool::ledgers::BUCKETS_MAX;
 use crate::pool::members::MemberPhase;
@@ -37,8 +37,15 @@ impl Pool {
         }
         let (capacity, ledger) =
             self.ledgers.open((&self.limits, &self.cluster), (policy, bucket), Some(window))?;
+        let is_lost = |region| {
+            self.cluster.feature_level() >= RECOVERS_LOSSES && self.cluster.has_lost_window(region, start)
+        };
         for (region, epoch, tokens) in standing {
             allotments::allot_unasked(&capacity, ledger, (region, epoch), tokens);
+            // Its present store takes none of it, but the one before may have.
+            if let Some(record) = ledger.record_mut(region).filter(|_| is_lost(region)) {
+                record.lose_beyond(capacity.share_of(region).burst);
+            }
         }
         Some(())
     }

@@ -68,7 +68,7 @@ pub struct Details {
     /// The permits that regions without liveness may have in use, or may have released.
     pub stranded: Tokens,
     /// The largest reserve of another region in debt. The refill of a token bucket fills that first.
-    pub reserve_in_debt: Tokens,
+    pub debtor_reserve: Tokens,
 }
 
 /// A reach as a request finds it. A member's is always new.
@@ -194,10 +194,11 @@ impl Sight<'_> {
         let is_out_of_touch =
             |record: &&LeaseRecord| capacity.permits && is_live(self.me) && !is_live(record.region);
         let in_doubt = |record: &LeaseRecord| (record.burst - views::unused_permits(record)).or_zero();
+        let elsewhere = ledger.level.tokens + spare - debts;
         Reach {
-            level: ledger.level.tokens + staying.map(spare_of).sum(),
+            level: elsewhere.min(ledger.level.tokens + staying.map(spare_of).sum()),
             spare,
-            elsewhere: ledger.level.tokens + spare - debts,
+            elsewhere,
             refill: (capacity.rate - own_rate).or_zero(),
             counted,
             granted: Some(own.map(|own| (own.seq, on_its_way(own))).unwrap_or_default()),
@@ -207,7 +208,7 @@ impl Sight<'_> {
             details: Details {
                 is_leased_elsewhere: self.others().any(|record| record.rate.is_positive()),
                 stranded: self.others().filter(is_usable).filter(is_out_of_touch).map(in_doubt).sum(),
-                reserve_in_debt: debtors.map(|r| capacity.share_of(r.region).burst).max().unwrap_or_default(),
+                debtor_reserve: debtors.map(|r| capacity.share_of(r.region).burst).max().unwrap_or_default(),
                 ..self.contest(|record| self.presumed_spent(record))
             },
             out_of_reach,
@@ -304,8 +305,8 @@ impl Sight<'_> {
 }
 
 impl Reach {
-    /// The tokens in the pool, and those that other regions certainly can spare. Includes the
-    /// region's standing allotment until it sends a lease request.
+    /// The tokens in the pool, and those that other regions certainly can spare, less their debts. Includes
+    /// the region's standing allotment until it sends a lease request.
     #[must_use]
     pub fn level(self) -> Tokens {
         self.level
@@ -317,7 +318,8 @@ impl Reach {
         self.elsewhere
     }
 
-    /// [`Self::level`] less all debts.
+    /// [`Self::level`] as a replica must read it: a member of 0.4.0 deducts no debts, and a region may
+    /// [leave tokens](Self::claiming) to others.
     #[must_use]
     pub fn balance(self) -> Tokens {
         self.level.min(self.elsewhere)
@@ -446,7 +448,9 @@ fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: B
     let reserves: Tokens = intact.map(|member| pool.limits.reserve(capacity, member.id).burst).sum();
     let held = capacity.burst - pool.limits.corrections.added(&bucket) + reserves;
     let allotments: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
-    (capacity.division.burst - held - pool.ledgers.lost.not_lacking(bucket) + allotments).or_zero()
+    // A give-back has left out what the usage shows as spent.
+    let spent = -pool.limits.given_back.unused(capacity.slot.id, bucket);
+    (capacity.division.burst - held - spent.max(pool.ledgers.lost.not_lacking(bucket)) + allotments).or_zero()
 }
 
 fn is_of_lost_data(pool: &Pool, record: &LeaseRecord) -> bool {

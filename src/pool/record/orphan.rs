@@ -25,13 +25,17 @@ impl OrphanedLease {
         Self { until: at + CATCH_UP_MAX, ..Self::default() }
     }
 
+    pub(in crate::pool) fn is_trace(&self) -> bool {
+        (self.rate, self.burst) == Default::default()
+    }
+
     /// The inverse of [`Self::trace`].
     pub(super) fn ended_at(self) -> Option<Micros> {
-        ((self.rate, self.burst) == Default::default()).then(|| self.until - CATCH_UP_MAX)
+        self.is_trace().then(|| self.until - CATCH_UP_MAX)
     }
 
     pub(super) fn add(&mut self, lease: Part, until: Micros) {
-        self.until = if self.ended_at().is_some() { until } else { self.until.max(until) };
+        self.until = if self.is_trace() { until } else { self.until.max(until) };
         self.burst += lease.burst;
         self.rate += lease.rate;
     }

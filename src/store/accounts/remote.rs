@@ -113,9 +113,10 @@ impl RemoteAccounts {
         let Some((Opened { opened, lost, credit, is_overdue, .. }, _)) = cached.filter(applies) else {
             return advance.map(|open| Capacity { open, most: share, is_overdue: false });
         };
-        let share = share + credit;
-        let open = (opened.min(share) - lost).max(advance.unwrap_or_default());
-        Some(Capacity { open, most: (share - lost).max(open), is_overdue })
+        let open = (opened.min(share + credit) - lost).max(advance.unwrap_or_default());
+        // The member credits what is given back only when it next opens the account.
+        let given = window.past.given_back_at.and(advance).unwrap_or_default().min(lost);
+        Some(Capacity { open, most: (share + credit.max(given) - lost).max(open), is_overdue })
     }
 }
 
