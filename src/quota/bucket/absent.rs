@@ -40,6 +40,12 @@ impl DatasetOrigin {
         }
     }
 
+    /// The store time from which absent buckets refill at their present reserve.
+    #[must_use]
+    pub fn absent_refill_from(self, initial: Option<InitialLevel>) -> Micros {
+        initial.map_or(self.start, |initial| initial.at.max(self.start))
+    }
+
     /// The store time from which absent buckets are full, or zero if they always or never are.
     ///
     /// Leases and refunds can fill a stored bucket sooner. Evicting it before this time would lose tokens.

@@ -26,7 +26,7 @@ impl Moment {
     }
 }
 
-/// One bucket of a region. [Load](Bucket::load) or [settle](Bucket::settle) it before any other operation.
+/// One bucket of a region. [Load](Bucket::load) it before any other operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bucket {
     pub(super) shape: ReserveShape,
@@ -75,8 +75,8 @@ impl Bucket {
             }
         }
         bucket.absent_full_at = dataset_origin.absent_full_at(shape, initial.level());
-        let raised_at = initial.level().map_or(Micros::ZERO, |initial| initial.at).max(dataset_origin.start);
-        bucket.advance((bucket.usable_shape(shape, dataset_origin, when.now), raised_at), session, when);
+        let usable = bucket.usable_shape(shape, dataset_origin, when.now);
+        bucket.advance((usable, dataset_origin.absent_refill_from(initial.level())), session, when);
         bucket.take_standing(standing, session, when);
         // The lease of a removed policy is returned under an empty shape. Requests in flight still bring the
         // sliding one, and must find their slots occupied.
@@ -154,11 +154,14 @@ impl Bucket {
         if is_early { ReserveShape { cap: Tokens::ZERO, ..shape } } else { shape }
     }
 
-    /// Advances the bucket to `when` under `session`, and gives it a `shape` from then on.
+    /// Like [`Self::advance`], if a larger `shape` counts only from `when`.
+    #[cfg(test)]
     pub fn settle(&mut self, shape: ReserveShape, session: u64, when: Moment) {
         self.advance((shape, when.now), session, when);
     }
 
+    /// Advances the bucket to `when` under `shape` and `session`.
+    ///
     /// The bucket refills at both rates until the lease ends. It is then clipped to the lease's kept part,
     /// and at last to the reserve. A lease of another Raft node is void, and time that runs backwards has no
     /// effect.
@@ -169,7 +172,7 @@ impl Bucket {
     /// A larger capacity and its rate count from `raised_at`, when absent buckets begin to refill to it.
     /// Otherwise a tenant would have less for having called shortly before the change. A running lease has
     /// settled all of that time already.
-    fn advance(&mut self, (shape, raised_at): (ReserveShape, Micros), session: u64, when: Moment) {
+    pub fn advance(&mut self, (shape, raised_at): (ReserveShape, Micros), session: u64, when: Moment) {
         let shape = shape.clamped();
         self.is_reserve_lost &= shape.is_windowed();
         if shape.is_windowed() && self.shape.is_windowed() {
