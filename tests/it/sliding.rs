@@ -117,8 +117,12 @@ async fn plans_and_debts(daemons: &[&Daemon]) {
     post(daemons[0], "/v1/report", "money", "acme", 6_000_000_000).await;
     for daemon in daemons {
         answers(daemon, ("money", "acme", 0), 429).await;
-        let wait: u64 = check(daemon, "money", "acme", 1).await.must_have("retry-after").parse().unwrap();
-        assert!((18_000..18_200).contains(&wait), "{wait}");
+        // The retry is short as long as the estimates' lease requests leave tokens in doubt.
+        eventually("the retry is at the end of the window", Duration::from_secs(5), || async {
+            let wait: u64 = check(daemon, "money", "acme", 1).await.must_have("retry-after").parse().unwrap();
+            hold((18_000..18_200).contains(&wait), || wait.to_string())
+        })
+        .await;
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::fixtures::{A, B, BUCKET};
 use super::support::*;
+use crate::pool::entry::RECOVERS_LOSSES;
 use crate::pool::*;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
@@ -158,7 +159,17 @@ fn an_unused_reserve_can_be_returned_once() {
         pool.0.apply(1, &Entry { stamp, ops: vec![] });
     }
     assert_eq!((pool.request(A, 2, -reserve, 0), pool.left()), (Some(-reserve), left + reserve));
-    // A store that lost its data has forgotten the return.
+    // A store that lost its data has forgotten the return, and has no reserve in this window.
+    pool.join(A, 2, 9);
+    assert_eq!((pool.request(A, 1, 0, 0), pool.left()), (Some(0), left + reserve));
+}
+
+/// Members of 0.4.0 must reach the same state.
+#[test]
+fn the_former_feature_level_drops_a_return_with_the_store_s_data() {
+    let mut pool = QuotaCluster::at(RECOVERS_LOSSES - 1, quota(1_000), 1);
+    let (left, reserve) = (pool.left(), pool.0.limits().usable_reserve(0, A).unwrap().burst.floor());
+    assert_eq!(pool.request(A, 1, -reserve, 0), Some(-reserve));
     pool.join(A, 2, 9);
     assert_eq!((pool.request(A, 1, 0, 0), pool.left()), (Some(0), left));
 }
