@@ -135,8 +135,8 @@ impl LeaseRecord {
         Some(lost)
     }
 
-    /// Lets what lost data had returned of its `reserve` shrink with that. Returns the tokens that the pool
-    /// must give up.
+    /// Caps the negative orphan at the region's `reserve`, which shrinks with a lowered quota. Returns the
+    /// tokens that the pool must give up.
     pub(super) fn fit_lost_return(&mut self, reserve: Tokens) -> Tokens {
         let Some(orphan) = self.extra.orphan_mut() else { return Tokens::ZERO };
         let excess = (-orphan.burst - reserve).or_zero();

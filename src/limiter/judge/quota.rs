@@ -129,7 +129,7 @@ fn withheld(line: &Line<'_>, sight: &Sight, knows_usage: bool) -> Tokens {
             reach.out_of_reach().max(of_every_bucket) + reach.details().allotted_to_lost.or_zero()
         }
         None if goes_by_usage => Tokens::MAX,
-        // It knows of a loss before the lease loop has listed that.
+        // The reach shows a loss before the lease loop has listed it.
         Some(reach) => reach.out_of_reach(),
         // The pool lists a policy as long as any customer's window lacks tokens. This one may be newer.
         None => {

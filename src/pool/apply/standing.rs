@@ -42,7 +42,7 @@ impl Pool {
         };
         for (region, epoch, tokens) in standing {
             allotments::allot_unasked(&capacity, ledger, (region, epoch), tokens);
-            // Its present store takes none of it, but the one before may have.
+            // The region's new data takes no standing allotment here, but the lost data may have.
             if let Some(record) = ledger.record_mut(region).filter(|_| is_lost(region)) {
                 record.lose_beyond(capacity.share_of(region).burst);
             }
