@@ -74,7 +74,8 @@ impl Need {
         Self(tokens.or_zero())
     }
 
-    /// Timed: the request's `want`. Otherwise the tokens that the region asked for in vain.
+    /// Timed: the request's `want`, less the spare permits that it got. Otherwise the tokens that the region
+    /// asked for in vain.
     #[must_use]
     pub fn wanted(self) -> Tokens {
         self.0.or_zero()

@@ -27,6 +27,8 @@ const GAP_MIN: Micros = Micros::millis(10);
 const URGENT_DIVISOR: i64 = 5;
 /// The reporter asks again if the member's answer is this late.
 const ASK_AGAIN_AFTER: Micros = Micros::millis(200);
+/// The news of a failed lease request counts for this long. A busy bucket gets newer news meanwhile.
+const FAILURE_COUNTS_FOR: Micros = Micros::seconds(1);
 /// A bucket without requests for this long is dropped.
 const FORGET_AFTER: Micros = Micros::seconds(10);
 /// The most buckets in one message.
@@ -259,7 +261,7 @@ impl Tracked {
         let demand = &self.demand;
         demand.set_pool_level(news.pool_level);
         demand.set_incoming(news.incoming);
-        demand.set_partitioned(news.is_partitioned);
+        demand.set_partitioned_until(news.is_partitioned.then(|| clock::now() + FAILURE_COUNTS_FOR));
         let Some(outcome) = news.outcome else { return };
         // The member judged by a level that other daemons have lowered since, and knew nothing of later
         // requests. While the pool has enough, waiting requests therefore retry and ask again.

@@ -263,13 +263,18 @@ impl Region {
 
     /// Acquires permits. Returns their handle and lifetime, or `None` if denied or unanswered.
     pub async fn acquire(&self, key: &str, value: &str, cost: i64) -> Option<(String, Micros)> {
+        let handle = self.answer_to_acquire(key, value, cost).await?.permits?;
+        Some((handle.token, handle.expires))
+    }
+
+    /// The same with the whole answer.
+    pub async fn answer_to_acquire(&self, key: &str, value: &str, cost: i64) -> Option<Answer> {
         let daemon = self.next_daemon()?;
         let attributes = [(key, value)];
         let subject = Subject::Attributes(&attributes);
         let request = Request { domain: DOMAIN, subject, cost };
         let acquired = daemon.machine.run(daemon.limiter.call(&request, Call::ACQUIRE));
-        let handle = tokio::time::timeout(CALLER_TIMEOUT, acquired).await.ok()??.ok()?.permits;
-        handle.map(|handle| (handle.token, handle.expires))
+        tokio::time::timeout(CALLER_TIMEOUT, acquired).await.ok()??.ok()
     }
 
     /// Returns the permits' new lifetime, or `None` if refused or unanswered.

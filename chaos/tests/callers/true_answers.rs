@@ -1,7 +1,7 @@
 //! A denial's reason, numbers and retry are true, for every kind of limit.
 
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota};
 use quorate::quota::policy::{Mode, OnStoreFailure};
 use quorate::quota::verdict::Reason;
 
@@ -187,4 +187,35 @@ fn remaining_is_true_while_a_region_returns_empty_burst() {
         }
     }
     cases.assert_all_met();
+}
+
+#[test]
+fn permits_that_another_region_has_just_stocked_are_not_said_to_be_in_use() {
+    let limit = Limit::Concurrent(Concurrent { permits: 1_000, ttl: s(60) });
+    for (cost, reason) in [(980, Reason::NoLease), (981, Reason::OverLimit)] {
+        let mut sim = three(&waiting(s(0), reserving(0, Script::policy(limit.clone()))));
+        let mut acquire = |region, cost| {
+            idle(&mut sim, ms(700));
+            sim.acquire(region, cost).map(|verdict| verdict.reason)
+        };
+        assert_eq!([acquire(1, 20), acquire(1, 20)], [Some(Reason::NoLease), Some(Reason::Ok)]);
+        assert_eq!(acquire(2, cost), Some(reason), "a cost of {cost}");
+    }
+}
+
+#[test]
+fn a_replica_waits_for_a_lease_again_after_a_partition() {
+    let policy = waiting(s(3), reserving(0, daily(Algorithm::SlidingLog, 1_000)));
+    let mut sim = Script::with_replicas(policy, &apart(3, 400), 1).expect("the simulation starts");
+    assert!(ask(&sim, 1, 1).allowed);
+    // Requests go to the region's three daemons in turn.
+    let of_daemons = |sim: &Script| [(); 3].map(|()| ask(sim, 2, 300).reason);
+    sim.partition(2);
+    for _ in 0..2 {
+        assert_eq!(of_daemons(&sim), [Reason::NoLease; 3]);
+        idle(&mut sim, s(2));
+    }
+    sim.heal(2);
+    idle(&mut sim, s(4));
+    assert_eq!(of_daemons(&sim), [Reason::Ok; 3]);
 }

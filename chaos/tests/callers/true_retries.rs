@@ -166,3 +166,17 @@ fn tokens_for_a_caller_who_could_not_wait_give_others_a_short_retry() {
         assert!(answer.retry_after <= Some(s(5)), "after {gap} ms: {answer:?}");
     }
 }
+
+#[test]
+fn without_its_store_a_region_knows_when_the_slots_that_it_has_served_free() {
+    let (per, algorithm) = (Period::Length { seconds: 900 }, Algorithm::SlidingLog);
+    let log = Script::policy(Limit::Quota(Quota { quota: 20, per, algorithm }));
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(30) };
+    let mut sim = three(&Policy { mode, on_store_failure: OnStoreFailure::Local, ..log }.as_written());
+    sim.stop_store(1, s(25));
+    assert!(ask(&sim, 1, 1).allowed);
+    idle(&mut sim, s(10));
+    let denial = ask(&sim, 1, 20);
+    assert_eq!(denial.reason, Reason::OverLimit);
+    assert!(denial.retry_after.is_some_and(|retry| (s(890)..s(900)).contains(&retry)), "{denial:?}");
+}

@@ -356,7 +356,8 @@ impl Exchange {
             }
             Holding::Permits(_) => {
                 let in_use = store.burst - store.level;
-                Op::RequestLease(LeaseRequest { want: (in_use + plan.want).or_zero(), ..request })
+                let shortfall = if plan.shortfall.is_positive() { plan.shortfall } else { -plan.want };
+                Op::RequestLease(LeaseRequest { want: (in_use + plan.want).or_zero(), shortfall, ..request })
             }
         }
     }

@@ -70,7 +70,8 @@ pub struct BucketDemand {
     request_state: AtomicU8,
     /// When the request state last left [`RequestState::Idle`].
     awaited_since: AtomicI64,
-    partitioned: AtomicBool,
+    /// Zero unless a lease request has failed.
+    partitioned_until: AtomicI64,
     permits: AtomicBool,
     installs: AtomicU64,
     /// A traced request that needs a lease: see [`crate::telemetry::trace`].
@@ -295,12 +296,18 @@ impl BucketDemand {
 
     /// Whether the bucket's last lease request failed.
     pub fn is_partitioned(&self) -> bool {
-        self.partitioned.load(Ordering::Relaxed)
+        let until = Micros(self.partitioned_until.load(Ordering::Relaxed));
+        until.is_positive() && clock::now() < until
     }
 
     /// See [`Self::is_partitioned`].
     pub fn set_partitioned(&self, partitioned: bool) {
-        self.partitioned.store(partitioned, Ordering::Relaxed);
+        self.set_partitioned_until(partitioned.then_some(Micros::MAX));
+    }
+
+    /// The same for a replica, which is not told when the mark ends.
+    pub fn set_partitioned_until(&self, until: Option<Micros>) {
+        self.partitioned_until.store(until.unwrap_or_default().0, Ordering::Relaxed);
     }
 
     /// Whether the bucket holds permits. A policy that changes to or from permits gets new buckets.

@@ -7,7 +7,7 @@
 
 use super::offer::{Allocation, Answer, max_min, note_demand, write};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{LeaseRequest, RegionId};
+use crate::pool::entry::{EXPLAINS_LACKS, LeaseRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -32,7 +32,12 @@ pub(in crate::pool) fn answer(
         true => decide(capacity, ledger, ledger.record(request.region)?, request.shortfall.or_zero()),
         false => Allocation::default(),
     };
-    write(ledger.record_mut(request.region)?, now, released.expires, &allocation);
+    let record = ledger.record_mut(request.region)?;
+    write(record, now, released.expires, &allocation);
+    if capacity.feature_level >= EXPLAINS_LACKS && allocation.burst >= want {
+        // Other regions can have the spares by asking.
+        record.need.meet((-request.shortfall).or_zero());
+    }
     let regions = distribute(capacity, ledger, request.region);
     let is_overcommitted = ledger.free(capacity).1 < free_before.min(Tokens::ZERO);
     Some(Answer { regions, balance: if is_overcommitted { Err(Breach::Overcommitted) } else { Ok(()) } })

@@ -292,6 +292,13 @@ impl Script {
         self.runtime.block_on(check)?.limits.pop()
     }
 
+    /// The same for permits, which nobody releases.
+    #[must_use]
+    pub fn acquire(&self, region: usize, cost: i64) -> Option<LimitVerdict> {
+        let acquisition = self.world.regions[region].answer_to_acquire(&self.policy.name, VALUE, cost);
+        self.runtime.block_on(acquisition)?.verdict.limits.pop()
+    }
+
     /// Reports a cost after the fact. The checks allow no debt of a token bucket.
     pub fn report(&self, region: usize, cost: Tokens) {
         self.runtime.block_on(self.world.regions[region].report(&self.policy.name, VALUE, cost));
