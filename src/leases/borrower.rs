@@ -243,7 +243,7 @@ impl Borrower {
         // No event tells that a refund was lost on its way, or what waiting requests have spent.
         let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
         let later = is_open.then_some(s.now + outlook::REPORT_WITHIN);
-        let retry = self.retry(s.now).filter(|_| s.kind == Kind::Quota).map(|retry| retry.until);
+        let retry = self.retry(s.now).filter(|_| s.kind == Kind::Quota).map(denials::Retry::until);
         let times =
             [due, poll, later, retry, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
         Decision {

@@ -104,8 +104,8 @@ impl Joining {
         };
         let (origin, time) = (store.dataset_origin(), cluster_time(region, me, now)?);
         let starts_in = origin.start - store.now();
-        let lost_until = region.core().time().last_start_lost(now + starts_in).unwrap_or(time + starts_in);
-        let until = known.map_or((!origin.full).then_some(lost_until), |known| known.store);
+        let lost_until = || region.core().time().last_start_lost(now + starts_in).unwrap_or(time + starts_in);
+        let until = known.map_or_else(|| (!origin.full).then(lost_until), |known| known.store);
         // A standby has no accounts to ask.
         let accounts = store.accounts_coverage().or(known.map(|known| (known.accounts, known.has_advances)));
         let (accounts, has_advances) = accounts.unwrap_or((Micros::MAX, true));

@@ -204,7 +204,12 @@ impl Cluster {
 
     /// Whether the region's store lacks a part of the window that begins at `start`.
     pub(super) fn has_lost_window(&self, region: RegionId, start: Micros) -> bool {
-        self.gaps(region).and_then(|gaps| gaps.store).is_some_and(|until| start <= until)
+        self.lost_until(region, start).is_some()
+    }
+
+    /// The cluster time at which that part ends.
+    pub(super) fn lost_until(&self, region: RegionId, start: Micros) -> Option<Micros> {
+        self.gaps(region)?.store.filter(|until| start <= *until)
     }
 }
 

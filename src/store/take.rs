@@ -257,6 +257,14 @@ pub struct ChargeWindow {
     pub past: WindowPast,
 }
 
+impl ChargeWindow {
+    /// What an account gets back of the tokens that it has `lost`, if these are presumed `unspent`.
+    #[must_use]
+    pub fn given_back(&self, lost: Tokens, unspent: Tokens) -> Tokens {
+        if self.past.given_back_at.is_some() { lost.min(unspent) } else { Tokens::ZERO }
+    }
+}
+
 /// What has happened to a `split` quota in a window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct WindowPast {

@@ -5,6 +5,12 @@ use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
 use quorate::quota::policy::{Mode, OnStoreFailure};
 use quorate::quota::verdict::Reason;
 
+/// A strict quota of 100 per minute, without reserves.
+fn per_minute() -> Policy {
+    let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
+    reserving(0, Script::policy(Limit::Quota(Quota { quota: 100, per, algorithm })))
+}
+
 /// Sends requests this many milliseconds `apart`. Counts their denials, and those that say `over_limit`.
 fn steady(sim: &mut Script, apart: i64, seconds: i64) -> (usize, usize) {
     let start = sim.now();
@@ -124,13 +130,14 @@ fn a_returned_reserve_outlasts_the_region_s_next_request() {
 fn the_pool_and_the_store_agree_on_a_loss_just_before_a_window() {
     let (per, algorithm) = (Period::Length { seconds: 120 }, Algorithm::FixedWindow);
     let policy = reserving(30, Script::policy(Limit::Quota(Quota { quota: 900, per, algorithm })));
-    for before in [200, 700, 1_300, 1_800] {
+    for (before, is_listed) in [(200, true), (700, true), (1_300, false), (1_800, false)] {
         let mut sim = three(&policy);
         let left = ask(&sim, 0, 0).reset;
         idle(&mut sim, left - ms(before));
         sim.lose_data(1);
         idle(&mut sim, s(8));
-        let (whole, is_listed) = (ask(&sim, 1, 900), sim.withheld().is_some());
+        let whole = ask(&sim, 1, 900);
+        assert_eq!(sim.withheld().is_some(), is_listed, "{before} ms");
         assert_eq!(whole.reason, if is_listed { Reason::Withheld } else { Reason::Ok }, "{before} ms");
         sim.give_back();
         idle(&mut sim, s(5));
@@ -140,10 +147,8 @@ fn the_pool_and_the_store_agree_on_a_loss_just_before_a_window() {
 
 #[test]
 fn a_lost_allotment_is_never_said_to_be_spent() {
-    let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
-    let policy = reserving(0, Script::policy(Limit::Quota(Quota { quota: 100, per, algorithm })));
     for after in (0..1_200).step_by(100) {
-        let mut sim = three(&policy);
+        let mut sim = three(&per_minute());
         assert!(ask(&sim, 1, 60).allowed && ask(&sim, 1, -60).allowed);
         idle(&mut sim, s(3));
         sim.lose_data(1);
@@ -187,8 +192,7 @@ fn a_loss_of_data_does_not_hide_a_lease_that_a_partition_has_ended() {
 
 #[test]
 fn a_lost_standing_allotment_is_withheld_in_a_window_that_nobody_has_opened() {
-    let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
-    let mut sim = three(&reserving(0, Script::policy(Limit::Quota(Quota { quota: 100, per, algorithm }))));
+    let mut sim = three(&per_minute());
     let left = ask(&sim, 1, 30).reset;
     idle(&mut sim, left + s(5));
     sim.lose_data(1);

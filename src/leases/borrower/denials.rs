@@ -32,10 +32,15 @@ pub(super) struct Retry {
     pub(super) cost: Tokens,
     /// Smaller requests may have been denied with it. Only the largest cost is known.
     may_hide_smaller: bool,
-    pub(super) until: Micros,
+    denied_at: Micros,
 }
 
 impl Retry {
+    /// The callers are back by then.
+    pub(super) fn until(self) -> Micros {
+        self.denied_at + BACK_WITHIN
+    }
+
     /// Whether these `tokens` may be enough for one of the denied callers.
     pub(super) fn may_be_served_by(self, tokens: Tokens) -> bool {
         self.cost <= tokens || self.may_hide_smaller && tokens.is_positive()
@@ -81,7 +86,7 @@ impl Denials {
     /// Expects the callers back who were denied `at` this time: the largest `cost`, and `all` of them
     /// together.
     pub(super) fn expect_retry(&mut self, at: Micros, cost: Tokens, all: Tokens) {
-        let retry = Retry { cost, may_hide_smaller: all > cost, until: at + BACK_WITHIN };
+        let retry = Retry { cost, may_hide_smaller: all > cost, denied_at: at };
         (self.retry, self.has_asked) = (Some(retry), false);
     }
 
@@ -93,12 +98,12 @@ impl Denials {
     /// Notes requests of at most this cost, which came `since` then. One that follows the last denied one,
     /// and is as large, may be its retry.
     pub(super) fn note_request(&mut self, largest: Tokens, since: Micros) {
-        self.retry.take_if(|retry| largest >= retry.cost && since >= retry.until - BACK_WITHIN);
+        self.retry.take_if(|retry| largest >= retry.cost && since >= retry.denied_at);
     }
 
     /// The denied caller who is expected back.
     pub(super) fn retry(&self, now: Micros) -> Option<Retry> {
-        self.retry.filter(|retry| retry.cost.is_positive() && now < retry.until)
+        self.retry.filter(|retry| retry.cost.is_positive() && now < retry.until())
     }
 
     /// The cost of callers that keep coming back, and would use all the refill that they could get.

@@ -231,9 +231,10 @@ impl<'a> Running<'a> {
 
     /// The regions whose stores lack a part of the window, each with the end of that part.
     fn gaps(&self) -> impl Iterator<Item = (Member, Gaps, Micros)> {
-        self.pool.cluster.holders().filter_map(|member| {
-            let gaps = self.pool.cluster.gaps(member.id)?;
-            Some((member, gaps, gaps.store.filter(|until| self.start <= *until)?))
+        let cluster = &self.pool.cluster;
+        cluster.holders().filter_map(|member| {
+            let (gaps, until) = cluster.gaps(member.id).zip(cluster.lost_until(member.id, self.start))?;
+            Some((member, gaps, until))
         })
     }
 

@@ -154,12 +154,6 @@ impl Bucket {
         if is_early { ReserveShape { cap: Tokens::ZERO, ..shape } } else { shape }
     }
 
-    /// Like [`Self::advance`], if a larger `shape` counts only from `when`.
-    #[cfg(test)]
-    pub fn settle(&mut self, shape: ReserveShape, session: u64, when: Moment) {
-        self.advance((shape, when.now), session, when);
-    }
-
     /// Advances the bucket to `when` under `shape` and `session`.
     ///
     /// The bucket refills at both rates until the lease ends. It is then clipped to the lease's kept part,

@@ -14,6 +14,13 @@ use std::collections::BTreeMap;
 const SESSION: u64 = 7;
 const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true };
 
+impl Bucket {
+    /// Like [`Self::advance`], if a larger `shape` counts only from `when`.
+    fn settle(&mut self, shape: ReserveShape, session: u64, when: Moment) {
+        self.advance((shape, when.now), session, when);
+    }
+}
+
 fn shape(rate: i64, cap: i64) -> ReserveShape {
     ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(cap))
 }

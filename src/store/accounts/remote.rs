@@ -115,7 +115,7 @@ impl RemoteAccounts {
         };
         let open = (opened.min(share + credit) - lost).max(advance.unwrap_or_default());
         // The member credits what is given back only when it next opens the account.
-        let given = window.past.given_back_at.and(advance).unwrap_or_default().min(lost);
+        let given = window.given_back(lost, advance.unwrap_or_default());
         Some(Capacity { open, most: (share + credit.max(given) - lost).max(open), is_overdue })
     }
 }

@@ -135,9 +135,9 @@ impl Accounts {
         if !dataset.covers(charge.initial) {
             account.lost = account.lost.max(self.lost_advance(charge, window));
             account.opened = account.opened.max(account.lost);
-        } else if window.past.given_back_at.is_some() {
-            let given = account.lost.min(self.advance(charge, window).max(account.lost_unspent));
-            account.credit = account.credit.max(given);
+        } else {
+            let unspent = self.advance(charge, window).max(account.lost_unspent);
+            account.credit = account.credit.max(window.given_back(account.lost, unspent));
         }
         account.in_flight += cost;
         self.open_up_to((charge, window), account, account.spent + account.in_flight);
