@@ -1,4 +1,4 @@
-//! Simulated and real daemons give no untrue answers in fixed histories, beyond the classes that are open.
+//! Fixed simulated histories have no untrue answer. Those on real daemons have few, of the open classes.
 
 use quorate_chaos::judge::Kind::{self, Bucket, Permits, Prepaid, Quota, Sliding};
 use quorate_chaos::judge::history::History;
@@ -12,7 +12,7 @@ const CHAOS: &str = env!("CARGO_BIN_EXE_quorate-chaos");
 /// One with faults and one without.
 const SEEDS: [u64; 2] = [11, 16];
 
-/// The untrue answers that these runs still find. Remove a class once it is mended.
+/// The untrue answers that other seeds and real daemons still find. Remove a class once it is mended.
 const OPEN: &[(Rule, &[Kind])] = &[
     (Rule::AdmittedOverLimit, &[Quota, Sliding]),
     (Rule::FalseOverLimit, &[Bucket, Quota, Prepaid, Sliding, Permits]),
@@ -62,14 +62,14 @@ fn assert_only_open_classes(most: usize, runs: impl IntoIterator<Item = (u64, Hi
 }
 
 #[test]
-fn only_the_open_classes_of_answers_are_untrue() {
+fn no_simulated_answer_is_untrue() {
     let threads = SEEDS.map(|seed| (seed, std::thread::spawn(move || simulated(seed))));
-    assert_only_open_classes(10, threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
+    assert_only_open_classes(0, threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
 }
 
 #[test]
 fn at_length_in_ten_thousand_simulated_histories() {
-    assert_only_open_classes(1, (1..=100).map(|seed| (seed, simulated(seed))));
+    assert_only_open_classes(0, (1..=100).map(|seed| (seed, simulated(seed))));
 }
 
 #[test]

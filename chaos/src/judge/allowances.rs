@@ -16,6 +16,8 @@ use quorate::quota::verdict::Reason;
 pub const AGREE_WITHIN: Micros = Micros::seconds(5);
 /// "A policy has just changed: waiting a minute." That needs every region.
 const CHANGE_TAKES: Micros = Micros::seconds(60);
+/// "A token bucket goes on alone for up to a minute after the partition."
+const ALONE_MAX: Micros = Micros::seconds(60);
 /// A fault of this length may end a region's liveness: 12 s, renewed every 2 s, less an election.
 const LIVENESS_LASTS: Micros = Micros::seconds(5);
 
@@ -313,11 +315,39 @@ impl Books<'_> {
         if is_refilled { self.share_at(now).0 } else { Tokens::ZERO }
     }
 
-    /// Whether the region may decide alone, with the whole limit. "A token bucket goes on alone for up to a
-    /// minute after the partition", and `allow_and_count` admits "briefly the limit" after data loss.
+    /// When E falls, a token bucket's `remaining` "gains up to the difference".
+    pub fn former_overshoot(&self) -> Tokens {
+        let present = self.bucket.division_at(self.call.span.to, self.is_split).overshoot();
+        if self.bucket.kind == Kind::Bucket {
+            (self.reserves.overdraft - present).or_zero()
+        } else {
+            Tokens::ZERO
+        }
+    }
+
+    /// Whether a token bucket under `local` may have forgiven a call. Of what two sides have used, "the
+    /// larger use counts", so only that of the busiest region is certain.
+    pub fn may_be_forgiven(&self, call: &Call) -> bool {
+        let Bucket { history, policy, kind, .. } = *self.bucket;
+        let was_apart = |call: &Call| {
+            history.is_disturbed(Span { from: call.span.from - ALONE_MAX, to: call.span.to + AGREE_WITHIN })
+        };
+        let use_of = |region: &usize| -> i64 {
+            let apart = self.earlier().filter(|call| call.region == *region && was_apart(call));
+            apart.filter(|call| call.is_allowed()).filter_map(Call::asked).sum()
+        };
+        kind == Kind::Bucket
+            && !self.is_split
+            && policy.on_partition == Some(OnPartition::Local)
+            && was_apart(call)
+            && (0..history.regions.len()).max_by_key(use_of) != Some(call.region)
+    }
+
+    /// Whether the region may decide alone, with the whole limit. `allow_and_count` admits "briefly the limit"
+    /// after data loss.
     pub fn may_be_alone(&self) -> bool {
         let Bucket { history, policy, kind, .. } = *self.bucket;
-        let minute = Span { from: self.call.span.from - Micros::seconds(60), ..self.call.span };
+        let minute = Span { from: self.call.span.from - ALONE_MAX, ..self.call.span };
         let is_cut_off = history.is_disturbed(if kind == Kind::Bucket { minute } else { self.call.span });
         policy.on_partition == Some(OnPartition::Local) && is_cut_off || self.may_be_waived(self.call)
     }

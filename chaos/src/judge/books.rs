@@ -214,7 +214,8 @@ impl<'a> Books<'a> {
         if call.answer.is_none() || call.span.to > now {
             return false;
         }
-        if cost.is_positive() && !kind.has_windows() && self.may_be_waived(call) && !self.is_usage {
+        let may_be_free = || !kind.has_windows() && self.may_be_waived(call) || self.may_be_forgiven(call);
+        if cost.is_positive() && !self.is_usage && may_be_free() {
             return false;
         }
         if self.is_in_outage(call) {

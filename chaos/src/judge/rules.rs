@@ -334,7 +334,8 @@ impl<'a> Case<'a> {
                     || books.is_guessed_by_replica()
                     || books.may_be_alone()) =>
             {
-                (most.left() + unreported + books.refilled_by_change() - spent).clamp(Tokens::ZERO, size)
+                (most.left() + unreported + books.refilled_by_change() + books.former_overshoot() - spent)
+                    .clamp(Tokens::ZERO, size)
             }
             _ => size,
         };

@@ -278,3 +278,26 @@ fn a_shadow_says_what_would_be_denied_and_denies_nothing() {
     assert_tells(Rule::FalseOverLimit, [41, 40], |cost| shadow(cost, true));
     assert_tells(Rule::ShadowDenied, [true, false], |allowed| shadow(41, allowed));
 }
+
+#[test]
+fn a_token_bucket_under_local_keeps_the_largest_use_of_a_partition() {
+    assert_tells(Rule::RemainingHigh, [62, 63], |remaining| {
+        let ok = |remaining| full((100 - remaining) * 60, said(Reason::Ok, remaining, 60));
+        Story::of("limit: { rate: 1/m, burst: 100 }, reserve: 0%, mode: approximate, on_partition: local")
+            .fault(0, 3, Trouble::CutOff)
+            .check(2, 0, 40, ok(60))
+            .check(2, 1, 10, ok(90))
+            .check(130, 2, 0, ok(remaining))
+    });
+}
+
+#[test]
+fn a_token_bucket_gains_no_more_than_its_overshoot_has_lost() {
+    let keys =
+        |percent| format!("limit: {{ rate: 1/m, burst: 100 }}, mode: approximate, max_overshoot: {percent}%");
+    assert_tells(Rule::RemainingHigh, [66, 67], |remaining| {
+        let ok = |remaining| full((100 - remaining) * 60, said(Reason::Ok, remaining, 60));
+        let lowered = Change::Apply(Story::of(&keys(3)).0.policies.remove(0).into());
+        Story::of(&keys(9)).check(0, 0, 40, ok(60)).act(1, lowered).check(20, 0, 0, ok(remaining))
+    });
+}
