@@ -343,8 +343,8 @@ impl Books<'_> {
             && (0..history.regions.len()).max_by_key(use_of) != Some(call.region)
     }
 
-    /// Whether the region may decide alone, with the whole limit. `allow_and_count` admits "briefly the limit"
-    /// after data loss.
+    /// Whether the region may decide alone, with the whole limit. `allow_and_count` admits "briefly the
+    /// limit" after data loss.
     pub fn may_be_alone(&self) -> bool {
         let Bucket { history, policy, kind, .. } = *self.bucket;
         let minute = Span { from: self.call.span.from - ALONE_MAX, ..self.call.span };
