@@ -207,7 +207,7 @@ impl Cluster {
         self.lost_until(region, start).is_some()
     }
 
-    /// The cluster time at which that part ends.
+    /// The cluster time until which the region's store lacks data, if the window at `start` began by then.
     pub(super) fn lost_until(&self, region: RegionId, start: Micros) -> Option<Micros> {
         self.gaps(region)?.store.filter(|until| start <= *until)
     }

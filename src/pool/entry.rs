@@ -253,7 +253,7 @@ pub(super) const REFILLS_MOVED_SHARES: u32 = 8;
 pub const REPORTS_GAPS: u32 = 8;
 
 /// From this feature level on, a token bucket's record tells that requests have waited for it, and that its
-/// region has lost a lease. One of permits tells which are spare.
+/// region has lost a lease. A record of permits tells how many of them are spare.
 pub(super) const EXPLAINS_LACKS: u32 = 8;
 
 /// From this feature level on, a refund pays another region's debt.
@@ -316,7 +316,7 @@ pub struct LeaseRequest {
     /// Advisory: the tokens that the region lacks at present.
     ///
     /// From feature level 5, a negative value passes on refunded tokens that do not fit the region's token
-    /// bucket. Of permits, it is the part of `want` that is spare.
+    /// bucket. For permits, a negative value is the part of `want` that the region asks for as spares.
     pub shortfall: Tokens,
     /// Advisory: the largest cost of a caller's request. A smaller burst is useless.
     pub largest_cost: Tokens,

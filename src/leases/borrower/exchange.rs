@@ -356,6 +356,7 @@ impl Exchange {
             }
             Holding::Permits(_) => {
                 let in_use = store.burst - store.level;
+                // If no request lacks permits, all that the plan wants are spares.
                 let shortfall = if plan.shortfall.is_positive() { plan.shortfall } else { -plan.want };
                 Op::RequestLease(LeaseRequest { want: (in_use + plan.want).or_zero(), shortfall, ..request })
             }

@@ -71,7 +71,7 @@ pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
             let rate = if line.policy.pooled { line.policy.whole_shape().rate() } else { stored.rate };
             Growth::Rate(Refill { level: funds.here + stranded, rate, cap: line.bound() }, Micros::ZERO)
         }
-        // What the store had admitted before has freed by then too.
+        // Slots that were taken before the outage free no later than the fallback's own.
         Kind::Slots => Growth::After(stored.until_empty.unwrap_or(span)),
         _ => funds.growth.clone(),
     };

@@ -70,7 +70,7 @@ pub struct BucketDemand {
     request_state: AtomicU8,
     /// When the request state last left [`RequestState::Idle`].
     awaited_since: AtomicI64,
-    /// Zero unless a lease request has failed.
+    /// The time until which a failed lease request counts, or zero.
     partitioned_until: AtomicI64,
     permits: AtomicBool,
     installs: AtomicU64,
@@ -305,7 +305,7 @@ impl BucketDemand {
         self.set_partitioned_until(partitioned.then_some(Micros::MAX));
     }
 
-    /// The same for a replica, which is not told when the mark ends.
+    /// Lets a failed lease request count `until` then. A replica is not told when the failure is over.
     pub fn set_partitioned_until(&self, until: Option<Micros>) {
         self.partitioned_until.store(until.unwrap_or_default().0, Ordering::Relaxed);
     }

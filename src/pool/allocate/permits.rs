@@ -35,7 +35,7 @@ pub(in crate::pool) fn answer(
     let record = ledger.record_mut(request.region)?;
     write(record, now, released.expires, &allocation);
     if capacity.feature_level >= EXPLAINS_LACKS && allocation.burst >= want {
-        // Other regions can have the spares by asking.
+        // The region returns spares on demand, so other regions must not take them to be in use.
         record.need.meet((-request.shortfall).or_zero());
     }
     let regions = distribute(capacity, ledger, request.region);
