@@ -1,7 +1,7 @@
 //! The differences from one counter that are allowed. Quotations are from `docs/guarantees.md` and
 //! `docs/design/rare-cases.md`.
 
-use super::books::Books;
+use super::books::{Books, Side};
 use super::bucket::{Bucket, Kind, Lean, size_of};
 use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
 use quorate::quota::amount::{Micros, Tokens};
@@ -326,15 +326,21 @@ impl Books<'_> {
     }
 
     /// Whether a token bucket under `local` may have forgiven a call. Of what two sides have used, "the
-    /// larger use counts", so only that of the busiest region is certain.
-    pub fn may_be_forgiven(&self, call: &Call) -> bool {
+    /// larger use counts", so only that of the busiest region is certain, by the calls that are known.
+    pub fn may_be_forgiven(&self, call: &Call, side: Side) -> bool {
         let Bucket { history, policy, kind, .. } = *self.bucket;
         let was_apart = |call: &Call| {
-            history.is_disturbed(Span { from: call.span.from - ALONE_MAX, to: call.span.to + AGREE_WITHIN })
+            let span = Span { from: call.span.from - ALONE_MAX, to: call.span.to + AGREE_WITHIN };
+            let is_of_store = |fault: &Fault| matches!(fault.trouble, Trouble::StoreDown | Trouble::DataLoss);
+            !history.faults_during(span).all(is_of_store)
+        };
+        let is_known = |call: &Call| {
+            history.agreed_at(call.span.to) <= self.call.span.from
+                || side != Side::Most && call.region == self.call.region
         };
         let use_of = |region: &usize| -> i64 {
             let apart = self.earlier().filter(|call| call.region == *region && was_apart(call));
-            apart.filter(|call| call.is_allowed()).filter_map(Call::asked).sum()
+            apart.filter(|call| call.is_allowed() && is_known(call)).filter_map(Call::asked).sum()
         };
         kind == Kind::Bucket
             && !self.is_split

@@ -214,7 +214,8 @@ impl<'a> Books<'a> {
         if call.answer.is_none() || call.span.to > now {
             return false;
         }
-        let may_be_free = || !kind.has_windows() && self.may_be_waived(call) || self.may_be_forgiven(call);
+        let may_be_free =
+            || !kind.has_windows() && self.may_be_waived(call) || self.may_be_forgiven(call, side);
         if cost.is_positive() && !self.is_usage && may_be_free() {
             return false;
         }

@@ -292,6 +292,31 @@ fn a_token_bucket_under_local_keeps_the_largest_use_of_a_partition() {
 }
 
 #[test]
+fn a_region_under_local_knows_its_own_use_however_busy_the_others_are() {
+    assert_tells(Rule::HiddenOverLimit, [41, 42], |cost| {
+        let ok = |remaining| full((100 - remaining) * 60, said(Reason::Ok, remaining, 60));
+        let keys = "reserve: 0%, mode: approximate, max_overshoot: 1%, on_partition: local";
+        Story::of(&format!("limit: {{ rate: 1/m, burst: 100 }}, {keys}"))
+            .fault(0, 4, Trouble::CutOff)
+            .check(2, 0, 70, ok(30))
+            .check(2, 1, 60, ok(40))
+            .check(3, 1, cost, retry(Some(1), said(Reason::Withheld, 40, 59)))
+    });
+}
+
+#[test]
+fn an_outage_of_a_store_forgives_nothing_under_local() {
+    assert_tells(Rule::RemainingHigh, [52, 53], |remaining| {
+        let ok = |remaining| full((100 - remaining) * 60, said(Reason::Ok, remaining, 60));
+        Story::of("limit: { rate: 1/m, burst: 100 }, reserve: 0%, mode: approximate, on_partition: local")
+            .fault(0, 3, Trouble::StoreDown)
+            .check(10, 0, 40, ok(60))
+            .check(10, 1, 10, ok(90))
+            .check(138, 2, 0, ok(remaining))
+    });
+}
+
+#[test]
 fn a_token_bucket_gains_no_more_than_its_overshoot_has_lost() {
     let keys =
         |percent| format!("limit: {{ rate: 1/m, burst: 100 }}, mode: approximate, max_overshoot: {percent}%");
