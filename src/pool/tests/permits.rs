@@ -1,6 +1,6 @@
 //! The rules for leasing permits.
 
-use super::fixtures::{A, B, ack, apply, cluster, set};
+use super::fixtures::{A, B, ack, apply, cluster, cluster_at, set};
 use super::standing::{live, live_cluster};
 use super::support::*;
 use crate::leases::borrower::{Borrower, Holding, Kind, PreparedBucket, RequestContext, Situation};
@@ -68,6 +68,28 @@ fn returned_permits_go_to_a_waiting_region() {
     apply(&mut pool, permit_lease_length(TTL).0 / 1_000, vec![]);
     assert_eq!(free(&pool), 8);
     assert_eq!(pool.check(), Ok(()));
+}
+
+/// Regions of 0.4.0 apply the same entry, and must come to the same record.
+#[test]
+fn spare_permits_show_elsewhere_only_once_the_upgrade_is_finished() {
+    for (level, spare) in [(entry::EXPLAINS_LACKS - 1, 0), (entry::EXPLAINS_LACKS, 3)] {
+        let mut pool = cluster_at(level, permits(10, 0, [1, 1]));
+        let request = LeaseRequest {
+            region: A,
+            epoch: pool.epoch(A).0,
+            bucket: ID,
+            seq: 1,
+            demand: Rate(1),
+            want: Tokens::whole(7),
+            shortfall: Tokens::whole(-3),
+            seen: Stamp { term: 0, raft_time: pool.raft_time() },
+            ..LeaseRequest::default()
+        };
+        apply(&mut pool, 0, vec![Op::RequestLease(request)]);
+        assert_eq!(offer(&pool, A), 7, "at level {level}");
+        assert_eq!(pool.reach(0, ID, pool.raft_time(), B).spare().floor(), spare, "at level {level}");
+    }
 }
 
 #[test]
