@@ -11,7 +11,7 @@ use super::state::Core;
 use super::state::demand::BucketDemand;
 use super::state::last_use;
 use crate::clock;
-use crate::pool::{Known, News};
+use crate::pool::{Known, News, Reach};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Initial};
 use crate::quota::calendar::Window;
@@ -183,15 +183,15 @@ fn is_stale(line: &Line<'_>, sight: &Sight) -> bool {
     line.is_pooled() && sight.is_replica && !sight.news.is_some_and(is_current)
 }
 
-/// The pool's level after this call has begun. `None` if it cannot be had soon.
-pub async fn current_level(core: &Core, policy: u32, bucket: BucketId) -> Option<Tokens> {
+/// What the pool says after this call has begun. `None` if it cannot be had soon.
+pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option<Reach> {
     core.pool().refresh(policy, bucket, Micros::ZERO).await;
     let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
     loop {
         let news =
             core.pool().news(policy, bucket, Known::default()).filter(|news| news.age <= LEVEL_AGE_MAX);
         if news.is_some() || !core.pool().is_local() || Instant::now() >= until {
-            return news.map(|news| news.reach.level());
+            return news.map(|news| news.reach);
         }
         tokio::time::sleep(Micros::millis(1).to_duration()).await;
     }

@@ -2,6 +2,7 @@
 //!
 //! `--nocapture` prints each case's figures, and `FIGURES=all` adds the cases of `benches/README.md`.
 
+mod alone;
 mod busy;
 mod corrections;
 mod fair;

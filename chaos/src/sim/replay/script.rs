@@ -19,7 +19,7 @@ use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::customers::Terms;
 use quorate::quota::limit::{Algorithm, Limit};
 use quorate::quota::matching::{bucket_id, window_bucket};
-use quorate::quota::policy::{Mode, Policy, RegionName};
+use quorate::quota::policy::{Mode, OnPartition, Policy, RegionName};
 use quorate::quota::verdict::{LimitVerdict, Reason, Verdict};
 use std::sync::{Arc, mpsc};
 use tokio::runtime::Runtime;
@@ -119,9 +119,11 @@ impl Script {
             targets: vec![Target { policy: name.into(), value: VALUE.into(), bucket }],
             ..Setup::replay(&rng, policy.clone())
         };
+        // The checker of quotas would take a local bucket for a window.
+        let has_local_bucket = policy.leases_rate() && policy.on_partition == Some(OnPartition::Local);
+        let options = Options { quotas: name != sliding::NAME && !has_local_bucket, ..options };
         let world = runtime.block_on(async {
             let delay = |from: usize, to: usize| Micros::millis(round_trips[from][to]).percent(50);
-            let options = Options { quotas: name != sliding::NAME, ..options };
             let world = cluster::start(rng, &setup, options, delay)?;
             world.consensus.force_election(0);
             world.time.until(START).await;

@@ -46,8 +46,12 @@ impl<'a, S: Store> Side<'a, S> {
         self.take(Tokens::ZERO, Tokens::ZERO).await
     }
 
-    /// Lowers the bucket from the `level` that was read to `target`, and never below. Returns its level.
-    async fn lower(&self, mut level: Tokens, target: Tokens) -> Result<Tokens, StoreError> {
+    /// Lowers the bucket from what was `read` to `target`, and never below. Returns its level.
+    ///
+    /// # Errors
+    /// The store has failed, or a lease has moved tokens since the target was worked out.
+    async fn lower(&self, read: TakenCharge, target: Tokens) -> Result<Tokens, StoreError> {
+        let mut level = read.level;
         for _ in 0..ATTEMPTS {
             if level <= target {
                 break;
@@ -56,6 +60,9 @@ impl<'a, S: Store> Side<'a, S> {
             level = result.level;
             if result.fits {
                 break;
+            }
+            if result.cap != read.cap {
+                return Err(StoreError::Unavailable);
             }
         }
         Ok(level)
@@ -67,14 +74,14 @@ impl<'a, S: Store> Side<'a, S> {
 pub(super) async fn take_over<S: Store>(core: &Core, store: &S, line: &Line<'_>) -> Result<bool, StoreError> {
     let (policy, bucket, whole) = (&*line.policy, line.bucket(), line.policy.whole_shape());
     let (local, pooled) = (Side::local(store, policy, bucket), Side::pooled(store, policy, bucket));
-    let (TakenCharge { level, .. }, now) = local.read().await?;
+    let (read, now) = local.read().await?;
     if core.faults().lack_of(whole, Initial::Full, now).is_positive()
-        && (!core.faults().is_cut_off() || level < pooled.read().await?.0.level)
+        && (!core.faults().is_cut_off() || read.level < pooled.read().await?.0.level)
     {
         return Ok(false);
     }
     if !planted(Bug::LocalStartsFull) {
-        local.lower(level, whole.cap - known_use(core, &pooled, line).await?).await?;
+        local.lower(read, whole.cap - known_use(core, &pooled, line).await?).await?;
     }
     Ok(true)
 }
@@ -90,7 +97,7 @@ async fn known_use<S: Store>(
     if whole.rate().during(lasted) >= whole.cap {
         return Ok(Tokens::ZERO);
     }
-    look::current_level(core, line.policy.id, line.bucket()).await;
+    look::current_reach(core, line.policy.id, line.bucket()).await;
     let (own, now) = pooled.read().await?;
     let own = Stored { level: own.level, cap: own.cap, ..Stored::default() };
     Ok(judge::bucket::known_use(line, &own, &look::at(core, line, now), lasted))
@@ -111,8 +118,11 @@ pub(super) async fn hand_back<S: Store>(
     }
     let (own, now) = pooled.read().await?;
     // Read second, so that tokens on their way to the store do not count twice.
-    let in_pool = look::current_level(core, policy.id, bucket).await.ok_or(StoreError::Unavailable)?;
-    let level = pooled.lower(own.level, left + policy.share.overdraft - in_pool).await?;
+    let reach = look::current_reach(core, policy.id, bucket).await.ok_or(StoreError::Unavailable)?;
+    // The lease has been idle, so its tokens may be on their way back.
+    let last = core.demand().get(policy.id, &bucket).map(|demand| demand.last_request()).unwrap_or_default();
+    let outside = reach.level() + reach.moving(own.cap - policy.shape.cap, last);
+    let level = pooled.lower(own, left + policy.share.overdraft - outside).await?;
     flag_debt(core, policy, (bucket, None), (level, now));
     Ok(())
 }
