@@ -440,15 +440,25 @@ struct TempDir(PathBuf);
 impl TempDir {
     fn new() -> anyhow::Result<Self> {
         let name = format!("quorate-dev-{}", std::process::id());
-        let create = |dir: PathBuf| std::fs::create_dir_all(&dir).map(|()| dir);
         let usual = std::env::temp_dir().join(&name);
         // A container with a read-only root still has shared memory.
-        let dir = create(usual.clone())
-            .or_else(|error| create(Path::new("/dev/shm").join(name)).map_err(|_| error));
+        let dir = create_unused(&usual)
+            .or_else(|error| create_unused(&Path::new("/dev/shm").join(name)).map_err(|_| error));
         let dir = dir
             .with_context(|| format!("{}: cannot be made; name a folder with --data-dir", usual.display()))?;
         Ok(Self(dir))
     }
+}
+
+/// Makes this folder, or one beside it if it exists: a process with the same id may have been killed, and its
+/// policies and counts would be in force.
+fn create_unused(wanted: &Path) -> std::io::Result<PathBuf> {
+    let (mut dir, mut number) = (wanted.to_owned(), 0);
+    while dir.exists() {
+        number += 1;
+        dir = wanted.with_extension(number.to_string());
+    }
+    std::fs::create_dir_all(&dir).map(|()| dir)
 }
 
 impl Drop for TempDir {
@@ -460,5 +470,18 @@ impl Drop for TempDir {
 fn remove(dir: &Path) {
     if let Err(error) = std::fs::remove_dir_all(dir) {
         tracing::warn!(dir = %dir.display(), %error, "could not remove the temporary folder");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::TempDir;
+
+    #[test]
+    fn a_folder_that_was_left_behind_is_not_used_again() {
+        let left = TempDir::new().unwrap();
+        std::fs::write(left.0.join("log"), "entries").unwrap();
+        let new = TempDir::new().unwrap();
+        assert_eq!(std::fs::read_dir(&new.0).unwrap().count(), 0);
     }
 }
