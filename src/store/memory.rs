@@ -219,7 +219,8 @@ impl MemoryStore {
             .iter()
             .map(|(id, shape, initial)| {
                 let stored = find_locked(&mut shards, id).and_then(|shard| shard.buckets.get(id).cloned());
-                self.settle(stored, *shape, *initial, when)
+                let shape = stored.as_ref().map_or(*shape, |stored| stored.shape_for_decision(*shape));
+                self.settle(stored, shape, *initial, when)
             })
             .collect();
         let before = settled.clone();

@@ -159,6 +159,16 @@ impl Bucket {
         if is_early { ReserveShape { cap: Tokens::ZERO, ..shape } } else { shape }
     }
 
+    /// The shape under which a decision that has `asked` for one loads this stored bucket.
+    ///
+    /// A daemon that has yet to hear of a [move](super::Moves) must not undo it: that would drop a lease which
+    /// the pool still counts. The lease loop is never behind, so its calls take any count.
+    #[must_use]
+    pub fn shape_for_decision(&self, asked: ReserveShape) -> ReserveShape {
+        let is_behind = self.shape.refills() && asked.refills() && asked.moves.count < self.shape.moves.count;
+        if is_behind && self.leased() != Default::default() { self.shape } else { asked }
+    }
+
     /// Advances the bucket to `when` under `shape` and `session`.
     ///
     /// The bucket refills at both rates until the lease ends. It is then clipped to the lease's kept part,

@@ -139,8 +139,10 @@ impl StoreState {
         };
         let mut counts: Vec<_> = charged_counts.iter().map(load_count).collect();
         let checked = counted::check(&counts, &claims, when);
-        let settled =
-            |(id, shape, initial): &ChargedBucket| self.settled(*id, *shape, *initial, session.nonce, now);
+        let settled = |(id, shape, initial): &ChargedBucket| {
+            let shape = self.data.buckets.get(id).map_or(*shape, |stored| stored.shape_for_decision(*shape));
+            self.settled(*id, shape, *initial, session.nonce, now)
+        };
         let mut buckets: Vec<Bucket> = charged.iter().map(settled).collect();
         let before = buckets.clone();
         let (fitted, fits) = bucket::take(&mut buckets, &charges);

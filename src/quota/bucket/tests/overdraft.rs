@@ -84,6 +84,19 @@ fn a_bucket_lacks_as_much_after_a_move_as_before() {
 }
 
 #[test]
+fn a_decision_that_is_behind_a_move_leaves_the_lease_alone() {
+    let before = shape(5, 0);
+    let after = shape(1, 0).after(Moves { count: 1, pool: Tokens::whole(19) });
+    let mut bucket = full(after);
+    assert_eq!(bucket.shape_for_decision(before), before, "without a lease a move back loses nothing");
+    bucket.install(&lease(1, 0, 10, 9), SESSION, at(0));
+    bucket.settle(bucket.shape_for_decision(before), SESSION, at(0));
+    assert_eq!((bucket.level().floor(), bucket.cap().floor()), (11, 11));
+    let next = shape(2, 0).after(Moves { count: 2, pool: Tokens::whole(18) });
+    assert_eq!(bucket.shape_for_decision(next), next);
+}
+
+#[test]
 fn a_bucket_keeps_its_tokens_if_it_shrinks_as_it_moves() {
     let mut bucket = full(shape(100, 0));
     assert_eq!(drain(&mut bucket, None), 100);

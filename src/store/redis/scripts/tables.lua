@@ -182,8 +182,9 @@ function define_tables()
   -- Decodes and settles the bucket of KEYS[k]. `value` is false if the bucket is absent.
   ---@param k integer
   ---@param value string|false
+  ---@param is_decision boolean?
   ---@return Bucket
-  function tables.read(k, value)
+  function tables.read(k, value, is_decision)
     local rate, cap, overdraft, moves, level, at, pool =
       unpack_at('<ddddddd', ARGV[3], #ARGV[3] > SHAPE_BYTES and (k - 2) * SHAPE_BYTES + 1 or 1)
     local with_log, reserve, log = value and #value % 2 == 1 and value, cap, nil
@@ -195,7 +196,7 @@ function define_tables()
       log, rate, cap, level, at = slots.open(with_log, cap, level, at), 0, 0, -1, 0
       overdraft, pool = 0, 0
     end
-    local key, needed_until, standing = KEYS[k], absent_full_at(rate, cap, level, at), -1 - rate
+    local key, standing = KEYS[k], -1 - rate
     local bucket
     rate = standing > 0 and -1 or rate
     if not value then
@@ -222,9 +223,6 @@ function define_tables()
           bucket.kept_burst, bucket.kept_rate = unpack_at('<dd', value, LEASED_BYTES + 1)
           bucket.kept_until = kept_until(push, fenced_until)
         end
-        if now < dataset_start and rate >= 0 then
-          cap, overdraft = 0, 0 -- see Bucket::usable_shape
-        end
       end
       if rem >= RESERVE_LOST then
         local gains_overshoot = at == EXACT_MAX - 1 and old_cap == 0 and cap > 0 -- see Bucket::load
@@ -247,8 +245,18 @@ function define_tables()
       if rest % 16 == 8 then
         bucket.refills_from = max(bucket.refills_from, (unpack_at('<d', value, size - 7)))
       end
+      if is_decision and moves < (bucket.moves or 0) and rate >= 0 and not log and not with_log
+        and (bucket.burst ~= 0 or bucket.lease_rate > 0)
+      then
+        -- See Bucket::shape_for_decision.
+        rate, cap, moves = bucket.rate, bucket.cap, bucket.moves
+        overdraft = (bucket.held or 0) + (bucket.missing or 0)
+      end
     end
-    bucket.absent_full_at = needed_until
+    bucket.absent_full_at = absent_full_at(rate, cap, level, at)
+    if bucket.seq and now < dataset_start and rate >= 0 then
+      cap, overdraft = 0, 0 -- see Bucket::usable_shape
+    end
     if rate < 0 and level >= 0 then
       bucket.window_end = level
     end

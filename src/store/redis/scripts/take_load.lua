@@ -145,7 +145,7 @@ for k = 2, last_bucket do
     if not tables then
       define_tables()
     end
-    local bucket = tables.read(k, value)
+    local bucket = tables.read(k, value, k <= last_plain)
     tabled[k], logs[k], level, rem, least = bucket, bucket.log, bucket.level, bucket.rem, NEVER
     rate = min(max(bucket.rate, 0) + bucket.lease_rate, EXACT_MAX)
     cap = min(bucket.cap + bucket.burst, EXACT_MAX)

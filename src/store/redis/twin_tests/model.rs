@@ -56,7 +56,9 @@ impl BucketModel {
         for c in take.charges.iter().filter_map(Charge::as_bucket) {
             let bucket = ids.iter().position(|id| *id == c.bucket).unwrap_or_else(|| {
                 ids.push(c.bucket);
-                settled.push(self.settle(c.bucket, c.shape, c.initial, when));
+                let shape =
+                    self.before_call.get(&c.bucket).map_or(c.shape, |b| b.shape_for_decision(c.shape));
+                settled.push(self.settle(c.bucket, shape, c.initial, when));
                 ids.len() - 1
             });
             charges.push(BucketCharge { bucket, cost: c.cost, enforce: c.enforce, debt: c.debt });
