@@ -39,11 +39,26 @@ pub(super) struct Resets {
 struct Lowered {
     /// That of the correction.
     number: u64,
-    lacks: Tokens,
+    shortfall: Shortfall,
     /// The lease request that was under way. The confirmation follows it, or the tokens that it brings back
     /// would come on top of the target.
     follows: Option<u64>,
     confirmed: Last,
+}
+
+/// What a bucket lacked of its target when it was lowered.
+#[derive(Clone, Copy, Debug, Default)]
+struct Shortfall {
+    tokens: Tokens,
+    /// Where one region serves: the empty burst that the target leaves a token bucket. Leases bring their
+    /// tokens with burst, so less room means that refunds or refill have made up for some of the `tokens`.
+    room: Option<Tokens>,
+}
+
+impl From<Tokens> for Shortfall {
+    fn from(tokens: Tokens) -> Self {
+        Self { tokens, room: None }
+    }
 }
 
 impl Resets {
@@ -81,7 +96,11 @@ impl Resets {
 
     /// The tokens that the bucket lacks, once it is lowered for this correction.
     fn lacks(&self, bucket: &BucketId, number: u64) -> Option<Tokens> {
-        self.lowered.get(bucket).filter(|lowered| lowered.number == number).map(|lowered| lowered.lacks)
+        self.shortfall(bucket, number).map(|shortfall| shortfall.tokens)
+    }
+
+    fn shortfall(&self, bucket: &BucketId, number: u64) -> Option<Shortfall> {
+        self.lowered.get(bucket).filter(|lowered| lowered.number == number).map(|lowered| lowered.shortfall)
     }
 
     /// Lowers the buckets of new corrections, and returns the operations that confirm pending resets. No
@@ -126,14 +145,14 @@ impl Resets {
             })
         };
         for due in unlowered {
-            let Some(lacks) = due.remove_excess(region, borrowed, installer).await else { continue };
+            let Some(shortfall) = due.remove_excess(region, borrowed, installer).await else { continue };
             let tracked = borrowed.get_mut(&due.bucket).filter(|_| region.pool().leases_rate(due.policy));
             let follows = tracked.and_then(|tracked| {
                 tracked.borrower.drop_refunds();
                 tracked.borrower.unanswered()
             });
             self.lowered
-                .insert(due.bucket, Lowered { number: due.number, lacks, follows, ..Lowered::default() });
+                .insert(due.bucket, Lowered { number: due.number, shortfall, follows, ..Lowered::default() });
         }
     }
 
@@ -158,7 +177,7 @@ impl Resets {
             let Some(policy) = active.policy_of(due.policy, due.bucket, due.window_start()) else { continue };
             let policy = &*policy;
             let filled =
-                due.fill(region, policy, self.lacks(&due.bucket, due.number).unwrap_or_default()).await;
+                due.fill(region, policy, self.shortfall(&due.bucket, due.number).unwrap_or_default()).await;
             region.core().denials().invalidate(&due.bucket);
             match &filled {
                 Err(StoreError::Unavailable) => return,
@@ -205,24 +224,24 @@ impl DueReset {
         pool.resets().filter_map(due).collect()
     }
 
-    /// Removes what exceeds the region's share of a correction. Returns the tokens that the bucket then
-    /// lacks, or `None` to retry later.
+    /// Removes what exceeds the region's share of a correction. Returns what the bucket then lacks, or
+    /// `None` to retry later.
     async fn remove_excess(
         &self,
         region: &Region<impl Log, impl RegionStore>,
         borrowed: &mut Borrowed,
         installer: &mut Installer,
-    ) -> Option<Tokens> {
+    ) -> Option<Shortfall> {
         let (core, active) = (&**region.core(), region.core().active());
         let policy = &*active.policy_of(self.policy, self.bucket, self.window_start())?;
         if policy.pooled && policy.period.is_some() {
-            return self.has_returned(region, borrowed).then_some(Tokens::ZERO);
+            return self.has_returned(region, borrowed).then(Shortfall::default);
         }
         if matches!(policy.count, Some((CountKind::Permits, _))) {
-            return Some(Tokens::ZERO);
+            return Some(Shortfall::default());
         }
         if policy.shape.slide().is_some() {
-            return self.occupy_slots(region, borrowed, policy).await;
+            return self.occupy_slots(region, borrowed, policy).await.map(Shortfall::from);
         }
         if policy.pooled {
             // The target includes a lease that was granted before the correction, so that goes in first. A
@@ -234,17 +253,18 @@ impl DueReset {
             }
         }
         if self.is_over(policy, core)? {
-            return Some(Tokens::ZERO);
+            return Some(Shortfall::default());
         }
         let probe = region.store().take(self.charge(policy, core, Tokens::ZERO)?).await.ok()?;
         let above = level_of(&probe)? - self.tokens;
         if !above.is_positive() {
-            return Some(-above);
+            let room = room_of(&probe).filter(|_| policy.is_sole && policy.policy.is_token_bucket());
+            return Some(Shortfall { tokens: -above, room: room.map(|room| room + above) });
         }
         // If requests spend some tokens first, this charge does not fit and is retried.
         let lowered = region.store().take(self.charge(policy, core, above)?).await.ok()?;
         self.publish_level(region, borrowed, &lowered);
-        lowered.allowed.then_some(Tokens::ZERO)
+        lowered.allowed.then(Shortfall::default)
     }
 
     /// Occupies what the region lacks of its part of a corrected sliding limit. Returns the slots to free
@@ -296,17 +316,18 @@ impl DueReset {
         false
     }
 
-    /// Adds the region's part, which for a correction is what the bucket `lacks`. `None` if nothing is
+    /// Adds the region's part, which for a correction is the bucket's `shortfall`. `None` if nothing is
     /// missing.
     async fn fill(
         &self,
         region: &Region<impl Log, impl RegionStore>,
         policy: &ActivePolicy,
-        lacks: Tokens,
+        shortfall: Shortfall,
     ) -> Result<Option<Taken>, StoreError> {
         let store = region.store();
         alone::refill(store, policy, self.bucket).await.map_err(|_| StoreError::Unavailable)?;
         if self.correction.is_some() {
+            let lacks = self.still_lacking(store, policy, shortfall).await?;
             let Some(take) = self.correction_call(policy, region.core(), lacks) else {
                 return Ok(None);
             };
@@ -319,6 +340,21 @@ impl DueReset {
         let Some(missing) = missing else { return Ok(Some(taken)) };
         // The first call has had its effect, so no error may lead to a retry.
         store.take(policy.take(self.bucket, -missing)).await.map(Some).map_err(|_| StoreError::Unknown)
+    }
+
+    /// The part of the `shortfall` that nothing has made up for since it was found.
+    async fn still_lacking(
+        &self,
+        store: &impl RegionStore,
+        policy: &ActivePolicy,
+        Shortfall { tokens, room }: Shortfall,
+    ) -> Result<Tokens, StoreError> {
+        let Some(room) = room.filter(|_| tokens.is_positive() && policy.policy.is_token_bucket()) else {
+            return Ok(tokens);
+        };
+        let probe = store.take(policy.take(self.bucket, Tokens::ZERO)).await;
+        let room_now = room_of(&probe.map_err(|_| StoreError::Unavailable)?);
+        Ok(room_now.map_or(tokens, |now| tokens.min(now - room)))
     }
 
     fn correction_call(&self, policy: &ActivePolicy, core: &Core, lacks: Tokens) -> Option<Take> {
@@ -459,6 +495,11 @@ fn level_of(taken: &Taken) -> Option<Tokens> {
     taken.outcomes.first().map(ChargeOutcome::level)
 }
 
+/// The empty burst in the answer to a single charge.
+fn room_of(taken: &Taken) -> Option<Tokens> {
+    taken.outcomes.first()?.as_bucket().map(|bucket| bucket.cap - bucket.level)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -473,7 +514,7 @@ mod tests {
         let set = SetBucket { reset, start: None, left: Some(Tokens::whole(80)), spent: Vec::new() };
         apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL), Op::SetBucket(set)]);
         let (number, lacks) = (pool.reset(&BUCKET).unwrap().number, Tokens::whole(5));
-        let lowered = Lowered { number, lacks, ..Lowered::default() };
+        let lowered = Lowered { number, shortfall: lacks.into(), ..Lowered::default() };
         let resets = Resets { lowered: [(BUCKET, lowered)].into(), ..Resets::default() };
         apply(&mut pool, 1, vec![Op::TakeReset(TakeReset { region: A, epoch: 1, bucket: BUCKET, number })]);
         assert_eq!([1, 2].map(|epoch| resets.pending_fill(&pool, &BUCKET, A, epoch)), [lacks, Tokens::ZERO]);

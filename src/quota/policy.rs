@@ -430,6 +430,11 @@ impl Policy {
         self.plans.is_some() || self.scale == Scale::Whole
     }
 
+    #[must_use]
+    pub fn is_token_bucket(&self) -> bool {
+        matches!(self.limit, Limit::TokenBucket(_))
+    }
+
     /// Whether it is prepaid credit, whose one window never ends.
     #[must_use]
     pub fn is_prepaid(&self) -> bool {
