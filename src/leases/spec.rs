@@ -107,7 +107,7 @@ impl<'a> Specs<'a> {
             None if policy.shape.slide().is_some() => {
                 (Kind::Slots, policy.shape, Initial::Full, policy.share)
             }
-            None => (Kind::Rate, policy.shape, policy.unstored(), policy.share),
+            None => (Kind::Rate, policy.shape, policy.initial_for_store(), policy.share),
         };
         let now = self.store_now;
         let on_store_clock = initial.on_store_clock(now - clock::now());

@@ -139,6 +139,7 @@ impl<S: Store> Limiter<S> {
         let (core, store) = (&*self.core, &self.store);
         // The names of the buckets that the request has waited for, in any window.
         let mut waited = Vec::new();
+        let mut is_first_try = true;
         loop {
             let active = core.active();
             let Some(mut order) = matching::order(core, &active, request, intent, tab.as_deref_mut())? else {
@@ -160,7 +161,8 @@ impl<S: Store> Limiter<S> {
                 match Box::pin(self.pursue(&mut order, taken, deadline, &mut waited)).await {
                     Ok(seen) => sights = seen,
                     Err(until) => {
-                        deadline = Some(until);
+                        let is_first = std::mem::take(&mut is_first_try);
+                        deadline = Some(if is_first { prolonged(&order, until, deadline) } else { until });
                         continue;
                     }
                 }
@@ -199,6 +201,13 @@ impl<S: Store> Limiter<S> {
             };
         }
     }
+}
+
+/// Until when a request that starts again may wait. The lease that it has waited for was of no use, so one
+/// from the region's own disk gets its time anew, within the caller's `deadline`.
+fn prolonged(order: &Order<'_>, until: Instant, deadline: Option<Instant>) -> Instant {
+    let anew = order.denying().map(|line| line.policy.local_wait()).min().unwrap_or_default();
+    until.max(Instant::now() + look::time_left(anew, deadline).to_duration())
 }
 
 /// Whether the store's first answer is the last word, and a glance at the pool will do for the verdict.

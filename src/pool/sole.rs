@@ -139,7 +139,7 @@ impl Pool {
         // A restore, or a region that has left, may have spent what the reserve gains.
         let is_first =
             || !self.is_restored() && self.cluster.members.all().filter(|m| !m.witness).count() == 1;
-        (is_token_bucket(policy) || is_sliding(policy)) && self.cluster.has_one_holder() && is_first()
+        (policy.is_token_bucket() || is_sliding(policy)) && self.cluster.has_one_holder() && is_first()
     }
 
     /// Gives each of the `next` policies its count of moves, and a sliding limit the name of its counts.
@@ -181,12 +181,8 @@ impl Pool {
 /// keeps its layout, and permits have rules of their own.
 fn has_same_buckets(before: &Policy, next: &Policy) -> bool {
     let form = |policy: &Policy| (policy.slides_over(), CountKind::of(policy));
-    is_token_bucket(before) && is_token_bucket(next)
+    before.is_token_bucket() && next.is_token_bucket()
         || is_sliding(before) && is_sliding(next) && form(before) == form(next)
-}
-
-fn is_token_bucket(policy: &Policy) -> bool {
-    matches!(policy.limit, Limit::TokenBucket(_))
 }
 
 fn is_sliding(policy: &Policy) -> bool {

@@ -157,7 +157,7 @@ impl ActivePolicies {
         }
         if before.is_known() && self.policies().any(change_times::follows_customers) {
             let (old, new) = (&before.customers, &mut self.customers);
-            new.changes = old.changes.and(&old.book, &new.book, now);
+            new.changes = old.changes.updated(&old.book, &new.book, now);
         }
     }
 

@@ -7,7 +7,6 @@ use super::one::ActivePolicy;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, Change, CustomerId, SharedMap};
-use crate::quota::limit::Limit;
 
 /// The most customers whose time is kept. Beyond that all are forgotten, as they are at a restart.
 const CUSTOMERS_MAX: usize = 65_536;
@@ -17,8 +16,8 @@ const CUSTOMERS_MAX: usize = 65_536;
 pub struct PlanChanges(SharedMap<CustomerId, Micros>);
 
 impl PlanChanges {
-    /// These, and the changes from one book to the `next`.
-    pub(super) fn and(&self, before: &Book, next: &Book, now: Micros) -> Self {
+    /// A copy in which the customers whose limits differ in the `next` book have changed `now`.
+    pub(super) fn updated(&self, before: &Book, next: &Book, now: Micros) -> Self {
         let Some(changes) = next.changes_since(before.revision()) else { return Self::default() };
         let mut times = if self.0.len() < CUSTOMERS_MAX { self.0.clone() } else { SharedMap::default() };
         for change in changes {
@@ -59,5 +58,5 @@ pub(super) fn follows_customers(policy: &ActivePolicy) -> bool {
 }
 
 fn is_timed(policy: &ActivePolicy) -> bool {
-    policy.is_sole && matches!(policy.policy.limit, Limit::TokenBucket(_))
+    policy.is_sole && policy.policy.is_token_bucket()
 }

@@ -26,7 +26,7 @@ pub struct ActiveCustomers {
     pub region: usize,
     /// See [`upgraded_at`](super::overrides::upgraded_at).
     pub upgraded_at: Micros,
-    /// Each daemon notes its own.
+    /// When this daemon first saw each change of a plan. The times are its own, so no edition has them.
     #[serde(skip)]
     pub changes: PlanChanges,
 }

@@ -14,7 +14,7 @@ use crate::store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, Ta
 use crate::telemetry::{Metrics, PolicyMetrics};
 use std::sync::Arc;
 
-/// See [`ActivePolicy::wait`].
+/// See [`ActivePolicy::local_wait`].
 const LOCAL_LEASE_WAIT: Micros = Micros::millis(250);
 
 /// One policy in force.
@@ -88,7 +88,7 @@ impl ActivePolicy {
 
     /// What the store is to assume of a token bucket that it does not hold, or holds under a former limit.
     #[must_use]
-    pub fn unstored(&self) -> Initial {
+    pub fn initial_for_store(&self) -> Initial {
         self.initial.map(Initial::Level).or(self.changed_at.map(Initial::Changed)).unwrap_or_default()
     }
 
@@ -188,12 +188,17 @@ impl ActivePolicy {
         Known { holdings, ..Known::only(window) }
     }
 
-    /// How long a request may wait for a lease. In a cluster of one member that takes only a write to its
-    /// disk, as the account of a `split` quota does, so no `wait` denies a request for it.
+    /// How long a request may wait for a lease.
     pub(in crate::limiter) fn wait(&self) -> Micros {
+        self.policy.wait.max(self.local_wait())
+    }
+
+    /// In a cluster of one member a lease takes only a write to its disk, as the account of a `split` quota
+    /// does. No `wait` denies a request for that time. Zero in other clusters.
+    pub(in crate::limiter) fn local_wait(&self) -> Micros {
         let is_local =
             self.division.as_ref().is_some_and(|division| division.pooled && division.shares.len() == 1);
-        if is_local { self.policy.wait.max(LOCAL_LEASE_WAIT) } else { self.policy.wait }
+        if is_local { LOCAL_LEASE_WAIT } else { Micros::ZERO }
     }
 
     /// The most that a bucket of the region can hold once changes have settled: its reserve and the pool.
@@ -281,7 +286,7 @@ impl ActivePolicy {
     pub fn take(&self, bucket: BucketId, cost: Tokens) -> Take {
         let enforce = true;
         let Some((kind, span)) = self.count else {
-            let (shape, initial) = (self.shape, self.unstored());
+            let (shape, initial) = (self.shape, self.initial_for_store());
             let charge = TakeCharge { bucket, shape, initial, cost, enforce, debt: DebtRule::default() };
             return Take::of([Charge::Bucket(charge)]);
         };

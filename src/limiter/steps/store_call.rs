@@ -85,7 +85,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
         _ if line.terms.source == Source::LocalBucket => {
             (local_id(bucket), policy.whole_shape(), Initial::Full)
         }
-        _ => (bucket, policy.shape, policy.unstored()),
+        _ => (bucket, policy.shape, policy.initial_for_store()),
     };
     let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
     let debt = DebtRule {

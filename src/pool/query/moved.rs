@@ -10,7 +10,6 @@ use crate::pool::policies::PolicyView;
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::lease_times::LEASE_MAX;
-use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, Mode, Policy};
 use std::collections::BTreeMap;
 
@@ -34,7 +33,7 @@ impl Pool {
     }
 
     fn buckets_of_customers(&self) -> impl Iterator<Item = PolicyView<'_>> {
-        let sized = self.policies().filter(|view| is_token_bucket(view.policy) && view.policy.is_sized());
+        let sized = self.policies().filter(|view| view.policy.is_token_bucket() && view.policy.is_sized());
         sized.filter(|view| self.limits.layouts().get(&view.id).is_some())
     }
 
@@ -66,7 +65,7 @@ impl Pool {
     /// What each token bucket withholds at cluster time `now`. A larger burst is not full either, but no
     /// tenant has had those tokens, so this goes by the audit trail.
     pub(super) fn withheld_by_moves(&self, now: Micros) -> Vec<Withholding> {
-        let is_plain = |policy: &Policy| is_token_bucket(policy) && !policy.is_sized();
+        let is_plain = |policy: &Policy| policy.is_token_bucket() && !policy.is_sized();
         let lacks_tokens = |view: &PolicyView<'_>| self.parts(view.id).any(|part| part.level < part.cap);
         let short = self.policies().filter(|view| is_plain(view.policy) && lacks_tokens(view));
         self.last_moves(short)
@@ -151,10 +150,6 @@ impl Pool {
             delay: (-since).or_zero(),
         })
     }
-}
-
-fn is_token_bucket(policy: &Policy) -> bool {
-    matches!(policy.limit, Limit::TokenBucket(_))
 }
 
 fn has_same_shares(one: &Policy, other: &Policy) -> bool {

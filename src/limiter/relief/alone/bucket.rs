@@ -31,7 +31,7 @@ impl<'a, S: Store> Side<'a, S> {
     }
 
     fn pooled(store: &'a S, policy: &'a ActivePolicy, bucket: BucketId) -> Self {
-        Self { store, policy, stored: (bucket, policy.shape, policy.unstored()) }
+        Self { store, policy, stored: (bucket, policy.shape, policy.initial_for_store()) }
     }
 
     async fn take(&self, cost: Tokens, must_leave: Tokens) -> Result<(TakenCharge, Micros), StoreError> {
