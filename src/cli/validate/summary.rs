@@ -90,8 +90,8 @@ fn beyond(policy: &Policy, division: &Division) -> String {
         let _ = write!(text, ", and up to {} s longer", division.lease.ceil_seconds());
     }
     if let Some(permits) = policy.permits().filter(|_| policy.counts_permits_later()) {
-        let _ =
-            write!(text, "; data loss adds what the region held, for up to {} s", permits.ttl.ceil_seconds());
+        let seconds = (permits.ttl + permits.ttl).ceil_seconds();
+        let _ = write!(text, "; data loss adds what the region held, for up to {seconds} s");
     }
     if policy.charge == Charging::Always {
         text.push_str("; `charge: always` adds the requests in flight");

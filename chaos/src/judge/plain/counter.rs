@@ -27,12 +27,13 @@ pub enum Side {
     Most,
 }
 
-/// Two outcomes of a change that are both right. A corrected sliding limit frees its newest charges or its
-/// oldest. A new window gets the policy's mode, or the former one while that change takes its time.
+/// Two outcomes of a change that are both right.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Choice {
+    /// A corrected sliding limit frees its newest charges. A new window gets the policy's mode.
     Usual,
-    Other,
+    /// The limit frees its oldest charges. The window keeps the former mode, since that change takes time.
+    Alternative,
 }
 
 /// What a counter has for one call, in whole tokens.
@@ -321,7 +322,7 @@ impl<'a> Counter<'a> {
         let freed = rounded_up((left - self.left()).or_zero());
         match choice {
             Choice::Usual => self.reference.cancel(freed, |_| true),
-            Choice::Other => self.reference.cancel_oldest(freed),
+            Choice::Alternative => self.reference.cancel_oldest(freed),
         }
         self.reference.charge(Tokens::whole((self.left() - left).or_zero().floor()), until);
     }

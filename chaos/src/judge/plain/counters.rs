@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 /// A change has applied this long after it was confirmed.
 const APPLIES_WITHIN: Micros = Micros::seconds(2);
-const CHOICES: [Choice; 2] = [Choice::Usual, Choice::Other];
+const CHOICES: [Choice; 2] = [Choice::Usual, Choice::Alternative];
 
 pub struct Counters<'a> {
     bucket: &'a Bucket<'a>,
