@@ -34,6 +34,7 @@ pub mod schema;
 pub mod screen;
 pub mod serve;
 pub mod snapshot;
+mod spoken;
 pub mod status;
 mod table;
 pub mod top;

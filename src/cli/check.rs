@@ -2,6 +2,7 @@
 
 use super::client;
 use super::out::EXIT_NO;
+use super::spoken;
 use crate::quota::policy::EXEMPT;
 use anyhow::{Context as _, bail};
 use serde::Deserialize;
@@ -144,18 +145,14 @@ fn print(answer: &Answer) {
         }
         if limit.allowed {
             if limit.reset_ms > 0 {
-                line.push_str(&format!(", more in {}", seconds(limit.reset_ms)));
+                line.push_str(&format!(", more in {}", spoken::duration(limit.reset_ms)));
             }
         } else {
             match limit.retry_after_ms {
-                Some(ms) if ms > 0 => line.push_str(&format!(", try again in {}", seconds(ms))),
+                Some(ms) if ms > 0 => line.push_str(&format!(", try again in {}", spoken::duration(ms))),
                 _ => line.push_str(", this cost never fits"),
             }
         }
         outln!("{line}");
     }
-}
-
-fn seconds(ms: u64) -> String {
-    format!("{}.{:03} s", ms / 1_000, ms % 1_000)
 }

@@ -29,6 +29,8 @@ const NAMES: [&str; 9] =
     ["us-east", "eu-west", "ap-south", "us-west", "eu-north", "ap-east", "sa-east", "af-south", "me-central"];
 const WITNESS: &str = "witness";
 const PORTS_PER_REGION: u16 = 10;
+/// The start lists this many policies.
+const POLICIES_SHOWN: usize = 16;
 /// The offset from `--base-port` of the endpoint that partitions regions.
 const NETWORK_PORT: u16 = 9;
 /// The policies to use without `--policies`.
@@ -322,7 +324,7 @@ impl Dev {
             );
         }
         let policies = in_force;
-        for policy in policies.iter().take(8) {
+        for policy in policies.iter().take(POLICIES_SHOWN) {
             let keys: Vec<&str> = policy.matches.iter().map(|m| &*m.key).collect();
             out += &format!(
                 "  {dim}policy{plain} {:<20} {:<12}{:<27} domain {}, by {}\n",
@@ -332,6 +334,9 @@ impl Dev {
                 policy.domain,
                 keys.join(", ")
             );
+        }
+        if let Some(more @ 1..) = policies.len().checked_sub(POLICIES_SHOWN) {
+            out += &format!("  {dim}and {more} more{plain}\n");
         }
         let me = std::env::args().next().unwrap_or_else(|| "quorate".into());
         if let (Some(first), Some(policy)) = (self.configs.first(), policies.first()) {

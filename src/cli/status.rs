@@ -289,7 +289,7 @@ fn replicas(state: &State) -> String {
 }
 
 /// The share of the last minute's decisions that did not wait for a lease, in all reachable regions: a line
-/// for all policies together, and one for each that had waits. A quick denial of a lawful request is no
+/// for all policies together, and one for each that had waits. A quick denial within the limit is no
 /// success, so their number takes the place of the share.
 fn waits(state: &State) -> String {
     let add = |sums: [u64; 3], more: [u64; 3]| [0, 1, 2].map(|at| sums[at].saturating_add(more[at]));
@@ -303,7 +303,7 @@ fn waits(state: &State) -> String {
         let permille = all.saturating_sub(waited).saturating_mul(1_000).checked_div(all)?;
         let result = match denied {
             0 => format!("{}.{}% decided without waiting", permille / 10, permille % 10),
-            _ => format!("lawful requests denied: {denied}"),
+            _ => format!("denied within the limit: {denied}"),
         };
         Some(format!("waits    {what:<16} {result}; {waited} of {all} waited in the last minute\n"))
     };

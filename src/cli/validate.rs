@@ -161,7 +161,7 @@ fn with_policies(file: &Path, root: &YamlNode, config: Config) -> Result<Content
         }
         Some(Err(ConfigError::Invalid(invalid))) => {
             let problem = format!("`policies` names an invalid file: {}", invalid.file().display());
-            errors.push(&mark, problem, "mend the errors that `quorate validate` lists for that file");
+            errors.push(&mark, problem, "fix the errors that `quorate validate` lists for that file");
         }
     }
     for problem in

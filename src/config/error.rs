@@ -140,7 +140,7 @@ impl fmt::Display for Diagnostics {
             }
         }
         if self.omitted > 0 {
-            write!(f, "\n{file}: {} more faults; mend these first", self.omitted)?;
+            write!(f, "\n{file}: {} more faults; fix these first", self.omitted)?;
         }
         Ok(())
     }
@@ -222,6 +222,6 @@ mod tests {
         let message = errors.clone().into_result(Some(())).unwrap_err().to_string();
         assert_eq!(message, "f.yaml:1:9: a; hint a\nf.yaml:2:1: b; hint b");
         (0..200).for_each(|_| errors.push(&Mark::START, "c", "hint c"));
-        assert!(errors.to_string().ends_with("102 more faults; mend these first"));
+        assert!(errors.to_string().ends_with("102 more faults; fix these first"));
     }
 }

@@ -1,4 +1,4 @@
-//! Warns of pooled policies that have not chosen what a partition does. Their default denies lawful requests,
+//! Warns of pooled policies that have not chosen what a partition does. Their default denies within the limit,
 //! which an operator would otherwise learn in the first partition.
 
 use super::error::Diagnostics;
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// The most policies that one warning names.
 const NAMES_MAX: usize = 10;
 const COST: &str =
-    "not chosen what a partition does, so a region that is cut off soon denies lawful requests";
+    "not chosen what a partition does, so a region that is cut off soon denies requests within the limit";
 
 /// Adds a warning at each such policy. `root` is the file of these `policies`.
 pub fn warn(root: &YamlNode, policies: &[Policy], warnings: &mut Diagnostics) {

@@ -153,7 +153,7 @@ fn explain<'p>(problem: &'p str, mark: &Mark, text: &str) -> (&'p str, String) {
         _ if ["unexpected character", "alias", "unknown value"].iter().any(|sign| problem.contains(sign)) => {
             "put a value that starts with a symbol in quotes"
         }
-        _ => "mend the YAML there",
+        _ => "fix the YAML there",
     };
     (problem, pasted.unwrap_or_else(|| hint.into()))
 }

@@ -55,7 +55,7 @@ pub struct State {
     pub not_ready: Vec<String>,
     /// What the region lacks, gravest first.
     pub degraded: Vec<Degradation>,
-    /// Where lawful requests are being denied.
+    /// Where requests within the limit are being denied.
     pub lawful_denials: Vec<LawfulDenials>,
     /// What needs an operator, but impairs nothing yet.
     pub warnings: Vec<String>,

@@ -6,3 +6,6 @@
 
 - reason: The schema allows `approximate` permits, and all that it allowed before.
   answers: ["policies-schema: stdout.definitions.policy.else.allOf*"]
+
+- reason: Only the wording changed. Waits of over a minute read as people say them.
+  answers: ["check: stdout*more in*", "check-denied: stdout*try again in*"]

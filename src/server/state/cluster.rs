@@ -160,10 +160,10 @@ pub struct RateState {
     pub decisions: u64,
     /// How many of them came after a wait for a lease.
     pub waited: u64,
-    /// How many of them denied a lawful request. Absent if none did.
+    /// How many of them denied a request within the limit. Absent if none did.
     #[serde(skip_serializing_if = "is_zero")]
     pub lawful_denied: u64,
-    /// The decisions of the last ten seconds, if any denied a lawful request.
+    /// The decisions of the last ten seconds, if any denied a request within the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recent: Option<Outcomes>,
 }
@@ -172,7 +172,7 @@ fn is_zero(count: &u64) -> bool {
     *count == 0
 }
 
-/// A region is denying lawful requests for one reason.
+/// A region is denying requests within the limit, for one reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct LawfulDenials {

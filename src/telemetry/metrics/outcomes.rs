@@ -4,7 +4,7 @@ use crate::quota::verdict::Reason;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Numbers of one policy's decisions. The last four are lawful requests that were denied, by their `reason`.
+/// Numbers of one policy's decisions. The last four are denials within the limit, by their `reason`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Outcomes {

@@ -1,3 +1,3 @@
 domain: d
 descriptors: [ { key: a
-# expect: 2:16: not valid YAML: unclosed bracket '{'; mend the YAML there
+# expect: 2:16: not valid YAML: unclosed bracket '{'; fix the YAML there
