@@ -47,6 +47,9 @@ drain_within: 10s
 # How long the region keeps its leases once it cannot reach a majority.
 liveness: 12s
 
+# How long a step of the wall clock must last before quota windows follow it.
+clock_hold: 5m
+
 cluster:
   # Peers with another cluster name are refused.
   name: prod

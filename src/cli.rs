@@ -18,6 +18,7 @@ pub mod bench;
 pub mod bucket;
 pub mod check;
 pub mod client;
+pub mod clock;
 pub mod completions;
 pub mod customers;
 pub mod dev;

@@ -2,12 +2,15 @@
 //!
 //! Deadlines of calls and waits use tokio's clock instead, which tests can pause.
 
+mod steady;
+
 use crate::quota::amount::Micros;
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 #[cfg(sim)]
 pub use simulated::{ClockReading, is_simulated, simulate};
+pub use steady::{SteadyClock, SteadyState};
 
 /// Reads the monotonic clock, whose origin is arbitrary.
 ///
@@ -29,7 +32,7 @@ pub fn now() -> Micros {
 /// Reads the wall clock, as time since the Unix epoch.
 ///
 /// It can step, so the protocol never trusts one machine's reading. Quota windows follow cluster time, which
-/// a majority of the regions agrees on.
+/// a majority of the regions agrees on. Each reports a [`SteadyClock`].
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "tests skew this clock in libc, which rustix would bypass")]
 pub fn wall() -> Micros {

@@ -36,6 +36,7 @@ fn main() -> ExitCode {
         Command::Region(args) => cli::region::run(&args),
         Command::FailOpen(args) => cli::fail_open::run(&args),
         Command::Withheld(args) => cli::withheld::run(&args),
+        Command::Clock(args) => cli::clock::run(&args),
         Command::Upgrade(args) => cli::upgrade::run(&args),
         Command::Snapshot(args) => cli::snapshot::run(&args),
         Command::Import(args) => cli::import::run(&args),

@@ -52,6 +52,7 @@ mod resets;
 mod restore;
 mod retired;
 mod schedules;
+mod set_backs;
 mod sole;
 mod sole_permits;
 mod standing;
@@ -76,13 +77,13 @@ pub use entry::{
     GatewayConfig, GiveBack, Join, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS,
     NameDataset, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome, RateRequest, RateTerms,
     Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, Resize, Restart,
-    SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver,
-    TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk,
+    TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use former_terms::FormerTerms;
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
-pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11};
+pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12};
 pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
@@ -105,6 +106,7 @@ pub use record::{
 };
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
+pub use set_backs::{SetBacks, WrongTime};
 pub use sole::Stock;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
 pub use usage::{Loss, USAGE_ROWS_MAX, Usage, UsageRow};
@@ -128,6 +130,7 @@ pub struct Pool {
     gateways: Vec<GatewayConfig>,
     restore: Option<Restore>,
     former_terms: FormerTerms,
+    set_backs: SetBacks,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

@@ -562,6 +562,33 @@ tests:
               runbook_url: "docs/runbooks.md#quoraterestoredenies"
       - { alertname: QuorateRestoreDenies, eval_time: 4m, exp_alerts: [] }
 
+  - name: a clock steps back for 20 s, and later cluster time is ahead until it is set back
+    interval: 5s
+    input_series:
+      - { series: 'quorate_degraded{cause="clock",job="quorate",region="us-east"}', values: "1x3 0x19 1x35 0x30" }
+      - { series: 'quorate_clock_offset_seconds{job="quorate",region="us-east"}', values: "-7200x3 0x19 -7200x35 0x30" }
+    alert_rule_test:
+      - { alertname: QuorateTimeAhead, eval_time: 90s, exp_alerts: [] }
+      - { alertname: QuorateClockOff, eval_time: 90s, exp_alerts: [] }
+      - alertname: QuorateTimeAhead
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate }
+            exp_annotations:
+              summary: "the cluster time of quorate is far ahead of most wall clocks"
+              description: "Usage goes to the wrong windows. If the clocks are right, run `quorate clock set-back`."
+              runbook_url: "docs/runbooks.md#quoratetimeahead"
+      - alertname: QuorateClockOff
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: quorate, region: us-east }
+            exp_annotations:
+              summary: "the wall clock of us-east is 2h 0m 0s from cluster time"
+              description: "If most clocks stay ahead for `clock_hold`, windows follow them."
+              runbook_url: "docs/runbooks.md#quorateclockoff"
+      - { alertname: QuorateTimeAhead, eval_time: 6m, exp_alerts: [] }
+      - { alertname: QuorateClockOff, eval_time: 6m, exp_alerts: [] }
+
   - name: a region fails open for five minutes
     interval: 5s
     input_series:

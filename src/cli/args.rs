@@ -48,6 +48,8 @@ pub enum Command {
     Region(region::Args),
     /// Show what quotas withhold after data loss, a restore or a change, or give it back
     Withheld(super::withheld::Args),
+    /// Set cluster time back after the wall clocks were ahead
+    Clock(super::clock::Args),
     /// Let one region give each tenant its whole limit while it is cut off; needs no quorum
     FailOpen(super::fail_open::Args),
     /// Finish an upgrade, which ends the way back

@@ -383,6 +383,7 @@ fn config(args: &Args, me: u16, regions: Vec<Peer>, store: StoreConfig, data_dir
         drain_wait: Duration::ZERO,
         drain_within: config::region::DRAIN_WITHIN_DEFAULT,
         liveness: crate::quota::lease_times::LIVENESS_DEFAULT.to_duration(),
+        clock_hold: config::region::CLOCK_HOLD_DEFAULT,
         policies: None,
         gateway: None,
         ratelimit: None,

@@ -148,7 +148,9 @@ async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Resu
 fn cells(row: UsageState) -> [String; 8] {
     let values: Vec<String> = row.values.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let mut state = String::from(if row.is_final { "final" } else { "open" });
-    if !row.lost.is_empty() {
+    if row.wrong_clock {
+        state += "; the clock was wrong";
+    } else if !row.lost.is_empty() {
         state += &format!("; data was lost in {}", row.lost.join(", "));
     }
     if row.incomplete {

@@ -45,6 +45,7 @@ pub const KEYS: &[&str] = &[
     "drain_wait",
     "drain_within",
     "liveness",
+    "clock_hold",
     "cluster",
     "policies",
     "unmatched",
@@ -90,6 +91,9 @@ const REDIS_TIMEOUT_DEFAULT: Duration = Duration::from_millis(20);
 const DRAIN_WAIT_MAX: Duration = Duration::from_secs(300);
 /// The default of [`Config::drain_within`].
 pub const DRAIN_WITHIN_DEFAULT: Duration = Duration::from_secs(10);
+/// The default of [`Config::clock_hold`].
+pub const CLOCK_HOLD_DEFAULT: Duration = Duration::from_secs(300);
+const CLOCK_HOLD_MAX: Duration = Duration::from_secs(3_600);
 const REDACT_MAX: usize = 1_000;
 
 /// Loads a region file and the secret files that it names, with overrides from the process environment.
@@ -172,6 +176,9 @@ impl RegionReader<'_> {
         let liveness = top.read_or("liveness", LIVENESS_DEFAULT.to_duration(), self.errors, |text| {
             decode::duration(text, LIVENESS_MIN.to_duration(), LEASE_MAX.to_duration())
         });
+        let clock_hold = top.read_or("clock_hold", CLOCK_HOLD_DEFAULT, self.errors, |text| {
+            decode::duration(text, Duration::ZERO, CLOCK_HOLD_MAX)
+        });
         let followed = top.get("policies").filter(|node| matches!(node.value, Value::Map(_)));
         let gateway = followed.map(|node| gateway::read(node, self.folder, self.errors));
         let policies = if followed.is_some() { Some(None) } else { self.optional(&top, "policies", path) };
@@ -213,6 +220,7 @@ impl RegionReader<'_> {
             drain_wait: drain_wait?,
             drain_within: drain_within?,
             liveness: liveness?,
+            clock_hold: clock_hold?,
             cluster: cluster?,
             policies: policies?.filter(|_| !is_replica),
             gateway: transpose(gateway)?.filter(|_| !is_replica),

@@ -45,6 +45,8 @@ pub struct Config {
     pub drain_within: Duration,
     /// How long the region keeps its leases once it cannot reach a majority.
     pub liveness: Duration,
+    /// How long a step of the wall clock must last before windows follow it.
+    pub clock_hold: Duration,
     /// The regions that share the limits.
     pub cluster: Cluster,
     /// The policy file that is committed once, when the cluster has no policies.

@@ -132,7 +132,7 @@ impl BorrowedBucket {
     }
 
     pub fn is_window_over(&self, time: &ClusterTime) -> bool {
-        self.demand.window.zip(time.now()).is_some_and(|(window, now)| window.end <= now)
+        self.demand.window.is_some_and(|window| time.has_left(window))
     }
 
     /// Estimates the level at store time `store_now` from the last known level. A quota's bucket that no

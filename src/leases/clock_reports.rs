@@ -4,7 +4,7 @@ use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
 use crate::clock;
 use crate::limiter::cluster_time::Anchor;
-use crate::pool::{ClockReport, Op};
+use crate::pool::{COUNTS_EXACTLY, ClockReport, Op};
 use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
@@ -24,8 +24,9 @@ const READINGS_MAX: usize = 8;
 pub(super) struct ClockReports {
     readings: VecDeque<Micros>,
     reported: Last,
-    /// The newest term at the last report.
+    /// The newest term at the last report, and how often cluster time had been set back.
     term: u64,
+    set_backs: u64,
     /// The local pool has applied one of the readings, so it is not stale, with past windows open.
     confirmed: bool,
 }
@@ -45,30 +46,46 @@ impl ClockReports {
         let (cluster_time, unpaused) =
             (pool.cluster().time(raft_time), pool.cluster().unpaused_time(raft_time));
         let is_awaited = pool.cluster().awaits_clock(me);
+        let (set_backs, level) = (pool.set_backs().count(), pool.cluster().feature_level());
         drop(pool);
         self.confirmed |= sample.is_some_and(|sample| self.readings.contains(&sample.wall_clock));
         if self.confirmed
             && let Some((wall, unpaused)) = cluster_time.zip(unpaused)
         {
-            core.time().set_anchor(Some(Anchor { wall, unpaused, mono: now }));
+            core.time().set_anchor_after(set_backs, Anchor { wall, unpaused, mono: now });
         }
-        let wall = clock::wall();
+        let steady = core.time().steady_clock();
+        // A local pool that is still being replayed may lack a set-back that this member knows of.
+        if self.confirmed || set_backs > steady.state().set_backs() {
+            steady.note_set_backs(set_backs);
+        }
+        let known = cluster_time.filter(|_| set_backs == steady.state().set_backs());
+        let mono = clock::now();
+        let wall = steady.watch(mono, clock::wall(), known.map(|time| time + (mono - now)));
         let is_off = |estimate: Micros| Micros((estimate - wall).0.saturating_abs()) > TOLERANCE + rtt;
         let is_stale = is_awaited
             || sample.is_none_or(|sample| {
                 is_off(sample.at(raft_time)) || raft_time - sample.raft_time > REFRESH_AFTER
             });
         let term = region.raft().applied_at().stamp.term;
-        let pause = if self.confirmed && term == self.term { CORRECTION_GAP } else { RETRY_INTERVAL };
+        let pause = if self.confirmed && (term, set_backs) == (self.term, self.set_backs) {
+            CORRECTION_GAP
+        } else {
+            RETRY_INTERVAL
+        };
         if self.reported.is_within(pause, now) || self.confirmed && !is_stale {
             return None;
         }
         self.reported.set(now);
-        self.term = term;
+        (self.term, self.set_backs) = (term, set_backs);
         self.readings.push_back(wall);
         if self.readings.len() > READINGS_MAX {
             self.readings.pop_front();
         }
-        Some(Op::ReportClock(ClockReport { region: me, wall_clock: wall }))
+        let report = ClockReport { region: me, wall_clock: wall };
+        Some(match set_backs > 0 || steady.holds_steps() && level >= COUNTS_EXACTLY {
+            true => Op::ReportSteadyClock(report, set_backs),
+            false => Op::ReportClock(report),
+        })
     }
 }

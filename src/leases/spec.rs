@@ -96,7 +96,7 @@ impl<'a> Specs<'a> {
                 // A change of anchor may have lengthened the window since the region entered it.
                 let window = self.active.window_at(&policy, bucket, known.start)?;
                 let is_same = window == known || policy.policy.plans.is_some() && window.start == known.start;
-                (is_same && self.time.now().is_none_or(|now| now < window.end)).then_some(())?;
+                (is_same && !self.time.has_left(window)).then_some(())?;
                 let initial = Initial::Window(self.time.for_store(window)?);
                 (Kind::Quota, policy.shape_in(window), initial, policy.share_in(window))
             }

@@ -11,6 +11,7 @@ mod recovery;
 mod regions;
 mod resets;
 mod search;
+mod set_back;
 mod staleness;
 mod subscriptions;
 mod usage;
@@ -22,11 +23,11 @@ use super::status::withheld::withheld_with_plans;
 use crate::config::former_wait;
 use crate::server::admin::{
     AdminSource, ApplyError, BucketError, Feed, GiveBackRequest, PolicyChange, RegionAction, ResetError,
-    ResetRequest,
+    ResetRequest, SetBackRequest,
 };
 use crate::server::state::{
     AppliedPolicies, BucketReset, BucketView, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
-    RegionsState, State, UpgradeStep, WithholdingState,
+    RegionsState, State, TimeSetBack, UpgradeStep, WithholdingState,
 };
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -136,6 +137,10 @@ impl AdminSource for MemberDaemon {
 
     fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>> {
         recovery::give_back(self, request).boxed()
+    }
+
+    fn set_back(&self, request: SetBackRequest) -> BoxFuture<'_, Result<TimeSetBack, ApplyError>> {
+        set_back::set_back(self, request).boxed()
     }
 
     fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>> {

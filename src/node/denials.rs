@@ -80,7 +80,7 @@ pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>
 /// Returns the first failure.
 async fn save(daemon: &MemberDaemon) -> Option<std::io::Error> {
     let (history, new) = (lock(daemon).await, new_counts(daemon));
-    if new.is_empty() && history.is_saved(Minute::now()) {
+    if new.is_empty() && history.is_saved(minute(daemon)) {
         return None;
     }
     let changes = update(daemon, history, new, History::take_changes).await?;
@@ -89,6 +89,11 @@ async fn save(daemon: &MemberDaemon) -> Option<std::io::Error> {
     let mut history = lock(daemon).await;
     failures.iter().for_each(|(hour, _)| history.save_again(*hour));
     failures.into_iter().next().map(|(_, error)| error)
+}
+
+/// A step of the wall clock must not expire the history.
+fn minute(daemon: &MemberDaemon) -> Minute {
+    Minute::at(daemon.core().time().steady_clock().read())
 }
 
 async fn lock(daemon: &MemberDaemon) -> OwnedMutexGuard<History> {
@@ -108,8 +113,9 @@ async fn update<T: Send + 'static>(
     then: impl FnOnce(&mut History) -> T + Send + 'static,
 ) -> Option<T> {
     let book = daemon.raft().pool().read().customers().clone();
+    let now = minute(daemon);
     let work = move || {
-        history.add(new, &book, Minute::now());
+        history.add(new, &book, now);
         then(&mut history)
     };
     spawn_blocking(work).await.ok()

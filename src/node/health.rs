@@ -3,6 +3,7 @@
 //!
 //! One list feeds the log, `/readyz`, `quorate status`, the console and the metrics, so they always agree.
 
+use super::clocks::{self, WallClocks};
 use super::member::MemberDaemon;
 use crate::pool::{FEATURE_LEVEL, MemberPhase, PEER_LEVEL_MIN, WithheldBy};
 use crate::quota::policy::OnStoreFailure;
@@ -32,11 +33,12 @@ struct Check {
 }
 
 /// The gravest cause comes first.
-const CHECKS: [Check; 11] = [
+const CHECKS: [Check; 12] = [
     Check { cause: "disk", after: Duration::ZERO, find: disk },
     Check { cause: "upgrade", after: Duration::from_secs(2), find: upgrade },
     Check { cause: Degradation::QUORUM, after: QUORUM_AFTER, find: quorum },
     Check { cause: "restore", after: Duration::ZERO, find: restore },
+    Check { cause: "clock", after: Duration::from_secs(2), find: clock },
     Check { cause: "fail_open", after: Duration::ZERO, find: fail_open },
     Check { cause: "enforcement", after: Duration::from_secs(3), find: enforcement },
     Check { cause: "capacity", after: Duration::from_secs(3), find: capacity },
@@ -95,6 +97,7 @@ async fn run_checks(daemon: &MemberDaemon) {
             degraded.extend(found);
         }
         daemon.core().metrics().degraded.set(gauges);
+        daemon.core().metrics().clock_offset.set(clocks::own(daemon).map(|own| own.offset_ms as f64 / 1e3));
         daemon.parts().set_degraded(degraded);
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -192,6 +195,10 @@ fn restore(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
         )
     };
     Some(format!("{why}; see docs/runbooks.md#quoraterestoredenies"))
+}
+
+fn clock(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
+    WallClocks::read(daemon).problem()
 }
 
 fn fail_open(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {

@@ -63,14 +63,17 @@ impl Clocks {
 pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Output = ()> + use<> {
     let path = data_dir.join(FILE);
     let bytes = std::fs::read(&path).ok();
+    let saved = bytes.as_deref().and_then(decode_anchors);
     match bytes.as_deref().map(decode_horizon) {
-        Some(Some(horizon)) => core.time().inherit(horizon),
+        Some(Some(horizon)) => {
+            core.time().inherit(horizon);
+            saved.iter().for_each(|saved| core.time().inherit_set_backs(&saved.agreed));
+        }
         Some(None) => {
             tracing::warn!(path = %path.display(), "the saved cluster time is damaged, and is ignored")
         }
         None => {}
     }
-    let saved = bytes.as_deref().and_then(decode_anchors);
     async move {
         if let Some(saved) = saved {
             resume(&core, &store, &saved).await;

@@ -79,9 +79,11 @@ impl MemberDaemon {
             standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
             joined: AtomicBool::new(false),
         });
+        tasks.spawn(super::clocks::file::keep(Arc::clone(core), store.clone(), &config.data_dir));
         tasks.spawn(super::horizon::keep(Arc::clone(core), store.clone(), &config.data_dir));
         leasing.spawn_graceful(|stop| lease_loop.run(stop));
         if let Some((standby, owner)) = standby {
+            standby.use_clock(core.time().steady_clock());
             leasing.spawn_graceful(|stop| standby.run(owner, raft.clone(), Arc::clone(core.metrics()), stop));
         } else if config.is_witness() {
             tracing::info!("this is a witness: it votes, and serves nobody");

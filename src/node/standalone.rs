@@ -4,6 +4,7 @@
 //! treats every limit as `split` among one region, so there is no pool, no log and no data folder.
 
 mod limits;
+mod time;
 
 use super::parts::{Parts, count_keys};
 use super::tasks::Tasks;

@@ -7,6 +7,7 @@ use super::error::NodeError;
 use super::parts::{count_keys, redis_config, watch_partition};
 use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
+use crate::clock::SteadyClock;
 use crate::config::{Config, Role, StoreConfig};
 use crate::limiter::Core;
 use crate::quota::policy::RegionName;
@@ -16,7 +17,7 @@ use crate::store::link::ReplicaLink as _;
 use crate::store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
 use crate::store::{AnyStore, Owner};
 use crate::telemetry::Metrics;
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -55,6 +56,8 @@ pub struct Standby {
     store: watch::Sender<StandbyStore>,
     /// Set during a takeover.
     core: ArcSwapOption<Core>,
+    /// The clock of its witness, which may be holding a step when a takeover begins.
+    clock: ArcSwap<SteadyClock>,
 }
 
 /// A takeover that begins now, by the standby's own [duty](Duty::TakeOver) or an operator's word.
@@ -79,13 +82,24 @@ impl Standby {
         let store = watch::Sender::new(StandbyStore::Watched(Err(why.into())));
         // `admin_url` in a shared file names the member.
         let wiring = Wiring::of(&Config { admin_url: None, ..config.clone() });
-        let standby = Arc::new(Self { wiring, redis, state, store, core: ArcSwapOption::empty() });
+        let standby = Arc::new(Self {
+            wiring,
+            redis,
+            state,
+            store,
+            core: ArcSwapOption::empty(),
+            clock: ArcSwap::default(),
+        });
         *config = config.as_cluster_member();
         Ok(Some((standby, owner)))
     }
 
     pub fn region(&self) -> &RegionName {
         self.wiring.region()
+    }
+
+    pub fn use_clock(&self, clock: Arc<SteadyClock>) {
+        self.clock.store(clock);
     }
 
     pub fn is_in_charge(&self) -> bool {
@@ -279,7 +293,9 @@ impl Standby {
 
     /// The core of one takeover.
     fn core(&self, metrics: &Arc<Metrics>, pool: Arc<LocalPool>) -> Arc<Core> {
-        self.wiring.core(Arc::clone(metrics), PoolAccess::Local(pool))
+        let core = self.wiring.core(Arc::clone(metrics), PoolAccess::Local(pool));
+        core.time().use_clock(self.clock.load_full());
+        core
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -1,7 +1,7 @@
 //! Builds the parts that decide and lease. The simulation builds its daemons with this too.
 
-use crate::clock;
-use crate::config::region::DRAIN_WITHIN_DEFAULT;
+use crate::clock::{self, SteadyClock};
+use crate::config::region::{CLOCK_HOLD_DEFAULT, DRAIN_WITHIN_DEFAULT};
 use crate::config::{CallerLimits, Config, Receipts, Secret, Unmatched};
 use crate::leases::LeaseLoop;
 use crate::limiter::Core;
@@ -39,6 +39,7 @@ pub struct Wiring {
     redaction: Redaction,
     drain_within: Duration,
     liveness: Duration,
+    clock_hold: Duration,
     rtt_max: Duration,
     admin_url: String,
 }
@@ -55,6 +56,7 @@ impl Wiring {
             redaction: Redaction::default(),
             drain_within: DRAIN_WITHIN_DEFAULT,
             liveness: LIVENESS_DEFAULT.to_duration(),
+            clock_hold: CLOCK_HOLD_DEFAULT,
             rtt_max: RTT_MAX_DEFAULT,
             admin_url: String::new(),
         }
@@ -69,6 +71,7 @@ impl Wiring {
             redaction: redaction(config),
             drain_within: config.drain_within,
             liveness: config.liveness,
+            clock_hold: config.clock_hold,
             rtt_max: config.cluster.rtt_max,
             admin_url: admin_url(config),
         }
@@ -95,6 +98,7 @@ impl Wiring {
             ))
             .with_redaction(self.redaction.clone())
             .with_region(region.clone());
+        core.time().use_clock(Arc::new(SteadyClock::new(self.clock_hold, clock::wall())));
         Arc::new(match pool {
             PoolAccess::Local(pool) => core.with_pool(move |read| pool.peek(&region, read)),
             PoolAccess::ThroughMember => core.for_replica(),

@@ -8,6 +8,7 @@ mod former_terms;
 mod gateways;
 mod give_back;
 mod leases;
+mod set_back;
 mod slots;
 mod standing;
 mod subscriptions;
@@ -50,7 +51,7 @@ impl Pool {
         self.cluster.liveness.lapse(self.cluster.raft_time);
         self.settle(&mut applied);
         for op in entry.ops.iter().take(APPLIED_OPS_MAX) {
-            self.apply_op(op, &mut applied);
+            self.apply_op(self.without_future(op).as_ref().unwrap_or(op), &mut applied);
         }
         if self.cluster.feature_level() >= ChangeNote::FEATURE_LEVEL {
             self.trail.start(self.limits.policies.version());
@@ -111,6 +112,8 @@ impl Pool {
             Op::NoteOrder(order) if self.trail.has_reset(order) => {}
             Op::NoteOrder(order) => self.trail.add_reset(self.ledgers.resets.next_number(), order),
             Op::ReportClock(report) => self.report_clock(report),
+            Op::ReportSteadyClock(report, set_backs) => self.report_steady_clock(report, *set_backs),
+            Op::SetBack(set_back) => applied.policies = Some(self.set_back(set_back, applied)),
             Op::LendReserve(lend) => {
                 self.lend_reserve(lend);
                 self.request_timed(&lend.request, None, applied);
@@ -156,16 +159,23 @@ impl Pool {
     }
 
     fn report_clock(&mut self, report: &ClockReport) {
-        if self.cluster.members.phase(report.region) != MemberPhase::Active {
-            return;
+        if self.cluster.members.phase(report.region) == MemberPhase::Active && self.set_backs.count() == 0 {
+            self.read_clock(report);
+            self.drop_ended();
         }
+    }
+
+    fn read_clock(&mut self, report: &ClockReport) {
         self.cluster.clocks.read(report.region, report.wall_clock, self.cluster.raft_time);
         if self.cluster.leases_stay() {
             self.cluster.lead.note_report(report.region);
         }
         self.cluster.clocks.advance(&self.cluster.members, self.cluster.raft_time);
+    }
+
+    fn drop_ended(&mut self) {
         if let Some(now) = self.cluster.now() {
-            self.limits.drop_ended(&self.cluster, now);
+            self.limits.drop_ended(&self.cluster, self.set_backs.certain(now, self.cluster.raft_time));
             self.drop_retired();
         }
         self.tidy_usage();

@@ -39,6 +39,10 @@ impl LateRegions {
         }
     }
 
+    pub(super) fn set_back(&mut self, now: Micros) {
+        self.0.values_mut().for_each(|until| *until = now.min(*until));
+    }
+
     pub(super) fn forget(&mut self, policy: u32) {
         self.0.retain(|(id, _), _| *id != policy);
     }

@@ -121,6 +121,15 @@ impl Cluster {
         self.agreed_time().filter(|_| !self.leases_stay() || self.lead.has_caught_up(&self.members))
     }
 
+    /// Sets cluster time to `now`, and awaits every clock. Data that was lost later counts as lost now.
+    pub(super) fn set_back(&mut self, now: Micros) {
+        self.clocks.set_back(now, self.raft_time);
+        self.lead = Lead::default();
+        for (_, gaps) in self.dataset_notes.gaps.values_mut() {
+            (gaps.store, gaps.accounts) = (gaps.store.map(|until| until.min(now)), gaps.accounts.min(now));
+        }
+    }
+
     /// The latest time at which a region may have used shares that it has given up, if that is known.
     pub(super) fn furthest_time(&self) -> Option<Micros> {
         Some(self.caught_up_time()?.max(self.lead.acknowledged()))

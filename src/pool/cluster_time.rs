@@ -1,7 +1,7 @@
 //! Cluster time: the calendar time by which quota windows begin and end.
 //!
 //! Members report their wall clocks periodically, and Raft time extrapolates each report. Cluster time is the
-//! latest time that **a majority of the clocks has reached**, and it never decreases.
+//! latest time that **a majority of the clocks has reached**, and only an operator sets it back.
 //!
 //! - While a majority of clocks is right, a wrong clock cannot move a window boundary, even on the leader.
 //! - After a leader change or a full outage, Raft time has lost time and cluster time lags. Members notice
@@ -69,6 +69,13 @@ impl WallClocks {
     /// Discards all reports. Cluster time still does not decrease.
     pub(super) fn forget(&mut self) {
         self.readings.clear();
+    }
+
+    /// Sets cluster time and all readings to `now`.
+    pub(super) fn set_back(&mut self, now: Micros, raft_time: Micros) {
+        let sample = ClockSample { wall_clock: now, raft_time };
+        self.readings.iter_mut().flatten().for_each(|reading| *reading = sample);
+        (self.reached, self.unpaused) = (Some(now), sample);
     }
 
     /// The cluster time at `raft_time`, or `None` until a majority has reported.

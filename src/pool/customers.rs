@@ -215,6 +215,17 @@ impl Customers {
         self.book.change(Change::Bucket(bucket, Some(adjustment)));
     }
 
+    /// See [`Customer::set_back`].
+    pub(super) fn set_back(&mut self, now: Micros) {
+        let bridged = self.expiring.into_iter().filter_map(|((_, expiring), ())| match expiring {
+            Expiring::Bridges(id) => self.book.get(*id)?.set_back(now),
+            Expiring::TopUp(_) | Expiring::Adjustment(_) => None,
+        });
+        for customer in bridged.collect::<Vec<_>>() {
+            self.put(customer);
+        }
+    }
+
     /// Drops some of what has expired by cluster time `now`. That changes no quota and no window.
     pub(super) fn sweep(&mut self, now: Micros) {
         let expired = self.expiring.into_iter().map(|(key, ())| *key).take_while(|(at, _)| *at <= now);

@@ -8,7 +8,7 @@ pub use super::legacy::loans::LendReserve;
 pub use customers::{
     CustomerChange, CustomerRefusal, Resize, Restart, SetCustomers, TopUp, UsageCount, UsageReport,
 };
-pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, TakeOver};
+pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
 
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
@@ -151,6 +151,10 @@ pub enum Op {
     ReportGap(Box<UsageReport>),
     /// A [`Self::NameDataset`] of a region that had reported all its usage when it stopped, in this epoch.
     NameDatasetAfterStop(NameDataset, u64),
+    /// A [`Self::ReportClock`] of a member that knows of so many set-backs. The pool doubts its jumps.
+    ReportSteadyClock(ClockReport, u64),
+    /// An operator sets cluster time back.
+    SetBack(Box<SetBack>),
 }
 
 impl Op {
@@ -175,6 +179,7 @@ impl Op {
                 | Self::TakeBack(_)
                 | Self::Restart(_)
                 | Self::GiveBack(_)
+                | Self::SetBack(_)
         )
     }
 
@@ -672,7 +677,7 @@ pub enum PolicyOutcome {
     /// - A quota's time zone changes while a region has missed its previous change.
     /// - The policies lack something that [customers rely on](super::Pool::needed_by_customers).
     Refused,
-    /// The bucket was reset, or quotas have given back what they withheld, under this reset number.
+    /// The bucket was reset, or an operator has given back or set back, under this reset number.
     Reset(u64),
     NotReset(ResetRefusal),
     /// The customers' new [revision](crate::quota::customers::Book::revision), or why nothing changed.

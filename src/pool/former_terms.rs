@@ -3,7 +3,7 @@
 //! A row has its customer's present plan until both the window has ended and the customer has changed. Only
 //! then is the plan stored, so customers that never change cost nothing here.
 
-use super::usage::UsageRow;
+use super::usage::{Usage, UsageRow};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, CustomerId, Plan, SharedMap, Terms};
@@ -79,6 +79,20 @@ impl FormerTerms {
 
     pub(super) fn forget_row(&mut self, bucket: BucketId) {
         self.plans.remove_cow(&bucket);
+    }
+
+    /// Lets the rows whose windows run again at cluster time `now` follow their customers again.
+    pub(super) fn set_back(&mut self, now: Micros, usage: &Usage) {
+        self.since = self.since.map(|since| since.min(now));
+        let (plans, changes) = (self.plans.clone(), self.changes.clone());
+        for (bucket, _) in &plans {
+            if usage.row(*bucket).is_some_and(|row| now < row.period.window.end) {
+                self.forget_row(*bucket);
+            }
+        }
+        for (key, former) in changes.into_iter().filter(|(_, former)| now < former.until) {
+            self.changes.insert_cow(*key, Former { until: now, ..former.clone() });
+        }
     }
 
     pub(super) fn record(&mut self, customer: CustomerId, former: Former) {

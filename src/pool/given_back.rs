@@ -78,6 +78,15 @@ impl GivenBack {
         self.counted_since.get(&policy).is_none_or(|since| *since < start)
     }
 
+    /// A gift from after cluster time `now` precedes the losses until then, so it can be made again.
+    pub(super) fn set_back(&mut self, now: Micros) {
+        for gift in self.gifts.values_mut() {
+            gift.at = gift.at.min(now - Micros(1));
+            gift.reserves.iter_mut().for_each(|(_, until)| *until = now.min(*until));
+        }
+        self.counted_since.values_mut().for_each(|since| *since = now.min(*since));
+    }
+
     /// Drops what concerns no running window.
     pub(super) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros, feature_level: u32) {
         let runs = |id: u32, at: Micros| {

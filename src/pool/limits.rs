@@ -239,6 +239,12 @@ impl Limits {
         })
     }
 
+    /// Whether a customer has windows of its own.
+    #[must_use]
+    pub fn has_anchors(&self) -> bool {
+        self.customers.has_anchors()
+    }
+
     /// How the sized policies divide their limits, by policy id.
     #[must_use]
     pub fn layouts(&self) -> &BTreeMap<u32, Layouts> {
@@ -293,6 +299,14 @@ impl Limits {
         self.schedules.drop_ended(&self.policies, now, cluster.furthest_time());
         self.start_schedules(cluster);
         self.schedules.decide(&self.policies, &self.late_regions, cluster);
+    }
+
+    /// Moves what was to happen after cluster time `now` to that time.
+    pub(super) fn set_back(&mut self, now: Micros) {
+        self.schedules.set_back(now);
+        self.late_regions.set_back(now);
+        self.given_back.set_back(now);
+        self.customers.set_back(now);
     }
 
     /// Makes a quota's running windows whole.

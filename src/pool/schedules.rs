@@ -172,6 +172,11 @@ impl Schedules {
         });
     }
 
+    /// See [`Schedule::set_back`].
+    pub(super) fn set_back(&mut self, now: Micros) {
+        self.quotas.values_mut().flatten().for_each(|known| known.schedule.set_back(now));
+    }
+
     /// See [`Schedule::give_back`].
     pub(super) fn give_back(&mut self, id: u32, now: Micros) {
         let in_force = self.quotas.get_mut(&id).into_iter().flatten().filter(|known| known.dormant.is_none());

@@ -24,6 +24,7 @@ mod restarts;
 mod restore;
 mod rules;
 mod schedules;
+pub(crate) mod set_backs;
 mod slots;
 pub(crate) mod standing;
 pub(crate) mod staying;

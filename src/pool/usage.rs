@@ -3,6 +3,8 @@
 //! A row has one total for each dataset that has counted in it. A region that loses its data thus keeps what
 //! it had reported, and counts on from 0. A window is *final* once every region has reported it completely.
 
+mod set_back;
+
 use super::entry::{RegionId, UsageCount, UsageReport};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
@@ -388,15 +390,21 @@ impl Usage {
         self.revision = self.revision.saturating_add(1);
     }
 
-    /// Makes final what all `regions` have reported completely, and drops what has expired at cluster time
-    /// `now`. Returns the buckets whose rows it has removed.
-    pub(super) fn tidy(&mut self, regions: impl Iterator<Item = RegionId>, now: Micros) -> Vec<BucketId> {
+    /// Makes final what all `regions` have reported completely at cluster time `now`, and drops what has
+    /// expired at the time that is `certain`. Returns the buckets whose rows it has removed.
+    pub(super) fn tidy(
+        &mut self,
+        regions: impl Iterator<Item = RegionId>,
+        now: Micros,
+        certain: Micros,
+    ) -> Vec<BucketId> {
         if self.reporters.is_empty() {
             return Vec::new();
         }
         let complete = regions.map(|region| self.reporter(region).complete_until).min().unwrap_or_default();
         self.final_until = self.final_until.max(complete.min(now));
-        let expired = self.expiring.into_iter().take_while(|((until, _), ())| *until <= now).take(SWEEP_STEP);
+        let expired =
+            self.expiring.into_iter().take_while(|((until, _), ())| *until <= certain).take(SWEEP_STEP);
         let is_final =
             |number: &u64| self.periods.get(number).is_some_and(|p| p.of.window.end <= self.final_until);
         for number in expired.map(|((_, number), ())| *number).filter(is_final).collect::<Vec<_>>() {

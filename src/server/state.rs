@@ -5,6 +5,7 @@
 //! version.
 
 mod bucket;
+mod clock;
 mod cluster;
 mod customers;
 mod fail_open;
@@ -17,6 +18,7 @@ mod withheld;
 pub use bucket::{
     BucketRegion, BucketReset, BucketState, BucketView, LeaseState, LeasedState, LedgerState, WindowState,
 };
+pub use clock::{ClockState, TimeSetBack, offset_text, span_text};
 pub use cluster::{
     Degradation, Event, HistoriesState, HistoryState, HotBucket, HotRegion, LawfulDenials, OwnLimit,
     PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RegionView,

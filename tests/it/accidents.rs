@@ -1,5 +1,6 @@
 //! What one person does wrong with one region: each is refused, or leaves the invoice exact or marked.
 
+mod clock;
 pub mod fixture;
 mod folders;
 mod restores;

@@ -236,7 +236,8 @@ async fn a_wrong_clock_starts_no_new_window() {
     let mut set = plan("{ quota: 60, per: 10m }", "mode: strict, reserve: 50%");
     // A daemon that starts with its clock ahead would take this window for ended, and forgo its reserve.
     set.clocks = Some([(0, 0), (-7_200, -7_200), (0, 7_200)]);
-    let cluster = Cluster::start(set).await;
+    // Without a hold, only the majority keeps a step from the windows.
+    let cluster = Cluster::start_with(set, "clock_hold: 0s\n").await;
     let history = History::default();
     let ask = LoadSpec::new("all", "api", &[("tenant", "7")]);
     let length = WINDOW * 1_000;

@@ -39,7 +39,7 @@ async fn days_turn_at_local_midnight_and_a_new_zone_gives_no_second_quota() {
     let offset_s = |before_s: i64| midnight_s - before_s - Timestamp::now().as_second();
     let clocks = Some([(offset_s(600), 0); 3]);
     let plan = Plan { policies: POLICIES.into(), clocks, env: Plan::patient(), ..Plan::default() };
-    let cluster = Cluster::start(plan).await;
+    let cluster = Cluster::start_with(plan, "clock_hold: 0s\n").await;
     let (apis, admin) = (cluster.apis(), cluster.daemons[0].admin());
     assert_eq!(exhaust(&apis, "pooled").await, (30, 0));
     assert_eq!(exhaust(&apis, "moved").await, (30, 0));

@@ -41,9 +41,11 @@ impl Daemon {
 }
 
 /// A core without policies. A replica has no `log`.
-pub fn new_core(region: &RegionName, log: Option<&AnyLog>) -> Arc<Core> {
+pub fn new_core(machine: &Machine, region: &RegionName, log: Option<&AnyLog>) -> Arc<Core> {
     let pool = log.map_or(PoolAccess::ThroughMember, |log| PoolAccess::Local(log.local_pool()));
-    Wiring::with_defaults(region).core(Arc::new(Metrics::new(region)), pool)
+    let core = Wiring::with_defaults(region).core(Arc::new(Metrics::new(region)), pool);
+    core.time().use_clock(Arc::clone(&machine.steady_clock()));
+    core
 }
 
 /// The lease loop of a member or a standby, and the settings of the host beside it.

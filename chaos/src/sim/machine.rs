@@ -2,7 +2,7 @@
 
 use super::lock::lock;
 use super::rng::SimRng;
-use quorate::clock::{ClockReading, simulate};
+use quorate::clock::{ClockReading, SteadyClock, simulate};
 use quorate::quota::amount::{MICROS_PER_SECOND, Micros};
 use std::future::Future;
 use std::pin::Pin;
@@ -91,6 +91,8 @@ pub struct Clocks {
 pub struct Machine {
     time: TrueTime,
     clocks: Mutex<Clocks>,
+    /// It outlasts a crash, as its file does. By default it holds no step, so that faults move cluster time.
+    steady: Mutex<Arc<SteadyClock>>,
     paused: Mutex<Pause>,
     /// Counts crashes. Tasks of an earlier incarnation stop running.
     incarnation: AtomicU64,
@@ -108,6 +110,7 @@ impl Machine {
         Arc::new(Self {
             time,
             clocks: Mutex::new(clocks),
+            steady: Mutex::default(),
             paused: Mutex::default(),
             incarnation: AtomicU64::new(0),
         })
@@ -115,6 +118,10 @@ impl Machine {
 
     pub fn clocks(&self) -> MutexGuard<'_, Clocks> {
         lock(&self.clocks)
+    }
+
+    pub fn steady_clock(&self) -> MutexGuard<'_, Arc<SteadyClock>> {
+        lock(&self.steady)
     }
 
     /// Suspends all tasks for `time`. Messages that arrive meanwhile are handled afterwards.

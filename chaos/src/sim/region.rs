@@ -116,7 +116,7 @@ impl Region {
 
     fn build(&self, log: AnyLog) -> (Daemon, watch::Sender<bool>) {
         let store = SimStore::new(Arc::clone(&self.route), Some(self.store.disk.read()));
-        let core = new_core(&self.name, Some(&log));
+        let core = new_core(&self.machine, &self.name, Some(&log));
         let daemon = Daemon::new(&self.machine, &core, &store, None);
         let (lease_loop, config) = new_lease_loop(&self.name, &log, &store, &core);
         let (stop, stopping) = watch::channel(false);
@@ -386,7 +386,7 @@ impl Region {
         self.daemon().map_or(0, |daemon| daemon.core.metrics().lease_requests.get())
     }
 
-    fn daemon(&self) -> Option<Daemon> {
+    pub(super) fn daemon(&self) -> Option<Daemon> {
         self.lock().as_ref().map(|(daemon, _)| daemon.clone())
     }
 

@@ -33,7 +33,7 @@ impl Replica {
 
     fn build(&self, region: &RegionName) -> Daemon {
         let store = SimStore::new(Arc::clone(&self.route), None);
-        let core = new_core(region, None);
+        let core = new_core(&self.machine, region, None);
         let id = self.number << 32 | self.machine.incarnation();
         let follower = Follower::new(store.clone(), Arc::clone(&core), Identity { id, name: id.to_string() });
         let daemon = Daemon::new(&self.machine, &core, &store, Some(follower.store(store.clone())));

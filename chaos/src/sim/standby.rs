@@ -82,7 +82,8 @@ impl Standby {
         self.takeovers.fetch_add(1, Ordering::Relaxed);
         self.is_in_charge.store(true, Ordering::Relaxed);
         self.is_on_offer.store(on_offer, Ordering::Relaxed);
-        let (store, core) = (SimStore::new(Arc::clone(&self.route), None), new_core(region, Some(log)));
+        let (store, core) =
+            (SimStore::new(Arc::clone(&self.route), None), new_core(&self.machine, region, Some(log)));
         let (lease_loop, config) = new_lease_loop(region, log, &store, &core);
         let lease_loop = lease_loop.standing_in_for(node, id, on_offer);
         let host = Host::new(store.clone(), core, None, StandbyHistory, config);

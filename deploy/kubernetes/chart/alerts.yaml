@@ -241,6 +241,22 @@ groups:
           summary: "{{ $labels.job }} denies requests within the limit after a restore"
           description: The restore waits for a region, or quotas wait for `quorate withheld give-back`.
           runbook_url: docs/runbooks.md#quoraterestoredenies
+      - alert: QuorateTimeAhead
+        expr: max by (job) (quorate_degraded{cause="clock"}) == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "the cluster time of {{ $labels.job }} is far ahead of most wall clocks"
+          description: Usage goes to the wrong windows. If the clocks are right, run `quorate clock set-back`.
+          runbook_url: docs/runbooks.md#quoratetimeahead
+      - alert: QuorateClockOff
+        expr: max by (job, region) (abs(quorate_clock_offset_seconds)) > 60
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "the wall clock of {{ $labels.region }} is {{ $value | humanizeDuration }} from cluster time"
+          description: If most clocks stay ahead for `clock_hold`, windows follow them.
+          runbook_url: docs/runbooks.md#quorateclockoff
       - alert: QuorateWithholds
         expr: max by (job, policy) (quorate_withheld_ratio) >= 0.01
         for: 5m

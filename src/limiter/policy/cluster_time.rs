@@ -1,9 +1,10 @@
 //! The region's view of cluster time, which decides the quota window of a request.
 //!
 //! Cluster time ([`Cluster::time`](crate::pool::Cluster::time)) arrives through the log, one
-//! network trip late. The wall clock is more precise but may be wrong. The region therefore uses its wall
-//! clock, clamped to within half a second of cluster time, and never goes back. A partitioned region
-//! extrapolates the last cluster time with its monotonic clock.
+//! network trip late. The wall clock is more precise but may be wrong. The region therefore uses its
+//! [`SteadyClock`], clamped to within half a second of cluster time. A partitioned region extrapolates the
+//! last cluster time with its monotonic clock. The region goes back only with an operator's *set-back*, and
+//! then forgets all earlier anchors.
 //!
 //! # Absent buckets
 //!
@@ -22,15 +23,17 @@
 //! the anchors that it finds published. A member also keeps the time that it has reached on its disk, for a
 //! successor whose wall clock has been set back, and its anchors, for one that starts without a quorum.
 
-use crate::clock;
+mod stored;
+
+use crate::clock::{self, SteadyClock};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::{StoreWindow, WindowStart};
-use crate::quota::calendar::Window;
+use crate::quota::calendar::{FAR_OFF, Window};
 use crate::quota::limit::Period;
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// How far the region's time may differ from cluster time.
 const SLACK: Micros = Micros::millis(500);
@@ -68,11 +71,18 @@ pub struct ClusterTime {
     published: ArcSwapOption<Agreed>,
     /// Whether `agreed` is current.
     is_known: AtomicBool,
-    last: AtomicI64,
+    /// The latest result of [`Self::now`]. Set-backs alternate between the two, so that a request in flight
+    /// cannot bring the former time back.
+    last: [AtomicI64; 2],
     /// The latest time under any anchor that was replaced, or that replicas may use.
     reached: AtomicI64,
     /// The last [`Self::horizon`] of an earlier daemon, or zero.
     inherited: AtomicI64,
+    /// All times here are from after this many set-backs.
+    set_backs: AtomicU64,
+    /// Held during a set-back, and while another task adds times that depend on `set_backs`.
+    setting_back: Mutex<()>,
+    steady: ArcSwap<SteadyClock>,
 }
 
 /// Ties cluster time to the daemon's monotonic clock.
@@ -121,10 +131,13 @@ pub struct CurrentWindow {
 
 /// The current anchor, and the earlier ones that still matter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(from = "stored::Stored", into = "stored::Stored")]
 pub struct Agreed {
     anchor: Anchor,
     /// The anchors that were further ahead than `anchor`, oldest first.
     former: Vec<FormerAnchor>,
+    /// How often cluster time had been set back.
+    set_backs: u64,
 }
 
 /// An earlier anchor that was ahead of the current one.
@@ -149,13 +162,14 @@ impl Agreed {
         };
         let (ahead, reached) = (before.max(saved) - anchor.mono, saved.max(anchor.wall + STARTUP_SETTLING));
         let former = FormerAnchor { ahead, reached };
-        Self { anchor, former: vec![former] }
+        Self { anchor, former: vec![former], set_backs: 0 }
     }
 
     /// The same anchors, tied to a clock that is `ahead` of their own.
     fn on_clock(&self, ahead: Micros) -> Self {
         let former = self.former.iter().map(|former| FormerAnchor { ahead: former.ahead - ahead, ..*former });
-        Self { anchor: Anchor { mono: self.anchor.mono + ahead, ..self.anchor }, former: former.collect() }
+        let anchor = Anchor { mono: self.anchor.mono + ahead, ..self.anchor };
+        Self { anchor, former: former.collect(), set_backs: self.set_backs }
     }
 
     fn advance(&self, anchor: Anchor) -> Self {
@@ -165,7 +179,7 @@ impl Agreed {
         former.retain(|old| old.ahead > replaced.ahead || old.reached > replaced.reached);
         former.push(replaced);
         former.retain(|old| old.ahead > anchor.ahead());
-        Self::bounded(anchor, former)
+        self.bounded(anchor, former)
     }
 
     /// Adds the anchors of `other` to the history. It was in use until monotonic time `now`.
@@ -182,10 +196,10 @@ impl Agreed {
             }
         }
         former.sort_by_key(|old| old.reached);
-        Self::bounded(self.anchor, former)
+        self.bounded(self.anchor, former)
     }
 
-    fn bounded(anchor: Anchor, mut former: Vec<FormerAnchor>) -> Self {
+    fn bounded(&self, anchor: Anchor, mut former: Vec<FormerAnchor>) -> Self {
         while former.len() > FORMER_MAX {
             // The oldest two affect only long windows.
             let oldest = former.remove(0);
@@ -194,7 +208,7 @@ impl Agreed {
                 next.reached = next.reached.max(oldest.reached);
             }
         }
-        Self { anchor, former }
+        Self { anchor, former, set_backs: self.set_backs }
     }
 
     /// The window as a store must know it at monotonic time `now`.
@@ -222,6 +236,50 @@ impl ClusterTime {
         self.is_known.store(anchor.is_some(), Ordering::Release);
     }
 
+    /// Sets an anchor from after this many set-backs.
+    pub fn set_anchor_after(&self, set_backs: u64, anchor: Anchor) {
+        if set_backs == self.set_backs() {
+            return self.set_anchor(Some(anchor));
+        }
+        let own = if self.agreed.load().is_some() { anchor.unpaused } else { self.steady.load().read_own() };
+        self.set_back(Agreed { set_backs, ..Agreed::first(anchor, own, Micros::ZERO) });
+    }
+
+    fn set_back(&self, agreed: Agreed) {
+        let (_lock, set_backs) = (self.lock_set_backs(), agreed.set_backs);
+        self.published.store(None);
+        self.agreed.store(Some(Arc::new(agreed)));
+        for time in [self.last(set_backs), &self.reached, &self.inherited] {
+            time.store(0, Ordering::Relaxed);
+        }
+        self.set_backs.store(set_backs, Ordering::Release);
+        self.is_known.store(true, Ordering::Release);
+    }
+
+    /// How often cluster time had been set back at the last anchor.
+    #[must_use]
+    pub fn set_backs(&self) -> u64 {
+        self.set_backs.load(Ordering::Acquire)
+    }
+
+    fn lock_set_backs(&self) -> MutexGuard<'_, ()> {
+        self.setting_back.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn last(&self, set_backs: u64) -> &AtomicI64 {
+        &self.last[usize::from(set_backs.is_multiple_of(2))]
+    }
+
+    /// Replaces the plain wall clock.
+    pub fn use_clock(&self, steady: Arc<SteadyClock>) {
+        self.steady.store(steady);
+    }
+
+    #[must_use]
+    pub fn steady_clock(&self) -> Arc<SteadyClock> {
+        self.steady.load_full()
+    }
+
     /// The anchors for a replica, tied to a clock that is `ahead` of this daemon's.
     #[must_use]
     pub fn export(&self, ahead: Micros) -> Option<Agreed> {
@@ -230,7 +288,13 @@ impl ClusterTime {
 
     /// Adopts the result of the member's [`Self::export`].
     pub fn import(&self, agreed: &Agreed, ahead: Micros) {
-        let new = agreed.on_clock(Micros::ZERO - ahead);
+        let (new, steady) = (agreed.on_clock(Micros::ZERO - ahead), self.steady_clock());
+        steady.note_set_backs(new.set_backs);
+        let mono = clock::now();
+        steady.watch(mono, clock::wall(), Some(new.anchor.at(mono)));
+        if new.set_backs != self.set_backs() {
+            return self.set_back(new);
+        }
         let merged = self.agreed.load().as_deref().map(|old| new.remembering(old, clock::now()));
         self.agreed.store(Some(Arc::new(merged.unwrap_or(new))));
         self.is_known.store(true, Ordering::Release);
@@ -238,6 +302,8 @@ impl ClusterTime {
 
     /// Tells a member which export its replicas use, whichever daemon published it.
     pub fn set_published(&self, agreed: Option<&Agreed>, ahead: Micros) {
+        let _lock = self.lock_set_backs();
+        let agreed = agreed.filter(|agreed| agreed.set_backs == self.set_backs());
         let new = agreed.map(|agreed| Arc::new(agreed.on_clock(Micros::ZERO - ahead)));
         for used in [self.published.swap(new.clone()), new].into_iter().flatten() {
             self.note_reached(used.anchor.at(clock::now()));
@@ -271,14 +337,17 @@ impl ClusterTime {
         self.note_reached(horizon);
     }
 
+    /// Call this with [`Self::inherit`], if that daemon has saved its anchors too.
+    pub fn inherit_set_backs(&self, saved: &Agreed) {
+        self.set_backs.store(saved.set_backs, Ordering::Release);
+    }
+
     /// Goes on from the last [`Self::export`] of the region's previous daemon, as that would have in a
     /// partition. Does nothing once this daemon has had an anchor.
     pub fn resume(&self, saved: &Agreed, ahead: Micros) {
         let (saved, mono) = (saved.on_clock(Micros::ZERO - ahead), clock::now());
         let anchor = Anchor { wall: saved.anchor.at(mono), unpaused: saved.anchor.ahead() + mono, mono };
-        let own = clock::wall();
-        let first = Agreed::first(anchor, own, Micros(self.inherited.load(Ordering::Relaxed)));
-        let mut resumed = first.remembering(&saved, mono);
+        let mut resumed = self.first(anchor, self.steady.load().read_own()).remembering(&saved, mono);
         if let Some(used) = self.published.load().as_deref() {
             resumed = resumed.remembering(used, mono);
         }
@@ -288,8 +357,13 @@ impl ClusterTime {
         }
     }
 
+    fn first(&self, anchor: Anchor, own: Micros) -> Agreed {
+        let saved = Micros(self.inherited.load(Ordering::Relaxed));
+        Agreed { set_backs: self.set_backs(), ..Agreed::first(anchor, own, saved) }
+    }
+
     fn update(&self, new: Anchor) {
-        let own = clock::wall() - (clock::now() - new.mono);
+        let own = self.steady.load().read_own() - (clock::now() - new.mono);
         match self.agreed.load().as_deref() {
             Some(old) => self.note_reached(old.anchor.at(new.mono)),
             None if new.is_ahead_of(own) => self.note_reached(new.wall + PRESUMED_LOSS),
@@ -299,7 +373,7 @@ impl ClusterTime {
             let agreed = match old {
                 Some(old) if old.anchor.is_near(&new) => return Some(Arc::clone(old)),
                 Some(old) => old.advance(new),
-                None => Agreed::first(new, own, Micros(self.inherited.load(Ordering::Relaxed))),
+                None => self.first(new, own),
             };
             let merged = self.published.load().as_deref().map(|used| agreed.remembering(used, new.mono));
             Some(Arc::new(merged.unwrap_or(agreed)))
@@ -314,9 +388,18 @@ impl ClusterTime {
     /// Microseconds since the Unix epoch, or `None` while cluster time is unknown.
     #[must_use]
     pub fn now(&self) -> Option<Micros> {
-        let extrapolated = self.agreed(|agreed| agreed.anchor.at(clock::now()))?;
-        let now = clock::wall().max(extrapolated - SLACK).min(extrapolated + SLACK);
-        Some(Micros(self.last.fetch_max(now.0, Ordering::Relaxed)).max(now))
+        let (last, mono) = (self.last(self.set_backs()), clock::now());
+        let extrapolated = self.agreed(|agreed| agreed.anchor.at(mono))?;
+        let now =
+            self.steady.load().at(mono, clock::wall()).max(extrapolated - SLACK).min(extrapolated + SLACK);
+        Some(Micros(last.fetch_max(now.0, Ordering::Relaxed)).max(now))
+    }
+
+    /// Whether a window that the region has entered is over, or lies ahead again after a set-back.
+    #[must_use]
+    pub fn has_left(&self, window: Window) -> bool {
+        self.now()
+            .is_some_and(|now| window.end <= now || self.set_backs() > 0 && now + FAR_OFF < window.start)
     }
 
     /// The window as a store must know it.
@@ -407,6 +490,29 @@ mod tests {
         );
         time.set_anchor(None);
         assert_eq!(time.now(), None);
+    }
+
+    #[test]
+    fn a_set_back_forgets_the_future_also_of_replicas() {
+        let (own, hour) = (clock::wall(), Micros::seconds(3_600));
+        let sent = |time: &ClusterTime| {
+            postcard::from_bytes::<Agreed>(&postcard::to_stdvec(&time.export(Micros::ZERO).unwrap()).unwrap())
+                .unwrap()
+        };
+        let [member, replica] = [(); 2].map(|()| ClusterTime::default());
+        member.set_anchor(at(own + hour));
+        let future = sent(&member);
+        replica.import(&future, Micros::ZERO);
+        let entered =
+            [&member, &replica].map(|time| Period::Length { seconds: 60 }.window_at(time.now().unwrap()));
+        member.set_anchor_after(1, at(own).unwrap());
+        member.set_published(Some(&future), Micros::ZERO);
+        replica.import(&sent(&member), Micros::ZERO);
+        for (time, entered) in [&member, &replica].into_iter().zip(entered) {
+            assert!(time.now().unwrap().max(time.reached()) < own + PRESUMED_LOSS && time.has_left(entered));
+            let running = current_window(time, Period::Length { seconds: 60 }).unwrap();
+            assert_ne!(running.for_store.start, WindowStart::LongAgo);
+        }
     }
 
     #[test]

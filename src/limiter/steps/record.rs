@@ -29,7 +29,11 @@ pub fn verdict(
         }
         if !limit.allowed && !verdict.allowed && !reported && line.policy.policy.plans.is_some() {
             let cause = (CustomerId::in_bucket(line.name), line.policy.id, limit.reason);
-            core.denial_log().count(cause, &active.customers.book, Minute::now());
+            core.denial_log().count(
+                cause,
+                &active.customers.book,
+                Minute::at(core.time().steady_clock().read()),
+            );
         }
         if line.is_override() {
             continue;

@@ -1,5 +1,6 @@
 //! Says why a region's copy of the usage may lack the latest requests.
 
+use crate::node::clocks::WallClocks;
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 
@@ -21,6 +22,9 @@ pub(super) fn reasons(daemon: &MemberDaemon) -> Vec<String> {
     }
     if daemon.store().health().down.is_some() {
         why.push(format!("`{region}` cannot use its Redis, so what it admits is counted later"));
+    }
+    if WallClocks::read(daemon).lead().is_some() {
+        why.push("cluster time is ahead of the wall clocks, so rows may have become final early".into());
     }
     why
 }

@@ -6,7 +6,7 @@ use super::customers::time_text;
 use crate::config::error::{did_you_mean, excerpt};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::parse_bucket_id;
-use crate::pool::{FormerTerms, Loss, Usage, UsageRow};
+use crate::pool::{FormerTerms, Loss, SetBacks, Usage, UsageRow};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, CustomerId};
@@ -48,6 +48,7 @@ impl Threshold {
 pub(super) struct Selection {
     usage: Usage,
     former_terms: FormerTerms,
+    set_backs: SetBacks,
     book: Book,
     /// The selected policies in force, by name. Rows outlive their policy.
     policies: BTreeMap<Arc<str>, Arc<Policy>>,
@@ -64,14 +65,18 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn new(daemon: &MemberDaemon, query: UsageQuery) -> Result<Self, ApplyError> {
-        let (usage, former_terms, book, mut policies) = {
+        let ((usage, former_terms, book), set_backs, mut policies) = {
             let pool = daemon.raft().pool();
             let pool = pool.read();
             let policies: BTreeMap<_, _> = pool
                 .policies()
                 .map(|view| (Arc::clone(&view.policy.name), Arc::clone(view.policy)))
                 .collect();
-            (pool.usage().clone(), pool.former_terms().clone(), pool.customers().clone(), policies)
+            (
+                (pool.usage().clone(), pool.former_terms().clone(), pool.customers().clone()),
+                pool.set_backs().clone(),
+                policies,
+            )
         };
         let counted = usage.policies();
         if let Some(name) = query.policy.as_deref().filter(|name| !counted.contains(name)) {
@@ -97,6 +102,7 @@ impl Selection {
         let mut selection = Self {
             usage,
             former_terms,
+            set_backs,
             book,
             policies,
             query,
@@ -261,6 +267,8 @@ impl Selection {
     fn state(&self, row: &UsageRow<'_>) -> UsageState {
         let (name, window) = (&row.period.policy, row.period.window);
         let time = |time| (window != Period::Never.window_at(window.start)).then(|| time_text(time));
+        let mut lost = BTreeSet::from_iter(self.usage.lost_in(window));
+        lost.extend(self.set_backs.concerning(window).flat_map(|wrong| wrong.regions.iter().cloned()));
         UsageState {
             policy: name.to_string(),
             values: row.values.entries().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
@@ -270,7 +278,8 @@ impl Selection {
             used: row.used.max(0),
             limit: self.limit(row),
             is_final: row.is_final,
-            lost: self.usage.lost_in(window).iter().map(ToString::to_string).collect(),
+            lost: lost.iter().map(ToString::to_string).collect(),
+            wrong_clock: self.set_backs.concerning(window).next().is_some(),
             incomplete: row.is_incomplete,
             plan: self.former_terms.plan_of(row, &self.book, self.now).as_deref().map(str::to_owned),
         }

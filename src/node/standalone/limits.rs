@@ -1,11 +1,10 @@
-//! Gives a standalone daemon's limiter its policies and its time, as the lease loop does for a member.
+//! Gives a standalone daemon's limiter its policies, as the lease loop does for a member.
 
-use crate::clock;
+use super::time::RedisTime;
 use crate::config::{Config, GatewaySource, Unmatched};
 use crate::gateway::{Followed, Follower};
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
-use crate::limiter::cluster_time::Anchor;
 use crate::limiter::overrides::upgraded_at;
 use crate::quota::amount::Micros;
 use crate::quota::policy::{Mode, OnStoreFailure, Policy, share_counts};
@@ -53,7 +52,7 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
     // A folder is there when a pod starts, and its path does not identify a gateway.
     let saves = gateway.sources.iter().all(|source| matches!(source, GatewaySource::Xds(_)));
     let (mut followed, mut save_at) = (Followed::default(), Instant::now());
-    let (mut note, mut in_use) = (None, None);
+    let (mut note, mut in_use, mut time) = (None, None, None);
     loop {
         let mut has_changed = false;
         if let Some(next) = follower.poll(None) {
@@ -65,9 +64,8 @@ pub(super) async fn follow(config: Config, core: Arc<Core>, store: AnyStore) {
         if store.session().borrow().session().is_none() {
             save_at = Instant::now();
         } else {
-            // All daemons take the time from their Redis, so that they agree on the windows.
-            let wall = store.now();
-            core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
+            time.get_or_insert_with(|| RedisTime::new(config.clock_hold, store.now()))
+                .follow(&core, store.now());
             if save_at <= Instant::now() {
                 save_at = Instant::now() + SAVE_RETRY;
                 if let Ok(current) = save(&store, &followed, saves).await {

@@ -1,5 +1,6 @@
 //! This region's own status, as its peers and operators see it.
 
+use crate::node::clocks;
 use crate::node::member::MemberDaemon;
 use crate::node::standby::StandbyStore;
 use crate::replicas::KnownReplica;
@@ -18,13 +19,19 @@ pub fn report_region(daemon: &MemberDaemon) -> RegionReport {
         voter.region == daemon.config().region
             || status.peers.iter().any(|peer| peer.region == voter.region && peer.reachable)
     });
+    let clock = clocks::own(daemon);
     RegionReport {
         version: env!("CARGO_PKG_VERSION").into(),
         uptime_ms: daemon.parts().uptime_ms(),
         not_ready: daemon.not_ready(),
         degraded: daemon.parts().degraded(),
-        warnings: [daemon.parts().credentials().expiries().warnings(), super::unmatched::warnings(daemon)]
-            .concat(),
+        warnings: [
+            daemon.parts().credentials().expiries().warnings(),
+            super::unmatched::warnings(daemon),
+            Vec::from_iter(clocks::warning(clock)),
+        ]
+        .concat(),
+        clock,
         quorum: !status.suspended && reached.count() > voters.len() / 2,
         leader: status.leader.as_deref().map(str::to_owned),
         term: status.term,

@@ -198,7 +198,8 @@ impl Pool {
 
     pub(super) fn tidy_usage(&mut self) {
         if let Some(now) = self.cluster.now() {
-            for bucket in self.usage.tidy(self.cluster.holders().map(|member| member.id), now) {
+            let certain = self.set_backs.certain(now, self.cluster.raft_time);
+            for bucket in self.usage.tidy(self.cluster.holders().map(|member| member.id), now, certain) {
                 self.former_terms.forget_row(bucket);
             }
         }

@@ -1,5 +1,5 @@
-//! The operations by which a region tells what its store has lost, lets a standby continue, and gives back
-//! what quotas withhold.
+//! The operations by which a region tells what its store has lost, lets a standby continue, gives back what
+//! quotas withhold, and sets cluster time back.
 
 use super::{ChangeNote, Join, RegionId};
 use crate::quota::amount::Micros;
@@ -59,4 +59,13 @@ pub struct Recounted {
     pub region: RegionId,
     /// False if the store has refused the search.
     pub is_whole: bool,
+}
+
+/// Sets cluster time back, after a majority of the wall clocks was ahead.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetBack {
+    pub by: Micros,
+    /// The earlier set-backs that the proposer knows of. After another, nothing changes.
+    pub set_backs: u64,
+    pub note: ChangeNote,
 }

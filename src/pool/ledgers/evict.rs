@@ -11,6 +11,7 @@ use crate::pool::policies::slot::KEEPS_UNSPENT;
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Level, Micros, Tokens};
 use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
 
 /// From this feature level on, the scan of a large pool also advances with time. Operations alone do not keep
 /// up with a stream of new buckets, and would free nothing after it.
@@ -85,6 +86,14 @@ impl Ledgers {
             self.lost.forget(&id);
             limits.corrections.forget(&id);
         }
+    }
+
+    /// Call this when cluster time is set back to `now`, having `reached` a later time. Drops the ledgers of
+    /// the windows whose buckets the stores will have dropped before they begin again.
+    pub(in crate::pool) fn drop_future(&mut self, limits: &mut Limits, now: Micros, reached: Micros) {
+        let is_gone = |window: Window| (window.end - reached).or_zero() < window.start - now;
+        let gone = self.windows.iter().filter(|(_, open)| is_gone(open.window)).map(|(bucket, _)| *bucket);
+        self.remove(limits, gone.collect());
     }
 
     /// Drops the ledgers of these policies, whose ids are sorted.

@@ -71,6 +71,15 @@ impl Customer {
         Some(Self { bridges, ..next })
     }
 
+    /// The customer without the bridges that begin after cluster time `now`, and would so leave it no running
+    /// window. `None` if it has none.
+    #[must_use]
+    pub fn set_back(&self, now: Micros) -> Option<Self> {
+        let has_begun = |bridge: &&Bridge| bridge.windows.first().is_some_and(|first| first.start <= now);
+        let bridges: Vec<Bridge> = self.bridges.iter().filter(has_begun).cloned().collect();
+        (bridges.len() < self.bridges.len()).then(|| Self { bridges, ..self.clone() })
+    }
+
     /// Until when a change of anchor shapes its windows, if one does.
     #[must_use]
     pub fn bridged_until(&self) -> Option<Micros> {

@@ -235,6 +235,15 @@ impl Schedule {
         self.earlier.retain(|(before, _)| start < *before);
     }
 
+    /// Lets the windows that begin after cluster time `now` have the last layout. Running ones keep theirs.
+    pub fn set_back(&mut self, now: Micros) {
+        let until = now + Micros(1);
+        let ended = self.earlier.partition_point(|(before, _)| *before < until);
+        self.earlier.truncate(ended.saturating_add(1));
+        self.earlier.get_mut(ended).into_iter().for_each(|(before, _)| *before = until);
+        self.proposal.iter_mut().for_each(|proposal| proposal.not_before = proposal.not_before.min(until));
+    }
+
     /// Leaves nothing of any window before the next proposal begins.
     pub fn exhaust(&mut self) {
         self.withdraw();

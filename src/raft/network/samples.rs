@@ -116,6 +116,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-kept-ack", &propose(vec![Op::AckKept(ack)]));
     samples.check("propose-subscriptions", &propose(crate::pool::tests::customers::subscription_ops()));
     samples.check("propose-gaps", &propose(crate::pool::tests::customers::gap_ops()));
+    samples.check("propose-set-back", &propose(crate::pool::tests::set_backs::ops()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,

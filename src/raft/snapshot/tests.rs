@@ -244,8 +244,16 @@ fn format_11_begins_with_feature_level_7() {
 fn former_terms_match_their_sample() {
     let shop = crate::pool::tests::customers::shop_after_a_downgrade();
     let frozen = sample("pool-12.snapshot", || written(&shop, 16));
-    assert!(frozen.starts_with(MAGIC));
+    assert!(frozen.starts_with(MAGIC_12));
     assert_eq!((decode(&frozen).unwrap().1, written(&shop, 16)), (shop, frozen));
+}
+
+#[test]
+fn set_backs_match_their_sample() {
+    let pool = crate::pool::tests::set_backs::after_a_set_back();
+    let frozen = sample("pool-13.snapshot", || written(&pool, 17));
+    assert!(frozen.starts_with(MAGIC));
+    assert_eq!((decode(&frozen).unwrap().1, written(&pool, 17)), (pool, frozen));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::buckets::{Reset, Set};
 use super::customers::{Batch, PAGE_DEFAULT, PAGE_MAX};
 use super::fail_open::{BeginFailOpen, EndFailOpen};
-use super::recovery::GiveBack;
+use super::recovery::{GiveBack, SetBack};
 use super::regions::{NewRegion, SetUrl};
 use super::subscriptions::{Restart, TopUp};
 use crate::config::customers::Fields;
@@ -11,7 +11,7 @@ use crate::server::openapi::{Document, JSON, Operation};
 use crate::server::state::{
     AppliedPolicies, BucketReset, BucketView, CustomerActivity, CustomerMatches, CustomerPage, CustomerState,
     CustomersChanged, FailOpenState, GivenBack, PolicyHistory, PolicyVersion, Readiness, RegionStep,
-    RegionsState, State, ToppedUp, UpgradeStep, UsagePage, WithheldList,
+    RegionsState, State, TimeSetBack, ToppedUp, UpgradeStep, UsagePage, WithheldList,
 };
 use schemars::JsonSchema;
 use serde_json::{Value, json};
@@ -345,6 +345,9 @@ fn recovery(api: &mut Section<'_>) {
         .takes::<GiveBack>(json!({ "reason": "ticket 7" }))
         .answers::<GivenBack>(200, "Given back, or only listed in a dry run.")
         .fails(&[NO_POLICY]);
+    dry_run(api.change("POST /v1/clock/set-back", "setBackTime", "Set cluster time back to the wall clocks"))
+        .takes::<SetBack>(json!({ "reason": "ticket 7" }))
+        .answers::<TimeSetBack>(200, "Set back, only described in a dry run, or not far ahead.");
     api.read("GET /v1/fail-open", "showFailOpen", "List this region's orders to fail open")
         .answers::<FailOpenState>(200, "The orders.");
     api.change("POST /v1/fail-open", "failOpen", "Let this region decide alone while it is cut off")

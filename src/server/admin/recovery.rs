@@ -1,9 +1,9 @@
-//! `/v1/withheld` and `/v1/upgrade`: the two decisions that a cluster leaves to its operator.
+//! `/v1/withheld`, `/v1/clock` and `/v1/upgrade`: the decisions that a cluster leaves to its operator.
 
 use super::handler::{AdminState, checked_reason, flag, read, reason_schema, refusal, requester};
-use super::source::GiveBackRequest;
+use super::source::{GiveBackRequest, SetBackRequest};
 use crate::server::problem::Problem;
-use crate::server::state::{GivenBack, UpgradeStep, WithheldList};
+use crate::server::state::{GivenBack, TimeSetBack, UpgradeStep, WithheldList};
 use axum::Json;
 use axum::extract::{ConnectInfo, Query, State};
 use axum::http::HeaderMap;
@@ -17,6 +17,13 @@ use std::net::SocketAddr;
 pub(super) struct GiveBack {
     /// One quota in place of all.
     policy: Option<String>,
+    #[schemars(schema_with = "reason_schema")]
+    reason: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SetBack {
     #[schemars(schema_with = "reason_schema")]
     reason: String,
 }
@@ -37,6 +44,20 @@ pub(super) async fn give_back(
     let (reason, dry_run) = (checked_reason(&reason)?, flag(&query, "dry_run")?);
     let request = GiveBackRequest { policy, dry_run, by: requester(&admin.access, peer, &headers), reason };
     admin.source.give_back(request).await.map(Json).map_err(|error| refusal(&error))
+}
+
+pub(super) async fn set_back(
+    State(admin): State<AdminState>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Query(query): Query<Vec<(String, String)>>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<TimeSetBack>, Problem> {
+    admin.access.check(peer.ip(), &headers)?;
+    let SetBack { reason } = read(&body, r#"{"reason": "why"}"#)?;
+    let (reason, dry_run) = (checked_reason(&reason)?, flag(&query, "dry_run")?);
+    let request = SetBackRequest { dry_run, by: requester(&admin.access, peer, &headers), reason };
+    admin.source.set_back(request).await.map(Json).map_err(|error| refusal(&error))
 }
 
 pub(super) async fn finish_upgrade(

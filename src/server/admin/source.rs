@@ -3,7 +3,7 @@
 use super::feed::Feed;
 use crate::server::state::{
     AppliedPolicies, BucketReset, BucketView, Degradation, GivenBack, PolicyHistory, PolicyVersion,
-    RegionStep, RegionsState, State as DaemonState, UpgradeStep, WithholdingState,
+    RegionStep, RegionsState, State as DaemonState, TimeSetBack, UpgradeStep, WithholdingState,
 };
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
@@ -107,6 +107,11 @@ pub trait AdminSource: Send + Sync + 'static {
 
     fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>>;
 
+    /// Sets cluster time back to that of most wall clocks.
+    fn set_back(&self, _: SetBackRequest) -> BoxFuture<'_, Result<TimeSetBack, ApplyError>> {
+        Box::pin(async { Err(ApplyError::Unavailable("this daemon has no cluster time".into())) })
+    }
+
     /// Ends the way back to the previous release, for the requester `by`. The client repeats the call until
     /// the step reports `done`.
     fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>>;
@@ -209,6 +214,16 @@ pub struct GiveBackRequest {
     /// `None` means all.
     pub policy: Option<String>,
     /// Says what it would give back, and changes nothing.
+    pub dry_run: bool,
+    /// The requester and the reason, for the audit trail.
+    pub by: String,
+    pub reason: String,
+}
+
+/// An operator's request to set cluster time back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetBackRequest {
+    /// Says what would happen, and changes nothing.
     pub dry_run: bool,
     /// The requester and the reason, for the audit trail.
     pub by: String,

@@ -143,6 +143,8 @@ function banners() {
     const order = region.said?.degraded?.find(({ cause }) => cause === "fail_open");
     if (order) banner(`fail-open-${name}`, "warn", "Fails open", `${name}: ${order.detail}`);
   }
+  const clock = state.degraded?.find(({ cause }) => cause === "clock");
+  if (clock) banner("clock", "bad", "Wrong time", sentence(clock.detail));
   if (state.withheld?.length > 0) {
     const shown = state.withheld.slice(0, 3);
     const more = state.withheld_count > shown.length ? ` ${f.count(state.withheld_count - shown.length)} more quotas do too.` : "";

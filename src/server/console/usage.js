@@ -9,7 +9,7 @@ import { Listing, choice, customerLink, exact, field, locked, policies, query, s
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
- * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number, final: boolean, lost: string[], incomplete: boolean, plan?: string | null }} Row
+ * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number, final: boolean, lost: string[], wrong_clock?: boolean, incomplete: boolean, plan?: string | null }} Row
  * @typedef {{ usage: Row[], next: string | null }} Page
  */
 
@@ -91,7 +91,7 @@ export function usageTable(rows) {
         "td",
         {},
         row.final ? badge("ok", "final") : badge("plain", "open"),
-        row.lost.length > 0 && badge("warn", `data was lost in ${row.lost.join(", ")}`),
+        row.lost.length > 0 && badge("warn", row.wrong_clock ? "the clock was wrong" : `data was lost in ${row.lost.join(", ")}`),
         row.incomplete && badge("bad", "other buckets are missing"),
       ),
     ),

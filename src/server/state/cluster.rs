@@ -89,6 +89,8 @@ pub struct RegionReport {
     pub replicas_ready: usize,
     /// Up to 64 of them, those that are not ready first.
     pub replicas: Vec<ReplicaView>,
+    /// Null while the region does not know cluster time.
+    pub clock: Option<super::ClockState>,
 }
 
 /// A replica, as its member last heard it.

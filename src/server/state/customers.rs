@@ -211,6 +211,10 @@ pub struct UsageState {
     pub is_final: bool,
     /// The regions with a gap in this window, so `used` may lack charges or refunds.
     pub lost: Vec<String>,
+    /// Cluster time was ahead, so `used` may lack usage or have that of another window. `lost` then names all
+    /// regions. Left out if false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub wrong_clock: bool,
     /// The table of usage was full, so other buckets of this window are missing.
     pub incomplete: bool,
     /// The customer's plan, or the one with which the window ended. Windows that ended under 0.4.0 have none.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// How much of its share the region opens beyond current demand.
 pub(super) const OPEN_AHEAD_PERCENT: i64 = 1;
 /// How long an account outlives its window.
-const RETENTION: Micros = Micros::seconds(600);
+pub(super) const RETENTION: Micros = Micros::seconds(600);
 
 /// The data that a store holds between two losses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 
 mod credit;
 mod for_replicas;
+mod set_back;
 
 use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, still_needed};
 use super::journal::{self, Journal, JournalRecord, Recovered};

@@ -136,6 +136,7 @@ pub struct Metrics {
     pub degraded: ReportedFamily<CauseLabel>,
     /// Free bytes on the disk under the data directory.
     pub data_dir_free: ReportedValue,
+    pub clock_offset: ReportedValue,
     pub upgrade_unfinished: Gauge,
     /// The part of each quota that is withheld, and until when.
     pub withheld: ReportedFamily<super::PolicyLabel>,
@@ -252,6 +253,7 @@ impl Metrics {
             buckets: add(r, BUCKETS, Gauge::default()),
             degraded: add(r, DEGRADED, ReportedFamily::gauges()),
             data_dir_free: add(r, DATA_DIR_FREE, ReportedValue::gauge()),
+            clock_offset: add(r, CLOCK_OFFSET, ReportedValue::gauge()),
             upgrade_unfinished: add(r, UPGRADE_UNFINISHED, Gauge::default()),
             withheld: add(r, WITHHELD, ReportedFamily::gauges()),
             withheld_until: add_seconds(r, WITHHELD_UNTIL, ReportedFamily::gauges()),

@@ -111,6 +111,7 @@ table! {
     READY: "quorate_ready", "1: ready";
     DEGRADED: "quorate_degraded", "1: the region is degraded by this cause";
     DATA_DIR_FREE: "quorate_data_dir_free_bytes", "Free space on the disk under data_dir";
+    CLOCK_OFFSET: "quorate_clock_offset_seconds", "How far a member's wall clock is ahead of cluster time";
     BUILD: "quorate_build_info", "The daemon's version; always 1";
     LOG_EVENTS: "quorate_log_events", "Warnings and errors of this process, by level, those left out of the log included";
     LOG_SUPPRESSED: "quorate_log_suppressed", "Log lines of this process that were left out because they repeat themselves";

@@ -6,9 +6,10 @@ use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve};
 use crate::quota::verdict::{LimitVerdict, Reason};
 use std::time::Duration;
 
-const REPORTED: [&str; 28] = [
+const REPORTED: [&str; 29] = [
     DEGRADED.name,
     DATA_DIR_FREE.name,
+    CLOCK_OFFSET.name,
     COMMITTED.name,
     FROZEN.name,
     BOUND.name,

@@ -31,7 +31,8 @@ pub fn offset(time: &str) -> i64 {
 
 pub async fn alone_at(time: &str, policies: &str) -> (Redis, Daemon) {
     let (redis, clock) = (Redis::start().await, Some(offset(time)));
-    let settings = Settings { clock, env: Plan::patient(), ..Settings::alone(&redis.url(), policies) };
+    let more = "clock_hold: 0s\n".to_owned();
+    let settings = Settings { clock, more, env: Plan::patient(), ..Settings::alone(&redis.url(), policies) };
     (redis, Daemon::start(settings).await)
 }
 

@@ -135,7 +135,8 @@ async fn a_subscriber_s_month_turns_on_its_day_and_then_becomes_final() {
         limit: { quota: 900, per: month }, usage: { keep: 40d }, mode: strict, wait: 5s }]";
     let offset = |time: &str| time.parse::<Timestamp>().unwrap().as_second() - Timestamp::now().as_second();
     let redis = Redis::start().await;
-    let (clock, more) = (Some(offset("2041-02-28T08:00Z")), "receipts: { ttl: 60s }\n".to_owned());
+    let (clock, more) =
+        (Some(offset("2041-02-28T08:00Z")), "receipts: { ttl: 60s }\nclock_hold: 0s\n".to_owned());
     let settings = Settings { clock, more, env: Plan::patient(), ..Settings::alone(&redis.url(), MONTHLY) };
     let mut daemon = Daemon::start(settings).await;
     let (apis, admin, bucket) = ([daemon.api()], daemon.admin(), ("p", "acme"));

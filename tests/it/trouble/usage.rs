@@ -30,7 +30,9 @@ async fn usage_that_waits_for_a_quorum_raises_a_ticket() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_count_for_a_window_that_a_wrong_clock_has_made_final_pages() {
     let redis = Redis::start().await;
-    let daemon = Daemon::start(Settings { clock: Some(0), ..Settings::alone(&redis.url(), COUNTED) }).await;
+    let more = "clock_hold: 0s\n".to_owned();
+    let daemon =
+        Daemon::start(Settings { clock: Some(0), more, ..Settings::alone(&redis.url(), COUNTED) }).await;
     let prometheus = Prometheus::start(std::slice::from_ref(&daemon)).await;
     let check = json!({ "domain": "d", "attributes": { "k": "7" }, "id": "a", "cost": 5 });
     let receipt = daemon.api().post("/v1/check", &check).await.expect("an answer").json()["receipt"].clone();

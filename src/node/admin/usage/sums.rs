@@ -85,6 +85,7 @@ fn add(sum: &mut UsageState, row: UsageState) {
     (sum.used, sum.limit) = (sum.used.saturating_add(row.used), sum.limit.saturating_add(row.limit));
     sum.is_final &= row.is_final;
     sum.incomplete |= row.incomplete;
+    sum.wrong_clock |= row.wrong_clock;
     sum.plan.take_if(|plan| Some(&*plan) != row.plan.as_ref());
     sum.lost.extend(row.lost);
     sum.lost.sort_unstable();

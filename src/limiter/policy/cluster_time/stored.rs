@@ -1,0 +1,28 @@
+//! Anchors in a member's folder and in its bulletin, in the layout that 0.5.0 reads.
+
+use super::{Agreed, Anchor, FormerAnchor};
+use crate::quota::amount::Micros;
+use serde::{Deserialize, Serialize};
+
+/// A last former anchor that is ahead by this has the count of set-backs. It concerns no window.
+const COUNT: Micros = Micros(i64::MIN);
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Stored(Anchor, Vec<FormerAnchor>);
+
+impl From<Agreed> for Stored {
+    fn from(Agreed { anchor, mut former, set_backs }: Agreed) -> Self {
+        former.extend(
+            (set_backs > 0)
+                .then_some(FormerAnchor { ahead: COUNT, reached: Micros(set_backs.cast_signed()) }),
+        );
+        Self(anchor, former)
+    }
+}
+
+impl From<Stored> for Agreed {
+    fn from(Stored(anchor, mut former): Stored) -> Self {
+        let count = former.pop_if(|last| last.ahead == COUNT);
+        Self { anchor, former, set_backs: count.map_or(0, |count| count.reached.0.cast_unsigned()) }
+    }
+}

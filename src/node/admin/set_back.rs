@@ -1,0 +1,68 @@
+//! Sets cluster time back to the wall clocks, at an operator's request.
+
+use super::customers::time_text;
+use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
+use crate::clock;
+use crate::node::clocks::WallClocks;
+use crate::node::member::MemberDaemon;
+use crate::pool::{Op, PolicyOutcome, Pool, SetBack, WrongTime};
+use crate::quota::limit::Period;
+use crate::quota::policy::Policy;
+use crate::server::admin::{ApplyError, SetBackRequest};
+use crate::server::state::TimeSetBack;
+use tokio::time::Instant;
+
+pub async fn set_back(daemon: &MemberDaemon, request: SetBackRequest) -> Result<TimeSetBack, ApplyError> {
+    let SetBackRequest { dry_run, by, reason } = request;
+    let unknown = || ApplyError::Unavailable("cluster time is not known yet; is there a leader?".into());
+    let (now, clocks) = (daemon.core().time().now().ok_or_else(unknown)?, WallClocks::read(daemon));
+    let (from, offsets_ms) = (time_text(now), clocks.offsets_ms.clone());
+    let unchanged = TimeSetBack { dry_run, to: from.clone(), from, offsets_ms, ..TimeSetBack::default() };
+    let Some(lead) = clocks.lead() else { return Ok(unchanged) };
+    if !clocks.are_agreed() {
+        return Err(ApplyError::Refused(clocks.problem().unwrap_or_default()));
+    }
+    let set_back = SetBack { by: lead, set_backs: clocks.set_backs, note: note(daemon, by, reason) };
+    let op = Op::SetBack(Box::new(set_back));
+    check_level(daemon, &op)?;
+    let (wrong, spendable_twice, usage) = {
+        let (pool, applied_at) = (daemon.raft().pool(), daemon.raft().applied_at());
+        let pool = pool.read();
+        let wrong = pool.wrong_time(lead, applied_at.raft_time(&pool, clock::now())).ok_or_else(unknown)?;
+        let spendable_twice = spendable_twice(&pool, &wrong);
+        (wrong, spendable_twice, pool.usage().clone())
+    };
+    let answer = TimeSetBack {
+        by_ms: lead.ceil_millis(),
+        from: time_text(wrong.shown.end),
+        to: time_text(wrong.real.end),
+        wrong_since: wrong.real.start.is_positive().then(|| time_text(wrong.real.start)),
+        billed_from: Some(time_text(wrong.shown.start)),
+        spendable_twice,
+        ..unchanged
+    };
+    // The table may have millions of rows, and this runtime also leases.
+    let count = move || usage.rows(None, None).filter(|row| wrong.concerns(row.period.window)).count() as u64;
+    let marked = tokio::task::spawn_blocking(count);
+    if !dry_run {
+        let applied =
+            daemon.raft().propose(vec![op], Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
+        let Some(PolicyOutcome::Reset(_)) = applied.policies else {
+            return Err(ApplyError::Unavailable("cluster time has just been set back; try again".into()));
+        };
+        catch_up(|| daemon.core().time().set_backs() > clocks.set_backs).await;
+    }
+    Ok(TimeSetBack { rows_marked: marked.await.unwrap_or_default(), ..answer })
+}
+
+/// The quotas in which a running window had ended, or may have for a customer with an anchor.
+fn spendable_twice(pool: &Pool, wrong: &WrongTime) -> Vec<String> {
+    let had_ended = |policy: &&Policy| {
+        let has_anchors = policy.plans.is_some()
+            && policy.period().is_some_and(Period::follows_anchors)
+            && pool.limits().has_anchors();
+        has_anchors || policy.window_at(wrong.real.end).is_some_and(|window| window.end <= wrong.shown.end)
+    };
+    let quotas = pool.policies().map(|view| &**view.policy).filter(|policy| policy.period().is_some());
+    quotas.filter(had_ended).map(|policy| policy.name.to_string()).collect()
+}

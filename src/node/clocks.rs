@@ -1,0 +1,109 @@
+//! Compares the regions' wall clocks with cluster time.
+//!
+//! The log has only what their [steady clocks](crate::clock::SteadyClock) show, so this goes by the regions'
+//! reports to each other.
+
+pub mod file;
+
+use super::health::list;
+use super::member::MemberDaemon;
+use super::overview::STALE_AFTER;
+use crate::clock;
+use crate::pool::MemberPhase;
+use crate::quota::amount::Micros;
+use crate::quota::calendar::FAR_OFF;
+use crate::server::state::{ClockState, offset_text, span_text};
+use std::collections::BTreeMap;
+
+/// This region's wall clock. `None` while it does not know cluster time.
+pub fn own(daemon: &MemberDaemon) -> Option<ClockState> {
+    let time = daemon.core().time();
+    // Read first, so that an offset from before a set-back never counts after it.
+    let set_backs = time.set_backs();
+    Some(ClockState { offset_ms: (clock::wall() - time.now()?).0 / 1_000, set_backs })
+}
+
+pub fn warning(own: Option<ClockState>) -> Option<String> {
+    let offset = own.map(|own| own.offset_ms).filter(|ms| ms.saturating_abs() > FAR_OFF.ceil_millis())?;
+    Some(format!(
+        "this region's wall clock differs from cluster time ({}); see docs/runbooks.md#quorateclockoff",
+        offset_text(offset)
+    ))
+}
+
+/// The wall clocks of all members.
+pub struct WallClocks {
+    /// See [`ClockState::offset_ms`]. `None` if a member has not answered lately.
+    pub offsets_ms: BTreeMap<String, Option<i64>>,
+    pub set_backs: u64,
+}
+
+impl WallClocks {
+    pub fn read(daemon: &MemberDaemon) -> Self {
+        let (names, set_backs): (Vec<_>, _) = {
+            let pool = daemon.raft().pool();
+            let pool = pool.read();
+            let active = pool.members().filter(|member| member.phase == MemberPhase::Active);
+            (active.map(|member| member.name.to_string()).collect(), pool.set_backs().count())
+        };
+        let (own, overview) = (own(daemon), daemon.overview().data());
+        let reported = |name: &str| {
+            overview.peer_reports.get(name).filter(|(at, _)| at.elapsed() < STALE_AFTER)?.1.region.clock
+        };
+        let offset = |name: String| {
+            let clock = if *name == *daemon.config().region { own } else { reported(&name) };
+            (name, clock.filter(|clock| clock.set_backs == set_backs).map(|clock| clock.offset_ms))
+        };
+        Self { offsets_ms: names.into_iter().map(offset).collect(), set_backs }
+    }
+
+    /// How far cluster time is ahead of the latest time that a majority has reached, if that is far. A clock
+    /// that is unknown counts as right.
+    pub fn lead(&self) -> Option<Micros> {
+        let mut leads: Vec<Micros> =
+            self.offsets_ms.values().map(|ms| Micros::ZERO - Micros::millis(ms.unwrap_or(0))).collect();
+        leads.sort_unstable();
+        leads.get(leads.len() / 2).copied().filter(|lead| *lead > FAR_OFF)
+    }
+
+    fn behind(&self) -> impl Iterator<Item = &String> {
+        let is_behind = |ms: i64| ms < -FAR_OFF.ceil_millis();
+        self.offsets_ms.iter().filter(move |(_, ms)| ms.is_some_and(is_behind)).map(|(name, _)| name)
+    }
+
+    /// Whether more than half of the clocks are far behind. With exactly half, nobody knows which are right.
+    pub fn are_agreed(&self) -> bool {
+        self.behind().count() > self.offsets_ms.len() / 2
+    }
+
+    /// What is wrong and what to do, if cluster time is far ahead.
+    pub fn problem(&self) -> Option<String> {
+        let (lead, behind) = (span_text(self.lead()?.ceil_millis()), list(self.behind())?);
+        let fix = match self.are_agreed() {
+            true => "if the clocks are right, run `quorate clock set-back --reason TEXT`",
+            false => "the other half of the regions disagrees, so correct the wrong clocks first",
+        };
+        Some(format!(
+            "cluster time is {lead} ahead of the wall clocks in {behind}, so usage may go to the wrong windows; {fix}; see docs/runbooks.md#quoratetimeahead"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_majority_that_is_far_behind_sets_the_time() {
+        let verdict = |seconds: &[Option<i64>]| {
+            let offsets = (0..).zip(seconds).map(|(at, s)| (format!("r{at}"), s.map(|s| s * 1_000)));
+            let clocks = WallClocks { offsets_ms: offsets.collect(), set_backs: 0 };
+            clocks.lead().map(|lead| (lead.ceil_seconds(), clocks.are_agreed()))
+        };
+        assert_eq!(verdict(&[Some(-59)]), None);
+        assert_eq!(verdict(&[Some(-900)]), Some((900, true)));
+        assert_eq!(verdict(&[Some(-900), Some(0)]), Some((900, false)));
+        assert_eq!(verdict(&[Some(-900), None, Some(900)]), None);
+        assert_eq!(verdict(&[Some(-900), None, Some(-90_000)]), Some((900, true)));
+    }
+}

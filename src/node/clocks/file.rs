@@ -1,0 +1,61 @@
+//! Keeps a member's steady clock in its data folder, so that a restart does not end the hold of a step.
+
+use crate::clock::{self, SteadyState};
+use crate::durable;
+use crate::limiter::Core;
+use crate::store::AnyStore;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const FILE: &str = "clock.json";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after a write that failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    boot: Option<u128>,
+    clock: SteadyState,
+}
+
+/// Goes on from what an earlier daemon has saved in this boot, and returns the task that saves. That also
+/// passes a set-back of cluster time on to the accounts.
+pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Output = ()> + use<> {
+    let (path, boot, steady) = (data_dir.join(FILE), clock::boot_id(), core.time().steady_clock());
+    let found = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<Saved>(&bytes).ok());
+    let mut set_backs = found.as_ref().map_or(0, |found| found.clock.set_backs());
+    let mut saved = found.filter(|found| boot.is_some() && found.boot == boot).map(|found| found.clock);
+    match saved {
+        Some(state) => steady.resume(state),
+        None => steady.note_set_backs(set_backs),
+    }
+    async move {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let state = steady.state();
+            if state.set_backs() != set_backs {
+                let is_set_back = core.time().set_backs() == state.set_backs();
+                let Some(now) = core.time().now().filter(|_| is_set_back) else { continue };
+                let accounts = match &store {
+                    AnyStore::Memory(store) => store.accounts(),
+                    AnyStore::Redis(store) => store.accounts(),
+                };
+                accounts.inspect(|accounts| accounts.set_back(now));
+                set_backs = state.set_backs();
+            }
+            if saved.is_some_and(|saved| saved.is_like(&state)) {
+                continue;
+            }
+            let path = path.clone();
+            let write = move || durable::replace(&path, &serde_json::to_vec(&Saved { boot, clock: state })?);
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+                tracing::debug!(%error, "the wall clock's offset cannot be saved");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            } else {
+                saved = Some(state);
+            }
+        }
+    }
+}

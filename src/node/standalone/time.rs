@@ -1,0 +1,29 @@
+//! The time of a standalone daemon. All take it from their Redis, so that they agree on the windows.
+//!
+//! They have no invoices and no operator's command, so they follow a step back too once it has lasted.
+
+use crate::clock::{self, SteadyClock};
+use crate::limiter::Core;
+use crate::limiter::cluster_time::Anchor;
+use crate::quota::amount::Micros;
+use std::time::Duration;
+
+/// Windows wait for a step back up to this size, since Redis still has their counts.
+const AWAITED_MAX: Micros = Micros::seconds(5);
+
+pub(super) struct RedisTime(SteadyClock);
+
+impl RedisTime {
+    pub(super) fn new(hold: Duration, shown: Micros) -> Self {
+        Self(SteadyClock::new(hold, shown))
+    }
+
+    /// Sets the limiter's time, while Redis' clock shows `shown`.
+    pub(super) fn follow(&self, core: &Core, shown: Micros) {
+        let (time, mono) = (core.time(), clock::now());
+        time.steady_clock().watch(mono, clock::wall(), None);
+        let wall = self.0.watch(mono, shown, None);
+        let goes_back = time.now().is_some_and(|now| wall + AWAITED_MAX < now);
+        time.set_anchor_after(time.set_backs() + u64::from(goes_back), Anchor { wall, unpaused: wall, mono });
+    }
+}

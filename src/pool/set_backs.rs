@@ -1,0 +1,129 @@
+//! What the pool remembers of wrong clocks: the jumps of cluster time, and how often it was set back.
+//!
+//! The pool cannot tell a wrong clock from an outage of all regions. So every jump is in doubt for a week.
+
+use super::entry::RegionId;
+use crate::quota::amount::Micros;
+use crate::quota::calendar::{FAR_OFF, Window};
+use crate::quota::policy::RegionName;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// For this much Raft time after a jump, what it would expire is kept.
+const DOUBTED_FOR: Micros = Micros::seconds(7 * 86_400);
+/// A clock that is wrong at boot also jumps by the time of the reboot, which is at most this.
+const REBOOT_MAX: Micros = Micros::seconds(600);
+/// What a region has proposed before it heard of a set-back arrives within this time.
+const IN_FLIGHT_MAX: Micros = Micros::seconds(30);
+/// A region's replicas hear of a set-back within this time after its member.
+const REPLICAS_WITHIN: Micros = Micros::seconds(2);
+/// The most jumps, and the most wrong times.
+const KEPT_MAX: usize = 64;
+
+/// Empty below feature level 9.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetBacks {
+    count: u64,
+    /// Oldest first, as are the wrong times.
+    jumps: Vec<Jump>,
+    wrong_times: Vec<WrongTime>,
+    /// The Raft time until which a region's operations may name times from before the last set-back.
+    unaware_until: BTreeMap<RegionId, Micros>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Jump {
+    from: Micros,
+    to: Micros,
+    raft_time: Micros,
+}
+
+/// A time during which cluster time was ahead.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WrongTime {
+    /// When that was. It starts at zero if no jump is known.
+    pub real: Window,
+    /// What cluster time showed meanwhile.
+    pub shown: Window,
+    /// The regions that counted usage.
+    pub regions: Vec<RegionName>,
+}
+
+impl WrongTime {
+    /// Whether the window may lack usage, or have that of another.
+    #[must_use]
+    pub fn concerns(&self, window: Window) -> bool {
+        let overlaps = |span: Window| span.start < window.end && window.start <= span.end;
+        let has_both = window.start <= self.real.start && self.shown.end < window.end;
+        (overlaps(self.real) || overlaps(self.shown)) && !has_both
+    }
+
+    fn ahead_by(&self) -> Micros {
+        self.shown.end - self.real.end
+    }
+
+    fn last_until(&mut self, now: Micros) {
+        let end = self.real.end.max(now);
+        (self.real.end, self.shown.end) = (end, end + self.ahead_by());
+    }
+}
+
+impl SetBacks {
+    /// How often cluster time has been set back.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// The wrong times that concern a window.
+    pub fn concerning(&self, window: Window) -> impl Iterator<Item = &WrongTime> {
+        self.wrong_times.iter().filter(move |wrong| wrong.concerns(window))
+    }
+
+    pub(super) fn note_time(&mut self, from: Micros, to: Micros, raft_time: Micros) {
+        if from + FAR_OFF < to {
+            self.jumps.push(Jump { from, to, raft_time });
+            self.jumps.drain(..self.jumps.len().saturating_sub(KEPT_MAX));
+        }
+    }
+
+    /// The cluster time `now` without the jumps that are in doubt. Rows and top-ups expire by it.
+    pub(super) fn certain(&self, now: Micros, raft_time: Micros) -> Micros {
+        let doubted = self.jumps.iter().filter(|jump| raft_time < jump.raft_time + DOUBTED_FOR);
+        doubted.fold(now, |time, jump| time - (jump.to - jump.from))
+    }
+
+    /// The jump that a set-back `by` this much undoes: the last of its size, or else the first larger one.
+    pub(super) fn jump_of(&self, by: Micros) -> Option<Window> {
+        let large = || self.jumps.iter().filter(|jump| by <= jump.to - jump.from + FAR_OFF);
+        let jump = large().rfind(|jump| jump.to - jump.from <= by + REBOOT_MAX).or_else(|| large().next())?;
+        Some(Window { start: jump.from, end: jump.to })
+    }
+
+    /// Notes a set-back, of which these `regions` have yet to hear.
+    pub(super) fn add(&mut self, wrong: WrongTime, regions: impl Iterator<Item = RegionId>) {
+        self.count = self.count.saturating_add(1);
+        self.jumps.retain(|jump| jump.from < wrong.real.start);
+        self.unaware_until = regions.map(|region| (region, Micros::MAX)).collect();
+        self.wrong_times.push(wrong);
+        if self.wrong_times.len() > KEPT_MAX {
+            let oldest = self.wrong_times.remove(0);
+            let both = |a: Window, b: Window| Window { start: a.start.min(b.start), end: a.end.max(b.end) };
+            if let Some(next) = self.wrong_times.first_mut() {
+                (next.real, next.shown) = (both(oldest.real, next.real), both(oldest.shown, next.shown));
+            }
+        }
+    }
+
+    /// Notes that a region knows of the last set-back. Until cluster time `now` it went by the wrong time.
+    pub(super) fn note_aware(&mut self, region: RegionId, now: Micros, raft_time: Micros) {
+        if let Some(until) = self.unaware_until.get_mut(&region).filter(|until| **until == Micros::MAX) {
+            *until = raft_time + IN_FLIGHT_MAX;
+            self.wrong_times.last_mut().into_iter().for_each(|last| last.last_until(now + REPLICAS_WITHIN));
+        }
+    }
+
+    pub(super) fn may_be_unaware(&self, region: RegionId, raft_time: Micros) -> bool {
+        self.unaware_until.get(&region).is_some_and(|until| raft_time < *until)
+    }
+}
