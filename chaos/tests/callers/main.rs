@@ -26,3 +26,4 @@ mod the_limit;
 mod true_answers;
 mod true_retries;
 mod turns;
+mod wrong_clocks;

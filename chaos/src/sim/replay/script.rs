@@ -13,8 +13,11 @@ use crate::sim::rng::SimRng;
 use crate::sim::setup::Setup;
 use crate::sim::world::World;
 use anyhow::Context as _;
+use quorate::clock::{self, SteadyClock};
 use quorate::config::policies::WAIT_DEFAULT;
-use quorate::pool::{ChangeNote, GiveBack, Op, Pool, ResetBucket, SetBucket, SetPolicies, Withholding};
+use quorate::pool::{
+    ChangeNote, GiveBack, Op, Pool, ResetBucket, SetBack, SetBucket, SetPolicies, Withholding,
+};
 use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate::quota::customers::Terms;
 use quorate::quota::limit::{Algorithm, Limit};
@@ -243,6 +246,33 @@ impl Script {
     pub fn step_wall_clock(&self, region: usize, by: Micros) {
         let _context = self.runtime.enter();
         self.world.regions[region].machine.clocks().wall.step(self.world.time.now(), by);
+    }
+
+    /// Gives every member this `clock_hold`, in the place of none.
+    pub fn hold_clock_steps(&self, hold: Micros) {
+        let _context = self.runtime.enter();
+        for region in &self.world.regions {
+            let steady =
+                Arc::new(region.machine.with_clocks(|| SteadyClock::new(hold.to_duration(), clock::wall())));
+            region.daemon().inspect(|daemon| daemon.core.time().use_clock(Arc::clone(&steady)));
+            *region.machine.steady_clock() = steady;
+        }
+    }
+
+    /// How far a region's cluster time is ahead of true time.
+    #[must_use]
+    pub fn time_ahead(&self, region: usize) -> Micros {
+        let _context = self.runtime.enter();
+        self.world.regions[region].cluster_time().unwrap_or_default() - NOON - self.world.time.now()
+    }
+
+    /// Proposes at region 0 to set cluster time back to true time, as `quorate clock set-back` does.
+    pub fn set_back(&self) {
+        let (by, set_backs) =
+            (self.time_ahead(0), self.world.bound.with_pool(|pool| pool.set_backs().count()));
+        let _context = self.runtime.enter();
+        let set_back = SetBack { by, set_backs, note: ChangeNote::default() };
+        propose_in_background(&self.world, 0, [Op::SetBack(Box::new(set_back))]);
     }
 
     /// Proposes another version of the policy at region 0. [`Call::is_ideal`] goes on with the first.
