@@ -22,6 +22,7 @@ pub mod completions;
 pub mod customers;
 pub mod dev;
 pub mod fail_open;
+pub mod gaps;
 pub mod import;
 pub mod man;
 pub mod notify;

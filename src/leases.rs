@@ -32,6 +32,7 @@
 //! | `clock_reports.rs` | reports the wall clock and reads cluster time |
 //! | `resets.rs` | applies an operator's resets and corrections |
 //! | `give_back.rs` | gives back what data loss has taken from policies with `allow_and_count` |
+//! | `usage.rs` | reports usage, and the gaps in it |
 //! | `leader.rs` | advances Raft time and raises the feature level, on the leader |
 //! | `handover.rs` | resumes the previous daemon's leases, and renews them for the next |
 //! | `drain.rs` | returns the other leases at shutdown |
@@ -70,3 +71,4 @@ mod sweep;
 mod usage;
 
 pub use run::{LATE_LINE, LeaseLoop, Progress};
+pub use usage::{ANSWERED_WITHIN, AnswerLog, Answers, LoggedStore, RecordFound, ReplicaUsage};

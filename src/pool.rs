@@ -34,6 +34,7 @@ mod datasets;
 mod entry;
 mod former_terms;
 mod former_ttls;
+mod gaps;
 mod given_back;
 mod layouts;
 mod ledger;
@@ -72,17 +73,18 @@ pub use corrections::Correction;
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use entry::{
     Ack, AckKept, AddRegion, Applied, Booking, COUNTS_EXACTLY, ChangeNote, ClockReport, CustomerChange,
-    CustomerRefusal, DescribeDataset, Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps,
-    GatewayConfig, GiveBack, Join, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS,
+    CustomerRefusal, DescribeDataset, Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport,
+    Gaps, GatewayConfig, GiveBack, Join, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS,
     NameDataset, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome, RateRequest, RateTerms,
-    Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, Resize, Restart,
-    SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver,
-    TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    Recounted, RegionId, RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal,
+    Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp,
+    StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use former_terms::FormerTerms;
+pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
-pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11};
+pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12};
 pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
@@ -128,6 +130,7 @@ pub struct Pool {
     gateways: Vec<GatewayConfig>,
     restore: Option<Restore>,
     former_terms: FormerTerms,
+    gaps: UsageGaps,
 }
 
 /// Reads a pool at an estimated Raft time, on behalf of a region.

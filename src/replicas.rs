@@ -8,7 +8,7 @@
 //! | `edition`, the policies in force, and a bulletin with the time | `publisher` | `follower` |
 //! | demand one way, news of leases the other | `inbox` | `reporter` |
 //! | each replica's status and traffic | `roster` | `follower` |
-//! | who may hold usage in memory | `roll` | `roll` |
+//! | who may hold usage in memory | `roll` | `signer`, and on the same host `pulse` |
 //!
 //! The bound rests on the store's [`ReplicaGate`](crate::store::link::ReplicaGate), and on the member's
 //! `history`. The `messages` may be lost or late. A standby's `lookout` decides when it runs the member's
@@ -22,9 +22,11 @@ mod inbox;
 mod lookout;
 mod messages;
 mod publisher;
+mod pulse;
 mod reporter;
 mod roll;
 mod roster;
+mod signer;
 mod store;
 
 pub use follower::{Follower, Identity};
@@ -32,5 +34,6 @@ pub use history::{History, HistoryFile, HistoryOnDisk};
 pub use host::Host;
 pub use lookout::{Duty, Lookout, StandbyHistory};
 pub use publisher::HostConfig;
+pub use pulse::Pulse;
 pub use roster::{KnownReplica, Roster, take_outcomes};
 pub use store::ReplicaStore;

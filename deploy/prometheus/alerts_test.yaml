@@ -420,6 +420,41 @@ tests:
               runbook_url: "docs/runbooks.md#quorateusagegap"
       - { alertname: QuorateUsageGap, eval_time: 72m, exp_alerts: [] }
 
+  - name: a silent replica, an empty folder, and a Redis that two installations want
+    interval: 1m
+    input_series:
+      - { series: 'quorate_usage_open_gaps{job="quorate",region="us-east",instance="a:8081"}', values: "0x10 1x100" }
+      - { series: 'quorate_installation_unconfirmed{job="quorate",region="us-east",instance="a:8081"}', values: "0x10 1x100" }
+      - { series: 'quorate_redis_contested_timestamp_seconds{job="quorate",region="us-east",instance="a:8081"}', values: "0x10 650x100" }
+    alert_rule_test:
+      - { alertname: QuorateUsageGapOpen, eval_time: 14m, exp_alerts: [] }
+      - alertname: QuorateUsageGapOpen
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: quorate }
+            exp_annotations:
+              summary: "A replica is silent, and may hold usage"
+              description: "New rows are marked until it is back or its gap is ended. `quorate gaps list` names the region."
+              runbook_url: "docs/runbooks.md#quorateusagegapopen"
+      - { alertname: QuorateUnconfirmed, eval_time: 10m, exp_alerts: [] }
+      - alertname: QuorateUnconfirmed
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, region: us-east, instance: "a:8081" }
+            exp_annotations:
+              summary: "a:8081 has started with an empty data_dir, and cannot ask its Redis whether that is right"
+              description: "It answers without the customers and usage that the region may have had."
+              runbook_url: "docs/runbooks.md#quorateunconfirmed"
+      - { alertname: QuorateRedisContested, eval_time: 72m, exp_alerts: [] }
+      - alertname: QuorateRedisContested
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { severity: page, job: quorate, region: us-east, instance: "a:8081" }
+            exp_annotations:
+              summary: "a:8081 has taken its Redis back from another installation"
+              description: "Two installations have the same Redis. Keep this daemon, and stop the one that its log names."
+              runbook_url: "docs/runbooks.md#quoraterediscontested"
+
   - name: usage that is dropped, or waits for a report
     interval: 1m
     input_series:

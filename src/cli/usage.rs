@@ -107,10 +107,7 @@ async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<()> {
 
 fn warn_of(gaps: &[UsageGap], stale: &[String]) {
     stale.iter().for_each(|why| errln!("warning: open rows may lack the latest requests: {why}"));
-    for UsageGap { region, from, to } in gaps {
-        let from = from.as_ref().map(|from| format!(" from {from}")).unwrap_or_default();
-        errln!("warning: some usage of {region}{from} until {to} may be missing");
-    }
+    gaps.iter().for_each(|gap| errln!("warning: {}", super::gaps::describe(gap)));
 }
 
 async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Result<()> {

@@ -23,7 +23,7 @@ use super::resets::Resets;
 use super::session::{self, Joining};
 use super::standby::Takeover;
 use super::sweep::Sweep;
-use super::usage::UsageReports;
+use super::usage::{AnswerLog, GapReports, RecordFound, ReplicaUsage, UsageReports};
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::{Core, alone};
@@ -100,6 +100,7 @@ pub struct LeaseLoop<L, S> {
     gaps: Option<Gaps>,
     handed_back: Last,
     usage: UsageReports,
+    gap_reports: GapReports,
     progress: watch::Sender<Progress>,
     drain_within: Duration,
 }
@@ -142,6 +143,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             gaps: None,
             handed_back: Last::default(),
             usage: UsageReports::default(),
+            gap_reports: GapReports::default(),
             progress: watch::Sender::default(),
             drain_within: drain::WITHIN_DEFAULT,
         }
@@ -164,6 +166,19 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     pub fn with_data_dir(mut self, data_dir: &Path) -> Self {
         self.usage.keep_in(data_dir);
         self
+    }
+
+    /// Recovers from these `answers` the usage that a store loses with its data.
+    #[must_use]
+    pub fn with_answers(mut self, answers: Arc<AnswerLog>, record_found: RecordFound) -> Self {
+        self.gap_reports.recover_from(answers, record_found);
+        self
+    }
+
+    /// Where the host of the region's replicas tells the loop of their usage.
+    #[must_use]
+    pub fn replica_usage(&self) -> Arc<ReplicaUsage> {
+        self.gap_reports.replicas()
     }
 
     /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`. A
@@ -211,6 +226,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 if last.are_over(&self.borrowed, &self.liveness) {
                     let drain = Drain::new(&self.region, &mut self.borrowed, &self.resets, last.time_left());
                     drain.run(last.kept(), &mut self.proposals).await;
+                    self.gap_reports.finish(&self.region, &mut self.usage).await;
                     return self.usage.finish(&self.region, last.time_left()).await;
                 }
             }
@@ -384,6 +400,9 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.joining.mark_full(region).await;
         self.resets.fill(region, borrowed).await;
         self.policies.write_note(region).await;
+        if let Some(report) = self.gap_reports.next(region, &mut self.usage, clock::now()).await {
+            self.proposals.send(region, Round::of(vec![report]));
+        }
         if let Some(report) = self.usage.next(region, clock::now()).await {
             self.proposals.send(region, Round::of(vec![report]));
         }

@@ -1,8 +1,17 @@
 //! Tells the log the region's counts of usage, one report at a time.
 
+mod answers;
 mod copies;
+mod gaps;
+mod last_totals;
+mod of_replicas;
 mod recount;
 mod stop_note;
+
+pub use self::answers::{AnswerLog, Answers, LoggedStore};
+pub(super) use self::gaps::GapReports;
+pub use self::last_totals::{ANSWERED_WITHIN, RecordFound};
+pub use self::of_replicas::ReplicaUsage;
 
 use self::copies::Copies;
 use self::recount::Recount;
@@ -50,6 +59,10 @@ pub(super) struct UsageReports {
     copies: Copies,
     recount: Recount,
     stop_note: StopNote,
+    /// Usage of past windows may still come, so none must become final.
+    is_held: bool,
+    /// No replica can charge the store before the next daemon.
+    are_replicas_gone: bool,
     /// [`Usage::dropped`] at the last look.
     dropped: Option<u64>,
 }
@@ -107,7 +120,7 @@ impl UsageReports {
         let mut is_last = false;
         loop {
             // The backlog may still reach the store, so it is looked at first.
-            let is_alone = !core.has_backlog() && !core.replicas().are_expected();
+            let is_alone = !core.has_backlog() && (self.are_replicas_gone || !core.replicas().are_expected());
             let is_empty = region.session_store().unreported(1, 0).await.ok()?.counts.is_empty();
             let is_owed = core.gaps().unlogged().is_some() || self.copies.of_lost_data().is_some();
             let is_complete = is_empty && !is_owed && !region.pool().awaits_recount(me);
@@ -207,7 +220,7 @@ impl UsageReports {
         let Unreported { mut counts, backlog } =
             unreported.inspect_err(|error| tracing::debug!(%error, "usage cannot be read yet")).ok()?;
         core.metrics().usage_backlog.set(backlog.ceil_seconds());
-        let awaits_deferred = self.awaits_deferred(region, now);
+        let awaits_deferred = self.awaits_deferred(region, now) || self.is_held;
         let complete_until = match keep_within_budget(&mut counts) && !awaits_deferred {
             true => cluster_time - backlog - core.receipt_limits().lifetime - LATE_MAX,
             false => Micros::ZERO,
@@ -247,7 +260,6 @@ impl UsageReports {
     fn show(&mut self, region: &Region<impl Log, impl RegionStore>, usage: &Usage) {
         let metrics = region.core().metrics();
         metrics.usage_rows.set(i64::try_from(usage.size()).unwrap_or(i64::MAX));
-        metrics.usage_gap.set(usage.last_lost_at().unwrap_or_default().ceil_seconds());
         let dropped = usage.dropped().saturating_sub(self.dropped.unwrap_or(u64::MAX));
         // A log that is replayed drops nothing anew.
         self.dropped = region.epoch().map(|_| usage.dropped());

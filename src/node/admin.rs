@@ -21,11 +21,11 @@ use super::status::state::describe;
 use super::status::withheld::withheld_with_plans;
 use crate::config::former_wait;
 use crate::server::admin::{
-    AdminSource, ApplyError, BucketError, Feed, GiveBackRequest, PolicyChange, RegionAction, ResetError,
-    ResetRequest,
+    AdminSource, ApplyError, BucketError, EndGapsRequest, Feed, GiveBackRequest, PolicyChange, RegionAction,
+    ResetError, ResetRequest,
 };
 use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
+    AppliedPolicies, BucketReset, BucketView, GapsEnded, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
     RegionsState, State, UpgradeStep, WithholdingState,
 };
 use bytes::Bytes;
@@ -136,6 +136,10 @@ impl AdminSource for MemberDaemon {
 
     fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>> {
         recovery::give_back(self, request).boxed()
+    }
+
+    fn end_gaps(&self, request: EndGapsRequest) -> BoxFuture<'_, Result<GapsEnded, ApplyError>> {
+        usage::end_gaps(self, request).boxed()
     }
 
     fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>> {

@@ -175,6 +175,7 @@ impl InstallationGuard {
                 }
                 _ => {}
             }
+            core.metrics().installation_unconfirmed.set(self.problem().is_some().into());
             if memo != saved && memo.write(&config.data_dir).await {
                 saved = memo.clone();
             }
@@ -219,22 +220,26 @@ impl InstallationGuard {
                 "`store.redis.replace_installation` lets this installation start without the customers and usage of another"
             ),
             Grounds::Reclaimed => {
+                parts.core().metrics().redis_contested.set(clock::wall().ceil_seconds());
                 tracing::warn!(owner, "this installation takes its Redis back from another")
             }
         }
-        let Some(former) = former.map(|record| record.condition) else { return };
-        let last_gap = self.raft.pool().read().usage().last_lost_at().unwrap_or_default();
-        let lacks_gap = match grounds {
-            Grounds::Own => former.has_unlogged_gap,
-            Grounds::Successor => {
-                former.has_unlogged_gap || self.start.origin == Origin::Restored && former.last_gap > last_gap
-            }
-            _ => false,
-        };
-        if lacks_gap {
+        let former = former.map(|record| record.condition).unwrap_or_default();
+        let is_forgotten =
+            self.start.origin == Origin::Restored && former.last_gap > self.raft.pool().read().last_gap_at();
+        let is_successor = grounds == Grounds::Successor;
+        if is_successor && former.phase != Phase::Stopped {
+            tracing::warn!(
+                "the last daemon did not stop in order, so charges that waited for Redis in its data_dir may be missing"
+            );
+        } else if is_successor && is_forgotten
+            || former.has_unlogged_gap && (is_successor || grounds == Grounds::Own)
+        {
             tracing::warn!("Redis knows of missing usage, which the rows will now name");
-            parts.core().gaps().add();
+        } else {
+            return;
         }
+        parts.core().gaps().add();
     }
 
     /// Returns whether the log has customers or usage.
@@ -242,8 +247,7 @@ impl InstallationGuard {
         let (has_customers_or_usage, last_gap) = {
             let pool = self.raft.pool();
             let pool = pool.read();
-            let usage = pool.usage();
-            (pool.customers().size() > 0 || usage.size() > 0, usage.last_lost_at().unwrap_or_default())
+            (pool.customers().size() > 0 || pool.usage().size() > 0, pool.last_gap_at())
         };
         let tells = with_commit && self.tells_commits.load(Ordering::SeqCst);
         let synced = if tells { *self.raft.synced_commits().borrow() } else { 0 };
@@ -267,10 +271,13 @@ impl InstallationGuard {
         self.check.update(|condition| condition.phase = Phase::Stopping);
     }
 
-    /// Spares a successor the wait. Call this after the last commit.
+    /// Tells a successor that it need not wait, and that the data folder has no backlog. Call this after the
+    /// last commit.
     pub async fn finish_stop(&self, parts: &Parts) {
         self.update(parts.core().gaps().unlogged().is_some(), true);
-        self.check.update(|condition| condition.phase = Phase::Stopped);
+        if !parts.core().has_backlog() {
+            self.check.update(|condition| condition.phase = Phase::Stopped);
+        }
         if parts.store().health().down.is_none() {
             let _ = timeout(LAST_WRITE_WITHIN, self.check.written()).await;
         }

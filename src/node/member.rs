@@ -57,7 +57,13 @@ impl MemberDaemon {
         let (config, store, core) = (parts.config(), parts.store(), parts.core());
         let wiring = Wiring::of(config);
         raft.set_metrics(core.metrics().raft.clone());
-        let lease_loop = wiring.lease_loop(raft.clone(), store.clone(), core).with_data_dir(&config.data_dir);
+        let mut lease_loop =
+            wiring.lease_loop(raft.clone(), store.clone(), core).with_data_dir(&config.data_dir);
+        if let Some((answers, guard)) = parts.answers().zip(parts.installation()) {
+            let check = guard.check();
+            lease_loop =
+                lease_loop.with_answers(answers, Box::new(move |session| check.record_found_of(session)));
+        }
         let mut replicas = Arc::default();
         if let AnyStore::Redis(store) = store {
             let (accounts, history) = (store.accounts().cloned(), HistoryOnDisk::new(&config.data_dir));

@@ -5,16 +5,18 @@ use super::error::NodeError;
 use super::installation::InstallationGuard;
 use super::open_files;
 use super::readiness::Readiness;
-use super::wiring::{PoolAccess, Wiring};
+use super::wiring::{PoolAccess, Wiring, host_name};
 use crate::clock;
 use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
+use crate::leases::{AnswerLog, LoggedStore};
 use crate::limiter::{BacklogFile, Core, Limiter};
 use crate::quota::policy::Mode;
 use crate::raft::Raft;
-use crate::replicas::{HistoryFile as _, HistoryOnDisk};
+use crate::replicas::{HistoryFile as _, HistoryOnDisk, Pulse};
 use crate::server::listen::Listener;
 use crate::server::state::Degradation;
 use crate::server::{self, Listeners, Options, Server, ServerError};
+use crate::store::accounts::AccountedStore as _;
 use crate::store::memory::MemoryStore;
 use crate::store::redis::{RedisConfig, RedisStore, STANDALONE_REGION, UrlSource};
 use crate::store::{AnyStore, RegionStore as _, Store};
@@ -56,6 +58,10 @@ pub struct Parts {
     credentials: Arc<Credentials>,
     store: AnyStore,
     installation: Option<Arc<InstallationGuard>>,
+    /// Set if the store is a Redis that a member reports from.
+    answers: Option<Arc<AnswerLog>>,
+    /// Set on a replica.
+    pulse: Option<Arc<Pulse>>,
     core: Arc<Core>,
     started_at: Instant,
     readiness: Readiness,
@@ -83,7 +89,12 @@ impl Parts {
             store.open_accounts(&config.data_dir);
         }
         store.set_metrics(&metrics.store);
+        let place = || format!("{} {} {:?}", host_name(), config.listen.http, config.name);
+        let pulse = (kind == Kind::Replica).then(|| Arc::new(Pulse::new(&place())));
+        let answers = answer_log(&store, pulse.clone()).filter(|_| kind != Kind::Standalone).map(Arc::new);
         Ok(Self {
+            answers,
+            pulse,
             core: Wiring::of(&config).core(Arc::new(metrics), pool),
             config,
             credentials: Arc::new(credentials),
@@ -119,6 +130,14 @@ impl Parts {
 
     pub fn core(&self) -> &Arc<Core> {
         &self.core
+    }
+
+    pub fn answers(&self) -> Option<Arc<AnswerLog>> {
+        self.answers.clone()
+    }
+
+    pub fn pulse(&self) -> Option<Arc<Pulse>> {
+        self.pulse.clone()
     }
 
     pub fn uptime_ms(&self) -> u64 {
@@ -195,7 +214,8 @@ impl Parts {
         connect: impl Fn() -> S + Send + Sync + 'static,
     ) -> Result<Server, ServerError> {
         let (core, metrics) = (Arc::clone(&self.core), Arc::clone(self.core.metrics()));
-        let build = move |_| Limiter::new(connect(), Arc::clone(&core));
+        let answers = self.answers();
+        let build = move |_| Limiter::new(LoggedStore::new(connect(), answers.clone()), Arc::clone(&core));
         server::start(listeners, self.server_options(), metrics, self.readiness.is_ready(), build).await
     }
 
@@ -240,6 +260,15 @@ fn open_store(
         None if kind == Kind::Replica => RedisStore::follow(&redis)?,
         None => RedisStore::connect(&RedisConfig { region: STANDALONE_REGION.into(), ..redis })?,
     }))
+}
+
+fn answer_log(store: &AnyStore, pulse: Option<Arc<Pulse>>) -> Option<AnswerLog> {
+    let AnyStore::Redis(store) = store.clone() else { return None };
+    let log = AnswerLog::new(move || store.dataset());
+    Some(match pulse {
+        Some(pulse) => log.on_failure(move || pulse.note_failure()),
+        None => log,
+    })
 }
 
 pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig {

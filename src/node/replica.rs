@@ -30,8 +30,11 @@ impl Replica {
             return Err(RedisConfigError::Url("a replica needs its member's Redis".into()).into());
         };
         let name = parts.config().name.clone().unwrap_or_else(host_name);
-        let identity = Identity { id: rand::random(), name };
-        let follower = Follower::new(store.clone(), Arc::clone(parts.core()), identity);
+        let identity = Identity { id: parts.pulse().map_or_else(rand::random, |pulse| pulse.id()), name };
+        let mut follower = Follower::new(store.clone(), Arc::clone(parts.core()), identity);
+        if let Some(answers) = parts.answers() {
+            follower = follower.with_answers(answers, parts.pulse());
+        }
         let replica = Arc::new(Self { parts: Arc::clone(parts), store, follower });
         let running = Arc::clone(&replica);
         tasks.spawn(async move { tokio::join!(running.follower.run(), running.watch()) });

@@ -4,6 +4,7 @@ use super::member::MemberDaemon;
 use super::parts::Parts;
 use super::replica::Replica;
 use super::{membership, standalone};
+use crate::leases::LoggedStore;
 use crate::limiter::{BacklogFile, Limiter};
 use crate::raft::Raft;
 use crate::server::admin::{self, HealthSource, MetricsFormat};
@@ -71,11 +72,17 @@ impl Role {
     /// See [`Limiter::catch_up`].
     pub async fn catch_up(self, file: BacklogFile, mut stopping: watch::Receiver<bool>) {
         let (core, stop) = (Arc::clone(self.parts().core()), stopping.changed());
+        let answers = self.parts().answers();
         match &self {
             Self::Member(_) | Self::Standalone(_) => {
-                Limiter::new(self.parts().store().clone(), core).catch_up(file, stop).await
+                let store = LoggedStore::new(self.parts().store().clone(), answers);
+                Limiter::new(store, core).catch_up(file, stop).await
             }
-            Self::Replica(replica) => Limiter::new(replica.shared_store(), core).catch_up(file, stop).await,
+            Self::Replica(replica) => {
+                Limiter::new(LoggedStore::new(replica.shared_store(), answers), core)
+                    .catch_up(file, stop)
+                    .await
+            }
         }
     }
 

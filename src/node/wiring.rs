@@ -124,7 +124,13 @@ impl Wiring {
         sessions: watch::Receiver<SessionState>,
     ) -> HostConfig {
         let (admin_url, new_buckets) = (self.admin_url.clone(), self.new_buckets());
-        HostConfig { admin_url, new_buckets, progress: lease_loop.progress(), sessions }
+        HostConfig {
+            admin_url,
+            new_buckets,
+            progress: lease_loop.progress(),
+            sessions,
+            usage: lease_loop.replica_usage(),
+        }
     }
 
     fn new_buckets(&self) -> NewBucketConfig {

@@ -5,6 +5,7 @@ mod corrections;
 mod customers;
 mod datasets;
 mod former_terms;
+mod gaps;
 mod gateways;
 mod give_back;
 mod leases;
@@ -150,6 +151,8 @@ impl Pool {
             Op::ReportUsage(report) => self.report_usage(report, None),
             Op::ReportFormerUsage(report, data) => self.report_usage(report, Some(*data)),
             Op::ReportGap(report) => self.report_gap(report),
+            Op::ReportGaps(report) => self.report_gaps(report),
+            Op::EndGaps(region) => self.end_gaps(region),
             Op::TakeReset(take) => self.take_reset(take, applied),
             Op::SetBucket(set) => applied.policies = Some(reset_outcome(self.set_bucket(set, applied))),
         }

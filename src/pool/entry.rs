@@ -2,12 +2,14 @@
 //! append fields and variants.
 
 mod customers;
+mod gaps;
 mod recovery;
 
 pub use super::legacy::loans::LendReserve;
 pub use customers::{
     CustomerChange, CustomerRefusal, Resize, Restart, SetCustomers, TopUp, UsageCount, UsageReport,
 };
+pub use gaps::{GapReport, ReplicaFate};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, TakeOver};
 
 use crate::bugs::{Bug, planted};
@@ -147,10 +149,14 @@ pub enum Op {
     RequestTokens(RateRequest, Box<RateTerms>),
     /// A [`Self::ReportUsage`] about this dataset, which the region has lost, from a copy.
     ReportFormerUsage(Box<UsageReport>, u64),
-    /// A [`Self::ReportUsage`] of a region in which a daemon may have lost usage.
+    /// A [`Self::ReportUsage`] of a region whose member may have lost a part of a backlog.
     ReportGap(Box<UsageReport>),
     /// A [`Self::NameDataset`] of a region that had reported all its usage when it stopped, in this epoch.
     NameDatasetAfterStop(NameDataset, u64),
+    /// A region tells what has become of its replicas' usage, or of that in lost data.
+    ReportGaps(Box<GapReport>),
+    /// An operator ends the gaps of this region that have no end.
+    EndGaps(RegionName),
 }
 
 impl Op {

@@ -77,15 +77,17 @@ impl Pool {
         let policies: Vec<Policy> =
             self.limits.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
         let saved_at = self.cluster.now();
+        // No part of the changes that follow may settle before the last.
+        self.restore = Some(Restore { version: u64::MAX, saved_at, recounting: BTreeSet::new() });
         // The backup misses later reports, and only regions that go on serving repeat them.
         let is_gone = |old: &Member| !members.contains(&old.name) || witnesses.contains(&old.name);
         for region in self.cluster.holders().filter(is_gone).map(|member| member.id).collect::<Vec<_>>() {
             self.lose_usage(region);
         }
+        // The operator vouches for the old cluster's replicas too.
+        self.members().collect::<Vec<_>>().iter().for_each(|old| self.gaps.end_open(&old.name, None));
         self.replace_members(members, witnesses)?;
-        // No part of the changes that follow may settle before the last.
-        let recounting = self.cluster.holders().map(|member| member.id).collect();
-        self.restore = Some(Restore { version: u64::MAX, saved_at, recounting });
+        self.restore.as_mut()?.recounting = self.cluster.holders().map(|member| member.id).collect();
         self.note_unknown_permits();
         self.ledgers.resets.clear();
         self.cluster.dataset_notes.offers.clear();
@@ -166,7 +168,13 @@ impl Pool {
         let may_have_expired = restore.saved_at.is_some_and(|at| at + REPORT_WITHIN <= now);
         if restore.recounting.remove(&region) && (!is_whole || may_have_expired) {
             self.lose_usage(region);
+            self.date_gaps();
         }
+    }
+
+    /// Whether a backup that this cluster began with was saved at this cluster time or later.
+    pub(super) fn precedes_restore(&self, time: Micros) -> bool {
+        self.restore.as_ref().is_some_and(|restore| time <= restore.saved_at.unwrap_or_default())
     }
 
     /// Gives each of `members` a new node id and epoch, and removes all others.

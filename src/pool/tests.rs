@@ -8,6 +8,7 @@ mod counted;
 pub(crate) mod customers;
 mod debts;
 pub(crate) mod fixtures;
+pub(crate) mod gaps;
 pub(crate) mod kept;
 pub(crate) mod kept_standing;
 mod loans;

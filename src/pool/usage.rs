@@ -87,7 +87,7 @@ struct Reporter {
     complete_until: Micros,
 }
 
-/// A region has lost what it had not reported, of the windows that overlap this `span`.
+/// A gap from below feature level 9. It marks all rows of the windows that overlap its `span`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     pub region: RegionName,
@@ -238,6 +238,15 @@ impl Usage {
         self.orphans > 0 || open.next().is_some_and(|((end, ..), _)| *end <= until)
     }
 
+    /// The region has told all usage of the windows that end by this cluster time.
+    pub(super) fn complete_until(&self, region: RegionId) -> Micros {
+        self.reporter(region).complete_until.max(self.final_until)
+    }
+
+    pub(super) fn final_until(&self) -> Micros {
+        self.final_until
+    }
+
     fn reporter(&self, region: RegionId) -> Reporter {
         self.reporters.get(&region).copied().unwrap_or_default()
     }
@@ -374,7 +383,7 @@ impl Usage {
 
     /// Notes that a region has lost, at cluster time `now`, whatever it had not reported.
     pub(super) fn lose(&mut self, region: RegionId, name: &RegionName, now: Micros) {
-        let span = Window { start: self.reporter(region).complete_until.max(self.final_until), end: now };
+        let span = Window { start: self.complete_until(region), end: now };
         let losses = Arc::make_mut(&mut self.losses);
         losses.push(Loss { region: Arc::clone(name), span });
         let mut own = losses.iter().enumerate().filter(|(_, loss)| loss.region == *name);

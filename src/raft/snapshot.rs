@@ -3,7 +3,7 @@
 //! | bytes | content |
 //! | --- | --- |
 //! | 6 | `QRSNAP` |
-//! | 1 | format: 4, 5, 7, 8, 9, 10, 11 or 12 |
+//! | 1 | format: 4, 5, 7, 8, 9, 10, 11, 12 or 13 |
 //! | 4 | length of the metadata, big-endian |
 //! | variable | metadata, then the pool, both in postcard |
 //! | 4 | CRC-32 of all preceding bytes |
@@ -12,7 +12,7 @@
 //! it. `pool/formats.rs` lists the differences.
 
 use super::types::SnapshotMeta;
-use crate::pool::{Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11};
+use crate::pool::{Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12};
 use serde::Serialize;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -24,7 +24,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) const SNAPSHOT_BYTES_MAX: u64 = 4 * 1_024 * 1_024 * 1_024;
 /// The newest snapshot, and a fallback in case it is unreadable.
 const SNAPSHOTS_KEPT: usize = 2;
-const MAGIC: &[u8; 7] = b"QRSNAP\x0c";
+const MAGIC: &[u8; 7] = b"QRSNAP\x0d";
+const MAGIC_12: &[u8; 7] = b"QRSNAP\x0c";
 const MAGIC_11: &[u8; 7] = b"QRSNAP\x0b";
 const MAGIC_10: &[u8; 7] = b"QRSNAP\x0a";
 const MAGIC_9: &[u8; 7] = b"QRSNAP\x09";
@@ -106,6 +107,8 @@ pub(super) fn write_to(out: impl Write, meta: &SnapshotMeta, pool: &Pool) -> io:
         write_body(&mut out, MAGIC_10, &encoded, &older)
     } else if let Some(older) = PoolV11::downgrade(pool) {
         write_body(&mut out, MAGIC_11, &encoded, &older)
+    } else if let Some(older) = PoolV12::downgrade(pool) {
+        write_body(&mut out, MAGIC_12, &encoded, &older)
     } else {
         write_body(&mut out, MAGIC, &encoded, pool)
     }?;
@@ -141,6 +144,7 @@ pub(super) fn decode(content: &[u8]) -> io::Result<(SnapshotMeta, Pool)> {
     let meta = postcard::from_bytes(meta).map_err(|e| damaged(&e.to_string()))?;
     let pool = match magic {
         magic if magic == MAGIC => postcard::from_bytes(pool),
+        magic if magic == MAGIC_12 => postcard::from_bytes(pool).map(|pool: PoolV12| pool.into()),
         magic if magic == MAGIC_11 => postcard::from_bytes(pool).map(|pool: PoolV11| pool.into()),
         magic if magic == MAGIC_10 => postcard::from_bytes(pool).map(|pool: PoolV10| pool.into()),
         magic if magic == MAGIC_9 => postcard::from_bytes(pool).map(|pool: PoolV9| pool.into()),

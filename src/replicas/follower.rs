@@ -2,11 +2,13 @@
 
 use super::edition::{Edition, LaterChanges};
 use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
+use super::pulse::Pulse;
 use super::reporter::Reporter;
-use super::roll;
 use super::roster::take_outcomes;
+use super::signer::Signer;
 use super::store::ReplicaStore;
 use crate::clock;
+use crate::leases::AnswerLog;
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::denial_log::{Handover, Minute};
 use crate::limiter::new_buckets::NewBucketConfig;
@@ -45,7 +47,7 @@ const OTHER_REDACTION: &str = "its `redact` or `redact_key` differs; use the sam
 /// How a replica appears to its member.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// Random, and new with each process.
+    /// New with each process. See [`Pulse`].
     pub id: u64,
     /// For operators.
     pub name: String,
@@ -57,6 +59,7 @@ pub struct Follower<S> {
     store: S,
     core: Arc<Core>,
     identity: Identity,
+    signer: Signer,
     pool: Arc<RemotePool>,
     accounts: Arc<RemoteAccounts>,
     published: Notify,
@@ -89,7 +92,15 @@ impl<S: ReplicaLink> Follower<S> {
     pub fn new(store: S, core: Arc<Core>, identity: Identity) -> Self {
         let pool = core.pool().remote().cloned().unwrap_or_default();
         let (accounts, published, state) = Default::default();
-        Self { store, core, identity, pool, accounts, published, started_at: clock::now(), state }
+        let signer = Signer::new(identity.id);
+        Self { store, core, identity, signer, pool, accounts, published, started_at: clock::now(), state }
+    }
+
+    /// Lets the member have these `answers` after a loss of data, and watch this `pulse`.
+    #[must_use]
+    pub fn with_answers(mut self, answers: Arc<AnswerLog>, pulse: Option<Arc<Pulse>>) -> Self {
+        (self.signer.answers, self.signer.pulse) = (Some(answers), pulse);
+        self
     }
 
     /// Wraps a worker's connection for its limiter.
@@ -107,7 +118,7 @@ impl<S: ReplicaLink> Follower<S> {
             never = self.follow() => never,
             never = reporter.run() => never,
             never = self.hand_back() => never,
-            never = roll::sign(store, core, self.identity.id) => never,
+            never = self.signer.run(store, core) => never,
         }
     }
 
@@ -118,7 +129,7 @@ impl<S: ReplicaLink> Follower<S> {
 
     /// Tells the member that this replica has stopped.
     pub async fn sign_off(&self) {
-        roll::sign_off(&self.store, &self.core, self.identity.id).await;
+        self.signer.sign_off(&self.store, &self.core).await;
         self.send_status(true).await;
     }
 
@@ -307,6 +318,7 @@ impl<S: ReplicaLink> Follower<S> {
             },
             outcomes: take_outcomes(&self.core),
             unmatched: self.core.metrics().unmatched_requests.take(),
+            usage: self.signer.status(&self.store, &self.core),
             ..Report::default()
         };
         let sent = self.store.send(Mailbox::Member, encode(&report)).await;

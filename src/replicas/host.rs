@@ -1,15 +1,20 @@
 //! The member's task for its replicas. Without replicas it only looks for them, once a second.
 
 use super::history::HistoryFile;
+use super::inbox;
 use super::messages::PERIOD;
 use super::publisher::{HostConfig, Publisher};
 use super::roster::{Roster, TICKS_PER_PERIOD};
-use super::{inbox, roll};
+use crate::clock;
 use crate::limiter::Core;
+use crate::quota::amount::Micros;
 use crate::store::accounts::Accounts;
 use crate::store::link::ReplicaLink;
 use std::convert::Infallible;
 use std::sync::Arc;
+
+/// A replica that is stopped together with its member says so within this time.
+const STOPPING_WITHIN: Micros = Micros::millis(800);
 
 /// Publishes the member's edition, and passes its replicas' demand to the lease loop.
 pub struct Host<S, H>(Publisher<S, H>);
@@ -40,7 +45,11 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
         loop {
             publisher.wait_for_replicas().await;
             let publish = async {
+                let mut asked_at = None;
                 while core.replicas().are_expected() {
+                    if publisher.config.usage.is_asked() {
+                        answer_stop(&mut publisher, *asked_at.get_or_insert_with(clock::now)).await;
+                    }
                     if let Err(error) = publisher.step().await {
                         tracing::debug!(%error, "the terms for replicas cannot be published yet");
                     }
@@ -53,8 +62,28 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
                 biased;
                 () = publish => {}
                 never = inbox::run(&store, &core, &roster, accounts.as_deref(), &progress) => match never {},
-                never = roll::call(&store, &core) => match never {},
+                never = roster.roll.run(&store) => match never {},
             }
         }
+    }
+}
+
+/// Tells a member that stops whether its replicas have stopped too, unless some are about to. If they have,
+/// it never returns.
+async fn answer_stop(publisher: &mut Publisher<impl ReplicaLink, impl HistoryFile>, asked_at: Micros) {
+    let (store, roster) = (publisher.store.clone(), Arc::clone(&publisher.roster));
+    let usage = Arc::clone(&publisher.config.usage);
+    let are_gone = || async { roster.roll.is_empty(&store).await && roster.roll.knows_all(&roster.ids()) };
+    if are_gone().await {
+        // One may have started meanwhile.
+        let are_gone = publisher.withdraw().await && are_gone().await;
+        usage.answer(are_gone);
+        if are_gone {
+            std::future::pending::<()>().await;
+        }
+    } else if clock::now() >= asked_at + STOPPING_WITHIN
+        && roster.list().iter().all(|replica| replica.is_ready)
+    {
+        usage.answer(false);
     }
 }

@@ -116,6 +116,14 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             return;
         };
         self.core.denial_log().merge(&report.denials, &self.core.active().customers.book, Minute::now());
+        if let Some(status) = &report.status {
+            self.roster.roll.hear(
+                self.store,
+                (report.from, report.sent_at),
+                report.usage,
+                status.has_stopped,
+            );
+        }
         let Some(shared) = self.store.shared_clock() else { return };
         // A backlog from the member's absence would look like a spike.
         if shared.now() > report.sent_at + REPORT_LIFETIME {

@@ -5,6 +5,7 @@
 //! other change needs a new [`FORMAT`].
 
 use super::edition::LaterChanges;
+use crate::leases::Answers;
 use crate::limiter::cluster_time::Agreed;
 use crate::limiter::demand::DemandSample;
 use crate::limiter::denial_log::Handover;
@@ -137,6 +138,19 @@ pub(super) struct Report {
     pub outcomes: Vec<(u32, Outcomes)>,
     #[serde(deserialize_with = "if_present")]
     pub unmatched: Vec<UnmatchedKind>,
+    /// Goes with a status, while a policy has usage.
+    #[serde(deserialize_with = "if_present")]
+    pub usage: Option<UsageStatus>,
+}
+
+/// What a replica knows of usage that the log may lack.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct UsageStatus {
+    /// Its entry on the roll.
+    pub entry: u64,
+    pub has_backlog: bool,
+    /// Its last answers from data that was just lost.
+    pub answers: Option<Answers>,
 }
 
 /// A replica's demand on one bucket since its last report.

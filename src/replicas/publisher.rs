@@ -11,7 +11,7 @@ use super::history::{History, HistoryFile};
 use super::messages::{Bulletin, Debt, KnownFaults, NewBuckets, News, PERIOD, SILENT_AFTER, decode, encode};
 use super::roster::Roster;
 use crate::clock;
-use crate::leases::Progress;
+use crate::leases::{Progress, ReplicaUsage};
 use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::new_buckets::NewBucketConfig;
@@ -50,6 +50,7 @@ pub struct HostConfig {
     pub progress: watch::Receiver<Progress>,
     /// See [`RegionStore::session`](crate::store::RegionStore::session).
     pub sessions: watch::Receiver<SessionState>,
+    pub usage: Arc<ReplicaUsage>,
 }
 
 pub(super) struct Publisher<S, H> {
@@ -115,7 +116,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             store,
             core,
             accounts,
-            roster: Arc::default(),
+            roster: Arc::new(Roster::new(Arc::clone(&config.usage))),
             history,
             known,
             config,
@@ -199,6 +200,18 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             self.core.new_buckets().set_limits(self.config.new_buckets);
         }
         Ok(())
+    }
+
+    /// Shuts out replicas that start before the next member, unless a standby may need them. Returns whether
+    /// it has.
+    pub async fn withdraw(&mut self) -> bool {
+        let session = self.config.sessions.borrow().session().filter(|_| self.known != History::Standby);
+        let Some(session) = session.filter(|_| self.config.progress.borrow().has_standby == Some(false))
+        else {
+            return false;
+        };
+        self.published = None;
+        self.store.publish(session, None).await.is_ok()
     }
 
     async fn read(&self, session: Session) -> Result<Published, StoreError> {

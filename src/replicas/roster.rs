@@ -1,13 +1,15 @@
 //! The replicas that a member has heard lately, and their part of the region's traffic.
 
 use super::messages::Status;
+use super::roll::Roll;
 use crate::clock;
+use crate::leases::ReplicaUsage;
 use crate::limiter::Core;
 use crate::limiter::meter::MeterReading;
 use crate::quota::amount::{MICROS_PER_SECOND, Micros};
 use crate::telemetry::metrics::Outcomes;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A replica that is silent for this long is no longer listed.
 const SILENCE_MAX: Micros = Micros::seconds(5);
@@ -32,7 +34,10 @@ pub struct KnownReplica {
 }
 
 #[derive(Debug, Default)]
-pub struct Roster(Mutex<State>);
+pub struct Roster {
+    state: Mutex<State>,
+    pub(super) roll: Roll,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -42,6 +47,10 @@ struct State {
 }
 
 impl Roster {
+    pub(super) fn new(usage: Arc<ReplicaUsage>) -> Self {
+        Self { state: Mutex::default(), roll: Roll::new(usage) }
+    }
+
     /// Those that are not ready come first, then all by name.
     pub fn list(&self) -> Vec<KnownReplica> {
         let mut all: Vec<KnownReplica> = self.state().replicas.values().cloned().collect();
@@ -119,7 +128,7 @@ impl Roster {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

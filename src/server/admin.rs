@@ -34,8 +34,8 @@ pub use health::router;
 pub use policies::POLICIES_MAX;
 pub use search::{CustomerSearch, SearchOrder, SearchWalk};
 pub use source::{
-    AdminSource, ApplyError, BucketError, GiveBackRequest, HealthSource, MetricsFormat, PolicyChange,
-    RegionAction, ResetError, ResetRequest,
+    AdminSource, ApplyError, BucketError, EndGapsRequest, GiveBackRequest, HealthSource, MetricsFormat,
+    PolicyChange, RegionAction, ResetError, ResetRequest,
 };
 pub use usage::{GAPS_HEADER, STALE_HEADER, UsageQuery, UsageScan};
 
@@ -80,6 +80,7 @@ pub fn member_routes(source: Arc<dyn AdminSource>, access: Access) -> Router {
         .route("/v1/regions/{region}/{action}", axum::routing::post(regions::act))
         .route("/v1/withheld", get(recovery::withheld))
         .route("/v1/withheld/give-back", axum::routing::post(recovery::give_back))
+        .route("/v1/gaps/end", axum::routing::post(recovery::end_gaps))
         .route("/v1/upgrade/finish", axum::routing::post(recovery::finish_upgrade))
         .route("/v1/events", get(events::stream))
         .route("/v1/snapshot", get(snapshot))

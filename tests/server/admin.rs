@@ -49,6 +49,13 @@ impl AdminSource for Source {
         async move { Ok(GivenBack { dry_run: request.dry_run, ..GivenBack::default() }) }.boxed()
     }
 
+    fn end_gaps(
+        &self,
+        _: admin::EndGapsRequest,
+    ) -> BoxFuture<'_, Result<quorate::server::state::GapsEnded, ApplyError>> {
+        Box::pin(async { Ok(Default::default()) })
+    }
+
     fn finish_upgrade(&self, _: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>> {
         async { Ok(UpgradeStep { done: true, waits_for: None }) }.boxed()
     }

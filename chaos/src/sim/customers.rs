@@ -95,7 +95,10 @@ fn check_usage(world: &World, name: &str, bill: Bill) -> Option<String> {
     world.bound.with_pool(|pool| {
         let rows = || pool.usage().rows(Some(CustomerId::of(name)), None);
         let ever = Window { start: Micros::ZERO, end: Micros::MAX };
-        if pool.usage().dropped() > 0 || !pool.usage().lost_in(ever).is_empty() {
+        if pool.usage().dropped() > 0
+            || !pool.usage().lost_in(ever).is_empty()
+            || pool.usage_gaps().all().next().is_some()
+        {
             return None;
         }
         world.bills.fetch_add((bill.least > 0).into(), Ordering::Relaxed);

@@ -190,6 +190,21 @@ groups:
           summary: "{{ $labels.region }}: Redis has lost its data"
           description: It was restarted, flushed, or failed over. Buckets there started empty.
           runbook_url: docs/runbooks.md#quoratestorelostdata
+      - alert: QuorateUnconfirmed
+        expr: max by (job, region, instance) (quorate_installation_unconfirmed) == 1
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.instance }} has started with an empty data_dir, and cannot ask its Redis whether that is right"
+          description: It answers without the customers and usage that the region may have had.
+          runbook_url: docs/runbooks.md#quorateunconfirmed
+      - alert: QuorateRedisContested
+        expr: abs(time() - max by (job, region, instance) (quorate_redis_contested_timestamp_seconds > 0)) < 3600
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.instance }} has taken its Redis back from another installation"
+          description: Two installations have the same Redis. Keep this daemon, and stop the one that its log names.
+          runbook_url: docs/runbooks.md#quoraterediscontested
       - alert: QuorateRedisEvicts
         expr: max by (job, region) (increase(quorate_redis_evicted_keys_total[15m])) > 0
         labels: { severity: page }
@@ -301,6 +316,14 @@ groups:
           summary: A region may have lost some usage
           description: Invoices may be short. `quorate usage` names the region and the time.
           runbook_url: docs/runbooks.md#quorateusagegap
+      - alert: QuorateUsageGapOpen
+        expr: max by (job) (quorate_usage_open_gaps) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: A replica is silent, and may hold usage
+          description: New rows are marked until it is back or its gap is ended. `quorate gaps list` names the region.
+          runbook_url: docs/runbooks.md#quorateusagegapopen
       - alert: QuorateUsageLags
         expr: max by (job, region) (quorate_usage_backlog_seconds) > 300
         for: 15m

@@ -102,6 +102,14 @@ impl Copies {
         }
     }
 
+    /// Adds later `counts` of the lost dataset `data`.
+    pub(super) fn add_lost(&mut self, data: u64, counts: Vec<StoredCount>) {
+        let copied = self.whole.iter().filter(|copy| copy.data == data).flat_map(|copy| copy.counts.clone());
+        let counts =
+            copied.chain(counts.into_iter().map(|count| (count.total, count.label.into()))).collect();
+        self.keep(DatasetCopy { data, follows: FINAL, counts });
+    }
+
     /// A lost dataset, and the counts for its next report.
     pub(super) fn of_lost_data(&self) -> Option<(u64, Vec<StoredCount>)> {
         let copy = self.whole.iter().find(|copy| copy.follows == FINAL)?;

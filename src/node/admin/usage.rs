@@ -1,12 +1,13 @@
 //! Selects rows from a copy of the pool's usage.
 
+mod gaps;
 mod sums;
 
 use super::customers::time_text;
 use crate::config::error::{did_you_mean, excerpt};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::parse_bucket_id;
-use crate::pool::{FormerTerms, Loss, Usage, UsageRow};
+use crate::pool::{FormerTerms, Usage, UsageGaps, UsageRow};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, CustomerId};
@@ -16,12 +17,11 @@ use crate::quota::redaction::Redaction;
 use crate::quota::usage::Values;
 use crate::server::admin::{ApplyError, UsageQuery, UsageScan};
 use crate::server::state::{UsageGap, UsagePage, UsageState};
+pub(super) use gaps::end_gaps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use sums::{BY_WINDOW, Grouping};
 
-/// How far back gaps are listed unless a query says.
-const GAPS_WITHIN: Micros = Micros::seconds(90 * 86_400);
 /// The rows that an export encodes at a time.
 const CHUNK_ROWS: usize = 10_000;
 /// Each chunk of sums takes a walk over all rows, so they are larger.
@@ -47,6 +47,9 @@ impl Threshold {
 
 pub(super) struct Selection {
     usage: Usage,
+    gaps: UsageGaps,
+    /// The gaps in the times of the query.
+    listed_gaps: Vec<UsageGap>,
     former_terms: FormerTerms,
     book: Book,
     /// The selected policies in force, by name. Rows outlive their policy.
@@ -64,14 +67,20 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn new(daemon: &MemberDaemon, query: UsageQuery) -> Result<Self, ApplyError> {
-        let (usage, former_terms, book, mut policies) = {
+        let (usage, gaps, former_terms, book, mut policies) = {
             let pool = daemon.raft().pool();
             let pool = pool.read();
             let policies: BTreeMap<_, _> = pool
                 .policies()
                 .map(|view| (Arc::clone(&view.policy.name), Arc::clone(view.policy)))
                 .collect();
-            (pool.usage().clone(), pool.former_terms().clone(), pool.customers().clone(), policies)
+            (
+                pool.usage().clone(),
+                pool.usage_gaps().clone(),
+                pool.former_terms().clone(),
+                pool.customers().clone(),
+                policies,
+            )
         };
         let counted = usage.policies();
         if let Some(name) = query.policy.as_deref().filter(|name| !counted.contains(name)) {
@@ -85,17 +94,22 @@ impl Selection {
                 Some(_) => {}
             }
         }
+        let now = daemon.core().time().now().unwrap_or_default();
+        let in_force = policies.values().filter(|policy| policy.keeps_usage.is_some());
+        let names = in_force.map(|policy| &*policy.name).chain(counted.iter().copied()).collect();
+        let listed_gaps = gaps::list((&usage, &gaps), &names, &query, now);
         let is_selected = |name: &str| query.policy.as_deref().is_none_or(|policy| policy == name);
         policies.retain(|name, policy| {
             is_selected(name) && (policy.keeps_usage.is_some() || counted.contains(&**name))
         });
         let has_removed = counted.iter().any(|name| is_selected(name) && !policies.contains_key(*name));
-        let (redaction, now) =
-            (daemon.core().redaction().clone(), daemon.core().time().now().unwrap_or_default());
+        let redaction = daemon.core().redaction().clone();
         let (above, left_below, grouping, owner) = (None, None, None, None);
         let usage = usage.clone();
         let mut selection = Self {
             usage,
+            gaps,
+            listed_gaps,
             former_terms,
             book,
             policies,
@@ -247,15 +261,11 @@ impl Selection {
         })
     }
 
-    fn gaps(&self) -> Vec<UsageGap> {
-        let (from, to) = (self.query.from.unwrap_or(self.now - GAPS_WITHIN), self.query.to);
-        let is_selected = |gap: &Loss| from <= gap.span.end && to.is_none_or(|to| gap.span.start < to);
-        let state = |Loss { region, span }| UsageGap {
-            region: region.to_string(),
-            from: span.start.is_positive().then(|| time_text(span.start)),
-            to: time_text(span.end),
-        };
-        self.usage.gaps().into_iter().filter(is_selected).map(state).collect()
+    /// The regions whose gaps mark the row.
+    fn lost(&self, row: &UsageRow<'_>) -> Vec<String> {
+        let marking = self.gaps.marking(row, (self.query.from, self.query.to), self.now);
+        let regions = marking.map(|gap| Arc::clone(&gap.region)).chain(self.usage.lost_in(row.period.window));
+        BTreeSet::from_iter(regions).iter().map(ToString::to_string).collect()
     }
 
     fn state(&self, row: &UsageRow<'_>) -> UsageState {
@@ -270,7 +280,7 @@ impl Selection {
             used: row.used.max(0),
             limit: self.limit(row),
             is_final: row.is_final,
-            lost: self.usage.lost_in(window).iter().map(ToString::to_string).collect(),
+            lost: self.lost(row),
             incomplete: row.is_incomplete,
             plan: self.former_terms.plan_of(row, &self.book, self.now).as_deref().map(str::to_owned),
         }
@@ -295,7 +305,7 @@ impl UsageScan for Selection {
         Some(UsagePage {
             usage,
             next: next.map(|last| last.to_string()),
-            gaps: self.gaps(),
+            gaps: self.listed_gaps.clone(),
             stale: self.stale.clone(),
         })
     }

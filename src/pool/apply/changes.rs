@@ -83,6 +83,7 @@ impl Pool {
             && self.unsettled_restore().is_none();
         let changed = self.count_moves(&mut policies, is_sole);
         self.keep_starting_credits(&policies);
+        self.note_former_policies(&policies);
         if returning == Returning::Resumes && self.cluster.allots_quotas() {
             let replaced = self.limits.policies.drop_replaced_quotas(&policies, &self.cluster);
             self.ledgers.drop_policies(&mut self.limits, &replaced);
@@ -324,6 +325,7 @@ impl Pool {
             self.ledgers.resets.forget(|region| removed.contains(&region));
             for region in removed {
                 self.lose_usage(region);
+                self.date_gaps();
                 if self.limits.policies.is_awaited(region) {
                     self.cluster.members.retire(region);
                     // The region's share is zero in all remaining versions, so no ledger needs advancing.

@@ -2,13 +2,11 @@
 
 use crate::pool::Pool;
 use crate::pool::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
-use crate::pool::entry::{
-    CustomerChange, CustomerRefusal, RegionId, Resize, SetCustomers, TopUp, UsageReport,
-};
+use crate::pool::entry::{CustomerChange, CustomerRefusal, Resize, SetCustomers, TopUp, UsageReport};
+use crate::pool::gaps::{End, GapCause};
 use crate::pool::resets::RESET_TEXT_MAX;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
-use crate::quota::calendar::WALL_MAX;
 use crate::quota::customers::{Adjustment, Book, Catalogue, Customer, CustomerId, is_unpaid, limit_of};
 use crate::quota::limit::{Limit, Period};
 use crate::quota::policy::Policy;
@@ -95,6 +93,11 @@ impl Pool {
         if policies.iter().any(falls) {
             self.limits.customers.note_reduction();
         }
+        if next.terms.is_none() {
+            self.gaps.forget_customer(id);
+        } else if !self.customers().knows(id) && self.usage.rows(Some(id), None).next().is_none() {
+            self.gaps.note_newcomer(id, now);
+        }
         self.keep_own_credits(&next, policies);
         self.keep_former_terms(id, next.terms.as_ref(), policies);
         self.limits.customers.put(next);
@@ -165,7 +168,7 @@ impl Pool {
 
     pub(super) fn report_gap(&mut self, report: &UsageReport) {
         if self.reporting_data(report).is_some() && self.usage.is_news(report) {
-            self.lose_usage(report.region);
+            self.add_gap(report.region, GapCause::Backlog, End::Soon);
         }
         self.report_usage(report, None);
     }
@@ -173,6 +176,7 @@ impl Pool {
     /// Its counts are those of the region's data, or of its `former` data.
     pub(super) fn report_usage(&mut self, report: &UsageReport, former: Option<u64>) {
         let Some(data) = self.reporting_data(report).map(|current| former.unwrap_or(current)) else { return };
+        self.note_late_counts(report, data);
         let counted = self.limits.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
         let counted: BTreeMap<&str, &Policy> =
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
@@ -186,17 +190,8 @@ impl Pool {
         self.tidy_usage();
     }
 
-    /// Notes that the region's unreported usage is gone.
-    pub(in crate::pool) fn lose_usage(&mut self, region: RegionId) {
-        let is_counted = self.limits.policies.iter().any(|(_, policy, _)| policy.keeps_usage.is_some());
-        if let Some(member) = self.cluster.members.get(region).filter(|member| is_counted && !member.witness)
-        {
-            let now = self.cluster.furthest_time().or(self.cluster.now()).unwrap_or(WALL_MAX);
-            self.usage.lose(region, &member.name, now);
-        }
-    }
-
     pub(super) fn tidy_usage(&mut self) {
+        self.date_gaps();
         if let Some(now) = self.cluster.now() {
             for bucket in self.usage.tidy(self.cluster.holders().map(|member| member.id), now) {
                 self.former_terms.forget_row(bucket);

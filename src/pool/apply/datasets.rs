@@ -2,6 +2,7 @@
 
 use crate::pool::Pool;
 use crate::pool::entry::{DescribeDataset, EXPLAINS_LACKS, KEEPS_BALANCES, NameDataset, RegionId};
+use crate::pool::gaps::{End, GapCause};
 use crate::quota::amount::Micros;
 use crate::quota::lease_times::stored_ttl;
 use crate::quota::policy::Policy;
@@ -12,10 +13,12 @@ impl Pool {
     /// only if no other daemon has joined since.
     pub(super) fn name_dataset(&mut self, name: &NameDataset, reported: Option<u64>) {
         let epoch = self.cluster.members.epoch(name.region);
+        let former = self.cluster.datasets.data(name.region).unwrap_or_default();
         if self.cluster.datasets.note(name, epoch) {
             self.cluster.liveness.lose(name.region);
             if reported.is_none_or(|reported| reported.saturating_add(1) != epoch.0) {
-                self.lose_usage(name.region);
+                self.add_gap(name.region, GapCause::Data(former), End::Soon);
+                self.date_gaps();
             }
             self.note_unknown_permits();
             if self.cluster.feature_level() >= KEEPS_BALANCES {

@@ -9,7 +9,8 @@
 //! | 9 | store identities, corrections, the audit trail, time zones, gateways |
 //! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back |
 //! | 11 | kept parts, lost allotments, schedules; from here on part by part |
-//! | 12 | customers' former terms; this is [`Pool`] itself |
+//! | 12 | customers' former terms |
+//! | 13 | gaps that name their policies; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
@@ -24,7 +25,9 @@ use crate::pool::corrections::Corrections;
 use crate::pool::customers::Customers;
 use crate::pool::datasets::{DatasetNotes, Datasets};
 use crate::pool::entry::{GatewayConfig, LendReserve, RegionId, SERVES_THROUGH_FAULTS};
+use crate::pool::former_terms::FormerTerms;
 use crate::pool::former_ttls::FormerTtls;
+use crate::pool::gaps::UsageGaps;
 use crate::pool::given_back::GivenBack;
 use crate::pool::layouts::PolicyLayouts;
 use crate::pool::ledger_map::LedgerMap;
@@ -289,7 +292,7 @@ impl PoolV11 {
     /// The pool in this format, or `None` from feature level 8 on.
     #[must_use]
     pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        let Pool { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms } = pool;
+        let Pool { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, .. } = pool;
         (!former_terms.has_begun()).then_some((cluster, limits, ledgers, usage, trail, gateways, restore))
     }
 }
@@ -297,6 +300,37 @@ impl PoolV11 {
 impl From<PoolV11> for Pool {
     fn from(PoolV11 { cluster, limits, ledgers, usage, trail, gateways, restore }: PoolV11) -> Self {
         Self { cluster, limits, ledgers, usage, trail, gateways, restore, ..Self::default() }
+    }
+}
+
+/// Snapshot format 12.
+#[derive(Debug, Deserialize)]
+pub struct PoolV12 {
+    v11: PoolV11,
+    former_terms: FormerTerms,
+}
+
+impl PoolV12 {
+    /// The pool in this format, or `None` if it has state that only later formats hold.
+    #[must_use]
+    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
+        let Pool { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, gaps } = pool;
+        (*gaps == UsageGaps::default()).then_some((
+            cluster,
+            limits,
+            ledgers,
+            usage,
+            trail,
+            gateways,
+            restore,
+            former_terms,
+        ))
+    }
+}
+
+impl From<PoolV12> for Pool {
+    fn from(PoolV12 { v11, former_terms }: PoolV12) -> Self {
+        Self { former_terms, ..v11.into() }
     }
 }
 

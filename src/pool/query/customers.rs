@@ -4,8 +4,10 @@ use crate::pool::Pool;
 use crate::pool::customers::CustomerEvent;
 use crate::pool::entry::RegionId;
 use crate::pool::former_terms::FormerTerms;
+use crate::pool::gaps::UsageGaps;
 use crate::pool::policies::slot::PolicySlot;
 use crate::pool::usage::Usage;
+use crate::quota::amount::Micros;
 use crate::quota::amount::{Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, Catalogue};
@@ -47,6 +49,17 @@ impl Pool {
     #[must_use]
     pub fn usage(&self) -> &Usage {
         &self.usage
+    }
+
+    #[must_use]
+    pub fn usage_gaps(&self) -> &UsageGaps {
+        &self.gaps
+    }
+
+    /// The cluster time of the last news of a gap in usage, or zero.
+    #[must_use]
+    pub fn last_gap_at(&self) -> Micros {
+        self.usage.last_lost_at().max(self.gaps.last_noted_at()).unwrap_or_default()
     }
 
     #[must_use]

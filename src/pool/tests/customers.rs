@@ -249,7 +249,7 @@ fn a_row_is_final_once_all_regions_have_closed_it_and_then_stays_as_it_is() {
 
 #[test]
 fn a_region_that_loses_its_data_keeps_what_it_has_reported() {
-    let mut pool = shop();
+    let mut pool = shop_at(PEER_LEVEL_MIN);
     tell(&mut pool, 12, (A, 1), 70);
     assert_eq!(pool.usage().lost_in(first_day()), []);
     let rejoin = Op::Join(Join { region: A, previous: 1, nonce: 6 });
@@ -271,7 +271,7 @@ fn data_that_is_lost_after_an_orderly_stop_leaves_no_gap_unless_another_daemon_h
         assert_eq!(name.level_to_propose(), 9);
         at(&mut pool, 13, [name]);
         assert_eq!(tell(&mut pool, 13, (A, 1), 4), [(74, false)]);
-        assert_eq!(pool.usage().lost_in(first_day()).is_empty(), joins == 1);
+        assert_eq!(pool.usage_gaps().all().next().is_none(), joins == 1);
     }
 }
 
@@ -304,7 +304,7 @@ fn a_copy_of_lost_data_replaces_its_total_however_often_it_is_reported() {
 
 #[test]
 fn a_gap_reaches_back_to_what_was_complete_and_joins_those_that_it_overlaps() {
-    let mut pool = shop();
+    let mut pool = shop_at(PEER_LEVEL_MIN);
     let mut gap = |hours, seq| {
         let gap = Op::ReportGap(as_report(report(&pool, A, seq, 70, hours - 1)));
         at(&mut pool, hours, [gap]);

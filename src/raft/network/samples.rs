@@ -116,6 +116,9 @@ fn proposals_match_their_samples() {
     samples.check("propose-kept-ack", &propose(vec![Op::AckKept(ack)]));
     samples.check("propose-subscriptions", &propose(crate::pool::tests::customers::subscription_ops()));
     samples.check("propose-gaps", &propose(crate::pool::tests::customers::gap_ops()));
+    let name = NameDataset { region: RegionId(1), nonce: 2, data: 3 };
+    samples.check("propose-dataset-after-stop", &propose(vec![Op::NameDatasetAfterStop(name, 4)]));
+    samples.check("propose-gap-reports", &propose(crate::pool::tests::gaps::ops()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,

@@ -237,15 +237,27 @@ fn format_11_begins_with_feature_level_7() {
             &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(crate::pool::FEATURE_LEVEL)] },
         );
     }
-    assert_eq!(read, restored);
+    // The region that is gone has a gap in both, which from level 9 on names its policies.
+    assert_eq!((read.usage().gaps().len(), restored.usage_gaps().all().count()), (1, 1));
+    assert_eq!((read.cluster(), read.limits()), (restored.cluster(), restored.limits()));
+    assert_eq!((read.ledgers(), read.trail()), (restored.ledgers(), restored.trail()));
+    assert_eq!(read.usage().size(), restored.usage().size());
 }
 
 #[test]
 fn former_terms_match_their_sample() {
     let shop = crate::pool::tests::customers::shop_after_a_downgrade();
     let frozen = sample("pool-12.snapshot", || written(&shop, 16));
-    assert!(frozen.starts_with(MAGIC));
+    assert!(frozen.starts_with(MAGIC_12));
     assert_eq!((decode(&frozen).unwrap().1, written(&shop, 16)), (shop, frozen));
+}
+
+#[test]
+fn gaps_match_their_sample() {
+    let shop = crate::pool::tests::gaps::shop_with_gaps();
+    let frozen = sample("pool-13.snapshot", || written(&shop, 17));
+    assert!(frozen.starts_with(MAGIC));
+    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 17)), (shop, frozen));
 }
 
 #[test]

@@ -104,6 +104,7 @@ async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_gate() 
         new_buckets: NewBucketConfig { per_second: 10, stored_max: 10 },
         progress: watch::channel(Progress { policies: 1, epoch: Some(1), ..Progress::default() }).1,
         sessions: memory.session(),
+        usage: Arc::default(),
     };
     let metrics = Arc::new(Metrics::new("here"));
     let active = ActivePolicies::new(1, Vec::new(), true, &metrics);

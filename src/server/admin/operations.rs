@@ -3,15 +3,15 @@
 use super::buckets::{Reset, Set};
 use super::customers::{Batch, PAGE_DEFAULT, PAGE_MAX};
 use super::fail_open::{BeginFailOpen, EndFailOpen};
-use super::recovery::GiveBack;
+use super::recovery::{EndGaps, GiveBack};
 use super::regions::{NewRegion, SetUrl};
 use super::subscriptions::{Restart, TopUp};
 use crate::config::customers::Fields;
 use crate::server::openapi::{Document, JSON, Operation};
 use crate::server::state::{
     AppliedPolicies, BucketReset, BucketView, CustomerActivity, CustomerMatches, CustomerPage, CustomerState,
-    CustomersChanged, FailOpenState, GivenBack, PolicyHistory, PolicyVersion, Readiness, RegionStep,
-    RegionsState, State, ToppedUp, UpgradeStep, UsagePage, WithheldList,
+    CustomersChanged, FailOpenState, GapsEnded, GivenBack, PolicyHistory, PolicyVersion, Readiness,
+    RegionStep, RegionsState, State, ToppedUp, UpgradeStep, UsagePage, WithheldList,
 };
 use schemars::JsonSchema;
 use serde_json::{Value, json};
@@ -345,6 +345,10 @@ fn recovery(api: &mut Section<'_>) {
         .takes::<GiveBack>(json!({ "reason": "ticket 7" }))
         .answers::<GivenBack>(200, "Given back, or only listed in a dry run.")
         .fails(&[NO_POLICY]);
+    api.change("POST /v1/gaps/end", "endGaps", "End the gaps of replicas that have stopped")
+        .takes::<EndGaps>(json!({ "region": "us-east", "reason": "ticket 7" }))
+        .answers::<GapsEnded>(200, "The region's gaps have an end.")
+        .fails(&[(404, "There is no such region.")]);
     api.read("GET /v1/fail-open", "showFailOpen", "List this region's orders to fail open")
         .answers::<FailOpenState>(200, "The orders.");
     api.change("POST /v1/fail-open", "failOpen", "Let this region decide alone while it is cut off")

@@ -1,9 +1,9 @@
-//! `/v1/withheld` and `/v1/upgrade`: the two decisions that a cluster leaves to its operator.
+//! `/v1/withheld`, `/v1/gaps` and `/v1/upgrade`: the decisions that a cluster leaves to its operator.
 
 use super::handler::{AdminState, checked_reason, flag, read, reason_schema, refusal, requester};
-use super::source::GiveBackRequest;
+use super::source::{EndGapsRequest, GiveBackRequest};
 use crate::server::problem::Problem;
-use crate::server::state::{GivenBack, UpgradeStep, WithheldList};
+use crate::server::state::{GapsEnded, GivenBack, UpgradeStep, WithheldList};
 use axum::Json;
 use axum::extract::{ConnectInfo, Query, State};
 use axum::http::HeaderMap;
@@ -17,6 +17,15 @@ use std::net::SocketAddr;
 pub(super) struct GiveBack {
     /// One quota in place of all.
     policy: Option<String>,
+    #[schemars(schema_with = "reason_schema")]
+    reason: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct EndGaps {
+    /// The region whose silent replicas have stopped.
+    region: String,
     #[schemars(schema_with = "reason_schema")]
     reason: String,
 }
@@ -37,6 +46,23 @@ pub(super) async fn give_back(
     let (reason, dry_run) = (checked_reason(&reason)?, flag(&query, "dry_run")?);
     let request = GiveBackRequest { policy, dry_run, by: requester(&admin.access, peer, &headers), reason };
     admin.source.give_back(request).await.map(Json).map_err(|error| refusal(&error))
+}
+
+pub(super) async fn end_gaps(
+    State(admin): State<AdminState>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<GapsEnded>, Problem> {
+    admin.access.check(peer.ip(), &headers)?;
+    let EndGaps { region, reason } = read(&body, r#"{"region": "NAME", "reason": "why"}"#)?;
+    let (reason, by) = (checked_reason(&reason)?, requester(&admin.access, peer, &headers));
+    admin
+        .source
+        .end_gaps(EndGapsRequest { region, by, reason })
+        .await
+        .map(Json)
+        .map_err(|error| refusal(&error))
 }
 
 pub(super) async fn finish_upgrade(

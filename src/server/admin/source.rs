@@ -2,8 +2,8 @@
 
 use super::feed::Feed;
 use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, Degradation, GivenBack, PolicyHistory, PolicyVersion,
-    RegionStep, RegionsState, State as DaemonState, UpgradeStep, WithholdingState,
+    AppliedPolicies, BucketReset, BucketView, Degradation, GapsEnded, GivenBack, PolicyHistory,
+    PolicyVersion, RegionStep, RegionsState, State as DaemonState, UpgradeStep, WithholdingState,
 };
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
@@ -107,6 +107,9 @@ pub trait AdminSource: Send + Sync + 'static {
 
     fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>>;
 
+    /// Ends a region's gaps in usage that have no end.
+    fn end_gaps(&self, request: EndGapsRequest) -> BoxFuture<'_, Result<GapsEnded, ApplyError>>;
+
     /// Ends the way back to the previous release, for the requester `by`. The client repeats the call until
     /// the step reports `done`.
     fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>>;
@@ -200,6 +203,14 @@ pub struct ResetRequest {
     /// The requester, for the logs.
     pub by: String,
     /// The operator's reason; never empty.
+    pub reason: String,
+}
+
+/// An operator's word that the silent replicas of a region have stopped.
+#[derive(Clone, Debug)]
+pub struct EndGapsRequest {
+    pub region: String,
+    pub by: String,
     pub reason: String,
 }
 

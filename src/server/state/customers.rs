@@ -191,7 +191,20 @@ pub struct UsageGap {
     pub region: String,
     /// Null if the gap reaches back to the region's first usage.
     pub from: Option<String>,
+    /// The present time while the gap is `open`.
     pub to: String,
+    /// The gap has no end yet, because a replica is silent and may still be admitting requests.
+    pub open: bool,
+    /// The policies whose rows can lack something.
+    pub policies: Vec<String>,
+}
+
+/// `POST /v1/gaps/end`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct GapsEnded {
+    /// How many gaps had no end.
+    pub ended: usize,
 }
 
 /// One bucket's usage in one window, or with `sum_by` the sum of several such rows.
@@ -209,7 +222,7 @@ pub struct UsageState {
     /// All regions have closed the window, so `used` stays as it is.
     #[serde(rename = "final")]
     pub is_final: bool,
-    /// The regions with a gap in this window, so `used` may lack charges or refunds.
+    /// The regions with a gap that marks this row, so `used` may lack charges or refunds.
     pub lost: Vec<String>,
     /// The table of usage was full, so other buckets of this window are missing.
     pub incomplete: bool,

@@ -110,6 +110,10 @@ pub struct Metrics {
     pub usage_dropped: Counter,
     /// The end of the last gap in usage, in Unix seconds.
     pub usage_gap: Gauge,
+    pub usage_open_gaps: Gauge,
+    pub installation_unconfirmed: Gauge,
+    /// When the member last took its Redis back from another installation, in Unix seconds.
+    pub redis_contested: Gauge,
     /// For how many seconds usage has waited for room in a report.
     pub usage_backlog: Gauge,
     /// Requests that were answered from the receipt of an earlier one.
@@ -240,6 +244,9 @@ impl Metrics {
             usage_rows: add(r, USAGE_ROWS, Gauge::default()),
             usage_dropped: add(r, USAGE_DROPPED, Counter::default()),
             usage_gap: add_seconds(r, USAGE_GAP, Gauge::default()),
+            usage_open_gaps: add(r, USAGE_OPEN_GAPS, Gauge::default()),
+            installation_unconfirmed: add(r, INSTALLATION_UNCONFIRMED, Gauge::default()),
+            redis_contested: add_seconds(r, REDIS_CONTESTED, Gauge::default()),
             usage_backlog: add_seconds(r, USAGE_BACKLOG, Gauge::default()),
             retries_repeated: add(r, RETRIES_REPEATED, Counter::default()),
             receipts_not_kept: add(r, RECEIPTS_NOT_KEPT, Counter::default()),

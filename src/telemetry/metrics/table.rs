@@ -46,6 +46,7 @@ table! {
     USAGE_ROWS: "quorate_usage_rows", "Rows in the table of usage: one for each bucket and window";
     USAGE_DROPPED: "quorate_usage_dropped", "Counts of usage that were refused, and rows that were dropped early";
     USAGE_GAP: "quorate_usage_gap_timestamp", "When a region last may have lost usage, in Unix time; 0 if never";
+    USAGE_OPEN_GAPS: "quorate_usage_open_gaps", "Gaps in usage that have no end yet, because a replica is silent";
     USAGE_BACKLOG: "quorate_usage_backlog", "How long the oldest count of usage has waited for room in a report";
     RETRIES_REPEATED: "quorate_retries_repeated", "Requests with a known id, which were answered without a charge";
     RECEIPTS_NOT_KEPT: "quorate_receipts_not_kept", "Requests that passed without a receipt, because the memory for receipts was full or the store failed";
@@ -55,6 +56,8 @@ table! {
     WAIT: "quorate_wait", "Time that requests waited for a lease, by policy and outcome";
     WAITING: "quorate_waiting", "Requests that wait for a lease now";
     FALLBACKS: "quorate_fallbacks", "Answers of limits without the store, by policy and what it says to do then";
+    INSTALLATION_UNCONFIRMED: "quorate_installation_unconfirmed", "1 while data_dir was empty at the start, and Redis has not confirmed that it belongs to no other installation";
+    REDIS_CONTESTED: "quorate_redis_contested_timestamp", "When this member last took its Redis back from another installation, in Unix time; 0 if never";
     STORE_CALL: "quorate_store_call", "Time of a store call, by operation";
     STORE_BATCH: "quorate_store_batch_requests", "Requests in one call that takes tokens";
     STORE_ERRORS: "quorate_store_errors", "Decisions that the store gave no answer to, by kind (unavailable, timeout, fenced)";

@@ -6,6 +6,7 @@ use crate::outages::invoices::is_on_disk;
 use crate::support::daemon::{Daemon, Settings, binary, released_binary};
 use crate::support::redis::Redis;
 use crate::trouble::observe::logs;
+use crate::trouble::prometheus::Prometheus;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -114,6 +115,7 @@ async fn an_empty_folder_is_unconfirmed_without_redis_and_what_it_admits_is_mark
     let ready = shop.daemon.admin().get("/readyz").await.unwrap();
     assert!(ready.status == 503 && ready.text.contains("new and unconfirmed"), "{ready:?}");
     assert_eq!(check(&shop.daemon.api().fresh(), ACME, 1).await.status, 200);
+    Prometheus::start(std::slice::from_ref(&shop.daemon)).await.fires(&["QuorateUnconfirmed"]).await;
     is_on_disk(&shop.daemon, "backlog").await;
     redis.thaw();
     has_ended(&mut shop.daemon, &EMPTY).await;

@@ -22,7 +22,7 @@ async fn a_restore_denies_nobody_under_serve_and_recovers_what_redis_has() {
     let snapshot = shop.save().await;
     shop.sell(40).await;
     redis.cli(&["SAVE"]).await;
-    shop.daemon.kill();
+    shop.stop().await;
     shop.unmount("lost");
     restore(&shop.daemon, &snapshot).await;
     shop.restart().await;

@@ -6,6 +6,7 @@ use crate::support::daemon::Daemon;
 use crate::support::redis::Redis;
 use crate::support::sentinel::Watched;
 use crate::trouble::observe::logs;
+use crate::trouble::prometheus::Prometheus;
 use rustix::process::Signal;
 
 const RUNNING: [&str; 3] = ["which is running", "another database", "`role: replica`"];
@@ -63,6 +64,7 @@ async fn a_stranger_that_finds_redis_empty_first_gives_way_to_the_running_member
     has_ended(&mut staging.daemon, &RUNNING).await;
     logs(&production.daemon, "takes its Redis back").await;
     production.daemon.ready().await;
+    Prometheus::start(std::slice::from_ref(&production.daemon)).await.fires(&["QuorateRedisContested"]).await;
     production.sell(1).await;
     // Staging's counts have the same buckets.
     crate::customers::fixture::usage(&production.daemon.admin(), ACME, &[production.admitted]).await;

@@ -1,0 +1,142 @@
+//! What a member knows about the usage of its replicas. The task that hosts them shares it with the lease
+//! loop.
+
+use super::answers::Answers;
+use crate::pool::ReplicaFate;
+use crate::quota::amount::Micros;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
+
+/// The most replicas whose charges are remembered.
+const CHARGING_MAX: usize = 16_384;
+
+#[derive(Debug, Default)]
+pub struct ReplicaUsage {
+    state: Mutex<State>,
+    departure: watch::Sender<Departure>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// What the log has yet to hear, by entry on the roll.
+    untold: BTreeMap<u64, ReplicaFate>,
+    /// The entries that have a gap in the log, and whether that is open.
+    in_log: BTreeMap<u64, bool>,
+    is_in_doubt: bool,
+    /// By dataset and replica: the store time until which it may have charged that dataset.
+    charging: BTreeMap<(u64, u64), Micros>,
+    /// By replica: its last answers from a dataset that was lost.
+    answers: BTreeMap<u64, Answers>,
+}
+
+/// Whether replicas outlast a member that stops.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Departure {
+    #[default]
+    NotAsked,
+    Asked,
+    Answered {
+        are_gone: bool,
+    },
+}
+
+/// The host's side.
+impl ReplicaUsage {
+    pub fn tell(&self, entry: u64, fate: ReplicaFate) {
+        self.state().untold.insert(entry, fate);
+    }
+
+    #[must_use]
+    pub fn is_told(&self, entry: u64) -> bool {
+        !self.state().untold.contains_key(&entry)
+    }
+
+    /// The entries that have a gap in the log, and whether that is open.
+    #[must_use]
+    pub fn in_log(&self) -> BTreeMap<u64, bool> {
+        self.state().in_log.clone()
+    }
+
+    /// While a replica's fate is in doubt, no window becomes final.
+    pub fn set_in_doubt(&self, is_in_doubt: bool) {
+        self.state().is_in_doubt = is_in_doubt;
+    }
+
+    /// Notes that a `replica` may charge the dataset `data` until this store time.
+    pub fn may_charge(&self, data: u64, replica: u64, until: Micros) {
+        let charging = &mut self.state().charging;
+        if charging.len() >= CHARGING_MAX {
+            let oldest = charging.values().copied().min().unwrap_or_default();
+            charging.retain(|_, until| *until > oldest);
+        }
+        charging.insert((data, replica), until);
+    }
+
+    pub fn add_answers(&self, replica: u64, answers: Answers) {
+        let mut state = self.state();
+        if state.charging.contains_key(&(answers.data, replica)) {
+            state.answers.insert(replica, answers);
+        }
+    }
+
+    /// Whether the member stops, and waits to hear whether its replicas have gone.
+    #[must_use]
+    pub fn is_asked(&self) -> bool {
+        *self.departure.borrow() == Departure::Asked
+    }
+
+    /// They `are_gone` if no replica runs, and none can charge the store before the next member.
+    pub fn answer(&self, are_gone: bool) {
+        self.departure.send_replace(Departure::Answered { are_gone });
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The lease loop's side.
+impl ReplicaUsage {
+    pub(super) fn untold(&self) -> Vec<(u64, ReplicaFate)> {
+        self.state().untold.iter().map(|(entry, fate)| (*entry, *fate)).collect()
+    }
+
+    pub(super) fn confirm(&self, told: &[(u64, ReplicaFate)]) {
+        self.state().untold.retain(|entry, fate| !told.contains(&(*entry, *fate)));
+    }
+
+    pub(super) fn set_in_log(&self, entries: BTreeMap<u64, bool>) {
+        self.state().in_log = entries;
+    }
+
+    pub(super) fn is_in_doubt(&self) -> bool {
+        let state = self.state();
+        state.is_in_doubt || !state.untold.is_empty()
+    }
+
+    /// The last answers of all replicas that may have charged `data` after this store time. `None` while
+    /// those of one are missing.
+    pub(super) fn answers(&self, data: u64, after: Micros) -> Option<Vec<Answers>> {
+        let state = self.state();
+        let charging =
+            state.charging.range((data, 0)..=(data, u64::MAX)).filter(|(_, until)| **until > after);
+        let of = |replica| state.answers.get(replica).filter(|answers| answers.data == data).cloned();
+        charging.map(|((_, replica), _)| of(replica)).collect()
+    }
+
+    /// Forgets all but the charges of `data` after this store time.
+    pub(super) fn forget_before(&self, data: u64, time: Micros) {
+        let mut state = self.state();
+        state.charging.retain(|(of, _), until| *of == data && *until > time);
+        state.answers.clear();
+    }
+
+    /// Asks the host whether all replicas have gone.
+    pub(super) async fn are_gone(&self) -> bool {
+        self.departure.send_replace(Departure::Asked);
+        let mut departure = self.departure.subscribe();
+        let answer = departure.wait_for(|departure| *departure != Departure::Asked).await;
+        answer.is_ok_and(|answer| *answer == Departure::Answered { are_gone: true })
+    }
+}

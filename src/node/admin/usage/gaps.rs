@@ -1,0 +1,92 @@
+//! Lists the gaps in usage, and ends those that only an operator can.
+
+use crate::config::error::excerpt;
+use crate::node::admin::customers::time_text;
+use crate::node::admin::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
+use crate::node::member::MemberDaemon;
+use crate::pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
+use crate::quota::amount::Micros;
+use crate::server::admin::{ApplyError, EndGapsRequest, UsageQuery};
+use crate::server::state::{GapsEnded, UsageGap};
+use std::collections::BTreeSet;
+use tokio::time::Instant;
+
+/// How far back gaps are listed unless a query says.
+const GAPS_WITHIN: Micros = Micros::seconds(90 * 86_400);
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Listed {
+    region: String,
+    policies: Vec<String>,
+    is_open: bool,
+    start: Micros,
+    end: Micros,
+}
+
+/// The gaps in the times of the `query`, by their start. Those that overlap and say the same are joined.
+/// `names` are those of all policies with usage.
+pub(super) fn list(
+    (usage, gaps): (&Usage, &UsageGaps),
+    names: &BTreeSet<&str>,
+    query: &UsageQuery,
+    now: Micros,
+) -> Vec<UsageGap> {
+    let named = |policies: &GapPolicies| match policies {
+        GapPolicies::Only(only) => only.iter().map(ToString::to_string).collect(),
+        all_but => names.iter().filter(|name| all_but.contains(name)).map(ToString::to_string).collect(),
+    };
+    let mut all = Vec::from_iter(gaps.all().map(|gap| Listed {
+        region: gap.region.to_string(),
+        policies: named(&gap.policies),
+        is_open: gap.is_open(),
+        start: gap.start,
+        end: gap.end().unwrap_or(now.max(gap.start)),
+    }));
+    all.extend(usage.gaps().into_iter().map(|loss| Listed {
+        region: loss.region.to_string(),
+        policies: named(&GapPolicies::AllBut(BTreeSet::new())),
+        is_open: false,
+        start: loss.span.start,
+        end: loss.span.end,
+    }));
+    all.sort_unstable();
+    all.dedup_by(|later, gap| {
+        let is_same =
+            (&later.region, &later.policies, later.is_open) == (&gap.region, &gap.policies, gap.is_open);
+        let overlaps = is_same && later.start <= gap.end;
+        gap.end = if overlaps { gap.end.max(later.end) } else { gap.end };
+        overlaps
+    });
+    let from = query.from.unwrap_or(now - GAPS_WITHIN);
+    all.retain(|gap| (gap.is_open || from <= gap.end) && query.to.is_none_or(|to| gap.start < to));
+    all.sort_by_key(|gap| gap.start);
+    let state = |Listed { region, policies, is_open, start, end }| UsageGap {
+        region,
+        from: start.is_positive().then(|| time_text(start)),
+        to: time_text(end),
+        open: is_open,
+        policies,
+    };
+    all.into_iter().map(state).collect()
+}
+
+pub async fn end_gaps(daemon: &MemberDaemon, request: EndGapsRequest) -> Result<GapsEnded, ApplyError> {
+    let EndGapsRequest { region, by, reason } = request;
+    let count_open = || {
+        let pool = daemon.raft().pool();
+        let pool = pool.read();
+        pool.usage_gaps().all().filter(|gap| gap.is_open() && *gap.region == *region).count()
+    };
+    let ended = count_open();
+    if ended == 0 {
+        let is_known = daemon.raft().pool().read().region(&region).is_some();
+        let unknown = || ApplyError::NotFound(format!("there is no region {}", excerpt(&region)));
+        return is_known.then(GapsEnded::default).ok_or_else(unknown);
+    }
+    let order =
+        ResetNote::of_order(format!("the open gaps of {region} were ended"), note(daemon, by, reason));
+    let ops = vec![Op::EndGaps(region.as_str().into()), Op::NoteOrder(Box::new(order))];
+    daemon.raft().propose(ops, Instant::now() + COMMIT_TIMEOUT).await.map_err(apply_error)?;
+    catch_up(|| count_open() == 0).await;
+    Ok(GapsEnded { ended })
+}

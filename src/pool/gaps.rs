@@ -1,0 +1,292 @@
+//! The times for which regions may have lost usage, and the rows that those mark.
+//!
+//! A gap marks a row only if the row could have been charged within it. Below feature level 9 a gap is a
+//! [`Loss`](super::Loss), which marks every row of its time.
+
+use super::entry::{GapReport, RegionId};
+use super::usage::UsageRow;
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::calendar::Window;
+use crate::quota::customers::{CustomerId, SharedMap};
+use crate::quota::limit::Period;
+use crate::quota::policy::RegionName;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The most gaps on record. Beyond that, the oldest two of a region become one.
+const GAPS_MAX: usize = 1_024;
+/// A gap that concerns more buckets than this marks all rows of its policies.
+pub const GAP_BUCKETS_MAX: usize = 512;
+/// The most changed policies that are remembered.
+const FORMER_MAX: usize = 4_096;
+/// A customer who registers later than this after a gap has no window that the gap overlaps.
+const LONGEST_WINDOW: Micros = Micros::seconds(367 * 86_400);
+
+/// Empty below feature level 9. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageGaps {
+    /// In the order in which they were found.
+    gaps: Arc<Vec<Gap>>,
+    /// The epoch and number of each region's last [`GapReport`].
+    reporters: BTreeMap<RegionId, (u64, u64)>,
+    /// The cluster time at which a policy stopped keeping usage in a place.
+    former: Arc<BTreeMap<(Arc<str>, Place), Micros>>,
+    /// When customers without any usage were registered, if that was after a gap.
+    newcomers: SharedMap<CustomerId, Micros>,
+}
+
+/// Where usage waits until the log has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Place {
+    /// All policies with `usage` count there.
+    Store,
+    /// Only those with `allow_and_count` do.
+    Backlog,
+}
+
+/// Some of what a region admitted in one stretch of time may be missing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    pub region: RegionName,
+    pub cause: GapCause,
+    /// Zero if the region had not yet reported any time completely.
+    pub start: Micros,
+    pub(super) end: End,
+    /// The cluster time of the last news of it.
+    pub(super) noted_at: Micros,
+    pub policies: GapPolicies,
+    /// Set if only these buckets can lack something.
+    pub(super) buckets: Option<BTreeSet<BucketId>>,
+    /// False if it reaches back before a restore, which may have forgotten customers.
+    pub(super) knows_customers: bool,
+}
+
+/// What was lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GapCause {
+    /// This dataset of the region's store.
+    Data(u64),
+    /// A member's backlog, or a part of it.
+    Backlog,
+    /// The backlog of the replica with this entry on the roll.
+    Replica(u64),
+    /// Counts that came after their window was final.
+    Late,
+    /// Anything that the region had not reported.
+    Other,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum End {
+    At(Micros),
+    /// It has ended, but cluster time may still lag by an election or an outage.
+    Soon,
+    /// A replica may still be admitting requests.
+    Unknown,
+}
+
+/// The policies whose rows can lack something.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GapPolicies {
+    Only(BTreeSet<Arc<str>>),
+    /// A restored cluster does not know the policies that came after its backup.
+    AllBut(BTreeSet<Arc<str>>),
+}
+
+impl GapPolicies {
+    #[must_use]
+    pub fn contains(&self, policy: &str) -> bool {
+        match self {
+            Self::Only(names) => names.contains(policy),
+            Self::AllBut(names) => !names.contains(policy),
+        }
+    }
+
+    fn union(&self, other: &Self) -> Self {
+        match (self, other) {
+            (Self::Only(some), Self::Only(more)) => Self::Only(some | more),
+            (Self::AllBut(spared), other) | (other, Self::AllBut(spared)) => {
+                Self::AllBut(spared.iter().filter(|name| !other.contains(name)).cloned().collect())
+            }
+        }
+    }
+}
+
+impl Gap {
+    /// `None` until someone knows it.
+    #[must_use]
+    pub fn end(&self) -> Option<Micros> {
+        if let End::At(end) = self.end { Some(end) } else { None }
+    }
+
+    /// Whether it lasts until a replica is heard of, or an operator ends it.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.end == End::Unknown
+    }
+
+    fn overlaps(&self, window: Window) -> bool {
+        window.end > self.start && self.end().is_none_or(|end| window.start <= end)
+    }
+
+    /// Makes it cover `other` too.
+    fn widen(&mut self, other: &Self) {
+        self.cause = if self.cause == other.cause { self.cause } else { GapCause::Other };
+        self.end = match (self.end, other.end) {
+            (End::At(own), End::At(other)) => End::At(own.max(other)),
+            (End::Unknown, _) | (_, End::Unknown) => End::Unknown,
+            (End::Soon, _) | (_, End::Soon) => End::Soon,
+        };
+        (self.start, self.noted_at) = (self.start.min(other.start), self.noted_at.max(other.noted_at));
+        self.policies = self.policies.union(&other.policies);
+        let both = self.buckets.as_ref().zip(other.buckets.as_ref()).map(|(own, other)| own | other);
+        self.buckets = both.filter(|both| both.len() <= GAP_BUCKETS_MAX);
+        self.knows_customers &= other.knows_customers;
+    }
+
+    /// Whether the `next` gap only continues it.
+    fn goes_on_in(&self, next: &Self) -> bool {
+        let is_same = self.region == next.region && self.cause == next.cause;
+        match self.cause {
+            GapCause::Replica(_) => is_same,
+            GapCause::Late => is_same && self.policies == next.policies && self.start == next.start,
+            GapCause::Backlog => {
+                is_same && self.policies == next.policies && self.end().is_none_or(|end| next.start <= end)
+            }
+            GapCause::Data(_) | GapCause::Other => false,
+        }
+    }
+}
+
+impl UsageGaps {
+    pub fn all(&self) -> impl Iterator<Item = &Gap> {
+        self.gaps.iter()
+    }
+
+    /// The gaps that mark this row.
+    ///
+    /// The window of prepaid credit never ends. So its row has only the gaps that overlap the times `asked`
+    /// for. Without a start, that is the policy's `keep` before cluster time `now`.
+    pub fn marking<'a>(
+        &'a self,
+        row: &'a UsageRow<'_>,
+        asked: (Option<Micros>, Option<Micros>),
+        now: Micros,
+    ) -> impl Iterator<Item = &'a Gap> {
+        let (mut window, policy) = (row.period.window, &row.period.policy);
+        if window == Period::Never.window_at(window.start) {
+            let start = asked.0.unwrap_or(asked.1.unwrap_or(now).min(now) - row.period.keep);
+            window = Window { start, end: asked.1.unwrap_or(window.end) };
+        }
+        let bucket = row.bucket;
+        let is_before_customer = move |gap: &Gap| {
+            let registered = self.newcomers.get(&CustomerId::in_bucket(bucket));
+            gap.knows_customers && gap.end().zip(registered).is_some_and(|(end, at)| end < *at)
+        };
+        self.all().filter(move |gap| {
+            gap.overlaps(window)
+                && gap.policies.contains(policy)
+                && gap.buckets.as_ref().is_none_or(|buckets| buckets.contains(&bucket))
+                && !is_before_customer(gap)
+        })
+    }
+
+    /// The cluster time of the last news of a gap.
+    #[must_use]
+    pub fn last_noted_at(&self) -> Option<Micros> {
+        self.all().map(|gap| gap.noted_at).max()
+    }
+
+    /// The epoch and number of the region's last [`GapReport`].
+    #[must_use]
+    pub fn last_report(&self, region: RegionId) -> (u64, u64) {
+        self.reporters.get(&region).copied().unwrap_or_default()
+    }
+
+    /// Returns whether the report is news.
+    pub(super) fn note_report(&mut self, report: &GapReport) -> bool {
+        let is_news = (report.epoch, report.seq) > self.last_report(report.region);
+        if is_news {
+            self.reporters.insert(report.region, (report.epoch, report.seq));
+        }
+        is_news
+    }
+
+    pub(super) fn add(&mut self, gap: Gap) {
+        let gaps = Arc::make_mut(&mut self.gaps);
+        if let Some(earlier) = gaps.iter_mut().rfind(|earlier| earlier.goes_on_in(&gap)) {
+            return earlier.widen(&gap);
+        }
+        let region = Arc::clone(&gap.region);
+        gaps.push(gap);
+        let mut own = gaps.iter().enumerate().filter(|(_, gap)| gap.region == region).map(|(at, _)| at);
+        if let (true, Some(oldest), Some(next)) = (gaps.len() > GAPS_MAX, own.next(), own.next()) {
+            let next = gaps.remove(next);
+            gaps.get_mut(oldest).into_iter().for_each(|oldest| oldest.widen(&next));
+        }
+    }
+
+    /// Changes the gaps that `is_meant` selects, and drops those for which `change` returns false.
+    fn revise(&mut self, is_meant: impl Fn(&Gap) -> bool, change: impl Fn(&mut Gap) -> bool) {
+        if self.all().any(&is_meant) {
+            Arc::make_mut(&mut self.gaps).retain_mut(|gap| !is_meant(gap) || change(gap));
+        }
+    }
+
+    /// Only these `buckets` can lack something of what the region has lost by this `cause`.
+    pub(super) fn narrow(&mut self, region: &str, cause: GapCause, buckets: &[BucketId]) {
+        let narrow = |gap: &mut Gap| {
+            gap.buckets = (buckets.len() <= GAP_BUCKETS_MAX).then(|| buckets.iter().copied().collect());
+            !buckets.is_empty()
+        };
+        self.revise(|gap| *gap.region == *region && gap.cause == cause, narrow);
+    }
+
+    /// Ends the region's open gaps: all, or that of one `cause`.
+    pub(super) fn end_open(&mut self, region: &str, cause: Option<GapCause>) {
+        let is_meant = |gap: &Gap| *gap.region == *region && cause.is_none_or(|cause| cause == gap.cause);
+        self.end_at(|gap| gap.is_open() && is_meant(gap), End::Soon);
+    }
+
+    /// Dates the gaps that have ended by the cluster time `now`, which must not lag.
+    pub(super) fn date_ends(&mut self, now: Micros) {
+        self.end_at(|gap| gap.end == End::Soon, End::At(now));
+    }
+
+    fn end_at(&mut self, is_meant: impl Fn(&Gap) -> bool, end: End) {
+        self.revise(is_meant, |gap| {
+            gap.end = end;
+            gap.noted_at = gap.noted_at.max(gap.end().unwrap_or_default());
+            true
+        });
+    }
+
+    /// The policies that have stopped keeping usage in this `place` since a cluster time.
+    pub(super) fn formerly_in(&self, place: Place, since: Micros) -> impl Iterator<Item = &Arc<str>> {
+        let former = self.former.iter().filter(move |((_, of), until)| *of == place && since <= **until);
+        former.map(|((name, _), _)| name)
+    }
+
+    /// Notes that a policy stops keeping usage in a place `now`. No new gap begins before `final_until`.
+    pub(super) fn note_former(&mut self, key: (Arc<str>, Place), now: Micros, final_until: Micros) {
+        let former = Arc::make_mut(&mut self.former);
+        if former.len() >= FORMER_MAX {
+            let oldest = former.values().copied().min().unwrap_or_default();
+            former.retain(|_, until| *until > oldest.max(final_until));
+        }
+        former.insert(key, now);
+    }
+
+    /// Notes that a customer without any usage was registered at cluster time `now`.
+    pub(super) fn note_newcomer(&mut self, customer: CustomerId, now: Micros) {
+        if self.all().filter_map(Gap::end).any(|end| now < end + LONGEST_WINDOW) {
+            self.newcomers.insert_cow(customer, now);
+        }
+    }
+
+    pub(super) fn forget_customer(&mut self, customer: CustomerId) {
+        self.newcomers.remove_cow(&customer);
+    }
+}
