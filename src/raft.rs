@@ -54,7 +54,7 @@ mod watermarks;
 
 pub use changes::{ChangeFeed, Changes};
 pub use config::{LogLimits, PeerTls, RTT_MAX_DEFAULT, RaftConfig, UPGRADE_ADVICE};
-pub use data_dir::is_data_dir;
+pub use data_dir::{has_lost_log, is_data_dir};
 pub use error::{MemberError, ProposeError, RaftError};
 pub use handle::Raft;
 pub use local_pool::{AppliedAt, LocalPool};

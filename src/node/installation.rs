@@ -45,11 +45,15 @@ pub struct EmptyFolder {
 /// Returns `None` unless the member has a Redis and an empty data folder.
 ///
 /// # Errors
-/// The member would found a cluster on another installation's Redis.
+/// The member would found a cluster on another installation's Redis, or in the place of a log that it has
+/// lost and that no peer has.
 pub async fn check_empty_folder(
     config: &Config,
     raft: &RaftConfig,
 ) -> Result<Option<EmptyFolder>, NodeError> {
+    if raft.regions.len() == 1 && raft::has_lost_log(&config.data_dir) {
+        return Err(NodeError::Installation(refusal::of_lost_log(config)));
+    }
     let StoreConfig::Redis(redis) = &config.store else { return Ok(None) };
     if raft::is_data_dir(&config.data_dir) {
         return Ok(None);

@@ -150,6 +150,17 @@ pub fn is_data_dir(dir: &Path) -> bool {
     Identity::exists(dir)
 }
 
+/// Whether a daemon has served from `dir`, and its log has been deleted since.
+#[must_use]
+pub fn has_lost_log(dir: &Path) -> bool {
+    let is_segment = |entry: fs::DirEntry| entry.path().extension().is_some_and(|end| end == "wal");
+    let is_gone = match fs::read_dir(dir.join("log")) {
+        Ok(entries) => !entries.flatten().any(is_segment),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
+    is_gone && dir.join(ACKNOWLEDGED_FILE).exists()
+}
+
 fn create_dir(dir: &Path) -> Result<(), RaftError> {
     let new: Vec<&Path> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
     // After a power failure the folder must still exist, or the region would have forgotten its vote.

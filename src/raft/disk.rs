@@ -50,9 +50,9 @@ impl Disk {
     pub fn problem(&self) -> Option<String> {
         let state = self.state.borrow();
         match (&state.log_error, &state.snapshot_error) {
-            _ if state.is_deleted => {
-                Some("the log's files are gone, so the region must be added again".into())
-            }
+            _ if state.is_deleted => Some(
+                "the log's files are gone; run `quorate snapshot save` before you stop this daemon".into(),
+            ),
             (Some(error), _) => Some(format!("the log cannot be written: {error}")),
             (None, Some(error)) => Some(format!("a snapshot cannot be written: {error}")),
             (None, None) => state.is_stalled.then(|| "a write to the log does not complete".into()),

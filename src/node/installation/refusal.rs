@@ -56,6 +56,15 @@ fn explain(config: &Config, refusal: &Refusal, state: &str, apart: &str) -> Stri
     }
 }
 
+pub(super) fn of_lost_log(config: &Config) -> String {
+    format!(
+        "data_dir {}: its folder `log` has been emptied or deleted. That was the Raft log, with the customers and \
+         their usage. Put it back if you have only moved it. Otherwise move data_dir away, and run `quorate \
+         snapshot restore BACKUP --config FILE --presume-stopped`; {SEE}",
+        config.data_dir.display()
+    )
+}
+
 pub(super) fn of_old_copy(config: &Config, has_other_regions: bool) -> String {
     let path = config.data_dir.clone();
     if has_other_regions {

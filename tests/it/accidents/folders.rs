@@ -43,6 +43,19 @@ async fn an_empty_folder_is_refused_until_the_operator_chooses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_folder_whose_log_was_deleted_is_refused_even_if_redis_is_empty() {
+    let (redis, mut shop) = Shop::with_redis().await;
+    shop.stop().await;
+    let (log, moved) = (shop.daemon.data_dir().join("log"), shop.daemon.data_dir().with_file_name("log"));
+    std::fs::rename(&log, &moved).unwrap();
+    redis.cli(&["FLUSHALL"]).await;
+    is_refused(&mut shop.daemon, &["`log` has been emptied or deleted", "snapshot restore"]).await;
+    std::fs::rename(&moved, &log).unwrap();
+    shop.restart().await;
+    shop.is_exact().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_folder_with_nothing_to_lose_is_thrown_away_until_it_has_a_customer() {
     let redis = Redis::start().await;
     let slow_to_stop = || Settings { more: "drain_wait: 2s\n".into(), ..patient(&redis.url()) };
