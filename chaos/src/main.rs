@@ -31,6 +31,9 @@ enum Command {
     /// Runs `quorate region`, which scenarios use to change members
     #[command(hide = true)]
     Region(quorate::cli::region::Args),
+    /// Runs `quorate snapshot`, with which a soak restores a region
+    #[command(hide = true)]
+    Snapshot(quorate::cli::snapshot::Args),
     /// Runs a daemon with a deliberate bug, for `cluster --plant`
     #[command(hide = true)]
     Planted(cluster::Planted),
@@ -67,6 +70,7 @@ fn main() -> ExitCode {
         Command::Soak(args) => args.run(),
         Command::Serve(args) => cluster::serve(&args),
         Command::Region(args) => quorate::cli::region::run(&args),
+        Command::Snapshot(args) => quorate::cli::snapshot::run(&args),
         Command::Planted(args) => cluster::planted(&args),
     };
     done.unwrap_or_else(|error| {

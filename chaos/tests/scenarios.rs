@@ -50,6 +50,15 @@ fn a_soak_ends_with_its_time_and_shows_what_a_partition_cost() {
 }
 
 #[test]
+fn a_soak_of_one_region_reboots_it_without_a_mark() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let args = ["--regions", "solo", "--replica", "--accident", "reboot", "--duration", "30s"];
+    let output = soak(folder.path(), &args).output().expect("quorate-chaos starts");
+    let out = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && out.contains("\nreboot ") && out.contains("\nheld: "), "{output:?}");
+}
+
+#[test]
 fn a_soak_that_is_interrupted_reports_its_rounds() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut child = soak(folder.path(), &["--fault", "redis-frozen"]).spawn().expect("quorate-chaos starts");

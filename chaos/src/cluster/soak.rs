@@ -2,8 +2,10 @@
 //!
 //! A round is a scenario: the `schedule` draws its fault and `tenants` makes its load. It is judged like any
 //! other and added to a [`Tally`]. Then its history is dropped, apart from what `carry` keeps for the judge
-//! of later rounds. `resources` samples the processes all the while.
+//! of later rounds. `resources` samples the processes all the while. One region has other faults and
+//! another judge, which are in `alone`.
 
+mod alone;
 mod carry;
 mod resources;
 mod rounds;
@@ -11,6 +13,7 @@ mod schedule;
 mod tenants;
 
 use super::command::{binary, runtime, stopped};
+use super::folder::Folder;
 use super::options::Options;
 use super::scenario::{Expect, Persistence, RedisSetup, Scenario, Topology};
 use super::sync::lock;
@@ -19,7 +22,9 @@ use crate::invariants::Overall;
 use crate::oracle::RunInfo;
 use crate::report;
 use crate::tally::Tally;
+use alone::{Accident, Findings, Plan};
 use anyhow::ensure;
+use clap::ValueEnum as _;
 use quorate::config::{self, REGIONS_MAX, decode, policies};
 use quorate::quota::policy::{Policy, RegionName};
 use rounds::Soak;
@@ -57,7 +62,13 @@ pub struct SoakArgs {
     /// Only these faults
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     fault: Vec<Kind>,
-    /// The regions' names, which `weights` may use
+    /// With one region: only these accidents
+    #[arg(long, value_name = "KIND,...", value_delimiter = ',', conflicts_with = "fault")]
+    accident: Vec<Accident>,
+    /// With one region: give it a replica
+    #[arg(long)]
+    replica: bool,
+    /// The regions' names, which `weights` may use. One region gets accidents in place of faults
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = region)]
     #[arg(default_value = "ap-south,eu-west,us-east")]
     regions: Vec<RegionName>,
@@ -89,6 +100,13 @@ impl SoakArgs {
     /// # Errors
     /// A flag or the policy file is wrong, or the report cannot be written.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
+        if let [region] = &self.regions[..] {
+            return self.run_alone(region).map(ExitCode::from);
+        }
+        ensure!(
+            self.accident.is_empty() && !self.replica,
+            "--accident and --replica need one name in --regions"
+        );
         let scenario = self.cluster()?;
         let regions = &scenario.topology.regions;
         let schedule = Schedule::new(self.seed, &self.fault, regions.len());
@@ -112,6 +130,43 @@ impl SoakArgs {
         self.conclude(&mut lock(&tally), ended).map(ExitCode::from)
     }
 
+    fn run_alone(&self, region: &str) -> anyhow::Result<u8> {
+        ensure!(
+            self.policies.is_none() && self.policy.is_empty() && self.fault.is_empty(),
+            "one region has its own policies and accidents; leave out --policies, --policy and --fault"
+        );
+        let accidents = if self.accident.is_empty() { Accident::value_variants() } else { &self.accident };
+        let plan = Plan {
+            binary: binary(self.quorate.as_deref())?,
+            region: region.into(),
+            has_replica: self.replica,
+            accidents: accidents.to_vec(),
+            seed: self.seed,
+            duration: self.duration,
+        };
+        if self.schedule {
+            plan.schedule().take(2 * accidents.len()).for_each(|accident| println!("{}", accident.name()));
+            return Ok(EXIT_HELD);
+        }
+        let (folder, mut findings) = (Folder::new(self.keep.as_deref())?, Findings::default());
+        let ended = runtime()?.block_on(async {
+            tokio::select! {
+                biased;
+                stopped = stopped() => stopped,
+                done = plan.run(folder.path(), &mut findings) => done,
+            }
+        });
+        print!("{}", findings.text());
+        if let Err(error) = &ended {
+            println!("The soak could not go on: {error:#}");
+        }
+        Ok(match findings.broken.is_empty() {
+            false => EXIT_BROKEN,
+            true if ended.is_ok() && findings.has_rounds() => EXIT_HELD,
+            true => EXIT_NO_VERDICT,
+        })
+    }
+
     fn conclude(&self, tally: &mut Tally, ended: anyhow::Result<()>) -> anyhow::Result<u8> {
         if let Err(error) = &ended {
             tally.failure = Some(format!("{error:#}"));
@@ -133,7 +188,7 @@ impl SoakArgs {
         let regions = Vec::from_iter(BTreeSet::from_iter(self.regions.iter().cloned()));
         ensure!(
             (REGIONS_MIN..=REGIONS_MAX).contains(&regions.len()) && regions.len() == self.regions.len(),
-            "--regions: name {REGIONS_MIN} to {REGIONS_MAX}, each once"
+            "--regions: name one, or {REGIONS_MIN} to {REGIONS_MAX}, each once"
         );
         let policies: Vec<Policy> = match &self.policies {
             Some(file) => policies::load(file, Some(&regions))?,
