@@ -13,6 +13,7 @@
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
 //! | foundations | `policies`, `profile`, `phase`, `network`, `machine`, `lock` |
 
+mod accidents;
 mod answers;
 mod books;
 mod callers;

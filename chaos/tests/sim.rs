@@ -115,6 +115,14 @@ fn each_customer_keeps_its_bound_and_is_billed_what_it_used() {
 }
 
 #[test]
+fn an_accident_marks_the_rows_that_can_lack_something_and_no_others() {
+    for replicas in [false, true] {
+        let options = Options { accidents: true, replicas, ..Options::default() };
+        run_fresh_seeds(10, options, |seeds, counts| counts.bills > 10 * seeds);
+    }
+}
+
+#[test]
 fn customers_keep_their_bounds_with_replicas_and_changing_regions() {
     let options = Options { customers: true, ..Options::default() };
     run_fresh_seeds(5, Options { replicas: true, ..options }, |seeds, counts| {

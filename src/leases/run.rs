@@ -198,6 +198,14 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         Self { offer: Offer::presuming_standby(has_standby), ..self }
     }
 
+    /// Keeps the note of an orderly stop there, in place of a data folder.
+    #[cfg(sim)]
+    #[must_use]
+    pub fn with_stop_note(mut self, note: Arc<std::sync::Mutex<Option<u64>>>) -> Self {
+        self.usage.keep_stop_note_in(note);
+        self
+    }
+
     /// Subscribes to the loop's progress.
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<Progress> {

@@ -91,6 +91,11 @@ impl UsageReports {
         self.stop_note = StopNote::take(data_dir);
     }
 
+    #[cfg(sim)]
+    pub(super) fn keep_stop_note_in(&mut self, note: stop_note::Simulated) {
+        self.stop_note = StopNote::take_simulated(note);
+    }
+
     /// The epoch at whose end the last daemon had reported all usage, if no later data can have been lost.
     pub(super) fn reported_epoch(&self) -> Option<u64> {
         self.stop_note.epoch()

@@ -34,6 +34,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "replicas",
     "upgrade",
     "everyday",
+    "accidents",
     "steady",
     "local",
     "books",
@@ -103,6 +104,11 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady"])]
     local: bool,
+    /// Give one region a reboot, a crash or a lost replica, and check which rows of usage are marked.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade"])]
+    #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
+    accidents: bool,
     /// Compare a random history of calls and changes with one plain counter, without faults.
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
@@ -345,6 +351,7 @@ fn options(args: &SimArgs) -> Options {
         everyday: args.everyday,
         steady: args.steady,
         local: args.local,
+        accidents: args.accidents,
         books: args.books,
         answers: args.answers,
         one_region: args.one_region,

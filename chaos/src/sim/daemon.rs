@@ -3,7 +3,7 @@
 use super::consensus::AnyLog;
 use super::machine::Machine;
 use super::store::client::SimStore;
-use quorate::leases::LeaseLoop;
+use quorate::leases::{AnswerLog, LeaseLoop, LoggedStore};
 use quorate::limiter::{Core, Limiter};
 use quorate::node::{PoolAccess, Wiring};
 use quorate::quota::amount::{Micros, Tokens};
@@ -18,7 +18,7 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Daemon {
     pub machine: Arc<Machine>,
-    pub limiter: Limiter<LimiterStore>,
+    pub limiter: Limiter<LoggedStore<LimiterStore>>,
     pub core: Arc<Core>,
     pub store: SimStore,
 }
@@ -30,14 +30,21 @@ impl Daemon {
         core: &Arc<Core>,
         store: &SimStore,
         replica: Option<ReplicaStore<SimStore>>,
+        answers: Option<Arc<AnswerLog>>,
     ) -> Self {
-        let limiter = Limiter::new(LimiterStore { store: store.clone(), replica }, Arc::clone(core));
+        let logged = LoggedStore::new(LimiterStore { store: store.clone(), replica }, answers);
+        let limiter = Limiter::new(logged, Arc::clone(core));
         tokio::spawn(machine.run(limiter.clone().catch_up(Default::default(), std::future::pending::<()>())));
         let daemon =
             Self { machine: Arc::clone(machine), limiter, core: Arc::clone(core), store: store.clone() };
         store.route.report_start(&daemon);
         daemon
     }
+}
+
+pub fn new_answer_log(store: &SimStore) -> Arc<AnswerLog> {
+    let store = store.clone();
+    Arc::new(AnswerLog::new(move || store.dataset()))
 }
 
 /// A core without policies. A replica has no `log`.

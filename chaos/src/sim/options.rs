@@ -46,6 +46,8 @@ pub struct Options {
     pub steady: bool,
     /// Run one fault under `on_partition: local` instead.
     pub local: bool,
+    /// Run one accident of one region instead, and check the marks of usage.
+    pub accidents: bool,
     /// Compare a history without faults with one plain counter instead.
     pub books: bool,
     /// Play a history for the judge of answers instead.
@@ -130,7 +132,11 @@ impl Options {
     #[must_use]
     pub fn upgrades(&self, seed: u64) -> bool {
         self.upgrade
-            || seed % UPGRADE_EVERY == UPGRADE_EVERY - 1 && !self.customers && !self.keep && !self.sliding
+            || seed % UPGRADE_EVERY == UPGRADE_EVERY - 1
+                && !self.customers
+                && !self.keep
+                && !self.sliding
+                && !self.accidents
     }
 
     /// With a sliding limit, a fifth of the seeds have replicas.
@@ -167,6 +173,7 @@ impl Options {
             (self.everyday, "--everyday"),
             (self.steady, "--steady"),
             (self.local, "--local"),
+            (self.accidents, "--accidents"),
             (self.books, "--books"),
             (self.answers, "--answers"),
             (self.one_region, "--one-region"),

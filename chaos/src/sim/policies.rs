@@ -1,5 +1,6 @@
 //! Generates policies and policy changes.
 
+pub mod accidents;
 pub mod base;
 pub mod buckets;
 pub mod customers;

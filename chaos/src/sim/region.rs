@@ -1,7 +1,7 @@
 //! A region: a store, a member made of the real limiter and lease loop, and maybe further daemons.
 
 use super::consensus::{AnyLog, Consensus};
-use super::daemon::{Daemon, new_core, new_lease_loop};
+use super::daemon::{Daemon, new_answer_log, new_core, new_lease_loop};
 use super::lock::lock;
 use super::machine::Machine;
 use super::policies::base::DOMAIN;
@@ -44,6 +44,10 @@ pub struct Region {
     pub route: Arc<Route>,
     pub replicas: Vec<Replica>,
     pub standby: Option<Arc<Standby>>,
+    /// The epoch in which the last member has stopped with all its usage reported.
+    pub stop_note: Arc<Mutex<Option<u64>>>,
+    /// Its daemons remember the store's answers, and its members leave that note.
+    has_accidents: bool,
     /// Counts requests, which go to the running daemons in turn.
     requests: AtomicUsize,
     /// The member, and the signal that stops it.
@@ -85,6 +89,8 @@ impl Region {
             route,
             replicas,
             standby,
+            stop_note: Arc::default(),
+            has_accidents: false,
             requests,
             joined_after_version,
             daemon,
@@ -92,6 +98,11 @@ impl Region {
             node,
             starting,
         }
+    }
+
+    pub fn prepare_for_accidents(&mut self) {
+        self.has_accidents = true;
+        self.replicas.iter_mut().for_each(|replica| replica.keeps_answers = true);
     }
 
     /// Starts the daemon, unless it runs already or the region is no member.
@@ -117,8 +128,15 @@ impl Region {
     fn build(&self, log: AnyLog) -> (Daemon, watch::Sender<bool>) {
         let store = SimStore::new(Arc::clone(&self.route), Some(self.store.disk.read()));
         let core = new_core(&self.name, Some(&log));
-        let daemon = Daemon::new(&self.machine, &core, &store, None);
-        let (lease_loop, config) = new_lease_loop(&self.name, &log, &store, &core);
+        let answers = self.has_accidents.then(|| new_answer_log(&store));
+        let daemon = Daemon::new(&self.machine, &core, &store, None, answers.clone());
+        let (mut lease_loop, config) = new_lease_loop(&self.name, &log, &store, &core);
+        if let Some(answers) = answers {
+            // The simulated store keeps no record of its installation.
+            lease_loop = lease_loop
+                .with_answers(answers, Box::new(|_| None))
+                .with_stop_note(Arc::clone(&self.stop_note));
+        }
         let (stop, stopping) = watch::channel(false);
         tokio::spawn(self.machine.run(self.store.disk.keep_horizon(Arc::clone(&core))));
         tokio::spawn(self.machine.run(lease_loop.presuming_standby(self.standby.is_some()).run(stopping)));

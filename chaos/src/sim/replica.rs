@@ -1,6 +1,6 @@
 //! A replica: the real [`Follower`] and limiter on a machine of their own.
 
-use super::daemon::{Daemon, new_core};
+use super::daemon::{Daemon, new_answer_log, new_core};
 use super::lock::lock;
 use super::machine::Machine;
 use super::store::client::SimStore;
@@ -10,6 +10,7 @@ use futures::future::join;
 use quorate::quota::policy::RegionName;
 use quorate::replicas::{Follower, Identity};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 pub struct Replica {
     /// Unique in its region.
@@ -18,12 +19,13 @@ pub struct Replica {
     /// Runs the follower under the machine's clocks. Pausing it alone leaves the limiter with an old edition.
     pub control_thread: Arc<Machine>,
     pub route: Arc<Route>,
-    daemon: Mutex<Option<Daemon>>,
+    pub keeps_answers: bool,
+    daemon: Mutex<Option<(Daemon, Arc<Follower<SimStore>>)>>,
 }
 
 impl Replica {
     pub fn new(number: u64, machine: Arc<Machine>, control_thread: Arc<Machine>, route: Arc<Route>) -> Self {
-        Self { number, machine, control_thread, route, daemon: Mutex::default() }
+        Self { number, machine, control_thread, route, keeps_answers: false, daemon: Mutex::default() }
     }
 
     /// Starts the daemon, unless it runs already.
@@ -31,15 +33,31 @@ impl Replica {
         lock(&self.daemon).get_or_insert_with(|| self.machine.with_clocks(|| self.build(region)));
     }
 
-    fn build(&self, region: &RegionName) -> Daemon {
+    fn build(&self, region: &RegionName) -> (Daemon, Arc<Follower<SimStore>>) {
         let store = SimStore::new(Arc::clone(&self.route), None);
         let core = new_core(region, None);
         let id = self.number << 32 | self.machine.incarnation();
-        let follower = Follower::new(store.clone(), Arc::clone(&core), Identity { id, name: id.to_string() });
-        let daemon = Daemon::new(&self.machine, &core, &store, Some(follower.store(store.clone())));
-        let control = async move { join(store.supervise_as(Claim::Replica), follower.run()).await };
+        let mut follower =
+            Follower::new(store.clone(), Arc::clone(&core), Identity { id, name: id.to_string() });
+        let answers = self.keeps_answers.then(|| new_answer_log(&store));
+        if let Some(answers) = answers.clone() {
+            follower = follower.with_answers(answers, None);
+        }
+        let daemon = Daemon::new(&self.machine, &core, &store, Some(follower.store(store.clone())), answers);
+        let follower = Arc::new(follower);
+        let running = Arc::clone(&follower);
+        let control = async move { join(store.supervise_as(Claim::Replica), running.run()).await };
         tokio::spawn(self.control_thread.run(self.machine.run(control)));
-        daemon
+        (daemon, follower)
+    }
+
+    /// Stops the daemon in order.
+    pub async fn stop(&self) {
+        let Some((_, follower)) = lock(&self.daemon).take() else { return };
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        self.control_thread.crash();
+        self.machine.run(async move { follower.sign_off().await }).await;
+        self.machine.crash();
     }
 
     pub fn crash(&self) {
@@ -49,6 +67,6 @@ impl Replica {
     }
 
     pub fn daemon(&self) -> Option<Daemon> {
-        lock(&self.daemon).clone()
+        lock(&self.daemon).as_ref().map(|(daemon, _)| daemon.clone())
     }
 }

@@ -75,8 +75,9 @@ async fn drive(world: Arc<World>) -> Option<Violation> {
         region.start_others(&world.consensus);
     }
     let checks = tokio::spawn(check_periodically(Arc::clone(&world)));
-    if world.options.everyday || world.options.steady || world.options.local {
+    if world.options.everyday || world.options.steady || world.options.local || world.options.accidents {
         let violation = match world.options {
+            Options { accidents: true, .. } => super::accidents::run(Arc::clone(&world)).await,
             Options { local: true, .. } => run_local(Arc::clone(&world)).await,
             Options { sliding: true, .. } => sliding::everyday::run(Arc::clone(&world)).await,
             Options { steady: true, .. } => run_steady(Arc::clone(&world)).await,

@@ -5,7 +5,7 @@ use super::machine::{Clock, Clocks};
 use super::options::Options;
 use super::phase::FAULTS_END;
 use super::policies::base::Target;
-use super::policies::{buckets, customers, everyday, local, permits, quotas, sliding, steady};
+use super::policies::{accidents, buckets, customers, everyday, local, permits, quotas, sliding, steady};
 use super::profile::FaultProfile;
 use super::raft::config::SmallRaftConfig;
 use super::rng::SimRng;
@@ -37,6 +37,12 @@ impl Setup {
     pub fn of(rng: &SimRng, options: &Options, log: LogKind) -> Self {
         if options.steady {
             Self::steady(rng, options, log)
+        } else if options.accidents {
+            // With replicas the first region has a standby, so the accident needs another.
+            let regions = Some(if options.replicas { 2 } else { rng.pick(&[1, 1, 3]) });
+            let wall_start = Some(Micros::seconds(MIDNIGHT_S - rng.int(10, 45)));
+            let everyday = Self::everyday(rng, &Options { regions, ..*options }, log);
+            Self { policies: accidents::policies(), targets: Vec::new(), wall_start, ..everyday }
         } else if options.local {
             let policies = vec![local::policy(rng)];
             Self { policies, targets: Vec::new(), ..Self::steady(rng, options, log) }

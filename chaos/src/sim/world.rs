@@ -150,6 +150,9 @@ let on_spent: OnSpent = Arc::new(move |now, taken| {
                 if options.replicas {
                     add_daemons(&mut region, (time, &rng), setup, has_standby && i == 0);
                 }
+                if options.accidents {
+                    region.prepare_for_accidents();
+                }
                 let member = pool.members().find(|member| member.name == names[i]);
                 region.set_node(member.map_or(0, |member| member.node));
                 Arc::new(region)

@@ -31,7 +31,13 @@ pub(super) struct StopNote {
     path: Option<PathBuf>,
     /// The epoch at whose end the last daemon had reported everything.
     epoch: Option<u64>,
+    /// Stands in for the file.
+    #[cfg(sim)]
+    simulated: Option<Simulated>,
 }
+
+#[cfg(sim)]
+pub type Simulated = std::sync::Arc<std::sync::Mutex<Option<u64>>>;
 
 impl StopNote {
     /// Reads and removes the last daemon's note.
@@ -43,7 +49,18 @@ impl StopNote {
             (identity(&file).ok()? == stored.file).then_some(stored.epoch)
         };
         let epoch = read();
-        Self { epoch: fs::remove_file(&path).ok().and(epoch), path: Some(path) }
+        Self {
+            epoch: fs::remove_file(&path).ok().and(epoch),
+            path: Some(path),
+            #[cfg(sim)]
+            simulated: None,
+        }
+    }
+
+    #[cfg(sim)]
+    pub(super) fn take_simulated(note: Simulated) -> Self {
+        let epoch = note.lock().ok().and_then(|mut epoch| epoch.take());
+        Self { path: None, epoch, simulated: Some(note) }
     }
 
     pub(super) fn epoch(&self) -> Option<u64> {
@@ -56,6 +73,10 @@ impl StopNote {
 
     /// Notes that the log has all usage up to the end of `epoch`. A note that is lost only costs a gap.
     pub(super) async fn leave(&self, epoch: u64) {
+        #[cfg(sim)]
+        if let Some(Ok(mut note)) = self.simulated.as_ref().map(|note| note.lock()) {
+            *note = Some(epoch);
+        }
         let Some(path) = self.path.clone() else { return };
         let write = move || {
             let mut file = File::create_new(path)?;
