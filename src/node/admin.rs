@@ -22,11 +22,11 @@ use super::status::state::describe;
 use super::status::withheld::withheld_with_plans;
 use crate::config::former_wait;
 use crate::server::admin::{
-    AdminSource, ApplyError, BucketError, Feed, GiveBackRequest, PolicyChange, RegionAction, ResetError,
-    ResetRequest, SetBackRequest,
+    AdminSource, ApplyError, BucketError, EndGapsRequest, Feed, GiveBackRequest, PolicyChange, RegionAction,
+    ResetError, ResetRequest, SetBackRequest,
 };
 use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
+    AppliedPolicies, BucketReset, BucketView, GapsEnded, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
     RegionsState, State, TimeSetBack, UpgradeStep, WithholdingState,
 };
 use bytes::Bytes;
@@ -141,6 +141,10 @@ impl AdminSource for MemberDaemon {
 
     fn set_back(&self, request: SetBackRequest) -> BoxFuture<'_, Result<TimeSetBack, ApplyError>> {
         set_back::set_back(self, request).boxed()
+    }
+
+    fn end_gaps(&self, request: EndGapsRequest) -> BoxFuture<'_, Result<GapsEnded, ApplyError>> {
+        usage::end_gaps(self, request).boxed()
     }
 
     fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>> {

@@ -10,7 +10,7 @@
 //! | 10 | liveness, leases that stay, standing allotments, changed quotas' holdings, the regions' lead, customers, usage, what was lost and given back |
 //! | 11 | kept parts, lost allotments, schedules; from here on part by part |
 //! | 12 | customers' former terms |
-//! | 13 | jumps and set-backs of cluster time; this is [`Pool`] itself |
+//! | 13 | gaps that name their policies; jumps and set-backs of cluster time; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
@@ -27,6 +27,7 @@ use crate::pool::datasets::{DatasetNotes, Datasets};
 use crate::pool::entry::{GatewayConfig, LendReserve, RegionId, SERVES_THROUGH_FAULTS};
 use crate::pool::former_terms::FormerTerms;
 use crate::pool::former_ttls::FormerTtls;
+use crate::pool::gaps::UsageGaps;
 use crate::pool::given_back::GivenBack;
 use crate::pool::layouts::PolicyLayouts;
 use crate::pool::ledger_map::LedgerMap;
@@ -314,10 +315,10 @@ impl PoolV12 {
     /// The pool in this format, or `None` once it has what feature level 9 adds.
     #[must_use]
     pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        let Pool { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, set_backs } =
+        let Pool { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, gaps, set_backs } =
             pool;
         let fields = (cluster, limits, ledgers, usage, trail, gateways, restore, former_terms);
-        (*set_backs == SetBacks::default()).then_some(fields)
+        (*gaps == UsageGaps::default() && *set_backs == SetBacks::default()).then_some(fields)
     }
 }
 

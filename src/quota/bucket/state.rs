@@ -161,8 +161,8 @@ impl Bucket {
 
     /// The shape under which a decision that has `asked` for one loads this stored bucket.
     ///
-    /// A daemon that has yet to hear of a [move](super::Moves) must not undo it: that would drop a lease which
-    /// the pool still counts. The lease loop is never behind, so its calls take any count.
+    /// A daemon that has yet to hear of a [move](super::Moves) must not undo it: that would drop a lease
+    /// that the pool counts. The lease loop is never behind, so its calls take any count.
     #[must_use]
     pub fn shape_for_decision(&self, asked: ReserveShape) -> ReserveShape {
         let is_behind = self.shape.refills() && asked.refills() && asked.moves.count < self.shape.moves.count;

@@ -2,8 +2,9 @@
 
 use super::feed::Feed;
 use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, Degradation, GivenBack, PolicyHistory, PolicyVersion,
-    RegionStep, RegionsState, State as DaemonState, TimeSetBack, UpgradeStep, WithholdingState,
+    AppliedPolicies, BucketReset, BucketView, Degradation, GapsEnded, GivenBack, PolicyHistory,
+    PolicyVersion, RegionStep, RegionsState, State as DaemonState, TimeSetBack, UpgradeStep,
+    WithholdingState,
 };
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
@@ -112,6 +113,9 @@ pub trait AdminSource: Send + Sync + 'static {
         Box::pin(async { Err(ApplyError::Unavailable("this daemon has no cluster time".into())) })
     }
 
+    /// Ends a region's gaps in usage that have no end.
+    fn end_gaps(&self, request: EndGapsRequest) -> BoxFuture<'_, Result<GapsEnded, ApplyError>>;
+
     /// Ends the way back to the previous release, for the requester `by`. The client repeats the call until
     /// the step reports `done`.
     fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>>;
@@ -205,6 +209,14 @@ pub struct ResetRequest {
     /// The requester, for the logs.
     pub by: String,
     /// The operator's reason; never empty.
+    pub reason: String,
+}
+
+/// An operator's word that the silent replicas of a region have stopped.
+#[derive(Clone, Debug)]
+pub struct EndGapsRequest {
+    pub region: String,
+    pub by: String,
     pub reason: String,
 }
 

@@ -6,6 +6,7 @@ use crate::outages::invoices::is_on_disk;
 use crate::support::daemon::{Daemon, Settings, binary, released_binary};
 use crate::support::redis::Redis;
 use crate::trouble::observe::logs;
+use crate::trouble::prometheus::Prometheus;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -39,6 +40,19 @@ async fn an_empty_folder_is_refused_until_the_operator_chooses() {
     is_refused(&mut Daemon::down(replacing(&id)), &EMPTY).await;
     is_refused(&mut shop.daemon, &[&format!("it is installation {id}"), EMPTY[0]]).await;
     Shop::start(replacing("any")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_folder_whose_log_was_deleted_is_refused_even_if_redis_is_empty() {
+    let (redis, mut shop) = Shop::with_redis().await;
+    shop.stop().await;
+    let (log, moved) = (shop.daemon.data_dir().join("log"), shop.daemon.data_dir().with_file_name("log"));
+    std::fs::rename(&log, &moved).unwrap();
+    redis.cli(&["FLUSHALL"]).await;
+    is_refused(&mut shop.daemon, &["`log` has been emptied or deleted", "snapshot restore"]).await;
+    std::fs::rename(&moved, &log).unwrap();
+    shop.restart().await;
+    shop.is_exact().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,6 +128,7 @@ async fn an_empty_folder_is_unconfirmed_without_redis_and_what_it_admits_is_mark
     let ready = shop.daemon.admin().get("/readyz").await.unwrap();
     assert!(ready.status == 503 && ready.text.contains("new and unconfirmed"), "{ready:?}");
     assert_eq!(check(&shop.daemon.api().fresh(), ACME, 1).await.status, 200);
+    Prometheus::start(std::slice::from_ref(&shop.daemon)).await.fires(&["QuorateUnconfirmed"]).await;
     is_on_disk(&shop.daemon, "backlog").await;
     redis.thaw();
     has_ended(&mut shop.daemon, &EMPTY).await;
