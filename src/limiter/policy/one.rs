@@ -152,7 +152,7 @@ impl ActivePolicy {
                 None => share.shape(),
             }
             .with_overdraft(share.overdraft)
-            .after(Moves { count: policy.moves, pool: pool_capacity }),
+            .after(Moves { count: policy.moves, pool: pool_capacity, rate: pool_rate(division) }),
             initial,
             changed_at: None,
             period,
@@ -206,10 +206,9 @@ impl ActivePolicy {
         self.settled_share.cap() + self.settled_pool
     }
 
-    /// The refill of a token bucket's whole pool. The Raft clock is slow too, so the discount for drift
-    /// counts twice.
+    /// The refill of a token bucket's whole pool.
     pub(in crate::limiter) fn pool_rate(&self) -> Rate {
-        self.division.as_ref().map_or(Rate::ZERO, |division| division.pool().0.discount(2 * DRIFT_PPM))
+        pool_rate(self.division.as_ref())
     }
 
     /// One token bucket for the whole limit. It refills slower than written, in case a clock is fast.
@@ -321,4 +320,9 @@ impl ActivePolicy {
         }
         take
     }
+}
+
+/// The Raft clock is slow too, so the discount for drift counts twice.
+fn pool_rate(division: Option<&Division>) -> Rate {
+    division.map_or(Rate::ZERO, |division| division.pool().0.discount(2 * DRIFT_PPM))
 }

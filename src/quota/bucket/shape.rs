@@ -31,6 +31,8 @@ pub struct Moves {
     pub count: u32,
     /// The pool's burst. A bucket lacks at most that, its reserve and its debt.
     pub pool: Tokens,
+    /// The pool's rate. With the reserve's, a bucket has had it since its limit last changed.
+    pub rate: Rate,
 }
 
 /// How a reserve gets tokens.
@@ -52,7 +54,12 @@ impl Default for ReserveShape {
 
 impl ReserveShape {
     const fn new(refill: Refill, cap: Tokens) -> Self {
-        Self { refill, cap, overdraft: Tokens::ZERO, moves: Moves { count: 0, pool: Tokens::ZERO } }
+        Self {
+            refill,
+            cap,
+            overdraft: Tokens::ZERO,
+            moves: Moves { count: 0, pool: Tokens::ZERO, rate: Rate::ZERO },
+        }
     }
 
     /// The shape of a token bucket.
@@ -81,14 +88,14 @@ impl ReserveShape {
 
     /// This shape, after these `moves`.
     #[must_use]
-    pub fn after(self, moves: Moves) -> Self {
-        if moves.count > 0 { Self { moves, ..self } } else { self }
+    pub const fn after(self, moves: Moves) -> Self {
+        Self { moves, ..self }
     }
 
     /// The shape under which a store keeps the lease of a sliding limit, apart from its log.
     #[must_use]
     pub fn of_lease_alone(&self) -> Self {
-        Self::default().after(Moves { pool: Tokens::ZERO, ..self.moves })
+        Self::default().after(Moves { count: self.moves.count, ..Moves::default() })
     }
 
     /// Whether it is a token bucket's.
@@ -137,7 +144,8 @@ impl ReserveShape {
             Refill::Never { standing } => Refill::Never { standing: standing.min(Tokens(EXACT_MAX - 1)) },
         };
         let cap = Tokens(clamp_exact(self.cap.0));
-        let moves = Moves { pool: Tokens(clamp_exact(self.moves.pool.0)), ..self.moves };
+        let (pool, rate) = (Tokens(clamp_exact(self.moves.pool.0)), Rate(clamp_exact(self.moves.rate.0)));
+        let moves = Moves { pool, rate, ..self.moves };
         Self { refill, cap, overdraft: self.overdraft.min(cap).or_zero(), moves }
     }
 }

@@ -227,15 +227,17 @@ impl Bucket {
     /// Gives the bucket the same lack under its new shape: see [`Moves`](super::Moves). If the limit has
     /// shrunk too, it keeps at least the tokens that the store held.
     ///
-    /// A move leaves the whole rate as it is, so since that was last changed the bucket has refilled at the
-    /// larger part of it. The pool has forgotten the lease, and it does not matter when that would have
-    /// ended.
+    /// A move leaves the whole rate as it is. So the bucket has refilled at its stored rate until its limit
+    /// changed, and at the new whole rate since. Without that time it gets the larger part that is known. The
+    /// pool has forgotten the lease, and it does not matter when that would have ended.
     fn follow_move(&mut self, shape: ReserveShape, changed_at: Option<Micros>, now: Micros) {
         self.settled_at = self.settled_at.max(self.refills_from.min(now));
         if let Some(at) = changed_at {
             self.refill(self.rate(), Rate::ZERO, at.min(now), self.cap());
+            self.refill(shape.rate(), shape.moves.rate, now, self.cap());
+        } else {
+            self.refill(self.rate().max(shape.rate()), Rate::ZERO, now, self.cap());
         }
-        self.refill(self.rate().max(shape.rate()), Rate::ZERO, now, self.cap());
         let (own, tokens) = (shape.cap - shape.overdraft, self.level.tokens - self.shape.overdraft);
         let most = (cap_sum(own, shape.moves.pool) - tokens).clamp(Tokens::ZERO, Tokens(EXACT_MAX));
         let lack = (self.cap() - self.level.tokens).min(most);

@@ -77,7 +77,7 @@ fn a_bucket_lacks_as_much_after_a_move_as_before() {
     bucket.install(&lease(1, 0, 3, 9), SESSION, at(0));
     assert_eq!((bucket.level().floor(), bucket.cap().floor()), (8, 15));
     for (count, reserve, level) in [(1, 20, 13), (2, 1, -6), (3, 20, 13)] {
-        let moves = Moves { count, pool: Tokens::whole(20 - reserve) };
+        let moves = Moves { count, pool: Tokens::whole(20 - reserve), rate: Rate::ZERO };
         bucket.settle(shape(reserve, 0).after(moves), SESSION, at(0));
         assert_eq!((bucket.level().floor(), bucket.cap().floor()), (level, reserve));
     }
@@ -86,13 +86,13 @@ fn a_bucket_lacks_as_much_after_a_move_as_before() {
 #[test]
 fn a_decision_that_is_behind_a_move_leaves_the_lease_alone() {
     let before = shape(5, 0);
-    let after = shape(1, 0).after(Moves { count: 1, pool: Tokens::whole(19) });
+    let after = shape(1, 0).after(Moves { count: 1, pool: Tokens::whole(19), rate: Rate::ZERO });
     let mut bucket = full(after);
     assert_eq!(bucket.shape_for_decision(before), before, "without a lease a move back loses nothing");
     bucket.install(&lease(1, 0, 10, 9), SESSION, at(0));
     bucket.settle(bucket.shape_for_decision(before), SESSION, at(0));
     assert_eq!((bucket.level().floor(), bucket.cap().floor()), (11, 11));
-    let next = shape(2, 0).after(Moves { count: 2, pool: Tokens::whole(18) });
+    let next = shape(2, 0).after(Moves { count: 2, pool: Tokens::whole(18), rate: Rate::ZERO });
     assert_eq!(bucket.shape_for_decision(next), next);
 }
 
@@ -100,7 +100,11 @@ fn a_decision_that_is_behind_a_move_leaves_the_lease_alone() {
 fn a_bucket_keeps_its_tokens_if_it_shrinks_as_it_moves() {
     let mut bucket = full(shape(100, 0));
     assert_eq!(drain(&mut bucket, None), 100);
-    bucket.settle(shape(1, 0).after(Moves { count: 1, pool: Tokens::whole(9) }), SESSION, at(6));
+    bucket.settle(
+        shape(1, 0).after(Moves { count: 1, pool: Tokens::whole(9), rate: Rate::ZERO }),
+        SESSION,
+        at(6),
+    );
     assert_eq!(bucket.level().floor(), 1 - 4, "it has 6 of 10, and the pool starts with 9");
 }
 
@@ -109,8 +113,18 @@ fn a_bucket_has_refilled_at_the_whole_rate_before_a_move() {
     let mut bucket = full(shape(50, 0));
     assert_eq!(drain(&mut bucket, None), 50);
     let whole = ReserveShape::refilling(Rate::per_second(20), Tokens::whole(1_000));
-    bucket.settle(whole.after(Moves { count: 1, pool: Tokens::ZERO }), SESSION, at(2));
+    bucket.settle(whole.after(Moves { count: 1, pool: Tokens::ZERO, rate: Rate::ZERO }), SESSION, at(2));
     assert_eq!(bucket.level().floor(), 990);
+}
+
+#[test]
+fn a_bucket_that_missed_a_move_has_its_new_whole_rate_since_its_limit_changed() {
+    let mut bucket = full(ReserveShape::refilling(Rate::per_second(10), Tokens::whole(100)));
+    assert_eq!(drain(&mut bucket, None), 100);
+    let moves = Moves { count: 1, pool: Tokens::whole(90), rate: Rate::per_second(3) };
+    let (slower, changed) = (shape(10, 0).after(moves), Initial::Changed(Micros::seconds(2)));
+    let bucket = Bucket::load(Some(bucket), slower, changed, FULL, SESSION, at(7));
+    assert_eq!(bucket.level().floor() + 90, 2 * 10 + 5 * (1 + 3));
 }
 
 #[test]

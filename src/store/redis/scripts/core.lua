@@ -7,7 +7,8 @@
 -- ARGV[2]    '<dd': the range of store time in which this call may run. See ClockBounds::call_range.
 -- ARGV[3]    for each bucket key, or once for all, '<ddddddd': the reserve's rate, cap and overdraft; the
 --            count of its `Moves`; the level and time of an absent bucket; the pool of its `Moves`. A
---            negative level means full, and the time is then that of `Initial::Changed`, or 0.
+--            negative level means full. The time is then that of `Initial::Changed`, or 0, and the level is
+--            -1 less the rate of its `Moves`.
 --            A quota's rate is -1, less its standing allotment. In place of level and time it has the
 --            window's end (negative: unknown) and start (0: too long ago for an absent bucket to be full;
 --            EXACT_MAX - 1: prepaid credit). A sliding limit's rate is SLIDING, and it has the two numbers of

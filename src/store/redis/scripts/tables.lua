@@ -128,15 +128,18 @@ function define_tables()
   ---@param cap number
   ---@param overdraft number
   ---@param pool number
+  ---@param pool_rate number
   ---@param changed_at number
-  local function follow_move(bucket, rate, cap, overdraft, pool, changed_at)
+  local function follow_move(bucket, rate, cap, overdraft, pool, pool_rate, changed_at)
     local missing, full = bucket.missing or 0, min(bucket.cap + bucket.burst, EXACT_MAX)
     bucket.level = bucket.level + missing
     bucket.settled_at = max(bucket.settled_at, min(bucket.refills_from, now))
     if changed_at > 0 then
       refill(bucket, bucket.rate, bucket.lease_rate, min(changed_at, now), full)
+      refill(bucket, rate, pool_rate, now, full)
+    else
+      refill(bucket, max(bucket.rate + bucket.lease_rate, rate), 0, now, full)
     end
-    refill(bucket, max(bucket.rate + bucket.lease_rate, rate), 0, now, full)
     local own, tokens = cap - overdraft, bucket.level - missing - (bucket.held or 0)
     local lack = min(full - bucket.level, max(min(own + pool, EXACT_MAX) - tokens, 0), EXACT_MAX)
     bucket.burst, bucket.lease_rate, bucket.kept_burst, bucket.kept_rate = 0, 0, nil, nil
@@ -268,7 +271,7 @@ function define_tables()
       local raised_at = level >= 0 and max(at, dataset_start) or dataset_start
       local changed_at = level < 0 and at or 0
       if bucket.rate >= 0 and moves ~= (bucket.moves or 0) then
-        follow_move(bucket, rate, cap, overdraft, pool, changed_at)
+        follow_move(bucket, rate, cap, overdraft, pool, -1 - level, changed_at)
       end
       settle_with_overdraft(bucket, rate, cap, overdraft, raised_at, changed_at)
       bucket.moves = moves

@@ -145,7 +145,8 @@ impl<'a> Trace<'a> {
             let span = Micros(self.rng.random_range(1..60) * 1_000_000);
             let slide = Slide { span, grain: span.mul_div(1, self.rng.random_range(1..200)) };
             let overdraft = self.overdraft(cap);
-            let moves = Moves { count: self.rng.random_range(0..9_u32).saturating_sub(6), pool: cap };
+            let count = self.rng.random_range(0..9_u32).saturating_sub(6);
+            let moves = Moves { count, pool: cap, rate: Rate(amount) };
             let shape = ReserveShape::sliding(slide, cap).with_overdraft(overdraft).after(moves);
             self.shapes[i] = (shape, Initial::Full);
             return;
@@ -161,8 +162,11 @@ impl<'a> Trace<'a> {
         let former = self.shapes[i].0;
         let shape =
             if former.refills() && !self.slides && self.rng.random_bool(0.2) { former } else { shape };
-        let moves =
-            Moves { count: self.rng.random_range(0..6_u32).saturating_sub(3), pool: Tokens(amount / 4) };
+        let moves = Moves {
+            count: self.rng.random_range(0..6_u32).saturating_sub(3),
+            pool: Tokens(amount / 4),
+            rate: Rate(amount / 3),
+        };
         // Lua is inexact for a debt above the largest limit.
         let is_small = shape.cap.max(former.cap).0 < EXACT_MAX / 4 && !self.slides;
         let shape = ReserveShape {

@@ -82,7 +82,7 @@ pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: Initial)
         }
     };
     let changed_at = if let Initial::Changed(at) = initial { exact(at.0) } else { 0 };
-    let [level, at] = absent.map_or([UNSTATED, changed_at], |absent| absent.map(exact));
+    let [level, at] = absent.map_or([UNSTATED - shape.moves.rate.0, changed_at], |absent| absent.map(exact));
     let numbers =
         [rate, shape.cap.0, shape.overdraft.0, shape.moves.count.into(), level, at, shape.moves.pool.0];
     numbers.into_iter().for_each(|number| put(to, number));
