@@ -9,3 +9,6 @@
 
 - reason: Only the wording changed. Waits of over a minute read as people say them.
   answers: ["check: stdout*more in*", "check-denied: stdout*try again in*"]
+
+- reason: Only the wording changed, from "lawful requests" to "requests within the limit".
+  answers: ["validate-three: stdout.files.0.warnings.*.what"]

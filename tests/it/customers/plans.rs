@@ -83,11 +83,12 @@ async fn a_top_up_counts_once_wherever_it_is_sent_and_prepaid_credit_survives_a_
     cluster.redis[1].cli(&["FLUSHALL"]).await;
     spend(&apis[1], credit, 60_000).await;
     assert_eq!(check(&apis[1], credit, 10_001).await.status, 429);
-    let row = &usage(&admins[0], credit, &[60_500]).await[0];
-    assert_eq!(
-        (&row["end"], &row["limit"], &row["lost"]),
-        (&json!(null), &json!(70_500), &json!(["eu-west"]))
-    );
+    eventually("the row is unmarked, since the region was idle", DEADLINE, || async {
+        let row = usage(&admins[0], credit, &[60_500]).await.remove(0);
+        let found = (&row["end"], &row["limit"], &row["lost"]);
+        hold(found == (&json!(null), &json!(70_500), &json!([])), || row.to_string())
+    })
+    .await;
 
     assert_eq!(send(&admins[1], Method::DELETE, "/v1/customers/acme", &json!({}), &[]).await.status, 200);
     answers(&apis, credit, "limit", 0).await;
