@@ -1,5 +1,5 @@
-//! Warns of pooled policies that have not chosen what a partition does. Their default denies within the limit,
-//! which an operator would otherwise learn in the first partition.
+//! Warns of pooled policies that have not chosen what a partition does. Their default denies within the
+//! limit, which an operator would otherwise learn in the first partition.
 
 use super::error::Diagnostics;
 use super::yaml::YamlNode;

@@ -32,7 +32,7 @@ pub const DENIAL_TTL: Micros = Micros::millis(100);
 /// The same where other daemons use the buckets, and their refunds go unseen. It still absorbs a flood.
 const SHARED_DENIAL_TTL: Micros = Micros::millis(2);
 const SHARDS: usize = 64;
-/// Slots per shard; all 2,048 take 448 KiB. Buckets that share a slot evict each other.
+/// Slots per shard; all 2,048 take 464 KiB. Buckets that share a slot evict each other.
 const SLOTS: usize = 32;
 /// The worst skew between a fast and a slow clock, plus a margin.
 const SKEW_PPM: i64 = 3 * DRIFT_PPM;

@@ -131,8 +131,8 @@ fn an_answer_in_flight_during_invalidation_is_not_cached() {
 }
 
 #[test]
-fn the_cache_takes_448_kib() {
-    assert_eq!(size_of::<Slot>() * SHARDS * SLOTS, 448 << 10);
+fn the_cache_takes_464_kib() {
+    assert_eq!(size_of::<Slot>() * SHARDS * SLOTS, 464 << 10);
 }
 
 fn split(name: &str) -> Policy {
