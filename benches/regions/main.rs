@@ -9,11 +9,14 @@
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
 //! | `-- outages [OUTAGE]...` | what faults cost callers, by policy; `outages --help` has its flags | nine minutes |
 //! | `-- customers [CUSTOMERS]` | a million customers and their usage | a quarter of an hour |
+//! | `-- shards` | a plan on one Redis, and on three and six masters, beside the last release | three minutes |
+//! | `-- book [CUSTOMERS]` | how a million customers reach a replica, beside the last release | two minutes |
 //!
 //! `DAEMON_BINARY` names another build of the daemon, and `LIMITADOR_BINARY` limitador's server.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
 mod applications;
+mod book;
 mod cluster;
 mod customers;
 mod decisions;
@@ -21,6 +24,7 @@ mod faults;
 mod idle;
 mod limitador;
 mod outages;
+mod shards;
 
 #[allow(unused, reason = "the judge of answers uses more of it")]
 #[path = "../../chaos/src/reference.rs"]
@@ -53,8 +57,11 @@ async fn main() -> anyhow::Result<()> {
         ["outages", ..] => outages::measure(&outages::Args::parse_from(&args)).await?,
         ["customers"] => customers::measure(1_000_000).await,
         ["customers", customers] => customers::measure(number(customers)?).await,
+        ["shards"] => shards::compare().await,
+        ["book"] => book::compare(1_000_000).await,
+        ["book", customers] => book::compare(number(customers)?).await,
         _ => bail!(
-            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]` or `customers [CUSTOMERS]`"
+            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `shards`, `book [CUSTOMERS]`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]` or `customers [CUSTOMERS]`"
         ),
     }
     Ok(())

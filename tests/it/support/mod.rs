@@ -11,6 +11,7 @@ pub mod daemon;
 pub mod envoy;
 pub mod guide;
 pub mod load;
+pub mod masters;
 pub mod meter;
 pub mod otlp;
 mod ports;
