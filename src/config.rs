@@ -39,8 +39,8 @@ pub use region::{load, peer};
 pub use secrets::{Secret, admin_token, caller_tokens};
 pub use settings::{
     AdminTls, AttributeSource, CallerAddress, CallerLimits, CallerTls, Cluster, Config, ForwardAuth,
-    IPV6_PREFIX, LimitHeaders, Listen, LogFormat, Peer, PeerTls, REGIONS_MAX, Receipts, RedisConfig,
-    RedisTls, ReplaceInstallation, Role, StoreConfig, Telemetry, Unmatched,
+    IPV6_PREFIX, LimitHeaders, Listen, LogFormat, Peer, PeerTls, Placement, REGIONS_MAX, Receipts,
+    RedisConfig, RedisTls, ReplaceInstallation, Role, StoreConfig, Telemetry, Unmatched,
 };
 pub use url::{PeerUrl, RedisUrl};
 

@@ -6,6 +6,7 @@
 //! | what travels | the member's side ([`Host`]) | the replica's side ([`Follower`]) |
 //! | --- | --- | --- |
 //! | `edition`, the policies in force, and a bulletin with the time | `publisher` | `follower` |
+//! | `customers`, in pieces | their `writer` | their `reader` |
 //! | demand one way, news of leases the other | `inbox` | `reporter` |
 //! | each replica's status and traffic | `roster` | `follower` |
 //! | who may hold usage in memory | `roll` | `roll` |
@@ -14,6 +15,7 @@
 //! `history`. The `messages` may be lost or late. A standby's `lookout` decides when it runs the member's
 //! side.
 
+mod customers;
 mod edition;
 mod follower;
 mod history;

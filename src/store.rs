@@ -32,7 +32,7 @@ pub use data_file::{Content, DataFile, Written};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
 pub use receipt::{
-    FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts,
+    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts,
 };
 pub use session::{Session, SessionState, StoreHealth};
 pub use take::{

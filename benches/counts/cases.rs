@@ -201,6 +201,7 @@ fn connect(redis: &Redis) -> RedisStore {
         cluster,
         region,
         tls: None,
+        placement: Default::default(),
     };
     RedisStore::connect(&config).expect("a good address")
 }

@@ -219,6 +219,7 @@ impl Dev {
                         tls: None,
                         timeout: REDIS_TIMEOUT,
                         replace_installation: None,
+                        placement: None,
                     })
                 }
             };

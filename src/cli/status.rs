@@ -149,6 +149,9 @@ fn store(state: &State) -> String {
     if let Some(rtt) = store.rtt_us {
         let _ = write!(out, ", {}.{:03} ms", rtt / 1_000, rtt % 1_000);
     }
+    if let Some(placement) = &store.placement {
+        let _ = write!(out, ", placement by {placement}");
+    }
     let _ = writeln!(out, "{}", store.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default());
     out
 }

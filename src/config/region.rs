@@ -16,7 +16,7 @@ use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
 use super::error::{ConfigError, Diagnostics, Mark, excerpt, one_of};
 use super::secrets::{Secret, caller_tokens, read_secret, token};
 use super::settings::{
-    AdminTls, CallerTls, Cluster, Config, Listen, PeerTls, REGION_DEFAULT, RedisConfig, RedisTls,
+    AdminTls, CallerTls, Cluster, Config, Listen, PeerTls, Placement, REGION_DEFAULT, RedisConfig, RedisTls,
     ReplaceInstallation, Role, StoreConfig, Unmatched,
 };
 use super::url::RedisUrl;
@@ -67,7 +67,7 @@ pub const KEYS: &[&str] = &[
     "telemetry",
 ];
 const STORE: &[&str] = &["redis", "embedded"];
-const REDIS: &[&str] = &["url", "url_file", "tls", "timeout", "replace_installation"];
+const REDIS: &[&str] = &["url", "url_file", "tls", "timeout", "replace_installation", "placement"];
 const REDIS_TLS: &[&str] = &["ca", "cert", "key"];
 /// Keys that a witness must not have.
 const SERVING_KEYS: &[&str] = &[
@@ -306,6 +306,9 @@ impl RegionReader<'_> {
                 "write the number that the refused daemon names, or `any`",
             )),
         });
+        let placement = redis.read_or("placement", None, self.errors, |text| {
+            choice(text, &[("customer", Placement::Customer), ("bucket", Placement::Bucket)]).map(Some)
+        });
         let default = || RedisUrl::from_str(REDIS_URL_DEFAULT).ok();
         let url = self.secret(redis, "url", RedisUrl::from_str)?.or_else(default)?;
         let tls = redis.get("tls").map(|node| self.redis_tls(node));
@@ -316,6 +319,11 @@ impl RegionReader<'_> {
                 "`store.redis.tls` is there, and `store.redis.url` asks for no TLS",
                 hint,
             );
+            return None;
+        }
+        if let Some(node) = redis.get("placement").filter(|_| !url.is_cluster()) {
+            let problem = "`store.redis.placement` is there, and `store.redis.url` names no Redis Cluster";
+            self.errors.push(&node.mark, problem, "remove it: one server has nothing to place");
             return None;
         }
         let url_file = match secret_source(redis, "url") {
@@ -330,6 +338,7 @@ impl RegionReader<'_> {
             tls: transpose(tls)?,
             timeout: timeout?,
             replace_installation: replaced?,
+            placement: placement?,
         })
     }
 

@@ -183,6 +183,14 @@ pub struct RedisConfig {
     /// The longest that a decision waits for Redis.
     pub timeout: Duration,
     pub replace_installation: Option<ReplaceInstallation>,
+    pub placement: Option<Placement>,
+}
+
+/// What selects a bucket's shard in a Redis Cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    Bucket,
+    Customer,
 }
 
 /// The stopped installation whose Redis a member may take, although that one had customers or usage.

@@ -39,6 +39,12 @@ impl RedisUrl {
         self.expose().starts_with("rediss")
     }
 
+    /// Whether it names a Redis Cluster.
+    #[must_use]
+    pub fn is_cluster(&self) -> bool {
+        self.expose().split_once("://").is_some_and(|(scheme, _)| scheme.ends_with("-cluster"))
+    }
+
     /// The whole URL, with its credentials.
     #[must_use]
     pub fn expose(&self) -> &str {

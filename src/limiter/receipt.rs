@@ -8,10 +8,11 @@ use super::policy::active::ActivePolicies;
 use super::state::Core;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
+use crate::quota::customers::CustomerId;
 use crate::quota::matching::{CHARGES_MAX, Subject};
 use crate::quota::policy::RegionName;
 use crate::quota::verdict::Verdict;
-use crate::store::ReceiptId;
+use crate::store::{ReceiptHome, ReceiptId};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
@@ -22,10 +23,14 @@ const VERSION: u8 = 1;
 const CHECKSUM_POLICY: u32 = u32::MAX - 1;
 /// An estimate's `window_start` follows it under this id, as a cost in seconds.
 const WINDOW_POLICY: u32 = u32::MAX - 2;
+/// The receipt's home ends the estimates under this id. 0.5.0 skips it like that of a removed policy.
+const HOME_POLICY: u32 = u32::MAX - 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
     pub(super) id: ReceiptId,
+    #[serde(skip)]
+    pub(super) home: ReceiptHome,
     pub(super) region: RegionName,
     /// See [`ReceiptStep::windows_at`](crate::store::ReceiptStep::windows_at).
     pub(super) windows_at: Micros,
@@ -92,6 +97,12 @@ impl Receipt {
         };
         self.estimates = self.estimates.into_iter().flat_map(with_window).flatten().collect();
         if !self.estimates.is_empty() {
+            self.estimates.extend(self.home.customer().map(|customer| Estimate {
+                policy: HOME_POLICY,
+                name: customer.mark(BucketId([0; 16])),
+                is_named: self.home == ReceiptHome::Alone(customer),
+                ..Estimate::default()
+            }));
             self.estimates.insert(0, self.checksum(&self.estimates));
         }
         URL_SAFE_NO_PAD.encode(to_bytes(&(VERSION, self)))
@@ -123,6 +134,9 @@ impl Receipt {
                 let start = Some(Micros::seconds(entry.cost))
                     .filter(|start| (Micros::ZERO..=receipt.windows_at).contains(start));
                 receipt.estimates.last_mut()?.window_start = Some(start?);
+            } else if entry.policy == HOME_POLICY {
+                let home = if entry.is_named { ReceiptHome::Alone } else { ReceiptHome::Shared };
+                receipt.home = home(CustomerId::in_bucket(entry.name));
             } else {
                 receipt.estimates.push(entry);
             }
@@ -192,6 +206,7 @@ mod tests {
         };
         Receipt {
             id: ReceiptId([n; 16]),
+            home: ReceiptHome::None,
             region: "eu".into(),
             windows_at: Micros(1 << 50),
             estimates: vec![estimate; 2],
@@ -203,6 +218,23 @@ mod tests {
         let mut with_window = receipt(1);
         with_window.estimates[0].window_start = Some(Micros::seconds(1 << 29));
         assert_eq!(Receipt::decode(&with_window.clone().encode()), Some(with_window));
+    }
+
+    #[test]
+    fn a_receipt_keeps_its_home_which_is_the_same_in_any_order_of_limits() {
+        let [a, b] = [1, 2].map(CustomerId);
+        for (mut customers, home) in [
+            (vec![None, None], ReceiptHome::None),
+            (vec![Some(a), Some(a)], ReceiptHome::Alone(a)),
+            (vec![None, Some(b), Some(b)], ReceiptHome::Shared(b)),
+            (vec![Some(b), Some(a), Some(a)], ReceiptHome::Shared(a)),
+        ] {
+            assert_eq!(ReceiptHome::of(customers.clone()), home);
+            customers.reverse();
+            assert_eq!(ReceiptHome::of(customers), home);
+            let with_home = Receipt { home, ..receipt(1) };
+            assert_eq!(Receipt::decode(&with_home.clone().encode()), Some(with_home));
+        }
     }
 
     #[test]

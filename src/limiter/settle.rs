@@ -43,6 +43,7 @@ pub async fn settle<S: Store>(
     let charges = differences(core, &active, &receipt, actual).filter(|_| active.is_known());
     let step = ReceiptStep {
         id: receipt.id,
+        home: receipt.home,
         action: ReceiptAction::Settle,
         digest: digest(core, None, actual.cost, Some(actual.costs)),
         windows_at: receipt.windows_at,

@@ -11,9 +11,10 @@ use super::receipt::{Estimate, Receipt, cost_of, digest};
 use super::state::Core;
 use crate::quota::amount::Micros;
 use crate::quota::counted::PermitId;
+use crate::quota::customers::CustomerId;
 use crate::quota::limit::Limit;
-use crate::quota::matching::{Matched, Request, bucket_id};
-use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep};
+use crate::quota::matching::{CHARGES_MAX, Matched, Request, bucket_id};
+use crate::store::{FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptOutcome, ReceiptStep};
 use std::sync::Arc;
 
 /// The `windows_at` of a brief receipt, by which a retry knows it. No window starts then.
@@ -41,6 +42,7 @@ impl<'a> Tab<'a> {
         let id = named.or_else(|| (call.operation != Operation::Report).then(rand::random));
         let step = id.map(|id| ReceiptStep {
             id: ReceiptId(id),
+            home: ReceiptHome::None,
             action: ReceiptAction::Issue,
             digest: digest(core, Some(request.subject), Some(request.cost), call.costs),
             windows_at: Micros::ZERO,
@@ -83,7 +85,7 @@ impl<'a> Tab<'a> {
         // The latest start lies in all windows.
         let starts = charges.iter().filter_map(Charge::window).map(|window| window.start);
         step.windows_at = starts.max().unwrap_or_default();
-        step.is_brief = is_brief;
+        (step.is_brief, step.home) = (is_brief, home_of(charges));
         if is_brief {
             step.windows_at = NO_WINDOWS;
         } else if charges.iter().any(Charge::slides) {
@@ -177,10 +179,19 @@ impl<'a> Tab<'a> {
             for estimate in &mut estimates {
                 estimate.window_start.take_if(|start| *start >= windows_at);
             }
-            Receipt { id: step.id, region: Arc::clone(core.region()), windows_at, estimates }.encode()
+            Receipt { id: step.id, home: step.home, region: Arc::clone(core.region()), windows_at, estimates }
+                .encode()
         });
         Ok(answer)
     }
+}
+
+/// A receipt names its home in one more estimate, for which the longest have no place.
+fn home_of(charges: &[Charge<'_>]) -> ReceiptHome {
+    let stored = charges.iter().filter(|charge| charge.is_limited() || charge.counter.is_some());
+    let customer =
+        |charge: &Charge<'_>| charge.policy.policy.plans.as_ref().map(|_| CustomerId::in_bucket(charge.name));
+    if charges.len() < CHARGES_MAX { ReceiptHome::of(stored.map(customer)) } else { ReceiptHome::None }
 }
 
 /// Any age will do for a report, which admits nothing, and for a brief receipt, which expires in time.

@@ -9,6 +9,7 @@ use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
 use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
 use crate::limiter::{BacklogFile, Core, Limiter};
+use crate::pool::FEATURE_LEVEL;
 use crate::quota::policy::Mode;
 use crate::raft::Raft;
 use crate::replicas::{HistoryFile as _, HistoryOnDisk};
@@ -16,7 +17,7 @@ use crate::server::listen::Listener;
 use crate::server::state::Degradation;
 use crate::server::{self, Listeners, Options, Server, ServerError};
 use crate::store::memory::MemoryStore;
-use crate::store::redis::{RedisConfig, RedisStore, STANDALONE_REGION, UrlSource};
+use crate::store::redis::{Placement, PlacementRule, RedisConfig, RedisStore, STANDALONE_REGION, UrlSource};
 use crate::store::{AnyStore, RegionStore as _, Store};
 use crate::telemetry::Metrics;
 use crate::tls::ClientFiles;
@@ -231,7 +232,7 @@ fn open_store(
         Some(raft) => {
             let company = HistoryOnDisk::new(&config.data_dir).read().company();
             RedisStore::connect_member(
-                &redis,
+                &placed_by_log(redis, raft),
                 raft.node_id(),
                 company,
                 installation.map(InstallationGuard::check),
@@ -260,7 +261,25 @@ pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig
         timeout: redis.timeout,
         cluster: config.cluster.name.to_string(),
         region: config.region.to_string(),
+        placement: PlacementRule {
+            chosen: redis.placement.map(|placement| match placement {
+                config::Placement::Bucket => Placement::ByBucket,
+                config::Placement::Customer => Placement::ByCustomer,
+            }),
+            is_upgraded: None,
+        },
     }
+}
+
+/// Lets the log tell the store whether the upgrade is finished. A new member learns that with its own entry.
+pub fn placed_by_log(mut redis: RedisConfig, raft: &Raft) -> RedisConfig {
+    let (pool, node) = (raft.pool(), raft.node_id());
+    redis.placement.is_upgraded = Some(Arc::new(move || {
+        let pool = pool.read();
+        let is_upgraded = pool.cluster().feature_level() >= FEATURE_LEVEL;
+        (is_upgraded || pool.members().any(|member| member.node == node)).then_some(is_upgraded)
+    }));
+    redis
 }
 
 /// Reports the store's key count to the limit on new buckets. A replica gets it from its member.

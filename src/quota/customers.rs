@@ -4,10 +4,12 @@
 //! limiter, the lease loop or the pool, finds its terms in the [`Book`] without further messages.
 
 mod credits;
+mod pieces;
 mod terms;
 mod windows;
 
 pub use credits::{Keeper, KeptCredits, Plan, starting_credit};
+pub use pieces::{Cut, Outline, Piece};
 pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
 
 use super::amount::Micros;
@@ -44,7 +46,7 @@ impl CustomerId {
         Self(u64::from_be_bytes(bucket.0.last_chunk().copied().unwrap_or_default()))
     }
 
-    /// Makes `bucket` this customer's. Its first half stays, which spreads buckets over shards.
+    /// Makes `bucket` this customer's. Its first half stays, which tells it from the customer's others.
     #[must_use]
     pub fn mark(self, mut bucket: BucketId) -> BucketId {
         if let Some(end) = bucket.0.last_chunk_mut() {

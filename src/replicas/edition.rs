@@ -2,19 +2,24 @@
 //!
 //! Only bounds on the clocks' offsets are known. Each conversion therefore moves the start of a refill later
 //! and a deadline earlier.
+//!
+//! For replicas of 0.5.0 an edition has all customers too. Otherwise those [travel apart](super::customers).
 
-use super::messages::if_present;
+use super::messages::{decode, encode, if_present};
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
 use crate::limiter::customers::ActiveCustomers;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::InitialLevel;
-use crate::quota::customers::{Change, KeptCredits};
+use crate::quota::customers::{Book, Change, KeptCredits};
 use crate::quota::policy::{Division, Policy, Schedule, Share};
-use crate::store::link::SharedClock;
+use crate::store::link::{Bytes, SharedClock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+/// Precedes an edition without customers. A replica of 0.5.0 refuses that, where it would find no customer.
+const WITHOUT_CUSTOMERS: u8 = 2;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Edition {
@@ -36,9 +41,11 @@ pub(super) struct Edition {
     schedules: BTreeMap<u32, PublishedSchedule>,
     #[serde(deserialize_with = "if_present")]
     is_sole: bool,
+    #[serde(skip)]
+    pub lacks_customers: bool,
 }
 
-/// The changes of customers since an edition. They spare replicas from reading all customers again.
+/// The changes of customers since an edition that has them. They spare replicas from reading all again.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct LaterChanges {
     pub edition: u64,
@@ -115,7 +122,25 @@ impl Edition {
             credits: active.customers.book.credits().clone(),
             schedules: active.customers.schedules.iter().filter_map(published).collect(),
             is_sole: active.policies().any(|p| p.is_sole),
+            lacks_customers: false,
             pasts: active.policies().filter(|p| p.past != Past::default()).map(|p| (p.id, p.past)).collect(),
+        }
+    }
+
+    pub fn encode_without_customers(self) -> Bytes {
+        [&[WITHOUT_CUSTOMERS][..], &encode(&self.with_customers(Book::default()))].concat().into()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let rest = bytes.strip_prefix(&[WITHOUT_CUSTOMERS]);
+        Some(Self { lacks_customers: rest.is_some(), ..decode(rest.unwrap_or(bytes))? })
+    }
+
+    pub fn with_customers(self, book: Book) -> Self {
+        Self {
+            credits: book.credits().clone(),
+            customers: ActiveCustomers { book, ..self.customers },
+            ..self
         }
     }
 

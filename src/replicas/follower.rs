@@ -1,5 +1,6 @@
 //! A replica's task: adopts what the member publishes, and reports its own status.
 
+use super::customers::{Reader, Recent};
 use super::edition::{Edition, LaterChanges};
 use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
 use super::reporter::Reporter;
@@ -39,6 +40,7 @@ const NOT_REPORTED: &str =
     "this replica has yet to report to it, which takes a moment after a start or a failover of Redis";
 const NO_EDITION: &str =
     "it has not published its policies for replicas; is it ready, and new enough to have replicas?";
+const READS_CUSTOMERS: &str = "this replica is still reading its customers";
 const OTHER_FORMAT: &str = "its policies cannot be read; run the same version on all daemons of a region";
 const OTHER_REDACTION: &str = "its `redact` or `redact_key` differs; use the same on all daemons";
 
@@ -73,6 +75,8 @@ struct State {
     edition: u64,
     /// Why that edition is not in use.
     refusal: Option<&'static str>,
+    /// The first edition waits for the customers.
+    reads_customers: bool,
     admin_url: Option<String>,
     /// The store accepted the last status. No other call of an idle replica shows that it refuses writes.
     has_sent: bool,
@@ -145,7 +149,7 @@ impl<S: ReplicaLink> Follower<S> {
         let is_current = dataset_id == Some(state.dataset_id);
         let Some(gate) = state.gate.filter(|gate| is_current && gate.admits(state.edition, gate.until))
         else {
-            return Some(NO_EDITION.into());
+            return Some(if state.reads_customers { READS_CUSTOMERS } else { NO_EDITION }.into());
         };
         if let Some(refusal) = state.refusal {
             return Some(refusal.into());
@@ -165,9 +169,9 @@ impl<S: ReplicaLink> Follower<S> {
     }
 
     async fn follow(&self) -> Infallible {
-        let (mut retry, mut dataset_id) = (RETRY_MIN, None);
+        let (mut retry, mut dataset_id, mut customers) = (RETRY_MIN, None, None);
         loop {
-            let read = self.read().await;
+            let read = self.read(&mut customers).await;
             if let Err(error) = read {
                 tracing::debug!(%error, "the member's publication cannot be read");
             }
@@ -204,54 +208,84 @@ impl<S: ReplicaLink> Follower<S> {
         }
     }
 
-    async fn read(&self) -> Result<(), StoreError> {
+    /// `customers` is set while they travel apart from the editions.
+    async fn read(&self, customers: &mut Option<Reader>) -> Result<(), StoreError> {
         let dataset_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
         let board = self.store.read_board().await?;
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         let mut gate = board.gate;
         let mut read = None;
         if let Some(gate) = &mut gate {
-            let mut later = LaterChanges::default();
+            let (mut later, mut recent) = (LaterChanges::default(), None);
             if let Some(mut bulletin) = decode::<Bulletin>(&board.bulletin) {
-                later = std::mem::take(&mut bulletin.customers);
+                (later, recent) = (std::mem::take(&mut bulletin.customers), bulletin.recent_customers.take());
                 self.apply(bulletin, (shared.now() - gate.published_at).or_zero(), shared);
             }
+            self.read_customers(customers, recent).await;
             if gate.newest == self.state().edition {
-                self.core.change_customers(|active| later.apply_to(active));
-            } else {
-                let (number, refusal) =
-                    self.adopt(&self.store.read_edition().await?, &later, gate.newest, shared);
+                self.core.change_customers(|active| match customers {
+                    Some(reader) => {
+                        reader.changed_book().map(|book| active.customers.book = book.clone()).is_some()
+                    }
+                    None => later.apply_to(active),
+                });
+            } else if customers.as_ref().is_none_or(|reader| reader.book().is_some()) {
+                read =
+                    self.adopt(&self.store.read_edition().await?, (&later, customers), gate.newest, shared);
                 // The member may have published again in between.
-                gate.newest = gate.newest.max(number);
-                read = Some((number, refusal));
+                gate.newest = gate.newest.max(read.map_or(0, |(number, _)| number));
             }
         }
         let mut state = self.state();
         (state.gate, state.dataset_id) = (gate, dataset_id);
+        state.reads_customers = customers.as_ref().is_some_and(|reader| reader.book().is_none());
         (state.edition, state.refusal) = read.unwrap_or((state.edition, state.refusal));
         Ok(())
     }
 
-    /// Returns the number of the edition, and why it cannot be used.
+    async fn read_customers(&self, customers: &mut Option<Reader>, recent: Option<Recent>) {
+        let Some(recent) = recent else {
+            *customers = None;
+            return;
+        };
+        let reader = customers.get_or_insert_with(|| {
+            let active = self.core.active();
+            Reader::new(active.is_known().then(|| active.customers.book.clone()))
+        });
+        match reader.step(&self.store, &recent).await {
+            Ok(true) => self.wake(),
+            Ok(false) => {}
+            // The gate closes on the old edition, so a new one must not wait for the customers.
+            Err(error) => tracing::debug!(%error, "the customers cannot be read"),
+        }
+    }
+
+    /// Returns the number of the edition, and why it cannot be used. `None` if it is newer than the bulletin,
+    /// and needs that of its own publication.
     fn adopt(
         &self,
         edition: &[u8],
-        later: &LaterChanges,
+        (later, customers): (&LaterChanges, &mut Option<Reader>),
         newest: u64,
         shared: SharedClock,
-    ) -> (u64, Option<&'static str>) {
+    ) -> Option<(u64, Option<&'static str>)> {
         let core = &self.core;
-        let refusal = match decode::<Edition>(edition) {
+        let refusal = match Edition::decode(edition) {
             None => OTHER_FORMAT,
             Some(edition) if edition.redaction != core.redaction().fingerprint() => OTHER_REDACTION,
-            Some(edition) => {
+            Some(mut edition) => {
                 let number = edition.number;
+                if edition.lacks_customers {
+                    edition = edition.with_customers(customers.as_ref()?.book()?.clone());
+                } else {
+                    *customers = None;
+                }
                 edition.adopt(later, core, shared);
-                return (number, None);
+                return Some((number, None));
             }
         };
         core.activate(ActivePolicies::none(false, core.metrics()));
-        (newest, Some(refusal))
+        Some((newest, Some(refusal)))
     }
 
     fn apply(&self, bulletin: Bulletin, age: Micros, shared: SharedClock) {

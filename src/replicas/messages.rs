@@ -4,6 +4,7 @@
 //! A reader ignores bytes behind the fields that it knows, so a later version may append to a message. Any
 //! other change needs a new [`FORMAT`].
 
+use super::customers::Recent;
 use super::edition::LaterChanges;
 use crate::limiter::cluster_time::Agreed;
 use crate::limiter::demand::DemandSample;
@@ -67,6 +68,12 @@ pub(super) struct Bulletin {
     /// See [`Progress::is_slow`](crate::leases::Progress::is_slow).
     #[serde(deserialize_with = "if_present")]
     pub is_slow: bool,
+    /// Set if the edition lacks the customers. It then takes the place of `customers`.
+    #[serde(deserialize_with = "if_present")]
+    pub recent_customers: Option<Recent>,
+    /// Tells the next member of replicas of 0.5.0, before it has heard them.
+    #[serde(deserialize_with = "if_present")]
+    pub has_older_replicas: bool,
 }
 
 /// See [`Faults`](crate::limiter::faults::Faults).

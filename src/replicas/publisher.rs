@@ -6,10 +6,11 @@
 #[cfg(test)]
 mod tests;
 
+use super::customers::Writer;
 use super::edition::{Edition, LaterChanges};
 use super::history::{History, HistoryFile};
 use super::messages::{Bulletin, Debt, KnownFaults, NewBuckets, News, PERIOD, SILENT_AFTER, decode, encode};
-use super::roster::Roster;
+use super::roster::{Roster, SILENCE_MAX};
 use crate::clock;
 use crate::leases::Progress;
 use crate::limiter::Core;
@@ -30,7 +31,7 @@ use tokio::sync::watch;
 
 /// How long a replaced edition stays valid. It exceeds [`PERIOD`].
 const ADOPT_WITHIN: Micros = Micros::millis(2_000);
-/// An edition has all customers. If only they have changed, the next comes this much later for each.
+/// If an edition has all customers and only they have changed, the next comes this much later for each.
 const GAP_PER_CUSTOMER: Micros = Micros(30);
 /// A region that has had no replica for this long is treated as a single daemon again.
 const RETIRE_AFTER: Micros = Micros::seconds(600);
@@ -86,6 +87,10 @@ struct Published {
     edition_at: Micros,
     /// Published editions, each with the time from which the gate excludes all older ones.
     maturing: VecDeque<(Micros, u64, Enforced)>,
+    /// `None` while the editions have all customers.
+    customers: Option<Writer>,
+    /// Until when replicas of 0.5.0 may be running.
+    older_replicas_until: Micros,
 }
 
 impl Published {
@@ -93,6 +98,9 @@ impl Published {
     fn changes_to(&self, active: &ActivePolicies, now: Micros) -> Option<LaterChanges> {
         let (book, edition) =
             (&active.customers.book, self.active.as_ref().filter(|last| last.has_policies_of(active))?);
+        if self.customers.is_some() {
+            return Some(LaterChanges::default());
+        }
         let since = edition.customers.book.revision();
         let gap = GAP_PER_CUSTOMER.mul_div(i64::try_from(book.size() + book.adjusted()).unwrap_or(0), 1);
         match book.changes_since(since) {
@@ -189,7 +197,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let now = clock::now();
         self.alone_since = alone_since.or(Some(now)).filter(|_| self.core.replicas().alive() == 0);
         if self.alone_since.is_some_and(|since| now >= since + RETIRE_AFTER) {
-            (self.published, self.alone_since) = (None, None);
+            let customers = self.published.take().and_then(|published| published.customers);
+            self.alone_since = None;
             self.store.publish(session, None).await?;
             if self.history.write(History::Past).await.is_ok() {
                 tracing::info!("this region no longer has replicas");
@@ -197,6 +206,9 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             self.apply(History::Past);
             self.core.time().set_published(None, Micros::ZERO);
             self.core.new_buckets().set_limits(self.config.new_buckets);
+            if let Some(customers) = customers {
+                customers.remove(&self.store).await?;
+            }
         }
         Ok(())
     }
@@ -214,6 +226,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         if absence > SILENT_AFTER {
             self.core.faults().note_absence(absence - SILENT_AFTER);
         }
+        let older_replicas_for = if bulletin.has_older_replicas { SILENCE_MAX } else { Micros::ZERO };
         Ok(Published {
             session,
             oldest: board.gate.map(|ReplicaGate { oldest, .. }| oldest),
@@ -224,6 +237,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             at: Micros::ZERO,
             edition_at: Micros::ZERO,
             maturing: VecDeque::new(),
+            customers: None,
+            older_replicas_until: clock::now() + older_replicas_for,
         })
     }
 
@@ -237,7 +252,31 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         !active.awaits_store && (has_caught_up || active.version >= published.bulletin.version)
     }
 
+    /// Customers travel apart from the editions once no daemon of 0.5.0 needs them there.
+    async fn write_customers(&mut self, published: &mut Published) -> Result<(), StoreError> {
+        let (active, now) = (self.core.active(), clock::now());
+        let Progress { policies, is_upgraded, .. } = *self.config.progress.borrow();
+        // The lease loop tells its progress just after it has activated the first policies.
+        if !self.may_publish(&active, published) || active.is_known() && policies == 0 {
+            return Err(StoreError::Unavailable);
+        }
+        if self.roster.has_older() {
+            published.older_replicas_until = now + SILENCE_MAX;
+        }
+        let (book, are_apart) =
+            (&active.customers.book, is_upgraded && now >= published.older_replicas_until);
+        if are_apart != published.customers.is_some() {
+            (published.customers, published.active) =
+                (are_apart.then(|| Writer::new(published.session, book)), None);
+        }
+        if let Some(customers) = &mut published.customers {
+            customers.step(&self.store, book).await;
+        }
+        Ok(())
+    }
+
     async fn publish(&mut self, published: &mut Published) -> Result<(), StoreError> {
+        self.write_customers(published).await?;
         let now = clock::now();
         let active = self.core.active();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
@@ -249,8 +288,12 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let later = published.changes_to(&active, now);
         let is_new = later.is_none();
         let later = later.unwrap_or_default();
-        let active = published.active.clone().filter(|_| !is_new).unwrap_or(active);
-        let has_changes = later.changes.len() != published.bulletin.customers.changes.len();
+        let recent = published.customers.as_ref().map(|customers| customers.recent(&active.customers.book));
+        let active = published.active.clone().filter(|_| !is_new && recent.is_none()).unwrap_or(active);
+        let has_changes = match &recent {
+            Some(recent) => recent.is_news(published.bulletin.recent_customers.as_ref()),
+            None => later.changes.len() != published.bulletin.customers.changes.len(),
+        };
         let debt_changes = self.core.pool().debts().changes();
         let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
         let (faults, told) = (self.core.faults(), &published.bulletin.faults);
@@ -273,10 +316,20 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         }
         let newest = published.newest;
         let oldest = matured.map(|(_, number, _)| number).or(published.oldest).unwrap_or(newest);
-        let edition = is_new.then(|| encode(&Edition::of(newest, &active, &self.core, shared)));
+        let edition = is_new.then(|| Edition::of(newest, &active, &self.core, shared));
+        let edition =
+            edition.map(
+                |edition| {
+                    if recent.is_some() { edition.encode_without_customers() } else { encode(&edition) }
+                },
+            );
         self.core.time().set_published(published.bulletin.time.as_ref(), shared.ahead_of_daemon.0);
-        let bulletin =
-            Bulletin { customers: later, ..self.bulletin(active.version, shared, &published.bulletin) };
+        let bulletin = Bulletin {
+            customers: later,
+            recent_customers: recent,
+            has_older_replicas: now < published.older_replicas_until,
+            ..self.bulletin(active.version, shared, &published.bulletin)
+        };
         (published.oldest, published.active) = (Some(oldest), None);
         self.store
             .publish(
@@ -330,6 +383,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             debts,
             unused: Vec::new(),
             customers: LaterChanges::default(),
+            recent_customers: None,
+            has_older_replicas: false,
             unused_flag: false,
             is_slow: self.config.progress.borrow().is_slow,
             faults: KnownFaults {

@@ -39,6 +39,17 @@ pub trait ReplicaLink: Store + AccountedStore {
         publication: Option<Publication>,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
+    /// Stores a part of the customers, or removes it if `content` is empty. Fails unless `session` is current.
+    fn write_book(
+        &self,
+        session: Session,
+        part: BookPart,
+        content: Bytes,
+    ) -> impl Future<Output = Result<(), StoreError>> + Send;
+
+    /// Reads what [`Self::write_book`] stored, perhaps for an earlier dataset. Empty if there is nothing.
+    fn read_book(&self, part: BookPart) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
+
     /// Stores how much of a `split` quota the member has opened.
     fn write_opened(
         &self,
@@ -76,6 +87,13 @@ pub enum Company {
     Replicas,
     /// It may keep replicas spending, so a new dataset also needs [consent](super::Consent).
     Standby,
+}
+
+/// A part of the customers' [`Book`](crate::quota::customers::Book).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BookPart {
+    Index,
+    Piece(usize),
 }
 
 /// The recipient of a message.

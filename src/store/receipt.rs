@@ -6,6 +6,7 @@
 
 use super::take::{Take, Taken};
 use crate::quota::amount::Micros;
+use crate::quota::customers::CustomerId;
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroU32;
 
@@ -39,10 +40,45 @@ impl ReceiptLimits {
     }
 }
 
+/// Whose request a receipt is. A Redis Cluster may keep it on that customer's shard, so all steps on one
+/// receipt must name the same customer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum ReceiptHome {
+    /// No limit of the request has a customer.
+    #[default]
+    None,
+    /// All of its limits are this customer's.
+    Alone(CustomerId),
+    /// It has other limits too.
+    Shared(CustomerId),
+}
+
+impl ReceiptHome {
+    /// The home of a request whose limits have these `customers`. It does not depend on their order.
+    #[must_use]
+    pub fn of(customers: impl IntoIterator<Item = Option<CustomerId>>) -> Self {
+        let mut customers = customers.into_iter();
+        let first = customers.next().flatten().map_or(Self::None, Self::Alone);
+        customers.fold(first, |home, next| match home {
+            Self::Alone(customer) if next == Some(customer) => home,
+            _ => home.customer().into_iter().chain(next).min().map_or(Self::None, Self::Shared),
+        })
+    }
+
+    #[must_use]
+    pub fn customer(self) -> Option<CustomerId> {
+        match self {
+            Self::None => None,
+            Self::Alone(customer) | Self::Shared(customer) => Some(customer),
+        }
+    }
+}
+
 /// What a request does with its receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReceiptStep {
     pub id: ReceiptId,
+    pub home: ReceiptHome,
     pub action: ReceiptAction,
     /// Identifies the request's content, which tells a retry from another use of the id.
     pub digest: [u8; 16],

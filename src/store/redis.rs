@@ -18,7 +18,7 @@
 //!
 //! **Shards.** A Redis Cluster holds the buckets in a fixed number of shards (`slots`). Each has its own
 //! connections, and a meta key in the slot of its buckets. All shards share one session. A single server is
-//! one shard.
+//! one shard. A bucket's shard follows from the dataset's `placement`, which an operator can `switch`.
 //!
 //! **Time** is Redis' own. Each call carries the time range in which it must run (`clock`). Outside that
 //! range, after a freeze or a clock step, the call changes nothing. A `checkpoint` in the meta key reveals
@@ -40,14 +40,17 @@ mod handle;
 mod installation;
 mod lane;
 mod late;
+mod linger;
 mod link;
 mod login;
 mod note;
 mod owner;
 mod patience;
+mod placement;
 mod primary;
 mod probe;
 mod pump;
+mod receipt_room;
 mod sample;
 mod scripts;
 mod sentinel;
@@ -57,6 +60,7 @@ mod shards;
 mod slots;
 mod split;
 mod state;
+mod switch;
 mod timeouts;
 mod tls_names;
 #[cfg(test)]
@@ -68,3 +72,4 @@ mod writes;
 pub use config::{RedisConfig, RedisConfigError, STANDALONE_REGION, UrlSource};
 pub use handle::RedisStore;
 pub use owner::{OwnerWatch, Sighting};
+pub use placement::{Placement, PlacementRule, UpgradeSource};

@@ -37,6 +37,7 @@ mod outages;
 mod passing;
 mod permits;
 mod permits_served;
+mod placement;
 mod plain_counter;
 mod production;
 mod quotas;

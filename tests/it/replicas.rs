@@ -1,5 +1,6 @@
 //! Regions with several daemons: a member and its replicas.
 
+mod customers;
 mod cut_off;
 mod faults;
 pub mod fixture;

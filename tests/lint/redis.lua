@@ -47,6 +47,10 @@ write_meta = nil
 ---@type fun(meta: string, checkpoint: string, gate: string, liveness: string): string
 with_tail = nil
 
+-- placement.lua
+---@type fun(first: string, second?: string): string|false, boolean
+find_meta = nil
+
 -- take_load.lua
 ---@type number, integer
 NEVER, PER_RULE = 0, 0

@@ -37,7 +37,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    async fn start(replicas: usize) -> Self {
+    pub async fn start(replicas: usize) -> Self {
         let nodes = futures::future::join_all((0..3 + replicas).map(|_| Redis::start(ARGS))).await;
         let ports: Vec<u16> = nodes.iter().map(|node| node.port).collect();
         Self::of(nodes, &ports).await
@@ -95,7 +95,7 @@ impl Cluster {
         cluster
     }
 
-    fn config(&self) -> RedisConfig {
+    pub fn config(&self) -> RedisConfig {
         // Nothing listens at the first address, so the store must try the next.
         let url = format!("redis-cluster://127.0.0.1:{},127.0.0.1:{}", free_port(), self.masters[2].port);
         RedisConfig { url, ..self.masters[0].config() }

@@ -8,6 +8,7 @@ mod counted;
 mod full;
 mod liveness;
 mod managed;
+mod placement;
 #[path = "../it/support/ports.rs"]
 mod ports;
 mod proxy;

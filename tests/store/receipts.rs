@@ -8,8 +8,8 @@ use quorate::quota::bucket::DebtRule;
 use quorate::store::ReceiptAction::{Issue, Read, Settle};
 use quorate::store::ReceiptOutcome::{Absent, Applied, Found, NoRoom};
 use quorate::store::{
-    AnyStore, Charge, FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
-    Store, StoreError, Take, TakeCharge, Taken,
+    AnyStore, Charge, FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome,
+    ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
 };
 use std::num::NonZeroU32;
 
@@ -21,6 +21,7 @@ const WINDOWS_AT: Micros = Micros::seconds(1_800_000_000);
 pub fn step(id: u8, action: ReceiptAction) -> ReceiptStep {
     ReceiptStep {
         id: ReceiptId(on_shard(id, 0).id.0),
+        home: ReceiptHome::None,
         action,
         digest: [1; 16],
         windows_at: WINDOWS_AT,

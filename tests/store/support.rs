@@ -4,7 +4,7 @@ use fred::prelude::*;
 use fred::types::CustomCommand;
 use quorate::quota::amount::{Rate, Tokens};
 use quorate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
-use quorate::store::redis::{RedisConfig, RedisStore};
+use quorate::store::redis::{PlacementRule, RedisConfig, RedisStore};
 use quorate::store::{
     Charge, ChargeOutcome, Session, SessionState, Store, StoreError, Take, TakeCharge, Taken,
 };
@@ -149,6 +149,7 @@ impl Redis {
             timeout: TIMEOUT,
             cluster: "prod".to_owned(),
             region: "us-east".to_owned(),
+            placement: PlacementRule::default(),
         }
     }
 

@@ -12,7 +12,9 @@ use super::deferred_cost::DeferredCost;
 use crate::limiter::lock;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
-use crate::store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep};
+use crate::store::{
+    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
+};
 use crate::telemetry::Metrics;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
@@ -192,7 +194,15 @@ impl Backlog {
 /// Issues a receipt that no caller knows.
 pub fn new_receipt(limits: ReceiptLimits) -> ReceiptStep {
     let (id, action) = (ReceiptId(rand::random()), ReceiptAction::Issue);
-    ReceiptStep { id, action, digest: id.0, windows_at: Micros::ZERO, is_brief: false, limits }
+    ReceiptStep {
+        id,
+        home: ReceiptHome::None,
+        action,
+        digest: id.0,
+        windows_at: Micros::ZERO,
+        is_brief: false,
+        limits,
+    }
 }
 
 fn key_of(step: &ReceiptStep) -> CallKey {

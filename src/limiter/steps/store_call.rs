@@ -70,7 +70,7 @@ pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option
     take
 }
 
-/// The id of a bucket's local bucket. It lies on the same shard, and belongs to the same customer.
+/// The id of a bucket's local bucket. It lies on the same shard under either placement.
 pub fn local_id(BucketId(mut id): BucketId) -> BucketId {
     id[2] = !id[2];
     BucketId(id)

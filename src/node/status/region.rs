@@ -75,5 +75,6 @@ fn describe_store(store: &AnyStore, is_witness: bool) -> StoreState {
         address: health.address,
         version: health.version,
         limitations: health.limitations,
+        placement: health.placement.map(|placement| placement.name().into()),
     }
 }

@@ -3,11 +3,12 @@
 //! Lowering one must not visit every customer. So the former offer is noted once, with the book's revision,
 //! and holds for the entries of that time. A customer gets a note of its own only when its entry changes.
 
-use super::{Customer, CustomerId, SharedMap};
+use super::{Customer, CustomerId, SharedMap, pieces};
 use crate::quota::limit::Amount;
 use crate::quota::policy::Policy;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// The most former offers of one plan. Beyond that the oldest two become one, in the customers' favour.
@@ -15,6 +16,9 @@ const OFFERS_MAX: usize = 64;
 
 /// A plan's name, or `None` for the customers without one.
 pub type Plan = Option<Arc<str>>;
+
+/// Some customers' own notes, by the name of their policy.
+pub(super) type OwnCredits = BTreeMap<Arc<str>, Vec<(CustomerId, u64)>>;
 
 /// Who keeps a starting credit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +76,36 @@ impl KeptCredits {
         if self.0.values().any(|kept| kept.offered_to(former) > kept.own(id)) {
             Arc::make_mut(&mut self.0).values_mut().for_each(|kept| kept.raise(id, kept.offered_to(former)));
         }
+    }
+
+    pub(super) fn own_within(&self, ids: &RangeInclusive<CustomerId>) -> OwnCredits {
+        let each = self
+            .0
+            .iter()
+            .map(|(policy, kept)| (Arc::clone(policy), pieces::entries(&kept.customers, ids.clone())));
+        each.filter(|(_, own)| !own.is_empty()).collect()
+    }
+
+    /// Call [`Self::set_offers`] first, which adds the policies.
+    pub(super) fn replace_own(&mut self, ids: &RangeInclusive<CustomerId>, mut own: OwnCredits) {
+        for (policy, kept) in Arc::make_mut(&mut self.0) {
+            pieces::replace(&mut kept.customers, ids.clone(), own.remove(policy).unwrap_or_default());
+        }
+    }
+
+    pub(super) fn without_own(&self) -> Self {
+        let mut offers = Self::default();
+        offers.set_offers(self);
+        offers
+    }
+
+    /// Takes the policies and former offers of `other`, and keeps the customers' own notes.
+    pub(super) fn set_offers(&mut self, other: &Self) {
+        let merged = other.0.iter().map(|(policy, kept)| {
+            let customers = self.0.get(policy).map(|own| own.customers.clone()).unwrap_or_default();
+            (Arc::clone(policy), OfPolicy { offers: kept.offers.clone(), customers })
+        });
+        self.0 = Arc::new(merged.collect());
     }
 }
 

@@ -9,7 +9,7 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::replicas::history::{History, HistoryFile as _, HistoryOnDisk};
 use crate::store::accounts::{AccountedStore, Dataset};
-use crate::store::link::{Board, Bytes, Company, Mailbox, Publication, ReplicaLink, SharedClock};
+use crate::store::link::{Board, BookPart, Bytes, Company, Mailbox, Publication, ReplicaLink, SharedClock};
 use crate::store::memory::MemoryStore;
 use crate::store::{Install, Prepare, Prepared, Session, Store, StoreError, Take, Taken};
 use crate::telemetry::Metrics;
@@ -43,6 +43,12 @@ impl ReplicaLink for GateStore {
         Ok(())
     }
     async fn read_edition(&self) -> Answer<Bytes> {
+        unreachable!()
+    }
+    async fn write_book(&self, _: Session, _: BookPart, _: Bytes) -> Answer<()> {
+        unreachable!()
+    }
+    async fn read_book(&self, _: BookPart) -> Answer<Bytes> {
         unreachable!()
     }
     async fn write_opened(&self, _: BucketId, _: Bytes, _: Micros) -> Answer<()> {

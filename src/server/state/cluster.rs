@@ -127,6 +127,8 @@ pub struct StoreState {
     pub evicts: bool,
     /// What the store hides or refuses while it works, and what that costs.
     pub limitations: Vec<String>,
+    /// On a Redis Cluster, what selects a bucket's shard: `customer` or `bucket`.
+    pub placement: Option<String>,
     /// The session's nonce.
     pub session: u64,
 }

@@ -4,7 +4,7 @@ use super::checkpoint::{ClockCheckpoint, MachineClocks};
 use super::clock::{ClockBounds, ClockReading};
 use super::connection::{Address, Connection};
 use super::error::{CallError, classify};
-use super::installation;
+use super::placement::Placement;
 use super::probe::probe;
 use super::scripts::{SCRIPTS, run};
 use super::state::{RedisState, ShardSession, ShardState};
@@ -12,6 +12,7 @@ use super::timeouts::{ABANDON_AFTER, META_TTL};
 use super::wire::{
     AttachAnswer, AttachCall, CONTINUED, HELD, KEPT, LOST, NOT_STARTED, SessionKeys, decode_attach,
 };
+use super::{installation, switch};
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::quota::amount::Micros;
@@ -56,6 +57,8 @@ struct SessionClaim {
     grace: Micros,
     /// A new dataset needs [consent](crate::store::Consent), which the daemon lacks.
     keeps_only: bool,
+    /// That of a new dataset.
+    placement: Placement,
 }
 
 /// An answer of `attach.lua`, with the times at which the call was sent and answered.
@@ -83,6 +86,7 @@ pub(super) async fn attach(
     if let Some(check) = &state.installation {
         installation::claim(state, check, &connections).await?;
     }
+    let new_placement = switch::for_new_data(state).await?;
     let run_ids: Vec<String> = connections.iter().map(|c| c.info.run_id.clone()).collect();
     let is_in_doubt = history.session.is_some() && is_unverifiable(history, &connections);
     let has_ended = history.ousted || is_in_doubt || state.lost.load(Ordering::SeqCst);
@@ -105,7 +109,7 @@ pub(super) async fn attach(
     let grace = if has_replicas && state.can_fail_over() { grace.max(FAILOVER_GRACE) } else { grace };
     // If this attempt fails or is cancelled, the next one must still know of the loss.
     let lost = state.lost.load(Ordering::SeqCst);
-    let agreed = agree(state, history, &connections, (lost, grace)).await;
+    let agreed = agree(state, history, &connections, (lost, grace, new_placement)).await;
     let answers = agreed.inspect_err(|error| {
         if *error == awaits_consent() {
             state.sharing.consent.wait();
@@ -114,6 +118,9 @@ pub(super) async fn attach(
     state.lost.fetch_and(!lost, Ordering::SeqCst);
     state.sharing.consent.attached();
     let session = session_of(state, history, &answers)?;
+    if let Some((shard, (_, answer))) = state.shards.first().zip(answers.first()) {
+        shard.health().limitations.extend(switch::limitation(state, answer.placement, new_placement));
+    }
     if history.session.is_some_and(|before| before != session) {
         state.sharing.must_read_note.store(session.kept && has_replicas, Ordering::SeqCst);
     }
@@ -123,7 +130,8 @@ pub(super) async fn attach(
         let same = |current: &Arc<ShardSession>| current.session == session && current.address == address;
         let current = shard.attached.borrow().clone().filter(same);
         let attached = current.unwrap_or_else(|| {
-            let keys = SessionKeys::new(&shard.prefix, answer.session, answer.dataset_id);
+            let keys = SessionKeys::new(&shard.prefix, answer.session, answer.dataset_id)
+                .placed(&shard.prefix, answer.placement);
             let dataset_origin = DatasetOrigin { start: answer.start, full: answer.full };
             let server = (connection.info.run_id.clone(), address.clone());
             let clock_offset = shard.offset().map_or(Micros::ZERO, |(low, _)| low);
@@ -147,8 +155,14 @@ pub(super) async fn inspect(
         shard.check_evictions(&connection.info);
         let limitations = probe(connection, &shard.prefix).await?;
         let (evicts, version) = (connection.info.evicts.clone(), connection.info.version.clone());
-        *shard.health() =
-            StoreHealth { down: None, evicts, address: Some(address.to_string()), version, limitations };
+        *shard.health() = StoreHealth {
+            down: None,
+            evicts,
+            address: Some(address.to_string()),
+            version,
+            limitations,
+            placement: None,
+        };
         Ok::<_, CallError>(())
     });
     try_join_all(inspected).await.map(drop)
@@ -165,11 +179,12 @@ async fn agree(
     state: &RedisState,
     history: &SessionHistory,
     connections: &[Connection],
-    (lost, grace): (bool, Micros),
+    (lost, grace, placement): (bool, Micros, Placement),
 ) -> Result<Vec<TimedAnswer>, CallError> {
     let (session, yields) = (history.claimant.nonce(new_nonce()), history.ousted || history.claimant.standby);
     let keeps_only = state.may_have_two_primaries() && !state.sharing.consent.allows_new_data();
-    let mut claim = SessionClaim { session, dataset_id: new_nonce(), lost, yields, grace, keeps_only };
+    let mut claim =
+        SessionClaim { session, dataset_id: new_nonce(), lost, yields, grace, keeps_only, placement };
     let mut answers: Vec<TimedAnswer> = Vec::with_capacity(connections.len());
     for (shard, connection) in state.shards.iter().zip(connections) {
         let mut answer = claim_shard(shard, history, connection, &claim).await?;
@@ -190,6 +205,7 @@ async fn agree(
         clock_stepped(by);
     } else if !is_unverifiable(history, connections)
         && answers.iter().all(|answer| Some(identity(answer)) == first)
+        && !switches(state, history, connections, &answers, placement).await?
     {
         return Ok(answers);
     }
@@ -203,6 +219,20 @@ async fn agree(
         *answer = claim_shard(shard, history, connection, &claim).await?;
     }
     Ok(answers)
+}
+
+/// Only a member's first session may replace data for its placement.
+async fn switches(
+    state: &RedisState,
+    history: &SessionHistory,
+    connections: &[Connection],
+    answers: &[TimedAnswer],
+    new: Placement,
+) -> Result<bool, CallError> {
+    match answers.first().filter(|_| history.session.is_none() && !history.claimant.standby) {
+        Some((_, found)) => switch::is_due(state, connections, found, new).await,
+        None => Ok(false),
+    }
 }
 
 async fn claim_shard(
@@ -239,6 +269,7 @@ async fn claim_shard(
             ttl: META_TTL,
             grace: claim.grace,
             keeps_only: claim.keeps_only,
+            new_placement: claim.placement,
         };
         let sent = clock::now();
         let script = if shard.prefix.is_standalone() { &SCRIPTS.attach_shared } else { &SCRIPTS.attach };

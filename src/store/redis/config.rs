@@ -1,5 +1,6 @@
 //! The Redis store's configuration.
 
+use super::placement::PlacementRule;
 use crate::tls::ClientFiles;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,8 @@ pub struct RedisConfig {
     pub cluster: String,
     /// The region's name; part of every key.
     pub region: String,
+    /// Matters only on a Redis Cluster.
+    pub placement: PlacementRule,
 }
 
 impl std::fmt::Debug for RedisConfig {
@@ -36,6 +39,7 @@ impl std::fmt::Debug for RedisConfig {
             .field("timeout", &self.timeout)
             .field("cluster", &self.cluster)
             .field("region", &self.region)
+            .field("placement", &self.placement.chosen)
             .finish()
     }
 }

@@ -11,7 +11,7 @@ use super::server_info::{LONG_PAUSE_MS, ServerInfo};
 use super::state::{ConnectionCell, LiveConnection, RedisState, ShardState};
 use super::timeouts::{ABANDON_AFTER, META_TTL};
 use super::wire::{DatasetMark, decode_heartbeat};
-use super::{installation, sample};
+use super::{installation, receipt_room, sample};
 use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::quota::amount::Micros;
@@ -181,6 +181,7 @@ async fn watch_all(
         Some(error) = watched.next() => error,
         error = survey(state, &addresses, connections) => error,
         never = installation::keep(state, connections) => match never {},
+        never = receipt_room::follow(state, connections) => match never {},
     }
 }
 

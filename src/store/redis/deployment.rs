@@ -347,6 +347,7 @@ mod tests {
             timeout,
             cluster,
             region,
+            placement: Default::default(),
         })
     }
 

@@ -56,7 +56,8 @@ pub(super) async fn follow(
         }
         *shard.clock() = Some(clock);
         let attached = current.unwrap_or_else(|| {
-            let keys = SessionKeys::of_replica(&shard.prefix, dataset_id);
+            let keys =
+                SessionKeys::of_replica(&shard.prefix, dataset_id).placed(&shard.prefix, meta.placement);
             let server = (connection.info.run_id.clone(), address.clone());
             let clock_offset = shard.offset().map_or(Micros::ZERO, |(low, _)| low);
             Arc::new(ShardSession::new(session, keys, server, (meta.dataset_origin, clock_offset)))
@@ -107,7 +108,7 @@ async fn verify(
 
 /// Also returns when the call was sent and answered.
 async fn read(shard: &ShardState, connection: &Connection) -> Result<(Meta, Micros, Micros), CallError> {
-    let call = ScriptCall { keys: vec![shard.prefix.meta()], args: Vec::new() };
+    let call = ScriptCall { keys: shard.prefix.metas(), args: Vec::new() };
     let sent = clock::now();
     let answer = timeout(ABANDON_AFTER, run(&connection.client, &SCRIPTS.follow, call)).await;
     let received = clock::now();

@@ -4,7 +4,9 @@ use super::attach::SessionHistory;
 use super::config::{RedisConfig, RedisConfigError};
 use super::deployment::Deployment;
 use super::lane::Lane;
+use super::linger::{Arrivals, Linger};
 use super::owner::{OwnerWatch, Sighting};
+use super::placement::Placement;
 use super::shards::Shards;
 use super::split::by_shard;
 use super::state::{ConnectionCell, RedisState, Sharing};
@@ -115,7 +117,9 @@ impl RedisStore {
         let tagged = deployment.shards() > 1;
         let tag = |shard| tagged.then(|| slots::tag(shard));
         let prefix = |shard| KeyPrefix::new(&config.cluster, &config.region, tag(shard));
-        Ok(RedisState::new(config.timeout, deployment, prefix))
+        let mut state = RedisState::new(config.timeout, deployment, prefix);
+        state.placement_rule = config.placement.clone();
+        Ok(state)
     }
 
     fn start(
@@ -167,11 +171,20 @@ impl RedisStore {
 
     fn from_state(state: Arc<RedisState>) -> (Self, Vec<impl Future<Output = ()> + Send + 'static>) {
         let (mut lanes, mut pumps) = (Vec::new(), Vec::new());
+        let arrivals = (state.shards.len() > 1).then(Arrivals::default);
         for shard in &state.shards {
             let (jobs, queue) = mpsc::channel(pump::QUEUE_MAX);
             let (shard, cell) = (shard.clone(), Arc::<ConnectionCell>::default());
-            lanes.push(Lane { shard: shard.clone(), cell: cell.clone(), jobs, only_in: None });
-            pumps.push(async move { pump::pump(&shard, &cell, queue).await });
+            let (linger, arrivals) = (arrivals.clone().map(Linger::new), arrivals.clone());
+            lanes.push(Lane {
+                shard: shard.clone(),
+                cell: cell.clone(),
+                jobs,
+                only_in: None,
+                only_placed: None,
+                arrivals,
+            });
+            pumps.push(async move { pump::pump(&shard, &cell, queue, linger).await });
         }
         (Self { shards: Shards { state, lanes: lanes.into() } }, pumps)
     }
@@ -279,10 +292,17 @@ impl RedisStore {
             [lane] => return lane.mark_reported(&counts, ago).await,
             lanes => lanes,
         };
-        let each =
-            by_shard(counts, |count| &count.bucket).into_iter().map(|(shard, (_, counts))| async move {
-                lanes.get(shard).ok_or(StoreError::Unavailable)?.mark_reported(&counts, ago).await
-            });
+        let placement = self.shards.placement_for(&counts)?;
+        let each = by_shard(placement, counts, |count| &count.bucket).into_iter().map(
+            |(shard, (_, counts))| async move {
+                lanes
+                    .get(shard)
+                    .ok_or(StoreError::Unavailable)?
+                    .placed(placement)
+                    .mark_reported(&counts, ago)
+                    .await
+            },
+        );
         try_join_all(each).await.map(drop)
     }
 
@@ -337,7 +357,7 @@ impl AccountedStore for RedisStore {
             return Err(StoreError::Unavailable);
         }
         match &*self.shards.lanes {
-            [lane] => lane.take(take, until).await,
+            [lane] => lane.take(take, Placement::ByBucket, until).await,
             _ => Box::pin(self.shards.take(take, until)).await,
         }
     }

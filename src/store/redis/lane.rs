@@ -2,6 +2,8 @@
 
 use super::clock::TimeRange;
 use super::error::CallError;
+use super::linger::Arrivals;
+use super::placement::Placement;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
 use super::timeouts::{BACKGROUND_TIMEOUT, BUSY_MAX, META_TTL};
@@ -30,13 +32,23 @@ pub(super) struct Lane {
     pub(super) jobs: mpsc::Sender<pump::Job>,
     /// If set, calls that bypass the queue fail under any other session.
     pub(super) only_in: Option<Session>,
+    /// If set, they fail under any other placement.
+    pub(super) only_placed: Option<Placement>,
+    /// Shared with the handle's other lanes, if it has any.
+    pub(super) arrivals: Option<Arrivals>,
 }
 
 impl Lane {
     pub(super) fn live(&self) -> Result<Arc<LiveConnection>, StoreError> {
         let live = self.cell.live.load_full().ok_or(StoreError::Unavailable)?;
-        let is_allowed = self.only_in.is_none_or(|session| session == live.attached.session);
+        let is_allowed = self.only_in.is_none_or(|session| session == live.attached.session)
+            && self.only_placed.is_none_or(|placement| placement == live.attached.keys.placement);
         if is_allowed { Ok(live) } else { Err(StoreError::Fenced) }
+    }
+
+    /// The lane for buckets that this `placement` has put on its shard.
+    pub(super) fn placed(&self, placement: Placement) -> Self {
+        Self { only_placed: Some(placement), ..self.clone() }
     }
 
     /// Like [`Self::live`], but waits for a worker's first connection, which closely follows the session.
@@ -78,8 +90,14 @@ impl Lane {
         if is_current() { Ok(now) } else { Err(StoreError::Fenced) }
     }
 
-    /// Queues a request's charges on this shard for the pump, and waits for the answer.
-    pub(super) async fn take(&self, take: Take, send_by: Instant) -> Result<Taken, StoreError> {
+    /// Queues a request's charges on this shard for the pump, and waits for the answer. It fails unless the
+    /// data has the `placement` that chose this shard.
+    pub(super) async fn take(
+        &self,
+        take: Take,
+        placement: Placement,
+        send_by: Instant,
+    ) -> Result<Taken, StoreError> {
         if !self.cell.opened.initialized() {
             Box::pin(self.connected(send_by)).await?;
         }
@@ -88,7 +106,8 @@ impl Lane {
         }
         let (reply, answer) = oneshot::channel();
         let waiter = pump::Waiter { send_by, reply };
-        self.jobs.try_send(pump::Job { take, waiter }).map_err(|_| StoreError::Unavailable)?;
+        self.jobs.try_send(pump::Job { take, placement, waiter }).map_err(|_| StoreError::Unavailable)?;
+        self.arrivals.iter().for_each(Arrivals::add);
         answer.await.unwrap_or(Err(StoreError::Unknown))
     }
 

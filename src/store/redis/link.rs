@@ -10,7 +10,9 @@ use super::wire::{AnswerReader, decode_board};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::store::Consent;
-use crate::store::link::{ABSENT_MAX, Board, Company, Mailbox, Publication, ReplicaLink, SharedClock};
+use crate::store::link::{
+    ABSENT_MAX, Board, BookPart, Company, Mailbox, Publication, ReplicaLink, SharedClock,
+};
 use crate::store::{Session, StoreError};
 use bytes::Bytes;
 use fred::clients::Client;
@@ -99,6 +101,21 @@ impl ReplicaLink for RedisStore {
         // Every shard admits a new edition before a replica can read it.
         try_join_all(others).await?;
         self.publish_on((0, self.first_lane()?), session, publication.as_ref()).await
+    }
+
+    async fn write_book(&self, session: Session, part: BookPart, content: Bytes) -> Result<(), StoreError> {
+        let lane = self.first_lane()?;
+        let live = lane.live()?;
+        let call = live.attached.keys.write_book(lane.time_range()?, lane.shard.prefix.book(part), content);
+        if live.attached.session != session || live.attached.is_over() {
+            return Err(StoreError::Fenced);
+        }
+        let written = async { AnswerReader::open(run(&live.client, &SCRIPTS.book, call).await?) };
+        within(CALL_TIMEOUT, written).await.map(drop)
+    }
+
+    async fn read_book(&self, part: BookPart) -> Result<Bytes, StoreError> {
+        self.get(self.first_lane()?.shard.prefix.book(part)).await
     }
 
     async fn write_opened(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {

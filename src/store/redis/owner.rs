@@ -70,7 +70,7 @@ async fn read_owner(shard: &ShardState, connection: &Connection) -> Result<Optio
     if let Some(why) = server.unusable {
         return Err(CallError::NotPrimary(why));
     }
-    let call = ScriptCall { keys: vec![shard.prefix.meta()], args: Vec::new() };
+    let call = ScriptCall { keys: shard.prefix.metas(), args: Vec::new() };
     let sent = clock::now();
     let meta = match decode_meta(run(&connection.client, &SCRIPTS.follow, call).await?) {
         Err(CallError::Fenced) => return Ok(None),

@@ -8,7 +8,9 @@
 
 use super::exchange::{self, Failure, MissedAnswer, SessionLane};
 use super::late;
+use super::linger::Linger;
 use super::patience::{Patience, Stalls};
+use super::placement::Placement;
 use super::state::{ConnectionCell, LiveConnection, ShardState};
 use super::wire::TakeBatch;
 use crate::store::{StoreError, Take, Taken};
@@ -28,6 +30,8 @@ const CALLS_MAX: usize = 2;
 /// A queued request.
 pub(super) struct Job {
     pub(super) take: Take,
+    /// By which it was given to this shard.
+    pub(super) placement: Placement,
     pub(super) waiter: Waiter,
 }
 
@@ -57,15 +61,21 @@ enum Stage {
     Late([Vec<Take>; 2]),
 }
 
-/// Sends queued requests and delivers their answers, until all senders are dropped.
-pub(super) async fn pump(shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, mut jobs: mpsc::Receiver<Job>) {
+/// Sends queued requests and delivers their answers, until all senders are dropped. Only the shards of a
+/// Redis Cluster `linger`.
+pub(super) async fn pump(
+    shard: &Arc<ShardState>,
+    cell: &Arc<ConnectionCell>,
+    mut jobs: mpsc::Receiver<Job>,
+    mut linger: Option<Linger>,
+) {
     let mut calls: FuturesUnordered<BoxFuture<'_, (u64, Outcomes)>> = FuturesUnordered::new();
     let (mut sent, mut stalls, mut sessions) = (0, Stalls::default(), shard.attached.subscribe());
     let mut pending: Vec<PendingCall> = Vec::with_capacity(CALLS_MAX);
     let mut waiting: Option<Job> = None;
     // One timer serves all requests, because a timer for each would cost more than this loop.
     let mut timer = pin!(sleep_until(Instant::now()));
-    let mut is_set = false;
+    let (mut is_set, mut is_lingering) = (false, false);
     loop {
         // Queued requests need no timer: they proceed when a pending call completes or times out.
         let next = pending.iter().filter(|call| !call.is_late()).map(|call| call.patience.next_check()).min();
@@ -93,21 +103,27 @@ pub(super) async fn pump(shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, mu
                 Some(job) => waiting = Some(job),
                 None => return,
             },
+            () = std::future::ready(()), if is_lingering => {}
         }
+        is_lingering = false;
         if cell.overdue.load(Ordering::Relaxed) {
             refuse_all(&mut waiting, &mut jobs);
             continue;
         }
         if pending.len() < CALLS_MAX && waiting.is_some() {
             // Let the tasks that are ready add their requests to this batch.
-            tokio::task::yield_now().await;
+            match &mut linger {
+                Some(linger) => is_lingering = linger.waits(|| 1 + jobs.len()).await,
+                None => tokio::task::yield_now().await,
+            }
         }
-        while pending.len() < CALLS_MAX && waiting.is_some() {
+        while !is_lingering && pending.len() < CALLS_MAX && waiting.is_some() {
             let Some(live) = cell.live.load_full() else {
                 refuse_all(&mut waiting, &mut jobs);
                 break;
             };
-            let [(plain, plain_jobs), (counted, counted_jobs)] = gather(shard, &mut waiting, &mut jobs);
+            let [(plain, plain_jobs), (counted, counted_jobs)] =
+                gather(shard, live.attached.keys.placement, &mut waiting, &mut jobs);
             if plain.len() == 0 && counted.len() == 0 {
                 continue;
             }
@@ -179,7 +195,7 @@ fn deliver(jobs: Vec<Job>, taken: Vec<Taken>) {
 
 /// Gives the waiters this `error`, and returns their requests.
 fn fail(jobs: Vec<Job>, error: StoreError) -> Vec<Take> {
-    let fail = |Job { take, waiter }| {
+    let fail = |Job { take, waiter, .. }| {
         waiter.answer(Err(error));
         take
     };
@@ -197,6 +213,7 @@ impl Waiter {
 /// requests always use the shorter script.
 fn gather(
     shard: &ShardState,
+    placement: Placement,
     waiting: &mut Option<Job>,
     jobs: &mut mpsc::Receiver<Job>,
 ) -> [(TakeBatch, Vec<Job>); 2] {
@@ -205,8 +222,8 @@ fn gather(
     let now = Instant::now();
     let is_down = std::cell::LazyCell::new(|| shard.health().down.is_some());
     while let Some(job) = waiting.take().or_else(|| jobs.try_recv().ok()) {
-        if job.waiter.reply.is_closed() || job.waiter.send_by <= now {
-            // Cancelled or expired before it was sent.
+        if job.waiter.reply.is_closed() || job.waiter.send_by <= now || job.placement != placement {
+            // Cancelled or expired before it was sent, or routed for a dataset that is gone.
             job.waiter.answer(Err(StoreError::Unavailable));
             continue;
         }

@@ -46,6 +46,8 @@ pub(super) struct Scripts {
     pub(super) follow: Script,
     pub(super) publish: Script,
     pub(super) board: Script,
+    pub(super) book: Script,
+    pub(super) receipt_room: Script,
     pub(super) send: Script,
     pub(super) sign: Script,
 }
@@ -80,13 +82,15 @@ impl Scripts {
                 "install_permits"
             )),
             probe: plain(lua!("probe")),
-            attach: plain(lua!("attach")),
+            attach: plain(lua!("placement", "attach")),
             attach_shared: plain(lua!("attach_shared")),
-            installation: plain(lua!("installation")),
+            installation: plain(lua!("placement", "installation")),
             heartbeat: plain(lua!("meta", "heartbeat")),
-            follow: plain(lua!("follow")),
+            follow: plain(lua!("placement", "follow")),
             publish: on_buckets(lua!("core", "meta", "publish")),
             board: on_buckets(lua!("core", "meta", "board")),
+            book: on_buckets(lua!("core", "book")),
+            receipt_room: on_buckets(lua!("core", "tally", "receipt_room")),
             send: Script::from_lua(lua!("send")),
             sign: Script::from_lua(lua!("sign")),
         }

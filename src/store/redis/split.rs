@@ -1,6 +1,6 @@
 //! Splits a request by shard, derives its dry runs and rollbacks, and merges the answers.
 
-use super::slots::shard_of;
+use super::placement::Placement;
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
 use crate::quota::counted::CountAction;
@@ -16,10 +16,14 @@ pub(super) struct ShardCharges {
 }
 
 /// Groups the `wanted` charges, in ascending order of shards.
-pub(super) fn split_by_shard(take: &Take, wanted: impl Fn(&Charge) -> bool) -> Vec<ShardCharges> {
+pub(super) fn split_by_shard(
+    placement: Placement,
+    take: &Take,
+    wanted: impl Fn(&Charge) -> bool,
+) -> Vec<ShardCharges> {
     let mut parts: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for (index, charge) in take.charges.iter().enumerate().filter(|(_, charge)| wanted(charge)) {
-        parts.entry(shard_of(&charge.bucket())).or_default().push(index);
+        parts.entry(placement.shard_of(&charge.bucket())).or_default().push(index);
     }
     parts.into_iter().map(|(shard, indexes)| ShardCharges { shard, indexes }).collect()
 }
@@ -47,10 +51,14 @@ impl ShardCharges {
 /// For each shard: the original indexes of its items, and the items.
 pub(super) type ByShard<T> = BTreeMap<usize, (Vec<usize>, Vec<T>)>;
 
-pub(super) fn by_shard<T>(items: Vec<T>, bucket: impl Fn(&T) -> &BucketId) -> ByShard<T> {
+pub(super) fn by_shard<T>(
+    placement: Placement,
+    items: Vec<T>,
+    bucket: impl Fn(&T) -> &BucketId,
+) -> ByShard<T> {
     let mut sorted: ByShard<T> = BTreeMap::new();
     for (index, item) in items.into_iter().enumerate() {
-        let (indexes, items) = sorted.entry(shard_of(bucket(&item))).or_default();
+        let (indexes, items) = sorted.entry(placement.shard_of(bucket(&item))).or_default();
         indexes.push(index);
         items.push(item);
     }

@@ -5,7 +5,9 @@ use super::clock::{ClockBounds, TOLERANCE, TimeRange};
 use super::connection::{Address, Connection};
 use super::deployment::Deployment;
 use super::error::CallError;
+use super::placement::{Placement, PlacementRule};
 use super::primary::PrimaryWatch;
+use super::receipt_room::ReceiptRoom;
 use super::server_info::ServerInfo;
 use super::timeouts::BUSY_MAX;
 use super::wire::{HeartbeatAnswer, KeyPrefix, SessionKeys};
@@ -42,6 +44,8 @@ pub(super) struct RedisState {
     /// Set on a member.
     pub(super) installation: Option<Arc<InstallationCheck>>,
     pub(super) primary: PrimaryWatch,
+    pub(super) placement_rule: PlacementRule,
+    pub(super) receipt_room: ReceiptRoom,
     /// See [`RegionStore::hides_failovers`](crate::store::RegionStore::hides_failovers).
     pub(super) hides_failovers: AtomicBool,
     /// An attempt to attach has failed, or a session has ended.
@@ -233,11 +237,18 @@ impl RedisState {
             sharing: Sharing::default(),
             installation: None,
             primary: PrimaryWatch::default(),
+            placement_rule: PlacementRule::default(),
+            receipt_room: ReceiptRoom::default(),
             hides_failovers: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
             clock_offset: OnceLock::new(),
             rtt_us: AtomicU64::new(0),
         }
+    }
+
+    /// That of the dataset. `None` without a session.
+    pub(super) fn placement(&self) -> Option<Placement> {
+        Some(self.shards.first()?.attached.borrow().as_ref()?.keys.placement)
     }
 
     /// Whether another server may take a primary's place.
@@ -264,6 +275,7 @@ impl RedisState {
         }
         all.address = addresses.into_iter().reduce(|all, next| format!("{all},{next}"));
         all.limitations = limitations.into_iter().collect();
+        all.placement = self.placement().filter(|_| self.shards.len() > 1);
         match &*self.session.borrow() {
             SessionState::Detached { why } => StoreHealth { down: Some(why.clone()), ..all },
             SessionState::Attached(_) => all,

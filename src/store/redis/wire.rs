@@ -19,6 +19,7 @@ pub(super) use batch::{CallOptions, TakeBatch, TakeScript};
 pub(super) use calls::{AttachCall, DatasetMark, KeyPrefix, SessionKeys};
 pub(super) use encoding::AnswerReader;
 pub(super) use installation::{FoundTraces, decode_recorded, decode_traces};
+pub(super) use receipts::decode_receipt_room;
 pub(super) use replicas::{Meta, decode_board, decode_meta};
 pub(super) use taken::{BatchLayout, decode_take, lacks_setrange};
 pub(super) use usage::AnswerCopy;

@@ -34,7 +34,7 @@ async fn region(url: &str) -> (Daemon, Daemon) {
 async fn gate_expires(redis: &Redis) -> bool {
     let script =
         "local at, last = struct.unpack('<dd', redis.call('GET', KEYS[1]), 178) return (last - at) / 1e6";
-    let seconds = redis.cli(&["EVAL", script, "1", "q2:test:solo:{117}:meta"]).await;
+    let seconds = redis.cli(&["EVAL", script, "1", "q2:test:solo:{117}:meta-by-customer"]).await;
     seconds.parse::<u64>().expect("seconds") <= 30
 }
 

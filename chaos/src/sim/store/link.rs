@@ -7,7 +7,7 @@ use quorate::bugs::{Bug, planted};
 use quorate::quota::amount::Micros;
 use quorate::quota::bucket::BucketId;
 use quorate::store::link::{
-    ABSENT_MAX, Board, Bytes, Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock,
+    ABSENT_MAX, Board, BookPart, Bytes, Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock,
 };
 use quorate::store::{Session, SessionState, StoreError};
 use std::convert::Infallible;
@@ -127,6 +127,15 @@ impl ReplicaLink for SimStore {
             Ok(())
         })
         .await?
+    }
+
+    async fn write_book(&self, session: Session, part: BookPart, content: Bytes) -> Result<(), StoreError> {
+        self.call(Some(session), move |state, _, _| drop(state.data.book.insert(part, content))).await
+    }
+
+    async fn read_book(&self, part: BookPart) -> Result<Bytes, StoreError> {
+        self.call(self.attached(), move |state, _, _| state.data.book.get(&part).cloned().unwrap_or_default())
+            .await
     }
 
     async fn write_opened(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {

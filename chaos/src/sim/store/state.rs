@@ -9,7 +9,7 @@ use quorate::quota::bucket::{
 };
 use quorate::quota::counted::leased;
 use quorate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
-use quorate::store::link::{Bytes, Mailbox, ReplicaGate};
+use quorate::store::link::{BookPart, Bytes, Mailbox, ReplicaGate};
 use quorate::store::{
     ChargedBucket, ChargedCount, Install, Prepare, Prepared, Receipts, Session, Take, Taken, TakenCharge,
     UsageCounts,
@@ -65,6 +65,7 @@ pub struct StoredData {
     pub liveness: Option<Liveness>,
     pub edition: Bytes,
     pub bulletin: Bytes,
+    pub book: BTreeMap<BookPart, Bytes>,
     /// When each replica last signed the roll.
     pub roll: BTreeMap<u64, Micros>,
     /// What the member has opened of `split` quotas, and when each entry expires.

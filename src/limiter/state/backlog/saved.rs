@@ -8,7 +8,7 @@ use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::matching::MatchedCharge;
-use crate::store::{ReceiptAction, ReceiptId, ReceiptLimits, ReceiptStep};
+use crate::store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// Times are ages, since the next daemon may have another monotonic clock.
@@ -24,10 +24,13 @@ pub struct Saved {
     /// 0.5.0 end the file before it.
     #[serde(deserialize_with = "none_at_the_end")]
     pub witness: Option<ReceiptId>,
+    /// Of each of `reports`.
+    #[serde(deserialize_with = "none_at_the_end")]
+    homes: Vec<ReceiptHome>,
 }
 
-fn none_at_the_end<'de, D: Deserializer<'de>>(from: D) -> Result<Option<ReceiptId>, D::Error> {
-    Ok(Option::deserialize(from).unwrap_or_default())
+fn none_at_the_end<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
+    Ok(T::deserialize(from).unwrap_or_default())
 }
 
 impl Saved {
@@ -109,6 +112,7 @@ impl Backlog {
             sums: self.sums.values().map(|sum| Cost::of(sum, now)).collect(),
             reports: self.reports.iter().map(report).collect(),
             witness: None,
+            homes: self.reports.iter().map(|report| report.step.home).collect(),
         }
     }
 
@@ -119,8 +123,10 @@ impl Backlog {
             self.bytes += sum.bytes();
             self.sums.insert(sum.key(), sum);
         }
+        let mut homes = saved.homes.into_iter();
         for SavedReport { id, action, digest, windows_at, is_brief, call_age, costs } in saved.reports {
-            let step = ReceiptStep { id, action, digest, windows_at, is_brief, limits };
+            let home = homes.next().unwrap_or_default();
+            let step = ReceiptStep { id, home, action, digest, windows_at, is_brief, limits };
             let costs: Vec<_> = costs.into_iter().map(|cost| cost.restore(saved_at)).collect();
             self.bytes += bytes_of(&costs);
             if let Some(age) = call_age {

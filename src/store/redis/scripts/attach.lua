@@ -1,10 +1,12 @@
--- Claims a shard's buckets for a daemon, and decides whether their data can still be trusted.
+-- Claims a shard's buckets for a daemon, and decides whether their data can still be trusted. Follows
+-- placement.lua.
 --
 -- KEYS[1]  the meta key. Its value is '<ddddB': session, dataset, dataset start, `written_at` (see
 --          meta.lua), mark; 40 bytes run id; 40 bytes replication id. Up to three parts
 --          follow: the clock checkpoint, the gate (see publish.lua) and the liveness (see renew.lua).
 --          The mark is 1 if nothing was spent before the dataset, so that absent buckets are full, and
 --          otherwise 2.
+-- KEYS[2]  on a Redis Cluster: the meta key under placement by customer
 -- ARGV[1]  '<ddd': the daemon's session (0: none yet); a new session and dataset, to use if needed
 -- ARGV[2]  this server's run id, 40 bytes
 -- ARGV[3]  this server's replication id, 40 bytes
@@ -14,7 +16,9 @@
 -- ARGV[7]  '<ddd', in microseconds: the age up to which a heartbeat shows a live owner; the meta key's TTL;
 --          the delay before a new dataset starts
 -- ARGV[8]  1: the daemon may not start a new dataset
--- Answer   a letter; '<ddddB': time, session, dataset, dataset start, mark; after A or R those parts
+-- ARGV[9]  1: a new dataset is placed by customer
+-- Answer   a letter; '<ddddBB': time, session, dataset, dataset start, mark, 1 if it is placed by customer;
+--          after A or R those parts
 --          A: the daemon's session continues
 --          R: a new session that keeps the buckets
 --          L: a new session without data
@@ -23,7 +27,7 @@
 local current_session, session, dataset_id = struct.unpack('<ddd', ARGV[1])
 local alive_within, ttl, grace = struct.unpack('<ddd', ARGV[7])
 local answer, start, written_at, mark, tail = 'L', TIME + grace, TIME, 2, ''
-local meta = redis.call('GET', KEYS[1])
+local meta, is_by_customer = find_meta(KEYS[1], KEYS[2])
 
 if meta and ARGV[5] ~= '1' then
   local old_session, old_dataset_id, old_start, last_heartbeat, old_mark, offset =
@@ -35,7 +39,7 @@ if meta and ARGV[5] ~= '1' then
       -- The next heartbeat must still see if writes were lost.
       answer, session, written_at = 'A', old_session, last_heartbeat
     elseif ARGV[6] == '1' and math.abs(TIME - last_heartbeat) < alive_within then
-      return 'H' .. struct.pack('<ddddB', TIME, old_session, old_dataset_id, old_start, old_mark)
+      return 'H' .. struct.pack('<ddddBB', TIME, old_session, old_dataset_id, old_start, old_mark, 0)
     else
       answer = 'R'
     end
@@ -43,9 +47,21 @@ if meta and ARGV[5] ~= '1' then
     mark = old_mark == 1 and 1 or mark
   end
 end
-if answer == 'L' and ARGV[8] == '1' then
-  return 'N' .. struct.pack('<ddddB', TIME, session, dataset_id, start, mark)
+if answer == 'L' then
+  if ARGV[8] == '1' then
+    return 'N' .. struct.pack('<ddddBB', TIME, session, dataset_id, start, mark, 0)
+  end
+  is_by_customer = ARGV[9] == '1'
 end
 local new = struct.pack('<ddddB', session, dataset_id, start, written_at, mark) .. ARGV[2] .. ARGV[3] .. tail
-redis.call('SET', KEYS[1], new, 'PX', string.format('%.0f', ttl / 1000))
-return answer .. struct.pack('<ddddB', TIME, session, dataset_id, start, mark) .. tail
+local ttl_ms = string.format('%.0f', ttl / 1000)
+redis.call('SET', KEYS[is_by_customer and 2 or 1], new, 'PX', ttl_ms)
+if is_by_customer then
+  redis.call('DEL', KEYS[1])
+  redis.call('ZADD', KEYS[1], '0', 'this data needs Quorate 0.6.0 or newer')
+  redis.call('PEXPIRE', KEYS[1], ttl_ms)
+elseif KEYS[2] then
+  redis.call('DEL', KEYS[2])
+end
+local placement = is_by_customer and 1 or 0
+return answer .. struct.pack('<ddddBB', TIME, session, dataset_id, start, mark, placement) .. tail

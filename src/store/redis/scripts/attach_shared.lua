@@ -1,9 +1,9 @@
 -- Joins the one session that all standalone daemons share. They hold no leases, so none needs to fence
--- another. Whatever Redis holds is taken as it is, and absent buckets are full.
+-- another. Whatever Redis holds is taken as it is, and absent buckets are full. They are placed by bucket.
 --
 -- Keys, arguments and answer are those of attach.lua. The answer is always L, which rereads the clock.
 local _, ttl = struct.unpack('<dd', ARGV[7])
 local session, dataset_id, start, mark = 1, 1, 0, 1
 local meta = struct.pack('<ddddB', session, dataset_id, start, TIME, mark) .. ARGV[2] .. ARGV[3]
 redis.call('SET', KEYS[1], meta, 'PX', string.format('%.0f', ttl / 1000))
-return 'L' .. struct.pack('<ddddB', TIME, session, dataset_id, start, mark)
+return 'L' .. struct.pack('<ddddBB', TIME, session, dataset_id, start, mark, 0)

@@ -74,7 +74,8 @@ local slots, define_slots, tables, define_tables
 
 -- Checks the session and the clock. Returns the status letter if the script must stop.
 local function enter(needs_no_edition, fetched_meta)
-  meta = fetched_meta or redis.call('GET', KEYS[1])
+  -- GET would fail on a barrier: see placement.lua.
+  meta = fetched_meta or redis.call('MGET', KEYS[1])[1]
   if not meta then
     return 'F'
   end

@@ -1,6 +1,7 @@
--- Reads the meta key for a replica, which never claims it.
+-- Reads the meta key for a replica, which never claims it. Follows placement.lua.
 --
--- KEYS[1]  the meta key (see attach.lua and publish.lua)
--- Answer   F if there is none; otherwise K, '<d': time; the meta key's value
-local meta = redis.call('GET', KEYS[1])
-return meta and 'K' .. struct.pack('<d', TIME) .. meta or 'F'
+-- KEYS    those of attach.lua. publish.lua describes the rest of the meta key.
+-- Answer  F if there is none; otherwise K, '<dB': time, 1 if the dataset is placed by customer; the meta
+--         key's value
+local meta, is_by_customer = find_meta(KEYS[1], KEYS[2])
+return meta and 'K' .. struct.pack('<dB', TIME, is_by_customer and 1 or 0) .. meta or 'F'

@@ -32,7 +32,7 @@ impl Trace<'_> {
         let action = [Read, Issue, Issue, Issue, Issue, Settle, Revoke, Revoke, Retire]
             [self.rng.random_range(0..9_usize)];
         let (digest, windows_at) = ([self.rng.random_range(0..2); 16], Micros(self.amount()));
-        ReceiptStep { id, action, digest, windows_at, is_brief: false, limits }
+        ReceiptStep { id, home: Default::default(), action, digest, windows_at, is_brief: false, limits }
     }
 
     fn step_of_any_lifetime(&mut self, limits: ReceiptLimits) -> ReceiptStep {

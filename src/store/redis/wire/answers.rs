@@ -5,6 +5,7 @@ use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::store::Prepared;
 use crate::store::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::store::redis::error::CallError;
+use crate::store::redis::placement::Placement;
 use crate::store::redis::writes::MetaWrite;
 use bytes::Bytes;
 
@@ -125,6 +126,7 @@ pub(in crate::store::redis) struct AttachAnswer {
     pub dataset_id: u64,
     pub start: Micros,
     pub full: bool,
+    pub placement: Placement,
     /// `None` if no daemon has written one for this dataset.
     pub checkpoint: Option<ClockCheckpoint>,
 }
@@ -135,7 +137,7 @@ pub(in crate::store::redis) fn decode_attach(answer: Bytes) -> Result<AttachAnsw
     let time = Micros(reader.number()?);
     let session = u64::try_from(reader.number()?).unwrap_or(0);
     let dataset_id = u64::try_from(reader.number()?).unwrap_or(0);
-    let (start, mark) = (Micros(reader.number()?), reader.byte()?);
+    let (start, mark, placement) = (Micros(reader.number()?), reader.byte()?, reader.placement()?);
     let checkpoint = reader.0.get(..CHECKPOINT_BYTES).and_then(ClockCheckpoint::decode);
-    Ok(AttachAnswer { kind, time, session, dataset_id, start, full: mark == 1, checkpoint })
+    Ok(AttachAnswer { kind, time, session, dataset_id, start, full: mark == 1, placement, checkpoint })
 }

@@ -4,8 +4,10 @@ use super::encoding::{doubles, exact, exact_u64, put, put_allowance, put_shape};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::{BucketId, Hold, Initial, LeaseEnd, Liveness, ReserveShape};
 use crate::quota::counted::{Allowance, CountKind};
+use crate::store::link::BookPart;
 use crate::store::redis::checkpoint::ClockCheckpoint;
 use crate::store::redis::clock::TimeRange;
+use crate::store::redis::placement::Placement;
 use crate::store::redis::scripts::ScriptCall;
 use crate::store::redis::timeouts::META_TTL;
 use crate::store::{Install, Keep, Prepare};
@@ -58,6 +60,14 @@ impl KeyPrefix {
         Key::from(format!("{}bulletin", self.base))
     }
 
+    /// The key of a part of the customers. Like the edition's, it is the same in all datasets.
+    pub fn book(&self, part: BookPart) -> Key {
+        Key::from(match part {
+            BookPart::Index => format!("{}customers", self.base),
+            BookPart::Piece(number) => format!("{}customers:{number}", self.base),
+        })
+    }
+
     /// The key of the installation's record.
     pub(super) fn installation(&self) -> Key {
         Key::from(format!("{}installation", self.base))
@@ -66,6 +76,16 @@ impl KeyPrefix {
     /// The meta key, which records the owner of the buckets.
     pub fn meta(&self) -> Key {
         Key::from(format!("{}meta", self.base))
+    }
+
+    fn meta_by_customer(&self) -> Key {
+        Key::from(format!("{}meta-by-customer", self.base))
+    }
+
+    /// The names that the meta key can have: see `placement.lua`.
+    pub fn metas(&self) -> Vec<Key> {
+        let is_in_cluster = self.base != self.root;
+        std::iter::once(self.meta()).chain(is_in_cluster.then(|| self.meta_by_customer())).collect()
     }
 }
 
@@ -82,7 +102,10 @@ pub(in crate::store::redis) enum DatasetMark {
 pub(in crate::store::redis) struct SessionKeys {
     /// The dataset's id.
     pub dataset_id: u64,
+    pub placement: Placement,
     pub(super) meta: Key,
+    /// See `placement.lua`.
+    barrier: Option<Key>,
     caller: Bytes,
     /// The prefix of all bucket keys in this dataset.
     pub prefix: String,
@@ -98,10 +121,21 @@ impl SessionKeys {
             URL_SAFE_NO_PAD.encode(dataset_id.to_le_bytes()).chars().take(DATASET_CHARS).collect::<String>();
         Self {
             dataset_id,
+            placement: Placement::ByBucket,
             meta: prefix.meta(),
+            barrier: None,
             caller: caller.into(),
             prefix: format!("{}{mark}", prefix.base),
         }
+    }
+
+    /// The same for a dataset with this `placement`.
+    pub fn placed(self, prefix: &KeyPrefix, placement: Placement) -> Self {
+        let (meta, barrier) = match placement {
+            Placement::ByBucket => (prefix.meta(), None),
+            Placement::ByCustomer => (prefix.meta_by_customer(), Some(prefix.meta())),
+        };
+        Self { placement, meta, barrier, ..self }
     }
 
     /// The keys of a daemon without a session. It can read, and take under [`Self::under_edition`].
@@ -174,7 +208,7 @@ impl SessionKeys {
         });
         let checkpoint = checkpoint.map_or_else(Vec::new, |checkpoint| checkpoint.encode()).into();
         ScriptCall {
-            keys: vec![self.meta.clone()],
+            keys: std::iter::once(&self.meta).chain(&self.barrier).cloned().collect(),
             args: vec![self.caller.clone(), doubles(&[ttl.0, confirmed.0]), flag, checkpoint],
         }
     }
@@ -338,6 +372,7 @@ pub(in crate::store::redis) struct AttachCall<'a> {
     pub ttl: Micros,
     pub grace: Micros,
     pub keeps_only: bool,
+    pub new_placement: Placement,
 }
 
 impl AttachCall<'_> {
@@ -356,7 +391,8 @@ impl AttachCall<'_> {
             flag(self.yields),
             doubles(&[self.alive_within.0, self.ttl.0, self.grace.0]),
             flag(self.keeps_only),
+            flag(self.new_placement == Placement::ByCustomer),
         ];
-        ScriptCall { keys: vec![prefix.meta()], args }
+        ScriptCall { keys: prefix.metas(), args }
     }
 }

@@ -4,6 +4,7 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{EXACT_MAX, Forecast, Initial, Refill, ReserveShape, WindowStart};
 use crate::quota::counted::{Allowance, CountKind};
 use crate::store::redis::error::CallError;
+use crate::store::redis::placement::Placement;
 use crate::store::redis::writes::MetaWrite;
 use bytes::{Buf, BufMut, Bytes};
 
@@ -24,6 +25,10 @@ impl AnswerReader {
 
     pub(super) fn flag(&mut self) -> Result<bool, CallError> {
         Ok(self.byte()? == 1)
+    }
+
+    pub(super) fn placement(&mut self) -> Result<Placement, CallError> {
+        Ok(if self.flag()? { Placement::ByCustomer } else { Placement::ByBucket })
     }
 
     /// A flag that travels as a number.

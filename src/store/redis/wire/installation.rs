@@ -19,7 +19,7 @@ pub(in crate::store::redis) struct FoundTraces {
 
 impl KeyPrefix {
     pub fn read_traces(&self) -> ScriptCall {
-        ScriptCall { keys: vec![self.meta(), self.installation()], args: vec!["read".into()] }
+        ScriptCall { keys: [vec![self.installation()], self.metas()].concat(), args: vec!["read".into()] }
     }
 
     /// Writes the `record`, unless another has been written since that was `found`.

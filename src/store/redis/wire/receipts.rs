@@ -4,9 +4,11 @@ use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
+use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
+use crate::store::redis::scripts::ScriptCall;
 use crate::store::{FoundReceipt, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep};
-use bytes::{BufMut as _, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use fred::types::Key;
 use itoa::Integer as _;
 use std::num::NonZeroU32;
@@ -66,7 +68,7 @@ impl ReceiptSteps {
     }
 }
 
-/// Ids are digests. Their first bytes select the shard, and mark the record. Part of the stored format.
+/// Ids are digests. Their first bytes may select the shard, and mark the record. Part of the stored format.
 fn page_selector(ReceiptId([.., a, b, c, d]): ReceiptId) -> u32 {
     u32::from_le_bytes([a, b, c, d])
 }
@@ -75,6 +77,11 @@ impl SessionKeys {
     /// See `tally.lua`.
     pub(super) fn receipt_tally(&self) -> Key {
         Key::from(format!("{}ids", self.prefix))
+    }
+
+    /// A call of `receipt_room.lua`.
+    pub fn receipt_room(&self, time_range: TimeRange) -> ScriptCall {
+        self.call_on_keys(time_range, vec![self.receipt_tally()], Vec::new())
     }
 
     fn pages(&self, pages: NonZeroU32, ids: &[ReceiptId]) -> impl Iterator<Item = Key> {
@@ -86,6 +93,10 @@ impl SessionKeys {
             Key::from(keys.split().freeze())
         })
     }
+}
+
+pub(in crate::store::redis) fn decode_receipt_room(answer: Bytes) -> Result<u64, CallError> {
+    Ok(u64::try_from(AnswerReader::open(answer)?.number()?).unwrap_or(0))
 }
 
 impl AnswerReader {

@@ -8,6 +8,7 @@ use crate::store::link::{Board, Mailbox, Publication, ReplicaGate};
 use crate::store::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
+use crate::store::redis::placement::Placement;
 use crate::store::redis::scripts::ScriptCall;
 use crate::store::redis::timeouts::META_TTL;
 use bytes::Bytes;
@@ -37,6 +38,13 @@ impl SessionKeys {
         self.call_on_keys(time_range, vec![self.mailbox(Mailbox::Member), prefix.bulletin()], Vec::new())
     }
 
+    /// A call of `book.lua`.
+    pub fn write_book(&self, time_range: TimeRange, key: Key, content: Bytes) -> ScriptCall {
+        let mut call = self.call_on_keys(time_range, vec![key], content.into());
+        call.args.push((META_TTL.0 / 1_000).to_string().into());
+        call
+    }
+
     /// A call of `publish.lua`. Only the first shard has a `prefix`, and stores the edition and the bulletin.
     pub fn publish(
         &self,
@@ -64,6 +72,7 @@ pub(in crate::store::redis) struct Meta {
     pub written_at: Micros,
     pub dataset_id: u64,
     pub dataset_origin: DatasetOrigin,
+    pub placement: Placement,
     pub run_id: Bytes,
     pub replication: Bytes,
     pub checkpoint: Option<ClockCheckpoint>,
@@ -72,7 +81,7 @@ pub(in crate::store::redis) struct Meta {
 
 pub(in crate::store::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallError> {
     let mut reader = AnswerReader::open(answer)?;
-    let (time, _session) = (Micros(reader.number()?), reader.number()?);
+    let (time, placement, _session) = (Micros(reader.number()?), reader.placement()?, reader.number()?);
     let (dataset_id, start) = (unsigned(&mut reader)?, Micros(reader.number()?));
     let (written_at, mark) = (Micros(reader.number()?), reader.byte()?);
     let mut next = |length: usize| reader.0.split_to(length.min(reader.0.len()));
@@ -84,6 +93,7 @@ pub(in crate::store::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallEr
         written_at,
         dataset_id,
         dataset_origin,
+        placement,
         run_id,
         replication,
         checkpoint,

@@ -56,7 +56,7 @@ impl SessionKeys {
     }
 
     /// The key of the shard's unreported counts.
-    pub(super) fn unreported(&self) -> Key {
+    pub fn unreported(&self) -> Key {
         Key::from(format!("{}unreported", self.prefix))
     }
 

@@ -1,42 +1,45 @@
 //! Charges a request once on a Redis Cluster, where its shards cannot change together.
 //!
-//! The receipt lives on the shard of its id. The request reads it first and writes it last. In between, each
-//! shard's charges leave a receipt of their own there. So a retry of a request that broke off, or a twin that
-//! runs beside it, takes only what is still missing.
+//! The receipt lives on the shard of its id or its customer. The request reads it first and writes it last.
+//! In between, each shard's charges leave a receipt of their own there. So a retry of a request that broke
+//! off, or a twin that runs beside it, takes only what is still missing.
 //!
 //! A rollback removes its shard's receipt. If a twin has relied on that, the charges stay.
 //!
 //! Only the request's receipt is held to its shard's share of the room. The parts may exceed that, since a
 //! busy tenant's all fall on one shard, and they are retired as soon as the request is complete.
 
-use super::Shards;
+use super::Across;
 use crate::quota::bucket::BucketId;
-use crate::store::redis::slots::{SHARDS, shard_of};
+use crate::quota::customers::CustomerId;
 use crate::store::redis::split::frees;
 use crate::store::redis::timeouts::QUEUE_WAIT_MAX;
 use crate::store::{
-    IfLate, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, StoreError, Take, Taken,
+    Charge, IfLate, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, StoreError, Take,
+    Taken,
 };
 use futures::future::join_all;
-use std::num::NonZeroU32;
 use tokio::time::Instant;
 
-impl Shards {
+impl Across {
     pub(super) async fn take_once(
         &self,
         take: Take,
         step: ReceiptStep,
         until: Instant,
     ) -> Result<Taken, StoreError> {
-        let pages = NonZeroU32::new(step.limits.pages.get() / SHARDS as u32).unwrap_or(NonZeroU32::MIN);
-        let limits = ReceiptLimits { pages, ..step.limits };
-        let mut parts = Parts { step: Some(ReceiptStep { limits, ..step }), ..Parts::default() };
-        let limits = ReceiptLimits { max: limits.max.div_ceil(SHARDS as u64), ..limits };
+        let home = self.placement.shard_of_receipt(&step);
+        let limits = self.shards.state.receipt_room.on_shard(self.placement, home, step.limits);
+        let mut parts = Parts {
+            step: Some(ReceiptStep { limits: ReceiptLimits { max: step.limits.max, ..limits }, ..step }),
+            customer: self.placement.customer_of(&step),
+            ..Parts::default()
+        };
         let (step, edition, if_late) = (ReceiptStep { limits, ..step }, take.edition, take.if_late);
         let at_home = |action| {
             let alone =
                 Take { receipt: Some(Box::new(ReceiptStep { action, ..step })), edition, ..Take::default() };
-            self.take_on(shard_of(&BucketId(step.id.0)), alone, until)
+            self.take_on(home, alone, until)
         };
         let found = at_home(ReceiptAction::Read).await?.receipt;
         let refusal = match (step.action, found) {
@@ -93,6 +96,10 @@ impl Shards {
 pub(super) struct Parts {
     /// The request's, with the limits of its parts.
     step: Option<ReceiptStep>,
+    /// Set if all of its buckets lie beside the request's receipt.
+    customer: Option<CustomerId>,
+    /// The next charges are deferred refunds.
+    is_refunding: bool,
     /// Each with its shard.
     sent: Vec<(usize, ReceiptStep)>,
     /// A part was charged without a receipt, so a twin may have repeated it.
@@ -103,7 +110,7 @@ impl Parts {
     /// Gives one shard's `part` its own receipt.
     pub(super) fn mark(&mut self, shard: usize, part: Take) -> Take {
         let Some(whole) = &self.step else { return part };
-        let step = ReceiptStep { id: id_of(&part, whole), action: ReceiptAction::Issue, ..*whole };
+        let step = ReceiptStep { id: self.id_of(&part, whole), action: ReceiptAction::Issue, ..*whole };
         self.sent.push((shard, step));
         Take { receipt: Some(Box::new(step)), ..part }
     }
@@ -111,24 +118,35 @@ impl Parts {
     pub(super) fn note(&mut self, part: &Taken) {
         self.lacks_room |= part.receipt == Some(ReceiptOutcome::NoRoom);
     }
-}
 
-fn id_of(part: &Take, step: &ReceiptStep) -> ReceiptId {
-    let mut hasher = blake3::Hasher::new();
-    // Deferred refunds visit the same shard again.
-    hasher.update(&step.id.0).update(&[step.action as u8, part.charges.iter().any(frees).into()]);
-    if step.action == ReceiptAction::Issue {
-        hasher.update(&step.digest);
+    pub(super) fn begin_refunds(&mut self) {
+        self.is_refunding = true;
     }
-    for charge in &part.charges {
-        hasher.update(&charge.bucket().0);
+
+    /// A backlog repeats a request with its quotas alone. So the id of a customer's part does not depend on
+    /// which of the customer's buckets it has.
+    fn id_of(&self, part: &Take, step: &ReceiptStep) -> ReceiptId {
+        let mut hasher = blake3::Hasher::new();
+        let is_named = |bucket: &BucketId| self.customer != Some(CustomerId::in_bucket(*bucket));
+        // Deferred refunds visit the same shard again.
+        let is_refund = part.charges.iter().any(frees) && (self.customer.is_none() || self.is_refunding);
+        hasher.update(&step.id.0).update(&[step.action as u8, is_refund.into()]);
+        if step.action == ReceiptAction::Issue {
+            hasher.update(&step.digest);
+        }
+        for bucket in part.charges.iter().map(Charge::bucket).filter(is_named) {
+            hasher.update(&bucket.0);
+        }
+        if part.usage.iter().any(|usage| !is_named(&usage.bucket)) {
+            hasher.update(b"usage of the customer");
+        }
+        for usage in part.usage.iter().filter(|usage| is_named(&usage.bucket)) {
+            hasher.update(b"usage").update(&usage.bucket.0);
+        }
+        let mut id = ReceiptId([0; 16]);
+        hasher.finalize_xof().fill(&mut id.0);
+        id
     }
-    for usage in &part.usage {
-        hasher.update(b"usage").update(&usage.bucket.0);
-    }
-    let mut id = ReceiptId([0; 16]);
-    hasher.finalize_xof().fill(&mut id.0);
-    id
 }
 
 /// Makes the `rollback` of a `part` depend on the receipt that it has left.

@@ -1,0 +1,54 @@
+//! How customers reach replicas, apart from the policies.
+//!
+//! The store holds the book in pieces, and an [`Index`] with their digests. Each bulletin has the [`Recent`]
+//! changes, so a replica that keeps up reads nothing else. One that starts, has missed changes or has a new
+//! member reads the index, and then the pieces that it lacks.
+
+mod reader;
+mod writer;
+
+pub(super) use reader::Reader;
+pub(super) use writer::Writer;
+
+use crate::quota::customers::{Change, Outline};
+use serde::{Deserialize, Serialize};
+
+type Digest = [u8; 16];
+
+fn digest(piece: &[u8]) -> Digest {
+    blake3::hash(piece).as_bytes().first_chunk().copied().unwrap_or_default()
+}
+
+/// The book at one revision. It is written after its pieces.
+#[derive(Debug, Serialize, Deserialize)]
+struct Index {
+    /// See [`Recent::session`].
+    session: u64,
+    outline: Outline,
+    digests: Vec<Digest>,
+}
+
+/// The last changes of the book.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Recent {
+    /// The nonce of the member's session. After a restore, another session has other books under the same
+    /// revisions.
+    session: u64,
+    /// The revision of this session's last index.
+    indexed: Option<u64>,
+    /// The revision before the first of `changes`.
+    since: u64,
+    changes: Vec<Change>,
+}
+
+impl Recent {
+    /// The revision after the last change.
+    fn revision(&self) -> u64 {
+        self.since.saturating_add(u64::try_from(self.changes.len()).unwrap_or(0))
+    }
+
+    /// Whether it tells replicas something that the `earlier` one did not.
+    pub fn is_news(&self, earlier: Option<&Self>) -> bool {
+        earlier.is_none_or(|earlier| (earlier.indexed, earlier.revision()) != (self.indexed, self.revision()))
+    }
+}

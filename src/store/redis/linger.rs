@@ -1,0 +1,74 @@
+//! Fills the batches of a Redis Cluster, where each shard gets only a twelfth of a worker's requests.
+//!
+//! A call costs Redis as much as half a dozen requests. So while a worker still has requests to read, a
+//! shard's batch waits for them. A worker that has none sends at once: no batch ever waits for a timer.
+
+use super::slots::SHARDS;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// A batch of this many requests waits no longer.
+const ENOUGH: usize = 16;
+
+/// Counts the requests that one handle has queued for all shards.
+#[derive(Clone, Default)]
+pub(super) struct Arrivals(Arc<AtomicUsize>);
+
+impl Arrivals {
+    pub(super) fn add(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn count(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Decides for one shard whether its next batch waits.
+pub(super) struct Linger {
+    arrivals: Arrivals,
+    /// The arrivals when the batch began to wait.
+    began: Option<usize>,
+}
+
+impl Linger {
+    pub(super) fn new(arrivals: Arrivals) -> Self {
+        Self { arrivals, began: None }
+    }
+
+    /// Lets the worker's other tasks run. Returns whether the batch, which has `size` requests then, should
+    /// go on waiting.
+    pub(super) async fn waits(&mut self, size: impl FnOnce() -> usize) -> bool {
+        let before = self.arrivals.count();
+        tokio::task::yield_now().await;
+        let (began, now) = (self.began.take().unwrap_or(before), self.arrivals.count());
+        // A shard with few requests waits only as long as one with an even part of them.
+        let waits = now != before && size() < ENOUGH && now.wrapping_sub(began) < ENOUGH * SHARDS;
+        self.began = waits.then_some(began);
+        waits
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How often a batch of this `size` waits, if the worker queues 10 requests in each of its first `turns`.
+    async fn waits(size: usize, turns: usize) -> usize {
+        let arrivals = Arrivals::default();
+        let (mut linger, mut waits) = (Linger::new(arrivals.clone()), 0);
+        loop {
+            let worker = async { (0..if waits < turns { 10 } else { 0 }).for_each(|_| arrivals.add()) };
+            if !futures::future::join(linger.waits(|| size), worker).await.0 {
+                return waits;
+            }
+            waits += 1;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_batch_waits_only_for_a_busy_worker_and_not_for_ever() {
+        assert_eq!([waits(1, 0).await, waits(1, 3).await, waits(1, 999).await], [0, 3, 19]);
+        assert_eq!(waits(ENOUGH, 999).await, 0);
+    }
+}
