@@ -130,5 +130,13 @@ pub struct Pool {
     former_terms: FormerTerms,
 }
 
+impl Pool {
+    /// The number of its ledgers, customers and rows of usage, which make up nearly all of a snapshot.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.ledgers.count().saturating_add(self.customers().size()).saturating_add(self.usage.size())
+    }
+}
+
 /// Reads a pool at an estimated Raft time, on behalf of a region.
 pub type PoolReader<'a> = dyn FnMut(&Pool, Micros, RegionId) + 'a;

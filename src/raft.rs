@@ -35,6 +35,7 @@ mod observer;
 mod propose;
 #[cfg(test)]
 mod released_tests;
+mod replay;
 mod replicated_log;
 mod routes;
 mod save;

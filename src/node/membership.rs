@@ -19,6 +19,8 @@ use tokio::sync::watch;
 const QUIET_WAIT: Duration = Duration::from_millis(300);
 /// A handover takes two round trips. This allows for the successor's disk on top.
 const HANDOVER_SLACK: Duration = Duration::from_secs(1);
+/// How long a stopping member waits for a snapshot that shortens its next start.
+const LAST_SNAPSHOT_WITHIN: Duration = Duration::from_secs(3);
 
 /// Waits until the cluster knows this daemon, and returns what [`start_raft`] needs.
 pub async fn await_admission(
@@ -105,6 +107,7 @@ async fn wait_for_node_id(
 /// Stops Raft. Call this after the last proposal: a leader accepts none once it has named a successor.
 pub async fn leave(raft: &Raft) {
     step_down(raft).await;
+    raft.prepare_restart(LAST_SNAPSHOT_WITHIN).await;
     raft.shutdown().await;
 }
 

@@ -38,6 +38,11 @@ pub struct Ledgers {
 }
 
 impl Ledgers {
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.buckets.len()
+    }
+
     /// The window of a quota's bucket, if the bucket has a ledger.
     #[must_use]
     pub fn window(&self, bucket: BucketId) -> Option<Window> {

@@ -53,7 +53,7 @@ pub struct RaftConfig {
 /// Thresholds for log compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
-    /// The node takes a snapshot after this many entries, or after 64 MiB of entries.
+    /// The node takes a snapshot after this many entries, or sooner if they are large or slow to apply.
     pub snapshot_entries: u64,
     /// Entries that compaction retains, so that a slightly lagging follower needs no snapshot.
     pub entries_kept: u64,

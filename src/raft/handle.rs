@@ -7,6 +7,7 @@ use super::error::{MemberError, ProposeError, RaftError};
 use super::local_pool::{AppliedAt, LocalPool};
 use super::network::wire::MemberChange;
 use super::node::{QueryHandler, RaftNode};
+use super::replay::Saving;
 use super::replicated_log::Log;
 use super::shared_pool::SharedPool;
 use super::status::{self, RaftStatus};
@@ -236,6 +237,13 @@ impl Raft {
     /// A file is unusable. The previous settings then stay in force.
     pub fn reload_tls(&self) -> Result<(), RaftError> {
         self.node.reload_tls()
+    }
+
+    /// Takes a snapshot if the next start would otherwise replay for long. Gives up after `within`.
+    pub async fn prepare_restart(&self, within: std::time::Duration) {
+        if self.node.local.replay.saving() > Saving::Little {
+            maintenance::take_snapshot(&self.node, within).await;
+        }
     }
 
     /// Stops the node. Everything that it has acknowledged is on disk.

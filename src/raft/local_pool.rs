@@ -1,6 +1,7 @@
 //! The local copy of the pool. It applies entries, notifies readers and, on the leader, issues stamps.
 
 use super::changes::{ChangeFeed, Feeds};
+use super::replay::Replay;
 use super::shared_pool::SharedPool;
 use crate::bugs::{Bug, planted};
 use crate::clock;
@@ -8,13 +9,12 @@ use crate::pool::{Applied, Entry, Pool, PoolReader, RaftClock, Stamp};
 use crate::quota::amount::{DRIFT_PPM, Micros};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 /// A copy of the pool. openraft or the simulation decides the order of its entries.
 #[derive(Debug)]
 pub struct LocalPool {
-    /// Signalled when enough bytes have been applied for a snapshot.
-    pub(super) snapshot_due: Notify,
+    pub(super) replay: Replay,
     /// Set once the entry that adds this node to the Raft group is applied.
     pub(super) has_entered_group: AtomicBool,
     pool: SharedPool,
@@ -32,7 +32,7 @@ impl LocalPool {
     pub fn new(pool: Pool) -> Self {
         Self {
             applied_at: Mutex::new(AppliedAt::restored(&pool)),
-            snapshot_due: Notify::new(),
+            replay: Replay::default(),
             has_entered_group: AtomicBool::new(false),
             feature_level: AtomicU32::new(pool.cluster().feature_level()),
             pool: SharedPool::new(pool),

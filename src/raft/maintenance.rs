@@ -4,6 +4,7 @@ use super::network::client::PeerLane;
 use super::network::peers::Peer;
 use super::network::wire::{self, Hello, HelloReply, path};
 use super::node::RaftNode;
+use super::replay::Saving;
 use super::task::on_current_host;
 use super::{data_dir, node_id};
 use crate::clock;
@@ -23,6 +24,13 @@ const MEMBERSHIP_REFRESH_PINGS: u64 = 5;
 /// A crash loses this much of the peers' watermarks.
 const SAVE_WATERMARKS_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The log is busy if applying it takes [`BUSY_TIME`] of this interval.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_TIME: Duration = Duration::from_millis(50);
+const SNAPSHOT_WITHIN: Duration = Duration::from_secs(120);
+/// While the log is busy, the next snapshot waits for twice the time of the last one, up to this.
+const REST_MAX: Duration = Duration::from_secs(60);
+
 pub(super) async fn save_watermarks(node: Arc<RaftNode>) {
     loop {
         tokio::time::sleep(SAVE_WATERMARKS_INTERVAL).await;
@@ -30,13 +38,41 @@ pub(super) async fn save_watermarks(node: Arc<RaftNode>) {
     }
 }
 
-/// Triggers the snapshots that are due by size. openraft triggers those that are due by entry count.
+/// Triggers the snapshots that spare a restart a long [replay](super::replay). openraft triggers those that
+/// are due by entry count.
 pub(super) async fn take_snapshots(node: Arc<RaftNode>) {
+    let replay = &node.local.replay;
+    let (mut was_busy, mut rests_until) = (false, Instant::now());
     loop {
-        node.local.snapshot_due.notified().await;
-        if node.raft.trigger().snapshot().await.is_err() {
-            return;
+        if replay.saving() == Saving::Little {
+            replay.has_grown.notified().await;
         }
+        let before = replay.time();
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        let is_busy = (replay.time() - before).to_duration() >= BUSY_TIME;
+        let is_due = match replay.saving() {
+            Saving::Little => false,
+            Saving::Some => was_busy && !is_busy,
+            Saving::Much => !is_busy || Instant::now() >= rests_until,
+        };
+        was_busy |= is_busy;
+        if is_due {
+            let began = Instant::now();
+            take_snapshot(&node, SNAPSHOT_WITHIN).await;
+            (was_busy, rests_until) = (is_busy, Instant::now() + (began.elapsed() * 2).min(REST_MAX));
+        }
+    }
+}
+
+/// Takes a snapshot and shortens the log, unless that needs longer than `within`.
+pub(super) async fn take_snapshot(node: &RaftNode, within: Duration) {
+    let (raft, beyond_kept) = (&node.raft, node.local.replay.beyond_kept());
+    let before = raft.metrics().borrow_watched().snapshot;
+    // These fail only if the node is stopping, or its disk is.
+    let _ = raft.trigger().snapshot().await;
+    let taken = raft.wait(Some(within)).metrics(|now| now.snapshot != before, "a snapshot").await;
+    if let Some(index) = beyond_kept.filter(|_| taken.is_ok()) {
+        let _ = raft.trigger().purge_log(index).await;
     }
 }
 

@@ -189,6 +189,11 @@ impl SnapshotDir {
         Ok(SnapshotFile { file: Arc::new(file), bytes, temporary: None })
     }
 
+    /// Opens the snapshot with this metadata, without reading it.
+    pub fn of(&self, meta: &SnapshotMeta) -> io::Result<SnapshotFile> {
+        self.get(&self.dir.join(name(meta)))
+    }
+
     /// Writes a snapshot, which is durable when this returns.
     pub fn write(&self, meta: &SnapshotMeta, pool: &Pool) -> io::Result<SnapshotFile> {
         let mut incoming = self.incoming()?;

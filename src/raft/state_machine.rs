@@ -9,6 +9,7 @@ use super::observer::Observer;
 use super::snapshot::{SnapshotDir, SnapshotFile};
 use super::task::{blocking, in_background};
 use super::types::{LogId, Membership, Response, Snapshot, SnapshotMeta, TypeConfig, leadership};
+use crate::clock;
 use crate::pool::Pool;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -16,9 +17,6 @@ use openraft::{EntryPayload, OptionalSend};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-/// A snapshot is due after this many bytes of entries. See also [`super::LogLimits::snapshot_entries`].
-const SNAPSHOT_LOG_BYTES: usize = 64 * 1_024 * 1_024;
 
 pub(super) type OpenRaft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -29,8 +27,8 @@ pub struct StateMachine {
     snapshots: Arc<SnapshotDir>,
     applied: Option<LogId>,
     membership: Membership,
-    /// Bytes of entries applied since this last requested or installed a snapshot.
-    log_bytes: usize,
+    /// The snapshot that it has just been opened with. openraft asks for that again as it starts.
+    opened_with: Option<SnapshotMeta>,
     observer: Arc<dyn Observer>,
     disk: Arc<Disk>,
 }
@@ -53,7 +51,7 @@ impl StateMachine {
             snapshots: Arc::new(snapshots),
             applied: meta.last_log_id,
             membership: Membership::default(),
-            log_bytes: 0,
+            opened_with: meta.last_log_id.map(|_| meta.clone()),
             observer,
             disk: Arc::default(),
         };
@@ -78,14 +76,6 @@ impl StateMachine {
 
     pub(super) fn snapshots(&self) -> Arc<SnapshotDir> {
         Arc::clone(&self.snapshots)
-    }
-
-    fn count_log_bytes(&mut self, bytes: usize) {
-        self.log_bytes = self.log_bytes.saturating_add(bytes);
-        if self.log_bytes > SNAPSHOT_LOG_BYTES {
-            self.log_bytes = 0;
-            self.local.snapshot_due.notify_one();
-        }
     }
 }
 
@@ -136,8 +126,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     if command.entry().is_irrevocable() {
                         self.disk.holds_commit(entry.log_id.index).await;
                     }
-                    self.count_log_bytes(command.bytes());
-                    Response(self.local.apply(leadership(&leader), command.entry()))
+                    let began = clock::now();
+                    let applied = self.local.apply(leadership(&leader), command.entry());
+                    let (took, items) = (clock::now() - began, self.local.pool().read().size());
+                    self.local.replay.add((entry.log_id.index, command.bytes()), took, items);
+                    Response(applied)
                 }
                 EntryPayload::Membership(members) => {
                     self.set_membership(Membership::new(Some(entry.log_id), members.clone()));
@@ -159,6 +152,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         let pool = self.local.pool().read().clone();
+        self.local.replay.clear();
+        self.opened_with = None;
         SnapshotBuilder {
             meta,
             pool: Arc::new(pool),
@@ -182,7 +177,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         let pool = self.disk.retry_snapshot(install).await?;
         self.applied = meta.last_log_id;
-        self.log_bytes = 0;
+        self.opened_with = None;
+        self.local.replay.clear();
         self.local.restore(pool);
         self.set_membership(meta.last_membership.clone());
         if let Some(last) = self.applied {
@@ -192,8 +188,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let snapshots = Arc::clone(&self.snapshots);
+        let (snapshots, opened_with) = (Arc::clone(&self.snapshots), self.opened_with.take());
         blocking(move || {
+            if let Some(meta) = opened_with
+                && let Ok(snapshot) = snapshots.of(&meta)
+            {
+                return Ok(Some(Snapshot { meta, snapshot }));
+            }
             for path in snapshots.list()? {
                 let snapshot = snapshots.get(&path)?;
                 match snapshot.decode() {

@@ -1,0 +1,132 @@
+//! What a restart would have to replay, and when a snapshot is cheaper.
+//!
+//! One entry may renew a lease or import a thousand customers, so their number says little. The time that
+//! applying them took does.
+
+use crate::quota::amount::Micros;
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+/// A snapshot is due after this many bytes of entries. See also [`super::LogLimits::snapshot_entries`].
+const LOG_BYTES_MAX: usize = 64 << 20;
+/// A start reads the whole log, so no more than this stays of the entries that a snapshot covers.
+const KEPT_BYTES_MAX: usize = 16 << 20;
+/// Kept entries are measured in runs of this size.
+const RUN_BYTES: usize = 1 << 20;
+/// A shorter replay is never worth a snapshot.
+const REPLAY_MIN: Micros = Micros::millis(250);
+/// The time to read one ledger, customer or row of usage from a snapshot.
+const READ_TIME: Micros = Micros(1);
+/// While the log stays busy, a replay may take this many times as long as reading a snapshot.
+const BUSY_FACTOR: i64 = 4;
+
+/// How much a snapshot would save a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Saving {
+    Little,
+    /// Enough for a snapshot once a burst of work is over, or the node stops.
+    Some,
+    Much,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Replay {
+    log: Mutex<Measured>,
+    /// Signalled while the saving is more than little.
+    pub(super) has_grown: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Measured {
+    /// Of the entries since the last snapshot.
+    time: Micros,
+    bytes: usize,
+    /// The pool's [size](crate::pool::Pool::size).
+    items: usize,
+    /// The last index and the bytes of the newest runs of entries, oldest first.
+    runs: VecDeque<(u64, usize)>,
+    beyond_kept: Option<u64>,
+}
+
+impl Measured {
+    fn saving(&self) -> Saving {
+        let read = READ_TIME.mul_div(i64::try_from(self.items).unwrap_or(i64::MAX), 1).max(REPLAY_MIN);
+        if self.bytes > LOG_BYTES_MAX || self.time >= read.mul_div(BUSY_FACTOR, 1) {
+            Saving::Much
+        } else if self.time >= read {
+            Saving::Some
+        } else {
+            Saving::Little
+        }
+    }
+}
+
+impl Replay {
+    /// Notes that the entry at `index` `took` this time, and has left the pool with so many `items`.
+    pub(super) fn add(&self, (index, bytes): (u64, usize), took: Micros, items: usize) {
+        let mut log = self.log();
+        (log.time, log.bytes, log.items) = (log.time + took, log.bytes.saturating_add(bytes), items);
+        match log.runs.back_mut().filter(|(_, run)| *run < RUN_BYTES) {
+            Some(run) => *run = (index, run.1 + bytes),
+            None => log.runs.push_back((index, bytes)),
+        }
+        while log.runs.iter().map(|(_, run)| run).sum::<usize>() > KEPT_BYTES_MAX {
+            log.beyond_kept = log.runs.pop_front().map(|(last, _)| last);
+        }
+        if log.saving() > Saving::Little {
+            self.has_grown.notify_one();
+        }
+    }
+
+    /// Call this when a snapshot covers all entries so far.
+    pub(super) fn clear(&self) {
+        let mut log = self.log();
+        (log.time, log.bytes) = Default::default();
+    }
+
+    pub(super) fn time(&self) -> Micros {
+        self.log().time
+    }
+
+    pub(super) fn saving(&self) -> Saving {
+        self.log().saving()
+    }
+
+    /// The last entry that is too far back to keep beside a snapshot.
+    pub(super) fn beyond_kept(&self) -> Option<u64> {
+        self.log().beyond_kept
+    }
+
+    fn log(&self) -> MutexGuard<'_, Measured> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_larger_pool_is_saved_after_a_longer_replay() {
+        let saving = |millis, items| {
+            let replay = Replay::default();
+            replay.add((1, 100), Micros::millis(millis), items);
+            replay.saving()
+        };
+        assert_eq!([200, 300, 1_000].map(|ms| saving(ms, 10)), [Saving::Little, Saving::Some, Saving::Much]);
+        let large = [900, 1_000, 4_000].map(|ms| saving(ms, 1_000_000));
+        assert_eq!(large, [Saving::Little, Saving::Some, Saving::Much]);
+    }
+
+    #[test]
+    fn large_entries_need_a_snapshot_and_few_of_them_stay() {
+        let replay = Replay::default();
+        (1..=16).for_each(|index| replay.add((index, RUN_BYTES), Micros::ZERO, 0));
+        assert_eq!((replay.saving(), replay.beyond_kept()), (Saving::Little, None));
+        (17..=65).for_each(|index| replay.add((index, RUN_BYTES), Micros::ZERO, 0));
+        assert_eq!((replay.saving(), replay.beyond_kept()), (Saving::Much, Some(49)));
+        replay.clear();
+        assert_eq!((replay.saving(), replay.beyond_kept()), (Saving::Little, Some(49)));
+    }
+}
