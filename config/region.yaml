@@ -110,8 +110,10 @@ caller_limits:
   new_buckets_per_second: 50000
   # The daemon's memory for buckets that need a lease.
   lease_memory_mib: 320
-  # No bucket is created while the store holds this many keys.
+  # Only registered customers get new buckets while the store holds this many keys.
   buckets: 4000000
+  # Rows of usage that the cluster keeps. Registered customers have as many again.
+  usage_rows: 4000000
 
 # What the store remembers of requests with an `id` or `costs`.
 receipts:

@@ -73,11 +73,11 @@ pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_M
 pub use entry::{
     Ack, AckKept, AddRegion, Applied, Booking, COUNTS_EXACTLY, ChangeNote, ClockReport, CustomerChange,
     CustomerRefusal, DescribeDataset, Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, Gaps,
-    GatewayConfig, GiveBack, Join, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS,
-    NameDataset, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome, RateRequest, RateTerms,
-    Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, Resize, Restart,
-    SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver,
-    TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    GatewayConfig, GiveBack, Join, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest, LendReserve,
+    NAMES_INCARNATIONS, NameDataset, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome,
+    RateRequest, RateTerms, Recounted, RegionId, RemoveRegion, RenewLiveness, ResetBucket, ResetNote,
+    ResetRefusal, Resize, Restart, SERVES_THROUGH_FAULTS, SetBucket, SetCustomers, SetPolicies, SlotRequest,
+    Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use former_terms::FormerTerms;
 pub use ledger::Breach;
@@ -111,6 +111,8 @@ pub use usage::{Loss, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use windows::Until;
 
 use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::customers::Tenant;
 use restore::Restore;
 use serde::{Deserialize, Serialize};
 
@@ -135,6 +137,19 @@ impl Pool {
     #[must_use]
     pub fn size(&self) -> usize {
         self.ledgers.count().saturating_add(self.customers().size()).saturating_add(self.usage.size())
+    }
+
+    /// Regions should ask for no stranger's ledger once there are so many.
+    #[must_use]
+    pub fn ledgers_max(&self) -> usize {
+        ledgers::counts_max(&self.cluster).0
+    }
+
+    /// Whose bucket this is, under the policy with this id.
+    #[must_use]
+    pub fn tenant(&self, policy: u32, bucket: BucketId) -> Tenant {
+        let policy = self.limits.policies.policy(policy);
+        policy.map_or(Tenant::Stranger, |policy| self.customers().tenant(policy, bucket))
     }
 }
 

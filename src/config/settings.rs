@@ -291,10 +291,12 @@ pub struct CallerLimits {
     pub streams: u32,
     /// The rate at which all callers together may use buckets that were not used recently.
     pub new_buckets_per_second: u32,
-    /// The number of keys in the store above which the region creates no bucket.
+    /// The number of keys in the store above which the region creates buckets only for customers.
     pub buckets: u64,
     /// The daemon's memory for buckets that need a lease.
     pub lease_memory_mib: u32,
+    /// The rows of usage above which the region's reports add none for unregistered names.
+    pub usage_rows: u32,
 }
 
 impl Default for CallerLimits {
@@ -306,6 +308,7 @@ impl Default for CallerLimits {
             lease_memory_mib: 320,
             new_buckets_per_second: 50_000,
             buckets: 4_000_000,
+            usage_rows: 4_000_000,
         }
     }
 }

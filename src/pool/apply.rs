@@ -20,6 +20,7 @@ use super::entry::{
     ResetRefusal, WindowLeaseRequest,
 };
 use super::members::MemberPhase;
+use super::usage::USAGE_ROWS_MAX;
 use crate::bugs::{Bug, planted};
 
 /// The most operations applied from one entry. The pool ignores the rest, and their proposers retry.
@@ -49,8 +50,13 @@ impl Pool {
         let elapsed = self.cluster.raft_time - previous_time;
         self.cluster.liveness.lapse(self.cluster.raft_time);
         self.settle(&mut applied);
+        let mut rows_max = USAGE_ROWS_MAX;
         for op in entry.ops.iter().take(APPLIED_OPS_MAX) {
-            self.apply_op(op, &mut applied);
+            self.apply_op(op, rows_max, &mut applied);
+            rows_max = match op {
+                Op::LimitUsage(rows) => usize::try_from(*rows).unwrap_or(usize::MAX),
+                _ => USAGE_ROWS_MAX,
+            };
         }
         if self.cluster.feature_level() >= ChangeNote::FEATURE_LEVEL {
             self.trail.start(self.limits.policies.version());
@@ -65,7 +71,7 @@ impl Pool {
         applied
     }
 
-    fn apply_op(&mut self, op: &Op, applied: &mut Applied) {
+    fn apply_op(&mut self, op: &Op, rows_max: usize, applied: &mut Applied) {
         if op.declares_level() {
             self.raise_level_for(op, applied);
         }
@@ -120,7 +126,7 @@ impl Pool {
             Op::ChangePolicies(set, note) => self.change_policies(set, note, applied),
             Op::FollowGateway(follow) => self.follow_gateway(follow, applied),
             Op::Compressed(bytes) => match compression::expand(bytes) {
-                Some(op) => self.apply_op(&op, applied),
+                Some(op) => self.apply_op(&op, rows_max, applied),
                 None => applied.policies = Some(PolicyOutcome::Refused),
             },
             Op::NoteReset(note) => {
@@ -147,9 +153,10 @@ impl Pool {
             Op::Resize(all) => {
                 all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())
             }
-            Op::ReportUsage(report) => self.report_usage(report, None),
-            Op::ReportFormerUsage(report, data) => self.report_usage(report, Some(*data)),
-            Op::ReportGap(report) => self.report_gap(report),
+            Op::LimitUsage(_) => {}
+            Op::ReportUsage(report) => self.report_usage(report, None, rows_max),
+            Op::ReportFormerUsage(report, data) => self.report_usage(report, Some(*data), rows_max),
+            Op::ReportGap(report) => self.report_gap(report, rows_max),
             Op::TakeReset(take) => self.take_reset(take, applied),
             Op::SetBucket(set) => applied.policies = Some(reset_outcome(self.set_bucket(set, applied))),
         }

@@ -151,6 +151,8 @@ pub enum Op {
     ReportGap(Box<UsageReport>),
     /// A [`Self::NameDataset`] of a region that had reported all its usage when it stopped, in this epoch.
     NameDatasetAfterStop(NameDataset, u64),
+    /// The most rows of usage, for the report just after it in the entry.
+    LimitUsage(u32),
 }
 
 impl Op {
@@ -264,6 +266,9 @@ pub(super) const OVERSHOOTS_BY_DEFAULT: u32 = 8;
 
 /// The feature level from which one region counts like a plain counter, and permits can be `approximate`.
 pub const COUNTS_EXACTLY: u32 = 9;
+
+/// From this feature level on, the caps on usage and ledgers can be raised, and spare registered customers.
+pub const KEEPS_ROOM: u32 = 9;
 
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,6 +4,7 @@ mod evict;
 
 use super::capacity::PoolCapacity;
 use super::cluster::Cluster;
+use super::entry::KEEPS_ROOM;
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::limits::Limits;
@@ -19,9 +20,17 @@ use crate::quota::calendar::Window;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most buckets with a ledger. For further buckets the pool refuses lease requests, and regions use only
-/// their reserves.
+/// The most buckets with a ledger below [`KEEPS_ROOM`]. For further buckets the pool refuses lease requests,
+/// and regions use only their reserves.
 pub const BUCKETS_MAX: usize = 4_000_000;
+/// From then on, regions ask for no stranger's ledger beyond the first number, and the pool refuses any
+/// beyond the second.
+const WITH_ROOM: (usize, usize) = (20_000_000, 24_000_000);
+
+/// The most ledgers for anyone, and with those of customers.
+pub(super) fn counts_max(cluster: &Cluster) -> (usize, usize) {
+    if cluster.feature_level() >= KEEPS_ROOM { WITH_ROOM } else { (BUCKETS_MAX, BUCKETS_MAX) }
+}
 
 /// A bucket without a ledger is as good as unused. A ledger follows time and its capacity only when it is
 /// used, so read it through `at`.
@@ -94,7 +103,7 @@ impl Ledgers {
         let capacity = limits.capacity(cluster, policy, bucket, window.map(|window| window.start))?;
         if !self.buckets.contains_key(&bucket) {
             let is_early = cluster.feature_level() >= KEEPS_UNSPENT && capacity.slot.grants_after_settling();
-            if is_early && window.is_none() || self.buckets.len() >= BUCKETS_MAX {
+            if is_early && window.is_none() || self.buckets.len() >= counts_max(cluster).1 {
                 return None;
             }
             self.windows.extend(window.map(|window| (bucket, LedgerWindow { window, pool: capacity.burst })));

@@ -22,6 +22,7 @@ mod replay;
 mod resets;
 mod restarts;
 mod restore;
+mod room;
 mod rules;
 mod schedules;
 mod slots;

@@ -3,6 +3,9 @@
 //! A row has one total for each dataset that has counted in it. A region that loses its data thus keeps what
 //! it had reported, and counts on from 0. A window is *final* once every region has reported it completely.
 
+mod room;
+
+pub(super) use self::room::Room;
 use super::entry::{RegionId, UsageCount, UsageReport};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
@@ -17,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The most rows of all policies together.
+/// The most rows of all policies together, unless a report brings [another limit](super::Op::LimitUsage).
+/// Customers have [room](room) beyond it.
 pub const USAGE_ROWS_MAX: usize = 4_000_000;
 /// The most rows or periods that one sweep looks at.
 const SWEEP_STEP: usize = 16_384;
@@ -48,8 +52,7 @@ pub struct Usage {
     rows: SharedMap<RowKey, Arc<Row>>,
     /// By number. A row whose period is gone waits for the sweep.
     periods: SharedMap<u64, Period>,
-    /// The periods' numbers, by their end, start and policy.
-    numbers: SharedMap<(Micros, Micros, Arc<str>), u64>,
+    numbers: SharedMap<room::PeriodKey, u64>,
     /// The same numbers, by the time until which they are kept. With anchors, each customer may have its own.
     expiring: SharedMap<(Micros, u64), ()>,
     /// Grows with every change, and numbers the periods.
@@ -131,10 +134,23 @@ impl Usage {
         self.dropped
     }
 
+    /// Windows that end by this cluster time are final.
+    #[must_use]
+    pub fn final_until(&self) -> Micros {
+        self.final_until
+    }
+
+    /// Whether a window that has ended after this cluster time is final.
+    #[must_use]
+    pub fn has_final_after(&self, time: Micros) -> bool {
+        let mut later = self.numbers.range((time + Micros(1), Micros::ZERO, Arc::from(""))..);
+        later.next().is_some_and(|((end, ..), _)| *end <= self.final_until)
+    }
+
     /// The names of the policies that have rows.
     #[must_use]
     pub fn policies(&self) -> BTreeSet<&str> {
-        self.numbers.into_iter().map(|((.., policy), _)| &**policy).collect()
+        self.numbers.into_iter().map(|((.., name), _)| room::split(name).0).collect()
     }
 
     /// What datasets other than `own` have counted in a bucket.
@@ -249,6 +265,7 @@ impl Usage {
         report: &UsageReport,
         data: u64,
         now: Micros,
+        mut room: Room<'_>,
         limit: impl Fn(&str, BucketId) -> Option<u64>,
     ) {
         if !self.is_news(report) {
@@ -259,7 +276,7 @@ impl Usage {
             for count in counts {
                 let is_past = period.window.end <= now && self.rows.get(&RowKey::of(count.bucket)).is_some();
                 let limit = limit(&period.policy, count.bucket).filter(|_| !is_past);
-                let is_kept = self.add_count(period, count, (report.region, data), limit);
+                let is_kept = self.add_count(period, count, (report.region, data), limit, &mut room);
                 self.dropped = self.dropped.saturating_add((!is_kept).into());
             }
         }
@@ -299,26 +316,27 @@ impl Usage {
             Some((row.bucket, UsagePeriod { window: shorter(row.period, row.bucket)?, ..row.period.clone() }))
         });
         for (bucket, period) in cut.collect::<Vec<_>>() {
-            let number = self.number_of(&period);
-            let Some(row) = self.rows.get_mut_cow(&RowKey::of(bucket)) else { continue };
-            let former = std::mem::replace(&mut Arc::make_mut(row).period, number);
-            for (number, more) in [(former, -1), (number, 1)] {
-                if let Some(period) = self.periods.get_mut_cow(&number) {
-                    period.rows = period.rows.saturating_add_signed(more);
-                }
-            }
+            let former = self.rows.get(&RowKey::of(bucket)).and_then(|row| self.key_of(row.period));
+            let number = self.number_of(&period, former.as_ref().map_or("", |key| room::split(&key.2).1));
+            self.move_row(bucket, number);
         }
     }
 
-    fn add_count(&mut self, of: &UsagePeriod, count: &UsageCount, data: Source, limit: Option<u64>) -> bool {
+    fn add_count(
+        &mut self,
+        of: &UsagePeriod,
+        count: &UsageCount,
+        data: Source,
+        limit: Option<u64>,
+        room: &mut Room<'_>,
+    ) -> bool {
         let key = RowKey::of(count.bucket);
         if of.window.end <= self.final_until {
             // The region may only repeat what it has told before.
             return self.rows.get(&key).is_some_and(|row| row.totals.contains(&(data, count.total)));
         }
         let is_new = self.rows.get(&key).is_none();
-        let has_room = !is_new || self.size() < USAGE_ROWS_MAX || self.drop_oldest();
-        let number = self.number_of(of);
+        let (number, has_room) = self.place(of, count.bucket, room);
         let Some(period) = self.periods.get_mut_cow(&number) else { return false };
         if period.of.keep != of.keep {
             self.expiring.remove_cow(&(period.of.kept_until(), number));
@@ -340,8 +358,8 @@ impl Usage {
         true
     }
 
-    fn number_of(&mut self, of: &UsagePeriod) -> u64 {
-        let key = (of.window.end, of.window.start, Arc::clone(&of.policy));
+    fn number_of(&mut self, of: &UsagePeriod, shelf: &str) -> u64 {
+        let key = room::key_on(shelf, of);
         if let Some(number) = self.numbers.get(&key) {
             return *number;
         }
@@ -352,22 +370,12 @@ impl Usage {
         self.revision
     }
 
-    /// Drops the oldest final periods until there is room. Returns whether there is.
-    fn drop_oldest(&mut self) -> bool {
-        while self.size() >= USAGE_ROWS_MAX {
-            let oldest = self.numbers.into_iter().next().filter(|((end, ..), _)| *end <= self.final_until);
-            let Some(oldest) = oldest.map(|(_, number)| *number) else { return false };
-            let rows = self.drop_period(oldest);
-            self.dropped = self.dropped.saturating_add(u64::try_from(rows).unwrap_or(u64::MAX));
-        }
-        true
-    }
-
     /// Returns the number of its rows.
     fn drop_period(&mut self, number: u64) -> usize {
+        let Some(key) = self.key_of(number) else { return 0 };
         let Some(Period { of, rows, .. }) = self.periods.remove_cow(&number) else { return 0 };
         self.expiring.remove_cow(&(of.kept_until(), number));
-        self.numbers.remove_cow(&(of.window.end, of.window.start, of.policy));
+        self.numbers.remove_cow(&key);
         self.orphans = self.orphans.saturating_add(rows);
         rows
     }

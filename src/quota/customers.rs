@@ -4,10 +4,12 @@
 //! limiter, the lease loop or the pool, finds its terms in the [`Book`] without further messages.
 
 mod credits;
+mod tenant;
 mod terms;
 mod windows;
 
 pub use credits::{Keeper, KeptCredits, Plan, starting_credit};
+pub use tenant::Tenant;
 pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
 
 use super::amount::Micros;

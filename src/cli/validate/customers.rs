@@ -31,7 +31,7 @@ pub(super) fn describe(policy: &Policy) -> String {
         let windows = if period != Period::Never { (keep + length - Micros(1)).0 / length.0 + 1 } else { 1 };
         let _ = writeln!(
             text,
-            "  usage: a million customers need up to {windows} million rows, and {} MiB in each member; a cluster keeps {USAGE_ROWS_MAX} rows",
+            "  usage: a million customers need up to {windows} million rows, and {} MiB in each member; a cluster keeps {USAGE_ROWS_MAX} rows, or `caller_limits.usage_rows`",
             windows * MIB_PER_MILLION_ROWS
         );
     }

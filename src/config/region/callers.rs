@@ -16,7 +16,10 @@ const CALLER_LIMITS: &[&str] = &[
     "new_buckets_per_second",
     "buckets",
     "lease_memory_mib",
+    "usage_rows",
 ];
+/// More rows would leave too little of a snapshot for the ledgers.
+const USAGE_ROWS_MAX: u64 = 30_000_000;
 const RECEIPTS: &[&str] = &["ttl", "memory_mib"];
 /// A receipt must outlast the retries of its request.
 const RECEIPT_TTL_MIN: Duration = Duration::from_secs(60);
@@ -43,6 +46,7 @@ pub(super) fn caller_limits(top: &Mapping<'_>, errors: &mut Diagnostics) -> Opti
     let new_buckets = number("new_buckets_per_second", u64::from(default.new_buckets_per_second), 10_000_000);
     let buckets = number("buckets", default.buckets, 1_000_000_000);
     let lease_memory_mib = number("lease_memory_mib", u64::from(default.lease_memory_mib), 1_000_000);
+    let usage_rows = number("usage_rows", u64::from(default.usage_rows), USAGE_ROWS_MAX);
     let to_u32 = |n: u64| u32::try_from(n).unwrap_or(u32::MAX);
     Some(CallerLimits {
         connections: to_u32(connections?),
@@ -51,6 +55,7 @@ pub(super) fn caller_limits(top: &Mapping<'_>, errors: &mut Diagnostics) -> Opti
         new_buckets_per_second: to_u32(new_buckets?),
         buckets: buckets?,
         lease_memory_mib: to_u32(lease_memory_mib?),
+        usage_rows: to_u32(usage_rows?),
     })
 }
 

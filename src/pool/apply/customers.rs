@@ -3,13 +3,16 @@
 use crate::pool::Pool;
 use crate::pool::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
 use crate::pool::entry::{
-    CustomerChange, CustomerRefusal, RegionId, Resize, SetCustomers, TopUp, UsageReport,
+    CustomerChange, CustomerRefusal, KEEPS_ROOM, RegionId, Resize, SetCustomers, TopUp, UsageReport,
 };
 use crate::pool::resets::RESET_TEXT_MAX;
+use crate::pool::usage::Room;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::WALL_MAX;
-use crate::quota::customers::{Adjustment, Book, Catalogue, Customer, CustomerId, is_unpaid, limit_of};
+use crate::quota::customers::{
+    Adjustment, Book, Catalogue, Customer, CustomerId, Tenant, is_unpaid, limit_of,
+};
 use crate::quota::limit::{Limit, Period};
 use crate::quota::policy::Policy;
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,22 +166,30 @@ impl Pool {
         self.cluster.datasets.data(report.region)
     }
 
-    pub(super) fn report_gap(&mut self, report: &UsageReport) {
+    pub(super) fn report_gap(&mut self, report: &UsageReport, rows_max: usize) {
         if self.reporting_data(report).is_some() && self.usage.is_news(report) {
             self.lose_usage(report.region);
         }
-        self.report_usage(report, None);
+        self.report_usage(report, None, rows_max);
     }
 
     /// Its counts are those of the region's data, or of its `former` data.
-    pub(super) fn report_usage(&mut self, report: &UsageReport, former: Option<u64>) {
+    pub(super) fn report_usage(&mut self, report: &UsageReport, former: Option<u64>, rows_max: usize) {
         let Some(data) = self.reporting_data(report).map(|current| former.unwrap_or(current)) else { return };
         let counted = self.limits.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
         let counted: BTreeMap<&str, &Policy> =
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
         let (book, now) = (self.limits.customers.book(), self.cluster.now().unwrap_or_default());
         let report = self.with_restarts(report, &counted);
-        self.usage.add(&report, data, now, |policy, bucket| quota_of(book, counted.get(policy)?, bucket));
+        let tenant_of = |policy: &str, bucket: BucketId| {
+            counted.get(policy).map_or(Tenant::Stranger, |policy| book.tenant(policy, bucket))
+        };
+        let room = match self.cluster.feature_level() >= KEEPS_ROOM {
+            true => Room::new(rows_max, &tenant_of),
+            false => Room::for_all_alike(),
+        };
+        self.usage
+            .add(&report, data, now, room, |policy, bucket| quota_of(book, counted.get(policy)?, bucket));
         let ended = report.periods.iter().filter(|(period, _)| period.window.end <= now);
         for count in ended.flat_map(|(_, counts)| counts) {
             self.apply_former_terms(count.bucket);

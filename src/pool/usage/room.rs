@@ -1,0 +1,139 @@
+//! Which rows of usage give way when the table is full.
+//!
+//! | a new row of | fits while the table has less than | may push out the oldest final periods of |
+//! | --- | --- | --- |
+//! | a stranger | its limit | strangers |
+//! | a customer's further key | one and a half times that | strangers, and then customers |
+//! | a customer | twice that | the same |
+//!
+//! A period goes whole, so strangers and customers have theirs on different *shelves*. A shelf is a suffix of
+//! the policy's name in [`Usage::numbers`]. Further keys that come beyond the limit get a shelf by their
+//! customer, whose size is what that customer has taken of the room.
+
+use super::{RowKey, SWEEP_STEP, USAGE_ROWS_MAX, Usage};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::customers::Tenant;
+use crate::quota::usage::UsagePeriod;
+use std::sync::Arc;
+
+const STRANGERS: &str = "";
+const CUSTOMERS: &str = "\0";
+/// Customers share this many shelves for their further keys.
+const FURTHER_SHELVES: u64 = 1_024;
+/// One of those holds this part of the limit in each period, and at least [`FURTHER_ROWS_MIN`].
+const FURTHER_PART: usize = 32;
+const FURTHER_ROWS_MIN: usize = 16;
+
+/// A period's end, start, and policy with its shelf.
+pub(super) type PeriodKey = (Micros, Micros, Arc<str>);
+
+/// The rules for one report.
+pub(in crate::pool) struct Room<'a> {
+    rows_max: usize,
+    /// `None` below feature level 9, where all rows are alike.
+    tenant_of: Option<&'a dyn Fn(&str, BucketId) -> Tenant>,
+    /// Saves further searches for a period that goes before customers' do.
+    has_only_customers: bool,
+}
+
+impl<'a> Room<'a> {
+    pub(in crate::pool) fn for_all_alike() -> Self {
+        Self { rows_max: USAGE_ROWS_MAX, tenant_of: None, has_only_customers: false }
+    }
+
+    /// `tenant_of` takes a policy's name and a bucket.
+    pub(in crate::pool) fn new(rows_max: usize, tenant_of: &'a dyn Fn(&str, BucketId) -> Tenant) -> Self {
+        Self { rows_max, tenant_of: Some(tenant_of), has_only_customers: false }
+    }
+
+    fn tenant(&self, of: &UsagePeriod, bucket: BucketId) -> Tenant {
+        self.tenant_of.map_or(Tenant::Stranger, |tenant_of| tenant_of(&of.policy, bucket))
+    }
+}
+
+pub(super) fn key_on(shelf: &str, of: &UsagePeriod) -> PeriodKey {
+    let name = if shelf.is_empty() { Arc::clone(&of.policy) } else { [&*of.policy, shelf].concat().into() };
+    (of.window.end, of.window.start, name)
+}
+
+/// The policy's name and the shelf.
+pub(super) fn split(name: &str) -> (&str, &str) {
+    name.find(CUSTOMERS).and_then(|at| name.split_at_checked(at)).unwrap_or((name, STRANGERS))
+}
+
+impl Usage {
+    /// The number of the period that a count belongs to, and whether the table has room for its row.
+    pub(super) fn place(&mut self, of: &UsagePeriod, bucket: BucketId, room: &mut Room<'_>) -> (u64, bool) {
+        let Some(number) = self.rows.get(&RowKey::of(bucket)).map(|row| row.period) else {
+            return self.place_new(of, room.tenant(of, bucket), room);
+        };
+        if room.tenant_of.is_none() || self.periods.get(&number).is_none() {
+            return (self.number_of(of, STRANGERS), true);
+        }
+        let is_strangers = self.numbers.get(&key_on(STRANGERS, of)) == Some(&number);
+        if is_strangers && room.tenant(of, bucket) != Tenant::Stranger {
+            let registered = self.number_of(of, CUSTOMERS);
+            self.move_row(bucket, registered);
+            return (registered, true);
+        }
+        (number, true)
+    }
+
+    fn place_new(&mut self, of: &UsagePeriod, tenant: Tenant, room: &mut Room<'_>) -> (u64, bool) {
+        let most = room.rows_max;
+        match tenant {
+            Tenant::Stranger => {
+                let has_room = self.make_room(most, false, room);
+                (self.number_of(of, STRANGERS), has_room)
+            }
+            Tenant::FurtherKey(customer) if self.size() >= most => {
+                let number = self.number_of(of, &format!("{CUSTOMERS}{}", customer.0 % FURTHER_SHELVES));
+                let allowed = (most / FURTHER_PART).max(FURTHER_ROWS_MIN);
+                let is_modest = self.periods.get(&number).is_some_and(|period| period.rows < allowed);
+                (number, is_modest && self.make_room(most.saturating_add(most / 2), true, room))
+            }
+            Tenant::Customer | Tenant::FurtherKey(_) => {
+                let has_room = self.make_room(most.saturating_mul(2), true, room);
+                (self.number_of(of, CUSTOMERS), has_room)
+            }
+        }
+    }
+
+    /// Drops final periods until the table has less than `most` rows. Returns whether it has.
+    fn make_room(&mut self, most: usize, is_for_customer: bool, room: &mut Room<'_>) -> bool {
+        while self.size() >= most {
+            let oldest = || self.numbers.into_iter().take_while(|((end, ..), _)| *end <= self.final_until);
+            // The rows of a customer who has exceeded its room go with the strangers'.
+            let goes_first = |((.., name), number): &(&PeriodKey, &u64)| match split(name).1 {
+                STRANGERS => true,
+                CUSTOMERS => false,
+                _ => self.periods.get(*number).is_some_and(|period| period.is_incomplete),
+            };
+            let searched = if room.has_only_customers { 0 } else { SWEEP_STEP };
+            let first = oldest().take(searched).find(goes_first);
+            room.has_only_customers = first.is_none();
+            let next = first.or_else(|| oldest().next().filter(|_| is_for_customer));
+            let Some(number) = next.map(|(_, number)| *number) else { return false };
+            let rows = self.drop_period(number);
+            self.dropped = self.dropped.saturating_add(u64::try_from(rows).unwrap_or(u64::MAX));
+        }
+        true
+    }
+
+    /// The key of a period in [`Self::numbers`].
+    pub(super) fn key_of(&self, number: u64) -> Option<PeriodKey> {
+        let mut shelves = self.numbers.range(key_on(STRANGERS, &self.periods.get(&number)?.of)..);
+        shelves.find(|(_, of)| **of == number).map(|(key, _)| key.clone())
+    }
+
+    pub(super) fn move_row(&mut self, bucket: BucketId, number: u64) {
+        let Some(row) = self.rows.get_mut_cow(&RowKey::of(bucket)) else { return };
+        let former = std::mem::replace(&mut Arc::make_mut(row).period, number);
+        for (number, more) in [(former, -1), (number, 1)] {
+            if let Some(period) = self.periods.get_mut_cow(&number) {
+                period.rows = period.rows.saturating_add_signed(more);
+            }
+        }
+    }
+}
