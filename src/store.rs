@@ -39,4 +39,6 @@ pub use take::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, IfLate,
     Take, TakeCharge, Taken, TakenCharge, WindowPast,
 };
-pub use usage::{CountCursor, CountPage, StoredCount, Unreported, UsageCharge, UsageCounts, UsageRefund};
+pub use usage::{
+    CountCursor, CountPage, Listing, Mark, StoredCount, Unreported, UsageCharge, UsageCounts, UsageRefund,
+};

@@ -237,6 +237,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                     done.report(self.region.core(), &mut self.borrowed);
                 }
                 Some(reading) = self.expiries.next() => reading.note(&mut self.borrowed),
+                Some(()) = self.usage.store_call() => {}
                 () = sleep(pause) => {}
             }
             let current = sessions.borrow().session();
@@ -258,7 +259,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// How long the loop may sleep if no event wakes it.
     fn pause(&self) -> Duration {
         let now = clock::now();
-        let at = self.sweep.next_at().clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
+        let at =
+            self.sweep.next_at().min(self.usage.next_at(now)).clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
         let at = self.proposals.contact().next_deadline(now).map_or(at, |deadline| deadline.min(at));
         (self.borrowed.next_work().map_or(at, |work| work.min(at)) - now).or_zero().to_duration()
     }
@@ -385,7 +387,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.resets.fill(region, borrowed).await;
         self.policies.write_note(region).await;
         if let Some(report) = self.usage.next(region, clock::now()).await {
-            self.proposals.send(region, Round::of(vec![report]));
+            self.proposals.send(region, Round::of(report));
         }
     }
 

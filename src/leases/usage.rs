@@ -1,31 +1,40 @@
 //! Tells the log the region's counts of usage, one report at a time.
+//!
+//! The store is called in the background, so that no lease waits for it. There is one such call at a time,
+//! so each reads later totals than the one before.
 
 mod copies;
+mod ended;
+mod pace;
 mod recount;
 mod stop_note;
 
 use self::copies::Copies;
+use self::ended::{EndedKeys, Pass};
+use self::pace::{COUNTS_MAX, Pace, REPORT_GAP};
 use self::recount::Recount;
 use self::stop_note::StopNote;
-use super::pace::{Last, ROUND_GAP};
+use super::pace::{Last, RETRY_INTERVAL, ROUND_GAP};
 use super::region::Region;
 use super::request::PROPOSE_WITHIN;
 use crate::clock;
-use crate::pool::{Op, RegionId, Usage, UsageCount, UsageReport};
+use crate::pool::{KEEPS_ROOM, Op, RegionId, USAGE_ROWS_MAX, Usage, UsageCount, UsageReport};
 use crate::quota::amount::Micros;
 use crate::quota::policy::OnStoreFailure;
 use crate::quota::usage::{Label, UsagePeriod};
 use crate::raft::Log;
-use crate::store::{RegionStore, StoredCount, Unreported};
+use crate::store::{Listing, Mark, RegionStore, Session, StoreError, StoredCount, Unreported};
 use std::path::Path;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The time between two reports, and their most counts. Together they are the budget of usage in the log.
-const REPORT_GAP: Micros = Micros::seconds(1);
-const COUNTS_MAX: usize = 1_500;
-/// The most bytes of labels in one report.
-const LABEL_BYTES_MAX: usize = 384 * 1_024;
+/// The longest that a report waits for the disk, which must know of it to use a copy after a crash.
+const DISK_WAIT_MAX: Micros = Micros::millis(250);
+/// The copies may take half as much memory as the ledgers, and at least this.
+const COPY_BYTES_MIN: usize = 32 << 20;
+/// The time between two pages of a copy, if the store cannot mark what is copied.
+const PAGE_GAP: Micros = Micros::millis(100);
 /// Covers requests in flight at a window's end, and the error of cluster time.
 const LATE_MAX: Micros = Micros::seconds(10);
 /// How long after an outage the region's daemons may still report what they have admitted during it.
@@ -40,7 +49,11 @@ type ReportId = (u64, u64);
 #[derive(Debug, Default)]
 pub(super) struct UsageReports {
     seq: u64,
-    read: Last,
+    pace: Pace,
+    /// The call to the store that is under way, and its result until the next step.
+    call: JoinSet<Result<Called, StoreError>>,
+    called: Option<Called>,
+    unsent: Option<Unsent>,
     /// When the store last answered, and when it first did after an outage.
     answered: Last,
     resumed: Last,
@@ -48,6 +61,9 @@ pub(super) struct UsageReports {
     /// Since when the pool has confirmed nothing that was sent.
     unconfirmed_since: Option<Micros>,
     copies: Copies,
+    /// When to copy next, and which page.
+    copy_next: (Micros, usize),
+    ended: EndedKeys,
     recount: Recount,
     stop_note: StopNote,
     /// [`Usage::dropped`] at the last look.
@@ -60,15 +76,50 @@ struct Sent {
     about: About,
     counts: Vec<StoredCount>,
     read_at: Micros,
+    sent_at: Micros,
+}
+
+/// A report that waits until the disk has the copies' change with this number, or until that time.
+#[derive(Debug)]
+struct Unsent {
+    report: Op,
+    change: u64,
+    until: Micros,
 }
 
 /// What a report tells.
 #[derive(Clone, Copy, Debug)]
 enum About {
-    /// The store's counts, and perhaps the gaps up to this number.
-    Store { gap: Option<u64> },
+    /// The counts of the store's dataset, and perhaps the gaps up to this number.
+    Store { data: u64, gap: Option<u64> },
     /// The copied counts of this dataset.
     LostData(u64),
+}
+
+/// What the store has done.
+#[derive(Debug)]
+enum Called {
+    /// It has read counts for a report of this epoch, at this cluster time.
+    Read {
+        read: Reading,
+        epoch: u64,
+        cluster_time: Micros,
+    },
+    /// It has read counts for the copy, after this report. Unless it `has_marked` them, it lists them again.
+    Copied {
+        read: Reading,
+        last_read: ReportId,
+        has_marked: bool,
+    },
+    Confirmed,
+    Dropped(Pass),
+}
+
+#[derive(Debug)]
+struct Reading {
+    session: Session,
+    at: Micros,
+    found: Unreported,
 }
 
 impl UsageReports {
@@ -106,31 +157,54 @@ impl UsageReports {
             region.joined().filter(|_| core.active().keeps_usage && !core.pool().is_partitioned())?;
         let mut is_last = false;
         loop {
+            self.store_call().await;
             // The backlog may still reach the store, so it is looked at first.
             let is_alone = !core.has_backlog() && !core.replicas().are_expected();
-            let is_empty = region.session_store().unreported(1, 0).await.ok()?.counts.is_empty();
-            let is_owed = core.gaps().unlogged().is_some() || self.copies.of_lost_data().is_some();
+            let is_empty =
+                region.session_store().unreported(1, Listing::Oldest).await.ok()?.counts.is_empty();
+            let is_owed = core.gaps().unlogged().is_some() || self.copies.of_lost_data(1).is_some();
             let is_complete = is_empty && !is_owed && !region.pool().awaits_recount(me);
             if is_complete || is_last && !is_alone {
                 return (is_complete && is_alone).then_some(epoch);
             }
-            self.read = Last::default();
+            self.pace.hurry();
             match self.next(region, clock::now()).await {
                 Some(report) => {
-                    is_last = self.sent.as_ref().is_some_and(|sent| sent.counts.len() < COUNTS_MAX / 2);
-                    region.raft().propose(vec![report], Instant::now() + PROPOSE_WITHIN).await.ok()?;
+                    is_last = !self.pace.has_more();
+                    region.raft().propose(report, Instant::now() + PROPOSE_WITHIN).await.ok()?;
                 }
-                None => sleep(ROUND_GAP.to_duration()).await,
+                None if self.call.is_empty() => sleep(ROUND_GAP.to_duration()).await,
+                None => {}
             }
         }
     }
 
-    /// Shows the limiter what the pool has, confirms the last report to the store, and returns the next one.
+    /// Waits for the call to the store that is under way. `None` at once if there is none.
+    pub(super) async fn store_call(&mut self) -> Option<()> {
+        let called = self.call.join_next().await?.ok()?;
+        self.called = called.inspect_err(|error| tracing::debug!(%error, "a call for usage has failed")).ok();
+        Some(())
+    }
+
+    /// When a backlog needs the next step.
+    pub(super) fn next_at(&self, now: Micros) -> Micros {
+        // No event tells of the disk's progress, or that the local pool has a report.
+        let expects = |sent: &Sent| self.pace.has_more() && now < sent.sent_at + REPORT_GAP;
+        if self.unsent.is_some() || self.sent.as_ref().is_some_and(expects) {
+            return now;
+        }
+        let report = self.pace.has_more().then(|| self.pace.due());
+        let times = [report, Some(self.copy_next.0), self.ended.next_at()].into_iter().flatten();
+        times.filter(|at| *at > now).min().unwrap_or(Micros::MAX)
+    }
+
+    /// Shows the limiter what the pool has, begins the next call to the store, and returns a report that is
+    /// ready.
     pub(super) async fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         now: Micros,
-    ) -> Option<Op> {
+    ) -> Option<Vec<Op>> {
         let (core, me) = (region.core(), region.id()?);
         let data = region.session().map(|session| session.dataset_id);
         let (last, epoch, is_counted) = {
@@ -147,90 +221,215 @@ impl UsageReports {
             epoch.inspect(|_| core.gaps().set_logged(core.gaps().found()));
             return None;
         }
-        if let Some(sent) = self.sent.take_if(|sent| sent.id == last) {
-            self.confirm(region, sent, now).await;
-        }
+        let session = region.session()?;
+        let read = self.called.take().and_then(|called| self.note(region, called, now));
         if epoch.is_some() {
-            self.copies.review(last, data?);
+            self.copies.review(last, session);
         }
-        self.copy_while_unheard(region, (me, epoch), data?, now).await;
+        if let Some((read, read_in, cluster_time)) = read.filter(|read| Some(read.1) == epoch) {
+            self.report_read(region, (me, read_in), read, cluster_time, now);
+        }
+        if self.call.is_empty()
+            && let Some(sent) = self.sent.take_if(|sent| sent.id == last)
+        {
+            self.confirm(region, sent, now);
+        }
         let is_awaited =
-            self.sent.as_ref().is_some_and(|sent| now < sent.read_at + Micros::from_duration(PROPOSE_WITHIN));
-        let epoch = epoch.filter(|_| !is_awaited && !self.read.is_within(REPORT_GAP, now))?;
-        self.read.set(now);
-        if region.pool().awaits_recount(me) {
-            self.seq += 1;
-            return self.recount.next(region, self.seq).await;
+            self.sent.as_ref().is_some_and(|sent| now < sent.sent_at + Micros::from_duration(PROPOSE_WITHIN));
+        if let Some(epoch) = epoch.filter(|_| self.call.is_empty() && !is_awaited && self.pace.due() <= now) {
+            self.begin_report(region, (me, epoch), session, now).await;
         }
-        let (about, counts, complete_until) = self.read(region, me, now).await?;
-        self.seq += 1;
-        let periods = by_period(&counts);
-        let report = Box::new(UsageReport { region: me, epoch, seq: self.seq, periods, complete_until });
-        self.sent = Some(Sent { id: (epoch, self.seq), about, counts, read_at: now });
-        self.unconfirmed_since.get_or_insert(now);
-        Some(match about {
-            About::Store { gap: None } => Op::ReportUsage(report),
-            About::Store { gap: Some(_) } => Op::ReportGap(report),
-            About::LostData(data) => Op::ReportFormerUsage(report, data),
-        })
-    }
-
-    /// Copies the counts of the dataset `data` while the pool confirms no report.
-    async fn copy_while_unheard(
-        &mut self,
-        region: &Region<impl Log, impl RegionStore>,
-        (me, epoch): (RegionId, Option<u64>),
-        data: u64,
-        now: Micros,
-    ) {
-        if epoch.is_none() || self.unconfirmed_since.is_some_and(|since| now >= since + REPORT_GAP) {
+        let is_unheard = self.unconfirmed_since.is_some_and(|since| now >= since + REPORT_GAP);
+        if self.call.is_empty() && (epoch.is_none() || is_unheard || self.pace.is_behind(now)) {
             // An earlier daemon's reports may still be on their way, until this one has joined.
             let last_read = epoch.map_or((region.pool().epoch(me).0, u64::MAX), |epoch| (epoch, self.seq));
-            self.copies.step(&region.session_store(), data, last_read, now).await;
+            self.copy(region, session, last_read, now);
+        }
+        if self.call.is_empty() && epoch.is_some() {
+            self.drop_ended(region, (me, session.dataset_id), now);
+        }
+        self.ready_report(region, now)
+    }
+
+    /// Takes in what the store has done. Returns counts for a report, with their epoch and cluster time.
+    fn note(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        called: Called,
+        now: Micros,
+    ) -> Option<(Reading, u64, Micros)> {
+        match called {
+            Called::Read { read, epoch, cluster_time } => return Some((read, epoch, cluster_time)),
+            Called::Copied { read: Reading { session, at, found }, last_read, has_marked } => {
+                self.copies.add(session, last_read, &found.counts, has_marked || self.has_room(region));
+                self.copy_next = match (found.backlog.is_positive(), has_marked) {
+                    (false, _) => (at + RETRY_INTERVAL, 0),
+                    (true, true) => (at - found.backlog + REPORT_GAP, 0),
+                    (true, false) => (at + PAGE_GAP, self.copy_next.1 + 1),
+                };
+            }
+            Called::Dropped(pass) => self.ended.advance(pass, now),
+            Called::Confirmed => {}
+        }
+        None
+    }
+
+    /// Makes the next report, or has the store read its counts.
+    async fn begin_report(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        (me, epoch): (RegionId, u64),
+        session: Session,
+        now: Micros,
+    ) {
+        let (max, awaits_recount) = (self.pace.begin(now), region.pool().awaits_recount(me));
+        if awaits_recount {
+            self.seq += 1;
+            if let Some(op) = self.recount.next(region, self.seq).await {
+                self.hold(op, session, now);
+            }
+        } else if let Some((data, mut counts)) = self.copies.of_lost_data(max) {
+            self.pace.fit(&mut counts, REPORT_GAP, now);
+            self.report((me, epoch), session, (About::LostData(data), counts, now), Micros::ZERO, now);
+        } else {
+            let (store, cluster_time) =
+                (region.session_store(), region.core().time().now().unwrap_or_default());
+            self.call.spawn(async move {
+                let found = store.unreported(max, Listing::Oldest).await?;
+                Ok(Called::Read { read: Reading { session, at: now, found }, epoch, cluster_time })
+            });
         }
     }
 
-    /// The next report's counts, and the time until which it makes the region's usage complete.
-    async fn read(
+    /// Makes a report of what the store has `read` at this `cluster_time`, unless that would tell nothing.
+    fn report_read(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
-        me: RegionId,
+        (me, epoch): (RegionId, u64),
+        Reading { session, at, found: Unreported { mut counts, backlog } }: Reading,
+        cluster_time: Micros,
         now: Micros,
-    ) -> Option<(About, Vec<StoredCount>, Micros)> {
-        let core = region.core();
-        if let Some((data, mut counts)) = self.copies.of_lost_data() {
-            keep_within_budget(&mut counts);
-            return Some((About::LostData(data), counts, Micros::ZERO));
-        }
-        let cluster_time = core.time().now().unwrap_or_default();
-        let unreported = region.session_store().unreported(COUNTS_MAX, 0).await;
-        let Unreported { mut counts, backlog } =
-            unreported.inspect_err(|error| tracing::debug!(%error, "usage cannot be read yet")).ok()?;
+    ) {
+        let (core, data) = (region.core(), session.dataset_id);
         core.metrics().usage_backlog.set(backlog.ceil_seconds());
         let awaits_deferred = self.awaits_deferred(region, now);
-        let complete_until = match keep_within_budget(&mut counts) && !awaits_deferred {
+        let complete_until = match self.pace.fit(&mut counts, backlog, at) && !awaits_deferred {
             true => cluster_time - backlog - core.receipt_limits().lifetime - LATE_MAX,
             false => Micros::ZERO,
         };
+        if !self.pace.has_more() {
+            self.copies.keep_only(data, &counts);
+        }
         let gap = core.gaps().unlogged();
-        let is_due = !counts.is_empty() || gap.is_some() || region.pool().usage().awaits(me, complete_until);
-        is_due.then_some((About::Store { gap }, counts, complete_until))
+        if !counts.is_empty() || gap.is_some() || region.pool().usage().awaits(me, complete_until) {
+            self.report((me, epoch), session, (About::Store { data, gap }, counts, at), complete_until, now);
+        }
+    }
+
+    /// With this report, the region's usage is complete `until` that cluster time.
+    fn report(
+        &mut self,
+        (me, epoch): (RegionId, u64),
+        session: Session,
+        (about, counts, read_at): (About, Vec<StoredCount>, Micros),
+        until: Micros,
+        now: Micros,
+    ) {
+        self.seq += 1;
+        let (seq, periods) = (self.seq, by_period(&counts));
+        let report = Box::new(UsageReport { region: me, epoch, seq, periods, complete_until: until });
+        self.sent = Some(Sent { id: (epoch, seq), about, counts, read_at, sent_at: now });
+        self.unconfirmed_since.get_or_insert(now);
+        let report = match about {
+            About::Store { gap: None, .. } => Op::ReportUsage(report),
+            About::Store { gap: Some(_), .. } => Op::ReportGap(report),
+            About::LostData(data) => Op::ReportFormerUsage(report, data),
+        };
+        self.hold(report, session, now);
+    }
+
+    /// Lets the copies follow a `report`, which then waits until the disk knows that.
+    fn hold(&mut self, report: Op, session: Session, now: Micros) {
+        if let Op::ReportUsage(told) | Op::ReportGap(told) | Op::ReportFormerUsage(told, _) = &report {
+            let of_store = told.periods.iter().filter(|_| !matches!(report, Op::ReportFormerUsage(..)));
+            let totals = of_store.flat_map(|(_, counts)| counts).map(|count| (count.bucket, count.total));
+            self.copies.follow(session.dataset_id, (told.epoch, told.seq), totals);
+        }
+        self.unsent = Some(Unsent { report, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
+    }
+
+    fn ready_report(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> Option<Vec<Op>> {
+        let (written, rows) = (self.copies.changes().1, region.core().usage_rows_max());
+        let Unsent { report, .. } =
+            self.unsent.take_if(|unsent| unsent.change <= written || unsent.until <= now)?;
+        let has_own_limit = usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && keeps_room(region);
+        Some(has_own_limit.then_some(Op::LimitUsage(rows)).into_iter().chain([report]).collect())
     }
 
     /// The pool has applied this report.
-    async fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>, sent: Sent, now: Micros) {
+    fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>, sent: Sent, now: Micros) {
         self.unconfirmed_since = None;
-        match sent.about {
-            About::LostData(data) => self.copies.confirm(data, sent.counts.len()),
-            About::Store { gap } => {
-                region.core().gaps().set_logged(gap.unwrap_or(0));
-                if let Err(error) =
-                    region.session_store().mark_reported(sent.counts, now - sent.read_at).await
-                {
-                    tracing::debug!(%error, "reported usage cannot be marked, so it is reported again");
-                }
-            }
+        self.pace.confirm(now - sent.sent_at);
+        let (About::Store { data, .. } | About::LostData(data)) = sent.about;
+        self.copies.confirm(data, &sent.counts);
+        if let About::Store { gap, .. } = sent.about {
+            region.core().gaps().set_logged(gap.unwrap_or(0));
+            let store = region.session_store();
+            // If this fails, the counts are reported again.
+            self.call.spawn(async move {
+                let mark = Mark::Reported { ago: clock::now() - sent.read_at };
+                store.mark_counts(sent.counts, mark).await.map(|()| Called::Confirmed)
+            });
         }
+    }
+
+    /// Has the store read the next counts for the copy. No report after `last_read` exists.
+    fn copy(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        session: Session,
+        last_read: ReportId,
+        now: Micros,
+    ) {
+        if now < self.copy_next.0 {
+            return;
+        }
+        self.copy_next.0 = now + RETRY_INTERVAL;
+        // A member of an earlier release may still take over, and would not report marked counts.
+        let marks = keeps_room(region) && self.has_room(region);
+        let (store, page) = (region.session_store(), if marks { 0 } else { self.copy_next.1 });
+        self.call.spawn(async move {
+            let found = store.unreported(COUNTS_MAX, Listing::Uncopied { page }).await?;
+            let mark = Mark::Copied { ago: clock::now() - now };
+            // The last page is cheaper to read again.
+            let has_marked = marks
+                && found.backlog.is_positive()
+                && store.mark_counts(found.counts.clone(), mark).await.is_ok();
+            Ok(Called::Copied { read: Reading { session, at: now, found }, last_read, has_marked })
+        });
+    }
+
+    fn has_room(&self, region: &Region<impl Log, impl RegionStore>) -> bool {
+        self.copies.bytes() < (region.core().ledger_bytes_max() / 2).max(COPY_BYTES_MIN)
+    }
+
+    /// Has the store drop the next keys of final windows.
+    fn drop_ended(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        source: (RegionId, u64),
+        now: Micros,
+    ) {
+        let is_short = region.core().new_buckets().is_half_full();
+        let step = {
+            let pool = region.pool();
+            // Until then, the counts have what the restored pool lacks.
+            let is_whole = !pool.awaits_recount(source.0);
+            is_whole.then(|| self.ended.step(pool.usage(), source, is_short, now)).flatten()
+        };
+        let Some((counts, mark, pass)) = step else { return };
+        let store = region.session_store();
+        self.call.spawn(async move { store.mark_counts(counts, mark).await.map(|()| Called::Dropped(pass)) });
     }
 
     /// Notes an answer of the store. Returns whether usage of past windows may still be on its way there.
@@ -261,14 +460,8 @@ impl UsageReports {
     }
 }
 
-/// Drops the last counts if their labels are too long for one report. Returns whether all stay.
-fn keep_within_budget(counts: &mut Vec<StoredCount>) -> bool {
-    let (all, mut bytes) = (counts.len(), 0);
-    counts.retain(|count| {
-        bytes += count.label.len();
-        bytes <= LABEL_BYTES_MAX
-    });
-    counts.len() == all
+fn keeps_room(region: &Region<impl Log, impl RegionStore>) -> bool {
+    region.pool().cluster().feature_level() >= KEEPS_ROOM
 }
 
 fn by_period(counts: &[StoredCount]) -> Vec<(UsagePeriod, Vec<UsageCount>)> {

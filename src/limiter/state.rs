@@ -60,7 +60,7 @@ use self::unsent_permits::UnsentPermits;
 use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
 use crate::clock;
-use crate::pool::PoolReader;
+use crate::pool::{PoolReader, USAGE_ROWS_MAX};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::RegionName;
@@ -86,6 +86,7 @@ pub struct Core {
     resizes: Resizes,
     resolved: ResolvedCache,
     ledger_bytes_max: usize,
+    usage_rows_max: u32,
     new_buckets: NewBucketLimit,
     receipt_limits: ReceiptLimits,
     denials: DenialCache,
@@ -122,6 +123,7 @@ impl Core {
             resizes: Resizes::default(),
             resolved: ResolvedCache::default(),
             ledger_bytes_max: usize::MAX,
+            usage_rows_max: u32::try_from(USAGE_ROWS_MAX).unwrap_or(u32::MAX),
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
             receipt_limits: ReceiptLimits::new(ReceiptStep::BRIEF_LIFETIME, 0),
             denials: DenialCache::default(),
@@ -173,6 +175,12 @@ impl Core {
             ledger_bytes_max: bytes - tracked,
             ..self
         }
+    }
+
+    /// Sets the limit on the table of usage that the region's reports bring.
+    #[must_use]
+    pub fn with_usage_rows(self, usage_rows_max: u32) -> Self {
+        Self { usage_rows_max, ..self }
     }
 
     /// Sets the descriptor values that are never stored, logged or shown.
@@ -271,6 +279,14 @@ impl Core {
     /// The part of their memory that ledgers of this size take. At 100 the region opens no new one.
     pub fn ledger_percent(&self, bytes: usize) -> usize {
         bytes / (self.ledger_bytes_max / 100).max(1)
+    }
+
+    pub fn ledger_bytes_max(&self) -> usize {
+        self.ledger_bytes_max
+    }
+
+    pub fn usage_rows_max(&self) -> u32 {
+        self.usage_rows_max
     }
 
     pub fn time(&self) -> &ClusterTime {

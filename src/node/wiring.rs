@@ -89,6 +89,7 @@ impl Wiring {
         let core = Core::new(active, metrics, MemoryStore::monotonic(clock::wall()))
             .with_new_buckets(self.new_buckets())
             .with_lease_memory(self.limits.lease_memory_mib, !matches!(pool, PoolAccess::ThroughMember))
+            .with_usage_rows(self.limits.usage_rows)
             .with_receipts(ReceiptLimits::new(
                 Micros::from_duration(self.receipts.ttl),
                 self.receipts.memory_mib,

@@ -7,7 +7,7 @@ use super::memory::{BUCKET_BYTES, MemoryStore};
 use super::redis::RedisStore;
 use super::session::{Session, SessionState, StoreHealth};
 use super::take::{Take, Taken};
-use super::usage::{CountCursor, CountPage, StoredCount, Unreported};
+use super::usage::{CountCursor, CountPage, Listing, Mark, StoredCount, Unreported};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use crate::telemetry::metrics::StoreMetrics;
@@ -170,24 +170,26 @@ impl RegionStore for AnyStore {
         }
     }
 
-    async fn unreported(&self, max: usize, page: usize) -> Result<Unreported, StoreError> {
+    async fn unreported(&self, max: usize, listing: Listing) -> Result<Unreported, StoreError> {
         match self {
-            Self::Memory(store) => Ok(store.usage().unreported(max, page, store.now())),
-            Self::Redis(store) => store.unreported(max, page).await,
+            Self::Memory(store) => Ok(store.usage().unreported(max, listing, store.now())),
+            Self::Redis(store) => store.unreported(max, listing).await,
         }
     }
 
     async fn find_counts(&self, from: CountCursor) -> Result<CountPage, StoreError> {
         match self {
-            Self::Memory(_) => Ok(CountPage::Found { counts: Vec::new(), next: None }),
+            Self::Memory(_) => {
+                Ok(CountPage::Found { counts: Vec::new(), next: None, dropped_until: Micros::ZERO })
+            }
             Self::Redis(store) => store.find_counts(from).await,
         }
     }
 
-    async fn mark_reported(&self, counts: Vec<StoredCount>, ago: Micros) -> Result<(), StoreError> {
+    async fn mark_counts(&self, counts: Vec<StoredCount>, mark: Mark) -> Result<(), StoreError> {
         match self {
-            Self::Memory(store) => store.usage().mark_reported(&counts, store.now() - ago),
-            Self::Redis(store) => store.mark_reported(counts, ago).await?,
+            Self::Memory(store) => store.mark_counts(&counts, mark),
+            Self::Redis(store) => store.mark_counts(counts, mark).await?,
         }
         Ok(())
     }

@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 
 const FORMAT: u8 = 1;
 
@@ -49,16 +49,14 @@ pub struct DataFile(Arc<Shared>);
 struct Shared {
     path: PathBuf,
     writing: Arc<tokio::sync::Mutex<()>>,
-    /// The content that [`DataFile::write_soon`] has yet to write.
-    waiting: Mutex<Option<Content<Vec<u8>>>>,
     is_failing: AtomicBool,
 }
 
 impl DataFile {
     #[must_use]
     pub fn new(data_dir: &Path, name: &str) -> Self {
-        let (writing, waiting, is_failing) = Default::default();
-        Self(Arc::new(Shared { path: data_dir.join(name), writing, waiting, is_failing }))
+        let (writing, is_failing) = Default::default();
+        Self(Arc::new(Shared { path: data_dir.join(name), writing, is_failing }))
     }
 
     /// Blocks, so it is for the start of a daemon.
@@ -86,23 +84,13 @@ impl DataFile {
         tokio::task::spawn_blocking(write).await.unwrap_or(Written::Perhaps)
     }
 
-    /// Writes in the background. Content that still waits for a slow disk gives way to this.
-    pub fn write_soon(&self, content: Content<Vec<u8>>) {
-        if self.0.swap_waiting(Some(content)).is_none() {
-            let shared = Arc::clone(&self.0);
-            tokio::task::spawn_blocking(move || {
-                let _turn = shared.writing.blocking_lock();
-                shared.swap_waiting(None).map(|content| shared.write(&content))
-            });
-        }
+    /// Blocks, so it is for a thread that is the file's only writer.
+    pub fn write_now(&self, content: &Content<Vec<u8>>) -> Written {
+        self.0.write(content)
     }
 }
 
 impl Shared {
-    fn swap_waiting(&self, content: Option<Content<Vec<u8>>>) -> Option<Content<Vec<u8>>> {
-        std::mem::replace(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner), content)
-    }
-
     fn write(&self, content: &Content<Vec<u8>>) -> Written {
         let written = match content {
             Content::Absent => remove(&self.path),

@@ -4,7 +4,7 @@ use super::consent::Consent;
 use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
-use super::usage::{CountCursor, CountPage, StoredCount, Unreported};
+use super::usage::{CountCursor, CountPage, Listing, Mark, StoredCount, Unreported};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use tokio::sync::watch;
@@ -102,15 +102,14 @@ pub trait RegionStore: Store {
     /// See [`StoreError`].
     fn read_note(&self) -> impl Future<Output = Result<Vec<u8>, StoreError>> + Send;
 
-    /// Up to about `max` counts of usage that have changed since they were last reported, oldest first. A
-    /// later `page` skips that many times `max`.
+    /// Up to about `max` counts of usage that have changed since they were last reported, oldest first.
     ///
     /// # Errors
     /// See [`StoreError`].
     fn unreported(
         &self,
         max: usize,
-        page: usize,
+        listing: Listing,
     ) -> impl Future<Output = Result<Unreported, StoreError>> + Send;
 
     /// Searches for the counts of usage that earlier daemons have left, reported or not. By default there are
@@ -119,18 +118,17 @@ pub trait RegionStore: Store {
     /// # Errors
     /// See [`StoreError`].
     fn find_counts(&self, _from: CountCursor) -> impl Future<Output = Result<CountPage, StoreError>> + Send {
-        async { Ok(CountPage::Found { counts: Vec::new(), next: None }) }
+        async { Ok(CountPage::Found { counts: Vec::new(), next: None, dropped_until: Micros::ZERO }) }
     }
 
-    /// Notes that the log has these `counts`, which were read this long `ago`. One that has changed since
-    /// stays unreported.
+    /// Notes what has become of these `counts`, which need no labels.
     ///
     /// # Errors
     /// See [`StoreError`].
-    fn mark_reported(
+    fn mark_counts(
         &self,
         counts: Vec<StoredCount>,
-        ago: Micros,
+        mark: Mark,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
     /// An estimate of the store's clock. Zero until the clock has been read once.

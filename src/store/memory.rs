@@ -9,7 +9,7 @@ use super::maps::BucketMap;
 use super::receipt::Receipts;
 use super::session::{Session, SessionState, new_nonce};
 use super::take::{ChargedCount, Take, Taken, TakenCharge};
-use super::usage::UsageCounts;
+use super::usage::{Mark, StoredCount, UsageCounts};
 use crate::clock;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{
@@ -64,7 +64,7 @@ struct MemoryShard {
     counts: BucketMap<(CountState, Micros)>,
     /// The total number of entries in `buckets` and `counts`.
     entries: usize,
-    /// One element for each stored bucket and count.
+    /// One element for each stored bucket and count, and for some that have been removed.
     sweep_queue: VecDeque<BucketId>,
 }
 
@@ -171,6 +171,15 @@ impl MemoryStore {
 
     pub(crate) fn usage(&self) -> MutexGuard<'_, UsageCounts> {
         self.inner.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`RegionStore::mark_counts`](super::RegionStore::mark_counts).
+    pub(super) fn mark_counts(&self, counts: &[StoredCount], mark: Mark) {
+        let ended = self.usage().mark(counts, mark, self.now());
+        for id in ended {
+            let mut shard = self.shard(&id);
+            shard.buckets.remove(&id).inspect(|bucket| shard.entries -= bucket.entries());
+        }
     }
 
     fn take_now(&self, take: &Take) -> Result<Taken, StoreError> {
@@ -341,7 +350,8 @@ impl Store for MemoryStore {
     }
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
-        let stored: usize = self.inner.shards.iter().map(|shard| lock_shard(shard).sweep_queue.len()).sum();
+        let keys = |shard: MutexGuard<'_, MemoryShard>| shard.buckets.len() + shard.counts.len();
+        let stored: usize = self.inner.shards.iter().map(lock_shard).map(keys).sum();
         let contained = buckets.iter().map(|id| self.shard(id).contains(id)).collect();
         Ok((u64::try_from(stored).unwrap_or(u64::MAX), contained))
     }
@@ -431,7 +441,7 @@ impl MemoryShard {
                 self.buckets.remove(&id).inspect(|bucket| self.entries -= bucket.entries());
             } else if self.counts.get(&id).is_some_and(|(count, span)| count.keep_until(*span) <= now) {
                 self.counts.remove(&id).inspect(|(count, _)| self.entries -= count.entries());
-            } else {
+            } else if self.contains(&id) {
                 self.sweep_queue.push_back(id);
             }
         }

@@ -2,6 +2,7 @@
 //!
 //! A count changes together with its request's charges, and is then *unreported*. The lease loop reads the
 //! oldest such counts, and marks them as reported once the pool has them, unless they have changed again.
+//! Those that it has *copied* to its disk meanwhile wait apart, so that it copies only what changes.
 //! `usage.lua` and `report.lua` are the twins of [`UsageCounts`].
 
 use super::take::{Take, TakeCharge, Taken, TakenCharge};
@@ -95,6 +96,38 @@ pub struct Unreported {
     pub backlog: Micros,
 }
 
+/// Which of the unreported counts to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Listing {
+    /// Those that are marked as copied or, if there is none, the others.
+    Oldest,
+    /// Those that have changed since they were marked as copied. A later page skips the earlier ones.
+    Uncopied { page: usize },
+}
+
+/// What has become of counts. One whose total has changed since it was read stays unreported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mark {
+    /// The log has them as they were this long `ago`.
+    Reported { ago: Micros },
+    /// The member has a copy of them as they were then. Releases up to 0.5.0 would not find them any more.
+    Copied { ago: Micros },
+    /// Their windows are final, so their buckets go. If given the latest end of those, the counts go too.
+    Final { drops_until: Option<Micros> },
+}
+
+impl Mark {
+    /// The same mark, so much `later`.
+    #[must_use]
+    pub fn after(self, later: Micros) -> Self {
+        match self {
+            Self::Reported { ago } => Self::Reported { ago: ago + later },
+            Self::Copied { ago } => Self::Copied { ago: ago + later },
+            Self::Final { .. } => self,
+        }
+    }
+}
+
 /// A place in a search for all counts. The default is the beginning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CountCursor {
@@ -105,8 +138,9 @@ pub struct CountCursor {
 /// One step of a search for all counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CountPage {
-    /// A count may turn up twice. The last page has no `next`.
-    Found { counts: Vec<StoredCount>, next: Option<CountCursor> },
+    /// A count may turn up twice. The last page has no `next`. Counts of the windows that end by
+    /// `dropped_until` may be [gone](Mark::Final).
+    Found { counts: Vec<StoredCount>, next: Option<CountCursor>, dropped_until: Micros },
     /// The server does not allow `SCAN`.
     Refused,
 }
@@ -116,15 +150,38 @@ struct Count {
     total: i64,
     label: Bytes,
     expires: Micros,
-    unreported_since: Option<Micros>,
 }
 
 /// The counts of the embedded store.
 #[derive(Clone, Debug, Default)]
 pub struct UsageCounts {
     counts: BTreeMap<BucketId, Count>,
-    unreported: BTreeSet<(Micros, BucketId)>,
+    unreported: Queue,
+    copied: Queue,
     expiring: BTreeSet<(Micros, BucketId)>,
+}
+
+/// Buckets, each with the time since which it waits.
+#[derive(Clone, Debug, Default)]
+struct Queue {
+    since: BTreeMap<BucketId, Micros>,
+    oldest_first: BTreeSet<(Micros, BucketId)>,
+}
+
+impl Queue {
+    /// A bucket that waits already keeps its place.
+    fn add(&mut self, bucket: BucketId, since: Micros) {
+        self.oldest_first.insert((*self.since.entry(bucket).or_insert(since), bucket));
+    }
+
+    fn remove(&mut self, bucket: BucketId) {
+        self.since.remove(&bucket).map(|since| self.oldest_first.remove(&(since, bucket)));
+    }
+
+    /// For how long the bucket with this rank has waited. Zero only if there is none.
+    fn age_at(&self, rank: usize, now: Micros) -> Micros {
+        self.oldest_first.iter().nth(rank).map_or(Micros::ZERO, |(since, _)| (now - *since).max(Micros(1)))
+    }
 }
 
 impl UsageCounts {
@@ -145,7 +202,7 @@ impl UsageCounts {
     fn add_one(&mut self, charge: &UsageCharge, now: Micros) {
         let UsageCharge { bucket, cost, ttl, ref label, .. } = *charge;
         if !label.is_empty() && !self.counts.contains_key(&bucket) {
-            let count = Count { total: 0, label: label.clone(), expires: now + ttl, unreported_since: None };
+            let count = Count { total: 0, label: label.clone(), expires: now + ttl };
             self.expiring.insert((count.expires, bucket));
             self.counts.insert(bucket, count);
         }
@@ -155,17 +212,21 @@ impl UsageCounts {
                 UsageRefund::Whole => i64::MIN,
             };
             count.total = count.total.saturating_add(cost).max(least);
-            self.unreported.insert((*count.unreported_since.get_or_insert(now), bucket));
+            self.unreported.add(bucket, now);
         }
     }
 
     /// See [`RegionStore::unreported`](super::RegionStore::unreported).
-    pub fn unreported(&mut self, max: usize, page: usize, now: Micros) -> Unreported {
+    pub fn unreported(&mut self, max: usize, listing: Listing, now: Micros) -> Unreported {
         while let Some((_, bucket)) = self.expiring.first().copied().filter(|(at, _)| *at <= now) {
             self.expiring.pop_first();
-            let since = self.counts.remove(&bucket).and_then(|count| count.unreported_since);
-            since.map(|since| self.unreported.remove(&(since, bucket)));
+            self.remove(bucket);
         }
+        let (queue, skipped, others) = match listing {
+            Listing::Oldest if self.copied.since.is_empty() => (&self.unreported, 0, Micros::ZERO),
+            Listing::Oldest => (&self.copied, 0, self.unreported.age_at(0, now)),
+            Listing::Uncopied { page } => (&self.unreported, max * page, Micros::ZERO),
+        };
         let stored = |&(_, bucket): &(Micros, BucketId)| {
             self.counts.get(&bucket).map(|count| StoredCount {
                 bucket,
@@ -173,19 +234,45 @@ impl UsageCounts {
                 label: count.label.clone(),
             })
         };
-        let mut oldest = self.unreported.iter().skip(max * page);
-        let counts = oldest.by_ref().take(max).filter_map(stored).collect();
-        Unreported { counts, backlog: oldest.next().map_or(Micros::ZERO, |(since, _)| now - *since) }
+        let counts = queue.oldest_first.iter().skip(skipped).take(max).filter_map(stored).collect();
+        Unreported { counts, backlog: queue.age_at(skipped + max, now).max(others) }
     }
 
-    /// See [`RegionStore::mark_reported`](super::RegionStore::mark_reported). They were read at `read_at`.
-    pub fn mark_reported(&mut self, counts: &[StoredCount], read_at: Micros) {
+    /// See [`RegionStore::mark_counts`](super::RegionStore::mark_counts). Returns the buckets that must go.
+    pub fn mark(&mut self, counts: &[StoredCount], mark: Mark, now: Micros) -> Vec<BucketId> {
+        let (oldest, mut ended) = (now - self.unreported.age_at(0, now), Vec::new());
         for &StoredCount { bucket, total, .. } in counts {
-            let Some(count) = self.counts.get_mut(&bucket) else { continue };
-            count.unreported_since.take().map(|since| self.unreported.remove(&(since, bucket)));
-            if count.total != total && !planted(Bug::ChangedUsageMarked) {
-                self.unreported.insert((*count.unreported_since.insert(read_at), bucket));
+            let stored = self.counts.get(&bucket).map(|count| count.total);
+            let has_changed = stored.is_some_and(|stored| stored != total);
+            let ago = match mark {
+                Mark::Final { drops_until } => {
+                    ended.extend((!has_changed).then_some(bucket));
+                    if !has_changed && drops_until.is_some() {
+                        self.remove(bucket);
+                    }
+                    continue;
+                }
+                _ if stored.is_none() => continue,
+                Mark::Reported { ago } => {
+                    self.copied.remove(bucket);
+                    ago
+                }
+                Mark::Copied { ago } => {
+                    self.copied.add(bucket, oldest);
+                    ago
+                }
+            };
+            self.unreported.remove(bucket);
+            if has_changed && !planted(Bug::ChangedUsageMarked) {
+                self.unreported.add(bucket, now - ago);
             }
         }
+        ended
+    }
+
+    fn remove(&mut self, bucket: BucketId) {
+        self.counts.remove(&bucket).map(|count| self.expiring.remove(&(count.expires, bucket)));
+        self.unreported.remove(bucket);
+        self.copied.remove(bucket);
     }
 }

@@ -6,9 +6,12 @@ use crate::support::*;
 use bytes::Bytes;
 use quorate::quota::amount::{Micros, QUOTA_MAX, Tokens};
 use quorate::store::{
-    AnyStore, Charge, CountCursor, CountPage, ReceiptAction, RegionStore, Store, StoredCount, Take,
-    TakeCharge, UsageCharge, UsageRefund,
+    AnyStore, Charge, CountCursor, CountPage, Listing, Mark, ReceiptAction, RegionStore, Store, StoredCount,
+    Take, TakeCharge, UsageCharge, UsageRefund,
 };
+use std::collections::BTreeSet;
+
+const REPORTED: Mark = Mark::Reported { ago: Micros::ZERO };
 
 /// Charges the `bucket` one token, and counts `cost`.
 fn counting(all: &[(TestBucket, i64)]) -> Take {
@@ -32,7 +35,7 @@ async fn used(store: &AnyStore, take: Take) -> (bool, Vec<i64>) {
 }
 
 async fn unreported(store: &AnyStore) -> Vec<StoredCount> {
-    let mut counts = store.unreported(1_000, 0).await.unwrap().counts;
+    let mut counts = store.unreported(1_000, Listing::Oldest).await.unwrap().counts;
     counts.sort_by_key(|count| count.bucket);
     assert!(counts.iter().all(|count| count.label == count.bucket.0[..]), "{counts:?}");
     counts
@@ -46,6 +49,8 @@ pub async fn suite(store: &AnyStore) {
     if matches!(store, AnyStore::Redis(_)) {
         reported_counts_are_found_again(store).await;
     }
+    a_copied_count_is_copied_again_only_if_it_changes_and_is_still_reported(store).await;
+    a_final_window_loses_its_keys_unless_its_count_has_changed(store).await;
     a_refund_counts_as_far_as_its_bucket_takes_it(store).await;
 }
 
@@ -86,10 +91,10 @@ async fn a_count_stays_unreported_until_the_log_has_its_total(store: &AnyStore) 
     let read = unreported(store).await;
     assert_eq!((totals(&read), &unreported(store).await), (vec![-1, 12, 3, 4], &read));
     used(store, counting(&[(on_shard(202, 10), 2)])).await;
-    store.mark_reported(read, Micros::ZERO).await.unwrap();
+    store.mark_counts(read, REPORTED).await.unwrap();
     let changed = unreported(store).await;
     assert_eq!(totals(&changed), [5]);
-    store.mark_reported(changed, Micros::ZERO).await.unwrap();
+    store.mark_counts(changed, REPORTED).await.unwrap();
     assert_eq!(used(store, counting(&[(on_shard(202, 10), 0)])).await, (true, vec![5]));
     assert_eq!(unreported(store).await, []);
 }
@@ -98,27 +103,76 @@ async fn the_backlog_is_read_in_parts(store: &AnyStore) {
     for shard in 170..198 {
         used(store, counting(&[(on_shard(shard, 10), shard.into())])).await;
     }
-    until("the rest has waited", || async { store.unreported(12, 0).await.unwrap().backlog > Micros::ZERO })
-        .await;
+    until("the rest has waited", || async {
+        store.unreported(12, Listing::Oldest).await.unwrap().backlog > Micros::ZERO
+    })
+    .await;
     let mut totals = Vec::new();
     for page in 0..28 {
-        totals.extend(store.unreported(12, page).await.unwrap().counts.iter().map(|count| count.total));
+        totals.extend(
+            store
+                .unreported(12, Listing::Uncopied { page })
+                .await
+                .unwrap()
+                .counts
+                .iter()
+                .map(|count| count.total),
+        );
     }
     totals.sort_unstable();
     assert_eq!(std::mem::take(&mut totals), Vec::from_iter(170..198), "the pages hold each count once");
-    while let counts @ [_, ..] = &store.unreported(12, 0).await.unwrap().counts[..] {
+    while let counts @ [_, ..] = &store.unreported(12, Listing::Oldest).await.unwrap().counts[..] {
         assert!(counts.len() <= 24, "{counts:?}");
         totals.extend(counts.iter().map(|count| count.total));
-        store.mark_reported(counts.to_vec(), Micros::ZERO).await.unwrap();
+        store.mark_counts(counts.to_vec(), REPORTED).await.unwrap();
     }
     totals.sort_unstable();
     assert_eq!(totals, Vec::from_iter(170..198));
 }
 
+async fn a_copied_count_is_copied_again_only_if_it_changes_and_is_still_reported(store: &AnyStore) {
+    let totals = |counts: &[StoredCount]| BTreeSet::from_iter(counts.iter().map(|count| count.total));
+    let uncopied = async || store.unreported(1_000, Listing::Uncopied { page: 0 }).await.unwrap().counts;
+    let [steady, early, late] = [210, 211, 212].map(|shard| on_shard(shard, 10));
+    for count in [(steady, 1), (early, 20), (late, 300)] {
+        used(store, counting(&[count])).await;
+    }
+    let (reported, read) = (unreported(store).await, uncopied().await);
+    used(store, counting(&[(early, 1)])).await;
+    store.mark_counts(read, Mark::Copied { ago: Micros::ZERO }).await.unwrap();
+    used(store, counting(&[(late, 1)])).await;
+    let changed = uncopied().await;
+    assert_eq!(totals(&changed), [21, 301].into());
+    store.mark_counts(changed, Mark::Copied { ago: Micros::ZERO }).await.unwrap();
+    assert_eq!((uncopied().await, totals(&unreported(store).await)), (Vec::new(), [1, 21, 301].into()));
+
+    // This report is older than the copy.
+    store.mark_counts(reported, REPORTED).await.unwrap();
+    let rest = unreported(store).await;
+    assert_eq!((totals(&rest), totals(&uncopied().await)), ([21, 301].into(), [21, 301].into()));
+    store.mark_counts(rest, REPORTED).await.unwrap();
+    assert_eq!(unreported(store).await, []);
+}
+
+async fn a_final_window_loses_its_keys_unless_its_count_has_changed(store: &AnyStore) {
+    let [kept, dropped, late] = [213, 214, 215].map(|shard| on_shard(shard, 10));
+    let until = Some(Micros::seconds(1_900_000_000));
+    for (bucket, total, drops_until) in [(kept, 7, None), (dropped, 7, until), (late, 6, until)] {
+        used(store, counting(&[(bucket, 7)])).await;
+        store.mark_counts(unreported(store).await, REPORTED).await.unwrap();
+        let count = StoredCount { bucket: bucket.id, total, label: Bytes::new() };
+        store.mark_counts(vec![count], Mark::Final { drops_until }).await.unwrap();
+    }
+    assert_eq!(store.contains(vec![kept.id, dropped.id, late.id]).await.unwrap().1, [false, false, true]);
+    for (bucket, total) in [(kept, 7), (dropped, 0), (late, 7)] {
+        assert_eq!(used(store, counting(&[(bucket, 0)])).await.1, [total]);
+    }
+}
+
 async fn reported_counts_are_found_again(store: &AnyStore) {
     let (mut totals, mut cursor) = (Vec::new(), Some(CountCursor::default()));
     while let Some(from) = cursor {
-        let CountPage::Found { counts, next } = store.find_counts(from).await.unwrap() else {
+        let CountPage::Found { counts, next, .. } = store.find_counts(from).await.unwrap() else {
             panic!("the server refuses SCAN");
         };
         totals.extend(counts.iter().map(|count| count.total));

@@ -1,165 +1,209 @@
-//! Copies the store's unreported counts while the log takes no reports, so that they outlive its data.
+//! Copies the store's unreported counts while reports do not keep up, so that they outlive its data.
 //!
-//! A copy is newer than every report that was read before it began. Once the pool has a later one, nobody
-//! knows which total is right, so the copy is dropped: a refund must not come back.
+//! A copy is at least as new as every report up to the one that it *follows*, because each report renews it.
+//! If the pool has a later one, as from a standby, nobody knows which total is right. The copy is then
+//! dropped: a refund must not come back.
 
-use super::{COUNTS_MAX, ReportId};
-use crate::leases::pace::Last;
-use crate::quota::amount::Micros;
-use crate::quota::usage::Label;
-use crate::store::{Content, DataFile, RegionStore, StoredCount};
+mod files;
+
+use self::files::Files;
+use super::ReportId;
+use crate::quota::bucket::BucketId;
+use crate::quota::customers::SharedMap;
+use crate::store::{Session, StoredCount};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
+use std::sync::Arc;
 
-const FILE: &str = "unreported";
-/// How many reports' worth of counts one step reads. There are two steps a second.
-const PAGES_PER_STEP: usize = 5;
-/// The memory of all copies together. It holds about 200,000 counts.
-const BYTES_MAX: usize = 32 << 20;
 /// The memory of a count without its label.
-const COUNT_BYTES: usize = 64;
+const COUNT_BYTES: usize = 80;
 /// No report about lost data can follow its copy.
 const FINAL: ReportId = (u64::MAX, u64::MAX);
 
-/// The unreported counts of one dataset. This is a stored format.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A total with its encoded [`Label`](crate::quota::usage::Label).
+type Count = (i64, Arc<[u8]>);
+
+/// Unreported counts of one dataset. Clones are cheap.
+#[derive(Clone, Debug, Default)]
 struct DatasetCopy {
     data: u64,
-    /// The last report that was read before it.
     follows: ReportId,
-    /// Each total with its encoded [`Label`].
-    counts: Vec<(i64, Vec<u8>)>,
+    counts: SharedMap<BucketId, Count>,
+    bytes: usize,
+    /// The nonce of the session that may add to it. A report of an earlier one may still be on its way.
+    session: Option<u64>,
+}
+
+/// New counts for the copy with this index, or `None` for those that leave it. This is a stored format.
+#[derive(Debug, Serialize, Deserialize)]
+struct Change {
+    copy: usize,
+    follows: ReportId,
+    counts: Vec<(BucketId, Option<Count>)>,
+}
+
+fn bytes_of(count: Option<&Count>) -> usize {
+    count.map_or(0, |(_, label)| COUNT_BYTES + label.len())
 }
 
 impl DatasetCopy {
-    fn bytes(&self) -> usize {
-        self.counts.iter().map(|(_, label)| COUNT_BYTES + label.len()).sum()
+    fn set(&mut self, bucket: BucketId, count: Option<Count>) {
+        self.bytes += bytes_of(count.as_ref());
+        let former = match count {
+            Some(count) => self.counts.insert_cow(bucket, count),
+            None => self.counts.remove_cow(&bucket),
+        };
+        self.bytes -= bytes_of(former.as_ref());
+    }
+
+    fn apply(&mut self, change: &Change) {
+        self.follows = change.follows;
+        change.counts.iter().for_each(|(bucket, count)| self.set(*bucket, count.clone()));
+    }
+
+    fn total(&self, bucket: &BucketId) -> Option<i64> {
+        self.counts.get(bucket).map(|(total, _)| *total)
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Copies {
-    /// Without one, the copies end with the daemon.
-    file: Option<DataFile>,
-    whole: Vec<DatasetCopy>,
-    /// The one in the making, and its next page.
-    next: Option<(DatasetCopy, usize)>,
-    stepped: Last,
+    /// Without them, the copies end with the daemon.
+    files: Option<Files>,
+    /// Oldest first. A dataset has several only until the next [review](Self::review).
+    all: Vec<DatasetCopy>,
 }
 
 impl Copies {
     pub(super) fn open(data_dir: &Path) -> Self {
-        let file = DataFile::new(data_dir, FILE);
-        let whole = if let Content::Value(whole) = file.read() { whole } else { Vec::new() };
-        Self { file: Some(file), whole, ..Self::default() }
+        let (files, all) = Files::open(data_dir);
+        Self { files: Some(files), all }
     }
 
-    /// Reads on in the dataset `data`, to which `store` is restricted. No report after `last_read` exists.
-    pub(super) async fn step(
-        &mut self,
-        store: &impl RegionStore,
-        data: u64,
-        last_read: ReportId,
-        now: Micros,
-    ) {
-        if !self.stepped.retry(now) {
-            return;
+    /// The memory of all copies.
+    pub(super) fn bytes(&self) -> usize {
+        self.all.iter().map(|copy| copy.bytes).sum()
+    }
+
+    /// The number of the last change, and that of the last one which the disk has taken or refused.
+    pub(super) fn changes(&self) -> (u64, u64) {
+        self.files.as_ref().map_or((0, 0), Files::changes)
+    }
+
+    /// Copies `counts` that were read in this `session`, after the report `last_read` and before any other.
+    /// Unless there is `room`, it only renews those that it has.
+    pub(super) fn add(&mut self, session: Session, last_read: ReportId, counts: &[StoredCount], room: bool) {
+        let known = self.all.iter().position(|copy| copy.session == Some(session.nonce));
+        let new =
+            DatasetCopy { data: session.dataset_id, session: Some(session.nonce), ..Default::default() };
+        let copy = known.and_then(|at| self.all.get(at)).unwrap_or(&new);
+        let is_news = |count: &&StoredCount| {
+            !count.label.is_empty() && copy.total(&count.bucket).map_or(room, |total| total != count.total)
+        };
+        let copied = |count: &StoredCount| (count.bucket, Some((count.total, Arc::from(&*count.label))));
+        let (follows, counts) = (copy.follows.max(last_read), counts.iter().filter(is_news).map(copied));
+        let change = Change { copy: known.unwrap_or(self.all.len()), follows, counts: counts.collect() };
+        if known.is_some() {
+            self.change(change);
+        } else if !change.counts.is_empty() {
+            let mut new = new;
+            new.apply(&change);
+            self.all.push(new);
+            self.save_whole();
         }
-        let under_way = self.next.take().filter(|(copy, _)| copy.data == data);
-        let (mut copy, first) =
-            under_way.unwrap_or((DatasetCopy { data, follows: last_read, counts: Vec::new() }, 0));
-        let others: usize =
-            self.whole.iter().filter(|other| other.data != data).map(DatasetCopy::bytes).sum();
-        for page in first..first + PAGES_PER_STEP {
-            let Ok(read) = store.unreported(COUNTS_MAX, page).await else { return };
-            let is_last = read.counts.is_empty() || read.backlog == Micros::ZERO;
-            copy.counts.extend(read.counts.into_iter().map(|count| (count.total, count.label.into())));
-            if is_last || others + copy.bytes() >= BYTES_MAX {
-                return self.keep(copy);
+    }
+
+    /// Drops what the `applied` report has overtaken. The region has joined in this `session` and named its
+    /// data, so no report of another one is on its way.
+    pub(super) fn review(&mut self, applied: ReportId, session: Session) {
+        let mut has_changed = false;
+        for mut copy in std::mem::take(&mut self.all) {
+            let is_lost = copy.data != session.dataset_id;
+            if copy.follows < applied {
+                has_changed = true;
+            } else if let Some(earlier) = self.all.iter_mut().find(|earlier| earlier.data == copy.data) {
+                copy.counts.into_iter().for_each(|(bucket, count)| earlier.set(*bucket, Some(count.clone())));
+                (earlier.follows, has_changed) = (earlier.follows.max(copy.follows), true);
+            } else {
+                has_changed |= is_lost && copy.follows != FINAL;
+                copy.follows = if is_lost { FINAL } else { copy.follows };
+                copy.session = (!is_lost).then_some(session.nonce);
+                self.all.push(copy);
             }
         }
-        self.next = Some((copy, first + PAGES_PER_STEP));
-    }
-
-    fn keep(&mut self, copy: DatasetCopy) {
-        let before = self.whole.iter().find(|before| before.data == copy.data);
-        if before.map_or(&[][..], |before| &before.counts) != copy.counts {
-            self.whole.retain(|before| before.data != copy.data);
-            self.whole.extend(Some(copy).filter(|copy| !copy.counts.is_empty()));
-            self.save();
+        if has_changed {
+            self.save_whole();
         }
     }
 
-    /// Drops what the `applied` report has overtaken. The region has joined and named its `current` data, so
-    /// no report about other data is on its way.
-    pub(super) fn review(&mut self, applied: ReportId, current: u64) {
-        let before = self.whole.len();
-        self.next.take_if(|(copy, _)| copy.follows < applied);
-        self.whole.retain(|copy| copy.follows >= applied);
-        self.whole.iter_mut().filter(|copy| copy.data != current).for_each(|copy| copy.follows = FINAL);
-        if self.whole.len() < before {
-            self.save();
-        }
+    /// Renews the copy of the store's dataset `data` with the `totals` that the report `id` has of it. Call
+    /// this for every report, before it is sent.
+    pub(super) fn follow(&mut self, data: u64, id: ReportId, totals: impl Iterator<Item = (BucketId, i64)>) {
+        let Some((at, copy)) = self.of(data) else { return };
+        let renewed = totals.filter_map(|(bucket, total)| {
+            let (_, label) = copy.counts.get(&bucket).filter(|(copied, _)| *copied != total)?;
+            Some((bucket, Some((total, Arc::clone(label)))))
+        });
+        self.change(Change { copy: at, follows: copy.follows.max(id), counts: renewed.collect() });
     }
 
-    /// A lost dataset, and the counts for its next report.
-    pub(super) fn of_lost_data(&self) -> Option<(u64, Vec<StoredCount>)> {
-        let copy = self.whole.iter().find(|copy| copy.follows == FINAL)?;
-        let count = |(total, label): &(i64, Vec<u8>)| {
-            let bucket = Label::decode(label).map(|label| label.bucket).unwrap_or_default();
-            StoredCount { bucket, total: *total, label: label.clone().into() }
+    /// Notes that these `counts` are all that is unreported of the dataset `data`.
+    pub(super) fn keep_only(&mut self, data: u64, counts: &[StoredCount]) {
+        let Some((at, copy)) = self.of(data) else { return };
+        let unreported = std::collections::BTreeSet::from_iter(counts.iter().map(|count| count.bucket));
+        let reported = copy.counts.into_iter().filter(|(bucket, _)| !unreported.contains(bucket));
+        let counts = reported.map(|(bucket, _)| (*bucket, None)).collect();
+        self.change(Change { copy: at, follows: copy.follows, counts });
+    }
+
+    /// A lost dataset, and at most `max` counts for its next report.
+    pub(super) fn of_lost_data(&self, max: usize) -> Option<(u64, Vec<StoredCount>)> {
+        let copy = self.all.iter().find(|copy| copy.follows == FINAL)?;
+        let count = |(bucket, (total, label)): (&BucketId, &Count)| StoredCount {
+            bucket: *bucket,
+            total: *total,
+            label: Bytes::copy_from_slice(label),
         };
-        Some((copy.data, copy.counts.iter().take(COUNTS_MAX).map(count).collect()))
+        Some((copy.data, copy.counts.into_iter().take(max).map(count).collect()))
     }
 
-    /// Forgets the first `counts` of the lost dataset `data`, which the pool has.
-    pub(super) fn confirm(&mut self, data: u64, counts: usize) {
-        for copy in self.whole.iter_mut().filter(|copy| copy.data == data) {
-            copy.counts.drain(..counts.min(copy.counts.len()));
+    /// Forgets the `counts` of the dataset `data`, which the pool has.
+    ///
+    /// While the store has them, later totals go too. It lists those again, unless a refund has undone them.
+    pub(super) fn confirm(&mut self, data: u64, counts: &[StoredCount]) {
+        let Some((at, copy)) = self.of(data) else { return };
+        let goes = |count: &&StoredCount| {
+            copy.total(&count.bucket).is_some_and(|total| total == count.total || copy.follows != FINAL)
+        };
+        let counts = counts.iter().filter(goes).map(|count| (count.bucket, None)).collect();
+        self.change(Change { copy: at, follows: copy.follows, counts });
+    }
+
+    fn of(&self, data: u64) -> Option<(usize, &DatasetCopy)> {
+        self.all.iter().enumerate().find(|(_, copy)| copy.data == data)
+    }
+
+    fn change(&mut self, change: Change) {
+        let Some(copy) = self.all.get_mut(change.copy) else { return };
+        if change.counts.is_empty() && change.follows == copy.follows {
+            return;
         }
-        self.whole.retain(|copy| !copy.counts.is_empty());
-        self.save();
+        copy.apply(&change);
+        if copy.counts.len() == 0 {
+            self.all.remove(change.copy);
+            self.save_whole();
+        } else if let Some(files) = &mut self.files {
+            files.save_change(change, &self.all);
+        }
     }
 
-    fn save(&self) {
-        if let Some(file) = &self.file {
-            file.write_soon(if self.whole.is_empty() { Content::Absent } else { Content::of(&self.whole) });
+    fn save_whole(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.save_whole(&self.all);
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn with_copy_after(follows: ReportId) -> Copies {
-        let mut copies = Copies::default();
-        copies.keep(DatasetCopy { data: 7, follows, counts: vec![(150, vec![1]); COUNTS_MAX + 1] });
-        copies
-    }
-
-    fn lost(copies: &Copies) -> Option<(u64, usize)> {
-        copies.of_lost_data().map(|(data, counts)| (data, counts.len()))
-    }
-
-    #[test]
-    fn a_copy_is_reported_once_its_data_is_lost_and_outlasts_its_own_reports() {
-        let mut copies = with_copy_after((1, 5));
-        copies.review((1, 5), 7);
-        assert_eq!(lost(&copies), None, "the store still has it");
-        copies.review((1, 5), 8);
-        assert_eq!(lost(&copies), Some((7, COUNTS_MAX)));
-        copies.confirm(7, COUNTS_MAX);
-        copies.review((2, 6), 8);
-        assert_eq!(lost(&copies), Some((7, 1)));
-        copies.confirm(7, 1);
-        assert_eq!(lost(&copies), None);
-    }
-
-    #[test]
-    fn a_copy_that_a_report_has_overtaken_is_dropped() {
-        let mut copies = with_copy_after((1, 5));
-        copies.review((1, 6), 8);
-        assert_eq!(lost(&copies), None);
-    }
-}
+mod tests;

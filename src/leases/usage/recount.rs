@@ -2,7 +2,8 @@
 //!
 //! These reports take the place of the usual ones, and make no window final.
 
-use super::{COUNTS_MAX, by_period, keep_within_budget};
+use super::by_period;
+use super::pace::{COUNTS_USUAL, keep_within_budget};
 use crate::clock;
 use crate::leases::region::Region;
 use crate::leases::request::PROPOSE_WITHIN;
@@ -20,6 +21,8 @@ pub(super) struct Recount {
     epoch: u64,
     /// The pool has every count before this.
     place: Place,
+    /// The store has dropped counts of windows that are not final in the backup.
+    lacks_counts: bool,
     sent: Option<Sent>,
 }
 
@@ -56,9 +59,9 @@ impl Recount {
             _ => {}
         }
         if let Place::End { is_whole } = self.place {
-            return Some(Op::Recounted(Recounted { region: me, is_whole }));
+            return Some(Op::Recounted(Recounted { region: me, is_whole: is_whole && !self.lacks_counts }));
         }
-        let (mut counts, reached) = search(region, self.place).await?;
+        let (mut counts, reached) = search(region, self.place, &mut self.lacks_counts).await?;
         let reaches = if keep_within_budget(&mut counts) { reached } else { self.place };
         self.sent = Some(Sent { seq, at: now, reaches });
         let periods = by_period(&counts);
@@ -71,22 +74,24 @@ impl Recount {
 async fn search(
     region: &Region<impl Log, impl RegionStore>,
     mut place: Place,
+    lacks_counts: &mut bool,
 ) -> Option<(Vec<StoredCount>, Place)> {
     let (store, source) = (region.session_store(), (region.id()?, region.session()?.dataset_id));
     let (mut lacking, until) = (Vec::new(), clock::now() + SEARCH_MAX);
     while let Place::At(cursor) = place
-        && lacking.len() < COUNTS_MAX
+        && lacking.len() < COUNTS_USUAL
         && clock::now() < until
     {
         let page = store.find_counts(cursor).await;
         let page = page.inspect_err(|error| tracing::debug!(%error, "usage cannot be searched yet")).ok()?;
-        let CountPage::Found { counts, next } = page else {
+        let CountPage::Found { counts, next, dropped_until } = page else {
             tracing::warn!(
                 "Redis refuses SCAN, so usage since the snapshot is reported again only for buckets that are used again"
             );
             return Some((lacking, Place::End { is_whole: false }));
         };
         let pool = region.pool();
+        *lacks_counts |= dropped_until > pool.usage().final_until();
         lacking.extend(counts.into_iter().filter(|count| {
             Label::decode(&count.label).is_some_and(|label| {
                 pool.usage().lacks(source, label.bucket, label.period.window, count.total)

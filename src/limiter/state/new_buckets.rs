@@ -147,6 +147,12 @@ impl NewBucketLimit {
         self.stored() >= most - most / 10
     }
 
+    /// Whether it holds half of that.
+    #[must_use]
+    pub fn is_half_full(&self) -> bool {
+        self.stored() >= self.stored_max.load(Ordering::Relaxed) / 2
+    }
+
     pub(in crate::limiter) fn now(&self) -> Micros {
         Micros::from_duration(self.began.elapsed())
     }

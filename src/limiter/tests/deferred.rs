@@ -54,7 +54,8 @@ async fn left(region: &Region, key: &str) -> u64 {
 }
 
 fn usage(region: &Region) -> Vec<i64> {
-    let counts = region.store.memory.usage().unreported(999, 0, Micros::ZERO).counts;
+    let counts =
+        region.store.memory.usage().unreported(999, crate::store::Listing::Oldest, Micros::ZERO).counts;
     let mut totals: Vec<i64> = counts.iter().map(|count| count.total).collect();
     totals.sort_unstable();
     totals

@@ -18,8 +18,8 @@ use crate::store::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::store::installation::{Folder, InstallationCheck, Refusal, Traces};
 use crate::store::link::Company;
 use crate::store::{
-    Claimant, CountCursor, CountPage, Install, Prepare, Prepared, Session, SessionState, Store, StoreError,
-    StoreHealth, StoredCount, Take, Taken, Unreported,
+    Claimant, CountCursor, CountPage, Install, Listing, Mark, Prepare, Prepared, Session, SessionState,
+    Store, StoreError, StoreHealth, StoredCount, Take, Taken, Unreported,
 };
 use crate::telemetry::metrics::StoreMetrics;
 use futures::future::{join_all, try_join_all};
@@ -256,10 +256,10 @@ impl RedisStore {
     }
 
     /// See [`RegionStore::unreported`](crate::store::RegionStore::unreported), also for errors.
-    pub async fn unreported(&self, max: usize, page: usize) -> Result<Unreported, StoreError> {
+    pub async fn unreported(&self, max: usize, listing: Listing) -> Result<Unreported, StoreError> {
         let lanes = &self.shards.lanes;
-        let each =
-            try_join_all(lanes.iter().map(|lane| lane.unreported(max.div_ceil(lanes.len()), page))).await?;
+        let each = try_join_all(lanes.iter().map(|lane| lane.unreported(max.div_ceil(lanes.len()), listing)))
+            .await?;
         let backlog = each.iter().map(|shard| shard.backlog).max().unwrap_or_default();
         Ok(Unreported { counts: each.into_iter().flat_map(|shard| shard.counts).collect(), backlog })
     }
@@ -268,20 +268,26 @@ impl RedisStore {
     pub async fn find_counts(&self, from: CountCursor) -> Result<CountPage, StoreError> {
         let lanes = &self.shards.lanes;
         let lane = lanes.get(from.shard).ok_or(StoreError::Unavailable)?;
-        let Some((at, counts)) = lane.find_counts(from.at).await? else { return Ok(CountPage::Refused) };
+        let Some((at, dropped_until, counts)) = lane.find_counts(from.at).await? else {
+            return Ok(CountPage::Refused);
+        };
         let shard = from.shard + usize::from(at == 0);
-        Ok(CountPage::Found { counts, next: (shard < lanes.len()).then_some(CountCursor { shard, at }) })
+        Ok(CountPage::Found {
+            counts,
+            next: (shard < lanes.len()).then_some(CountCursor { shard, at }),
+            dropped_until,
+        })
     }
 
-    /// See [`RegionStore::mark_reported`](crate::store::RegionStore::mark_reported), also for errors.
-    pub async fn mark_reported(&self, counts: Vec<StoredCount>, ago: Micros) -> Result<(), StoreError> {
+    /// See [`RegionStore::mark_counts`](crate::store::RegionStore::mark_counts), also for errors.
+    pub async fn mark_counts(&self, counts: Vec<StoredCount>, mark: Mark) -> Result<(), StoreError> {
         let lanes = match &*self.shards.lanes {
-            [lane] => return lane.mark_reported(&counts, ago).await,
+            [lane] => return lane.mark_counts(&counts, mark).await,
             lanes => lanes,
         };
         let each =
             by_shard(counts, |count| &count.bucket).into_iter().map(|(shard, (_, counts))| async move {
-                lanes.get(shard).ok_or(StoreError::Unavailable)?.mark_reported(&counts, ago).await
+                lanes.get(shard).ok_or(StoreError::Unavailable)?.mark_counts(&counts, mark).await
             });
         try_join_all(each).await.map(drop)
     }

@@ -10,9 +10,12 @@ use super::writes::MetaWrite;
 use super::{patience, pump};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Liveness};
-use crate::store::{Install, Prepare, Prepared, Session, StoreError, StoredCount, Take, Taken, Unreported};
+use crate::store::{
+    Install, Listing, Mark, Prepare, Prepared, Session, StoreError, StoredCount, Take, Taken, Unreported,
+};
 use crate::telemetry::metrics::StoreCall;
 use fred::types::scripts::Script;
+use futures::future::try_join_all;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,6 +24,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// The most buckets in one call of the lease loop.
 const BUCKETS_PER_CALL: usize = 256;
+/// The counts of usage whose calls share a round trip. Single calls would fall behind a busy Redis.
+const COUNTS_PER_TRIP: usize = 3 * BUCKETS_PER_CALL;
 
 /// One handle's connection and request queue for one shard.
 #[derive(Clone)]
@@ -154,22 +159,25 @@ impl Lane {
         patience::wait(self.shard.timeout, answer).await.ok_or(StoreError::Unknown)?
     }
 
-    pub(super) async fn unreported(&self, max: usize, page: usize) -> Result<Unreported, StoreError> {
+    pub(super) async fn unreported(&self, max: usize, listing: Listing) -> Result<Unreported, StoreError> {
         let live = self.live()?;
         let (keys, script) = (&live.attached.keys, &SCRIPTS.report);
-        let call = keys.list_usage(self.time_range()?, max, page);
+        let call = keys.list_usage(self.time_range()?, max, listing);
         let (backlog, buckets) =
             self.call(script, &live, StoreCall::Usage, call, wire::usage::decode_list).await?;
         Ok(Unreported { counts: self.read_counts(&live, &buckets).await?, backlog })
     }
 
-    /// One step of `SCAN`, with its next cursor. `None` if the server refuses that command.
-    pub(super) async fn find_counts(&self, at: u64) -> Result<Option<(u64, Vec<StoredCount>)>, StoreError> {
+    /// One step of `SCAN`, with its next cursor and `dropped_until`. `None` if the server refuses it.
+    pub(super) async fn find_counts(
+        &self,
+        at: u64,
+    ) -> Result<Option<(u64, Micros, Vec<StoredCount>)>, StoreError> {
         let live = self.live()?;
         let call = live.attached.keys.find_usage(self.time_range()?, at);
         let found = self.call(&SCRIPTS.report, &live, StoreCall::Usage, call, wire::usage::decode_found);
-        let Some((next, buckets)) = found.await? else { return Ok(None) };
-        Ok(Some((next, self.read_counts(&live, &buckets).await?)))
+        let Some((next, dropped_until, buckets)) = found.await? else { return Ok(None) };
+        Ok(Some((next, dropped_until, self.read_counts(&live, &buckets).await?)))
     }
 
     async fn read_counts(
@@ -179,20 +187,33 @@ impl Lane {
     ) -> Result<Vec<StoredCount>, StoreError> {
         let (keys, script) = (&live.attached.keys, &SCRIPTS.report);
         let mut counts = Vec::with_capacity(buckets.len());
-        for buckets in buckets.chunks(BUCKETS_PER_CALL) {
-            let call = keys.read_usage(self.time_range()?, buckets);
-            let decode = |answer| wire::usage::decode_read(answer, buckets);
-            counts.extend(self.call(script, live, StoreCall::Usage, call, decode).await?);
+        for buckets in buckets.chunks(COUNTS_PER_TRIP) {
+            let mut calls = Vec::new();
+            for buckets in buckets.chunks(BUCKETS_PER_CALL) {
+                let call = keys.read_usage(self.time_range()?, buckets);
+                let decode = move |answer| wire::usage::decode_read(answer, buckets);
+                calls.push(self.call(script, live, StoreCall::Usage, call, decode));
+            }
+            counts.extend(try_join_all(calls).await?.into_iter().flatten());
         }
         Ok(counts)
     }
 
-    pub(super) async fn mark_reported(&self, counts: &[StoredCount], ago: Micros) -> Result<(), StoreError> {
-        let (live, read_at) = (self.live()?, crate::clock::now() - ago);
-        for counts in counts.chunks(BUCKETS_PER_CALL) {
-            let call =
-                live.attached.keys.confirm_usage(self.time_range()?, counts, crate::clock::now() - read_at);
-            self.call(&SCRIPTS.report, &live, StoreCall::Usage, call, wire::AnswerReader::open).await?;
+    pub(super) async fn mark_counts(&self, counts: &[StoredCount], mark: Mark) -> Result<(), StoreError> {
+        let (live, began) = (self.live()?, crate::clock::now());
+        for counts in counts.chunks(COUNTS_PER_TRIP) {
+            let (mut calls, mark) = (Vec::new(), mark.after(crate::clock::now() - began));
+            for counts in counts.chunks(BUCKETS_PER_CALL) {
+                let call = live.attached.keys.mark_usage(self.time_range()?, counts, mark);
+                calls.push(self.call(
+                    &SCRIPTS.report,
+                    &live,
+                    StoreCall::Usage,
+                    call,
+                    wire::AnswerReader::open,
+                ));
+            }
+            try_join_all(calls).await?;
         }
         Ok(())
     }

@@ -9,8 +9,8 @@ use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use quorate::store::accounts::{self, AccountedStore, Accounts};
 use quorate::store::{
-    Charge, Consent, Install, Prepare, Prepared, RegionStore, Session, SessionState, Store, StoreError,
-    StoredCount, Take, Taken, Unreported,
+    Charge, Consent, Install, Listing, Mark, Prepare, Prepared, RegionStore, Session, SessionState, Store,
+    StoreError, StoredCount, Take, Taken, Unreported,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -246,16 +246,16 @@ impl RegionStore for SimStore {
         self.call(self.attached(), |state: &mut StoreState, _: Session, _| state.data.note.clone()).await
     }
 
-    async fn unreported(&self, max: usize, page: usize) -> Result<Unreported, StoreError> {
+    async fn unreported(&self, max: usize, listing: Listing) -> Result<Unreported, StoreError> {
         self.call(self.attached(), move |state: &mut StoreState, _: Session, now| {
-            state.data.usage.unreported(max, page, now)
+            state.data.usage.unreported(max, listing, now)
         })
         .await
     }
 
-    async fn mark_reported(&self, counts: Vec<StoredCount>, ago: Micros) -> Result<(), StoreError> {
+    async fn mark_counts(&self, counts: Vec<StoredCount>, mark: Mark) -> Result<(), StoreError> {
         let work =
-            move |state: &mut StoreState, _: Session, now| state.data.usage.mark_reported(&counts, now - ago);
+            move |state: &mut StoreState, _: Session, now| drop(state.data.usage.mark(&counts, mark, now));
         self.call(self.attached(), work).await
     }
 

@@ -8,7 +8,7 @@ use crate::store::maps::BucketMap;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
-use crate::store::{StoredCount, UsageCharge, UsageRefund};
+use crate::store::{Listing, Mark, StoredCount, UsageCharge, UsageRefund};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -19,6 +19,9 @@ const LIST: u8 = 0;
 const READ: u8 = 1;
 const CONFIRM: u8 = 2;
 const FIND: u8 = 3;
+const LIST_UNCOPIED: u8 = 4;
+const COPIED: u8 = 5;
+const DROP: u8 = 6;
 /// How many keys one step of a search looks at.
 const FIND_KEYS: i64 = 500;
 /// The length of a count in the argument of `usage.lua`, without its label.
@@ -60,33 +63,51 @@ impl SessionKeys {
         Key::from(format!("{}unreported", self.prefix))
     }
 
-    pub fn list_usage(&self, time_range: TimeRange, max: usize, page: usize) -> ScriptCall {
-        let mut rest = step(LIST, i64::try_from(max).unwrap_or(0));
+    pub fn list_usage(&self, time_range: TimeRange, max: usize, listing: Listing) -> ScriptCall {
+        let (list, page) = match listing {
+            Listing::Oldest => (LIST, 0),
+            Listing::Uncopied { page } => (LIST_UNCOPIED, page),
+        };
+        let mut rest = step(list, i64::try_from(max).unwrap_or(0));
         put(&mut rest, i64::try_from(max * page).unwrap_or(0));
-        self.report(time_range, rest, &[])
+        self.report(time_range, rest, &[], &[])
     }
 
     pub fn find_usage(&self, time_range: TimeRange, cursor: u64) -> ScriptCall {
         let mut rest = step(FIND, FIND_KEYS);
         rest.extend_from_slice(format!("{cursor} {}", self.prefix).as_bytes());
-        self.report(time_range, rest, &[])
+        self.report(time_range, rest, &[], &[])
     }
 
     pub fn read_usage(&self, time_range: TimeRange, buckets: &[BucketId]) -> ScriptCall {
-        self.report(time_range, step(READ, 0), buckets)
+        self.report(time_range, step(READ, 0), buckets, &[])
     }
 
-    pub fn confirm_usage(&self, time_range: TimeRange, counts: &[StoredCount], ago: Micros) -> ScriptCall {
-        let mut rest = step(CONFIRM, ago.0);
+    pub fn mark_usage(&self, time_range: TimeRange, counts: &[StoredCount], mark: Mark) -> ScriptCall {
+        let buckets = Vec::from_iter(counts.iter().map(|count| count.bucket));
+        let (mut rest, ended) = match mark {
+            Mark::Reported { ago } => (step(CONFIRM, ago.0), &[][..]),
+            Mark::Copied { ago } => (step(COPIED, ago.0), &[][..]),
+            Mark::Final { drops_until } => (step(DROP, drops_until.unwrap_or_default().0), &buckets[..]),
+        };
         for count in counts {
             rest.extend_from_slice(&count.bucket.0);
             put(&mut rest, count.total);
         }
-        self.report(time_range, rest, &counts.iter().map(|count| count.bucket).collect::<Vec<_>>())
+        self.report(time_range, rest, &buckets, ended)
     }
 
-    fn report(&self, time_range: TimeRange, rest: Vec<u8>, buckets: &[BucketId]) -> ScriptCall {
-        let keys = std::iter::once(self.unreported()).chain(self.usage(buckets));
+    /// A call on the counts of the buckets that are `counted`, and on those that have `ended`.
+    fn report(
+        &self,
+        time_range: TimeRange,
+        rest: Vec<u8>,
+        counted: &[BucketId],
+        ended: &[BucketId],
+    ) -> ScriptCall {
+        let named = |name: &str| Key::from(format!("{}{name}", self.prefix));
+        let sets = [self.unreported(), named("copied"), named("dropped")].into_iter();
+        let keys = sets.chain(self.usage(counted)).chain(self.all_suffixed(ended, ""));
         self.call_on_keys(time_range, keys.collect(), rest)
     }
 }
@@ -161,16 +182,17 @@ pub(super) fn usage_rule(charge: &UsageCharge) -> (i64, Option<i64>) {
     (i64::from(charge.is_unconditional) + 2 * i64::from(charge.label.is_empty()) + refund, least)
 }
 
-/// Returns the next cursor and the buckets, or `None` if the search is refused.
+/// Returns the next cursor, `dropped_until` and the buckets, or `None` if the search is refused.
 pub(in crate::store::redis) fn decode_found(
     answer: Bytes,
-) -> Result<Option<(u64, Vec<BucketId>)>, CallError> {
+) -> Result<Option<(u64, Micros, Vec<BucketId>)>, CallError> {
     let reader = AnswerReader::open(answer)?;
     let text = String::from_utf8_lossy(&reader.0);
     let mut words = text.split_ascii_whitespace();
     let Some(cursor) = words.next() else { return Ok(None) };
+    let dropped_until = words.next().and_then(|time| time.parse().ok()).ok_or_else(malformed)?;
     let buckets = words.filter_map(|id| Some(BucketId(URL_SAFE_NO_PAD.decode(id).ok()?.try_into().ok()?)));
-    Ok(Some((cursor.parse().map_err(|_| malformed())?, buckets.collect())))
+    Ok(Some((cursor.parse().map_err(|_| malformed())?, Micros(dropped_until), buckets.collect())))
 }
 
 /// Returns the backlog and the buckets.

@@ -1,0 +1,210 @@
+//! Keeps the copies in the data folder: whole in one file, and the changes since in a second.
+//!
+//! The second begins with the checksum of the first. Each change follows with its length and its checksum.
+//! So a crash leaves the copies as they were after some change, with the report that they followed then.
+
+use super::{Change, Count, DatasetCopy, ReportId, bytes_of};
+use crate::quota::usage::Label;
+use crate::store::{Content, DataFile, Written};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+const WHOLE: &str = "unreported";
+const CHANGES: &str = "unreported.changes";
+/// Smaller copies are written whole each time.
+const SMALL_BYTES: usize = 256 * 1_024;
+/// What a count that leaves a copy takes in the file of changes.
+const BUCKET_BYTES: usize = 17;
+/// After a failure, the next write waits for this long.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// This is a stored format.
+#[derive(Serialize, Deserialize)]
+struct StoredCopy {
+    data: u64,
+    follows: ReportId,
+    counts: Vec<Count>,
+}
+
+#[derive(Debug)]
+pub(super) struct Files {
+    writer: Arc<Writer>,
+    /// The bytes of the changes since the copies were last saved whole.
+    changed_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Writer {
+    data_dir: PathBuf,
+    whole: DataFile,
+    queue: Mutex<Queue>,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    whole: Option<Vec<DatasetCopy>>,
+    /// They follow `whole`.
+    changes: Vec<Change>,
+    /// The numbers of the last change that was queued, and of the last that is done with.
+    queued: u64,
+    done: u64,
+    is_running: bool,
+    /// The files end where the first of `changes` begins.
+    may_append: bool,
+}
+
+impl Files {
+    /// Also returns what an earlier daemon has left.
+    pub(super) fn open(data_dir: &Path) -> (Self, Vec<DatasetCopy>) {
+        let whole = DataFile::new(data_dir, WHOLE);
+        let writer = Writer { data_dir: data_dir.to_owned(), whole, queue: Mutex::default() };
+        let stored: Vec<StoredCopy> =
+            if let Content::Value(all) = writer.whole.read() { all } else { Vec::new() };
+        let mut all = Vec::from_iter(stored.into_iter().map(DatasetCopy::from));
+        for change in writer.read_changes().unwrap_or_default() {
+            all.get_mut(change.copy).into_iter().for_each(|copy| copy.apply(&change));
+        }
+        all.retain(|copy| copy.counts.len() > 0);
+        (Self { writer: Arc::new(writer), changed_bytes: 0 }, all)
+    }
+
+    /// See [`Copies::changes`](super::Copies::changes).
+    pub(super) fn changes(&self) -> (u64, u64) {
+        let queue = self.writer.queue();
+        (queue.queued, queue.done)
+    }
+
+    /// Saves `all` copies in the background. Whatever still waits for a slow disk gives way to this.
+    pub(super) fn save_whole(&mut self, all: &[DatasetCopy]) {
+        self.changed_bytes = 0;
+        self.enqueue(|queue| {
+            (queue.whole, queue.changes, queue.may_append) = (Some(all.to_vec()), Vec::new(), true);
+        });
+    }
+
+    /// Saves the `change` that has led to `all` copies, or those if that is not much more.
+    pub(super) fn save_change(&mut self, change: Change, all: &[DatasetCopy]) {
+        let bytes = change.counts.iter().map(|(_, count)| BUCKET_BYTES + bytes_of(count.as_ref()));
+        self.changed_bytes += BUCKET_BYTES + bytes.sum::<usize>();
+        let whole_bytes: usize = all.iter().map(|copy| copy.bytes).sum();
+        if whole_bytes < SMALL_BYTES
+            || self.changed_bytes > 2 * whole_bytes
+            || !self.writer.queue().may_append
+        {
+            return self.save_whole(all);
+        }
+        self.enqueue(|queue| queue.changes.push(change));
+    }
+
+    fn enqueue(&self, add: impl FnOnce(&mut Queue)) {
+        let mut queue = self.writer.queue();
+        add(&mut queue);
+        queue.queued += 1;
+        if !std::mem::replace(&mut queue.is_running, true) {
+            let writer = Arc::clone(&self.writer);
+            tokio::task::spawn_blocking(move || writer.run());
+        }
+    }
+}
+
+impl Writer {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes until nothing waits.
+    fn run(&self) {
+        loop {
+            let (whole, changes, number) = {
+                let mut queue = self.queue();
+                if queue.done == queue.queued {
+                    queue.is_running = false;
+                    return;
+                }
+                // Changes that follow a failed write lead on from nothing.
+                let (changes, may_append) = (std::mem::take(&mut queue.changes), queue.may_append);
+                (queue.whole.take(), if may_append { changes } else { Vec::new() }, queue.queued)
+            };
+            let is_written = whole.is_none_or(|all| self.write_whole(&all)) && self.append(&changes).is_ok();
+            let mut queue = self.queue();
+            queue.done = number;
+            if !is_written {
+                queue.may_append = queue.whole.is_some();
+                drop(queue);
+                std::thread::sleep(RETRY_AFTER);
+            }
+        }
+    }
+
+    fn write_whole(&self, all: &[DatasetCopy]) -> bool {
+        let stored = Vec::from_iter(all.iter().map(StoredCopy::from));
+        let content = if stored.is_empty() { Content::Absent } else { Content::of(&stored) };
+        if self.whole.write_now(&content) == Written::Not {
+            return false;
+        }
+        let removed = fs::remove_file(self.data_dir.join(CHANGES));
+        removed.err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound)
+    }
+
+    fn append(&self, changes: &[Change]) -> io::Result<()> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let mut file =
+            File::options().append(true).create(true).mode(0o600).open(self.data_dir.join(CHANGES))?;
+        let is_new = file.metadata()?.len() == 0;
+        let mut bytes = if is_new { self.checksum_of_whole()?.to_vec() } else { Vec::new() };
+        for change in changes {
+            let body = postcard::to_stdvec(change).map_err(io::Error::other)?;
+            bytes.extend(u32::try_from(body.len()).map_err(io::Error::other)?.to_le_bytes());
+            bytes.extend(crc32fast::hash(&body).to_le_bytes());
+            bytes.extend(body);
+        }
+        file.write_all(&bytes)?;
+        file.sync_data()?;
+        if is_new { File::open(&self.data_dir)?.sync_all() } else { Ok(()) }
+    }
+
+    fn checksum_of_whole(&self) -> io::Result<[u8; 4]> {
+        let mut checksum = [0; 4];
+        File::open(self.data_dir.join(WHOLE))?.read_exact(&mut checksum).map(|()| checksum)
+    }
+
+    /// Those before the first that is torn or damaged.
+    fn read_changes(&self) -> Option<Vec<Change>> {
+        let bytes = fs::read(self.data_dir.join(CHANGES)).ok()?;
+        let mut rest = bytes.strip_prefix(&self.checksum_of_whole().ok()?)?;
+        let next = || {
+            let (length, after) = rest.split_first_chunk::<4>()?;
+            let (checksum, after) = after.split_first_chunk::<4>()?;
+            let (body, after) = after.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
+            rest = after;
+            (crc32fast::hash(body).to_le_bytes() == *checksum).then(|| postcard::from_bytes(body).ok())?
+        };
+        Some(std::iter::from_fn(next).collect())
+    }
+}
+
+impl From<&DatasetCopy> for StoredCopy {
+    fn from(copy: &DatasetCopy) -> Self {
+        let counts = copy.counts.into_iter().map(|(_, count)| count.clone()).collect();
+        Self { data: copy.data, follows: copy.follows, counts }
+    }
+}
+
+impl From<StoredCopy> for DatasetCopy {
+    fn from(StoredCopy { data, follows, counts }: StoredCopy) -> Self {
+        let mut copy = Self { data, follows, ..Self::default() };
+        for count in counts {
+            if let Some(label) = Label::decode(&count.1) {
+                copy.set(label.bucket, Some(count));
+            }
+        }
+        copy
+    }
+}

@@ -1,0 +1,88 @@
+//! Finds the store's keys of windows whose usage is final, so that they make room before they expire.
+//!
+//! Their buckets always go. Their counts are what a [restore](super::recount) bills from, so they go only
+//! while the store is short of room.
+
+use crate::pool::{RegionId, Usage};
+use crate::quota::amount::Micros;
+use crate::quota::bucket::BucketId;
+use crate::quota::usage::REPORT_WITHIN;
+use crate::store::{Mark, StoredCount};
+use bytes::Bytes;
+
+/// The rows that one step looks at, and the time between steps.
+const ROWS_PER_STEP: usize = 4_096;
+const STEP_GAP: Micros = Micros::millis(50);
+const RETRY_GAP: Micros = Micros::seconds(1);
+/// With anchors, windows end all the time. So a pass rests for this many times its steps' gaps.
+const REST_FACTOR: i64 = 10;
+
+#[derive(Debug, Default)]
+pub(super) struct EndedKeys {
+    /// The windows that end by these cluster times have lost their buckets, and their counts too.
+    buckets_until: Micros,
+    counts_until: Micros,
+    pass: Option<Pass>,
+    next_at: Micros,
+}
+
+/// A walk over the table of usage, for the windows that end after `from` and by `until`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pass {
+    from: Micros,
+    until: Micros,
+    drops_counts: bool,
+    /// The next step begins after this bucket.
+    after: Option<BucketId>,
+    steps: i64,
+}
+
+impl EndedKeys {
+    pub(super) fn next_at(&self) -> Option<Micros> {
+        self.pass.map(|_| self.next_at)
+    }
+
+    /// The next counts of the dataset `source` to mark, and the pass as it is once they are.
+    pub(super) fn step(
+        &mut self,
+        usage: &Usage,
+        source: (RegionId, u64),
+        is_short_of_room: bool,
+        now: Micros,
+    ) -> Option<(Vec<StoredCount>, Mark, Pass)> {
+        if now < self.next_at {
+            return None;
+        }
+        self.next_at = now + RETRY_GAP;
+        self.pass = self.pass.or_else(|| self.begin(usage, is_short_of_room));
+        let (pass, mut counts, mut after) = (self.pass?, Vec::new(), None);
+        for (row, number) in usage.rows(None, pass.after).zip(1..=ROWS_PER_STEP) {
+            let has_ended = pass.from < row.period.window.end && row.period.window.end <= pass.until;
+            if let Some(&(_, total)) = row.totals.iter().find(|(of, _)| has_ended && *of == source) {
+                counts.push(StoredCount { bucket: row.bucket, total, label: Bytes::new() });
+            }
+            after = (number == ROWS_PER_STEP).then_some(row.bucket);
+        }
+        let mark = Mark::Final { drops_until: pass.drops_counts.then_some(pass.until) };
+        Some((counts, mark, Pass { after, steps: pass.steps + 1, ..pass }))
+    }
+
+    fn begin(&self, usage: &Usage, drops_counts: bool) -> Option<Pass> {
+        let until = usage.final_until();
+        let from = if drops_counts { self.counts_until } else { self.buckets_until };
+        // The keys of earlier windows have expired.
+        let from = from.max(until - REPORT_WITHIN);
+        usage.has_final_after(from).then_some(Pass { from, until, drops_counts, after: None, steps: 0 })
+    }
+
+    /// Notes that the store has done a step.
+    pub(super) fn advance(&mut self, pass: Pass, now: Micros) {
+        self.pass = pass.after.map(|_| pass);
+        self.next_at = now + STEP_GAP;
+        if self.pass.is_none() {
+            self.buckets_until = pass.until;
+            self.counts_until = if pass.drops_counts { pass.until } else { self.counts_until };
+            self.next_at = now + STEP_GAP.mul_div(pass.steps * REST_FACTOR, 1);
+        }
+    }
+}

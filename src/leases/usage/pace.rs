@@ -1,0 +1,132 @@
+//! When the next report is due, and how many counts it takes.
+//!
+//! A count waits for a second, so that a busy bucket is reported only that often. Reports follow each other
+//! as fast as counts reach that age, up to [`COUNTS_PER_SECOND`].
+
+use crate::quota::amount::Micros;
+use crate::store::StoredCount;
+
+/// How long a count waits for its report.
+pub(super) const REPORT_GAP: Micros = Micros::seconds(1);
+/// The budget of a region's usage in the log.
+const COUNTS_PER_SECOND: i64 = 30_000;
+/// Applying a report holds the pool up. So it is larger than usual only if the log takes long to answer.
+pub(super) const COUNTS_USUAL: usize = 1_500;
+pub(super) const COUNTS_MAX: usize = 4_500;
+/// The most bytes of labels in one report.
+const LABEL_BYTES_MAX: usize = 512 * 1_024;
+/// Reports are behind if a count has waited for this long.
+const BEHIND_AFTER: Micros = Micros::millis(1_500);
+
+#[derive(Debug)]
+pub(super) struct Pace {
+    due: Micros,
+    /// Since when the oldest count waits that the last report had no room for.
+    waiting_since: Option<Micros>,
+    counts: usize,
+    /// How many of the last report's labels would fit into one.
+    fitting: usize,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self { due: Micros::ZERO, waiting_since: None, counts: COUNTS_USUAL, fitting: COUNTS_MAX }
+    }
+}
+
+impl Pace {
+    pub(super) fn due(&self) -> Micros {
+        self.due
+    }
+
+    pub(super) fn hurry(&mut self) {
+        self.due = Micros::ZERO;
+    }
+
+    /// Whether the last report has left counts for the next.
+    pub(super) fn has_more(&self) -> bool {
+        self.waiting_since.is_some()
+    }
+
+    pub(super) fn is_behind(&self, now: Micros) -> bool {
+        self.waiting_since.is_some_and(|since| since + BEHIND_AFTER <= now)
+    }
+
+    /// Begins a report, and returns its most counts.
+    pub(super) fn begin(&mut self, now: Micros) -> usize {
+        self.due = now + REPORT_GAP;
+        self.counts.min(self.fitting)
+    }
+
+    /// Notes the `counts` that were read at `read_at`, and for how long the others had waited. Drops those
+    /// that do not fit into a report, and returns whether all stay.
+    pub(super) fn fit(&mut self, counts: &mut Vec<StoredCount>, backlog: Micros, read_at: Micros) -> bool {
+        let bytes: usize = counts.iter().map(|count| count.label.len()).sum();
+        // The next labels may be a little longer.
+        let fitting = (LABEL_BYTES_MAX * 7 / 8 * counts.len()).checked_div(bytes);
+        self.fitting = fitting.unwrap_or(COUNTS_MAX).max(1);
+        let is_whole = keep_within_budget(counts);
+        let backlog = if is_whole { backlog } else { backlog.max(REPORT_GAP) };
+        self.waiting_since = backlog.is_positive().then(|| read_at - backlog);
+        let budgeted = REPORT_GAP.mul_div(i64::try_from(counts.len()).unwrap_or(i64::MAX), COUNTS_PER_SECOND);
+        self.due = (read_at - backlog + REPORT_GAP).max(read_at + budgeted);
+        is_whole
+    }
+
+    /// Notes how long the log `took` for a report.
+    pub(super) fn confirm(&mut self, took: Micros) {
+        let meanwhile = usize::try_from(took.mul_div(COUNTS_PER_SECOND, REPORT_GAP.0).0).unwrap_or(0);
+        self.counts = if self.has_more() { meanwhile.clamp(COUNTS_USUAL, COUNTS_MAX) } else { COUNTS_USUAL };
+    }
+}
+
+/// Drops the last counts if their labels are too long for one report. Returns whether all stay.
+pub(super) fn keep_within_budget(counts: &mut Vec<StoredCount>) -> bool {
+    let (all, mut bytes) = (counts.len(), 0);
+    counts.retain(|count| {
+        bytes += count.label.len();
+        bytes <= LABEL_BYTES_MAX
+    });
+    counts.len() == all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quota::bucket::BucketId;
+
+    /// The counts reported in ten seconds of an endless backlog, if the log `takes` this long for a report.
+    /// Also returns how many reports had to leave counts out.
+    fn reported(takes: Micros, label_bytes: usize) -> (usize, usize) {
+        let count = StoredCount { bucket: BucketId::default(), total: 1, label: vec![0; label_bytes].into() };
+        let (mut pace, mut now, mut all, mut cut) = (Pace::default(), Micros::ZERO, 0, 0);
+        while now < Micros::seconds(10) {
+            let mut counts = vec![count.clone(); pace.begin(now)];
+            cut += usize::from(!pace.fit(&mut counts, Micros::seconds(5), now));
+            pace.confirm(takes);
+            (all, now) = (all + counts.len(), pace.due().max(now + takes));
+        }
+        (all, cut)
+    }
+
+    #[test]
+    fn reports_follow_a_backlog_up_to_their_budget() {
+        assert_eq!(reported(Micros::millis(5), 80), (300_000, 0));
+        assert!(reported(Micros::millis(250), 80).0 >= 150_000);
+    }
+
+    #[test]
+    fn long_labels_make_reports_smaller_so_that_windows_become_final() {
+        let (all, cut) = reported(Micros::millis(5), 2_000);
+        assert!(all > 250_000 && cut == 1, "{all}, {cut}");
+    }
+
+    #[test]
+    fn young_counts_wait_for_their_second() {
+        let (mut pace, now) = (Pace::default(), Micros::seconds(7));
+        for (backlog, due) in [(0, 1_000), (300, 700), (2_000, 0)] {
+            pace.fit(&mut Vec::new(), Micros::millis(backlog), now);
+            assert_eq!((pace.due() - now, pace.is_behind(now)), (Micros::millis(due), due == 0));
+        }
+    }
+}
