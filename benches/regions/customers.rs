@@ -26,7 +26,7 @@ policies:
 ";
 const ACTIVE: u32 = 50_000;
 const ROUNDS: usize = 5;
-/// A little more than a region reports.
+/// Leaves two cores time for three regions and their loads.
 const FILL_RATE: u32 = 1_600;
 const PATIENCE: Duration = Duration::from_secs(1_800);
 

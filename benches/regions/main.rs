@@ -9,8 +9,11 @@
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
 //! | `-- outages [OUTAGE]...` | what faults cost callers, by policy; `outages --help` has its flags | nine minutes |
 //! | `-- customers [CUSTOMERS]` | a million customers and their usage | a quarter of an hour |
+//! | `-- size [CUSTOMERS]` | reports of usage, new addresses and a restart, beside the last release | five minutes |
+//! | `-- turn [TENANTS]` | 1.5 million tenants over the end of a month | five minutes |
 //!
-//! `DAEMON_BINARY` names another build of the daemon, and `LIMITADOR_BINARY` limitador's server.
+//! `DAEMON_BINARY` names another build of the daemon, `RELEASED_BINARY` the last release, and
+//! `LIMITADOR_BINARY` limitador's server.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
 mod applications;
@@ -21,6 +24,7 @@ mod faults;
 mod idle;
 mod limitador;
 mod outages;
+mod size;
 
 #[allow(unused, reason = "the judge of answers uses more of it")]
 #[path = "../../chaos/src/reference.rs"]
@@ -53,8 +57,12 @@ async fn main() -> anyhow::Result<()> {
         ["outages", ..] => outages::measure(&outages::Args::parse_from(&args)).await?,
         ["customers"] => customers::measure(1_000_000).await,
         ["customers", customers] => customers::measure(number(customers)?).await,
+        ["size"] => size::compare(1_000_000).await,
+        ["size", customers] => size::compare(number(customers)?).await,
+        ["turn"] => size::turn(1_500_000).await,
+        ["turn", tenants] => size::turn(number(tenants)?).await,
         _ => bail!(
-            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]` or `customers [CUSTOMERS]`"
+            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]`, `size [CUSTOMERS]`, `turn [TENANTS]` or `customers [CUSTOMERS]`"
         ),
     }
     Ok(())
