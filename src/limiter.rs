@@ -44,7 +44,9 @@ pub use judge::Funds;
 pub use policy::{active, cluster_time, customers, overrides};
 pub use relief::alone;
 pub use state::pool_view::PoolView;
-pub use state::{Core, demand, denial_log, denials, faults, meter, new_buckets, remote_pool, replica_state};
+pub use state::{
+    Core, demand, denial_log, denials, faults, meter, new_buckets, remote_pool, replica_state, room,
+};
 
 /// Ignores poisoning, so that one request's panic does not fail all later ones.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

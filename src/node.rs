@@ -8,6 +8,7 @@
 //! shows from the reports cached in `overview`, `denials` keeps their history, and `gauges` feeds metrics.
 
 mod admin;
+mod capacity;
 mod credentials;
 mod denials;
 mod error;

@@ -15,6 +15,7 @@ mod data_file;
 pub mod installation;
 mod interface;
 mod lease;
+mod lifetimes;
 pub mod link;
 pub mod maps;
 pub mod memory;

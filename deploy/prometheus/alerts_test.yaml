@@ -578,6 +578,22 @@ tests:
               runbook_url: "docs/runbooks.md#quoratefailsopen"
       - { alertname: QuorateFailsOpen, eval_time: 9m, exp_alerts: [] }
 
+  - name: a cap fills, and another has only a spike
+    interval: 15s
+    input_series:
+      - { series: 'quorate_cap_used_ratio{cap="ledgers",job="quorate",region="us-east"}', values: "0.5x20 0.875x80" }
+      - { series: 'quorate_cap_used_ratio{cap="new_buckets",job="quorate",region="us-east"}', values: "0x60 2x3 0x40" }
+    alert_rule_test:
+      - { alertname: QuorateNearCapacity, eval_time: 8m, exp_alerts: [] }
+      - alertname: QuorateNearCapacity
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: quorate, region: us-east, cap: ledgers }
+            exp_annotations:
+              summary: "us-east has used 87.5% of its cap on ledgers"
+              description: "Beyond the cap, names that are not registered are turned away."
+              runbook_url: "docs/runbooks.md#quoratenearcapacity"
+
   - name: a region has no room for more buckets
     interval: 5s
     input_series:
@@ -590,7 +606,7 @@ tests:
           - exp_labels: { severity: page, job: quorate, region: us-east }
             exp_annotations:
               summary: "us-east has no room for more buckets"
-              description: "New tenants are denied, or get only the region's reserve."
+              description: "New tenants that are not registered are denied, or get no lease."
               runbook_url: "docs/runbooks.md#quorateatcapacity"
 
   - name: the leader stays slow, all along or with gaps

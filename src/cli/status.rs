@@ -6,11 +6,12 @@ use super::screen::{self, Polling, rate};
 use crate::quota::policy::STANDBY_SUFFIX;
 use crate::raft::VOTERS_MAX;
 use crate::server::state::{
-    AMBIGUOUS_VERSION, PolicyState, RegionView, State, TrafficState, release_after_first,
+    AMBIGUOUS_VERSION, CapState, PolicyState, RegionView, State, TrafficState, release_after_first,
 };
 use crate::telemetry::text::printable;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::iter::repeat;
 use std::process::ExitCode;
 
 const BUCKETS_SHOWN: usize = 20;
@@ -69,7 +70,7 @@ async fn check_ready(endpoint: &client::Endpoint) -> anyhow::Result<ExitCode> {
 fn describe(state: &State, json: &str) -> String {
     let paragraphs = [
         [health(state, json), warnings(state), overview(state), waits(state)].concat(),
-        [store(state), peers(state), gateways(state), replicas(state), raft(state)].concat(),
+        [store(state), caps(state), peers(state), gateways(state), replicas(state), raft(state)].concat(),
         [traffic(state), policies(state), buckets(state)].concat(),
     ];
     paragraphs.join("\n").trim_end().to_owned()
@@ -150,6 +151,18 @@ fn store(state: &State) -> String {
         let _ = write!(out, ", {}.{:03} ms", rtt / 1_000, rtt % 1_000);
     }
     let _ = writeln!(out, "{}", store.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default());
+    out
+}
+
+/// Empty for a daemon of 0.5.0 or older.
+fn caps(state: &State) -> String {
+    let mut out = String::new();
+    for (CapState { cap, used, limit }, title) in
+        state.caps.iter().zip(["full"].into_iter().chain(repeat("")))
+    {
+        let (name, percent) = (printable(cap), used.saturating_mul(100) / limit.max(&1));
+        let _ = writeln!(out, "{title:<8} {name:<16} {percent:>3}%, {used} of {limit}");
+    }
     out
 }
 

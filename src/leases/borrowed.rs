@@ -44,6 +44,8 @@ pub struct BorrowedBucket {
     pub borrower: Borrower,
     /// When to read whether permits have expired: see [`super::expiries`].
     pub read_permits_at: Micros,
+    /// It has taken room for a ledger beyond the cap: see [`super::memory`].
+    pub has_room: bool,
     /// The trace of the lease request in flight.
     cause: Option<Box<Cause>>,
     tracked_at: Micros,
@@ -164,6 +166,7 @@ impl Borrowed {
                 demand,
                 borrower: Borrower::new(now),
                 read_permits_at: now,
+                has_room: false,
                 cause: None,
                 tracked_at: now,
                 evicting: false,

@@ -145,7 +145,7 @@ impl<'a> Planner<'a> {
             Some(Eviction::Return) if !core.pool().is_partitioned() => {
                 Step { plan: Some(return_all), ..self.rest(tracked, false) }
             }
-            _ if self.memory.is_full() && pool.ledgers().policy_of(bucket).is_none() => {
+            _ if !self.memory.has_room_for(tracked, pool, core.time().now()) => {
                 // The pool is out of this bucket's reach, as in a partition.
                 tracked.demand.set_partitioned(true);
                 self.rest(tracked, tracked.borrower.is_idle(now))

@@ -4,13 +4,19 @@
 //! stay. It returns timed ones first, because the tokens of an expired lease count as spent.
 //!
 //! A ledger records spending, so it cannot be evicted early. Above half of their memory the region opens
-//! fewer, and [returns old leases](super::sweep). When ledgers run full, it opens no more.
+//! fewer, and [returns old leases](super::sweep). When ledgers run full, it opens them only for
+//! registered customers, whose further keys share a [`Room`].
 
-use super::borrowed::Borrowed;
+use super::borrowed::{Borrowed, BorrowedBucket};
 use super::pace::Last;
 use super::region::Region;
+use crate::clock;
 use crate::limiter::demand::DemandTable;
+use crate::limiter::faults::LACK_LASTS;
+use crate::limiter::room::Room;
+use crate::pool::Pool;
 use crate::quota::amount::Micros;
+use crate::quota::customers::Tenant;
 use crate::raft::Log;
 use crate::store::RegionStore;
 
@@ -21,8 +27,12 @@ const FILL_PERCENT: usize = 75;
 /// Work that no caller waits for pauses while the demand table is this full. Eviction begins earlier, and
 /// makes room.
 const CHORES_PERCENT: usize = 80;
-/// Eviction frees a little at a time, so memory counts as lacking until it has sufficed for this long.
-const LACK_LASTS: Micros = Micros::seconds(5);
+/// Replicas hear of it a second later, so they are told of ledgers that are this full.
+const WARNING_PERCENT: usize = 98;
+/// Further keys have this part of the ledgers' number on top, while the ledgers take less than twice their
+/// memory. One without a window counts for [`LEDGER_LASTS`].
+const ROOM_PART: usize = 4;
+const LEDGER_LASTS: Micros = Micros::seconds(3_600);
 
 /// The result of the last check.
 #[derive(Debug, Default)]
@@ -32,6 +42,7 @@ pub(super) struct LedgerMemory {
     percent: usize,
     lacked: Last,
     is_lacking: bool,
+    beyond_cap: Room,
 }
 
 impl LedgerMemory {
@@ -39,8 +50,33 @@ impl LedgerMemory {
         self.percent >= 50
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    fn is_full(&self) -> bool {
         self.percent >= 100
+    }
+
+    /// Whether the bucket has a ledger, or may get one. `time` is the cluster time.
+    pub(super) fn has_room_for(
+        &self,
+        tracked: &mut BorrowedBucket,
+        pool: &Pool,
+        time: Option<Micros>,
+    ) -> bool {
+        let (policy, bucket) = (tracked.demand.policy, tracked.demand.bucket);
+        if !self.is_full() || tracked.has_room || pool.ledgers().policy_of(bucket).is_some() {
+            return true;
+        }
+        match pool.tenant(policy, bucket) {
+            Tenant::Stranger => false,
+            Tenant::Customer => true,
+            Tenant::FurtherKey(customer) => {
+                let size = if self.percent < 200 { pool.ledgers().count() / ROOM_PART } else { 0 };
+                let lasts =
+                    tracked.demand.window.zip(time).map_or(LEDGER_LASTS, |(window, now)| window.end - now);
+                tracked.has_room =
+                    self.beyond_cap.take((customer, policy), size, lasts, clock::now()).is_ok();
+                tracked.has_room
+            }
+        }
     }
 
     /// Whether further buckets get no lease.
@@ -59,13 +95,22 @@ impl LedgerMemory {
             return;
         }
         self.checked.set(now);
-        self.percent = region.core().ledger_percent(region.pool().ledgers().bytes());
+        self.percent = {
+            let pool = region.pool();
+            region
+                .core()
+                .ledger_percent(pool.ledgers().bytes())
+                .max(pool.ledgers().count() * 100 / pool.ledgers_max())
+        };
+        if self.percent >= WARNING_PERCENT {
+            region.core().faults().note_lack_of_memory();
+        }
         let (len, capacity) = (region.core().demand().len(), region.core().demand().capacity());
         if region.core().demand().take_refusal() || len >= capacity || self.is_full() {
             self.lacked.set(now);
             tracing::warn!(
                 full = if self.is_full() { "ledgers" } else { "tracked buckets" },
-                "the memory for leases is full, so further buckets have only their reserve; raise caller_limits.lease_memory_mib"
+                "the memory for leases is full, so unregistered names get no more leases; raise caller_limits.lease_memory_mib"
             );
         }
         self.is_lacking = self.lacked.is_within(LACK_LASTS, now);

@@ -16,6 +16,7 @@ use crate::limiter::demand::RequestState;
 use crate::pool::{Applied, Keeping, LastRequest, Op, Pool};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::{BucketId, Hold, Incarnation};
+use crate::quota::customers::Tenant;
 use crate::raft::{Log, ProposeError};
 use crate::store::{Keep, Prepare, Prepared, RegionStore, StoreError};
 use crate::telemetry::trace;
@@ -73,7 +74,7 @@ impl Round {
         Self { ops, ..Self::default() }
     }
 
-    /// A round for lease requests. One that `saves_memory` begins no standing allotment.
+    /// A round for lease requests. One that `saves_memory` begins standing allotments only for customers.
     pub(super) fn new(saves_memory: bool) -> Self {
         Self { saves_memory, ..Self::default() }
     }
@@ -163,7 +164,8 @@ impl Round {
             };
             self.requests.push((bucket, tracked.borrower.next_seq()));
             tracked.demand.set_last_request(tracked.borrower.next_request(store.returned, last));
-            self.ops.extend(tracked.open_window(&plan, me, self.saves_memory));
+            let saves_memory = self.saves_memory && pool.tenant(context.policy, bucket) != Tenant::Customer;
+            self.ops.extend(tracked.open_window(&plan, me, saves_memory));
             self.ops.extend(tracked.borrower.request(&plan, &store, &context));
             tracked.note_level((prepared.level, store_now), known);
             if plan.serves_waiting {

@@ -6,7 +6,7 @@
 //! | leases above a customer's lowered limit | the same | fits them |
 //! | windows that a lowered quota has overdrawn | the same, once after each change | returns its allotment and reserve |
 //! | the kept parts of a region that leaves | the same | gives them up, before it acknowledges |
-//! | the oldest leases, while ledgers take half of their memory or the store is nearly full | [`PAGE`] ledgers five times a second | returns them |
+//! | the oldest leases but customers' own, while ledgers take half of their memory or the store is nearly full | [`PAGE`] ledgers five times a second | returns them |
 //! | leases without a request for [`IDLE_LEASE_MAX`] | [`PAGE`] ledgers a second | returns them |
 //! | those of a long sliding window, a minute after it | the same | returns them |
 //! | kept parts that their policy or demand wants larger or smaller | the same | renews them |
@@ -22,6 +22,7 @@ use crate::bugs::{Bug, planted};
 use crate::pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
+use crate::quota::customers::Tenant;
 use crate::quota::lease_times::IDLE_LEASE_MAX;
 use crate::quota::policy::SHORT_WINDOW_MAX;
 use crate::raft::Log;
@@ -173,6 +174,11 @@ impl Sweep {
             // The answers to one pass are in before the next.
             (Chore::Renew, if self.after.is_some() { GAP_FITTING } else { GAP_SHORT_OF_MEMORY })
         } else if is_short_of_memory {
+            // A customer's own lease goes only when it would anyway.
+            leases.retain(|(bucket, lease)| {
+                pool.tenant(lease.policy, *bucket) != Tenant::Customer
+                    || routine(lease, pool.raft_time()) == Some(Chore::Return)
+            });
             leases.sort_unstable_by_key(|(bucket, lease)| (lease.requested_at, *bucket));
             leases.truncate(leases.len().div_ceil(ONE_IN));
             leases.retain(|(_, lease)| lease.requested_at + YOUNG < pool.raft_time());

@@ -41,8 +41,8 @@ pub struct Charge<'a> {
 pub enum Kind {
     /// No limit applies. The charge may still count as usage.
     Unlimited,
-    /// The caller may not create the bucket.
-    Refused,
+    /// The caller may not create the bucket before this time has passed, if ever.
+    Refused(Option<Micros>),
     TokenBucket,
     /// A fixed window, or prepaid credit. The charge goes to the bucket of the current window.
     Quota(CurrentWindow),
@@ -97,7 +97,7 @@ impl<'a> Charge<'a> {
 
     /// Whether the store is asked about it.
     pub fn is_limited(&self) -> bool {
-        !matches!(self.kind, Kind::Unlimited | Kind::Refused)
+        !matches!(self.kind, Kind::Unlimited | Kind::Refused(_))
     }
 
     /// Whether the store keeps the limit as a bucket of tokens.

@@ -24,6 +24,8 @@ enum Remedy {
     Restart,
     /// The region may have been found to be cut off during the wait.
     GoAlone,
+    /// The memory for leases may have had no room for the bucket.
+    CrowdedOut,
     RecoverLate,
     /// Repeats with the wait after it, as long as it waives a limit.
     Waive,
@@ -32,9 +34,22 @@ enum Remedy {
 }
 
 /// Each is tried in this order. A shadow's second turn is for a lease that was returned between two calls.
-const REMEDIES: [Remedy; 11] = {
+const REMEDIES: [Remedy; 12] = {
     use Remedy::*;
-    [Recount, DebtAlone, Recover, Wait, Restart, GoAlone, RecoverLate, Waive, Shadow, Shadow, Bill]
+    [
+        Recount,
+        DebtAlone,
+        Recover,
+        Wait,
+        Restart,
+        GoAlone,
+        CrowdedOut,
+        RecoverLate,
+        Waive,
+        Shadow,
+        Shadow,
+        Bill,
+    ]
 };
 
 pub enum Next<'c> {
@@ -144,6 +159,13 @@ impl<'c> Course<'c> {
                 self.remedies.push(Remedy::DebtAlone);
                 Retake::On(terms)
             }
+            Remedy::CrowdedOut if is_denied && core.faults().lacks_memory() => {
+                let crowded_out = alone::crowded_out(core, order, self.look(order));
+                crowded_out.contains(&true).then_some(())?;
+                let terms = alone::terms_if_crowded_out(core, store, order, &crowded_out).await.ok()?;
+                self.remedies.push(Remedy::DebtAlone);
+                Retake::On(terms)
+            }
             Remedy::Restart if is_denied => return self.restart_until.map(Next::Restart),
             Remedy::Waive if is_denied && gateway::applies(order) && !has_refusal(order) => {
                 let terms = gateway::terms(order, self.look(order))?;
@@ -179,7 +201,7 @@ impl<'c> Course<'c> {
 }
 
 fn has_refusal(order: &Order<'_>) -> bool {
-    order.lines.iter().any(|line| line.kind == Kind::Refused)
+    order.lines.iter().any(|line| matches!(line.kind, Kind::Refused(_)))
 }
 
 /// Gives lines their waivers at once, and returns the attempt that the others need.

@@ -274,7 +274,7 @@ impl<'a> Line<'a> {
                 let limit = self.policy.share.burst.floor();
                 Some(Tokens::whole(limit.min(COUNT_MAX.saturating_sub(limit)).max(0)))
             }
-            Kind::Count(..) | Kind::Unlimited | Kind::Refused => None,
+            Kind::Count(..) | Kind::Unlimited | Kind::Refused(_) => None,
         }
     }
 

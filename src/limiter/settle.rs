@@ -82,7 +82,7 @@ async fn take<S: Store>(
         }
     } else if let Err(error) = screen::buckets(core, store, caller, active, order).await {
         store_down::forget_answer(order, error);
-    } else if order.lines.iter().any(|line| line.kind == Kind::Refused) {
+    } else if order.lines.iter().any(|line| matches!(line.kind, Kind::Refused(_))) {
         return Err(SettleError::Unavailable);
     } else if let Err(error) = attempt::first(core, store, order, None).await {
         Box::pin(store_down::decide(core, order, error)).await;

@@ -10,6 +10,7 @@
 //! | [`resizes`] | overrides' quotas on their way to the pool | both |
 //! | [`resolved`] | the limits and windows of recent buckets | limiter |
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
+//! | [`room`] | what customers have taken beyond a cap | both |
 //! | [`served`] | the buckets that the region has decided alone | limiter |
 //! | [`fallback`], [`last_use`] | local buckets for store outages, and which are free | limiter |
 //! | [`backlog`], [`recovery`] | costs that wait for the store, and what it may lack afterwards | limiter |
@@ -38,6 +39,7 @@ pub mod remote_pool;
 pub mod replica_state;
 pub mod resizes;
 pub mod resolved;
+pub mod room;
 pub mod served;
 pub mod unsent_permits;
 
@@ -264,19 +266,24 @@ impl Core {
         self.fallback.repay_all(store).await
     }
 
-    /// Starts to record a bucket's demand. Returns `None` if the table is full.
+    /// Starts to record a bucket's demand. Returns `None` if the table has no room for it.
     pub fn track_demand(
         &self,
         policy: &ActivePolicy,
         bucket: BucketId,
         window: Option<Window>,
     ) -> Option<Arc<BucketDemand>> {
-        let demand = self.demand.get_or_insert(policy.id, bucket, window, policy.pool_capacity)?;
+        let (table, level) = (&self.demand, policy.pool_capacity);
+        let demand = table.get_or_insert(policy.id, bucket, window, level).or_else(|| {
+            self.faults().note_lack_of_memory();
+            let tenant = self.active.load().customers.book.tenant(&policy.policy, bucket);
+            table.insert_beyond_capacity(tenant, (policy.id, bucket), window, level)
+        })?;
         self.pool.read_level(policy.id, bucket, policy.known_in(window), Some(&demand));
         Some(demand)
     }
 
-    /// The part of their memory that ledgers of this size take. At 100 the region opens no new one.
+    /// The part of their memory that ledgers of this size take. From 100 on, only customers get new ones.
     pub fn ledger_percent(&self, bytes: usize) -> usize {
         bytes / (self.ledger_bytes_max / 100).max(1)
     }

@@ -234,9 +234,9 @@ fn enforcement(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
 
 fn capacity(daemon: &MemberDaemon, _: &RaftStatus) -> Option<String> {
     let why = if daemon.core().new_buckets().is_full() {
-        "requests for new buckets are denied, because the store has reached caller_limits.buckets"
+        "unregistered names get no new buckets, because the store has reached caller_limits.buckets"
     } else if daemon.progress().borrow().lacks_memory {
-        "new buckets have only their reserve, because caller_limits.lease_memory_mib is used up"
+        "unregistered names get no new leases, because caller_limits.lease_memory_mib is used up"
     } else {
         return None;
     };

@@ -1,5 +1,6 @@
 //! The shared state of a running member, its tasks and its readiness.
 
+use super::capacity::{self, Caps};
 use super::denials::{self, Denials};
 use super::fail_open::{self, Orders};
 use super::hot::HotBuckets;
@@ -44,6 +45,7 @@ pub struct MemberDaemon {
     /// Set by the first join, or once a restarted member finds no quorum. From then on the region stays ready
     /// without one, and serves from its reserve and leases.
     joined: AtomicBool,
+    caps: Caps,
 }
 
 impl MemberDaemon {
@@ -78,6 +80,7 @@ impl MemberDaemon {
             replicas,
             standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
             joined: AtomicBool::new(false),
+            caps: Caps::default(),
         });
         tasks.spawn(super::horizon::keep(Arc::clone(core), store.clone(), &config.data_dir));
         leasing.spawn_graceful(|stop| lease_loop.run(stop));
@@ -87,6 +90,8 @@ impl MemberDaemon {
             tracing::info!("this is a witness: it votes, and serves nobody");
         }
         tasks.spawn(count_keys(store.clone(), Arc::clone(core)));
+        let caps = Arc::clone(&daemon.caps);
+        tasks.spawn(capacity::watch(Arc::clone(core), Some(raft.pool()), config.caller_limits, caps));
         tasks.spawn(watch_partition(raft, Arc::clone(core)));
         tasks.spawn(fail_open::run(Arc::clone(&daemon)));
         tasks.spawn(health::run(Arc::clone(&daemon)));
@@ -113,6 +118,10 @@ impl MemberDaemon {
 
     pub fn store(&self) -> &AnyStore {
         self.parts.store()
+    }
+
+    pub fn caps(&self) -> &Caps {
+        &self.caps
     }
 
     pub fn raft(&self) -> &Raft {

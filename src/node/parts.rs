@@ -9,6 +9,7 @@ use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
 use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
 use crate::limiter::{BacklogFile, Core, Limiter};
+use crate::quota::amount::Micros;
 use crate::quota::policy::Mode;
 use crate::raft::Raft;
 use crate::replicas::{HistoryFile as _, HistoryOnDisk};
@@ -28,6 +29,8 @@ use tokio::sync::{SetOnce, watch};
 use tokio::time::{Instant, sleep};
 
 const KEY_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// Once its last receipt has expired, a window becomes final and loses its keys within about this time.
+const FINAL_WITHIN: Micros = Micros::seconds(120);
 /// How long a daemon that stops waits for its store to take deferred charges.
 const DEFERRED_GRACE: Duration = Duration::from_secs(4);
 const PARTITION_INTERVAL: Duration = Duration::from_millis(250);
@@ -271,7 +274,15 @@ pub async fn count_keys(store: AnyStore, core: Arc<Core>) -> Infallible {
         }
         // On failure keep the last count. The decision path detects an outage by itself.
         if let Ok((stored, _)) = store.contains(Vec::new()).await {
-            core.new_buckets().set_stored(stored);
+            let limit = core.new_buckets();
+            limit.set_stored(stored);
+            let final_after = core.receipt_limits().lifetime + FINAL_WITHIN;
+            let sizes = (stored, limit.stored_max());
+            limit.set_room_in(if limit.is_full() {
+                store.time_for_room(sizes, final_after).await
+            } else {
+                None
+            });
         }
         sleep(KEY_COUNT_INTERVAL).await;
     }

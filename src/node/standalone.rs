@@ -12,6 +12,7 @@ use std::sync::Arc;
 pub fn start(parts: &Parts, tasks: &mut Tasks) {
     let (store, core) = (parts.store(), parts.core());
     tasks.spawn(count_keys(store.clone(), Arc::clone(core)));
+    tasks.spawn(super::capacity::watch(Arc::clone(core), None, parts.config().caller_limits, Arc::default()));
     tasks.spawn(limits::follow(parts.config().clone(), Arc::clone(core), store.clone()));
 }
 

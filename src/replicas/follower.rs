@@ -265,6 +265,9 @@ impl<S: ReplicaLink> Follower<S> {
         if bulletin.is_slow {
             core.faults().note_slowness();
         }
+        if bulletin.lacks_memory {
+            core.faults().note_lack_of_memory();
+        }
         core.faults().set_openings(bulletin.faults.openings, shared.ahead_of_daemon.0);
         if let Some(dataset) = self.store.dataset() {
             core.faults().set_losses(bulletin.faults.losses, dataset.origin);
@@ -276,6 +279,7 @@ impl<S: ReplicaLink> Follower<S> {
         core.new_buckets().set_limits(NewBucketConfig { per_second, stored_max: limits.stored_max });
         if age <= AWAY_AFTER {
             core.new_buckets().set_stored(limits.stored);
+            core.new_buckets().set_room_in(bulletin.room_in);
         }
         let mut paid: BTreeSet<_> = core.pool().debts().buckets().into_iter().collect();
         for Debt { bucket, tokens, rate, lasts } in bulletin.debts {

@@ -67,6 +67,12 @@ pub(super) struct Bulletin {
     /// See [`Progress::is_slow`](crate::leases::Progress::is_slow).
     #[serde(deserialize_with = "if_present")]
     pub is_slow: bool,
+    /// See [`Faults::lacks_memory`](crate::limiter::faults::Faults::lacks_memory).
+    #[serde(deserialize_with = "if_present")]
+    pub lacks_memory: bool,
+    /// See [`NewBucketLimit::room_in`](crate::limiter::new_buckets::NewBucketLimit::room_in).
+    #[serde(deserialize_with = "if_present")]
+    pub room_in: Option<Micros>,
 }
 
 /// See [`Faults`](crate::limiter::faults::Faults).

@@ -308,6 +308,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let (core, now) = (&self.core, clock::now());
         if now >= self.new_buckets.1 + PERIOD {
             self.new_buckets = (core.new_buckets().take_wanted(), now);
+            core.new_buckets().add_brought(self.roster.new_buckets());
         }
         let replicas = u32::try_from(core.replicas().alive()).unwrap_or(u32::MAX);
         let NewBucketConfig { per_second, stored_max } = self.config.new_buckets;
@@ -332,6 +333,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             customers: LaterChanges::default(),
             unused_flag: false,
             is_slow: self.config.progress.borrow().is_slow,
+            lacks_memory: core.faults().lacks_memory(),
+            room_in: core.new_buckets().room_in(),
             faults: KnownFaults {
                 is_cut_off: core.faults().is_cut_off(),
                 losses: Arc::unwrap_or_clone(core.faults().losses()),

@@ -72,6 +72,8 @@ pub struct State {
     pub peers: Vec<PeerState>,
     /// The region's store.
     pub store: StoreState,
+    /// How full the caps on memory are.
+    pub caps: Vec<CapState>,
     /// Version of the policies in force.
     pub policies_version: u64,
     /// True once every region has acknowledged the policies and all leases of older versions have expired.
@@ -101,6 +103,18 @@ pub struct State {
     /// The cluster time, in milliseconds since the Unix epoch; `None` if no quota needs it or it is not known
     /// yet.
     pub time_of_day_ms: Option<u64>,
+}
+
+/// A cap on what callers or operators can make a region keep.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CapState {
+    /// `buckets`, `new_buckets` (in a second), `ledgers`, `tracked_buckets`, `usage_rows` or `customers`.
+    pub cap: String,
+    /// How many there are. Registered customers may take it above the limit.
+    pub used: u64,
+    /// How many there may be.
+    pub limit: u64,
 }
 
 /// One region's view of Raft.

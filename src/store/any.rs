@@ -3,6 +3,7 @@
 use super::accounts::Accounts;
 use super::interface::{RegionStore, Store, StoreError};
 use super::lease::{Install, Prepare, Prepared};
+use super::lifetimes;
 use super::memory::{BUCKET_BYTES, MemoryStore};
 use super::redis::RedisStore;
 use super::session::{Session, SessionState, StoreHealth};
@@ -41,6 +42,16 @@ impl AnyStore {
             Self::Memory(_) => Duration::ZERO,
             Self::Redis(store) => store.rtt(),
         }
+    }
+
+    /// Estimates the time until a store with so many keys holds less than `most`. `Micros::MAX` means never.
+    /// A window's usage is final about `final_after` its end.
+    pub async fn time_for_room(&self, (stored, most): (u64, u64), final_after: Micros) -> Option<Micros> {
+        let sample = match self {
+            Self::Memory(store) => store.sample_lifetimes(),
+            Self::Redis(store) => store.sample_lifetimes().await,
+        };
+        lifetimes::time_for_room(&sample, (stored, most), final_after)
     }
 
     pub fn set_metrics(&self, metrics: &StoreMetrics) {

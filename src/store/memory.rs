@@ -5,6 +5,7 @@
 use super::accounts::{self, AccountedStore, Accounts, Dataset};
 use super::interface::{Store, StoreError};
 use super::lease::{Install, Prepare, Prepared};
+use super::lifetimes::Lifetime;
 use super::maps::BucketMap;
 use super::receipt::Receipts;
 use super::session::{Session, SessionState, new_nonce};
@@ -105,6 +106,18 @@ impl MemoryStore {
     #[must_use]
     pub fn buckets(&self) -> usize {
         self.inner.shards.iter().map(|shard| lock_shard(shard).buckets.len()).sum()
+    }
+
+    /// How long the next key that each shard will sweep has left.
+    pub(super) fn sample_lifetimes(&self) -> Vec<Lifetime> {
+        let now = self.now();
+        let next = |shard: MutexGuard<'_, MemoryShard>| {
+            let id = shard.sweep_queue.front()?;
+            let of_count = || shard.counts.get(id).map(|(count, span)| count.keep_until(*span));
+            let until = shard.buckets.get(id).map(Bucket::keep_until).or_else(of_count)?;
+            Some(Lifetime { left: (until - now).or_zero(), is_count: false })
+        };
+        self.inner.shards.iter().map(lock_shard).filter_map(next).collect()
     }
 
     /// Drops some expired buckets. Call this regularly: requests do it too, but not those that a full store

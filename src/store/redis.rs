@@ -40,6 +40,7 @@ mod handle;
 mod installation;
 mod lane;
 mod late;
+mod lifetimes;
 mod link;
 mod login;
 mod note;

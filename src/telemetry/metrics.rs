@@ -20,7 +20,7 @@ mod unmatched;
 pub use components::{PoolMetrics, RaftMetrics, StoreMetrics};
 pub use kinds::{Histogram, ReportedFamily, ReportedValue, TokenCounter};
 pub use labels::{
-    BucketLabel, BucketResult, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyOf,
+    BucketLabel, BucketResult, CapLabel, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyOf,
     PolicyPart, Protocol, RegionLabel, RequestOutcome, StoreCall, WaitOutcome,
 };
 pub use outcomes::Outcomes;

@@ -48,6 +48,7 @@ mod resets;
 mod restart;
 mod restart_alone;
 mod restore;
+mod room;
 mod safety;
 mod sliding;
 mod smoke;

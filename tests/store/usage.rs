@@ -167,6 +167,13 @@ async fn a_final_window_loses_its_keys_unless_its_count_has_changed(store: &AnyS
     for (bucket, total) in [(kept, 7), (dropped, 0), (late, 7)] {
         assert_eq!(used(store, counting(&[(bucket, 0)])).await.1, [total]);
     }
+    let (mut told, mut cursor) = (Micros::ZERO, Some(CountCursor::default()));
+    while let Some(from) = cursor
+        && let CountPage::Found { next, dropped_until, .. } = store.find_counts(from).await.unwrap()
+    {
+        (told, cursor) = (told.max(dropped_until), next);
+    }
+    assert!(Some(told) == until || matches!(store, AnyStore::Memory(_)), "a restore must mark the rows");
 }
 
 async fn reported_counts_are_found_again(store: &AnyStore) {

@@ -27,7 +27,7 @@ fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> 
         (Kind::Count(_, span), true) => permits::funds(line, stored, sight, *span),
         (Kind::Count(_, span), false) if line.terms.is_alone() => permits::alone(line, stored, sight, *span),
         (Kind::Count(_, span), false) => unpooled::of_count(line, stored, sight, *span),
-        (Kind::Unlimited | Kind::Refused, _) => Funds::default(),
+        (Kind::Unlimited | Kind::Refused(_), _) => Funds::default(),
     };
     // The overshoot may admit a cost above the limit, but no retry can count on it.
     Funds { most: funds.most.min(line.size()), ..funds }
@@ -63,7 +63,7 @@ pub fn verdict_of(
     let on_failure = line.policy.policy.on_store_failure;
     let mut verdict = match (&line.kind, line.stored()) {
         (Kind::Unlimited, _) => LimitVerdict::unlimited(reported, descriptor),
-        (Kind::Refused, _) => LimitVerdict::too_many_buckets(reported, descriptor, line.cost()),
+        (Kind::Refused(wait), _) => LimitVerdict::too_many_buckets(reported, descriptor, line.cost(), *wait),
         (_, Some(stored)) => {
             let funds = funds(line, stored, sight, used);
             let fits = is_excused || is_solvent(order, line, &funds).unwrap_or(line.passes());

@@ -6,6 +6,8 @@
 //! | quota, sliding limit | the bucket may go into debt by what the pool and the other regions last had | the pool hears of the debt |
 //! | permits | the store allows the whole limit, whatever its lease: see `permits` | a lease covers those in use |
 //!
+//! So does a region that is in touch, for each bucket that has found its memory for leases full.
+//!
 //! The store knows nothing of this. It decides each charge atomically, so all daemons of a region share one
 //! limit.
 
@@ -43,20 +45,57 @@ pub(in crate::limiter) async fn terms<S: Store>(
     store: &S,
     order: &Order<'_>,
 ) -> Result<Vec<Terms>, StoreError> {
+    terms_if_crowded_out(core, store, order, &[]).await
+}
+
+/// For each line, whether it denies only because the memory for leases is full, and may be decided alone.
+pub(in crate::limiter) fn crowded_out(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
+    let one = |(line, sight): (&Line<'_>, &Sight)| {
+        // A replica hears only that nothing came if its member could not track the bucket.
+        let gets_no_lease = line.demand.as_ref().is_none_or(|demand| demand.is_partitioned())
+            || core.pool().is_replica() && line.was_refused();
+        line.denies()
+            && gets_no_lease
+            && !line.terms.is_alone()
+            && core.faults().may_decide_alone(&line.policy)
+            && line.cost_to_judge() <= judge::funds_of(line, sight).unspent()
+    };
+    order.lines.iter().zip(sights).map(one).collect()
+}
+
+/// Like [`terms`], also for errors, with the lines that have just been [`crowded_out`].
+pub(in crate::limiter) async fn terms_if_crowded_out<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &Order<'_>,
+    crowded_out: &[bool],
+) -> Result<Vec<Terms>, StoreError> {
     let mut all = Vec::new();
-    for line in &order.lines {
+    for (index, line) in order.lines.iter().enumerate() {
+        let is_crowded_out = crowded_out.get(index) == Some(&true)
+            || core.faults().lacks_memory()
+                && core.served().is_crowded_out(&line.bucket())
+                && core.faults().may_decide_alone(&line.policy);
         let source = match line.terms.is_alone() {
             true => None,
-            false => source_of(core, store, line).await.map_err(|_| StoreError::Unavailable)?,
+            false => {
+                source_of(core, store, line, is_crowded_out).await.map_err(|_| StoreError::Unavailable)?
+            }
         };
         all.push(source.map_or(line.terms, |source| Terms { source, ..line.terms }));
     }
     Ok(all)
 }
 
-async fn source_of<S: Store>(core: &Core, store: &S, line: &Line<'_>) -> Result<Option<Source>, StoreError> {
+async fn source_of<S: Store>(
+    core: &Core,
+    store: &S,
+    line: &Line<'_>,
+    is_crowded_out: bool,
+) -> Result<Option<Source>, StoreError> {
     let (policy, id) = (&*line.policy, line.bucket());
-    match (line.kind, core.faults().decides_alone(policy)) {
+    let is_unheard = core.faults().decides_alone(policy);
+    match (line.kind, is_unheard || is_crowded_out) {
         (Kind::Quota(_) | Kind::Slots, true) => {
             core.pool()
                 .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { BUDGET_AGE_MAX })
@@ -65,7 +104,7 @@ async fn source_of<S: Store>(core: &Core, store: &S, line: &Line<'_>) -> Result<
         }
         (Kind::Count(..), true) => Ok(Some(permits::source(core, line))),
         (Kind::TokenBucket, true)
-            if core.served().contains(&id) || bucket::take_over(core, store, line).await? =>
+            if core.served().contains(&id) || bucket::take_over(core, store, line, is_unheard).await? =>
         {
             remember(core, line);
             Ok(Some(Source::LocalBucket))
@@ -81,7 +120,9 @@ async fn source_of<S: Store>(core: &Core, store: &S, line: &Line<'_>) -> Result<
 }
 
 fn remember(core: &Core, line: &Line<'_>) {
-    core.served().insert(line.bucket(), Entry { policy: line.policy.id, window: line.window() });
+    let is_crowded_out = core.faults().lacks_memory() && !core.faults().decides_alone(&line.policy);
+    core.served()
+        .insert(line.bucket(), Entry { policy: line.policy.id, window: line.window(), is_crowded_out });
 }
 
 /// Whether [`allow_debts`] has anything to do.

@@ -3,12 +3,14 @@
 //! A bucket of a pooled policy gets an entry only when it runs low, so sparse demand costs no
 //! memory. Everything except [`BucketDemand::changed`] is advisory.
 
+use super::room::Room;
 use crate::clock;
 use crate::limiter::lock;
 use crate::pool::{LastRequest, Reach};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
+use crate::quota::customers::Tenant;
 use crate::store::maps::BucketMap;
 use crate::telemetry::trace::Cause;
 use serde::{Deserialize, Serialize};
@@ -37,6 +39,8 @@ impl PoolCopy {
 /// The default capacity of the table. Further buckets have only their reserve.
 pub(in crate::limiter) const BUCKETS_MAX: usize = 1_000_000;
 const SHARDS: usize = 64;
+/// A full table evicts an entry within about this time after its last request.
+const EVICTED_WITHIN: Micros = Micros::seconds(2);
 /// The most requests that wait for a lease at once.
 const WAITING_MAX: usize = 10_000;
 
@@ -446,6 +450,8 @@ pub struct DemandTable {
     wake: Notify,
     len: AtomicUsize,
     capacity: usize,
+    /// For customers' further keys.
+    beyond_capacity: Room,
     has_refused: AtomicBool,
     wait_slots: Semaphore,
 }
@@ -454,8 +460,17 @@ impl DemandTable {
     /// A table for at most `capacity` buckets.
     pub fn new(capacity: usize) -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        let (flagged, wake, len, has_refused) = Default::default();
-        Self { shards, flagged, wake, len, capacity, has_refused, wait_slots: Semaphore::new(WAITING_MAX) }
+        let (flagged, wake, len, beyond_capacity, has_refused) = Default::default();
+        Self {
+            shards,
+            flagged,
+            wake,
+            len,
+            capacity,
+            beyond_capacity,
+            has_refused,
+            wait_slots: Semaphore::new(WAITING_MAX),
+        }
     }
 
     /// A place among the waiting requests, unless too many wait already.
@@ -468,7 +483,7 @@ impl DemandTable {
         WAITING_MAX - self.wait_slots.available_permits()
     }
 
-    /// The most entries.
+    /// The most entries, apart from those of customers.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
@@ -487,13 +502,44 @@ impl DemandTable {
         window: Option<Window>,
         pool_level: Tokens,
     ) -> Option<Arc<BucketDemand>> {
+        self.insert_within(self.capacity, (policy, bucket), window, pool_level)
+    }
+
+    /// The same for a full table. Customers may fill it to twice its capacity, and their further keys half of
+    /// the way.
+    pub(in crate::limiter) fn insert_beyond_capacity(
+        &self,
+        tenant: Tenant,
+        (policy, bucket): (u32, BucketId),
+        window: Option<Window>,
+        pool_level: Tokens,
+    ) -> Option<Arc<BucketDemand>> {
+        let more = match tenant {
+            Tenant::Stranger => return None,
+            Tenant::Customer => self.capacity,
+            Tenant::FurtherKey(customer) => {
+                let room = self.capacity / 2;
+                self.beyond_capacity.take((customer, policy), room, EVICTED_WITHIN, clock::now()).ok()?;
+                room
+            }
+        };
+        self.insert_within(self.capacity + more, (policy, bucket), window, pool_level)
+    }
+
+    fn insert_within(
+        &self,
+        most: usize,
+        (policy, bucket): (u32, BucketId),
+        window: Option<Window>,
+        pool_level: Tokens,
+    ) -> Option<Arc<BucketDemand>> {
         let mut shard = self.shard(&bucket);
         let known = shard.get(&bucket);
         if let Some(demand) = known.filter(|demand| demand.policy == policy) {
             return Some(demand.clone());
         }
         if known.is_none() {
-            let one_more = |len: usize| (len < self.capacity).then_some(len + 1);
+            let one_more = |len: usize| (len < most).then_some(len + 1);
             if self.len.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_err() {
                 self.has_refused.store(true, Ordering::Relaxed);
                 return None;

@@ -10,7 +10,11 @@ use crate::quota::policy::{Fraction, Mode, OnPartition};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
+
+/// Eviction frees a little at a time, so memory counts as lacking until it has sufficed for this long.
+pub const LACK_LASTS: Micros = Micros::seconds(5);
 
 /// A time in which the region got no answer from the pool, on the daemon's clock.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +67,8 @@ pub struct Faults {
     outage: ArcSwapOption<Outage>,
     /// When the log last answered too late, on the daemon's clock.
     slow_at: ArcSwapOption<Micros>,
+    /// Until then some buckets may get no lease for want of memory.
+    lacks_memory_until: AtomicI64,
     losses: ArcSwap<Losses>,
     /// Set if the store's dataset began with a loss.
     origin: ArcSwapOption<DatasetOrigin>,
@@ -106,12 +112,24 @@ impl Faults {
 
     /// Whether the region now decides this policy alone.
     pub(in crate::limiter) fn decides_alone(&self, policy: &ActivePolicy) -> bool {
-        let is_chosen =
-            || policy.policy.on_partition == Some(OnPartition::Local) || self.is_opened(&policy.policy.name);
+        (self.was_unheard(REJOIN_WITHIN) || self.pool_lacks_refill(policy)) && self.may_decide_alone(policy)
+    }
+
+    /// Whether it would if it got no leases.
+    pub(in crate::limiter) fn may_decide_alone(&self, policy: &ActivePolicy) -> bool {
         policy.pooled
             && (policy.count.is_none() || policy.policy.mode != Mode::Strict)
-            && (self.was_unheard(REJOIN_WITHIN) || self.pool_lacks_refill(policy))
-            && is_chosen()
+            && (policy.policy.on_partition == Some(OnPartition::Local) || self.is_opened(&policy.policy.name))
+    }
+
+    /// Notes that the memory for leases is full, on this daemon or its member.
+    pub fn note_lack_of_memory(&self) {
+        self.lacks_memory_until.store((clock::now() + LACK_LASTS).0, Ordering::Relaxed);
+    }
+
+    pub fn lacks_memory(&self) -> bool {
+        let until = Micros(self.lacks_memory_until.load(Ordering::Relaxed));
+        until.is_positive() && clock::now() < until
     }
 
     /// Whether a token bucket's pool has yet to make up for the tokens that the last outage has cost it.

@@ -8,8 +8,13 @@
 //! not, it is denied with [`Reason::TooManyBuckets`] and leaves no state. This only denies, so it widens no
 //! limit, and it does not affect existing buckets.
 //!
+//! A registered customer's own buckets need no credit, because the number of customers has its own limit.
+//! Their further keys have a [`Room`] beyond each cap.
+//!
 //! [`Reason::TooManyBuckets`]: crate::quota::verdict::Reason::TooManyBuckets
 
+use super::room::{Room, Taker};
+use crate::clock;
 use crate::limiter::lock;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
@@ -32,13 +37,20 @@ const CREDIT: i64 = 1_000_000;
 /// The log's repeat filter is not enough here. It formats and counts every event under one lock, and callers
 /// control how many there are.
 const WARN_EVERY: Micros = Micros::seconds(10);
+/// Customers' further keys have this part of the cap on top of it, while the store holds less than twice the
+/// cap.
+const ROOM_PART: u64 = 4;
+/// A further key counts for at least this long, since a lease may keep its bucket.
+const ROOM_LASTS_MIN: Micros = Micros::seconds(3_600);
+/// Stands for `None` in an atomic time.
+const UNKNOWN: i64 = i64::MIN;
 
 /// The configured limits on new buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewBucketConfig {
     /// The rate for all callers together. The burst is [`BURST_SECONDS`] times as large.
     pub per_second: u32,
-    /// No bucket is created while the store holds this many keys.
+    /// Only customers get new buckets while the store holds this many keys.
     pub stored_max: u64,
 }
 
@@ -87,6 +99,15 @@ impl Caller {
     }
 }
 
+/// Why a caller gets no credit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::limiter) enum Refusal {
+    /// The store holds too many keys.
+    Full,
+    /// The caller has credit again after this time.
+    TooFast(Micros),
+}
+
 /// The state of the limit, shared by all worker threads.
 #[derive(Debug)]
 pub struct NewBucketLimit {
@@ -95,6 +116,12 @@ pub struct NewBucketLimit {
     pub(in crate::limiter) recent: RecentBuckets,
     budget: Mutex<Budget>,
     stored: AtomicU64,
+    /// When a full store will have room, on the daemon's clock.
+    room_at: AtomicI64,
+    /// The new buckets that the region's callers have brought so far.
+    brought: AtomicU64,
+    beyond_cap: Room,
+    beyond_rate: Room,
     warned_at: AtomicI64,
 }
 
@@ -108,6 +135,10 @@ impl NewBucketLimit {
             recent: RecentBuckets::default(),
             budget: Mutex::new(Budget::new(limits.per_second)),
             stored: AtomicU64::new(0),
+            room_at: AtomicI64::new(UNKNOWN),
+            brought: AtomicU64::new(0),
+            beyond_cap: Room::default(),
+            beyond_rate: Room::default(),
             warned_at: AtomicI64::new(-WARN_EVERY.0),
         }
     }
@@ -123,6 +154,38 @@ impl NewBucketLimit {
         u64::try_from(std::mem::take(&mut lock(&self.budget).wanted)).unwrap_or(u64::MAX)
     }
 
+    /// The number of new buckets that the callers of this daemon and its replicas have brought so far.
+    #[must_use]
+    pub fn brought(&self) -> u64 {
+        self.brought.load(Ordering::Relaxed)
+    }
+
+    /// Adds those of the replicas.
+    pub fn add_brought(&self, buckets: u64) {
+        self.brought.fetch_add(buckets, Ordering::Relaxed);
+    }
+
+    /// Records after which time a full store will have room, if that is known. `Micros::MAX` means never.
+    pub fn set_room_in(&self, wait: Option<Micros>) {
+        self.room_at.store(wait.map_or(UNKNOWN, |wait| (clock::now() + wait).0), Ordering::Relaxed);
+    }
+
+    /// See [`Self::set_room_in`].
+    #[must_use]
+    pub fn room_in(&self) -> Option<Micros> {
+        match self.room_at.load(Ordering::Relaxed) {
+            UNKNOWN => None,
+            at if at == Micros::MAX.0 => Some(Micros::MAX),
+            at => Some((Micros(at) - clock::now()).or_zero()),
+        }
+    }
+
+    /// The cap on the store's keys.
+    #[must_use]
+    pub fn stored_max(&self) -> u64 {
+        self.stored_max.load(Ordering::Relaxed)
+    }
+
     /// Records the number of keys in the store.
     pub fn set_stored(&self, keys: u64) {
         self.stored.store(keys, Ordering::Relaxed);
@@ -134,7 +197,7 @@ impl NewBucketLimit {
         self.stored.load(Ordering::Relaxed)
     }
 
-    /// Whether the store holds so many keys that no bucket is created.
+    /// Whether the store holds so many keys that only customers get new buckets.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.stored() >= self.stored_max.load(Ordering::Relaxed)
@@ -157,14 +220,51 @@ impl NewBucketLimit {
         Micros::from_duration(self.began.elapsed())
     }
 
-    /// Takes one credit per bucket, or none. Returns whether the caller may create the buckets.
-    pub(in crate::limiter) fn take_credits(&self, caller: Caller, buckets: usize, now: Micros) -> bool {
+    /// Takes one credit per bucket, or none.
+    pub(in crate::limiter) fn take_credits(
+        &self,
+        caller: Caller,
+        buckets: usize,
+        now: Micros,
+    ) -> Result<(), Refusal> {
         if self.is_full() {
-            return false;
+            return Err(Refusal::Full);
         }
+        self.add_brought(u64::try_from(buckets).unwrap_or(0));
         let mut budget = lock(&self.budget);
         budget.wanted = budget.wanted.saturating_add(buckets);
-        budget.take(caller, buckets, now)
+        if budget.take(caller, buckets, now) {
+            Ok(())
+        } else {
+            Err(Refusal::TooFast(budget.time_for(buckets)))
+        }
+    }
+
+    /// Takes room beyond the cap that has refused a customer's further key, whose bucket `lasts` this long.
+    /// So many `daemons` share the store. See [`Room::take`].
+    pub(in crate::limiter) fn take_room(
+        &self,
+        refusal: Refusal,
+        (taker, daemons): (Taker, usize),
+        lasts: Micros,
+        now: Micros,
+    ) -> Result<(), Micros> {
+        if refusal == Refusal::Full {
+            let room = if self.stored() / 2 < self.stored_max() { self.stored_max() / ROOM_PART } else { 0 };
+            let size = usize::try_from(room).unwrap_or(usize::MAX) / daemons.max(1);
+            return self.beyond_cap.take(taker, size, lasts.max(ROOM_LASTS_MIN), now);
+        }
+        let burst = usize::try_from(lock(&self.budget).cap() / CREDIT).unwrap_or(usize::MAX);
+        self.beyond_rate.take(taker, burst, Micros::seconds(BURST_SECONDS.into()), now)
+    }
+
+    /// The time until a `refusal` ends, if ever. Where the store's keys could not be sampled, they are taken
+    /// to be like the refused bucket, which `lasts` this long.
+    pub(in crate::limiter) fn wait(&self, refusal: Refusal, lasts: Micros) -> Option<Micros> {
+        match refusal {
+            Refusal::TooFast(wait) => Some(wait),
+            Refusal::Full => Some(self.room_in().unwrap_or(lasts)).filter(|wait| *wait < Micros::MAX),
+        }
     }
 
     pub(in crate::limiter) fn warn_refused(&self, now: Micros) {
@@ -248,6 +348,12 @@ impl Budget {
         }
         self.level -= need;
         true
+    }
+
+    /// The time in which each caller's own part gains `count` credits.
+    fn time_for(&self, count: usize) -> Micros {
+        let parts = i64::try_from(count.saturating_mul(self.callers.len())).unwrap_or(i64::MAX);
+        Micros(CREDIT).mul_div(parts, self.rate.max(1))
     }
 
     fn sweep(&mut self, now: Micros) {
@@ -397,6 +503,17 @@ mod tests {
         assert!(budget.take(A, 50, Micros::ZERO));
         assert!(!budget.take(A, 1, Micros::ZERO));
         assert!(budget.take(A, 1, Micros::millis(100)));
+    }
+
+    #[test]
+    fn a_caller_has_credit_at_the_time_that_it_was_told() {
+        let limit = NewBucketLimit::new(NewBucketConfig { per_second: 1, stored_max: 9 });
+        let drain = |caller, now| (0..99).find_map(|_| limit.take_credits(caller, 1, now).err());
+        drain(A, Micros::ZERO);
+        let wait = limit.wait(drain(B, Micros::ZERO).unwrap(), Micros::ZERO).unwrap();
+        assert_eq!(wait, Micros::seconds(2));
+        drain(A, wait);
+        assert_eq!(limit.take_credits(B, 1, wait), Ok(()));
     }
 
     /// A cheap stand-in for a hash.

@@ -26,6 +26,8 @@ pub struct Served {
 pub struct Entry {
     pub policy: u32,
     pub window: Option<Window>,
+    /// The region is in touch, but has had no memory for the bucket's lease.
+    pub is_crowded_out: bool,
 }
 
 impl Served {
@@ -35,6 +37,10 @@ impl Served {
 
     pub fn contains(&self, bucket: &BucketId) -> bool {
         self.has_any() && lock(&self.buckets).contains_key(bucket)
+    }
+
+    pub fn is_crowded_out(&self, bucket: &BucketId) -> bool {
+        self.has_any() && lock(&self.buckets).get(bucket).is_some_and(|entry| entry.is_crowded_out)
     }
 
     pub fn insert(&self, bucket: BucketId, entry: Entry) {

@@ -1,12 +1,19 @@
 //! Refuses buckets that the caller may not create. See [`crate::limiter::new_buckets`] for the limit.
 
 use crate::limiter::charge::{Charge, Kind};
+use crate::limiter::line::Line;
 use crate::limiter::order::Order;
 use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
-use crate::limiter::state::new_buckets::Caller;
+use crate::limiter::state::new_buckets::{Caller, Refusal};
+use crate::limiter::state::room::Taker;
+use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
+use crate::quota::customers::{CustomerId, Tenant};
 use crate::store::{Store, StoreError};
+
+/// The longest that a store keeps a token bucket once it is full.
+const LINGERS: Micros = Micros::seconds(40);
 
 /// A bucket that the daemon has not seen recently.
 #[derive(Clone, Copy, Debug)]
@@ -14,9 +21,12 @@ struct NewBucket {
     /// The id without a window, so that a quota's bucket is not new in every window.
     name: BucketId,
     bucket: BucketId,
+    /// The index of its line.
+    line: usize,
 }
 
-/// Admits buckets that the daemon has seen recently, that the caller has credit for, or that the store holds.
+/// Admits buckets that the daemon has seen recently, that the caller has credit for, that the store holds, or
+/// that a customer has room for.
 ///
 /// # Errors
 /// The store is of no use for this request.
@@ -30,19 +40,26 @@ pub async fn buckets<S: Store>(
     if active.awaits_store {
         return Err(StoreError::Unavailable);
     }
-    let unpaid = without_credit(core, caller, order);
-    if !unpaid.is_empty() {
+    if let Some((unpaid, refusal)) = without_credit(core, caller, active, order) {
         // Boxed, because this path is rare and would enlarge every request's future.
-        refuse(order, &Box::pin(absent(core, store, unpaid)).await?);
+        let absent = Box::pin(absent(core, store, unpaid)).await?;
+        let refused = without_room(core, (active, order), &absent, refusal);
+        refuse(order, &refused);
     }
     Ok(())
 }
 
-fn refuse(order: &mut Order<'_>, refused: &[BucketId]) {
-    let is_denied = order.limited().any(|line| refused.contains(&line.bucket()) && line.is_enforced());
+fn refuse(order: &mut Order<'_>, refused: &[(BucketId, Option<Micros>)]) {
+    let wait_of = |line: &Line<'_>| {
+        refused
+            .iter()
+            .find(|(bucket, _)| line.is_limited() && *bucket == line.bucket())
+            .map(|(_, wait)| *wait)
+    };
+    let is_denied = order.lines.iter().any(|line| wait_of(line).is_some() && line.is_enforced());
     for line in &mut order.lines {
-        if line.is_limited() && refused.contains(&line.bucket()) {
-            *line = line.with(Charge { kind: Kind::Refused, counter: None, ..Charge::clone(line) });
+        if let Some(wait) = wait_of(line) {
+            *line = line.with(Charge { kind: Kind::Refused(wait), counter: None, ..Charge::clone(line) });
         } else if is_denied {
             *line = line.as_reading();
         }
@@ -50,39 +67,96 @@ fn refuse(order: &mut Order<'_>, refused: &[BucketId]) {
     order.step.take_if(|_| is_denied);
 }
 
-/// The request's new buckets, if the caller has no credit for them. Almost always empty.
-fn without_credit(core: &Core, caller: Caller, order: &Order<'_>) -> Vec<NewBucket> {
+/// An override has a bucket for each limit that callers send.
+fn tenant(active: &ActivePolicies, line: &Line<'_>) -> Tenant {
+    match line.is_override() {
+        true => Tenant::Stranger,
+        false => active.customers.book.tenant(&line.policy.shared.policy, line.name),
+    }
+}
+
+/// The request's new buckets, if the caller has no credit for them. Almost always `None`.
+fn without_credit(
+    core: &Core,
+    caller: Caller,
+    active: &ActivePolicies,
+    order: &Order<'_>,
+) -> Option<(Vec<NewBucket>, Refusal)> {
     let limit = core.new_buckets();
     let now = limit.now();
     let mut new: Vec<NewBucket> = Vec::new();
-    for line in order.limited() {
-        if !limit.recent.contains(&line.name, now) && new.iter().all(|other| other.name != line.name) {
-            new.push(NewBucket { name: line.name, bucket: line.bucket() });
+    for (index, line) in order.lines.iter().enumerate().filter(|(_, line)| line.is_limited()) {
+        if limit.recent.contains(&line.name, now) || new.iter().any(|other| other.name == line.name) {
+            continue;
+        }
+        if tenant(active, line) == Tenant::Customer {
+            limit.recent.insert(&line.name, now);
+        } else {
+            new.push(NewBucket { name: line.name, bucket: line.bucket(), line: index });
         }
     }
-    if !new.is_empty() && limit.take_credits(caller, new.len(), now) {
-        new.drain(..).for_each(|new| limit.recent.insert(&new.name, now));
+    let refusal = if new.is_empty() { None } else { limit.take_credits(caller, new.len(), now).err() };
+    if refusal.is_none() {
+        new.iter().for_each(|new| limit.recent.insert(&new.name, now));
     }
-    new
+    refusal.map(|refusal| (new, refusal))
 }
 
 /// Asks the store which of the buckets do not exist.
-async fn absent<S: Store>(core: &Core, store: &S, new: Vec<NewBucket>) -> Result<Vec<BucketId>, StoreError> {
+async fn absent<S: Store>(core: &Core, store: &S, new: Vec<NewBucket>) -> Result<Vec<NewBucket>, StoreError> {
     let limit = core.new_buckets();
     let (stored, exists) = store.contains(new.iter().map(|new| new.bucket).collect()).await?;
     limit.set_stored(stored);
-    let now = limit.now();
-    let mut refused = Vec::new();
-    for (index, new) in new.iter().enumerate() {
+    let (now, mut absent) = (limit.now(), Vec::new());
+    for (index, new) in new.into_iter().enumerate() {
         if exists.get(index) == Some(&true) {
             limit.recent.insert(&new.name, now);
         } else {
-            refused.push(new.bucket);
+            absent.push(new);
         }
     }
+    Ok(absent)
+}
+
+/// Those of the `absent` buckets that stay refused, each with the time until it will not be.
+///
+/// All buckets of a customer's request count as its further keys, also under a policy that names no customer.
+fn without_room(
+    core: &Core,
+    (active, order): (&ActivePolicies, &Order<'_>),
+    absent: &[NewBucket],
+    refusal: Refusal,
+) -> Vec<(BucketId, Option<Micros>)> {
+    let (limit, daemons) = (core.new_buckets(), core.replicas().alive() + 1);
+    let registered = order.lines.iter().find(|line| tenant(active, line) != Tenant::Stranger);
+    let (customer, now) = (registered.map(|line| CustomerId::in_bucket(line.name)), limit.now());
+    let one = |new: &NewBucket| {
+        let line = order.lines.get(new.line)?;
+        let (taker, lasts): (Option<Taker>, _) = (customer.map(|id| (id, line.policy.id)), lifetime(line));
+        let wait = match taker.map(|taker| limit.take_room(refusal, (taker, daemons), lasts, now)) {
+            Some(Ok(())) => {
+                limit.recent.insert(&new.name, now);
+                return None;
+            }
+            Some(Err(own)) => Some(limit.wait(refusal, lasts).map_or(own, |wait| wait.min(own))),
+            None => limit.wait(refusal, lasts),
+        };
+        Some((new.bucket, wait))
+    };
+    let refused: Vec<_> = absent.iter().filter_map(one).collect();
     if !refused.is_empty() {
         core.metrics().new_buckets_refused(refused.len());
         limit.warn_refused(now);
     }
-    Ok(refused)
+    refused
+}
+
+/// About how long the store would keep the line's bucket.
+fn lifetime(line: &Line<'_>) -> Micros {
+    match line.kind {
+        Kind::Quota(current) => current.window.end - current.now,
+        Kind::Count(_, span) => span,
+        Kind::Slots => line.policy.policy.slides_over().unwrap_or_default(),
+        _ => line.policy.whole_shape().rate().time_for(line.size()).unwrap_or_default() + LINGERS,
+    }
 }

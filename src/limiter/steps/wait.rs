@@ -277,7 +277,7 @@ pub fn may_fit_within(core: &Core, line: &Line<'_>, time: Micros) -> bool {
         Kind::Quota(current) => core.time().now().map(|now| current.window.end - now),
         Kind::TokenBucket => stored.rate.time_for(line.cost_to_take() + line.overdraft() - stored.level),
         Kind::Count(..) => stored.until_fits,
-        Kind::Slots | Kind::Unlimited | Kind::Refused => None,
+        Kind::Slots | Kind::Unlimited | Kind::Refused(_) => None,
     };
     time.is_positive() && by_itself.map_or(by_lease, |by_itself| by_itself.min(by_lease)) <= time
 }

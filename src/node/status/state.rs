@@ -79,6 +79,7 @@ pub fn describe(daemon: &MemberDaemon) -> State {
             })
             .collect(),
         store: store_state(daemon),
+        caps: daemon.caps().load().to_vec(),
         policies_version: pool.version(),
         policies_settled: pool.is_settled(),
         policies: policy_states(daemon, &pool),

@@ -141,11 +141,19 @@ impl LimitVerdict {
         }
     }
 
-    /// The verdict when the bucket does not exist and the limit on new buckets forbids creating it.
+    /// The verdict when the bucket does not exist and the limit on new buckets forbids creating it. There
+    /// is room after this `wait`, if ever.
     #[must_use]
-    pub fn too_many_buckets(reported: ReportedLimit<'_>, descriptor: usize, cost: Tokens) -> Self {
+    pub fn too_many_buckets(
+        reported: ReportedLimit<'_>,
+        descriptor: usize,
+        cost: Tokens,
+        wait: Option<Micros>,
+    ) -> Self {
         let reason = if reported.shadow { Reason::Shadow } else { Reason::TooManyBuckets };
-        Self { reason, ..Self::unavailable(reported, descriptor, cost, false) }
+        let denial = Self::unavailable(reported, descriptor, cost, false);
+        let retry_after = denial.retry_after.zip(wait).map(|(soonest, wait)| wait.max(soonest));
+        Self { reason, retry_after, reset: retry_after.unwrap_or_default(), ..denial }
     }
 
     /// The verdict of a policy without a limit.

@@ -36,6 +36,10 @@ labels! {
     pub CauseLabel {
         cause: &'static str
     }
+    /// A cap on memory.
+    pub CapLabel {
+        cap: &'static str
+    }
     /// A file of certificates, by its key in the region file.
     pub CertificateLabel {
         certificate: &'static str

@@ -134,6 +134,8 @@ pub struct Metrics {
     pub ready: Gauge,
     /// 1 for each cause that degrades the region.
     pub degraded: ReportedFamily<CauseLabel>,
+    /// How full each cap is.
+    pub capacity: ReportedFamily<CapLabel>,
     /// Free bytes on the disk under the data directory.
     pub data_dir_free: ReportedValue,
     pub upgrade_unfinished: Gauge,
@@ -251,6 +253,7 @@ impl Metrics {
             policies_settled: add(r, POLICIES_SETTLED, Gauge::default()),
             buckets: add(r, BUCKETS, Gauge::default()),
             degraded: add(r, DEGRADED, ReportedFamily::gauges()),
+            capacity: add(r, CAPACITY, ReportedFamily::gauges()),
             data_dir_free: add(r, DATA_DIR_FREE, ReportedValue::gauge()),
             upgrade_unfinished: add(r, UPGRADE_UNFINISHED, Gauge::default()),
             withheld: add(r, WITHHELD, ReportedFamily::gauges()),

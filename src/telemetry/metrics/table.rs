@@ -110,6 +110,7 @@ table! {
     MEMBER_SILENCE: "quorate_member_silence", "Age of the member's last publication, as a replica sees it; 0 on a member";
     READY: "quorate_ready", "1: ready";
     DEGRADED: "quorate_degraded", "1: the region is degraded by this cause";
+    CAPACITY: "quorate_cap_used_ratio", "How full a cap on memory is; registered customers may take it above 1";
     DATA_DIR_FREE: "quorate_data_dir_free_bytes", "Free space on the disk under data_dir";
     BUILD: "quorate_build_info", "The daemon's version; always 1";
     LOG_EVENTS: "quorate_log_events", "Warnings and errors of this process, by level, those left out of the log included";

@@ -71,7 +71,12 @@ impl<'a, S: Store> Side<'a, S> {
 
 /// Lowers the local bucket by what is known to be used. Returns false if the region's own bucket serves
 /// better, because the store has lost its data and the local bucket has yet to refill.
-pub(super) async fn take_over<S: Store>(core: &Core, store: &S, line: &Line<'_>) -> Result<bool, StoreError> {
+pub(super) async fn take_over<S: Store>(
+    core: &Core,
+    store: &S,
+    line: &Line<'_>,
+    is_unheard: bool,
+) -> Result<bool, StoreError> {
     let (policy, bucket, whole) = (&*line.policy, line.bucket(), line.policy.whole_shape());
     let (local, pooled) = (Side::local(store, policy, bucket), Side::pooled(store, policy, bucket));
     let (read, now) = local.read().await?;
@@ -81,7 +86,7 @@ pub(super) async fn take_over<S: Store>(core: &Core, store: &S, line: &Line<'_>)
         return Ok(false);
     }
     if !planted(Bug::LocalStartsFull) {
-        local.lower(read, whole.cap - known_use(core, &pooled, line).await?).await?;
+        local.lower(read, whole.cap - known_use(core, &pooled, line, is_unheard).await?).await?;
     }
     Ok(true)
 }
@@ -91,8 +96,9 @@ async fn known_use<S: Store>(
     core: &Core,
     pooled: &Side<'_, S>,
     line: &Line<'_>,
+    is_unheard: bool,
 ) -> Result<Tokens, StoreError> {
-    let lasted = core.faults().unheard_for();
+    let lasted = if is_unheard { core.faults().unheard_for() } else { Micros::ZERO };
     let whole = line.policy.whole_shape();
     if whole.rate().during(lasted) >= whole.cap {
         return Ok(Tokens::ZERO);

@@ -16,7 +16,13 @@ pub async fn hand_back<S: Store>(core: &Core, store: &S) {
         return;
     }
     let active = &core.active();
-    let one = |(bucket, Entry { policy, window })| async move {
+    let one = |(bucket, Entry { policy, window, is_crowded_out })| async move {
+        // No lease would pay its debt yet.
+        let has_ended =
+            window.zip(core.time().now()).is_some_and(|(window, now): (Window, _)| window.end <= now);
+        if is_crowded_out && core.faults().lacks_memory() && !has_ended {
+            return;
+        }
         let policy = active.policy_of(policy, bucket, window.map(|window: Window| window.start));
         let done = match policy.filter(|policy| policy.pooled) {
             Some(policy) if core.faults().decides_alone(&policy) => return,

@@ -22,7 +22,7 @@ pub fn source(core: &Core, line: &Line<'_>) -> Source {
 
 /// Notes that the bucket may have permits in use that no lease covers.
 pub fn remember(core: &Core, policy: u32, bucket: BucketId) {
-    core.served().insert(bucket, Entry { policy, window: None });
+    core.served().insert(bucket, Entry { policy, window: None, is_crowded_out: false });
 }
 
 /// Asks for a lease if permits are in use and none is free.

@@ -1,0 +1,69 @@
+//! How full the caps are, for `quorate status` and the metrics.
+
+use crate::config::CallerLimits;
+use crate::limiter::Core;
+use crate::pool::{CUSTOMERS_MAX, Pool};
+use crate::raft::SharedPool;
+use crate::server::state::CapState;
+use crate::telemetry::metrics::CapLabel;
+use arc_swap::ArcSwap;
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The rate of new buckets is that of so many intervals, which is as long as a burst may last.
+const RATE_INTERVALS: usize = 10;
+/// The memory of a quota's ledger, for as long as there is none to measure.
+const LEDGER_BYTES_USUAL: usize = 273;
+
+/// The caps as they were last measured.
+pub type Caps = Arc<ArcSwap<Vec<CapState>>>;
+
+/// Keeps `shown` and the metrics up to date. A daemon without a cluster has no `pool`.
+pub async fn watch(
+    core: Arc<Core>,
+    pool: Option<SharedPool>,
+    limits: CallerLimits,
+    shown: Caps,
+) -> Infallible {
+    let mut brought = VecDeque::new();
+    loop {
+        let (now, total) = (Instant::now(), core.new_buckets().brought());
+        let (since, before) = brought.front().copied().unwrap_or((now, total));
+        brought.push_back((now, total));
+        brought.drain(..brought.len().saturating_sub(RATE_INTERVALS));
+        let mut all = vec![
+            ("buckets", core.new_buckets().stored(), limits.buckets),
+            (
+                "new_buckets",
+                (total - before) / (now - since).as_secs().max(1),
+                limits.new_buckets_per_second.into(),
+            ),
+        ];
+        all.extend(pool.iter().flat_map(|pool| of_member(&core, &pool.read())));
+        let ratio =
+            |&(cap, used, limit): &(_, u64, u64)| (CapLabel { cap }, used as f64 / limit.max(1) as f64);
+        core.metrics().capacity.set(all.iter().map(ratio).collect());
+        let state = |(cap, used, limit): (&str, _, _)| CapState { cap: cap.to_owned(), used, limit };
+        shown.store(Arc::new(all.into_iter().map(state).collect()));
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Each cap's name, what is used of it, and its limit.
+fn of_member(core: &Core, pool: &Pool) -> [(&'static str, u64, u64); 4] {
+    let (ledgers, bytes) = (pool.ledgers().count(), pool.ledgers().bytes());
+    // As many as fit if they are like those that there are.
+    let fitting = core.ledger_bytes_max() / bytes.checked_div(ledgers).unwrap_or(LEDGER_BYTES_USUAL).max(1);
+    let rows_max = usize::try_from(core.usage_rows_max()).unwrap_or(usize::MAX);
+    [
+        ("ledgers", ledgers, fitting.min(pool.ledgers_max())),
+        ("tracked_buckets", core.demand().len(), core.demand().capacity()),
+        ("usage_rows", pool.usage().size(), rows_max),
+        ("customers", pool.customers().size(), CUSTOMERS_MAX),
+    ]
+    .map(|(cap, used, limit)| (cap, used as u64, limit as u64))
+}

@@ -1,0 +1,51 @@
+//! Estimates from a few random keys when a full store will have room.
+
+use crate::quota::amount::Micros;
+use crate::quota::usage::REPORT_WITHIN;
+
+/// The keys in one sample.
+pub(super) const SAMPLE_KEYS: usize = 64;
+
+/// How long one key has left. `Micros::MAX` if it never expires.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lifetime {
+    pub left: Micros,
+    /// It is a count of usage, which a full store drops once its window is final.
+    pub is_count: bool,
+}
+
+/// The time until a store with this `sample` of its `stored` keys holds less than `most`. A window is final
+/// about `final_after` its end.
+pub(super) fn time_for_room(
+    sample: &[Lifetime],
+    (stored, most): (u64, u64),
+    final_after: Micros,
+) -> Option<Micros> {
+    let left = |key: &Lifetime| match key.is_count {
+        true => (key.left - REPORT_WITHIN + final_after).or_zero(),
+        false => key.left,
+    };
+    let mut times = Vec::from_iter(sample.iter().map(left));
+    times.sort_unstable();
+    let excess = stored.saturating_sub(most) + 1;
+    // It rounds up, and passes over one more key, which may be the only one of its kind.
+    let rank = excess.saturating_mul(u64::try_from(times.len()).ok()?).div_ceil(stored.max(1));
+    times.get(usize::try_from(rank).ok()?).or(times.last()).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_keys_make_room_only_if_there_are_enough_of_them() {
+        let key = |seconds, is_count| Lifetime { left: Micros::seconds(seconds), is_count };
+        let week = REPORT_WITHIN.ceil_seconds();
+        let sample =
+            [vec![key(30, false); 16], vec![key(900_000, false); 24], vec![key(week + 800_000, true); 24]];
+        let wait = |stored| time_for_room(&sample.concat(), (stored, 4_000), Micros::seconds(600));
+        let expected = [30, 800_600, 900_000].map(|seconds| Some(Micros::seconds(seconds)));
+        assert_eq!([4_000, 6_000, u64::MAX / 100].map(wait), expected);
+        assert_eq!(time_for_room(&[], (9, 9), Micros::ZERO), None);
+    }
+}
