@@ -225,13 +225,22 @@ groups:
           summary: "{{ $labels.region }} has an order to fail open"
           description: While it is cut off, even strict limits may be exceeded. `quorate fail-open --end` ends that.
           runbook_url: docs/runbooks.md#quoratefailsopen
+      - alert: QuorateNearCapacity
+        # A daemon keeps `tracked_buckets` at 75% by itself.
+        expr: max by (job, region, cap) (avg_over_time(quorate_cap_used_ratio[5m])) > 0.8
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.region }} has used {{ $value | humanizePercentage }} of its cap on {{ $labels.cap }}"
+          description: Beyond the cap, names that are not registered are turned away.
+          runbook_url: docs/runbooks.md#quoratenearcapacity
       - alert: QuorateAtCapacity
         expr: max by (job, region) (quorate_degraded{cause="capacity"}) == 1
         for: 30s
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.region }} has no room for more buckets"
-          description: New tenants are denied, or get only the region's reserve.
+          description: New tenants that are not registered are denied, or get no lease.
           runbook_url: docs/runbooks.md#quorateatcapacity
       - alert: QuorateRestoreDenies
         expr: max by (job) (quorate_degraded{cause="restore"}) == 1
