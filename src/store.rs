@@ -15,6 +15,7 @@ mod data_file;
 pub mod installation;
 mod interface;
 mod lease;
+mod lifetimes;
 pub mod link;
 pub mod maps;
 pub mod memory;
@@ -39,4 +40,6 @@ pub use take::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, IfLate,
     Take, TakeCharge, Taken, TakenCharge, WindowPast,
 };
-pub use usage::{CountCursor, CountPage, StoredCount, Unreported, UsageCharge, UsageCounts, UsageRefund};
+pub use usage::{
+    CountCursor, CountPage, Listing, Mark, StoredCount, Unreported, UsageCharge, UsageCounts, UsageRefund,
+};

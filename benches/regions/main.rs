@@ -11,8 +11,11 @@
 //! | `-- customers [CUSTOMERS]` | a million customers and their usage | a quarter of an hour |
 //! | `-- shards` | a plan on one Redis, and on three and six masters, beside the last release | three minutes |
 //! | `-- book [CUSTOMERS]` | how a million customers reach a replica, beside the last release | two minutes |
+//! | `-- size [CUSTOMERS]` | reports of usage, new addresses and a restart, beside the last release | five minutes |
+//! | `-- turn [TENANTS]` | 1.5 million tenants over the end of a month | five minutes |
 //!
-//! `DAEMON_BINARY` names another build of the daemon, and `LIMITADOR_BINARY` limitador's server.
+//! `DAEMON_BINARY` names another build of the daemon, `RELEASED_BINARY` the last release, and
+//! `LIMITADOR_BINARY` limitador's server.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
 mod applications;
@@ -25,6 +28,7 @@ mod idle;
 mod limitador;
 mod outages;
 mod shards;
+mod size;
 
 #[allow(unused, reason = "the judge of answers uses more of it")]
 #[path = "../../chaos/src/reference.rs"]
@@ -60,8 +64,12 @@ async fn main() -> anyhow::Result<()> {
         ["shards"] => shards::compare().await,
         ["book"] => book::compare(1_000_000).await,
         ["book", customers] => book::compare(number(customers)?).await,
+        ["size"] => size::compare(1_000_000).await,
+        ["size", customers] => size::compare(number(customers)?).await,
+        ["turn"] => size::turn(1_500_000).await,
+        ["turn", tenants] => size::turn(number(tenants)?).await,
         _ => bail!(
-            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `shards`, `book [CUSTOMERS]`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]` or `customers [CUSTOMERS]`"
+            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `shards`, `book [CUSTOMERS]`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]`, `size [CUSTOMERS]`, `turn [TENANTS]` or `customers [CUSTOMERS]`"
         ),
     }
     Ok(())

@@ -10,6 +10,7 @@
 //! | [`resizes`] | overrides' quotas on their way to the pool | both |
 //! | [`resolved`] | the limits and windows of recent buckets | limiter |
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
+//! | [`room`] | what customers have taken beyond a cap | both |
 //! | [`served`] | the buckets that the region has decided alone | limiter |
 //! | [`fallback`], [`last_use`] | local buckets for store outages, and which are free | limiter |
 //! | [`backlog`], [`recovery`] | costs that wait for the store, and what it may lack afterwards | limiter |
@@ -38,6 +39,7 @@ pub mod remote_pool;
 pub mod replica_state;
 pub mod resizes;
 pub mod resolved;
+pub mod room;
 pub mod served;
 pub mod unsent_permits;
 
@@ -60,7 +62,7 @@ use self::unsent_permits::UnsentPermits;
 use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
 use crate::clock;
-use crate::pool::PoolReader;
+use crate::pool::{PoolReader, USAGE_ROWS_MAX};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::RegionName;
@@ -86,6 +88,7 @@ pub struct Core {
     resizes: Resizes,
     resolved: ResolvedCache,
     ledger_bytes_max: usize,
+    usage_rows_max: u32,
     new_buckets: NewBucketLimit,
     receipt_limits: ReceiptLimits,
     denials: DenialCache,
@@ -122,6 +125,7 @@ impl Core {
             resizes: Resizes::default(),
             resolved: ResolvedCache::default(),
             ledger_bytes_max: usize::MAX,
+            usage_rows_max: u32::try_from(USAGE_ROWS_MAX).unwrap_or(u32::MAX),
             new_buckets: NewBucketLimit::new(NewBucketConfig::default()),
             receipt_limits: ReceiptLimits::new(ReceiptStep::BRIEF_LIFETIME, 0),
             denials: DenialCache::default(),
@@ -173,6 +177,12 @@ impl Core {
             ledger_bytes_max: bytes - tracked,
             ..self
         }
+    }
+
+    /// Sets the limit on the table of usage that the region's reports bring.
+    #[must_use]
+    pub fn with_usage_rows(self, usage_rows_max: u32) -> Self {
+        Self { usage_rows_max, ..self }
     }
 
     /// Sets the descriptor values that are never stored, logged or shown.
@@ -256,21 +266,34 @@ impl Core {
         self.fallback.repay_all(store).await
     }
 
-    /// Starts to record a bucket's demand. Returns `None` if the table is full.
+    /// Starts to record a bucket's demand. Returns `None` if the table has no room for it.
     pub fn track_demand(
         &self,
         policy: &ActivePolicy,
         bucket: BucketId,
         window: Option<Window>,
     ) -> Option<Arc<BucketDemand>> {
-        let demand = self.demand.get_or_insert(policy.id, bucket, window, policy.pool_capacity)?;
+        let (table, level) = (&self.demand, policy.pool_capacity);
+        let demand = table.get_or_insert(policy.id, bucket, window, level).or_else(|| {
+            self.faults().note_lack_of_memory();
+            let tenant = self.active.load().customers.book.tenant(&policy.policy, bucket);
+            table.insert_beyond_capacity(tenant, (policy.id, bucket), window, level)
+        })?;
         self.pool.read_level(policy.id, bucket, policy.known_in(window), Some(&demand));
         Some(demand)
     }
 
-    /// The part of their memory that ledgers of this size take. At 100 the region opens no new one.
+    /// The part of their memory that ledgers of this size take. From 100 on, only customers get new ones.
     pub fn ledger_percent(&self, bytes: usize) -> usize {
         bytes / (self.ledger_bytes_max / 100).max(1)
+    }
+
+    pub fn ledger_bytes_max(&self) -> usize {
+        self.ledger_bytes_max
+    }
+
+    pub fn usage_rows_max(&self) -> u32 {
+        self.usage_rows_max
     }
 
     pub fn time(&self) -> &ClusterTime {

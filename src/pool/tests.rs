@@ -23,6 +23,7 @@ mod replay;
 mod resets;
 mod restarts;
 mod restore;
+mod room;
 mod rules;
 mod schedules;
 pub(crate) mod set_backs;

@@ -5,11 +5,13 @@
 
 mod credits;
 mod pieces;
+mod tenant;
 mod terms;
 mod windows;
 
 pub use credits::{Keeper, KeptCredits, Plan, starting_credit};
 pub use pieces::{Cut, Outline, Piece};
+pub use tenant::Tenant;
 pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
 
 use super::amount::Micros;

@@ -75,6 +75,12 @@ pub(super) struct Bulletin {
     /// Tells the next member of replicas of 0.5.0, before it has heard them.
     #[serde(deserialize_with = "if_present")]
     pub has_older_replicas: bool,
+    /// See [`Faults::lacks_memory`](crate::limiter::faults::Faults::lacks_memory).
+    #[serde(deserialize_with = "if_present")]
+    pub lacks_memory: bool,
+    /// See [`NewBucketLimit::room_in`](crate::limiter::new_buckets::NewBucketLimit::room_in).
+    #[serde(deserialize_with = "if_present")]
+    pub room_in: Option<Micros>,
 }
 
 /// See [`Faults`](crate::limiter::faults::Faults).

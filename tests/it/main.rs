@@ -49,6 +49,7 @@ mod resets;
 mod restart;
 mod restart_alone;
 mod restore;
+mod room;
 mod safety;
 mod sliding;
 mod smoke;

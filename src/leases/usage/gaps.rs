@@ -2,7 +2,8 @@
 
 use super::last_totals::{LastTotals, Recovered};
 use super::of_replicas::ReplicaUsage;
-use super::{COUNTS_MAX, ReportId, UsageReports, by_period, keep_within_budget};
+use super::pace::{COUNTS_MAX, keep_within_budget};
+use super::{ReportId, UsageReports, by_period, with_row_limit};
 use crate::clock;
 use crate::leases::pace::Last;
 use crate::leases::region::Region;
@@ -11,7 +12,7 @@ use crate::pool::{COUNTS_EXACTLY, GAP_BUCKETS_MAX, GapCause, GapReport, Op, Repl
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::raft::Log;
-use crate::store::RegionStore;
+use crate::store::{Listing, RegionStore};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -65,7 +66,7 @@ impl GapReports {
         if let Some(Recovered { data, counts, doubted }) = self.totals.step(region, &self.replicas, now).await
         {
             tracing::info!(counts = counts.len(), "the daemons remember the usage that Redis has lost");
-            usage.copies.add_lost(data, counts);
+            usage.copies.add_lost(data, &counts);
             self.recovered = (doubted.len() <= GAP_BUCKETS_MAX).then_some((data, doubted));
         }
         self.confirm(region);
@@ -80,7 +81,7 @@ impl GapReports {
         let (me, epoch) = region.joined().filter(|_| !self.sent.as_ref().is_some_and(is_awaited))?;
         let mut fates = self.replicas.untold();
         fates.truncate(FATES_MAX);
-        let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_data().is_none());
+        let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_data(1).is_none());
         if fates.is_empty() && recovered.is_none() {
             return None;
         }
@@ -148,8 +149,8 @@ impl GapReports {
                 timeout(REPLICAS_GONE_WITHIN, self.replicas.are_gone()).await == Ok(true);
         }
         let mut ops = Vec::from_iter(self.next(region, usage, clock::now()).await);
-        if region.session_store().unreported(0, 0).await.is_err() {
-            ops.extend(self.last_report(region, usage));
+        if region.session_store().unreported(0, Listing::Oldest).await.is_err() {
+            ops.extend(self.last_report(region, usage).into_iter().flat_map(|op| with_row_limit(region, op)));
         }
         if !ops.is_empty() {
             let _ = region.raft().propose(ops, Instant::now() + PROPOSE_WITHIN).await;
@@ -164,11 +165,15 @@ impl GapReports {
     ) -> Option<Op> {
         let (me, epoch) = region.joined()?;
         let Recovered { data, mut counts, .. } = self.totals.of_present_data(&self.replicas)?;
+        if counts.is_empty() {
+            return None;
+        }
         counts.truncate(COUNTS_MAX);
         keep_within_budget(&mut counts);
         usage.seq += 1;
         let (seq, periods) = (usage.seq, by_period(&counts));
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
-        (!counts.is_empty()).then(|| Op::ReportFormerUsage(Box::new(report), data))
+        usage.copies.follow(data, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
+        Some(Op::ReportFormerUsage(Box::new(report), data))
     }
 }

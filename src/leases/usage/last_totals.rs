@@ -11,7 +11,7 @@ use crate::pool::COUNTS_EXACTLY;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::raft::Log;
-use crate::store::{RegionStore, Session, StoredCount};
+use crate::store::{Listing, RegionStore, Session, StoredCount};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -129,7 +129,7 @@ impl LastTotals {
         }
         self.looked.set(now);
         let asked_at = store.now();
-        let Ok(unreported) = store.unreported(0, 0).await else { return };
+        let Ok(unreported) = store.unreported(0, Listing::Oldest).await else { return };
         let since = if session.kept { asked_at } else { Micros::ZERO };
         let since = self.watched.map_or(since, |watched| watched.since);
         let has_heard = !core.replicas().are_expected() || asked_at >= since + HEARD_WITHIN;
