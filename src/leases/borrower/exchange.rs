@@ -62,6 +62,8 @@ struct Sent {
     serves_waiting: bool,
     /// The request gives tokens or permits back to the pool.
     returns: bool,
+    /// The same for it, or one of the unanswered requests before it.
+    has_returned: bool,
     /// The largest kept part that it, and the unanswered requests before it, have left in the store.
     kept: Part,
     /// The request certainly never takes effect.
@@ -255,7 +257,8 @@ impl Exchange {
                 Kind::Permits => lease().is_some_and(counts_more),
                 // Its record need not show the tokens: a refund may have brought them.
                 Kind::Quota => {
-                    self.sent.is_some_and(|sent| sent.returns) && s.pool.record(s.bucket, s.region).is_some()
+                    self.sent.is_some_and(|sent| sent.has_returned)
+                        && s.pool.record(s.bucket, s.region).is_some()
                 }
             }
     }
@@ -364,8 +367,8 @@ impl Exchange {
     }
 
     fn note_request(&mut self, plan: &LeasePlan, returns: bool, context: &RequestContext) {
-        let earlier = self.sent.filter(|_| self.is_in_flight).map_or(Part::ALL, |sent| sent.kept);
-        let kept = context.keeping.own.at_most(earlier);
+        let unanswered = self.sent.filter(|_| self.is_in_flight);
+        let kept = context.keeping.own.at_most(unanswered.map_or(Part::ALL, |sent| sent.kept));
         let age = context.now - self.requested_at;
         if self.in_flight().is_some() && age >= self.timeout {
             self.timeout = (self.timeout + self.timeout).min(TIMEOUT_MAX);
@@ -389,6 +392,7 @@ impl Exchange {
             asks_more,
             serves_waiting,
             returns,
+            has_returned: returns || unanswered.is_some_and(|sent| sent.has_returned),
             is_void: false,
         });
         (self.seq, self.is_in_flight, self.requested_at) = (self.next_seq(), true, context.now);

@@ -204,6 +204,26 @@ fn a_lost_request_is_repeated_if_it_has_lowered_a_kept_part() {
 }
 
 #[test]
+fn a_quota_s_lost_return_is_repeated_although_a_later_request_was_lost_too() {
+    let repeats = [false, true].map(|returns| {
+        let mut region = Region::refilling_per(Unit::Day);
+        let plan = region.plan(10, Caller::Waits(40)).expect("a plan");
+        region.send(&plan);
+        region.read();
+        let keeps = LeasePlan { hold: plan.hold.everything(), ..plan };
+        for lost in
+            [if returns { LeasePlan { hold: Holding::Rate(Hold::RESERVE), ..plan } } else { keeps }, keeps]
+        {
+            region.request(&lost);
+            apply(&mut region.pool, 6_100, Vec::new());
+        }
+        let of_quota = Situation { kind: Kind::Quota, ..situation(&region.pool, region.store.level) };
+        region.borrower.exchange.has_lost_return(&of_quota)
+    });
+    assert_eq!(repeats, [false, true]);
+}
+
+#[test]
 fn a_refund_of_slots_that_nobody_reads_lets_the_bucket_be_forgotten() {
     let quota = Quota { quota: 100, per: Period::Length { seconds: 60 }, algorithm: Algorithm::SlidingLog };
     let policy = Policy { limit: Limit::Quota(quota), ..limit(100, 100, 20) }.as_written();
