@@ -88,9 +88,12 @@ impl Share {
     }
 
     /// The same capacity, which goes to the burst of the `settled` share before its overdraft. A larger
-    /// overdraft that has yet to come then takes no tokens.
+    /// overdraft that has yet to come then takes no tokens. A share above the settled one stays as it is.
     #[must_use]
     pub fn on_the_way_to(&self, settled: &Self) -> Self {
+        if self.cap() > settled.cap() {
+            return *self;
+        }
         let burst = settled.burst.min(self.cap());
         Self { burst, overdraft: self.cap() - burst, ..*self }
     }
