@@ -1,6 +1,7 @@
 //! `quorate dev`: a whole multi-region cluster on this machine, in one process.
 
 mod network;
+mod ports;
 mod redis;
 
 use super::serve;
@@ -21,6 +22,7 @@ use std::process::ExitCode;
 use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
@@ -44,7 +46,7 @@ const WAN_RTT_MAX: Duration = Duration::from_secs(2);
 const REDIS_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Run a whole multi-region cluster on this machine, in one process: nothing to install.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     /// The number of regions
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
@@ -62,7 +64,7 @@ pub struct Args {
     #[arg(long, default_value = "80ms", value_parser = wan_rtt)]
     pub wan_rtt: Duration,
     /// Region i (from 0) listens at this + 10 i: +0 HTTP, +1 gRPC, +2 peer, +3 admin. This + 9 controls
-    /// partitions
+    /// partitions. 0 picks free ports
     #[arg(long, default_value_t = 8000)]
     pub base_port: u16,
     /// Listen on every interface, as in a container. Anyone who reaches the ports can then spend tokens, read
@@ -108,6 +110,9 @@ pub enum RedisKind {
 /// # Errors
 /// It cannot start.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let host = if args.expose { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST };
+    let (picked, claimed) = (args.base_port == 0).then(|| ports::claim(host)).transpose()?.unzip();
+    let args = &Args { base_port: picked.unwrap_or(args.base_port), ..args.clone() };
     let policies = match &args.policies {
         Some(file) => config::policies::load(file, Some(&names(args)))?,
         None => config::policies::parse(Path::new(EXAMPLE_NAME), EXAMPLE, None)?,
@@ -133,7 +138,10 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             () = &mut stopped => bail!("interrupted while starting"),
         };
         let at = addr(args, 0, NETWORK_PORT);
-        let listener = tokio::net::TcpListener::bind(args.exposed(at)).await;
+        let listener = match claimed {
+            Some(claimed) => claimed.set_nonblocking(true).and_then(|()| TcpListener::from_std(claimed)),
+            None => TcpListener::bind(args.exposed(at)).await,
+        };
         let listener = listener.with_context(|| format!("{at}: cannot listen there to cut and join lines"))?;
         print_line(&if args.json { cluster.addresses(at) } else { cluster.describe(args, &policies, began) });
         tokio::select! {
@@ -177,7 +185,7 @@ struct Dev {
 impl Dev {
     async fn start(args: &Args, policies: &[Policy]) -> anyhow::Result<Self> {
         let last = u32::from(args.base_port) + u32::from((args.members() - 1) * PORTS_PER_REGION) + 4;
-        if args.base_port == 0 || last > u32::from(u16::MAX) {
+        if last > u32::from(u16::MAX) {
             bail!(
                 "--base-port {}: {} regions need ports up to {last}; choose a lower one",
                 args.base_port,

@@ -43,6 +43,26 @@ async fn dev_starts_three_regions_that_share_one_limit() {
     assert_eq!(dev.ended(Duration::from_secs(10)).await.code(), Some(0), "Ctrl-C stops it: {}", dev.log());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn runs_that_start_together_pick_different_free_ports() {
+    let runs = [(); 3].map(|()| {
+        let (folder, mut command) = (tempfile::tempdir().expect("a temporary folder"), Command::new(QUORATE));
+        command.args(["dev", "--regions", "1", "--base-port", "0", "--json"]);
+        (Process::start("quorate-dev", folder.path(), &mut command), folder)
+    });
+    for (dev, _) in &runs {
+        let address: SocketAddr = eventually("dev prints its addresses", Duration::from_secs(60), || async {
+            let log = dev.log();
+            let told = log.lines().find_map(|line| serde_json::from_str::<Value>(line).ok());
+            let url = told.and_then(|told| told["regions"][0]["http"].as_str()?.get(7..)?.parse().ok());
+            url.ok_or(log)
+        })
+        .await;
+        // The example's first policy has a burst of 100, which a shared cluster would have spent.
+        assert_eq!(Api::new(address).check("api", &[("tenant", "7")], 100).await.status, 200);
+    }
+}
+
 /// Partition one region while the other two stay connected, then heal it.
 async fn cuts_and_joins(base: u16) {
     let at = |port: u16| Api::new(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
