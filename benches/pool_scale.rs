@@ -87,6 +87,9 @@ impl World {
             takes_overrides: false,
             counted_as: None,
             moves: 0,
+            then: None,
+            meter: None,
+            pooling: Default::default(),
             on_partition: None,
         };
         let regions: Vec<RegionName> = ["a", "b", "c"].map(RegionName::from).to_vec();

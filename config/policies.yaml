@@ -100,6 +100,7 @@ policies:
     plans:
       pro: { quota: 50000000 }
     usage: { keep: 40d }         # for `quorate usage`, until 40 days after the window
+    # then: credit               # a policy with `per: never`, which pays once the quota is used up
     # Customers are served through a partition or a Redis outage, and their usage still counts.
     mode: approximate
     on_fault: serve

@@ -4,6 +4,7 @@
 //! [`yaml`] builds a tree, and [`mod@env`] applies overrides to it. [`region`] and [`policies`] then read the
 //! tree with the helpers in [`decode`].
 
+mod credit;
 pub mod customers;
 pub mod decode;
 pub mod env;

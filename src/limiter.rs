@@ -14,15 +14,16 @@
 //! | `calls` `receipt` `permit_token` `tab` | what callers send and get back |
 //! | `judge` | the reason, the numbers and the retry of every kind; pure |
 //! | `look` | reads the pool, debts and faults for the judge |
-//! | `steps` | match, screen, take, demand, wait, answer, record |
+//! | `steps` | match, sources, screen, take, demand, wait, answer, record |
 //! | `relief` | the exceptions, which return other terms |
-//! | `attempt` `course` `decide` `settle` `permits` `catch_up` | all control flow |
+//! | `attempt` `course` `credit` `decide` `settle` `permits` `catch_up` | all control flow |
 
 mod attempt;
 pub mod calls;
 mod catch_up;
 mod charge;
 mod course;
+mod credit;
 mod decide;
 mod judge;
 mod line;

@@ -58,6 +58,7 @@ mod sole;
 mod sole_permits;
 mod standing;
 mod trail;
+mod unpooled;
 mod usage;
 mod windows;
 
@@ -75,11 +76,12 @@ pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_M
 pub use entry::{
     Ack, AckKept, AddRegion, Applied, Booking, COUNTS_EXACTLY, ChangeNote, ClockReport, CustomerChange,
     CustomerRefusal, DescribeDataset, Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport,
-    Gaps, GatewayConfig, GiveBack, Join, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS,
-    NameDataset, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome, RateRequest, RateTerms,
-    Recounted, RegionId, RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal,
-    Resize, Restart, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest,
-    Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    Gaps, GatewayConfig, GiveBack, Join, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest, LendReserve,
+    NAMES_INCARNATIONS, NameDataset, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome,
+    RateRequest, RateTerms, Recounted, RegionId, RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket,
+    ResetNote, ResetRefusal, Resize, Restart, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers,
+    SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport,
+    WindowLeaseRequest,
 };
 pub use former_terms::FormerTerms;
 pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
@@ -111,7 +113,7 @@ pub use restore::AssumeSpent;
 pub use set_backs::{SetBacks, WrongTime};
 pub use sole::Stock;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
-pub use usage::{Loss, USAGE_ROWS_MAX, Usage, UsageRow};
+pub use usage::{Loss, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use windows::Until;
 
 use crate::quota::amount::Micros;

@@ -199,7 +199,7 @@ fn caller_limits(tenants: u32) -> String {
 /// Every tenant calls before the end of a month and after it. A third of them are registered.
 pub async fn turn(tenants: u32) {
     let (limits, customers) = (caller_limits(tenants), (tenants / 3).min(1_000_000));
-    let (redis, mut daemon) = alone(&binary(), &limits, Some(0)).await;
+    let (redis, mut daemon) = alone(&binary(), &format!("{limits}clock_hold: 0s\n"), Some(0)).await;
     let (api, admin) = (daemon.api(), daemon.admin());
     import(&daemon, customers).await;
     print!("{tenants} tenants, of which {customers} are registered, under {limits}");

@@ -5,7 +5,7 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | entry points | `command`, `campaign`, `run`, `answers`, `books`, `rehearsal`, `replay` |
+//! | entry points | `command`, `campaign`, `run`, `answers`, `books`, `credit`, `rehearsal`, `replay` |
 //! | kinds of run | `keep`, `local`, `everyday`, `steady`, `customers`, `sliding` |
 //! | tasks of a run | `callers`, `faults`, `liveness` |
 //! | shared state | `world`, `setup`, `options` |
@@ -21,6 +21,7 @@ pub mod campaign;
 mod checks;
 pub mod command;
 mod consensus;
+mod credit;
 mod customers;
 mod daemon;
 mod everyday;

@@ -123,6 +123,13 @@ fn an_accident_marks_the_rows_that_can_lack_something_and_no_others() {
 }
 
 #[test]
+fn credit_pays_only_for_what_the_quota_lacks() {
+    run_fresh_seeds(5, Options { credit: true, ..Options::default() }, |seeds, counts| {
+        counts.bills > 10 * seeds
+    });
+}
+
+#[test]
 fn customers_keep_their_bounds_with_replicas_and_changing_regions() {
     let options = Options { customers: true, ..Options::default() };
     run_fresh_seeds(5, Options { replicas: true, ..options }, |seeds, counts| {

@@ -58,6 +58,8 @@ struct LimitAnswer {
     #[serde(default)]
     remaining: Option<u64>,
     #[serde(default)]
+    paid: Option<i64>,
+    #[serde(default)]
     reset_ms: u64,
     #[serde(default)]
     retry_after_ms: Option<u64>,
@@ -140,6 +142,9 @@ fn print(answer: &Answer) {
             continue;
         };
         line.push_str(&format!(": {left} left, limit {of}"));
+        if let Some(paid) = limit.paid {
+            line.push_str(&format!(", paid {paid}"));
+        }
         if limit.reason != "ok" {
             line.push_str(&format!(", {}", limit.reason));
         }

@@ -153,6 +153,8 @@ fn cells(row: UsageState) -> [String; 8] {
     if row.incomplete {
         state += "; other buckets are missing";
     }
-    let [start, end, plan] = [row.start, row.end, row.plan].map(|text| text.unwrap_or_else(|| "-".into()));
-    [row.policy, values.join(" "), start, end, row.used.to_string(), row.limit.to_string(), state, plan]
+    let limit = row.limit.map(|limit| limit.to_string());
+    let [start, end, limit, plan] =
+        [row.start, row.end, limit, row.plan].map(|text| text.unwrap_or_else(|| "-".into()));
+    [row.policy, values.join(" "), start, end, row.used.to_string(), limit, state, plan]
 }

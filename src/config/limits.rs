@@ -180,7 +180,7 @@ fn concurrent(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Concurre
 }
 
 /// Parses a calendar unit such as `month`, or a length such as `15m`.
-fn period(text: &str) -> Result<Period, ValueError> {
+pub(super) fn period(text: &str) -> Result<Period, ValueError> {
     let named = Unit::ALL.into_iter().find(|unit| unit.name() == text);
     if let Some(unit) = named {
         return Ok(Period::Calendar(unit));

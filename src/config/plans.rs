@@ -1,14 +1,15 @@
-//! Parses a policy's `customer_key`, `plans` and `usage`, and checks what prepaid credit needs.
+//! Parses a policy's `customer_key`, `plans` and `usage`, and checks what meters and prepaid credit need.
 
 use super::decode::{self, Mapping, ValueError};
 use super::error::{Diagnostics, did_you_mean, excerpt};
-use super::limits;
 use super::policies::policy_name;
 use super::yaml::YamlNode;
+use super::{limits, zones};
 use crate::quota::amount::Micros;
-use crate::quota::limit::{Amount, Limit};
+use crate::quota::limit::{Amount, Limit, Period};
 use crate::quota::policy::{Mode, Plans, Policy, Reserve};
 use crate::quota::usage::WINDOW_MIN;
+use crate::quota::zone::Calendar;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -37,7 +38,36 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostic
     Some(Policy { plans, keeps_usage: keeps_usage?, reserve: reserve?, ..policy }.as_written())
 }
 
-/// Returns its reserve, which is none: no window's end would mend the loss of one.
+/// Adds to a meter its `customer_key`, and the windows of its `usage`.
+pub(super) fn read_meter(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostics) -> Option<Policy> {
+    let key = fields.read_or("customer_key", None, errors, |text| customer_key(text, &policy).map(Some));
+    let usage = Mapping::of(fields.get("usage")?, "usage", &["per", "time_zone", "keep"], errors)?;
+    let keep = kept_for(&usage, errors);
+    usage.require(
+        "per",
+        "a meter has no limit to take its windows from; add them, such as `per: day`",
+        errors,
+    )?;
+    let per = usage.read("per", errors, |text| match limits::period(text)? {
+        per if per != Period::Never && per.shortest() >= WINDOW_MIN => Ok(per),
+        _ => Err(ValueError::new(
+            format!("is no window for a meter: {}", excerpt(text)),
+            "write an hour or more, such as `hour`, `day` or `month`",
+        )),
+    })?;
+    let zone = usage.read_or("time_zone", None, errors, |text| match per {
+        Period::Calendar(_) => zones::zone(text),
+        _ => Err(ValueError::new(
+            "applies only to windows of a calendar unit",
+            "remove it, or write `per: day`",
+        )),
+    });
+    let calendar = zone?.map(|zone| Arc::new(Calendar { zone, change: None }));
+    let plans = key?.map(|customer_key| Arc::new(Plans { customer_key, amounts: BTreeMap::new() }));
+    Some(Policy { meter: Some(per), calendar, plans, keeps_usage: Some(keep?), ..policy }.as_written())
+}
+
+/// Returns its reserve, which is none: no window's end would make up for the loss of one.
 fn prepaid(fields: &Mapping<'_>, policy: &Policy, errors: &mut Diagnostics) -> Option<Reserve> {
     let (key, needs, hint) = if fields.get("customer_key").is_none() {
         ("limit", "a `customer_key`", "add the key of `match` whose value names the customer")
@@ -118,7 +148,16 @@ fn keep(node: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Option<Mi
         errors.push(&node.mark, problem, "remove it, or write a limit such as `quota: 1000, per: day`");
         return None;
     }
-    let fields = Mapping::of(node, "usage", &["keep"], errors)?;
+    if let Some(own) = ["per", "time_zone"].into_iter().find_map(|key| node.get(key)) {
+        let problem =
+            "`usage` has windows of its own only in a meter; beside a `limit` it follows the quota's";
+        errors.push(&own.mark, problem, "remove them, or add another policy with `unlimited: true`");
+        return None;
+    }
+    kept_for(&Mapping::of(node, "usage", &["keep"], errors)?, errors)
+}
+
+fn kept_for(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Micros> {
     fields.require("keep", "say for how long after a window's end, such as `keep: 40d`", errors)?;
     fields.read("keep", errors, |text| {
         let hours = |unit, hours: u64| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(hours);

@@ -33,6 +33,7 @@ pub const KEYS: &[&str] = &[
     "cost",
     "limit",
     "plans",
+    "then",
     "usage",
     "unlimited",
     "exempt",
@@ -55,6 +56,7 @@ const LIMIT_ONLY_KEYS: &[&str] = &[
     "cost",
     "limit",
     "plans",
+    "then",
     "usage",
     "mode",
     "max_overshoot",
@@ -68,6 +70,8 @@ const LIMIT_ONLY_KEYS: &[&str] = &[
     "shadow",
     "limit_override",
 ];
+/// Those of them that a meter has too.
+const METER_KEYS: &[&str] = &["customer_key", "cost", "usage", "charge"];
 
 const NAME_BYTES_MAX: usize = 128;
 pub(super) const VALUE_BYTES_MAX: usize = 4096;
@@ -136,6 +140,7 @@ impl PolicyReader<'_> {
         let policies: Vec<Option<Policy>> = items.iter().map(|item| self.policy(item)).collect();
         self.check_unique_names(items, &policies);
         super::policy_set::check(items, &policies, self.errors);
+        super::credit::check(items, &policies, self.errors);
         policies.into_iter().collect()
     }
 
@@ -152,11 +157,13 @@ impl PolicyReader<'_> {
         if fields.is_misspelt("unlimited") || fields.is_misspelt("exempt") {
             return None;
         }
+        let is_meter = fields.get("usage").is_some();
         let mut flag = |key| fields.read_or(key, false, self.errors, decode::boolean);
         let policy = match (flag("unlimited")?, flag("exempt")?) {
             (false, false) => self.limited(&fields),
-            (true, false) => Some(self.without_limit(&fields, "unlimited", Limit::Unlimited)),
-            (false, true) => Some(self.without_limit(&fields, "exempt", Limit::Exempt)),
+            (true, false) if is_meter => self.meter(&fields),
+            (true, false) => Some(self.without_limit(&fields, ("unlimited", Limit::Unlimited), &[])),
+            (false, true) => Some(self.without_limit(&fields, ("exempt", Limit::Exempt), &[])),
             (true, true) => {
                 let mark = fields.key_mark("unlimited").unwrap_or(fields.mark());
                 let problem = "`unlimited: true` means nothing beside `exempt: true`";
@@ -166,21 +173,35 @@ impl PolicyReader<'_> {
         };
         let policy = Policy { name: name?, domain: domain?, matches: matches?, ..policy? };
         match policy.limit {
+            Limit::Unlimited if is_meter => plans::read_meter(&fields, policy, self.errors),
             Limit::Unlimited | Limit::Exempt => Some(policy),
             _ => plans::read(&fields, policy, self.errors),
         }
     }
 
-    /// Reads a policy that has the key `instead` in place of a limit. The caller fills in name, domain and
-    /// matches.
-    fn without_limit(&mut self, fields: &Mapping<'_>, instead: &str, limit: Limit) -> Policy {
-        for key in LIMIT_ONLY_KEYS {
+    /// Reads a policy that has the key `instead` in place of a limit, and may have the `allowed` keys. The
+    /// caller fills in name, domain and matches.
+    fn without_limit(
+        &mut self,
+        fields: &Mapping<'_>,
+        (instead, limit): (&str, Limit),
+        allowed: &[&str],
+    ) -> Policy {
+        for key in LIMIT_ONLY_KEYS.iter().filter(|key| !allowed.contains(key)) {
             if let Some(mark) = fields.key_mark(key) {
                 let problem = format!("`{key}` means nothing beside `{instead}: true`");
                 self.errors.push(mark, problem, "remove one of them");
             }
         }
         default_policy(limit, Mode::Split)
+    }
+
+    /// Reads what a meter shares with a limit. It counts through an outage of the store.
+    fn meter(&mut self, fields: &Mapping<'_>) -> Option<Policy> {
+        let policy = self.without_limit(fields, ("unlimited", Limit::Unlimited), METER_KEYS);
+        let cost = fields.read_or("cost", None, self.errors, |text| cost_name(text).map(Some));
+        let (charge, on_store_failure) = (self.charge(fields, None)?, OnStoreFailure::AllowAndCount);
+        Some(Policy { cost: cost?, charge, on_store_failure, ..policy })
     }
 
     /// Reads a policy with a limit. The caller fills in name, domain and matches.
@@ -198,8 +219,9 @@ impl PolicyReader<'_> {
         let calendar =
             node.zip(limit.as_ref()).and_then(|(node, limit)| limits::calendar(node, limit, self.errors));
         let cost = fields.read_or("cost", None, self.errors, |text| cost_name(text).map(Some));
+        let then = fields.read_or("then", None, self.errors, |text| policy_name(text).map(Some));
         let policy = self.settings(fields, limit, mode)?;
-        Some(Policy { calendar: calendar?, cost: cost?, ..policy })
+        Some(Policy { calendar: calendar?, cost: cost?, then: then?, ..policy })
     }
 
     fn settings(&mut self, fields: &Mapping<'_>, limit: Option<Limit>, mode: Option<Mode>) -> Option<Policy> {
@@ -445,6 +467,9 @@ pub(super) fn default_policy(limit: Limit, mode: Mode) -> Policy {
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     }
 }

@@ -7,7 +7,7 @@
 use super::decode::{format_duration, format_percent};
 use super::policies::WAIT_DEFAULT;
 use crate::quota::amount::Micros;
-use crate::quota::limit::{Algorithm, Amount, Concurrent, Limit, Quota, TokenBucket, Unit};
+use crate::quota::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::policy::{Charging, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, ValueMatch};
 use std::fmt::{self, Display, Formatter, Write};
 
@@ -61,7 +61,10 @@ fn fields(policy: &Policy) -> Vec<(&'static str, String)> {
     match limit(&policy.limit) {
         // The key, `unlimited` or `exempt`, equals the reported mode.
         None => fields.push((policy.mode_name(), "true".to_owned())),
-        Some(limit) => push_limit_fields(policy, limit, &mut fields),
+        Some(limit) => push_limit_fields(&policy.as_written(), limit, &mut fields),
+    }
+    if let Some(per) = policy.meter {
+        push_meter_fields(policy, per, &mut fields);
     }
     fields
 }
@@ -119,10 +122,8 @@ fn push_limit_fields(policy: &Policy, limit: String, fields: &mut Vec<(&'static 
             plans.amounts.iter().map(|(plan, own)| format!("{}: {}", Quoted(plan), amount(*own))).collect();
         fields.push(("plans", format!("{{ {} }}", plans.join(", "))));
     }
-    if let Some(hours) = policy.keeps_usage.map(|keep| keep.ceil_seconds() / 3_600) {
-        let keep = if hours % 24 == 0 { format!("{}d", hours / 24) } else { format!("{hours}h") };
-        fields.push(("usage", format!("{{ keep: {keep} }}")));
-    }
+    fields.extend(policy.then.as_ref().map(|name| ("then", Quoted(name).to_string())));
+    fields.extend(policy.keeps_usage.map(|time| ("usage", format!("{{ keep: {} }}", keep(time)))));
     fields.push(("mode", policy.mode.name().to_owned()));
     if let Mode::Approximate { max_overshoot } = policy.mode
         && policy.mode != Mode::APPROXIMATE
@@ -163,6 +164,20 @@ fn push_limit_fields(policy: &Policy, limit: String, fields: &mut Vec<(&'static 
     if policy.takes_overrides {
         fields.push(("limit_override", "global".to_owned()));
     }
+}
+
+fn push_meter_fields(policy: &Policy, per: Period, fields: &mut Vec<(&'static str, String)>) {
+    fields.extend(policy.customer_key().map(|key| ("customer_key", Quoted(key).to_string())));
+    fields.extend(policy.cost.as_ref().map(|name| ("cost", Quoted(name).to_string())));
+    let zone = policy.zone_name().map(|zone| format!(", time_zone: {}", Quoted(zone))).unwrap_or_default();
+    let usage = |time| format!("{{ per: {per}{zone}, keep: {} }}", keep(time));
+    fields.extend(policy.keeps_usage.map(|time| ("usage", usage(time))));
+    fields.extend((policy.charge == Charging::Always).then(|| ("charge", "always".to_owned())));
+}
+
+fn keep(time: Micros) -> String {
+    let hours = time.ceil_seconds() / 3_600;
+    if hours % 24 == 0 { format!("{}d", hours / 24) } else { format!("{hours}h") }
 }
 
 fn amount(amount: Amount) -> String {

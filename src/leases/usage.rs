@@ -5,10 +5,10 @@
 
 mod answers;
 mod copies;
+mod ended;
 mod gaps;
 mod last_totals;
 mod of_replicas;
-mod ended;
 mod pace;
 mod recount;
 mod stop_note;

@@ -1,4 +1,4 @@
-//! What a request asks of one limit. It is fixed once the request is matched.
+//! What a request asks of one limit. It is fixed before the store is asked.
 
 use super::policy::cluster_time::CurrentWindow;
 use super::policy::customers::PolicyRef;
@@ -34,6 +34,28 @@ pub struct Charge<'a> {
     pub is_suspended: bool,
     /// Set if later requests may share it.
     pub resolved: Option<Arc<Resolved>>,
+    /// Set for a quota with `then`, and for its credit, whose charge follows it.
+    pub part: Option<Box<Part>>,
+}
+
+/// The part that a quota, or the credit behind it, has in a request.
+#[derive(Clone, Debug, Default)]
+pub struct Part {
+    pub is_credit: bool,
+    /// The cost of both together.
+    pub whole: Tokens,
+    /// It pays nothing, and is only read.
+    pub is_idle: bool,
+    /// For an idle quota: the store admits the request only if the region has still spent this much.
+    pub spent_min: Option<Tokens>,
+    /// For idle credit: the quota is used up, and the credit is too little for the rest.
+    pub is_too_little: bool,
+    /// It is a refund that the store has failed to divide, so no `on_store_failure` serves it.
+    pub is_undivided: bool,
+    /// For credit: the local counts of what it has paid in the quota's window, and for this request's id.
+    /// Each has its lifetime.
+    pub paid_in_window: Option<(BucketId, Micros)>,
+    pub paid_for_id: Option<(BucketId, Micros)>,
 }
 
 /// How the store keeps a limit.
@@ -68,6 +90,34 @@ impl<'a> Charge<'a> {
         self.matched.cost
     }
 
+    /// The same with what the other of a quota and its credit pays.
+    pub fn whole_cost(&self) -> Tokens {
+        self.part.as_ref().map_or(self.cost(), |part| part.whole)
+    }
+
+    /// See [`Part::is_idle`].
+    pub fn is_idle(&self) -> bool {
+        self.part.as_ref().is_some_and(|part| part.is_idle)
+    }
+
+    /// See [`Part::is_undivided`].
+    pub fn is_undivided(&self) -> bool {
+        self.part.as_ref().is_some_and(|part| part.is_undivided)
+    }
+
+    pub fn is_credit(&self) -> bool {
+        self.part.as_ref().is_some_and(|part| part.is_credit)
+    }
+
+    pub fn is_meter(&self) -> bool {
+        self.policy.policy.meter.is_some()
+    }
+
+    /// The window of a quota or of a meter.
+    pub fn counted_window(&self) -> Option<Window> {
+        self.window().or_else(|| self.counter.as_ref().map(|counter| counter.window))
+    }
+
     pub fn bucket(&self) -> BucketId {
         match self.kind {
             Kind::Count(kind, span) => kind.bucket_id(self.matched.bucket, span),
@@ -78,6 +128,11 @@ impl<'a> Charge<'a> {
     /// The window of a quota charge.
     pub fn window(&self) -> Option<Window> {
         if let Kind::Quota(current) = &self.kind { Some(current.window) } else { None }
+    }
+
+    /// For how long that window runs after the request.
+    pub fn window_left(&self) -> Option<Micros> {
+        if let Kind::Quota(current) = &self.kind { Some(current.window.end - current.now) } else { None }
     }
 
     /// The window, if regions may have standing allotments in it.

@@ -3,6 +3,7 @@
 use super::calls::{Answer, Call, CallError, IdConflict, Operation, PermitError, PermitHandle};
 use super::catch_up::{self, BacklogFile};
 use super::course::{Course, Next};
+use super::credit::{self, Findings};
 use super::judge::Sight;
 use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
@@ -128,7 +129,8 @@ impl<S: Store> Limiter<S> {
         Ok(answer)
     }
 
-    /// Decides one request. It starts again if a window ends or a limit changes while it waits.
+    /// Decides one request. It starts again if a window ends or a limit changes while it waits, or if its
+    /// cost must be divided anew between a quota and credit.
     async fn decide(
         &self,
         request: &Request<'_>,
@@ -139,7 +141,7 @@ impl<S: Store> Limiter<S> {
         let (core, store) = (&*self.core, &self.store);
         // The names of the buckets that the request has waited for, in any window.
         let mut waited = Vec::new();
-        let mut is_first_try = true;
+        let (mut is_first_try, mut findings) = (true, None::<Box<Findings>>);
         loop {
             let active = core.active();
             let Some(mut order) = matching::order(core, &active, request, intent, tab.as_deref_mut())? else {
@@ -149,10 +151,14 @@ impl<S: Store> Limiter<S> {
                 Box::pin(resize::await_pool(core, &order.lines, deadline)).await;
             }
             let mut taken = Ok(());
-            if order.has_limits() {
+            if active.has_credits() && order.lines.iter().any(|line| line.is_credit()) {
+                taken = Box::pin(credit::prepare(core, store, &mut order, findings.get_or_insert_default()))
+                    .await;
+            }
+            if taken.is_ok() && order.needs_store() {
                 taken = screen::buckets(core, store, self.caller, &active, &mut order).await;
             }
-            if taken.is_ok() && order.has_limits() {
+            if taken.is_ok() && order.needs_store() {
                 taken = attempt::first(core, store, &mut order, deadline).await;
             }
             let mut sights = Vec::new();
@@ -166,6 +172,11 @@ impl<S: Store> Limiter<S> {
                         continue;
                     }
                 }
+            }
+            if let Some(findings) = &mut findings
+                && Box::pin(credit::review((&mut order, &sights), findings, &mut deadline)).await
+            {
+                continue;
             }
             let verdict = conclude((core, &active), request, (&order, &sights), tab, &waited);
             let handle = match intent {

@@ -16,4 +16,4 @@ mod verdicts;
 
 pub use funds::Funds;
 pub use sight::{Losses, Sight};
-pub use verdicts::{excuses, funds_of, verdict_of};
+pub use verdicts::{excuses, funds_of, left_of, verdict_of};

@@ -162,7 +162,17 @@ impl<'a> Line<'a> {
         self.is_paid |= self.stored.is_some() && self.usage != Usage::Fitting;
     }
 
-    /// The same if the store has not taken the cost, now or before.
+    /// Notes that the store has taken an unconditional cost without an answer of this line's own.
+    pub fn note_paid(&mut self) {
+        self.is_paid |= self.usage != Usage::Fitting;
+    }
+
+    /// The same line as if the store had given this answer.
+    pub fn presuming(&self, stored: Stored) -> Self {
+        Self { stored: Some(stored), ..self.clone() }
+    }
+
+    /// Like [`Self::note`], if the store has not taken the cost, now or before.
     pub fn note_reading(&mut self, outcome: Option<&ChargeOutcome>) {
         self.stored = outcome.map(|outcome| self.read(outcome));
     }
@@ -212,7 +222,7 @@ impl<'a> Line<'a> {
     pub fn passes(&self) -> bool {
         match self.terms.waiver {
             Some(Relief::Recovery | Relief::Shadow) => true,
-            _ => self.fits() && !self.terms.has(Relief::Billing),
+            _ => self.fits() && !self.terms.has(Relief::Billing) || self.is_idle(),
         }
     }
 
@@ -222,7 +232,10 @@ impl<'a> Line<'a> {
     }
 
     pub fn is_enforced(&self) -> bool {
-        !self.policy.policy.shadow && self.usage != Usage::Reported && self.terms.waiver.is_none()
+        !self.policy.policy.shadow
+            && self.usage != Usage::Reported
+            && self.terms.waiver.is_none()
+            && !self.is_idle()
     }
 
     /// Whether the store is asked for a bucket that the region leases for.

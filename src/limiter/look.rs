@@ -67,7 +67,7 @@ fn with_usage(core: &Core, line: &Line<'_>, mut sight: Sight) -> Sight {
 pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
     // Callers read a balance with a check without a cost, and a prepaid one with any.
     let reads_balance = || {
-        !line.cost().is_positive()
+        !line.whole_cost().is_positive()
             || line.policy.policy.is_prepaid() && core.pool().is_cut_off(line.demand.as_deref())
     };
     !line.passes() || line.terms.is_alone() || line.is_pooled() && reads_balance()
@@ -78,7 +78,12 @@ pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
     let one = |line: &Line<'_>| match order.is_store_down() {
         true => {
             let sliding = last_use::is_watched(&line.policy.policy).then(|| line.bucket());
-            Sight { fallback_for: Some(core.fallback().served_for(sliding)), ..Sight::default() }
+            let may_lack_customer = line.policy.policy.plans.is_some() && core.faults().is_unconfirmed();
+            Sight {
+                fallback_for: Some(core.fallback().served_for(sliding)),
+                may_lack_customer,
+                ..Sight::default()
+            }
         }
         false => in_order(core, line, order),
     };
@@ -205,10 +210,10 @@ pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option
 pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     let Some(pool) = core.pool().remote() else { return };
     let mut all = Vec::new();
-    for line in lines.iter().filter(|line| line.is_pooled() || line.counter.is_some()) {
+    for line in lines.iter().filter(|line| line.is_pooled() || line.counter.is_some() && !line.is_meter()) {
         pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
         let is_budget = line.window().is_some_and(Window::is_budget);
-        let minds_debt = line.cost() <= Tokens::ZERO || line.usage != Usage::Fitting;
+        let minds_debt = line.whole_cost() <= Tokens::ZERO || line.usage != Usage::Fitting;
         let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { is_budget.then_some(BUDGET_AGE_MAX) };
         all.extend(age_max.map(|age_max| pool.refresh(line.policy.id, line.bucket(), age_max)));
     }

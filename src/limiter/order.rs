@@ -4,7 +4,7 @@ use super::charge::{Charge, Usage};
 use super::line::Line;
 use super::state::last_use::Asking;
 use crate::quota::amount::Micros;
-use crate::store::{ReceiptOutcome, ReceiptStep, StoreError, Taken};
+use crate::store::{ReceiptAction, ReceiptOutcome, ReceiptStep, StoreError, Taken};
 use thin_vec::ThinVec;
 
 pub struct Order<'a> {
@@ -17,7 +17,7 @@ pub struct Order<'a> {
     pub receipt: Option<ReceiptOutcome>,
     /// The time of the store's last answer, on its clock.
     pub now: Micros,
-    /// For each line with a counter, what the store has counted.
+    /// What the store has counted: for each line with a counter, and then for the local counts of credit.
     pub used: ThinVec<i64>,
     /// Keeps the fallback from the order's sliding limits, until the store has failed or the order ends.
     pub asking: Option<Box<Asking>>,
@@ -62,6 +62,22 @@ impl<'a> Order<'a> {
         self.limited().next().is_some()
     }
 
+    /// Whether it has a limit or a meter.
+    pub fn needs_store(&self) -> bool {
+        self.lines.iter().any(|line| line.is_limited() || line.is_meter())
+    }
+
+    /// The indices of the quotas that have their credit in the next line.
+    pub fn with_credit(&self) -> Vec<usize> {
+        (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(|at| at - 1).collect()
+    }
+
+    /// The store's count of the usage of the line with this index.
+    pub fn used_of(&self, index: usize) -> Option<i64> {
+        self.lines[index].counter.as_ref()?;
+        self.used.get(self.lines[..index].iter().filter(|line| line.counter.is_some()).count()).copied()
+    }
+
     pub fn denying(&self) -> impl Iterator<Item = &Line<'a>> + Clone {
         self.lines.iter().filter(|line| line.denies())
     }
@@ -73,6 +89,9 @@ impl<'a> Order<'a> {
         let note =
             if taken.receipt == Some(ReceiptOutcome::Absent) { Line::note_reading } else { Line::note };
         self.limited_mut().zip(&taken.outcomes).for_each(|(line, outcome)| note(line, Some(outcome)));
+        if !taken.used.is_empty() && taken.receipt != Some(ReceiptOutcome::Absent) {
+            self.lines.iter_mut().filter(|line| !line.is_limited()).for_each(Line::note_paid);
+        }
         self.outcome = if taken.allowed { Outcome::Admitted } else { Outcome::Denied };
         self.asking.iter_mut().for_each(|asking| asking.is_admitted |= taken.allowed);
         (self.receipt, self.now, self.used) = (taken.receipt.or(self.receipt), taken.now, taken.used);
@@ -92,6 +111,10 @@ impl<'a> Order<'a> {
         self.receipt.is_some_and(ReceiptOutcome::skips_charges)
     }
 
+    pub fn is_settlement(&self) -> bool {
+        self.step.as_ref().is_some_and(|step| step.action == ReceiptAction::Settle)
+    }
+
     pub fn is_report(&self) -> bool {
         self.lines.iter().any(|line| line.usage == Usage::Reported)
     }
@@ -105,6 +128,7 @@ impl<'a> Order<'a> {
     pub fn is_served_without_store(&self) -> bool {
         let is_open =
             |line: &Line<'_>| line.policy.policy.shadow || line.policy.policy.on_store_failure.allows();
-        self.lines.iter().any(|line| line.is_counted_later()) && self.limited().all(is_open)
+        let paying = || self.lines.iter().filter(|line| !line.is_idle());
+        paying().any(|line| line.is_counted_later()) && paying().filter(|line| line.is_limited()).all(is_open)
     }
 }

@@ -25,6 +25,8 @@ const CHECKSUM_POLICY: u32 = u32::MAX - 1;
 const WINDOW_POLICY: u32 = u32::MAX - 2;
 /// The receipt's home ends the estimates under this id. 0.5.0 skips it like that of a removed policy.
 const HOME_POLICY: u32 = u32::MAX - 3;
+/// An entry under this id says that the estimate before it [is credit](Estimate::is_credit).
+const CREDIT_POLICY: u32 = u32::MAX - 4;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
@@ -49,6 +51,9 @@ pub(super) struct Estimate {
     pub(super) is_named: bool,
     /// It did not fit a shadow policy, so only the usage has it.
     pub(super) is_only_counted: bool,
+    /// It is the rest of a cost of which the previous estimate has the quota's part.
+    #[serde(skip)]
+    pub(super) is_credit: bool,
     /// Names a customer's window that began before `windows_at`. A restart can end it before that time too,
     /// since it is dated to a whole second and takes a while to reach the region.
     #[serde(skip)]
@@ -88,14 +93,15 @@ pub enum SettleError {
 
 impl Receipt {
     pub(super) fn encode(mut self) -> String {
-        let with_window = |estimate: Estimate| {
+        let with_notes = |estimate: Estimate| {
             let start = estimate.window_start.map(Micros::ceil_seconds);
             [
                 Some(estimate),
                 start.map(|cost| Estimate { policy: WINDOW_POLICY, cost, ..Estimate::default() }),
+                estimate.is_credit.then(|| Estimate { policy: CREDIT_POLICY, ..Estimate::default() }),
             ]
         };
-        self.estimates = self.estimates.into_iter().flat_map(with_window).flatten().collect();
+        self.estimates = self.estimates.into_iter().flat_map(with_notes).flatten().collect();
         if !self.estimates.is_empty() {
             self.estimates.extend(self.home.customer().map(|customer| Estimate {
                 policy: HOME_POLICY,
@@ -134,6 +140,8 @@ impl Receipt {
                 let start = Some(Micros::seconds(entry.cost))
                     .filter(|start| (Micros::ZERO..=receipt.windows_at).contains(start));
                 receipt.estimates.last_mut()?.window_start = Some(start?);
+            } else if entry.policy == CREDIT_POLICY {
+                receipt.estimates.last_mut()?.is_credit = true;
             } else if entry.policy == HOME_POLICY {
                 let home = if entry.is_named { ReceiptHome::Alone } else { ReceiptHome::Shared };
                 receipt.home = home(CustomerId::in_bucket(entry.name));

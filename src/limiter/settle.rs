@@ -1,8 +1,6 @@
 //! Settles a receipt: replaces a request's estimate with what it really cost, as a report of the difference.
 
-use super::attempt;
 use super::charge::{Charge, Kind, Usage};
-use super::look;
 use super::order::Order;
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, Estimate, Receipt, SettleError, Settlement, cost_of, digest};
@@ -11,11 +9,12 @@ use super::state::Core;
 use super::state::backlog::Deferral;
 use super::state::counter::Counter;
 use super::state::new_buckets::Caller;
-use super::steps::{answer, matching, screen};
+use super::steps::{answer, matching, screen, sources};
+use super::{attempt, credit, look};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::matching::{ChargeLimit, MatchedCharge};
 use crate::quota::verdict::Verdict;
-use crate::store::{FoundReceipt, ReceiptAction, ReceiptOutcome, ReceiptStep, Store};
+use crate::store::{FoundReceipt, ReceiptAction, ReceiptOutcome, ReceiptStep, Store, StoreError};
 
 /// The daemons of a region agree on cluster time this well. A refund that seems too old frees slots that were
 /// about to free, which admits nothing more.
@@ -63,7 +62,10 @@ pub async fn settle<S: Store>(
         }
     }
     let limits = answer::limits(core, &order, &sights).into_iter().zip(&order.lines);
-    let limits = limits.filter(|(_, line)| line.is_limited()).map(|(limit, _)| limit).collect();
+    let mut limits: Vec<_> = limits.filter(|(_, line)| line.is_limited()).map(|(limit, _)| limit).collect();
+    if order.is_skipped() {
+        limits.iter_mut().flat_map(|limit| &mut limit.payment).for_each(|payment| payment.paid = 0);
+    }
     let unknown_costs = receipt.unknown_costs(&active, actual.costs);
     core.metrics().unknown_costs(unknown_costs.len());
     Ok(Settlement { is_settled, verdict: Verdict::new(limits, 1, true), unknown_costs })
@@ -81,12 +83,24 @@ async fn take<S: Store>(
         if let Err(error) = attempt::without_limits(store, active, order).await {
             store_down::forget_answer(order, error);
         }
+    } else if let Err(error) = divide_additions(core, store, order).await {
+        Box::pin(store_down::decide(core, order, error)).await;
     } else if let Err(error) = screen::buckets(core, store, caller, active, order).await {
         store_down::forget_answer(order, error);
     } else if order.lines.iter().any(|line| matches!(line.kind, Kind::Refused(_))) {
         return Err(SettleError::Unavailable);
     } else if let Err(error) = attempt::first(core, store, order, None).await {
         Box::pin(store_down::decide(core, order, error)).await;
+    }
+    Ok(())
+}
+
+/// What a settlement adds goes to its quota as far as that reaches, and then to credit.
+async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>) -> Result<(), StoreError> {
+    for at in order.with_credit() {
+        if order.lines[at].whole_cost().is_positive() {
+            Box::pin(credit::divide_by_reading(core, store, order, at)).await?;
+        }
     }
     Ok(())
 }
@@ -129,15 +143,17 @@ fn differences<'a>(
     receipt: &Receipt,
     actual: ActualCosts<'_>,
 ) -> Option<Vec<Charge<'a>>> {
-    let mut charges = Vec::with_capacity(receipt.estimates.len());
-    for estimate in &receipt.estimates {
-        let Some(matched) = difference(active, estimate, actual) else { continue };
+    let mut charges = Vec::<Charge<'a>>::with_capacity(receipt.estimates.len());
+    // The index of the estimate of the last charge.
+    let mut last = None;
+    for (index, estimate) in receipt.estimates.iter().enumerate() {
+        let Some(matched) = difference(active, &receipt.estimates, index, actual) else { continue };
         let mut charge = Charge { usage: Usage::Reported, ..matching::resolve(core, active, matched)? };
-        if !charge.is_limited() {
+        if !charge.is_limited() && !charge.is_meter() {
             continue;
         }
         let at = estimate.window_start.unwrap_or(receipt.windows_at);
-        match charge.window() {
+        match charge.counted_window() {
             Some(window) if window.end <= at => return None,
             Some(window) if window.start > at => {
                 // The window has ended, so only its usage changes.
@@ -155,21 +171,39 @@ fn differences<'a>(
         if let Some(now) = core.time().now().filter(|_| receipt.windows_at.is_positive()) {
             date_refund(&mut charge, now - receipt.windows_at);
         }
+        let follows_quota = last.replace(index).is_some_and(|last| last + 1 == index) && estimate.is_credit;
+        match charges.last_mut().filter(|quota| follows_quota && quota.window().is_some()) {
+            Some(quota) if charge.window().is_some() => sources::pair(quota, &mut charge, None),
+            _ if estimate.is_credit && charge.cost() == Tokens::ZERO => continue,
+            _ => {}
+        }
         charges.push(charge);
     }
     Some(charges)
 }
 
-/// `None` if the estimate's policy is gone, or limits permits by now.
+/// The charge for the estimate at `index`. `None` if its policy is gone, or limits permits by now.
 fn difference(
     active: &ActivePolicies,
-    estimate: &Estimate,
+    estimates: &[Estimate],
+    index: usize,
     actual: ActualCosts<'_>,
 ) -> Option<MatchedCharge> {
+    let estimate = &estimates[index];
     let policy = &active.policy(estimate.policy).filter(|policy| policy.policy.permits().is_none())?.policy;
+    let (in_quota, in_credit) = match estimate.is_credit {
+        true => (estimates[..index].last().map_or(0, |quota| quota.cost), estimate.cost),
+        false => (
+            estimate.cost,
+            estimates.get(index + 1).filter(|next| next.is_credit).map_or(0, |next| next.cost),
+        ),
+    };
     let named = policy.cost.as_ref().and_then(|name| cost_of(actual.costs, name));
-    let cost = named.or(actual.cost.filter(|_| !estimate.is_named)).unwrap_or(estimate.cost);
-    let cost = policy.scale.tokens(cost.saturating_sub(estimate.cost));
+    let cost = named.or(actual.cost.filter(|_| !estimate.is_named));
+    let added = cost.map_or(0, |cost| cost.saturating_sub(in_quota).saturating_sub(in_credit));
+    // Credit was the last to pay, so it is the first to get tokens back.
+    let of_credit = if in_credit > 0 { added.max(-in_credit) } else { 0 };
+    let cost = policy.scale.tokens(if estimate.is_credit { of_credit } else { added - of_credit });
     Some(MatchedCharge {
         limit: ChargeLimit::Policy(estimate.policy),
         bucket: estimate.name,

@@ -6,6 +6,7 @@ pub mod matching;
 pub mod record;
 pub mod resize;
 pub mod screen;
+pub mod sources;
 pub mod store_call;
 pub mod take;
 pub mod usage;

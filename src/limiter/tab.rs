@@ -53,6 +53,10 @@ impl<'a> Tab<'a> {
         Self { call, step, unknown_costs, estimates, needs_store, outcome }
     }
 
+    pub fn has_id(&self) -> bool {
+        self.call.id.is_some()
+    }
+
     /// The same for every retry, so that it finds the permits of the first.
     pub fn permit_id(&self) -> PermitId {
         let mut id = PermitId([0; 16]);
@@ -83,14 +87,15 @@ impl<'a> Tab<'a> {
         let is_brief = self.may_be_brief(charges);
         let step = self.step.as_mut()?;
         // The latest start lies in all windows.
-        let starts = charges.iter().filter_map(Charge::window).map(|window| window.start);
+        let starts = charges.iter().filter_map(Charge::counted_window).map(|window| window.start);
         step.windows_at = starts.max().unwrap_or_default();
         (step.is_brief, step.home) = (is_brief, home_of(charges));
         if is_brief {
             step.windows_at = NO_WINDOWS;
         } else if charges.iter().any(Charge::slides) {
             // A settlement finds the request's slots by their age.
-            let lasts = charges.iter().filter_map(Charge::window).map(|window| window.end - Micros(1));
+            let lasts =
+                charges.iter().filter_map(Charge::counted_window).map(|window| window.end - Micros(1));
             step.windows_at = lasts.fold(time.now().unwrap_or_default(), Micros::min).max(step.windows_at);
         }
         Some(Box::new(*step))
@@ -115,7 +120,7 @@ impl<'a> Tab<'a> {
 
     /// Notes how the request was decided.
     pub fn note(&mut self, order: &Order<'_>) {
-        (self.needs_store, self.outcome) = (order.has_limits(), order.receipt);
+        (self.needs_store, self.outcome) = (order.needs_store(), order.receipt);
         let estimate = |line: &Line<'_>| Estimate {
             policy: line.policy.id,
             name: line.name,
@@ -125,12 +130,14 @@ impl<'a> Tab<'a> {
                 && line.usage == Usage::Fitting
                 && !line.fits()
                 && !line.passes(),
+            is_credit: line.is_credit(),
             window_start: line
-                .window()
+                .counted_window()
                 .filter(|_| line.policy.policy.plans.is_some())
                 .map(|window| window.start),
         };
-        let estimates = order.limited().filter(|line| !line.is_permits()).map(estimate);
+        let charged = order.lines.iter().filter(|line| line.is_limited() || line.is_meter());
+        let estimates = charged.filter(|line| !line.is_permits()).map(estimate);
         self.estimates =
             self.needs_receipt(order.lines.iter().map(|line| &**line)).then(|| estimates.collect());
     }
@@ -143,8 +150,14 @@ impl<'a> Tab<'a> {
     pub fn note_deferred(&mut self, order: &Order<'_>, outcome: ReceiptOutcome) {
         self.outcome = Some(outcome);
         let Some(estimates) = &mut self.estimates else { return };
-        estimates.retain(|estimate| {
-            order.lines.iter().any(|line| line.policy.id == estimate.policy && line.is_deferrable())
+        let mut keeps_previous = false;
+        estimates.retain_mut(|estimate| {
+            let waits =
+                order.lines.iter().any(|line| line.policy.id == estimate.policy && line.is_deferrable());
+            estimate.is_credit &= keeps_previous;
+            // Credit that has paid nothing may still pay for what the settlement adds.
+            keeps_previous = waits || estimate.is_credit && estimate.cost == 0;
+            keeps_previous
         });
     }
 

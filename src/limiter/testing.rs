@@ -109,6 +109,18 @@ impl Region {
         Self { limiter: Limiter::new(store.clone(), Arc::clone(&core)), store, core }
     }
 
+    /// Makes it the only region that serves, or one of several.
+    pub fn set_sole(&self, is_sole: bool) {
+        let (active, metrics) = (self.core.active(), self.core.metrics());
+        let renewed = active.policies().map(|p| {
+            let mut policy =
+                ActivePolicy::new(p.id, Arc::clone(&p.policy), p.division.as_ref(), p.share, None, metrics);
+            policy.is_sole = is_sole;
+            policy
+        });
+        self.core.activate(ActivePolicies::new(1, renewed.collect(), true, metrics));
+    }
+
     pub async fn check(&self, key: &str, cost: i64) -> Verdict {
         self.check_all(&[key], cost).await
     }
@@ -177,6 +189,9 @@ pub fn policy(name: &str, mode: Mode, wait: Micros) -> Policy {
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     }
 }

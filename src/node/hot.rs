@@ -228,6 +228,9 @@ mod tests {
             takes_overrides: false,
             counted_as: None,
             moves: 0,
+            then: None,
+            meter: None,
+            pooling: Default::default(),
             on_partition: None,
         };
         let division = policy.divide(&["r".into()]);

@@ -180,6 +180,7 @@ impl InstallationGuard {
                 _ => {}
             }
             core.metrics().installation_unconfirmed.set(self.problem().is_some().into());
+            core.faults().set_unconfirmed(self.problem().is_some());
             if memo != saved && memo.write(&config.data_dir).await {
                 saved = memo.clone();
             }

@@ -180,7 +180,7 @@ impl Parts {
     /// Adds the reasons that keep any daemon from being ready to those of its role.
     pub fn not_ready(&self, of_role: impl IntoIterator<Item = String>) -> Vec<String> {
         let drains = self.is_draining().then(|| "the daemon is shutting down".to_owned());
-        let is_strict = || self.core.active().policies().any(|p| p.policy.mode == Mode::Strict);
+        let is_strict = || self.core.active().policies().any(|p| p.policy.written_mode() == Mode::Strict);
         let evicts = self.store.health().evicts.filter(|_| is_strict());
         let evicts =
             evicts.map(|why| format!("store: {why}; strict policies need a Redis that never evicts"));

@@ -150,7 +150,13 @@ impl Pool {
             Op::ResetBucket(reset) => {
                 applied.policies = Some(reset_outcome(self.reset_bucket(reset, applied)))
             }
-            Op::SetCustomers(set) => applied.note_customers(self.set_customers(set)),
+            Op::SetCustomers(set) => {
+                let outcome = self.set_customers(set);
+                if outcome.is_ok() {
+                    self.pool_for_slow_limits(&set.changes, applied);
+                }
+                applied.note_customers(outcome);
+            }
             Op::TopUp(top_up) => applied.note_customers(self.top_up(top_up, Direction::Add)),
             Op::TakeBack(top_up) => applied.note_customers(self.top_up(top_up, Direction::TakeBack)),
             Op::Restart(restart) => applied.note_customers(self.restart(restart)),

@@ -72,8 +72,8 @@ pub(super) fn continued(policies: &Policies, next: &[Policy], now: Option<Micros
     let continued = |policy: &Policy| {
         let policy = policy.as_written();
         // Minutes are the same in all zones. Without cluster time, no window has begun.
-        let period = policy.period().filter(|period| period.seconds() >= Unit::Hour.seconds());
-        let before = in_force.get(&*policy.name).filter(|before| before.period() == period);
+        let period = policy.window_period().filter(|period| period.seconds() >= Unit::Hour.seconds());
+        let before = in_force.get(&*policy.name).filter(|before| before.window_period() == period);
         let (Some(before), Some(period), Some(now)) = (before, period, now) else { return Some(policy) };
         if before.zone() == policy.zone() {
             return Some(Policy { calendar: before.calendar.clone(), ..policy });

@@ -8,7 +8,7 @@ use super::members::Members;
 use super::policies::slot::PolicySlot;
 use crate::quota::amount::{Level, Micros, Rate, Scale, Tokens};
 use crate::quota::calendar::Window;
-use crate::quota::policy::{Division, Share};
+use crate::quota::policy::{Division, Pooling, Share};
 use std::borrow::Cow;
 
 /// The rate and burst that one bucket's pool can lease, and the rules that apply to it.
@@ -86,6 +86,9 @@ impl PoolCapacity<'_> {
             ledger.level.tokens = self.burst;
         } else if self.has_layout() {
             ledger.level = Level::new(self.burst);
+        }
+        if let Some(Pooling::Since(began)) = self.slot.policy().map(|policy| policy.pooling) {
+            ledger.level.clip(self.rate.or_zero().during((ledger.at - began).or_zero()));
         }
         ledger
     }

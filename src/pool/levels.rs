@@ -42,7 +42,9 @@ pub(super) fn later_level(op: &Op) -> u32 {
 
 /// The feature level that a member needs to enforce this policy.
 pub(super) fn feature_level_of(policy: &Policy) -> u32 {
-    if policy.counts_permits_later() || policy.leases_permits() && policy.mode != Mode::Strict {
+    let serves_permits =
+        policy.counts_permits_later() || policy.leases_permits() && policy.mode != Mode::Strict;
+    if serves_permits || policy.then.is_some() || policy.meter.is_some() {
         return COUNTS_EXACTLY;
     }
     if policy.mode == Mode::APPROXIMATE {

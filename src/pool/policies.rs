@@ -87,6 +87,8 @@ pub(super) enum Returning {
     Resumes,
     /// Its buckets are empty and its reserves wait for settling, as a restore from a backup needs.
     StartsEmpty,
+    /// None returns: they are those in force, and a sole region is about to get a peer.
+    Grows,
 }
 
 /// The cleanup that remains after versions settle.

@@ -19,7 +19,7 @@ use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::counted::CountKind;
 use crate::quota::limit::Limit;
-use crate::quota::policy::{Division, Mode, Policy};
+use crate::quota::policy::{Division, Mode, Policy, Pooling};
 use std::collections::BTreeMap;
 
 /// Data loss destroys a lease's tokens. So of a slow bucket the region stocks only this part, or
@@ -163,7 +163,10 @@ impl Pool {
             if is_same && !self.cluster.moves_reserve(before, policy) {
                 changed.resized.push(id);
             } else if is_same || stays_sliding {
-                policy.moves = policy.moves.wrapping_add(1);
+                // A pool that begins empty makes up for whatever the store's buckets lack.
+                let grows =
+                    matches!((before.pooling, policy.pooling), (Pooling::Unneeded(_), Pooling::Since(_)));
+                policy.moves = policy.moves.wrapping_add((!grows).into());
                 changed.moved.push(id);
                 if !is_same {
                     // It starts new counts. Under its own name it could find those of an earlier version.

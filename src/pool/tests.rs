@@ -32,6 +32,7 @@ pub(crate) mod standing;
 pub(crate) mod staying;
 mod support;
 mod trail;
+mod unpooled;
 mod windows;
 mod witness;
 mod zones;

@@ -6,7 +6,7 @@
 mod room;
 mod set_back;
 
-pub(super) use self::room::Room;
+pub(super) use self::room::{Owner, Room};
 use super::entry::{RegionId, UsageCount, UsageReport};
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
@@ -24,6 +24,8 @@ use std::sync::Arc;
 /// The most rows of all policies together, unless a report brings [another limit](super::Op::LimitUsage).
 /// Customers have [room](room) beyond it.
 pub const USAGE_ROWS_MAX: usize = 4_000_000;
+/// The limit in the rows of a meter.
+pub const NO_LIMIT: u64 = u64::MAX;
 /// The most rows or periods that one sweep looks at.
 const SWEEP_STEP: usize = 16_384;
 /// The most losses on record. Beyond that, the oldest two of a region become one.

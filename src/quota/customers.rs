@@ -193,7 +193,7 @@ impl Book {
 
     #[must_use]
     pub fn is_suspended(&self, policy: &Policy, bucket: BucketId) -> bool {
-        self.terms_of(policy, bucket).is_some_and(|terms| terms.is_suspended)
+        policy.meter.is_none() && self.terms_of(policy, bucket).is_some_and(|terms| terms.is_suspended)
     }
 
     /// A customer's limit without top-ups. Unlike [`limit_of`], it has the starting credit that it keeps.

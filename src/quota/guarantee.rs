@@ -210,6 +210,9 @@ mod tests {
             takes_overrides: false,
             counted_as: None,
             moves: 0,
+            then: None,
+            meter: None,
+            pooling: Default::default(),
             on_partition: None,
         }
     }

@@ -102,6 +102,23 @@ pub struct Policy {
     /// How often the capacity of a token bucket or sliding limit has moved between reserve and pool while one
     /// region served. The pool counts that, and stored buckets [follow](super::bucket::Moves).
     pub moves: u32,
+    /// The name of the prepaid credit that pays once this quota is used up.
+    pub then: Option<Arc<str>>,
+    /// Set for a *meter*, which has no limit and counts usage in windows of this period.
+    pub meter: Option<Period>,
+    /// The pool sets this.
+    pub pooling: Pooling,
+}
+
+/// Whether a token bucket has the pool that its written mode gives it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Pooling {
+    #[default]
+    AsWritten,
+    /// One region serves and the bucket fills quickly, so it runs as `split`. This is its written mode.
+    Unneeded(Mode),
+    /// It ran so until a second region was added, at this Raft time. Its pool began empty then.
+    Since(Micros),
 }
 
 /// What a policy offers its customers.
@@ -300,8 +317,14 @@ impl Policy {
         match self.limit {
             Limit::Unlimited => UNLIMITED,
             Limit::Exempt => EXEMPT,
-            Limit::TokenBucket(_) | Limit::Quota(_) | Limit::Concurrent(_) => self.mode.name(),
+            Limit::TokenBucket(_) | Limit::Quota(_) | Limit::Concurrent(_) => self.written_mode().name(),
         }
+    }
+
+    /// The mode that its file names, and that callers are told.
+    #[must_use]
+    pub const fn written_mode(&self) -> Mode {
+        if let Pooling::Unneeded(mode) = self.pooling { mode } else { self.mode }
     }
 
     /// The period of a fixed-window quota, or `None` for any other limit.
@@ -313,10 +336,16 @@ impl Policy {
         }
     }
 
-    /// The window of a fixed-window quota that contains the Unix time `wall`.
+    /// The period of a fixed-window quota or of a meter.
+    #[must_use]
+    pub fn window_period(&self) -> Option<Period> {
+        self.period().or(self.meter)
+    }
+
+    /// The window of a fixed-window quota or meter that contains the Unix time `wall`.
     #[must_use]
     pub fn window_at(&self, wall: Micros) -> Option<Window> {
-        Some(self.period()?.window_on(self.calendar.as_deref(), wall))
+        Some(self.window_period()?.window_on(self.calendar.as_deref(), wall))
     }
 
     /// The window that begins exactly at `start`, if there is one.
@@ -340,7 +369,8 @@ impl Policy {
     /// The limit for people to read, with its time zone.
     #[must_use]
     pub fn limit_text(&self) -> String {
-        self.zone_name().map_or_else(|| self.limit.to_string(), |zone| format!("{} ({zone})", self.limit))
+        let limit = self.meter.map_or_else(|| self.limit.to_string(), |per| format!("a meter per {per}"));
+        self.zone_name().map_or_else(|| limit.clone(), |zone| format!("{limit} ({zone})"))
     }
 
     /// The last change of the quota's time zone.
@@ -353,7 +383,16 @@ impl Policy {
     #[must_use]
     pub fn as_written(&self) -> Self {
         let calendar = self.zone().map(|zone| Arc::new(Calendar { zone: zone.clone(), change: None }));
-        Self { calendar, scale: self.usual_scale(), counted_as: None, moves: 0, ..self.clone() }
+        let (mode, pooling) = (self.written_mode(), Pooling::AsWritten);
+        Self {
+            calendar,
+            mode,
+            pooling,
+            scale: self.usual_scale(),
+            counted_as: None,
+            moves: 0,
+            ..self.clone()
+        }
     }
 
     /// The concurrency limit, or `None` for any other limit.

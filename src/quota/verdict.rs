@@ -5,7 +5,7 @@ mod per_limit;
 mod reported;
 
 pub use headers::{HeaderChoice, HeaderFamilies, HeaderFields};
-pub use per_limit::{LimitVerdict, RETRY_HINT, Reason};
+pub use per_limit::{LimitVerdict, Payment, RETRY_HINT, Reason};
 pub use reported::{ReportedLimit, ReportedQuota};
 
 use std::sync::Arc;
@@ -143,7 +143,8 @@ impl Verdict {
     pub fn header_fields_of(&self, policies: &[Arc<str>]) -> Option<HeaderFields> {
         // Several descriptors may match one policy.
         let tightest_of = |name: &Arc<str>| {
-            let limits = self.limits.iter().filter(|limit| limit.policy == *name && !limit.unlimited);
+            let named = self.limits.iter().enumerate().filter(|(_, limit)| limit.policy == *name);
+            let limits = named.filter_map(|(at, _)| self.in_use_for(at)).filter(|limit| !limit.unlimited);
             limits.reduce(|most, next| if next.binds_more_than(most) { next } else { most })
         };
         let mut fields = self.header_fields()?;
@@ -151,6 +152,15 @@ impl Verdict {
             fields.describe_informally(chosen);
         }
         Some(fields)
+    }
+
+    /// The limit with this index, or the other of a quota and its credit if that is in use.
+    fn in_use_for(&self, at: usize) -> Option<&LimitVerdict> {
+        self.limits.get(match self.limits.get(at)?.payment {
+            Some(Payment { is_in_use: false, is_credit: true, .. }) => at.checked_sub(1)?,
+            Some(Payment { is_in_use: false, .. }) => at.checked_add(1)?,
+            _ => at,
+        })
     }
 }
 

@@ -153,7 +153,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         }
         let active = self.core.active();
         // A replica would take the level of a pool that has just gone for spent tokens.
-        let has_news = |id: &u32| active.policy(*id).is_none_or(|of| of.pooled || of.period.is_some());
+        let has_news =
+            |id: &u32| active.policy(*id).is_none_or(|of| of.pooled || of.policy.window_period().is_some());
         for (policy, bucket) in report.inquiries.into_iter().filter(|(policy, _)| has_news(policy)) {
             self.reply((report.from, bucket), policy, None);
         }
@@ -265,7 +266,9 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             reach = reach.map(|reach| reach.claiming(demand.least_claim()).returning(demand.last_request()));
         }
         let pool_level = reach.map(Reach::level).or(demand.as_ref().map(|d| d.pool_level()));
-        let Some(pool_level) = pool_level else { return };
+        // A meter has no pool, but a replica may need its usage.
+        let is_meter = || self.core.active().policy(policy).is_some_and(|of| of.policy.meter.is_some());
+        let Some(pool_level) = pool_level.or_else(|| is_meter().then_some(Tokens::ZERO)) else { return };
         let (incoming, is_partitioned) =
             demand.map(|d| (d.incoming(), d.is_partitioned())).unwrap_or_default();
         let news = BucketNews { policy, bucket, pool_level, incoming, is_partitioned, outcome };

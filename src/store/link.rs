@@ -39,7 +39,7 @@ pub trait ReplicaLink: Store + AccountedStore {
         publication: Option<Publication>,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Stores a part of the customers, or removes it if `content` is empty. Fails unless `session` is current.
+    /// Stores a piece of the customers; an empty `content` removes it. Fails unless `session` is current.
     fn write_book(
         &self,
         session: Session,

@@ -12,6 +12,9 @@ use crate::quota::bucket::BucketId;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The label of a *local* count, which is never reported. Any label of one byte means the same.
+const LOCAL_LABEL: &[u8] = &[0];
+
 /// What a request adds to the usage of one window's bucket.
 #[derive(Clone, Debug)]
 pub struct UsageCharge {
@@ -72,6 +75,18 @@ fn refunded(take: &Take, taken: &Taken, bucket: BucketId) -> Option<TakenCharge>
 }
 
 impl UsageCharge {
+    /// A charge on a local count. Without a cost it starts none.
+    #[must_use]
+    pub fn local(bucket: BucketId, cost: i64, ttl: Micros) -> Self {
+        let label = Bytes::from_static(if cost == 0 { &[] } else { LOCAL_LABEL });
+        Self { bucket, cost, is_unconditional: false, refund: UsageRefund::Whole, ttl, label }
+    }
+
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.label.len() == LOCAL_LABEL.len()
+    }
+
     /// The same count, only read.
     #[must_use]
     pub fn as_reading(&self) -> Self {
@@ -188,6 +203,8 @@ impl UsageCounts {
     /// Counts the usage of a request that the store has just decided, and adds the totals to its answer.
     pub fn add(&mut self, take: &Take, taken: &mut Taken) {
         let mut used = std::mem::take(&mut taken.used);
+        // Nobody may ever ask for unreported counts.
+        self.expire(taken.now);
         for charge in as_taken(take, taken) {
             if (!taken.is_skipped() || planted(Bug::RetryCountedAgain))
                 && (taken.allowed || charge.is_unconditional)
@@ -212,16 +229,22 @@ impl UsageCounts {
                 UsageRefund::Whole => i64::MIN,
             };
             count.total = count.total.saturating_add(cost).max(least);
-            self.unreported.add(bucket, now);
+            if count.label.len() != LOCAL_LABEL.len() {
+                self.unreported.add(bucket, now);
+            }
+        }
+    }
+
+    fn expire(&mut self, now: Micros) {
+        while let Some((_, bucket)) = self.expiring.first().copied().filter(|(at, _)| *at <= now) {
+            self.expiring.pop_first();
+            self.remove(bucket);
         }
     }
 
     /// See [`RegionStore::unreported`](super::RegionStore::unreported).
     pub fn unreported(&mut self, max: usize, listing: Listing, now: Micros) -> Unreported {
-        while let Some((_, bucket)) = self.expiring.first().copied().filter(|(at, _)| *at <= now) {
-            self.expiring.pop_first();
-            self.remove(bucket);
-        }
+        self.expire(now);
         let (queue, skipped, others) = match listing {
             Listing::Oldest if self.copied.since.is_empty() => (&self.unreported, 0, Micros::ZERO),
             Listing::Oldest => (&self.copied, 0, self.unreported.age_at(0, now)),

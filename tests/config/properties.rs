@@ -123,6 +123,9 @@ fn policy() -> impl Strategy<Value = Policy> {
                 takes_overrides: false,
                 counted_as: None,
                 moves: 0,
+                then: None,
+                meter: None,
+                pooling: Default::default(),
                 on_partition: None,
             }
         },

@@ -18,6 +18,7 @@ const BEYOND_SCHEMA: &[&str] = &[
     "region-not-yaml.yaml",
     "region-peers-off-loopback.yaml",
     "region-peers-without-tls.yaml",
+    "region-redis-placement.yaml",
     "region-same-port.yaml",
     "region-secrets-are-not-shown.yaml",
     "region-two-documents.yaml",

@@ -66,6 +66,7 @@ async fn buckets_refill_after_a_raised_burst_and_a_restart() {
     let redis = Redis::start().await;
     let with_burst = |burst: u32| FAST.replace("60/s, burst: 60", &format!("1/s, burst: {burst}"));
     let mut daemon = start(&redis, &with_burst(1_000)).await;
+    assert!(spends(&daemon.api(), "used", 1_000).await);
     let applied = daemon.admin().put_yaml("/v1/policies", &with_burst(2_000)).await;
     assert_eq!(applied.expect("an answer").status, 200);
     change_is_noted(&redis).await;
@@ -74,9 +75,10 @@ async fn buckets_refill_after_a_raised_burst_and_a_restart() {
     daemon.ready().await;
 
     let api = daemon.api();
-    assert!(!spends(&api, "new", 1_500).await, "a larger burst adds room, not tokens");
+    assert!(!spends(&api, "used", 1_500).await, "what was spent stays spent");
     assert!(spends(&api, "new", 1_000).await);
-    let refills = || async { hold(spends(&api, "new", 5).await, || "denied".into()) };
+    let left = api.check("api", &[("tenant", "used")], 0).await.remaining().cast_signed();
+    let refills = || async { hold(spends(&api, "used", left + 5).await, || "denied".into()) };
     eventually("the bucket refills", KNOWN_WITHIN, refills).await;
 }
 

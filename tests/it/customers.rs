@@ -2,9 +2,11 @@
 
 mod api;
 mod books;
+mod credit;
 pub mod fixture;
 mod guide;
 mod import;
+mod meters;
 pub mod overrides;
 mod plans;
 pub mod reading;

@@ -62,6 +62,7 @@ mod tidy;
 mod traces;
 mod trail;
 mod trouble;
+mod unpooled;
 mod upgrade;
 mod usage;
 mod withheld;

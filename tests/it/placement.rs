@@ -78,7 +78,7 @@ async fn assert_paid(daemon: &Daemon, requests: i64) {
 }
 
 /// How many scripts the daemon has sent to charge or read buckets.
-async fn scripts(daemon: &Daemon) -> usize {
+pub async fn scripts(daemon: &Daemon) -> usize {
     let text = daemon.admin().get("/metrics").await.expect("metrics").text;
     let is_count =
         |line: &&str| line.starts_with("quorate_store_call_seconds_count") && line.contains("\"take\"");

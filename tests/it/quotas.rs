@@ -143,8 +143,8 @@ async fn raising_a_split_quota_adds_only_the_difference() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raising_an_approximate_quota_adds_only_the_difference() {
-    // A 5% overshoot rounds down to no token of 10, and is one token of 20.
-    only_the_difference_passes("mode: approximate, max_overshoot: 5%", &[(20, 11)]).await;
+    // A 5% overshoot rounds down to no token of 10, and is one token of 20. No known limit admits it.
+    only_the_difference_passes("mode: approximate, max_overshoot: 5%", &[(20, 10)]).await;
 }
 
 /// `policies apply`, and waits until every region has read it.

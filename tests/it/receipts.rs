@@ -250,7 +250,9 @@ async fn what_a_settlement_frees_can_be_spent_in_another_region() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_commands_of_the_guide_work() {
     let output = guide::follow(include_str!("../../docs/metering.md")).await;
-    let answers = serde_json::Deserializer::from_str(&output).into_iter::<Value>();
+    let (output, rows) = output.split_once("policy,customer,model,").expect("the meter's rows");
+    assert!(rows.contains("\nby-model,acme,large,") && rows.contains("Z,2650,,false,"), "{rows}");
+    let answers = serde_json::Deserializer::from_str(output).into_iter::<Value>();
     let answers: Vec<Value> = answers.collect::<Result<_, _>>().expect("JSON");
     let left: Vec<_> = answers.iter().map(|answer| answer["limits"][1]["remaining"].as_i64()).collect();
     let [check, retry, settled] = &answers[..] else { panic!("{output:?}") };

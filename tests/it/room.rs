@@ -1,5 +1,5 @@
 //! Many tenants: what the caps spare, and what a large backlog or log costs.
 
 mod caps;
-mod fixture;
+pub mod fixture;
 mod size;

@@ -129,6 +129,6 @@ async fn a_partitioned_region_keeps_its_credit() {
     let apis = cluster.apis();
     spend(&apis[0], "other", 1).await;
     cluster.cut_off(0);
-    spend(&apis[0], "7", 305).await;
+    spend(&apis[0], "7", 300).await;
     assert_eq!(apis[0].check("api", &[("tenant", "7")], 1).await.status, 429);
 }

@@ -152,7 +152,7 @@ async fn a_terminal_is_asked_and_a_script_gets_json() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_idle_policies_add_nothing_to_the_metrics() {
-    let rest = "match: [{ key: k }], limit: { rate: 900/s }, mode: approximate, max_overshoot: 10%";
+    let rest = "match: [{ key: k }], limit: { rate: 900/h }, mode: approximate, max_overshoot: 10%";
     let policies: String = (0..500).map(|i| format!("- {{ name: p{i}, domain: d{i}, {rest} }}\n")).collect();
     let settings = Settings::alone("", &format!("policies:\n{policies}"));
     let daemon = Daemon::start(Settings { redis: None, ..settings }).await;

@@ -87,8 +87,8 @@ write_receipt = nil
 begin_step = nil
 ---@type fun(is_allowed: boolean, is_skipped: boolean)
 finish_step = nil
----@type integer
-COUNT_BYTES = 0
+---@type integer, integer
+COUNT_BYTES, LOCAL_BYTES = 0, 0
 ---@type fun(at: integer, is_allowed: boolean, is_skipped: boolean): integer
 count_usage = nil
 ---@type function, function

@@ -12,3 +12,5 @@
 
 - reason: Only the wording changed, from "lawful requests" to "requests within the limit".
   answers: ["validate-three: stdout.files.0.warnings.*.what"]
+- reason: Beside `usage`, a policy with `unlimited` is a meter, and may have these keys. Without it they stay forbidden.
+  answers: ["policies-schema: stdout.definitions.policy.then.properties.*"]

@@ -187,6 +187,9 @@ pub fn policy(name: &str, keys: &[&str], amount: u64, per: Unit, burst: u64) -> 
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     }
 }

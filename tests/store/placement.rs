@@ -10,7 +10,7 @@ use quorate::store::ReceiptAction::{Issue, Settle};
 use quorate::store::ReceiptOutcome::{Applied, NoRoom};
 use quorate::store::redis::{Placement, PlacementRule, RedisConfig, RedisStore};
 use quorate::store::{
-    ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store, Take, UsageCharge, UsageRefund,
+    Listing, Mark, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store, Take, UsageCharge, UsageRefund,
 };
 use std::sync::Arc;
 
@@ -98,8 +98,8 @@ async fn data_keeps_its_placement_until_it_is_lost_or_a_safe_switch_replaces_it(
         assert_eq!((placement, spend(&store, spent, 0).await), (Placement::ByBucket, Ok((true, 993))));
         if chosen.is_some() {
             assert!(store.health().limitations.concat().contains("usage that the log lacked"));
-            let counts = store.unreported(99, 0).await.unwrap().counts;
-            store.mark_reported(counts, Micros::ZERO).await.unwrap();
+            let counts = store.unreported(99, Listing::Oldest).await.unwrap().counts;
+            store.mark_counts(counts, Mark::Reported { ago: Micros::ZERO }).await.unwrap();
         }
         store.close().await;
     }

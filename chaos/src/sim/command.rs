@@ -35,6 +35,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "upgrade",
     "everyday",
     "accidents",
+    "credit",
     "steady",
     "local",
     "books",
@@ -109,6 +110,11 @@ pub struct SimArgs {
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade"])]
     #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
     accidents: bool,
+    /// Let customers spend a quota and then prepaid credit, and check who has paid. Odd seeds have faults.
+    #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "accidents"])]
+    #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
+    #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
+    credit: bool,
     /// Compare a random history of calls and changes with one plain counter, without faults.
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
@@ -352,6 +358,7 @@ fn options(args: &SimArgs) -> Options {
         steady: args.steady,
         local: args.local,
         accidents: args.accidents,
+        credit: args.credit,
         books: args.books,
         answers: args.answers,
         one_region: args.one_region,

@@ -51,7 +51,7 @@ impl Clock {
     #[must_use]
     pub fn random(rng: &SimRng, drift_ppm: i64) -> Self {
         // A store knows nothing of a window that began before its clock's zero.
-        let shown = Micros(rng.int(1_000_000, 1 << 50)).max(Micros::seconds(3 * 86_400));
+        let shown = Micros(rng.int(1_000_000, 1 << 50)).max(Micros::seconds(366 * 86_400));
         Self { real: Micros::ZERO, shown, drift_ppm: rng.int(-drift_ppm, drift_ppm) }
     }
 

@@ -48,6 +48,8 @@ pub struct Options {
     pub local: bool,
     /// Run one accident of one region instead, and check the marks of usage.
     pub accidents: bool,
+    /// Let customers spend a quota and then credit instead.
+    pub credit: bool,
     /// Compare a history without faults with one plain counter instead.
     pub books: bool,
     /// Play a history for the judge of answers instead.
@@ -174,6 +176,7 @@ impl Options {
             (self.steady, "--steady"),
             (self.local, "--local"),
             (self.accidents, "--accidents"),
+            (self.credit, "--credit"),
             (self.books, "--books"),
             (self.answers, "--answers"),
             (self.one_region, "--one-region"),

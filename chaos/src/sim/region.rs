@@ -15,7 +15,7 @@ use super::store::server::StoreServer;
 use quorate::limiter::Decide as _;
 use quorate::limiter::active::ActivePolicies;
 use quorate::limiter::calls::{Answer, Call};
-use quorate::limiter::receipt::ActualCosts;
+use quorate::limiter::receipt::{ActualCosts, Settlement};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{BucketId, Initial, InitialLevel, ReserveShape};
 use quorate::quota::calendar::Window;
@@ -231,9 +231,13 @@ impl Region {
 
     /// Checks with an `id`. `None` if the daemon does not answer, or refuses the id.
     pub async fn check_once(&self, attribute: (&str, &str), cost: i64, id: &str) -> Option<Answer> {
+        self.call(attribute, cost, Call { id: Some(id), ..Call::CHECK }).await
+    }
+
+    /// The same for any `call`.
+    pub async fn call(&self, attribute: (&str, &str), cost: i64, call: Call<'_>) -> Option<Answer> {
         let (daemon, attributes) = (self.next_daemon()?, [attribute]);
         let request = Request { domain: DOMAIN, subject: Subject::Attributes(&attributes), cost };
-        let call = Call { id: Some(id), ..Call::CHECK };
         tokio::time::timeout(CALLER_TIMEOUT, daemon.machine.run(daemon.limiter.call(&request, call)))
             .await
             .ok()??
@@ -242,10 +246,14 @@ impl Region {
 
     /// Returns whether the receipt is settled, or `None` if that is not known.
     pub async fn settle(&self, receipt: &str, cost: i64) -> Option<bool> {
+        Some(self.settlement(receipt, cost).await?.is_settled)
+    }
+
+    pub async fn settlement(&self, receipt: &str, cost: i64) -> Option<Settlement> {
         let daemon = self.next_daemon()?;
         let settled =
             daemon.machine.run(daemon.limiter.settle(receipt, ActualCosts { cost: Some(cost), costs: &[] }));
-        Some(tokio::time::timeout(CALLER_TIMEOUT, settled).await.ok()??.ok()?.is_settled)
+        tokio::time::timeout(CALLER_TIMEOUT, settled).await.ok()??.ok()
     }
 
     /// The policies and customers of each running daemon.

@@ -55,6 +55,10 @@ pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
             let (world, history) = super::answers::run(seed, options).await?;
             return Ok(Outcome { answers: Some(history), ..collect_outcome(&world, world.violation()) });
         }
+        if options.credit {
+            let (world, violation) = super::credit::run(seed, options).await?;
+            return Ok(collect_outcome(&world, violation));
+        }
         if options.books {
             let (world, violation) = super::books::run(seed, options).await?;
             return Ok(collect_outcome(&world, violation));

@@ -12,7 +12,7 @@ const MIB_PER_MILLION_ROWS: i64 = 200;
 
 pub(super) fn describe(policy: &Policy) -> String {
     let mut text = String::new();
-    if let Some(plans) = &policy.plans {
+    if let Some(plans) = policy.plans.as_ref().filter(|_| policy.meter.is_none()) {
         let key = &plans.customer_key;
         let _ = writeln!(
             text,
@@ -27,8 +27,7 @@ pub(super) fn describe(policy: &Policy) -> String {
         }
     }
     if let Some((keep, period)) = policy.keeps_usage.zip(policy.period()) {
-        let length = Micros::seconds(period.seconds());
-        let windows = if period != Period::Never { (keep + length - Micros(1)).0 / length.0 + 1 } else { 1 };
+        let windows = windows_kept(keep, period);
         let _ = writeln!(
             text,
             "  usage: a million customers need up to {windows} million rows, and {} MiB in each member; a cluster keeps {USAGE_ROWS_MAX} rows, or `caller_limits.usage_rows`",
@@ -36,4 +35,19 @@ pub(super) fn describe(policy: &Policy) -> String {
         );
     }
     text
+}
+
+/// How many tenants a meter has room for.
+pub(super) fn rows_of_meter(policy: &Policy, per: Period) -> String {
+    let (windows, room) = (windows_kept(policy.keeps_usage.unwrap_or_default(), per), USAGE_ROWS_MAX);
+    let buckets = i64::try_from(room).unwrap_or(i64::MAX) / windows;
+    format!(
+        "up to {windows} for each bucket, so {buckets} buckets fit into the {room} of `caller_limits.usage_rows`, if limits keep none"
+    )
+}
+
+/// The most rows that one bucket has at a time.
+fn windows_kept(keep: Micros, period: Period) -> i64 {
+    let length = Micros::seconds(period.seconds());
+    if period == Period::Never { 1 } else { (keep + length - Micros(1)).0 / length.0 + 1 }
 }

@@ -17,6 +17,14 @@ pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
     let regions = topology.regions_of(policy);
     let title = format!("{} ({})", policy.name, policy.mode_name());
     let Some(division) = policy.divide(&regions) else {
+        if let Some(per) = policy.meter {
+            let (keys, rows) = (matches(policy), super::customers::rows_of_meter(policy, per));
+            return format!(
+                "{title}: {}, which never denies; {keys}\n  {:<10} {rows}\n",
+                policy.limit_text(),
+                "rows:"
+            );
+        }
         let does = match policy.limit {
             Limit::Exempt => "never denies, and no other policy counts the request",
             _ => "never denies",
@@ -26,6 +34,7 @@ pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
     let lines = [
         ("shadow:", policy.shadow.then(|| "nothing is denied; the rest applies once it is enforced".into())),
         ("bound:", Some(bound(policy, &division, &regions) + &beyond(policy, &division))),
+        ("then:", policy.then.as_ref().map(|name| format!("`{name}` pays what this quota is known to lack"))),
         ("waits:", Some(waits(policy, &division, topology) + &too_large(policy, &division))),
         ("partition:", Partition::of(policy, topology).map(|partition| partition.line())),
         ("no Redis:", without_store(policy).map(Into::into)),

@@ -200,7 +200,7 @@ impl AnswerLog {
 }
 
 fn is_change(charge: &UsageCharge) -> bool {
-    charge.cost != 0
+    charge.cost != 0 && !charge.is_local()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

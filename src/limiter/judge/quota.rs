@@ -38,11 +38,21 @@ pub fn funds(
     if !fits_next_window(line, sight) {
         funds.own_growth = Growth::Never;
     }
+    funds.withheld = withheld_beside(&funds, line, stored, sight, used);
+    funds
+}
+
+/// What counts as spent, of all that the tenant may have beyond these `funds`.
+pub fn withheld_beside(
+    funds: &Funds,
+    line: &Line<'_>,
+    stored: &Stored,
+    sight: &Sight,
+    used: Option<i64>,
+) -> Tokens {
     let corrected = sight.reach().map_or(Tokens::ZERO, |reach| reach.details().corrected);
     let unused = used.map_or(Tokens::MAX, |used| line.size() + corrected - line.scale().tokens(used));
-    funds.withheld =
-        withheld(line, sight, used.is_some()).max(stored.withheld).min(unused - funds.unspent()).or_zero();
-    funds
+    withheld(line, sight, used.is_some()).max(stored.withheld).min(unused - funds.unspent()).or_zero()
 }
 
 /// False if the cost needs a top-up, which ends with its window. Or the policy has changed to `split`, and

@@ -62,6 +62,9 @@ pub struct Sight {
     pub losses: Losses,
     /// Set if the answer is the fallback's: for how long that has served.
     pub fallback_for: Option<Micros>,
+    /// The store is down, and the daemon may have started on an empty folder by mistake. So the limit may not
+    /// be the customer's.
+    pub may_lack_customer: bool,
 }
 
 /// What counts as spent because data was lost, or shares have moved.

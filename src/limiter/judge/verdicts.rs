@@ -8,11 +8,20 @@ use crate::limiter::line::{Line, Relief, Stored};
 use crate::limiter::order::{Order, Outcome};
 use crate::quota::amount::Tokens;
 use crate::quota::policy::OnStoreFailure;
-use crate::quota::verdict::LimitVerdict;
+use crate::quota::verdict::{LimitVerdict, Reason};
 
 /// The funds of a line. A line without an answer has none.
 pub fn funds_of(line: &Line<'_>, sight: &Sight) -> Funds {
     line.stored().map_or_else(Funds::default, |stored| funds(line, stored, sight, None))
+}
+
+/// The most that the tenant may have left of a quota, in any region and with what is withheld. `used_here` is
+/// the store's count of its usage.
+pub fn left_of(line: &Line<'_>, sight: &Sight, used_here: Option<i64>) -> Tokens {
+    let Some(stored) = line.stored() else { return Tokens::ZERO };
+    let used = used_here.zip(sight.used_elsewhere).map(|(here, elsewhere)| here.saturating_add(elsewhere));
+    let funds = funds(line, stored, sight, used);
+    funds.unspent() + quota::withheld_beside(&funds, line, stored, sight, used)
 }
 
 fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> Funds {
@@ -66,12 +75,17 @@ pub fn verdict_of(
         (Kind::Refused(wait), _) => LimitVerdict::too_many_buckets(reported, descriptor, line.cost(), *wait),
         (_, Some(stored)) => {
             let funds = funds(line, stored, sight, used);
-            let fits = is_excused || is_solvent(order, line, &funds).unwrap_or(line.passes());
+            let fits =
+                is_excused || line.is_idle() || is_solvent(order, line, &funds).unwrap_or(line.passes());
             let mut verdict = funds.verdict_on(reported, descriptor, (!fits).then(|| ask(order, index)));
             (verdict.not_refunded, verdict.by_fallback) =
                 (not_refunded(line, stored, sight), order.is_store_down());
             verdict
         }
+        (_, None) if line.is_undivided() => {
+            LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false)
+        }
+        (_, None) if line.is_idle() => LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, true),
         // A limit of 0 needs no store.
         (_, None) if on_failure != OnStoreFailure::Deny && line.meets_zero_limit() => {
             Funds::default().verdict(reported, descriptor, line.cost_to_judge(), false)
@@ -80,8 +94,15 @@ pub fn verdict_of(
             LimitVerdict::unavailable(reported, descriptor, line.cost_to_judge(), on_failure.allows())
         }
     };
+    if !verdict.allowed && sight.may_lack_customer {
+        verdict = LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false);
+    }
+    if line.part.as_ref().is_some_and(|part| part.is_too_little) {
+        (verdict.allowed, verdict.reason, verdict.retry_after) = (false, Reason::OverLimit, None);
+    }
     // A refund of lost usage may count here before the log's news of that usage.
-    (verdict.used, verdict.is_override) = (used.map(|used| used.max(0)), line.is_override());
+    verdict.used = used.filter(|_| !line.is_meter()).map(|used| used.max(0));
+    verdict.is_override = line.is_override();
     // A store that has lost its data presumes tokens spent, of which the waiver knows better.
     verdict.is_count_unknown |= line.terms.waiver == Some(Relief::Recovery) && !line.fits();
     verdict.window = line.window().filter(|_| line.stored().is_some()).map(|window| window.length());

@@ -14,7 +14,7 @@ use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Shar
 use crate::quota::redaction::Redaction;
 use crate::store::maps::PolicyMap;
 use crate::telemetry::Metrics;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -52,7 +52,7 @@ pub struct ActivePolicies {
     pub unmatched_allowed: bool,
     /// The stand-in policy for Envoy overrides that match no policy.
     pub overrides: Arc<ActivePolicy>,
-    /// Whether any policy is a fixed-window quota.
+    /// Whether any policy is a fixed-window quota or a meter.
     pub has_windows: bool,
     /// Whether any policy [takes overrides](Policy::takes_overrides).
     pub takes_overrides: bool,
@@ -68,6 +68,25 @@ pub struct ActivePolicies {
     policies: Arc<PolicyMap<ActivePolicy>>,
     /// The ids in the order of the policy file.
     order: Arc<[u32]>,
+    /// `None` unless a quota has `then`.
+    credits: Option<Arc<Credits>>,
+}
+
+/// The ids of the quotas with `then`, and of their credits.
+#[derive(Debug)]
+struct Credits {
+    by_quota: BTreeMap<u32, u32>,
+    all: BTreeSet<u32>,
+}
+
+impl Credits {
+    fn of(policies: &[ActivePolicy]) -> Option<Arc<Self>> {
+        let prepaid = policies.iter().filter(|p| p.policy.is_prepaid());
+        let ids: BTreeMap<&str, u32> = prepaid.map(|p| (&*p.policy.name, p.id)).collect();
+        let by_quota: BTreeMap<u32, u32> =
+            policies.iter().filter_map(|p| Some((p.id, *ids.get(p.policy.then.as_deref()?)?))).collect();
+        (!by_quota.is_empty()).then(|| Arc::new(Self { all: by_quota.values().copied().collect(), by_quota }))
+    }
 }
 
 impl ActivePolicies {
@@ -93,11 +112,11 @@ impl ActivePolicies {
     ) -> Self {
         let matcher = Arc::new(Matcher::new(policies.iter().map(|p| (p.id, &*p.policy))));
         let takes_overrides = policies.iter().any(|p| p.policy.takes_overrides);
-        let has_windows = policies.iter().any(|policy| policy.period.is_some());
+        let has_windows = policies.iter().any(|p| p.policy.window_period().is_some());
         let keeps_usage = policies.iter().any(|p| p.policy.keeps_usage.is_some());
         let needs_liveness =
             policies.iter().any(|p| p.policy.needs_liveness() || p.policy.holds_permits_alone());
-        let order = policies.iter().map(|p| p.id).collect();
+        let (order, credits) = (policies.iter().map(|p| p.id).collect(), Credits::of(&policies));
         let policies = Arc::new(policies.into_iter().map(|p| (p.id, p)).collect());
         let overrides = Arc::new(override_policy(metrics));
         Self {
@@ -114,7 +133,23 @@ impl ActivePolicies {
             revision: Revision::default(),
             policies,
             order,
+            credits,
         }
+    }
+
+    /// Whether any quota has `then`.
+    pub(in crate::limiter) fn has_credits(&self) -> bool {
+        self.credits.is_some()
+    }
+
+    /// The id of the credit that a quota's `then` names.
+    pub(in crate::limiter) fn credit_of(&self, quota: u32) -> Option<u32> {
+        self.credits.as_ref()?.by_quota.get(&quota).copied()
+    }
+
+    /// Whether a `then` names this policy, so that it does not apply by itself.
+    pub(in crate::limiter) fn is_credit(&self, id: u32) -> bool {
+        self.credits.as_ref().is_some_and(|credits| credits.all.contains(&id))
     }
 
     /// Derives bucket ids from the redacted form of values.
@@ -213,6 +248,9 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     };
     let mut policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);

@@ -10,7 +10,7 @@ use crate::clock;
 use crate::quota::amount::{Micros, Scale};
 use crate::quota::bucket::{BucketId, ReserveShape};
 use crate::quota::limit::{Limit, TokenBucket};
-use crate::quota::policy::{Mode, Policy};
+use crate::quota::policy::{Mode, Policy, Pooling};
 use crate::store::RegionStore;
 use std::sync::Arc;
 
@@ -40,8 +40,18 @@ pub(in crate::limiter) fn regional<'a>(
         }
         own => (own, bucket),
     };
-    let (mode, scale, plans, keeps_usage, calendar) = (Mode::Split, Scale::Micro, None, None, None);
-    let policy = Policy { mode, scale, plans, keeps_usage, calendar, ..with_limit(&shared.policy, own) };
+    let (mode, pooling, scale) = (Mode::Split, Pooling::AsWritten, Scale::Micro);
+    let (plans, keeps_usage, calendar, then) = (None, None, None, None);
+    let policy = Policy {
+        mode,
+        pooling,
+        scale,
+        plans,
+        keeps_usage,
+        calendar,
+        then,
+        ..with_limit(&shared.policy, own)
+    };
     let own = policy.divide(std::slice::from_ref(&policy.name)).map(|division| {
         let mut own = shared.resized(policy, &division, division.shares.first().copied().unwrap_or_default());
         if own.period.is_none() {

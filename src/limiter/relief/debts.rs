@@ -27,7 +27,8 @@ const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Gives each line the debts of other regions, and the pool's tokens that its own may count on.
 pub fn prepare(core: &Core, order: &mut Order<'_>) {
-    let is_plain = |line: &Line<'_>| line.usage == Usage::Fitting && line.cost() != Tokens::ZERO;
+    let is_plain =
+        |line: &Line<'_>| line.usage == Usage::Fitting && line.cost() != Tokens::ZERO || line.is_idle();
     if core.pool().debts().is_empty() && order.lines.iter().all(is_plain) {
         return;
     }

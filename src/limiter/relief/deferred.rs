@@ -17,8 +17,8 @@ use crate::store::{ReceiptOutcome, ReceiptStep, Store};
 
 /// Counts a decided request. `step` is its receipt's, if it is to have one.
 pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<ReceiptStep>) -> Deferral {
-    let used =
-        order.limited().filter(|line| line.is_deferrable() && (is_allowed || line.usage != Usage::Fitting));
+    let charged = order.lines.iter().filter(|line| line.is_limited() && !line.is_idle() || line.is_meter());
+    let used = charged.filter(|line| line.is_deferrable() && (is_allowed || line.usage != Usage::Fitting));
     if !order.is_store_down() {
         if order.is_answered() && !order.is_skipped() && core.recovery().follows_loss() {
             recovery::count(core, used);
@@ -26,7 +26,8 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
         return Deferral::None;
     }
     let is_counted_locally = order.limited().any(|line| line.stored().is_some());
-    if order.is_report() && !is_counted_locally && !order.completes_in_backlog() {
+    let is_repeated = order.is_report() && !is_counted_locally && !order.completes_in_backlog();
+    if is_repeated || order.lines.iter().any(|line| line.is_undivided()) {
         return Deferral::None;
     }
     defer(core, used, step.filter(|_| is_allowed || order.is_report()))
@@ -77,6 +78,6 @@ fn cost_of(line: &Line<'_>, now: Micros) -> DeferredCost {
         bucket: line.is_limited().then(|| line.bucket()),
         counter: line.counter.clone(),
         scale: line.scale(),
-        refill: line.policy.period.is_none().then(|| Refill::of(&line.policy, now)),
+        refill: line.policy.policy.window_period().is_none().then(|| Refill::of(&line.policy, now)),
     }
 }

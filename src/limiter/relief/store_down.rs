@@ -4,7 +4,7 @@ use crate::limiter::charge::{Charge, Usage};
 use crate::limiter::line::{Line, Source};
 use crate::limiter::order::{Order, Outcome};
 use crate::limiter::state::Core;
-use crate::limiter::steps::store_call;
+use crate::limiter::steps::{sources, store_call};
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::Overdraw;
 use crate::quota::matching::MatchedCharge;
@@ -14,9 +14,10 @@ use crate::store::StoreError;
 /// Records the failure, and takes the lines with `local` from the fallback unless another policy denies.
 pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
     forget_answer(order, error);
+    sources::fall_back(order, error);
     core.metrics().store_error(error.name());
     core.denials().invalidate_all();
-    for line in order.limited() {
+    for line in order.limited().filter(|line| !line.is_idle()) {
         core.meter().fell_back(line.policy.id, &line.matched.bucket);
         line.policy.metrics.fell_back(line.policy.policy.on_store_failure);
     }
@@ -24,12 +25,13 @@ pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
     let is_repeatable = order.step.is_some() && order.lines.iter().any(|line| line.usage == Usage::Reported);
     let chooses = |line: &Line<'_>, choice| line.policy.policy.on_store_failure == choice;
     let denies = |line: &Line<'_>| {
-        line.is_enforced() && (chooses(line, OnStoreFailure::Deny) || line.meets_zero_limit())
+        line.is_undivided()
+            || line.is_enforced() && (chooses(line, OnStoreFailure::Deny) || line.meets_zero_limit())
     };
     if is_repeatable || order.limited().any(denies) {
         return;
     }
-    let is_local = |line: &Line<'_>| chooses(line, OnStoreFailure::Local);
+    let is_local = |line: &Line<'_>| chooses(line, OnStoreFailure::Local) && !line.is_idle();
     // Without its store the region knows nothing of the tenant, so all of the overdraft may be used.
     for line in order.limited_mut().filter(|line| is_local(line) && line.overdraft().is_positive()) {
         line.terms.source = Source::Overdraft(Overdraw { tokens: line.overdraft(), beside_cap: Tokens::MAX });

@@ -51,7 +51,7 @@ impl Refill {
 impl DeferredCost {
     /// Costs with the same key can be summed.
     pub fn key(&self) -> BucketId {
-        self.bucket.unwrap_or(self.charge.bucket)
+        self.bucket.or(self.counter.as_ref().map(|counter| counter.bucket)).unwrap_or(self.charge.bucket)
     }
 
     pub fn refills(&self) -> bool {

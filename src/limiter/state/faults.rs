@@ -10,7 +10,7 @@ use crate::quota::policy::{Fraction, Mode, OnPartition};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// Eviction frees a little at a time, so memory counts as lacking until it has sufficed for this long.
@@ -69,6 +69,7 @@ pub struct Faults {
     slow_at: ArcSwapOption<Micros>,
     /// Until then some buckets may get no lease for want of memory.
     lacks_memory_until: AtomicI64,
+    is_unconfirmed: AtomicBool,
     losses: ArcSwap<Losses>,
     /// Set if the store's dataset began with a loss.
     origin: ArcSwapOption<DatasetOrigin>,
@@ -125,6 +126,15 @@ impl Faults {
     /// Notes that the memory for leases is full, on this daemon or its member.
     pub fn note_lack_of_memory(&self) {
         self.lacks_memory_until.store((clock::now() + LACK_LASTS).0, Ordering::Relaxed);
+    }
+
+    /// Notes whether this is a new installation that Redis has yet to confirm.
+    pub fn set_unconfirmed(&self, is_unconfirmed: bool) {
+        self.is_unconfirmed.store(is_unconfirmed, Ordering::Relaxed);
+    }
+
+    pub(in crate::limiter) fn is_unconfirmed(&self) -> bool {
+        self.is_unconfirmed.load(Ordering::Relaxed)
     }
 
     pub fn lacks_memory(&self) -> bool {

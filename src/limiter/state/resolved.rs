@@ -4,6 +4,7 @@
 //! [`Revision`] of those, so nothing needs to invalidate it.
 
 use crate::limiter::policy::active::{ActivePolicy, Revision};
+use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::store::maps::ProcessKeyed;
@@ -33,14 +34,41 @@ pub struct Resolved {
     pub name: BucketId,
     /// The policy with the bucket's own limit or layout, if that differs.
     pub own: Option<Arc<ActivePolicy>>,
-    /// A quota's window, and its bucket.
+    /// The window of a quota or meter, and its bucket.
     pub window: Option<(Window, BucketId)>,
     pub is_suspended: bool,
     /// See [`Self::label`].
-    pub label: OnceLock<Bytes>,
+    label: OnceLock<Bytes>,
+    used_up: Mutex<Option<UsedUp>>,
+}
+
+/// The store's last answer for a quota with `then` that had nothing left. It is only a hint.
+#[derive(Clone, Copy, Debug)]
+pub struct UsedUp {
+    pub level: Tokens,
+    pub cap: Tokens,
+    /// On the store's clock.
+    pub at: Micros,
 }
 
 impl Resolved {
+    pub fn new(
+        name: BucketId,
+        own: Option<Arc<ActivePolicy>>,
+        window: Option<(Window, BucketId)>,
+        is_suspended: bool,
+    ) -> Self {
+        Self { name, own, window, is_suspended, label: OnceLock::new(), used_up: Mutex::default() }
+    }
+
+    pub fn used_up(&self) -> Option<UsedUp> {
+        *self.used_up.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn set_used_up(&self, used_up: Option<UsedUp>) {
+        *self.used_up.lock().unwrap_or_else(PoisonError::into_inner) = used_up;
+    }
+
     /// The label of the window's usage.
     pub fn label(&self, encode: impl FnOnce() -> Bytes) -> Bytes {
         self.label.get().cloned().unwrap_or_else(|| match encode() {
@@ -118,7 +146,7 @@ mod tests {
         let work_out = || {
             has_missed = true;
             let window = Some((Window { start, end: start + Micros::seconds(1) }, name));
-            Some(Resolved { name, own: None, window, is_suspended: false, label: OnceLock::new() })
+            Some(Resolved::new(name, None, window, false))
         };
         all.get(revision, (1, name), |window| window.start == start, work_out);
         has_missed
@@ -137,8 +165,7 @@ mod tests {
     fn only_a_short_label_is_kept() {
         let kept = [LABEL_BYTES_MAX, LABEL_BYTES_MAX + 1].map(|length| {
             let (name, label) = (BucketId([0; 16]), Bytes::from(vec![7; length]));
-            let entry =
-                Resolved { name, own: None, window: None, is_suspended: false, label: OnceLock::new() };
+            let entry = Resolved::new(name, None, None, false);
             assert_eq!(entry.label(|| label.clone()), label);
             entry.label(Bytes::new) == label
         });

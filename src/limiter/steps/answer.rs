@@ -1,6 +1,7 @@
 //! Has the judge rule on each line, and joins the rulings into the request's verdict.
 
-use crate::limiter::charge::Kind;
+use super::sources;
+use crate::limiter::charge::{Kind, Usage};
 use crate::limiter::judge::{self, Sight};
 use crate::limiter::line::Relief;
 use crate::limiter::look;
@@ -25,6 +26,9 @@ pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerd
             None => rule(&look::glance(core, line, order.now)),
         });
     }
+    if order.lines.iter().any(|line| line.part.is_some()) {
+        sources::describe(order, &mut limits);
+    }
     limits
 }
 
@@ -46,6 +50,11 @@ pub fn verdict(
         let mut limits = verdict.limits.iter().zip(&order.lines);
         verdict.allowed = limits.all(|(limit, line)| limit.allowed || line.terms.has(Relief::Gateway))
             && verdict.descriptors.iter().all(|descriptor| descriptor.allowed || descriptor.limit.is_some());
+    }
+    if !verdict.allowed {
+        let unpaid =
+            verdict.limits.iter_mut().zip(&order.lines).filter(|(_, line)| line.usage == Usage::Fitting);
+        unpaid.flat_map(|(limit, _)| &mut limit.payment).for_each(|payment| payment.paid = 0);
     }
     debug_assert!(!verdict.allowed || !matches!(order.outcome, Outcome::Denied | Outcome::DeniedForGood));
     verdict.is_uncertain = order.outcome == Outcome::StoreDown(StoreError::Unknown);

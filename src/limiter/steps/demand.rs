@@ -27,7 +27,7 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
         if has_taken && stored.level < Tokens::ZERO && line.has_bucket() {
             core.metrics().breached(InvariantCheck::Level);
         }
-        if !line.is_pooled() {
+        if !line.is_pooled() || line.is_idle() {
             continue;
         }
         if line.is_permits() {
@@ -93,7 +93,7 @@ pub fn track(core: &Core, line: &mut Line<'_>) {
 
 /// Does that for a line which a further attempt has left low.
 pub fn track_if_low(core: &Core, line: &mut Line<'_>) {
-    let is_untracked = line.demand.is_none() && line.is_pooled() && line.has_bucket();
+    let is_untracked = line.demand.is_none() && line.is_pooled() && line.has_bucket() && !line.is_idle();
     if is_untracked && line.stored().is_some_and(|stored| is_worth_tracking(line, stored)) {
         track(core, line);
     }

@@ -1,6 +1,6 @@
 //! Turns a request into one charge per matching limit.
 
-use super::usage;
+use super::{sources, usage};
 use crate::limiter::charge::{Charge, Kind, Usage};
 use crate::limiter::order::Order;
 use crate::limiter::permit_token;
@@ -20,7 +20,6 @@ use crate::quota::matching::{ChargeLimit, Matched, MatchedCharge, Request, Reque
 use crate::quota::policy::Charging;
 use smallvec::SmallVec;
 use std::cell::LazyCell;
-use std::sync::OnceLock;
 
 /// What the caller wants done with a request's cost.
 #[derive(Clone, Copy, Debug)]
@@ -62,17 +61,24 @@ pub fn order<'a>(
     if charges.iter().any(|charge| charge.gateway_rule().is_some() || follows_gateway(charge)) {
         apply_gateway_rules(request, &mut charges);
     }
-    for ((charge, matched), ordinal) in charges.iter_mut().zip(&matched.charges).zip(0..) {
-        match intent {
-            Intent::Report => (charge.usage, charge.matched.cost) = (Usage::Reported, matched.cost),
-            Intent::Acquire(id) if !is_void && charge.is_permits() && charge.cost().is_positive() => {
-                charge.action = CountAction::Acquire(permit_token::entry_id(id, ordinal));
-            }
-            Intent::Check | Intent::Acquire(_) => {}
+    if matches!(intent, Intent::Report) {
+        for (charge, matched) in charges.iter_mut().zip(&matched.charges) {
+            (charge.usage, charge.matched.cost) = (Usage::Reported, matched.cost);
         }
     }
+    let has_id = tab.as_ref().is_some_and(|tab| tab.has_id());
     let step = tab.filter(|_| !is_void).and_then(|tab| tab.attach(&charges, core.time()));
     usage::label(core, request, &mut charges, step.is_some());
+    if active.has_credits() {
+        charges = sources::link(active, charges.into_iter(), step.as_deref().filter(|_| has_id)).into();
+    }
+    if let Intent::Acquire(id) = intent {
+        for (charge, ordinal) in charges.iter_mut().zip(0..) {
+            if !is_void && charge.is_permits() && charge.cost().is_positive() {
+                charge.action = CountAction::Acquire(permit_token::entry_id(id, ordinal));
+            }
+        }
+    }
     if !matched.unmatched.is_empty() {
         core.metrics().unmatched(request.domain);
         // A gateway sends descriptors for routes without a limit too.
@@ -108,6 +114,10 @@ pub fn resolve<'a>(
     let (policy, mut counter, mut standing) = (PolicyRef { shared, own: own.clone() }, None, Tokens::ZERO);
     matched.bucket = window.map_or(name, |(_, bucket)| bucket);
     let kind = match (window, policy.count) {
+        (Some((window, bucket)), _) if policy.period.is_none() => {
+            counter = Some(Counter::new(bucket, window, (*now)?));
+            Kind::Unlimited
+        }
         (Some((window, bucket)), _) => {
             let now = (*now)?;
             counter = policy.policy.keeps_usage.map(|_| Counter::new(bucket, window, now));
@@ -139,6 +149,7 @@ pub fn resolve<'a>(
         counter,
         is_suspended,
         resolved,
+        part: None,
     })
 }
 
@@ -168,19 +179,19 @@ fn apply_policy(
         ChargeLimit::Override { limit, former, .. } => {
             overrides::regional((active, shared), limit, (matched.bucket, former), time)
         }
-        _ if shared.period.is_some() => (PolicyRef { shared, own: None }, matched.bucket),
+        _ if shared.policy.window_period().is_some() => (PolicyRef { shared, own: None }, matched.bucket),
         _ => (active.sized(shared, matched.bucket, None, None), matched.bucket),
     };
     let mut window = None;
-    if policy.period.is_some() && policy.count.is_none() {
+    if policy.policy.window_period().is_some() && policy.count.is_none() {
         let current = active.window_at(&policy, name, now()?)?;
         let bucket = policy.policy.window_bucket(name, current.start)?;
-        if !is_override {
+        if !is_override && policy.period.is_some() {
             policy = active.sized(shared, bucket, Some(current.start), matched.quota());
         }
         window = Some((current, bucket));
     }
-    Some(Resolved { name, own: policy.own, window, is_suspended, label: OnceLock::new() })
+    Some(Resolved::new(name, policy.own, window, is_suspended))
 }
 
 /// Whether the request is denied because a descriptor matches no policy, or its customer is suspended.

@@ -19,7 +19,7 @@ pub fn verdict(
     verdict: &Verdict,
     waited: &[BucketId],
 ) {
-    for (line, limit) in order.lines.iter().zip(&verdict.limits) {
+    for (line, limit) in order.lines.iter().zip(&verdict.limits).filter(|(line, _)| !line.is_idle()) {
         let reported = line.usage == Usage::Reported;
         let has_waited = waited.contains(&line.name);
         if reported {
@@ -35,7 +35,7 @@ pub fn verdict(
                 Minute::at(core.time().steady_clock().read()),
             );
         }
-        if line.is_override() {
+        if line.is_override() || line.is_meter() {
             continue;
         }
         let (fits, admitted) = (limit.allowed && limit.reason != Reason::Shadow, verdict.allowed);

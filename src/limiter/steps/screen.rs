@@ -1,5 +1,6 @@
 //! Refuses buckets that the caller may not create. See [`crate::limiter::new_buckets`] for the limit.
 
+use super::usage;
 use crate::limiter::charge::{Charge, Kind};
 use crate::limiter::line::Line;
 use crate::limiter::order::Order;
@@ -44,12 +45,12 @@ pub async fn buckets<S: Store>(
         // Boxed, because this path is rare and would enlarge every request's future.
         let absent = Box::pin(absent(core, store, unpaid)).await?;
         let refused = without_room(core, (active, order), &absent, refusal);
-        refuse(order, &refused);
+        refuse(active, order, &refused);
     }
     Ok(())
 }
 
-fn refuse(order: &mut Order<'_>, refused: &[(BucketId, Option<Micros>)]) {
+fn refuse(active: &ActivePolicies, order: &mut Order<'_>, refused: &[(BucketId, Option<Micros>)]) {
     let wait_of = |line: &Line<'_>| {
         refused
             .iter()
@@ -58,6 +59,10 @@ fn refuse(order: &mut Order<'_>, refused: &[(BucketId, Option<Micros>)]) {
     };
     let is_denied = order.lines.iter().any(|line| wait_of(line).is_some() && line.is_enforced());
     for line in &mut order.lines {
+        if line.is_meter() && refused.iter().any(|(bucket, _)| *bucket == line.bucket()) {
+            let other = usage::as_other(line, tenant(active, line) != Tenant::Stranger);
+            *line = line.with(other.unwrap_or_else(|| Charge::clone(line)));
+        }
         if let Some(wait) = wait_of(line) {
             *line = line.with(Charge { kind: Kind::Refused(wait), counter: None, ..Charge::clone(line) });
         } else if is_denied {
@@ -75,6 +80,14 @@ fn tenant(active: &ActivePolicies, line: &Line<'_>) -> Tenant {
     }
 }
 
+/// Whether the store may get a key for the line.
+fn may_create(line: &Line<'_>) -> bool {
+    match line.is_limited() {
+        true => !line.is_idle(),
+        false => line.is_meter() && line.counter.as_ref().is_some_and(|counter| !counter.label.is_empty()),
+    }
+}
+
 /// The request's new buckets, if the caller has no credit for them. Almost always `None`.
 fn without_credit(
     core: &Core,
@@ -85,7 +98,7 @@ fn without_credit(
     let limit = core.new_buckets();
     let now = limit.now();
     let mut new: Vec<NewBucket> = Vec::new();
-    for (index, line) in order.lines.iter().enumerate().filter(|(_, line)| line.is_limited()) {
+    for (index, line) in order.lines.iter().enumerate().filter(|(_, line)| may_create(line)) {
         if limit.recent.contains(&line.name, now) || new.iter().any(|other| other.name == line.name) {
             continue;
         }
@@ -156,6 +169,7 @@ fn lifetime(line: &Line<'_>) -> Micros {
     match line.kind {
         Kind::Quota(current) => current.window.end - current.now,
         Kind::Count(_, span) => span,
+        Kind::Unlimited => line.counter.as_ref().map_or(Micros::ZERO, |counter| counter.ttl),
         Kind::Slots => line.policy.policy.slides_over().unwrap_or_default(),
         _ => line.policy.whole_shape().rate().time_for(line.size()).unwrap_or_default() + LINGERS,
     }

@@ -1,14 +1,16 @@
 //! Converts lines into a call to the store.
 
-use super::usage;
+use super::{sources, usage};
 use crate::limiter::charge::{Kind, Usage};
 use crate::limiter::line::{Line, Source};
 use crate::limiter::policy::active::ActivePolicy;
 use crate::quota::amount::Tokens;
-use crate::quota::bucket::{BucketId, DebtRule, Initial};
+use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
 use crate::quota::counted::CountAction;
 use crate::quota::policy::OnStoreFailure;
-use crate::store::{Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken};
+use crate::store::{
+    CHARGES_MAX, Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
+};
 use crate::telemetry::trace;
 use crate::trace_span;
 use tracing::Instrument as _;
@@ -32,9 +34,13 @@ fn if_late(lines: &[Line<'_>]) -> IfLate {
         OnStoreFailure::Deny => !line.is_enforced() || !line.is_limited(),
         OnStoreFailure::Local | OnStoreFailure::AllowAndCount => false,
     };
-    if lines.iter().all(passes_uncounted) {
+    if lines.iter().all(|line| passes_uncounted(line) || line.is_idle() && line.is_credit()) {
         IfLate::Stands
-    } else if lines.iter().filter(|line| line.charges_always()).all(|line| line.is_deferrable()) {
+    } else if lines
+        .iter()
+        .filter(|line| line.charges_always() && !line.is_idle())
+        .all(|line| line.is_deferrable())
+    {
         IfLate::RefundAll
     } else {
         IfLate::RefundFitting
@@ -50,7 +56,11 @@ pub async fn for_policy<S: Store>(store: &S, policy: &ActivePolicy, take: Take) 
 pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option<&ReceiptStep>) -> Take {
     let (charges, receipt) = (Vec::with_capacity(lines.size_hint().0), step.map(|step| Box::new(*step)));
     let mut take = Take { charges, receipt, ..Take::default() };
+    let mut local_counts = Vec::new();
     for line in lines {
+        if line.part.is_some() {
+            local_counts.extend(sources::local_counts(line));
+        }
         // Use the newest edition. A retry updates all lines but overrides, which are the same in every
         // edition.
         take.edition = take.edition.max(line.policy.edition);
@@ -66,6 +76,10 @@ pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option
         } else {
             take.charges.extend(count_charge(line).map(Charge::Count));
         }
+    }
+    if !local_counts.is_empty() {
+        let room = CHARGES_MAX.saturating_sub(take.usage.len());
+        take.usage.extend(local_counts.into_iter().take(room));
     }
     take
 }
@@ -88,13 +102,15 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
         _ => (bucket, policy.shape, policy.initial_for_store()),
     };
     let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
+    let spent_min = line.part.as_ref().and_then(|part| part.spent_min);
     let debt = DebtRule {
-        must_leave: line.must_leave() + must_find,
+        must_leave: if spent_min.is_some() { Tokens(-EXACT_MAX) } else { line.must_leave() + must_find },
+        spent_min,
         overdraw: if let Source::Overdraft(overdraw) = line.terms.source { Some(overdraw) } else { None },
         debt_max: line.debt_max(),
         refund_age: line.refund_age,
     };
-    TakeCharge { bucket, shape, initial, cost, enforce: line.is_enforced(), debt }
+    TakeCharge { bucket, shape, initial, cost, enforce: line.is_enforced() || spent_min.is_some(), debt }
 }
 
 fn count_charge(line: &Line<'_>) -> Option<CountCharge> {

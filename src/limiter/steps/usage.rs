@@ -7,11 +7,14 @@ use crate::limiter::state::Core;
 use crate::limiter::state::counter::Counter;
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::WindowStart;
-use crate::quota::matching::Request;
+use crate::quota::customers::CustomerId;
+use crate::quota::matching::{MatchedCharge, Request, bucket_id};
 use crate::quota::usage::{Label, UsagePeriod, Values};
 use crate::store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
 use bytes::Bytes;
 use std::sync::Arc;
+
+const OTHER: &str = "(other)";
 
 /// Labels the counts that the request may start. One that only reads starts none, unless it `has_receipt`.
 pub fn label(core: &Core, request: &Request<'_>, charges: &mut [Charge<'_>], has_receipt: bool) {
@@ -41,6 +44,26 @@ fn label_of(charge: &Charge<'_>, values: Values) -> Option<Bytes> {
     let period =
         UsagePeriod { policy: Arc::clone(&policy.name), window: counter.window, keep: policy.keeps_usage? };
     Some(Label { period, bucket: counter.bucket, values }.encode().into())
+}
+
+/// A meter's charge on the row that takes its place if there is no room for another. That row has [`OTHER`]
+/// for each value, apart from the name of a customer who `is_registered`.
+pub fn as_other<'a>(meter: &Charge<'a>, is_registered: bool) -> Option<Charge<'a>> {
+    let (policy, counter) = (&meter.policy.policy, meter.counter.as_deref()?);
+    let (label, kept) = (Label::decode(&counter.label)?, policy.customer_key().filter(|_| is_registered));
+    let entries =
+        || label.values.entries().map(|(key, value)| (key, if Some(key) == kept { value } else { OTHER }));
+    let customer = if is_registered { CustomerId::in_bucket(meter.name) } else { CustomerId::of(OTHER) };
+    let name = customer.mark(bucket_id(&policy.bucket_name(), entries()));
+    let bucket = policy.window_bucket(name, counter.window.start)?;
+    let label = Label { period: label.period.clone(), bucket, values: Values::of(entries()) }.encode().into();
+    Some(Charge {
+        matched: MatchedCharge { bucket, ..meter.matched },
+        name,
+        counter: Some(Box::new(Counter { bucket, label, ..*counter })),
+        resolved: None,
+        ..meter.clone()
+    })
 }
 
 /// What the store has yet to count for this line.
@@ -91,5 +114,5 @@ fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
 /// Whether the bucket and the usage count the same. A shadow policy counts what its bucket lacks, and one in
 /// millionths was charged before it kept usage.
 fn is_in_step(line: &Line<'_>) -> bool {
-    !line.policy.policy.shadow && line.scale() == Scale::Whole
+    !line.policy.policy.shadow && line.scale() == Scale::Whole && !line.is_meter()
 }

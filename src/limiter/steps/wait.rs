@@ -26,6 +26,10 @@ const KEPT_WAIT_MAX: Micros = Micros::millis(100);
 /// The longest wait after a failed lease request: the next one probably fails too.
 const PARTITIONED_WAIT_MAX: Micros = Micros::millis(250);
 
+/// A sole region's leases depend on nobody else. If one takes this long, its member is stopping or stuck, and
+/// cannot say so itself.
+const LATE_AFTER: Micros = Micros::millis(750);
+
 /// Counts a request as waiting until it ends.
 pub struct Wait<'c> {
     _slot: SemaphorePermit<'c>,
@@ -207,6 +211,10 @@ impl<'c> Wait<'c> {
         for (line, _) in order.lines.iter().zip(&self.awaited).filter(|(_, awaited)| **awaited) {
             names.push(line.name);
             line.policy.metrics.waited(outcome, self.began.elapsed());
+        }
+        let has_lasted = outcome == WaitOutcome::TimedOut && self.began.elapsed() >= LATE_AFTER.to_duration();
+        if has_lasted && order.denying().any(|line| line.policy.is_sole) {
+            core.faults().note_slowness();
         }
         let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == Outcome::DeniedForGood;
         let is_stopped = order.denying().any(|line| !line.may_wait());

@@ -8,7 +8,7 @@ use crate::pool::{Pool, Reach, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::limit::{Limit, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject};
-use crate::quota::policy::{Mode, OnStoreFailure, Policy};
+use crate::quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy};
 use crate::quota::verdict::{Reason, Verdict};
 use futures::FutureExt as _;
 use std::sync::atomic::Ordering;
@@ -151,4 +151,15 @@ async fn a_request_that_nothing_could_serve_is_denied_at_once_and_counts_as_dema
     }
     tokio::time::sleep(Duration::from_millis(260)).await;
     assert_eq!(at_once(&replica, 50, None), None, "the member's word is too old");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sole_region_that_serves_through_faults_does_not_deny_for_a_late_lease() {
+    for (is_sole, wait_ms, passes) in [(true, 1_000, true), (true, 500, false), (false, 1_000, false)] {
+        let mode = Mode::Approximate { max_overshoot: Fraction::percent(1) };
+        let served = testing::policy("tenant", mode, Micros::millis(wait_ms));
+        let region = Region::new(&[Policy { on_partition: Some(OnPartition::Local), ..served }]);
+        region.set_sole(is_sole);
+        assert_eq!(region.check("tenant", 50).await.allowed, passes, "sole: {is_sole}, {wait_ms} ms");
+    }
 }

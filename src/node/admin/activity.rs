@@ -41,7 +41,7 @@ pub(super) async fn of(
         let pool = pool.read();
         let now = core.time().now().or_else(|| pool.cluster().time(pool.raft_time()));
         let account = Account { pool: &pool, redaction: core.redaction(), given, id, now };
-        let sold = pool.policies().filter(|view| view.policy.plans.is_some());
+        let sold = pool.policies().filter(|view| view.policy.plans.is_some() && view.policy.meter.is_none());
         sold.flat_map(|view| account.drafts(view.id, view.policy)).collect()
     };
     let balances = drafts

@@ -215,7 +215,8 @@ impl CustomerSource for MemberDaemon {
     ) -> BoxFuture<'a, Result<(), ApplyError>> {
         async move {
             let shop = Shop::of(self);
-            if !shop.policies.iter().any(|policy| policy.period().is_some_and(Period::follows_anchors)) {
+            if !shop.policies.iter().any(|policy| policy.window_period().is_some_and(Period::follows_anchors))
+            {
                 let problem =
                     "no policy with a `customer_key` has a quota per day, week, month, quarter or year";
                 return Err(ApplyError::Refused(format!(

@@ -81,7 +81,7 @@ fn check(daemon: &MemberDaemon, policy: Option<&str>) -> Result<(), ApplyError> 
 }
 
 fn is_approximate(policy: &Policy) -> bool {
-    matches!(policy.mode, Mode::Approximate { .. })
+    matches!(policy.written_mode(), Mode::Approximate { .. })
 }
 
 /// Replaces an earlier order for the same policies.

@@ -59,10 +59,10 @@ pub async fn set_back(daemon: &MemberDaemon, request: SetBackRequest) -> Result<
 fn spendable_twice(pool: &Pool, wrong: &WrongTime) -> Vec<String> {
     let had_ended = |policy: &&Policy| {
         let has_anchors = policy.plans.is_some()
-            && policy.period().is_some_and(Period::follows_anchors)
+            && policy.window_period().is_some_and(Period::follows_anchors)
             && pool.limits().has_anchors();
         has_anchors || policy.window_at(wrong.real.end).is_some_and(|window| window.end <= wrong.shown.end)
     };
-    let quotas = pool.policies().map(|view| &**view.policy).filter(|policy| policy.period().is_some());
+    let quotas = pool.policies().map(|view| &**view.policy).filter(|policy| policy.window_period().is_some());
     quotas.filter(had_ended).map(|policy| policy.name.to_string()).collect()
 }

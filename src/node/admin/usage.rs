@@ -7,7 +7,7 @@ use super::customers::time_text;
 use crate::config::error::{did_you_mean, excerpt};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::parse_bucket_id;
-use crate::pool::{FormerTerms, SetBacks, Usage, UsageGaps, UsageRow};
+use crate::pool::{FormerTerms, NO_LIMIT, SetBacks, Usage, UsageGaps, UsageRow};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, CustomerId};
@@ -179,7 +179,7 @@ impl Selection {
         if self.above.is_none() && self.left_below.is_none() {
             return true;
         }
-        let limit = self.limit(row);
+        let Some(limit) = self.limit(row) else { return false };
         let left = limit.saturating_sub(row.used.max(0).unsigned_abs());
         (self.query.from.or(self.query.to).is_some() || self.running_policy(row).is_some())
             && self.above.is_none_or(|threshold| threshold.is_reached(row.used, limit))
@@ -190,11 +190,16 @@ impl Selection {
         self.policies.get(&row.period.policy).filter(|_| self.now < row.period.window.end)
     }
 
-    fn limit(&self, row: &UsageRow<'_>) -> u64 {
+    /// `None` for a meter.
+    fn limit(&self, row: &UsageRow<'_>) -> Option<u64> {
         let limit = self.running_policy(row).and_then(|policy| {
             self.book.limit(policy, row.bucket).as_ref().unwrap_or(&policy.limit).amount()
         });
-        if let Some(Amount::Quota(quota)) = limit { quota } else { row.limit }
+        if let Some(Amount::Quota(quota)) = limit {
+            Some(quota)
+        } else {
+            (row.limit != NO_LIMIT).then_some(row.limit)
+        }
     }
 
     /// A misspelt parameter must not look like a month without usage.

@@ -9,6 +9,7 @@ use crate::quota::policy::{Mode, OnPartition, OnStoreFailure, Policy};
 
 /// The most that all regions admit in a window of T seconds, as text.
 pub fn guarantee_text(policy: &Policy) -> String {
+    let policy = &policy.as_written();
     let has_floor = policy.mode == Mode::APPROXIMATE && policy.permits().is_none();
     let more = match (has_floor, policy.on_partition == Some(OnPartition::Local)) {
         (true, true) => " (plus a token for each region, and the limit for each cut-off region)",

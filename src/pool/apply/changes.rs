@@ -4,7 +4,6 @@
 //! clips them to the new one.
 
 use crate::pool::Pool;
-use crate::pool::calendars;
 use crate::pool::cluster::Cluster;
 use crate::pool::entry::{
     Ack, AddRegion, Applied, COUNTS_EXACTLY, ChangeNote, LEASES_STAY, PolicyOutcome, RegionId, RemoveRegion,
@@ -14,6 +13,7 @@ use crate::pool::limits::Limits;
 use crate::pool::members::{MemberPhase, Members, REGIONS_MAX};
 use crate::pool::policies::slot::KEEPS_UNSPENT;
 use crate::pool::policies::{Policies, Returning};
+use crate::pool::{calendars, unpooled};
 use crate::quota::amount::Micros;
 use crate::quota::counted::CountKind;
 use crate::quota::policy::{Policy, RegionName};
@@ -35,7 +35,9 @@ impl Pool {
             return Some(PolicyOutcome::Refused);
         }
         let cluster = Cluster { members, ..self.cluster.clone() };
-        let Some(founded) = Policies::found(policies, &cluster) else { return Some(PolicyOutcome::Refused) };
+        let mut policies = policies.to_vec();
+        unpooled::drop_pools(&mut policies, |_| !cluster.has_one_holder());
+        let Some(founded) = Policies::found(&policies, &cluster) else { return Some(PolicyOutcome::Refused) };
         self.cluster = cluster;
         self.limits.change(&self.cluster, |policies| *policies = founded);
         Some(PolicyOutcome::Set(self.version()))
@@ -78,7 +80,8 @@ impl Pool {
         };
         let mut policies =
             if self.cluster.leases_stay() { self.limits.policies.continued(policies) } else { policies };
-        let is_sole = returning == Returning::Resumes
+        self.choose_pooling(&mut policies, returning);
+        let is_sole = returning != Returning::StartsEmpty
             && self.cluster.has_one_holder()
             && self.unsettled_restore().is_none();
         let changed = self.count_moves(&mut policies, is_sole);
@@ -168,6 +171,9 @@ impl Pool {
             None => add.previous == 0 && !self.cluster.members.names().is_empty(),
         };
         if !allowed || !self.cluster.members.has_room(&add.name) || !self.limits.policies.has_room() {
+            return PolicyOutcome::Refused;
+        }
+        if !self.pool_for_growth(applied) || !self.limits.policies.has_room() {
             return PolicyOutcome::Refused;
         }
         self.advance(|_| true);

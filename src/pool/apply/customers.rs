@@ -2,13 +2,15 @@
 
 use crate::pool::Pool;
 use crate::pool::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
-use crate::pool::entry::{CustomerChange, CustomerRefusal, KEEPS_ROOM, Resize, SetCustomers, TopUp, UsageReport};
+use crate::pool::entry::{
+    CustomerChange, CustomerRefusal, KEEPS_ROOM, Resize, SetCustomers, TopUp, UsageReport,
+};
 use crate::pool::gaps::{End, GapCause};
 use crate::pool::resets::RESET_TEXT_MAX;
-use crate::pool::usage::Room;
+use crate::pool::usage::{NO_LIMIT, Owner, Room};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
-use crate::quota::customers::{Adjustment, Book, Catalogue, Customer, CustomerId, Tenant, is_unpaid, limit_of};
+use crate::quota::customers::{Adjustment, Book, Catalogue, Customer, CustomerId, is_unpaid, limit_of};
 use crate::quota::limit::{Limit, Period};
 use crate::quota::policy::Policy;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,7 +49,7 @@ impl Pool {
         let (book, catalogue) =
             (self.limits.customers.book(), Catalogue::of(policies.iter().map(|policy| &**policy)));
         let (mut named, mut size) = (BTreeSet::new(), book.size());
-        let has_windows = policies.iter().any(|policy| policy.period().is_some());
+        let has_windows = policies.iter().any(|policy| policy.window_period().is_some());
         for CustomerChange { name, expected, terms } in changes {
             let (id, known) = (CustomerId::of(name), book.get(CustomerId::of(name)));
             if !named.insert(id) || known.is_some_and(|known| *known.name != **name) {
@@ -183,11 +185,12 @@ impl Pool {
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
         let (book, now) = (self.limits.customers.book(), self.cluster.now().unwrap_or_default());
         let report = self.with_restarts(report, &counted);
-        let tenant_of = |policy: &str, bucket: BucketId| {
-            counted.get(policy).map_or(Tenant::Stranger, |policy| book.tenant(policy, bucket))
+        let owner_of = |policy: &str, bucket: BucketId| match counted.get(policy) {
+            Some(policy) => Owner { tenant: book.tenant(policy, bucket), is_meter: policy.meter.is_some() },
+            None => Owner::STRANGER,
         };
         let room = match self.cluster.feature_level() >= KEEPS_ROOM {
-            true => Room::new(rows_max, &tenant_of),
+            true => Room::new(rows_max, &owner_of),
             false => Room::for_all_alike(),
         };
         self.usage
@@ -233,6 +236,9 @@ fn check_top_up(
 }
 
 fn quota_of(book: &Book, policy: &Policy, bucket: BucketId) -> Option<u64> {
+    if policy.meter.is_some() {
+        return Some(NO_LIMIT);
+    }
     quota_in(book.limit(policy, bucket).as_ref().unwrap_or(&policy.limit))
 }
 

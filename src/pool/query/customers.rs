@@ -80,7 +80,7 @@ impl Pool {
         let is_anchored = |policy: &&Policy| {
             self.limits.customers.has_anchors()
                 && policy.plans.is_some()
-                && policy.period().is_some_and(|p| p.follows_anchors())
+                && policy.window_period().is_some_and(|p| p.follows_anchors())
         };
         let zones: BTreeMap<_, _> =
             self.limits.policies.latest().filter(is_anchored).map(|old| (&old.name, old.zone())).collect();

@@ -289,7 +289,7 @@ impl Sight<'_> {
             spare: (elsewhere - ledger.level.tokens).or_zero(),
             elsewhere,
             counted: counted + unasked,
-            out_of_reach: withheld(pool, &self.capacity, ledger, *bucket),
+            out_of_reach: withheld(pool, &self.capacity, ledger, *bucket) + self.reserves_in_doubt(),
             details: Details {
                 corrected: pool.limits.corrections.added(bucket),
                 allotted_to_lost: pool.allotted_to_lost_data(&self.capacity, ledger),
@@ -298,6 +298,15 @@ impl Sight<'_> {
             },
             ..Reach::default()
         }
+    }
+
+    /// A region's new dataset says only a moment later what it lacks. Until then its reserve counts as
+    /// neither lost nor, if it has a record, as unspent.
+    fn reserves_in_doubt(&self) -> Tokens {
+        let Self { pool, ledger, .. } = self;
+        let is_in_doubt = |region| pool.cluster.gaps(region).is_none() && ledger.record(region).is_some();
+        let regions = pool.cluster.holders().filter(|member| is_in_doubt(member.id));
+        regions.map(|member| pool.limits.reserve(&self.capacity, member.id).burst).sum()
     }
 
     fn reported_use(&self, region: RegionId) -> Option<Tokens> {

@@ -14,6 +14,7 @@ x-sold: &sold { domain: d, customer_key: c, mode: strict, limit: { quota: 9, per
 policies:
   - { <<: *sold, name: own, match: [{ key: c }] }
   - { <<: *sold, name: users, match: [{ key: c }, { key: user }] }
+  - { name: meter, domain: d, match: [{ key: c }], customer_key: c, unlimited: true, usage: { per: day, keep: 30d } }
 ";
 
 struct Shop {
@@ -29,7 +30,9 @@ fn midnight(day: i64) -> Micros {
 
 impl Shop {
     fn with(level: u32, customers: impl IntoIterator<Item = String>) -> Self {
-        let policies = crate::config::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap();
+        let mut policies = crate::config::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap();
+        // A meter would raise the level.
+        policies.retain(|policy| policy.meter.is_none() || level >= KEEPS_ROOM);
         let pool = live_cluster_of(policies, level, midnight(0));
         let mut shop = Self { pool, day: 0, seq: 0, buckets: 0 };
         customers.into_iter().for_each(|name| shop.register(&name));
@@ -46,8 +49,9 @@ impl Shop {
         self.seq += 1;
         let (epoch, complete_until) = (self.pool.epoch(region).0, midnight(self.day));
         let report = UsageReport { region, epoch, seq: self.seq, periods, complete_until };
-        let limit = Op::LimitUsage(ROWS_MAX as u32);
-        apply(&mut self.pool, 1, vec![limit, Op::ReportUsage(Box::new(report))]);
+        let limit =
+            (self.pool.cluster().feature_level() >= KEEPS_ROOM).then_some(Op::LimitUsage(ROWS_MAX as u32));
+        apply(&mut self.pool, 1, limit.into_iter().chain([Op::ReportUsage(Box::new(report))]).collect());
     }
 
     fn count(&mut self, policy: &str, buckets: &[BucketId]) {
@@ -140,6 +144,22 @@ fn customers_lose_their_oldest_windows_at_twice_the_limit() {
     }
     assert_eq!(Vec::from_iter(days.iter().map(|day| shop.kept(day).0)), [0, 80, 80]);
     assert_eq!(shop.pool.usage().dropped(), 80);
+}
+
+#[test]
+fn meters_lose_rows_before_any_limit_does() {
+    let mut shop = Shop::with(KEEPS_ROOM, names("paying", 20));
+    let metered = [shop.call("meter", names("free", 120)), shop.call("meter", names("paying", 20))];
+    assert_eq!(metered.each_ref().map(|rows| shop.kept(rows)), [(100, 100), (20, 0)]);
+    let billed = shop.call("own", names("free", 100));
+    assert_eq!((shop.kept(&billed), shop.kept(&metered.concat())), ((100, 0), (0, 0)));
+
+    // A row that comes back says that others are missing.
+    let mut shop = Shop::with(KEEPS_ROOM, names("paying", 20));
+    let metered = shop.call("meter", names("paying", 20));
+    shop.call("own", names("free", 81));
+    shop.count("meter", &metered[..3]);
+    assert_eq!(shop.kept(&metered), (3, 3));
 }
 
 #[test]

@@ -52,6 +52,9 @@ pub fn policy(name: &str, amount: u64, per: Unit, burst: u64, mode: Mode, reserv
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     }
 }

@@ -19,6 +19,9 @@ pub struct DebtRule {
     /// is lower by the tokens that are taken on credit.
     pub must_leave: Tokens,
     pub overdraw: Option<Overdraw>,
+    /// If set, the charge fits only a bucket that lacks this much of its capacity. Leases do not change that
+    /// amount, so it shows that a used-up quota has had no refund.
+    pub spent_min: Option<Tokens>,
     /// If set, the cost is charged even if it does not fit, and the bucket's debt is capped at this amount.
     pub debt_max: Option<Tokens>,
     /// A refund to a sliding limit frees the slots that were occupied this long ago.
@@ -59,8 +62,9 @@ pub struct BucketCharge {
 impl BucketCharge {
     /// Takes the cost from `level` if it fits above `floor` or the charge is unconditional. Returns whether
     /// it fits; a refund always does.
-    fn take(&self, level: &mut Level, floor: Tokens) -> bool {
-        let fits = self.cost < Tokens::ZERO || self.cost + floor <= level.tokens;
+    fn take(&self, level: &mut Level, floor: Tokens, cap: Tokens) -> bool {
+        let is_low_enough = self.debt.spent_min.is_none_or(|least| cap - level.tokens >= least);
+        let fits = self.cost < Tokens::ZERO || self.cost + floor <= level.tokens && is_low_enough;
         if fits || self.debt.debt_max.is_some() {
             level.tokens = (level.tokens - self.cost).clamp(Tokens(-EXACT_MAX), Tokens(EXACT_MAX));
         }
@@ -78,7 +82,8 @@ pub fn take(buckets: &mut [Bucket], charges: &[BucketCharge]) -> (bool, Vec<bool
     let mut fits = Vec::with_capacity(charges.len());
     for charge in charges {
         let found = after.get_mut(charge.bucket).zip(buckets.get(charge.bucket));
-        let fit = found.is_some_and(|(level, bucket)| charge.take(level, charge.debt.floor(bucket)));
+        let fit =
+            found.is_some_and(|(level, bucket)| charge.take(level, charge.debt.floor(bucket), bucket.cap()));
         allowed &= fit || !charge.enforce;
         fits.push(fit);
     }
@@ -97,7 +102,8 @@ pub fn take(buckets: &mut [Bucket], charges: &[BucketCharge]) -> (bool, Vec<bool
 pub fn take_unconditional(buckets: &mut [Bucket], charges: &[BucketCharge]) {
     for charge in charges.iter().filter(|charge| charge.debt.debt_max.is_some()) {
         let Some(bucket) = buckets.get_mut(charge.bucket) else { continue };
-        charge.take(&mut bucket.level, Tokens::ZERO);
+        let cap = bucket.cap();
+        charge.take(&mut bucket.level, Tokens::ZERO, cap);
     }
 }
 

@@ -23,7 +23,7 @@ impl Cut {
     /// It changes only when the book has doubled.
     #[must_use]
     pub fn of(book: &Book) -> Self {
-        Self::new((book.size() + book.adjusted()).div_ceil(ENTRIES_PER_PIECE).next_power_of_two())
+        Self::new(book.size().saturating_add(book.adjusted()).div_ceil(ENTRIES_PER_PIECE).next_power_of_two())
     }
 
     #[must_use]
@@ -39,13 +39,13 @@ impl Cut {
             Change::Bucket(bucket, _) => CustomerId::in_bucket(*bucket),
             Change::Credit(..) => return None,
         };
-        usize::try_from((u128::from(id.0) * self.0) >> 64).ok()
+        usize::try_from(u128::from(id.0).saturating_mul(self.0) >> 64).ok()
     }
 
     fn ids(self, piece: usize) -> RangeInclusive<CustomerId> {
         let start = |piece: usize| (u128::try_from(piece).unwrap_or(0) << 64).div_ceil(self.0);
         let id = |id: u128| CustomerId(u64::try_from(id).unwrap_or(u64::MAX));
-        id(start(piece))..=id(start(piece + 1) - 1)
+        id(start(piece))..=id(start(piece.saturating_add(1)).saturating_sub(1))
     }
 }
 

@@ -47,7 +47,7 @@ impl Catalogue {
     #[must_use]
     pub fn of<'a>(policies: impl IntoIterator<Item = &'a Policy>) -> Self {
         let mut all = Self::default();
-        for policy in policies.into_iter().filter(|policy| policy.plans.is_some()) {
+        for policy in policies.into_iter().filter(|policy| policy.plans.is_some() && policy.meter.is_none()) {
             all.limits.insert(Arc::clone(&policy.name), (policy.limit.clone(), policy.mode));
             all.plans.extend(policy.plans.iter().flat_map(|plans| plans.amounts.keys()).cloned());
         }

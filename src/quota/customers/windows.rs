@@ -66,7 +66,8 @@ impl Customer {
     pub fn restarted<'a>(&self, policies: impl Iterator<Item = &'a Policy>, at: Micros) -> Option<Self> {
         let terms = Terms { anchor: Some(at), ..self.terms.clone()? };
         let next = Self { terms: Some(terms), revision: self.revision, ..Self::unknown(&self.name) };
-        let on_calendar = policies.filter(|policy| policy.period().is_some_and(Period::follows_anchors));
+        let on_calendar =
+            policies.filter(|policy| policy.window_period().is_some_and(Period::follows_anchors));
         let bridges = on_calendar.map(|policy| self.cut_over_to(&next, policy, at)).collect::<Option<_>>()?;
         Some(Self { bridges, ..next })
     }
@@ -100,12 +101,12 @@ impl Customer {
     /// The windows of the policy's bridge, oldest first.
     pub(super) fn bridged(&self, policy: &Policy) -> impl Iterator<Item = Window> {
         let is_its =
-            |bridge: &&Bridge| bridge.policy == policy.name && Some(bridge.period) == policy.period();
+            |bridge: &&Bridge| bridge.policy == policy.name && Some(bridge.period) == policy.window_period();
         self.bridges.iter().find(is_its).into_iter().flat_map(|bridge| &bridge.windows).copied()
     }
 
     pub(super) fn window_at(&self, policy: &Policy, wall: Micros) -> Option<Window> {
-        let period = policy.period()?;
+        let period = policy.window_period()?;
         if let Some(window) = self.bridged(policy).find(|window| wall < window.end) {
             return Some(window);
         }
@@ -126,11 +127,11 @@ impl Customer {
         let mut windows: Vec<Window> = ended.take(ENDED_WINDOWS_KEPT).collect();
         windows.reverse();
         windows.push(Window { start: at, end: next.window_at(policy, at)?.end });
-        Some(Bridge { policy: Arc::clone(&policy.name), period: policy.period()?, windows })
+        Some(Bridge { policy: Arc::clone(&policy.name), period: policy.window_period()?, windows })
     }
 
     fn bridge_to(&self, next: &Self, policy: &Policy, now: Micros) -> Option<Bridge> {
-        let period = policy.period().filter(|period| period.follows_anchors())?;
+        let period = policy.window_period().filter(|period| period.follows_anchors())?;
         let (running, last) = (self.window_at(policy, now - NOTICE)?, self.window_at(policy, now + NOTICE)?);
         let following = self.window_at(policy, last.end)?;
         // `following` may be a bridge, which repeated changes must not lengthen again and again.

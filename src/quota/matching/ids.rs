@@ -106,7 +106,7 @@ impl Policy {
     /// The id of the bucket `name` in the window that begins at `start`. It stays its customer's.
     #[must_use]
     pub fn window_bucket(&self, name: BucketId, start: Micros) -> Option<BucketId> {
-        let mut bucket = window_bucket(name, self.period()?, start);
+        let mut bucket = window_bucket(name, self.window_period()?, start);
         if let (Scale::Whole, [first, ..]) = (self.scale, &mut bucket.0) {
             // No bucket is read in two scales.
             *first ^= 1;

@@ -45,6 +45,7 @@ struct Rule {
     matches: Vec<KeyMatch>,
     shadow: bool,
     exempts: bool,
+    is_meter: bool,
 }
 
 /// The state after matching a prefix of a descriptor's entries.
@@ -101,6 +102,7 @@ impl DomainIndex {
             matches,
             shadow: policy.shadow,
             exempts,
+            is_meter: policy.meter.is_some(),
         });
     }
 
@@ -132,7 +134,8 @@ impl DomainIndex {
         }
     }
 
-    /// The charges for one descriptor: one for its limit override, or else one per matching policy.
+    /// The charges for one descriptor: one for its limit override, or else one per matching policy. Meters
+    /// count either way.
     pub(super) fn charge<'s>(
         &'s self,
         request: &'s Request<'_>,
@@ -157,12 +160,16 @@ impl DomainIndex {
             let former = redaction.former_override_bucket_id(request.domain, entries, &limit);
             // Prefer an enforced policy, so that a shadow policy beside it does not make the override a
             // shadow.
-            let policy = rules.clone().min_by_key(|rule| rule.shadow).map(|rule| rule.id);
+            let policy = rules
+                .clone()
+                .filter(|rule| !rule.is_meter)
+                .min_by_key(|rule| rule.shadow)
+                .map(|rule| rule.id);
             let limit = ChargeLimit::Override { limit, policy, former };
             MatchedCharge { limit, bucket, cost: Scale::Micro.tokens(cost), descriptor: index }
         });
         let per_policy = rules
-            .filter(move |_| overridden.is_none())
+            .filter(move |rule| overridden.is_none() || rule.is_meter)
             .map(move |rule| rule.charge(entries.iter().copied(), cost, index, redaction));
         overridden.into_iter().chain(per_policy)
     }

@@ -14,6 +14,7 @@ impl Policy {
         let is_large = matches!(self.limit, Limit::Quota(quota) if quota.quota > TOKENS_MAX.unsigned_abs());
         self.period().is_some() && (is_large || self.plans.is_some() || self.takes_overrides)
             || self.slides_over().is_some()
+            || self.meter.is_some()
     }
 
     /// The scale of a policy that is new.
@@ -25,7 +26,8 @@ impl Policy {
     /// This policy in the scale of its version `before`, if both can use the same buckets.
     #[must_use]
     pub fn continuing(self, before: &Self) -> Self {
-        let is_same = (self.period(), self.customer_key()) == (before.period(), before.customer_key());
+        let is_same =
+            (self.window_period(), self.customer_key()) == (before.window_period(), before.customer_key());
         if is_same && !self.needs_whole_scale() { Self { scale: before.scale, ..self } } else { self }
     }
 

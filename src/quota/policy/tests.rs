@@ -26,6 +26,9 @@ fn policy(mode: Mode) -> Policy {
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     }
 }
@@ -129,6 +132,9 @@ fn policy_with_flags(shadow: bool, charge: Charging) -> Policy {
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     }
 }

@@ -1,10 +1,11 @@
 //! How a [`Policy`] is stored and sent. Each has the oldest encoding that can express it.
 
 use super::{
-    Charging, GatewayRule, KeyMatch, Mode, OnPartition, OnStoreFailure, Plans, Policy, RegionName, Reserve,
+    Charging, GatewayRule, KeyMatch, Mode, OnPartition, OnStoreFailure, Plans, Policy, Pooling, RegionName,
+    Reserve,
 };
 use crate::quota::amount::{Micros, Scale};
-use crate::quota::limit::Limit;
+use crate::quota::limit::{Limit, Period};
 use crate::quota::zone::Calendar;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -34,6 +35,7 @@ enum Tail {
     Metered(bool, Extension, Metering),
     Partitioned(bool, Extension, Metering, OnPartition),
     Moved(bool, Extension, Metering, Option<OnPartition>, u32),
+    Sold(bool, Extension, Metering, Option<OnPartition>, u32, Selling),
 }
 
 /// The fields of feature level 5.
@@ -55,6 +57,14 @@ struct Metering {
     counted_as: Option<Arc<str>>,
 }
 
+/// The fields of feature level 9, apart from the count of moves.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Selling {
+    then: Option<Arc<str>>,
+    meter: Option<Period>,
+    pooling: Pooling,
+}
+
 impl From<Policy> for WirePolicy {
     fn from(policy: Policy) -> Self {
         let Policy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, .. } =
@@ -63,7 +73,11 @@ impl From<Policy> for WirePolicy {
         let Policy { cost, plans, keeps_usage, scale, takes_overrides, counted_as, .. } = policy;
         let extension = Extension { charge, calendar, gateway };
         let metering = Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as };
+        let selling = Selling { then: policy.then, meter: policy.meter, pooling: policy.pooling };
         let tail = match policy.on_partition {
+            chosen if selling != Selling::default() => {
+                Tail::Sold(shadow, extension, metering, chosen, policy.moves, selling)
+            }
             chosen if policy.moves > 0 => Tail::Moved(shadow, extension, metering, chosen, policy.moves),
             Some(on_partition) => Tail::Partitioned(shadow, extension, metering, on_partition),
             None if metering != Metering::default() => Tail::Metered(shadow, extension, metering),
@@ -79,7 +93,7 @@ impl From<WirePolicy> for Policy {
     fn from(wire: WirePolicy) -> Self {
         let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
             wire;
-        let moves = if let Tail::Moved(.., moves) = tail { moves } else { 0 };
+        let (mut moves, mut selling) = Default::default();
         let (shadow, extension, metering, on_partition) = match tail {
             Tail::Enforced => (false, Extension::default(), Metering::default(), None),
             Tail::Shadow => (true, Extension::default(), Metering::default(), None),
@@ -88,8 +102,16 @@ impl From<WirePolicy> for Policy {
             Tail::Partitioned(shadow, extension, metering, on_partition) => {
                 (shadow, extension, metering, Some(on_partition))
             }
-            Tail::Moved(shadow, extension, metering, chosen, _) => (shadow, extension, metering, chosen),
+            Tail::Moved(shadow, extension, metering, chosen, count) => {
+                moves = count;
+                (shadow, extension, metering, chosen)
+            }
+            Tail::Sold(shadow, extension, metering, chosen, count, sold) => {
+                (moves, selling) = (count, sold);
+                (shadow, extension, metering, chosen)
+            }
         };
+        let Selling { then, meter, pooling } = selling;
         let Extension { charge, calendar, gateway } = extension;
         let Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as } = metering;
         Self {
@@ -114,6 +136,9 @@ impl From<WirePolicy> for Policy {
             counted_as,
             on_partition,
             moves,
+            then,
+            meter,
+            pooling,
         }
     }
 }

@@ -107,6 +107,18 @@ pub struct LimitVerdict {
     pub shadow: bool,
     /// Set if the policy comes from a gateway.
     pub gateway: Option<Arc<GatewayRule>>,
+    /// Set for a quota with `then` and for its credit, which follows it, if the customer has credit.
+    pub payment: Option<Payment>,
+}
+
+/// What a quota, or the credit behind it, has paid of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Payment {
+    /// Whole tokens. Negative if they were returned to it.
+    pub paid: i64,
+    pub is_credit: bool,
+    /// Responses describe this one of the two.
+    pub is_in_use: bool,
 }
 
 impl LimitVerdict {
@@ -184,6 +196,7 @@ impl LimitVerdict {
             exempt: reported.exempt,
             shadow: reported.shadow,
             gateway: None,
+            payment: None,
         }
     }
 
@@ -233,6 +246,7 @@ impl LimitVerdict {
     /// policies. Ties go to the longest retry, then the fewest tokens known to remain, then the latest reset.
     fn rank(&self) -> (u8, i64, std::cmp::Reverse<u64>, i64) {
         let class = match self {
+            Self { payment: Some(Payment { is_in_use: false, .. }), .. } => 0,
             Self { allowed: false, .. } => 3,
             Self { unlimited: true, .. } => 0,
             Self { shadow: true, .. } => 1,

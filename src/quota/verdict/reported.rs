@@ -23,7 +23,7 @@ impl<'a> From<&'a Policy> for ReportedLimit<'a> {
         let (limit, exempt) = (ReportedQuota::of(&policy.limit), policy.limit == Limit::Exempt);
         Self {
             policy: &policy.name,
-            mode: policy.mode,
+            mode: policy.written_mode(),
             limit,
             exempt,
             shadow: policy.shadow,

@@ -34,6 +34,9 @@ fn policy(name: &str, bucket: TokenBucket) -> Policy {
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     }
 }

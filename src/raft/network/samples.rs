@@ -21,7 +21,7 @@ use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, Forecast, Part};
 use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use crate::quota::policy::{
-    Charging, Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Reserve,
+    Charging, Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Pooling, Reserve,
     ValueMatch,
 };
 use crate::raft::error::{MemberError, ProposeError};
@@ -93,6 +93,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-resets", &propose(resets()));
     samples.check("propose-windows", &propose(windows()));
     samples.check("propose-limits", &propose(limits()));
+    samples.check("propose-sold", &propose(sold()));
     samples.check("propose-metering", &propose(metering()));
     samples.check("propose-customers", &propose(customers::ops()));
     samples.check("propose-witnesses", &propose(witnesses()));
@@ -426,6 +427,21 @@ fn metering() -> Vec<Op> {
     ops.into()
 }
 
+/// A quota with credit, a meter, and both states of a token bucket that has gone without its pool.
+fn sold() -> Vec<Op> {
+    let text = "
+x-sold: &sold { domain: llm, match: [{ key: customer }], customer_key: customer, cost: tokens }
+policies:
+  - { <<: *sold, name: month, limit: { quota: 1000, per: month }, mode: strict, then: credit }
+  - { <<: *sold, name: credit, limit: { quota: 0, per: never }, mode: strict }
+  - { <<: *sold, name: meter, unlimited: true, usage: { per: day, keep: 40d } }
+";
+    let mut all = crate::config::policies::parse("p.yaml".as_ref(), text, None).unwrap();
+    let states = [Pooling::Unneeded(Mode::Strict), Pooling::Since(Micros::seconds(7))];
+    all.extend(states.map(|pooling| Policy { pooling, ..policies().remove(0) }));
+    vec![Op::SetPolicies(SetPolicies { expected: None, policies: all })]
+}
+
 /// Policies that cover each mode, each basic match and each action on store failure.
 fn policies() -> Vec<Policy> {
     let limit = |per| Limit::TokenBucket(TokenBucket { amount: 1_000, per, burst: 2_000 });
@@ -451,6 +467,9 @@ fn policies() -> Vec<Policy> {
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     };
     let max_overshoot = Fraction::percent(10);

@@ -169,7 +169,7 @@ fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
         let lost = to_cell(&row.lost.join(" ")).into_owned();
         let rest = [
             row.used.to_string(),
-            row.limit.to_string(),
+            row.limit.map(|limit| limit.to_string()).unwrap_or_default(),
             row.is_final.to_string(),
             lost,
             row.incomplete.to_string(),

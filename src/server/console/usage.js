@@ -9,7 +9,7 @@ import { Listing, choice, customerLink, exact, field, locked, policies, query, s
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
- * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number, final: boolean, lost: string[], wrong_clock?: boolean, incomplete: boolean, plan?: string | null }} Row
+ * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number | null, final: boolean, lost: string[], wrong_clock?: boolean, incomplete: boolean, plan?: string | null }} Row
  * @typedef {{ usage: Row[], next: string | null }} Page
  */
 
@@ -84,9 +84,9 @@ export function usageTable(rows) {
       h("td", {}, row.policy),
       h("td", {}, row.plan ?? "–"),
       h("td", { class: "window long" }, row.start && row.end ? `${shortTime(row.start)} to ${shortTime(row.end)}` : "prepaid"),
-      h("td", { class: row.used > row.limit ? "n denies" : "n" }, exact(row.used)),
-      h("td", { class: "n" }, exact(row.limit)),
-      h("td", { class: "n" }, f.percent(row.used, row.limit)),
+      h("td", { class: row.limit !== null && row.used > row.limit ? "n denies" : "n" }, exact(row.used)),
+      h("td", { class: "n" }, row.limit === null ? "–" : exact(row.limit)),
+      h("td", { class: "n" }, row.limit === null ? "–" : f.percent(row.used, row.limit)),
       h(
         "td",
         {},

@@ -55,6 +55,10 @@ struct LimitJson<'a> {
     /// What the bucket has used in its window, if the policy counts usage.
     #[serde(skip_serializing_if = "Option::is_none")]
     used: Option<i64>,
+    /// For a quota with `then` and for its credit: the part of the cost that this one has paid. Negative if
+    /// tokens were returned to it. Absent unless the customer's top-ups add up to more than 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    paid: Option<i64>,
     /// The part of a refund that was dropped.
     #[serde(skip_serializing_if = "Option::is_none")]
     not_refunded: Option<u64>,
@@ -107,6 +111,7 @@ impl<'a> LimitJson<'a> {
             limit: (!limit.unlimited).then_some(limit.limit),
             remaining: (!limit.unlimited).then_some(limit.remaining),
             used: limit.used,
+            paid: limit.payment.map(|payment| payment.paid),
             not_refunded: Some(limit.not_refunded).filter(|tokens| *tokens > 0),
             reset_ms: limit.reset.ceil_millis(),
             full_ms: limit.until_full.map(Micros::ceil_millis),
@@ -122,6 +127,7 @@ impl<'a> LimitJson<'a> {
             .number_or_null(r#","limit":"#, self.limit)
             .number_or_null(r#","remaining":"#, self.remaining)
             .number(r#","used":"#, self.used)
+            .number(r#","paid":"#, self.paid)
             .number(r#","not_refunded":"#, self.not_refunded)
             .number(r#","reset_ms":"#, Some(self.reset_ms))
             .number(r#","full_ms":"#, self.full_ms)
@@ -213,6 +219,7 @@ mod tests {
                 limit: unsigned,
                 remaining: unsigned.map(|_| u64::MAX),
                 used: signed,
+                paid: signed,
                 not_refunded: unsigned.map(|number| number + 1),
                 reset_ms: 3,
                 full_ms: signed.map(i64::abs),

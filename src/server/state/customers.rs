@@ -218,7 +218,8 @@ pub struct UsageState {
     pub start: Option<String>,
     pub end: Option<String>,
     pub used: i64,
-    pub limit: u64,
+    /// `None` for a meter.
+    pub limit: Option<u64>,
     /// All regions have closed the window, so `used` stays as it is.
     #[serde(rename = "final")]
     pub is_final: bool,

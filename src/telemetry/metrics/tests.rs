@@ -6,7 +6,7 @@ use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve};
 use crate::quota::verdict::{LimitVerdict, Reason};
 use std::time::Duration;
 
-const REPORTED: [&str; 29] = [
+const REPORTED: [&str; 30] = [
     DEGRADED.name,
     DATA_DIR_FREE.name,
     CLOCK_OFFSET.name,
@@ -36,6 +36,7 @@ const REPORTED: [&str; 29] = [
     WITHHELD.name,
     WITHHELD_UNTIL.name,
     CERTIFICATE_EXPIRY.name,
+    CAPACITY.name,
 ];
 
 #[test]
@@ -78,6 +79,9 @@ fn decisions_are_counted_by_reason() {
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     };
     let metrics = Metrics::new("r");

@@ -119,7 +119,9 @@ async fn an_old_copy_does_not_catch_up_while_redis_is_away_or_after_it_forgets()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_folder_is_unconfirmed_without_redis_and_what_it_admits_is_marked() {
     let redis = Redis::start().await;
-    let mut shop = Shop::start(settings(&redis.url())).await;
+    let paid_only = "  - { <<: *served, name: paid-only, domain: paid-only, customer_key: customer,
+      limit: { quota: 0, per: year }, plans: { pro: { quota: 9 } } }";
+    let mut shop = Shop::start(Settings::alone(&redis.url(), &format!("{POLICIES}{paid_only}"))).await;
     shop.stop().await;
     let volume = shop.unmount("volume");
     redis.freeze();
@@ -128,6 +130,8 @@ async fn an_empty_folder_is_unconfirmed_without_redis_and_what_it_admits_is_mark
     let ready = shop.daemon.admin().get("/readyz").await.unwrap();
     assert!(ready.status == 503 && ready.text.contains("new and unconfirmed"), "{ready:?}");
     assert_eq!(check(&shop.daemon.api().fresh(), ACME, 1).await.status, 200);
+    let paid_only = check(&shop.daemon.api().fresh(), ("paid-only", "acme"), 1).await;
+    assert_eq!(paid_only.status, 503, "the free limit may not be acme's: {paid_only:?}");
     Prometheus::start(std::slice::from_ref(&shop.daemon)).await.fires(&["QuorateUnconfirmed"]).await;
     is_on_disk(&shop.daemon, "backlog").await;
     redis.thaw();

@@ -11,9 +11,13 @@ async fn the_commands_of_the_guide_lead_to_its_invoice() {
     assert_ne!(reading, page);
     let printed = guide::follow(&reading).await;
     let answers = printed.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let allowed: Vec<_> = answers.map(|answer| answer["allowed"].clone()).collect();
+    let allowed: Vec<_> = answers.filter_map(|answer| answer["allowed"].as_bool()).collect();
     assert_eq!(allowed[..6], [true, true, true, false, true, false], "{printed}");
-    assert_eq!(allowed[6..], [true, true, true, false, true, true, false], "the recipes: {printed}");
+    assert_eq!(allowed[6..], [true, true, true, true, false], "the recipes: {printed}");
+    let paid = |text: &str| -> Vec<String> {
+        text.lines().filter(|line| line.starts_with(r#"{"policy":"#)).map(Into::into).collect()
+    };
+    assert_eq!((paid(&printed), paid(page).len()), (paid(page), 2), "{printed}");
     // The page shows the last balances and denials. Their times depend on the day.
     let activity = |text: &str| -> Vec<String> {
         let shown = text.rsplit("BALANCE OF").next().unwrap().split("```").next().unwrap();

@@ -125,8 +125,9 @@ async fn the_keys_of_a_final_window_make_room() {
         let redis = Redis::start().await;
         // `serve` would hold the window open for a minute after the start.
         let policies = POLICIES.replace("on_fault: serve", "on_store_failure: deny");
-        let settings =
+        let mut settings =
             Settings { clock: Some(0), policies, ..settings(&redis, &format!("buckets: {buckets}")) };
+        settings.more += "clock_hold: 0s\n";
         let daemon = Daemon::start(settings).await;
         let (api, admin) = (daemon.api(), daemon.admin());
         let admitted = crowd(&api, "daily", 0..250, 2).await;

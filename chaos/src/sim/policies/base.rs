@@ -58,6 +58,9 @@ pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
         takes_overrides: false,
         counted_as: None,
         moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
         on_partition: None,
     }
 }

@@ -136,6 +136,7 @@ impl Writer {
             if !is_written {
                 queue.may_append = queue.whole.is_some();
                 drop(queue);
+                #[expect(clippy::disallowed_methods, reason = "it has a thread of its own, which may sleep")]
                 std::thread::sleep(RETRY_AFTER);
             }
         }

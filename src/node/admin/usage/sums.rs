@@ -82,7 +82,8 @@ fn add(sum: &mut UsageState, row: UsageState) {
     // These times sort as text. A missing one, as prepaid credit has, is the widest.
     sum.start = sum.start.take().min(row.start);
     sum.end = sum.end.take().zip(row.end).map(|(end, other)| end.max(other));
-    (sum.used, sum.limit) = (sum.used.saturating_add(row.used), sum.limit.saturating_add(row.limit));
+    sum.used = sum.used.saturating_add(row.used);
+    sum.limit = sum.limit.zip(row.limit).map(|(limit, other)| limit.saturating_add(other));
     sum.is_final &= row.is_final;
     sum.incomplete |= row.incomplete;
     sum.wrong_clock |= row.wrong_clock;

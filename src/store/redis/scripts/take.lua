@@ -8,9 +8,10 @@
 --            SETRANGE may be tried; 0 if all requests only release permits, which a full Redis allows.
 --            For each request: the number of its charges, plus WITH_STEP, plus UNUSUAL. For each charge:
 --            the number of its key plus PER_RULE times its rule; its cost (0 reads, negative refunds). A
---            bucket's rule is 1 if the charge is not enforced; plus 4 if the two numbers of an `Overdraw`
---            follow; plus 2 if two more do: the level that it must leave in place of the overdraft, and the
---            debt limit of an unconditional charge (else -1). The charges of usage.lua come last.
+--            bucket's rule is 1 if the charge is not enforced; plus 8 if `DebtRule::spent_min`
+--            follows; plus 4 if the two numbers of an `Overdraw` do; plus 2 if two more do: the level that it
+--            must leave in place of the overdraft, and the debt limit of an unconditional charge (else -1).
+--            The charges of usage.lua come last.
 -- ARGV[5..]  those of take_counts.lua, receipts.lua and usage.lua. One that is not needed is empty or absent.
 -- Answer     K; '<H': the number of flags; the flags, a byte each; doubles.
 --            The flags: 1 if SETRANGE was refused. For each request: ALL_FIT, or else whether it is allowed
@@ -71,6 +72,10 @@ while at <= last do
       local k, cost, outside, debt_max = requests[at] % PER_RULE, requests[at + 1], 0, -1
       local rule, must_leave = (requests[at] - k) / PER_RULE, cost < 0 and 0 or floors[k]
       at, n, usages = at + 2, n + 1, usages - 1
+      local is_too_high = false
+      if rule >= 8 then
+        rule, is_too_high, at = rule - 8, answer[k + k - 1] - levels[k] < requests[at], at + 1
+      end
       if rule >= 4 then
         rule, outside, at = rule - 4, requests[at] - max(answer[k + k - 1] - requests[at + 1], 0), at + 2
       end
@@ -81,10 +86,10 @@ while at <= last do
         must_leave = must_leave - max(min(outside, must_leave - (tabled[k] and tabled[k].missing or 0)), 0)
       end
       if is_skipped then
-        rule, cost, must_leave, debt_max = 1, 0, 0, -1
+        rule, cost, must_leave, debt_max, is_too_high = 1, 0, 0, -1, false
       end
       local level = levels[k]
-      local fits = cost < 0 or cost + must_leave <= level
+      local fits = cost < 0 or cost + must_leave <= level and not is_too_high
       if logs[k] then
         wanted[n] = cost < 0 and must_leave or cost + must_leave
       end

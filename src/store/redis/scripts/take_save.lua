@@ -86,14 +86,15 @@ if last_count > last_bucket then
     local total, before, old = levels[k], found[k], stored[k]
     if total ~= before then
       local bucket, bucket_key, rest_at = unpack_at('<c16H', counts, (k - last_bucket - 1) * COUNT_BYTES + 1)
-      local value = pack('<d', total)
+      local value, is_local = pack('<d', total), old and #old == LOCAL_BYTES
       if not (old and patch_from[bucket_key] < NEVER and patch(keys[k], old, '0', value)) then
         local ttl, from, to = unpack_at('<dI4I4', counts, rest_at)
+        is_local = is_local or not old and from == to
         -- Rounded up, so that most counts of a window share one formatted TTL.
         put(keys[k], now + ttl + -ttl % 1000000,
           value .. (old and string.sub(old, 9) or string.sub(counts, from, to)))
       end
-      if old or not before or total ~= 0 then
+      if not is_local and (old or not before or total ~= 0) then
         n = n + 2
         unreported[n - 1] = now_ms
         unreported[n] = bucket

@@ -8,9 +8,10 @@
 -- Answer   for each charge, its count's total
 --
 -- A stored count is '<d', its total, and then its label. The set has the buckets of the counts that the log
--- may lack, each scored with the millisecond since which that is so.
+-- may lack, each scored with the millisecond since which that is so. A count whose label is one byte is
+-- local, and never gets there.
 local DOWN_TO, AS_BUCKET = 4, 8
-local COUNT_BYTES = 34
+local COUNT_BYTES, LOCAL_BYTES = 34, 9
 local count_usage
 
 if last_count > last_bucket then

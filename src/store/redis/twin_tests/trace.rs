@@ -363,7 +363,9 @@ impl<'a> Trace<'a> {
         let overdraw = small(0.3).map(|tokens| Overdraw { tokens, beside_cap });
         // A sliding limit writes nothing off.
         let debt_max = debt_max.map(|most| if self.slides { Tokens(EXACT_MAX) } else { most });
-        DebtRule { must_leave, overdraw, debt_max, refund_age: Micros(small(0.5).unwrap_or_default().0 / 4) }
+        let spent_min = small(0.1).filter(|_| !self.slides);
+        let refund_age = Micros(small(0.5).unwrap_or_default().0 / 4);
+        DebtRule { must_leave, overdraw, spent_min, debt_max, refund_age }
     }
 
     async fn takes(&mut self, mut takes: Vec<Take>, counted: bool) {

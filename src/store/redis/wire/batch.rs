@@ -272,8 +272,14 @@ impl TakeBatch {
         };
         let overdraw = debt.overdraw.filter(|_| !is_refund);
         let has_debt = condition != usual || debt.debt_max.is_some();
-        let rule = i64::from(!charge.enforce) + 2 * i64::from(has_debt) + 4 * i64::from(overdraw.is_some());
+        let rule = i64::from(!charge.enforce)
+            + 2 * i64::from(has_debt)
+            + 4 * i64::from(overdraw.is_some())
+            + 8 * i64::from(debt.spent_min.is_some());
         self.requests.extend([i64::from(index + FIRST_KEY) + PER_RULE * rule, cost_on_wire(charge.cost)]);
+        if let Some(least) = debt.spent_min {
+            self.requests.push(least.0.clamp(-EXACT_MAX, EXACT_MAX));
+        }
         if let Some(Overdraw { tokens, beside_cap }) = overdraw {
             self.requests.extend([exact(tokens.0), exact(beside_cap.0)]);
         }

@@ -1,0 +1,178 @@
+//! The `--credit` run: customers spend a quota and then prepaid credit, beside a meter.
+//!
+//! Each customer's caller waits for every answer, and keeps [books](books) of who has paid. A history ends at
+//! the first answer that leaves them in doubt.
+
+mod books;
+mod caller;
+
+use self::books::Books;
+use super::customers::operator::set_surely;
+use super::faults::inject::{self, propose_in_background};
+use super::machine::{Clock, sleep};
+use super::options::Options;
+use super::policies::base::DOMAIN;
+use super::replay;
+use super::rng::SimRng;
+use super::setup::Setup;
+use super::violation::Violation;
+use super::world::World;
+use futures::future::join_all;
+use quorate::config::policies;
+use quorate::pool::{ChangeNote, Op, Pool, TopUp};
+use quorate::quota::amount::Micros;
+use quorate::quota::customers::{CustomerId, Terms};
+use quorate::quota::matching::bucket_id;
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+const CUSTOMERS: usize = 100;
+const KEY: &str = "customer";
+/// The names of the policies.
+const POLICIES: [&str; 3] = ["quota", "credit", "meter"];
+const QUOTA: i64 = 1_000;
+/// 2027-06-01T12:00:00Z, far from the end of any window.
+const WALL_START: Micros = Micros::seconds(1_811_851_200);
+/// Regions have heard of each other this long after a change, or after a fault has ended.
+const KNOWN_AFTER: Micros = Micros::seconds(8);
+const SETTINGS: [&str; 3] = ["mode: strict", "mode: approximate", "mode: approximate, on_fault: serve"];
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Partition,
+    Outage,
+    DataLoss,
+    Crash,
+    Election,
+}
+
+const FAULTS: [Fault; 8] = {
+    use Fault::*;
+    [Partition, Partition, Partition, Outage, Outage, DataLoss, Crash, Election]
+};
+
+/// What a run has drawn, and its faults so far.
+struct Conditions {
+    world: Arc<World>,
+    /// For the quota and for the credit.
+    is_strict: [bool; 2],
+    serves: [bool; 2],
+    /// When the first fault began, and until when the last one is felt.
+    troubled: Cell<Option<(Micros, Micros)>>,
+    has_lost_data: Cell<bool>,
+}
+
+/// Odd seeds have faults, and a quarter have replicas.
+pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, Option<Violation>)> {
+    let rng = SimRng::new(seed);
+    let settings = [rng.index(SETTINGS.len()), rng.pick(&[0, 0, 1, 2])];
+    let options = Options { replicas: options.replicas || seed % 8 >= 6, ..options };
+    let world = start(&rng, settings.map(|at| SETTINGS[at]), options).await?;
+    let conditions = Conditions {
+        world: Arc::clone(&world),
+        is_strict: settings.map(|at| at == 0),
+        serves: settings.map(|at| at == 2),
+        troubled: Cell::default(),
+        has_lost_data: Cell::default(),
+    };
+    let names = Vec::from_iter((0..CUSTOMERS).map(|number| format!("c{number}")));
+    let credits = Vec::from_iter(names.iter().map(|_| rng.pick(&[0, 150, 700, 700, 5_000])));
+    join_all(names.iter().zip(&credits).map(|(name, credit)| register(&world, name, *credit))).await;
+    sleep(Micros::seconds(2)).await;
+    let callers =
+        names.iter().zip(credits).map(|(name, credit)| caller::play(&conditions, rng.fork(), name, credit));
+    let (books, faults) =
+        futures::join!(join_all(callers), inject_faults(&conditions, rng.fork(), seed % 2 == 1));
+    sleep(KNOWN_AFTER + KNOWN_AFTER).await;
+    world
+        .bills
+        .fetch_add(books.iter().filter(|books| books.has_used_credit()).count() as u64, Ordering::Relaxed);
+    let failure = |(name, books): (&String, &Books)| {
+        let rows = world.bound.with_pool(|pool| rows(pool, name));
+        let failure = books.failure(rows.filter(|_| !conditions.has_lost_data.get()))?;
+        Some(format!("{failure}\n  {name}, under {:?}{faults}", settings.map(|at| SETTINGS[at])))
+    };
+    let violation = names.iter().zip(&books).find_map(failure);
+    let violation = violation.map(|message| Violation { at: world.time.now(), message });
+    Ok((Arc::clone(&world), world.violation().or(violation)))
+}
+
+async fn start(
+    rng: &SimRng,
+    [of_quota, of_credit]: [&str; 2],
+    options: Options,
+) -> anyhow::Result<Arc<World>> {
+    let sold = format!("domain: {DOMAIN}, match: [{{ key: {KEY} }}], customer_key: {KEY}");
+    let text = format!(
+        "policies:
+  - {{ name: quota, {sold}, {of_quota}, limit: {{ quota: {QUOTA}, per: year }}, usage: {{ keep: 1d }}, then: credit }}
+  - {{ name: credit, {sold}, {of_credit}, limit: {{ quota: 0, per: never }}, usage: {{ keep: 1d }} }}
+  - {{ name: meter, {sold}, unlimited: true, usage: {{ per: day, keep: 1d }} }}"
+    );
+    let policies =
+        policies::parse("credit.yaml".as_ref(), &text, None).map_err(|error| anyhow::anyhow!("{error}"))?;
+    let (founders, delay) = (options.regions.unwrap_or(3), Micros::millis(rng.pick(&[1, 20, 40])));
+    let names = Vec::from_iter((0..founders).map(|number| format!("r{number}").into()));
+    let replay = Setup::replay(rng, policies[0].clone());
+    let setup = Setup { names, founders, delay, policies, wall_start: Some(WALL_START), ..replay };
+    let world = World::with_setup(rng.fork(), &setup, options)?;
+    for region in &world.regions {
+        region.store.set_can_fail_over(false);
+        region.store.set_slow(Micros::millis(rng.pick(&[0, 2])), 0);
+        region.replicas.iter().for_each(|replica| replica.machine.clocks().wall = Clock::reading(WALL_START));
+    }
+    replay::cluster::start_regions(&world, &setup, |_, _| delay);
+    world.consensus.force_election(0);
+    sleep(Micros::seconds(5)).await;
+    Ok(world)
+}
+
+async fn register(world: &World, customer: &str, credit: i64) {
+    set_surely(world, customer, Terms::default()).await;
+    let policy =
+        world.bound.with_pool(|pool| Some(pool.policies().find(|view| view.policy.is_prepaid())?.id));
+    if let Some(policy) = policy.filter(|_| credit > 0) {
+        let name = CustomerId::of(customer).mark(bucket_id(POLICIES[1], [(KEY, customer)]));
+        let (amount, id, note) = (credit.unsigned_abs(), customer.to_owned(), ChangeNote::default());
+        let top_up = TopUp { policy, name, customer: customer.into(), amount, id, note };
+        propose_in_background(world, 0, [Op::TopUp(Box::new(top_up))]);
+    }
+}
+
+/// Returns a line for each fault.
+async fn inject_faults(conditions: &Conditions, rng: SimRng, has_faults: bool) -> String {
+    let (world, mut told) = (&conditions.world, String::new());
+    for _ in 0..if has_faults { rng.int(1, 3) } else { 0 } {
+        sleep(rng.time(Micros::seconds(3), Micros::seconds(15))).await;
+        let (region, length) =
+            (rng.index(world.regions.len()), rng.time(Micros::seconds(1), Micros::seconds(8)));
+        let now = world.time.now();
+        let since = conditions.troubled.get().map_or(now, |(since, _)| since);
+        conditions.troubled.set(Some((since, now + length + KNOWN_AFTER)));
+        let fault = FAULTS[rng.index(FAULTS.len())];
+        match fault {
+            Fault::Partition => inject::partition(world, &[region], false, length),
+            Fault::Outage => inject::stop_store(world, region, length),
+            Fault::DataLoss => {
+                conditions.has_lost_data.set(true);
+                inject::lose_data(world, region);
+            }
+            Fault::Crash => inject::crash(world, region, length),
+            Fault::Election => world.consensus.force_election(region),
+        }
+        told +=
+            &format!("\n  {} ms, r{region}: {fault:?}, for {} ms", now.ceil_millis(), length.ceil_millis());
+        sleep(length + Micros::millis(1)).await;
+    }
+    told
+}
+
+/// What the customer's rows of the [`POLICIES`] have used. `None` if one may lack something.
+fn rows(pool: &Pool, customer: &str) -> Option<[i64; 3]> {
+    let used = |policy: &str| {
+        let rows = pool.usage().rows(Some(CustomerId::of(customer)), None);
+        rows.filter(|row| &*row.period.policy == policy).map(|row| row.used).sum()
+    };
+    pool.usage_gaps().all().next().is_none().then(|| POLICIES.map(used))
+}

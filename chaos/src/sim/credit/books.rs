@@ -1,0 +1,231 @@
+//! Judges one customer's answers by a plain quota with a plain balance behind it.
+//!
+//! - X1: what the two sources pay adds up to the cost.
+//! - X2: credit pays only if the quota is used up, apart from refunds of which the region cannot have heard.
+//! - X3: a refund goes to credit as far as credit has paid, and no further.
+//! - X4: a retry is divided like its first attempt.
+//! - X5: checks keep both sources within their bounds.
+//! - X6: a check that fits both together is not `over_limit`, and without a fault it is not denied twice.
+//! - X7: the rows of usage have what each source has paid, and the meter has their sum.
+
+use quorate::quota::amount::Micros;
+use quorate::quota::verdict::Reason;
+
+/// Indices of the sources.
+const QUOTA: usize = 0;
+const CREDIT: usize = 1;
+const OVERSHOOT_PERCENT: i64 = 5;
+
+/// A retry and a settlement have what their check has paid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Check,
+    Retry([i64; 2]),
+    Settlement([i64; 2]),
+    Report,
+    Refund,
+}
+
+/// One answer.
+#[derive(Clone, Copy, Debug)]
+pub struct Entry {
+    pub at: Micros,
+    pub region: usize,
+    pub kind: Kind,
+    /// Without the part of a refund that was dropped.
+    pub cost: i64,
+    pub paid: [i64; 2],
+    pub denial: Option<Reason>,
+    pub is_without_store: bool,
+    /// The region may not have heard of what others have done since this time.
+    pub unknown_since: Micros,
+    pub has_had_fault: bool,
+    pub has_lost_data: bool,
+}
+
+pub struct Books {
+    sizes: [i64; 2],
+    is_strict: [bool; 2],
+    serves: [bool; 2],
+    entries: Vec<Entry>,
+    is_in_doubt: bool,
+    broken: Option<&'static str>,
+}
+
+impl Books {
+    pub fn new(sizes: [i64; 2], is_strict: [bool; 2], serves: [bool; 2]) -> Self {
+        Self { sizes, is_strict, serves, entries: Vec::new(), is_in_doubt: false, broken: None }
+    }
+
+    pub fn doubt(&mut self) {
+        self.is_in_doubt = true;
+    }
+
+    pub fn has_used_credit(&self) -> bool {
+        self.paid(CREDIT) > 0
+    }
+
+    pub fn note(&mut self, entry: Entry) {
+        if self.broken.is_none() {
+            self.broken = self.judge(&entry);
+            self.entries.push(entry);
+        }
+    }
+
+    /// The first broken rule with its history. `rows` are those of the quota, the credit and the meter.
+    pub fn failure(&self, rows: Option<[i64; 3]>) -> Option<String> {
+        let expected = [self.paid(QUOTA), self.paid(CREDIT), self.paid(QUOTA) + self.paid(CREDIT)];
+        let wrong = rows.filter(|rows| !self.is_in_doubt && *rows != expected);
+        let rule = self
+            .broken
+            .map(str::to_owned)
+            .or(wrong.map(|rows| format!("X7: the rows have {rows:?}, not {expected:?}")))?;
+        let line = |Entry { at, region, kind, cost, paid, denial, .. }: &Entry| {
+            format!(
+                "\n  {} ms, r{region}: {kind:?} of {cost} paid {paid:?}, denial {denial:?}",
+                at.ceil_millis()
+            )
+        };
+        Some(format!(
+            "{rule}, with sizes {:?}{}",
+            self.sizes,
+            self.entries.iter().map(line).collect::<String>()
+        ))
+    }
+
+    fn charges(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| !matches!(entry.kind, Kind::Retry(_)))
+    }
+
+    fn paid(&self, source: usize) -> i64 {
+        self.charges().map(|entry| entry.paid[source]).sum()
+    }
+
+    /// The earlier answers that the region of this one cannot know of.
+    fn unknown_to(&self, entry: &Entry) -> impl Iterator<Item = &Entry> {
+        let is_elsewhere =
+            |other: &Entry| other.region != entry.region || other.is_without_store || entry.has_lost_data;
+        self.charges().filter(move |other| other.at >= entry.unknown_since && is_elsewhere(other))
+    }
+
+    fn unknown_refunds(&self, entry: &Entry, source: usize) -> i64 {
+        self.unknown_to(entry).map(|other| -other.paid[source].min(0)).sum()
+    }
+
+    fn judge(&self, entry: &Entry) -> Option<&'static str> {
+        let left = |source: usize| self.sizes[source] - self.paid(source);
+        let known_left = |source: usize| (left(source) - self.unknown_refunds(entry, source)).max(0);
+        let [of_quota, of_credit] = entry.paid;
+        let rule = match entry.kind {
+            Kind::Retry(first) => {
+                return (entry.paid != first).then_some("X4: a retry is divided in another way");
+            }
+            _ if of_quota + of_credit != if entry.denial.is_some() { 0 } else { entry.cost } => {
+                "X1: the parts do not add up"
+            }
+            _ if of_credit > 0 && known_left(QUOTA) > of_quota && !entry.is_without_store => {
+                "X2: credit pays although the quota has tokens"
+            }
+            _ if entry.cost < 0 && self.due_to_credit(entry).is_some_and(|due| due != -of_credit) => {
+                "X3: a refund goes to the wrong source"
+            }
+            Kind::Check if [QUOTA, CREDIT].into_iter().any(|source| self.exceeds_bound(entry, source)) => {
+                "X5: a check exceeds a bound"
+            }
+            Kind::Check
+                if entry.cost <= known_left(QUOTA) + known_left(CREDIT) && self.is_untrue_denial(entry) =>
+            {
+                "X6: a check that fits is denied"
+            }
+            _ => return None,
+        };
+        Some(rule)
+    }
+
+    /// `None` if the region cannot know it.
+    fn due_to_credit(&self, refund: &Entry) -> Option<i64> {
+        let paid = match refund.kind {
+            Kind::Settlement(estimate) => estimate[CREDIT],
+            _ => {
+                let here = || self.charges().filter(|other| other.region == refund.region);
+                let is_uncounted = |other: &Entry| other.is_without_store && other.paid[CREDIT] != 0;
+                (!here().any(is_uncounted)).then(|| here().map(|other| other.paid[CREDIT]).sum())?
+            }
+        };
+        (!refund.has_lost_data).then(|| paid.clamp(0, -refund.cost))
+    }
+
+    fn exceeds_bound(&self, check: &Entry, source: usize) -> bool {
+        let overshoot = if self.is_strict[source] { 0 } else { self.sizes[source] * OVERSHOOT_PERCENT / 100 };
+        // A debt counts once the region has heard of it.
+        let debts =
+            self.unknown_to(check).filter(|other| other.kind != Kind::Check || other.is_without_store);
+        let unheard: i64 = debts.map(|other| other.paid[source].max(0)).sum();
+        check.paid[source] > 0
+            && !(self.serves[source] && check.has_had_fault)
+            && self.paid(source) + check.paid[source] > self.sizes[source] + overshoot + unheard
+    }
+
+    /// Across regions, one `no_lease` may rest on news that is a round trip old.
+    fn is_untrue_denial(&self, check: &Entry) -> bool {
+        let lacked_lease =
+            |other: &Entry| other.denial == Some(Reason::NoLease) && other.region == check.region;
+        match check.denial {
+            Some(Reason::OverLimit) => !check.has_lost_data,
+            Some(_) => {
+                !check.has_had_fault
+                    && self
+                        .entries
+                        .last()
+                        .is_some_and(|last| lacked_lease(last) && last.at < check.unknown_since)
+            }
+            None => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The rule that the last of these answers breaks, for a quota of 100 and a credit of 50.
+    fn broken(answers: &[(Kind, i64, [i64; 2], Option<Reason>)]) -> Option<String> {
+        let mut books = Books::new([100, 50], [true; 2], [false; 2]);
+        for &(kind, cost, paid, denial) in answers {
+            let (at, unknown_since) = (Micros::ZERO, Micros::ZERO);
+            let (is_without_store, has_had_fault, has_lost_data) = Default::default();
+            books.note(Entry {
+                at,
+                region: 0,
+                kind,
+                cost,
+                paid,
+                denial,
+                is_without_store,
+                unknown_since,
+                has_had_fault,
+                has_lost_data,
+            });
+        }
+        books.failure(Some([100, 20, 120])).map(|failure| failure[..2].to_owned())
+    }
+
+    #[test]
+    fn each_rule_can_fail() {
+        let divided = (Kind::Check, 120, [100, 20], None);
+        assert_eq!(broken(&[divided, (Kind::Check, 31, [0, 0], Some(Reason::OverLimit))]), None);
+        let wrong = [
+            ("X1", vec![(Kind::Check, 120, [100, 19], None)]),
+            ("X2", vec![(Kind::Check, 120, [99, 21], None)]),
+            ("X3", vec![divided, (Kind::Settlement([100, 20]), -30, [-30, 0], None)]),
+            ("X3", vec![divided, (Kind::Refund, -30, [0, -30], None)]),
+            ("X4", vec![divided, (Kind::Retry([100, 20]), 120, [0, 120], None)]),
+            ("X5", vec![divided, (Kind::Check, 31, [0, 31], None)]),
+            ("X6", vec![divided, (Kind::Check, 30, [0, 0], Some(Reason::OverLimit))]),
+            ("X7", vec![(Kind::Check, 100, [100, 0], None)]),
+        ];
+        for (rule, answers) in wrong {
+            assert_eq!(broken(&answers).as_deref(), Some(rule));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Checks that each `then` joins a quota with credit that can pay for the same requests.
+
+use super::error::{Diagnostics, did_you_mean, excerpt};
+use super::yaml::YamlNode;
+use crate::quota::policy::{Mode, Policy};
+use std::collections::HashMap;
+
+/// A problem, and its fix.
+type Fault = (String, String);
+
+/// `nodes` holds the sources of the `policies`.
+pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mut Diagnostics) {
+    let by_name: HashMap<&str, &Policy> = policies.iter().flatten().map(|p| (&*p.name, p)).collect();
+    // A policy with an error of its own may be the one that is meant.
+    let knows_all = policies.iter().all(Option::is_some);
+    let mut named_by = HashMap::new();
+    for (node, quota) in nodes.iter().zip(policies) {
+        let Some((quota, name)) = quota.as_ref().and_then(|quota| Some((quota, quota.then.as_deref()?)))
+        else {
+            continue;
+        };
+        let fault = of_quota(quota).or_else(|| match by_name.get(name) {
+            Some(credit) => of_pair(quota, credit).or_else(|| {
+                let first = named_by.insert(name, &quota.name)?;
+                let problem = format!("`then` names `{name}`, which pays for `{first}` already");
+                Some((
+                    problem,
+                    "keep `then` on one quota; the others then limit what credit pays for too".into(),
+                ))
+            }),
+            None => knows_all.then(|| unknown(name, policies)),
+        });
+        if let Some((problem, hint)) = fault {
+            errors.push(&node.get("then").unwrap_or(node).mark, problem, hint);
+        }
+    }
+}
+
+fn unknown(name: &str, policies: &[Option<Policy>]) -> Fault {
+    let prepaid: Vec<&str> = policies.iter().flatten().filter(|p| p.is_prepaid()).map(|p| &*p.name).collect();
+    let hint = match prepaid[..] {
+        [] => "add a policy of that name with `limit: { quota: 0, per: never }`".into(),
+        _ => did_you_mean(name, &prepaid),
+    };
+    (format!("`then` names no policy: {}", excerpt(name)), hint)
+}
+
+fn of_quota(quota: &Policy) -> Option<Fault> {
+    let (problem, hint) = if quota.is_prepaid() {
+        ("prepaid credit cannot have `then`: there is one step, and no chain", "remove it")
+    } else if quota.period().is_none() {
+        ("`then` needs a fixed-window quota", "remove it, or write a limit such as `quota: 1000, per: month`")
+    } else if quota.mode == Mode::Split {
+        (
+            "`then` cannot be used in `mode: split`, where credit would pay while other regions have quota left",
+            "write `mode: strict`, or `mode: approximate`",
+        )
+    } else if quota.shadow {
+        (
+            "`then` would spend a customer's money, and a shadow policy must change nothing",
+            "remove one of them",
+        )
+    } else if quota.takes_overrides {
+        (
+            "`then` cannot be used with `limit_override: global`, whose requests match no credit",
+            "remove one of them",
+        )
+    } else {
+        return None;
+    };
+    Some((problem.into(), hint.into()))
+}
+
+fn of_pair(quota: &Policy, credit: &Policy) -> Option<Fault> {
+    let name = &credit.name;
+    if !credit.is_prepaid() {
+        let problem = format!("`then` names `{name}`, which is not prepaid credit");
+        return Some((problem, "name a policy whose limit has `per: never`".into()));
+    }
+    if credit.shadow {
+        return Some((
+            format!("`then` names `{name}`, which is a shadow policy"),
+            "remove its `shadow`".into(),
+        ));
+    }
+    let differences = [
+        ("domain", quota.domain != credit.domain),
+        ("match", quota.matches != credit.matches),
+        ("customer_key", quota.customer_key() != credit.customer_key()),
+        ("cost", quota.cost != credit.cost),
+        ("charge", quota.charge != credit.charge),
+    ];
+    let (key, _) = differences.into_iter().find(|(_, differs)| *differs)?;
+    Some((
+        format!("`then` names `{name}`, which has another `{key}`"),
+        format!("give both policies the same `{key}`"),
+    ))
+}

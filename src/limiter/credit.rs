@@ -1,0 +1,257 @@
+//! `then`: a request takes its quota as far as that reaches, and the rest from prepaid credit.
+//!
+//! Money is spent only for what the quota is known to lack. So a check asks the quota for all of its cost
+//! first. If the answer is `over_limit`, it starts again and asks for what the tenant has left anywhere. That
+//! attempt waits for leases like any other, and `no_lease` or `withheld` deny it like any other.
+//!
+//! | cost | how it is divided |
+//! | --- | --- |
+//! | a check | as above. If the quota was used up last time, credit pays at once, and the store makes sure. |
+//! | a report, or what a settlement adds | by a reading of both. A customer without a balance owes the quota. |
+//! | a refund | credit gets back what it has paid in the quota's window, and the quota the rest |
+//! | a retry | as the first time, which a local count remembers |
+
+use super::charge::{Charge, Usage};
+use super::judge::{self, Sight};
+use super::line::{Line, Stored, Waited};
+use super::order::{Order, Outcome};
+use super::relief::alone;
+use super::state::Core;
+use super::state::resolved::UsedUp;
+use super::steps::sources;
+use super::{attempt, look};
+use crate::quota::amount::Tokens;
+use crate::quota::bucket::BucketId;
+use crate::quota::verdict::Reason;
+use crate::store::{Store, StoreError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// After so many attempts, what the quota has left goes to the requests that have been quicker.
+const ATTEMPTS_MAX: u32 = 6;
+/// The pause in which those requests take their tokens.
+const RIVALS_PAUSE: Duration = Duration::from_millis(10);
+
+/// What a check has learnt of one quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Finding {
+    /// It has tokens again.
+    Refilled,
+    /// It has only these left.
+    Left(Tokens),
+    /// Its credit is too little for the rest.
+    NoCredit,
+}
+
+/// What a check has learnt in its earlier attempts.
+#[derive(Debug, Default)]
+pub struct Findings {
+    /// By the index of the quota's line, and its bucket.
+    of_quotas: Vec<((usize, BucketId), Finding)>,
+    attempts: u32,
+    /// The end of the time that all further attempts may wait.
+    until: Option<Instant>,
+}
+
+impl Findings {
+    fn of(&self, order: &Order<'_>, at: usize) -> Option<Finding> {
+        let key = (at, order.lines[at].bucket());
+        self.of_quotas.iter().rev().find(|(of, _)| *of == key).map(|(_, finding)| *finding)
+    }
+}
+
+/// Divides the costs before the store is asked.
+///
+/// # Errors
+/// The store has failed. Nothing has been charged.
+pub async fn prepare(
+    core: &Core,
+    store: &impl Store,
+    order: &mut Order<'_>,
+    findings: &Findings,
+) -> Result<(), StoreError> {
+    if findings.until.is_some() {
+        // The first attempt has charged them.
+        order.lines.iter_mut().for_each(Line::note_paid);
+    }
+    for at in order.with_credit() {
+        let quota = &order.lines[at];
+        let is_paid_check = quota.cost().is_positive();
+        match findings.of(order, at) {
+            _ if !is_check(quota) => divide_by_reading(core, store, order, at).await?,
+            Some(Finding::Left(tokens)) => sources::divide(order, at, tokens),
+            None if is_paid_check && quota.size() == Tokens::ZERO => sources::divide(order, at, Tokens::ZERO),
+            None if is_paid_check => {
+                if let Some(spent) = spent_if_used_up(core, quota) {
+                    sources::divide(order, at, Tokens::ZERO);
+                    sources::change_part(&mut order.lines[at], |part| part.spent_min = Some(spent));
+                }
+            }
+            None | Some(Finding::Refilled | Finding::NoCredit) => {}
+        }
+    }
+    Ok(())
+}
+
+/// Whether the store charges the quota only if the whole request fits, so that it can be tried again.
+fn is_check(quota: &Line<'_>) -> bool {
+    match quota.usage {
+        Usage::Fitting => quota.whole_cost() >= Tokens::ZERO,
+        Usage::Always | Usage::Reported => quota.whole_cost() == Tokens::ZERO,
+    }
+}
+
+/// What the region had spent of the quota by the store's last answer, if that leaves the tenant nothing.
+fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
+    let UsedUp { level, cap, at } = quota.resolved.as_ref()?.used_up()?;
+    let presumed = quota.presuming(Stored { fits: true, level, cap, ..Stored::default() });
+    (!judge::left_of(&presumed, &look::at(core, &presumed, at), None).is_positive()).then_some(cap - level)
+}
+
+/// Divides a cost that the store will take whatever it finds.
+///
+/// # Errors
+/// The store has failed. Nothing has been charged.
+pub async fn divide_by_reading(
+    core: &Core,
+    store: &impl Store,
+    order: &mut Order<'_>,
+    at: usize,
+) -> Result<(), StoreError> {
+    if order.lines[at].size() == Tokens::ZERO && order.lines[at].whole_cost().is_positive() {
+        sources::divide(order, at, Tokens::ZERO);
+        return Ok(());
+    }
+    let mut reading = Order::of(order.lines[at..=at + 1].iter().map(as_reading));
+    if core.active().awaits_store || attempt::first(core, store, &mut reading, None).await.is_err() {
+        return Err(StoreError::Unavailable);
+    }
+    let whole = order.lines[at].whole_cost();
+    if whole < Tokens::ZERO {
+        let returned = sources::paid_by_credit(&reading, 0).0.min(-whole).or_zero();
+        sources::divide(order, at, whole + returned);
+        return Ok(());
+    }
+    let mut sights = look::at_all(core, &reading);
+    look::again_if_stale(core, &reading, &mut sights, None).await;
+    if alone::has_debts(&reading) {
+        alone::allow_debts(core, &mut reading, &sights);
+    }
+    // The estimate that a settlement raises may have taken the last of the credit.
+    let has_credit = left(&reading, &sights, 1).is_positive() || !order.lines[at + 1].is_idle();
+    let in_quota = (left(&reading, &sights, 0) - asked_earlier(order, at)).clamp(Tokens::ZERO, whole);
+    sources::divide(order, at, if has_credit { in_quota } else { whole });
+    Ok(())
+}
+
+fn as_reading<'a>(line: &Line<'a>) -> Charge<'a> {
+    let mut charge = Charge { usage: Usage::Fitting, ..Charge::clone(line) };
+    charge.matched.cost = Tokens::ZERO;
+    charge.counter.iter_mut().for_each(|counter| counter.label.clear());
+    charge.part.iter_mut().for_each(|part| (part.whole, part.is_idle) = (Tokens::ZERO, true));
+    charge
+}
+
+fn left(order: &Order<'_>, sights: &[Sight], at: usize) -> Tokens {
+    judge::left_of(&order.lines[at], &sights[at], order.used_of(at))
+}
+
+/// Two descriptors may share a bucket.
+fn asked_earlier(order: &Order<'_>, at: usize) -> Tokens {
+    let same = order.lines[..at].iter().filter(|line| line.bucket() == order.lines[at].bucket());
+    same.map(|line| line.cost().or_zero()).sum()
+}
+
+/// Learns from the store's last answer. Returns whether the request must start again, and then brings its
+/// `deadline` forward, so that all further attempts wait only once.
+pub async fn review(
+    (order, sights): (&mut Order<'_>, &[Sight]),
+    findings: &mut Findings,
+    deadline: &mut Option<Instant>,
+) -> bool {
+    let (mut has_news, mut has_rivals) = (false, false);
+    for at in order.with_credit() {
+        if order.is_skipped() {
+            repeat_division(order, at);
+        } else if order.is_answered() && !sights.is_empty() && is_check(&order.lines[at]) {
+            remember(order, sights, at);
+            if order.outcome == Outcome::Admitted {
+                continue;
+            }
+            has_rivals |= order.lines[at].denies() && order.lines[at].waited == Waited::Outbid;
+            match find(order, sights, at, findings) {
+                Some(Finding::NoCredit) if order.lines[at + 1].is_idle() => {
+                    sources::change_part(&mut order.lines[at + 1], |part| part.is_too_little = true);
+                    has_rivals = false;
+                }
+                Some(finding) => {
+                    findings.of_quotas.push(((at, order.lines[at].bucket()), finding));
+                    has_news = true;
+                }
+                None => {}
+            }
+        }
+    }
+    if !has_news && !has_rivals {
+        return false;
+    }
+    let wait = order.lines.iter().map(|line| line.policy.wait()).max().unwrap_or_default();
+    let until =
+        *findings.until.get_or_insert(Instant::now() + look::time_left(wait, *deadline).to_duration());
+    if !has_news {
+        if until <= Instant::now() + RIVALS_PAUSE {
+            return false;
+        }
+        tokio::time::sleep(RIVALS_PAUSE).await;
+    }
+    (findings.attempts, *deadline) = (findings.attempts + u32::from(has_news), Some(until));
+    true
+}
+
+/// What a denial tells of the quota in line `at`. `None` if the denial stands.
+fn find(order: &Order<'_>, sights: &[Sight], at: usize, findings: &Findings) -> Option<Finding> {
+    let (quota, credit) = (&order.lines[at], &order.lines[at + 1]);
+    let is_over = |at: usize| {
+        let verdict = || judge::verdict_of((order, at), &sights[at], order.used_of(at), false);
+        order.lines[at].denies() && verdict().reason == Reason::OverLimit
+    };
+    if quota
+        .part
+        .as_ref()?
+        .spent_min
+        .zip(quota.stored())
+        .is_some_and(|(least, got)| got.cap - got.level < least)
+    {
+        return Some(Finding::Refilled);
+    }
+    if is_over(at + 1) {
+        return Some(Finding::NoCredit);
+    }
+    is_over(at).then_some(())?;
+    let left_in_quota = (left(order, sights, at) - asked_earlier(order, at)).or_zero();
+    // If what it seems to have did not fit, the tenant's other requests are about to take that.
+    let is_there = left_in_quota < quota.cost() && findings.attempts < ATTEMPTS_MAX;
+    let tokens = if is_there { left_in_quota } else { Tokens::ZERO };
+    let needed = (quota.whole_cost() - tokens).max(credit.scale().one());
+    let is_short = findings.of(order, at) == Some(Finding::NoCredit)
+        || credit.is_idle() && left(order, sights, at + 1) < needed;
+    Some(if is_short { Finding::NoCredit } else { Finding::Left(tokens) })
+}
+
+/// Lets the next request know whether the quota in line `at` is used up.
+fn remember(order: &Order<'_>, sights: &[Sight], at: usize) {
+    let quota = &order.lines[at];
+    let stored = quota.stored().filter(|_| quota.is_pooled() && !left(order, sights, at).is_positive());
+    let used_up = stored.map(|stored| UsedUp { level: stored.level, cap: stored.cap, at: order.now });
+    quota.resolved.iter().for_each(|resolved| resolved.set_used_up(used_up));
+}
+
+/// Gives a retry the division of the request that it repeats.
+fn repeat_division(order: &mut Order<'_>, at: usize) {
+    let whole = order.lines[at].whole_cost();
+    let paid = sources::paid_by_credit(order, at).1.clamp(whole.min(Tokens::ZERO), whole.or_zero());
+    match paid {
+        Tokens::ZERO => sources::quota_alone(order, at),
+        _ => sources::divide(order, at, whole - paid),
+    }
+}

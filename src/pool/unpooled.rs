@@ -1,0 +1,103 @@
+//! Where one region serves, a token bucket that fills quickly needs no pool.
+//!
+//! A pool shares a bucket between regions, and remembers it when Redis loses its data. One region has nobody
+//! to share with, and a quick bucket has soon refilled. So such a policy runs as `split`, and writes nothing
+//! to the log. Answers and files keep its written mode.
+//!
+//! | it gets its pool back when | and its buckets |
+//! | --- | --- |
+//! | its limit, a plan's or a customer's own becomes slow | [move](super::sole) with what they lack |
+//! | a region is added | keep what fits their new reserve. Their pools begin empty, which holds the bound. |
+
+use super::Pool;
+use super::entry::{Applied, CustomerChange, SetPolicies};
+use super::policies::Returning;
+use crate::quota::amount::Micros;
+use crate::quota::customers::Terms;
+use crate::quota::limit::{Amount, TokenBucket};
+use crate::quota::policy::{Mode, Policy, Pooling, Reserve};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A bucket that fills within this time is quick.
+const FILL_MAX: Micros = Micros::seconds(120);
+
+fn is_slow(amount: Amount) -> bool {
+    let Amount::Rate(TokenBucket { amount, per, burst }) = amount else { return false };
+    let time = |tokens: u64, seconds: i64| u128::from(tokens).saturating_mul(seconds.unsigned_abs().into());
+    time(burst, per.seconds()) > time(amount, FILL_MAX.ceil_seconds())
+}
+
+/// A `reserve` or `weights` of its own say how the operator wants it divided.
+fn may_run_unpooled(policy: &Policy) -> bool {
+    let plans = policy.plans.iter().flat_map(|plans| plans.amounts.values().copied());
+    policy.leases_rate()
+        && policy.reserve == Reserve::default()
+        && policy.weights.is_empty()
+        && !policy.limit.amount().into_iter().chain(plans).any(is_slow)
+}
+
+/// The names of the policies of which these `terms` have a slow limit.
+fn slow_in(terms: &Terms) -> impl Iterator<Item = &str> {
+    terms.limits.iter().filter(|(_, amount)| is_slow(*amount)).map(|(name, _)| &**name)
+}
+
+/// Makes the quick token buckets among these `policies` run as `split`, apart from those that `need_pool`.
+pub(super) fn drop_pools(policies: &mut [Policy], need_pool: impl Fn(&Policy) -> bool) {
+    for policy in policies.iter_mut().filter(|policy| may_run_unpooled(policy) && !need_pool(policy)) {
+        (policy.mode, policy.pooling) = (Mode::Split, Pooling::Unneeded(policy.mode));
+    }
+}
+
+impl Pool {
+    /// Says for each of the `next` policies, which are as written, whether it has its pool.
+    pub(super) fn choose_pooling(&self, next: &mut [Policy], returning: Returning) {
+        let in_force: BTreeMap<&str, Pooling> =
+            self.limits.policies.iter().map(|(_, policy, _)| (&*policy.name, policy.pooling)).collect();
+        for policy in next.iter_mut() {
+            policy.pooling = match (in_force.get(&*policy.name), returning) {
+                (Some(Pooling::Unneeded(_)), Returning::Grows) => Pooling::Since(self.cluster.raft_time),
+                (Some(since @ Pooling::Since(_)), _) if policy.leases_rate() => *since,
+                _ => Pooling::AsWritten,
+            };
+        }
+        if returning == Returning::Grows || !self.cluster.has_one_holder() {
+            return;
+        }
+        let has_own_limits = next.iter().any(|policy| policy.plans.is_some() && may_run_unpooled(policy));
+        let customers = self.customers().after(None).take_while(|_| has_own_limits);
+        let slow: BTreeSet<&str> = customers.flat_map(|(_, known)| &known.terms).flat_map(slow_in).collect();
+        drop_pools(next, |policy| policy.plans.is_some() && slow.contains(&*policy.name));
+    }
+
+    /// Call this before a region is added. Returns false if the policies cannot take another version.
+    pub(super) fn pool_for_growth(&mut self, applied: &mut Applied) -> bool {
+        self.pool_again(|_| true, Returning::Grows, applied)
+    }
+
+    /// Call this after these `changes` of customers.
+    pub(super) fn pool_for_slow_limits(&mut self, changes: &[CustomerChange], applied: &mut Applied) {
+        let slow: BTreeSet<&str> =
+            changes.iter().flat_map(|change| &change.terms).flat_map(slow_in).collect();
+        if !slow.is_empty() {
+            self.pool_again(|policy| slow.contains(&*policy.name), Returning::Resumes, applied);
+        }
+    }
+
+    /// Sets the same policies again, if one that `needs_pool` lacks it. Returns false if that has failed.
+    fn pool_again(
+        &mut self,
+        needs_pool: impl Fn(&Policy) -> bool,
+        how: Returning,
+        applied: &mut Applied,
+    ) -> bool {
+        let all = || self.limits.policies.iter().map(|(_, policy, _)| &**policy);
+        if !all().any(|policy| matches!(policy.pooling, Pooling::Unneeded(_)) && needs_pool(policy)) {
+            return true;
+        }
+        let (before, set) =
+            (self.version(), SetPolicies { expected: None, policies: all().cloned().collect() });
+        self.set_policies(&set, how, applied);
+        applied.acknowledged = true;
+        self.version() > before
+    }
+}
