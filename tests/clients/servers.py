@@ -8,7 +8,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import httpx
@@ -48,27 +48,56 @@ def serving(server: str, app: str, folder: Path = HERE / "apps", **variables: st
             os.killpg(process.pid, signal.SIGKILL)
 
 
+class Redis:
+    """One that can be stopped, and started again. It ends with `stack`."""
+
+    def __init__(self, folder: Path, port: int, stack: ExitStack) -> None:
+        self.folder, self.port, self.stack = folder, port, stack
+
+    def start(self) -> None:
+        options = ["--bind", "127.0.0.1", "--port", self.port, "--save", "", "--dir", self.folder]
+        self.stack.enter_context(running(["redis-server", *options, "--loglevel", "warning"]))
+        ping = ["redis-cli", "-p", str(self.port), "ping"]
+        eventually(lambda: subprocess.run(ping, capture_output=True).stdout == b"PONG\n", 60)
+
+    def stop(self, *, saves: bool) -> None:
+        command = ["redis-cli", "-p", str(self.port), "shutdown", "save" if saves else "nosave"]
+        subprocess.run(command, check=True)
+
+
 @contextmanager
 def one_region(folder: Path, **settings: object) -> Iterator[tuple[str, int]]:
     """Gives its URL, and the port of its Redis."""
     port = free_ports(5)
+    with ExitStack() as stack:
+        Redis(folder, port + 4, stack).start()
+        yield stack.enter_context(daemon(folder, port, **settings)), port + 4
+
+
+@contextmanager
+def daemon(folder: Path, port: int, redis_timeout: str = "", **settings: object) -> Iterator[str]:
+    """Gives the URL of a region on four ports from `port`. Its Redis must be on the fifth."""
     listen = {name: f"127.0.0.1:{port + offset}" for offset, name in enumerate(["http", "grpc", "peer", "admin"])}
+    redis = {"url": f"redis://127.0.0.1:{port + 4}"} | ({"timeout": redis_timeout} if redis_timeout else {})
     region = {
         "region": "only",
         "cluster": {"name": "only", "regions": {"only": f"http://{listen['peer']}"}},
         "listen": listen,
-        "store": {"redis": {"url": f"redis://127.0.0.1:{port + 4}"}},
+        "store": {"redis": redis},
         "data_dir": str(folder / "data"),
         "policies": str(HERE / "policies.yaml"),
     }
     (folder / "region.yaml").write_text(json.dumps(region | settings))
-    with (
-        running(["redis-server", "--bind", "127.0.0.1", "--port", port + 4, "--save", ""]),
-        running([os.environ["DAEMON_BINARY"], "serve", "--config", folder / "region.yaml"]),
-    ):
+    with running([os.environ["DAEMON_BINARY"], "serve", "--config", folder / "region.yaml"]):
         url, check = f"http://{listen['http']}", {"domain": "sold", "attributes": {"customer": "nobody"}, "cost": 0}
+        eventually(lambda: HTTP.get(f"{admin_of(url)}/readyz").is_success, 60)
         eventually(lambda: HTTP.post(f"{url}/v1/check", json=check).is_success, 60)
-        yield url, port + 4
+        yield url
+
+
+def admin_of(url: str) -> str:
+    """The admin API of the region at `url`."""
+    return f"http://127.0.0.1:{httpx.URL(url).port + 3}"
 
 
 @contextmanager

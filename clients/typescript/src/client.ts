@@ -62,6 +62,8 @@ export interface Limit {
   limit?: number;
   remaining?: number;
   used?: number;
+  /** For a quota with `then` and for its credit: the part of the cost that this one has paid. */
+  paid?: number;
   reset_ms?: number;
   retry_after_ms?: number;
 }

@@ -23,24 +23,31 @@ export type Warn = (message: string) => void;
 const unremembered = new WeakMap<object, { body: string; isConfirmed: boolean }>();
 
 /** Replaces a decision's estimate. Without a receipt, it reports the difference. */
-export function settlementOf({ allowed, decided, limits, receipt, request }: Decision, costs: Costs): Correction {
+export function settlementOf(decision: Decision, costs: Costs): Correction {
+  const { allowed, receipt, request } = decision;
   if (!allowed) throw new TypeError("a denied request has charged nothing; settle only allowed ones");
   if (receipt) return { path: "settle", body: { receipt, costs } };
-  const charged = (decided && !lacksStore(limits) && request.costs) || {};
+  const charged = (isCharged(decision) && request.costs) || {};
   const rest = mapCosts(costs, (cost, name) => cost - (charged[name] ?? 0));
   // A report has ids of its own, so the check's makes a second settlement harmless.
   return { path: "report", body: { ...request, cost: 0, costs: rest } };
 }
 
 /** Gives nothing if no charge is known. */
-export function refundOf({ allowed, decided, limits, receipt, request }: Decision): Correction | undefined {
+export function refundOf(decision: Decision): Correction | undefined {
+  const { allowed, receipt, request } = decision;
   if (!allowed) throw new TypeError("a denied request has charged nothing; refund only allowed ones");
   const times = (factor: number): Charge => ({
     cost: (request.cost ?? 1) * factor,
     costs: request.costs && mapCosts(request.costs, (cost) => cost * factor),
   });
   if (receipt) return { path: "settle", body: { receipt, ...times(0) } };
-  return decided && !lacksStore(limits) ? { path: "report", body: { ...request, ...times(-1) } } : undefined;
+  return isCharged(decision) ? { path: "report", body: { ...request, ...times(-1) } } : undefined;
+}
+
+/** For an admission. Without Redis, a region remembers only a request that it will charge later. */
+function isCharged({ decided, limits, remembered }: Decision): boolean {
+  return decided && (!lacksStore(limits) || remembered === true);
 }
 
 export function mapCosts(costs: Costs, change: (cost: number, name: string) => number): Costs {

@@ -102,6 +102,11 @@ class Decision:
     #: The client's note of a settlement or refund that the region does not remember.
     unremembered: dict[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
+    @property
+    def paid(self) -> Mapping[str, int]:
+        """By policy, what a quota with `then` and its credit have each paid. Empty without credit."""
+        return {limit["policy"]: limit["paid"] for limit in self.limits if "paid" in limit}
+
 
 class Permit:
     """A decision, and the permits that it has taken."""
@@ -239,7 +244,7 @@ def settlement(decision: Decision, costs: Costs) -> tuple[str, Json]:
     if receipt := decision.answer.get("receipt"):
         return "/v1/settle", {"receipt": receipt, "costs": dict(costs)}
     request = decision.request
-    charged = request.get("costs", {}) if decision.decided and not lacks_store(decision.answer) else {}
+    charged = request.get("costs", {}) if is_charged(decision) else {}
     rest = {name: cost - charged.get(name, 0) for name, cost in costs.items()}
     # A report has ids of its own, so the check's makes a second settlement harmless.
     return "/v1/report", {**request, "cost": 0, "costs": rest}
@@ -251,7 +256,7 @@ def refund(decision: Decision) -> tuple[str, Json] | None:
     path, body = settlement(decision, dict.fromkeys(request.get("costs", ()), 0))
     if "receipt" in body:
         return path, {**body, "cost": 0}
-    if not decision.decided or lacks_store(decision.answer):
+    if not is_charged(decision):
         return None
     # With an empty `costs`, a policy that names one would refund nothing.
     return path, {**request, "cost": -request["cost"], **({"costs": body["costs"]} if "costs" in request else {})}
@@ -288,6 +293,12 @@ def why_denied(decision: Decision) -> str:
     if "suspended" in reasons:
         return "the account is suspended"
     return "a limit is used up" if "over_limit" in reasons else "the limits cannot be checked"
+
+
+def is_charged(decision: Decision) -> bool:
+    """For an admission. Without Redis, a region remembers only a request that it will charge later."""
+    answer = decision.answer
+    return decision.decided and (not lacks_store(answer) or answer.get("remembered") is True)
 
 
 def lacks_store(answer: Json) -> bool:

@@ -247,17 +247,19 @@ class Tally:
         """Runs `rounds`, and gives a length to their pauses, for as long as the region remembers ids."""
         ends_at, pause, has_place = time.monotonic() + DOUBT_MAX, PAUSE, False
         reply: Reply | None = None
+        failure = ""
         try:
             while step := advance(rounds, reply):
                 if isinstance(step, Post):
                     reply = yield step
+                    failure = reply.text if reply and not reply.is_final else failure
                     continue
                 has_place = has_place or self._means.retries.acquire(blocking=False)
                 goes_on = has_place and not self._is_hurried and time.monotonic() + pause < ends_at
                 if pause == PAUSE or not goes_on:
                     what = "the refund or release" if self._refunds else f"the costs {dict(costs)} or the release"
                     sequel = "trying again" if goes_on else "giving up"
-                    protocol.log_unconfirmed(self._request, what, f"{reply and reply.text!r}; {sequel}")
+                    protocol.log_unconfirmed(self._request, what, f"{failure!r}; {sequel}")
                 self._tell(False)
                 if not goes_on:
                     return

@@ -1,0 +1,168 @@
+"""Sells an LLM API: streams that are billed by the token, a payment webhook, and a usage page's data."""
+
+import hmac
+import json
+import os
+import time
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any, Literal
+from urllib.parse import quote
+
+import accounts
+import httpx
+import llm
+from fastapi import Depends, FastAPI, Header, HTTPException, Request
+from fastapi.concurrency import run_in_threadpool
+from fastapi.responses import StreamingResponse
+from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
+from pydantic import BaseModel, Field
+from quorate import AsyncClient, asgi
+
+Json = dict[str, Any]
+
+WEBHOOK_SECRET = os.environ["WEBHOOK_SECRET"].encode()
+if len(WEBHOOK_SECRET) < 32:
+    raise ValueError("WEBHOOK_SECRET is too short; give it at least 32 random characters")
+
+quorate = AsyncClient(os.environ["QUORATE_URL"], on_failure="closed", token=os.getenv("QUORATE_TOKEN"))
+admin = httpx.AsyncClient(base_url=os.environ["QUORATE_ADMIN_URL"], timeout=30, trust_env=False)
+if token := os.getenv("QUORATE_BACK_OFFICE_TOKEN"):
+    admin.headers["authorization"] = f"Bearer {token}"
+
+
+@asynccontextmanager
+async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+    async with admin:
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+# It answers denials, and settles each call once, however its request ends.
+app.add_middleware(asgi.MeteringMiddleware, client=quorate)
+
+
+def authenticate(bearer: Annotated[HTTPAuthorizationCredentials, Depends(HTTPBearer())]) -> accounts.Key:
+    if key := accounts.find_key(bearer.credentials):
+        return key
+    raise HTTPException(401, "the API key is unknown", {"www-authenticate": "Bearer"})
+
+
+Key = Annotated[accounts.Key, Depends(authenticate)]
+
+
+class Chat(BaseModel):
+    # Each name gets rows in the meter, so callers must not make names up.
+    model: Literal["small", "large"]
+    prompt: str = Field(max_length=100_000)
+    max_tokens: int = Field(default=1000, ge=1, le=4000)
+
+
+def event(**fields: object) -> str:
+    return f"data: {json.dumps(fields)}\n\n"
+
+
+@app.post("/v1/chat")
+async def chat(body: Chat, key: Key, request: Request) -> StreamingResponse:
+    prompt_tokens = llm.count_tokens(body.prompt)
+    attributes = {"customer": key.organisation, "key": key.id, "model": body.model}
+    # Only the estimate is checked against the limits, so it is the most that the call can cost.
+    call = await asgi.begin(request, "llm", attributes, costs={"tokens": prompt_tokens + body.max_tokens})
+
+    async def stream() -> AsyncIterator[str]:
+        call.add({"tokens": prompt_tokens})
+        yield event(type="prompt", tokens=prompt_tokens)
+        async with aclosing(llm.generate(body.model, body.prompt, body.max_tokens)) as pieces:
+            async for text, tokens in pieces:
+                if not call.held:  # Its permit may be another stream's now.
+                    yield event(type="interrupted")
+                    return
+                call.add({"tokens": tokens})
+                yield event(type="text", text=text, tokens=tokens)
+        yield event(type="done")
+
+    return StreamingResponse(stream(), media_type="text/event-stream")
+
+
+async def ask_admin(method: str, path: str, *, body: Json | None = None, query: Json | None = None) -> Json:
+    """Raises if the answer is an error. The payment provider then gets a 500, and sends its event again."""
+    answer = await admin.request(method, path, json=body, params=query)
+    if not answer.is_success:
+        raise RuntimeError(f"Quorate answers {method} {path} with {answer.status_code}: {answer.text}")
+    return dict(answer.json())
+
+
+class PlanChanged(BaseModel):
+    organisation: str
+    plan: Literal["free", "pro", "scale"]
+    #: Grows with each change of the subscription.
+    version: int
+
+
+class CreditBought(BaseModel):
+    organisation: str
+    payment: str
+    tokens: int = Field(gt=0)
+
+
+async def change_plan(change: PlanChanged) -> None:
+    # Events come twice, late and at once. So the database keeps the newest plan, and Quorate gets that one,
+    # again if another event has replaced it meanwhile.
+    await run_in_threadpool(accounts.offer_plan, change.organisation, change.plan, change.version)
+    sent = None
+    while (plan := await run_in_threadpool(accounts.plan_of, change.organisation)) != sent:
+        customer = {"name": change.organisation, "plan": None if plan == "free" else plan}
+        await ask_admin("POST", "/v1/customers", body={"customers": [customer]}, query={"reason": "billing"})
+        sent = plan
+
+
+async def add_credit(bought: CreditBought) -> None:
+    # Only registered customers have credit. One that is registered already keeps its plan.
+    await ask_admin("POST", "/v1/customers", body={"customers": [{"name": bought.organisation}]})
+    # The same id adds only once.
+    top_up = {"amount": bought.tokens, "id": bought.payment, "reason": "payment"}
+    await ask_admin("POST", "/v1/buckets/credit/add", body=top_up, query={"customer": bought.organisation})
+
+
+@app.post("/webhooks/payments", status_code=204)
+async def payments(
+    request: Request, webhook_timestamp: Annotated[int, Header()], webhook_signature: Annotated[str, Header()]
+) -> None:
+    body = await request.body()
+    expected = hmac.new(WEBHOOK_SECRET, b"%d.%b" % (webhook_timestamp, body), "sha256").hexdigest()
+    is_signed = hmac.compare_digest(expected.encode(), webhook_signature.encode())
+    if not is_signed or abs(time.time() - webhook_timestamp) > 300:
+        raise HTTPException(400, "the signature is wrong or too old")
+    match json.loads(body):
+        case {"type": "plan.changed", "data": data}:
+            await change_plan(PlanChanged.model_validate(data))
+        case {"type": "credit.bought", "data": data}:
+            await add_credit(CreditBought.model_validate(data))
+
+
+@app.get("/v1/usage")
+async def usage(key: Key) -> Json:
+    """The organisation's balances, and its tokens of the last 30 days by day and model."""
+    name = key.organisation
+    decision = await quorate.check("usage-page", {"customer": name})
+    if not decision.allowed:
+        raise HTTPException(decision.status, headers=decision.headers)
+    activity = await ask_admin("GET", f"/v1/customers/{quote(name, safe='')}/activity")
+    since = str(datetime.now(UTC).date() - timedelta(days=29))
+    # One page has 1,000 rows, which is enough for 33 models.
+    meter = await ask_admin("GET", "/v1/usage", query={"policy": "by-model", "customer": name, "from": since})
+    rows = meter["usage"]
+    is_marked = any(row["lost"] or row["incomplete"] for row in rows)
+    return {
+        "plan": await run_in_threadpool(accounts.plan_of, name),
+        "balances": {
+            balance["policy"]: {field: balance[field] for field in ("limit", "used", "remaining", "end")}
+            for balance in activity["balances"]
+            if balance["policy"] in ("tokens-month", "credit")
+        },
+        "days": [
+            {"day": row["start"][:10], "model": row["values"]["model"], "tokens": row["used"]} for row in rows
+        ],
+        "may_be_inexact": is_marked or bool(meter["next"] or meter.get("stale")),
+    }

@@ -1,0 +1,179 @@
+"""Tests the service on a real server, against `quorate dev`. Each test has an organisation of its own."""
+
+import hmac
+import json
+import os
+import secrets
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import accounts
+import httpx
+import pytest
+
+HERE = Path(__file__).parent
+SECRET = secrets.token_hex(32)
+#: The seconds that a busy machine may need for any one step.
+PATIENCE = 60
+#: A stream of 40 seconds.
+LONG: dict[str, Any] = {"model": "large", "max_tokens": 4000}
+
+
+@contextmanager
+def running(*command: str, **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(command, cwd=HERE, **options) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+@pytest.fixture(scope="session")
+def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[httpx.Client]:
+    with ExitStack() as stack:
+        command = "quorate dev --regions 1 --policies policies.yaml --base-port 0 --json"
+        dev = stack.enter_context(running(*command.split(), stdout=subprocess.PIPE))
+        assert dev.stdout and (line := dev.stdout.readline()), "quorate dev has not started"
+        (region,) = json.loads(line)["regions"]
+
+        environment = stack.enter_context(pytest.MonkeyPatch.context())
+        environment.setenv("QUORATE_URL", region["http"])
+        environment.setenv("QUORATE_ADMIN_URL", region["admin"])
+        environment.setenv("WEBHOOK_SECRET", SECRET)
+        environment.setenv("ACCOUNTS_DB", os.fspath(tmp_path_factory.mktemp("accounts") / "accounts.db"))
+        # `TestClient` reads each answer to its end, so it could not hang up. Requests wait on this socket
+        # until the server has started.
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            url, fd = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
+            server = f"-m uvicorn app:app --fd {fd} --no-access-log --timeout-graceful-shutdown 5"
+            stack.enter_context(running(sys.executable, *server.split(), pass_fds=[fd]))
+        yield stack.enter_context(httpx.Client(base_url=url, timeout=PATIENCE, trust_env=False))
+
+
+class Organisation:
+    """A customer of the service, and its payment provider."""
+
+    def __init__(self, service: httpx.Client) -> None:
+        self.service, self.name = service, f"org-{secrets.token_hex(8)}"
+        self.key = accounts.create_key(self.name)
+
+    def stream(self, key: str = "", **body: object) -> AbstractContextManager[httpx.Response]:
+        body = {"model": "small", "prompt": "one two three"} | body
+        return self.service.stream("POST", "/v1/chat", json=body, headers=self.headers(key))
+
+    def chat(self, key: str = "", **body: object) -> httpx.Response:
+        with self.stream(key, **body) as answer:
+            answer.read()
+        return answer
+
+    def headers(self, key: str = "") -> dict[str, str]:
+        return {"authorization": f"Bearer {key or self.key}"}
+
+    def notify(self, kind: str, *, secret: str = SECRET, age: int = 0, **data: object) -> int:
+        body = json.dumps({"type": kind, "data": {"organisation": self.name, **data}})
+        timestamp = str(int(time.time()) - age)
+        signature = hmac.new(secret.encode(), f"{timestamp}.{body}".encode(), "sha256").hexdigest()
+        headers = {"webhook-timestamp": timestamp, "webhook-signature": signature}
+        return self.service.post("/webhooks/payments", content=body, headers=headers).status_code
+
+    def usage_once(self, holds: Callable[[Any], bool]) -> Any:
+        """A call is settled just after its answer, and shows in the usage about a second later."""
+        deadline = time.monotonic() + PATIENCE
+        while True:
+            page = self.service.get("/v1/usage", headers=self.headers()).raise_for_status().json()
+            if holds(page):
+                return page
+            assert time.monotonic() < deadline, page
+            time.sleep(0.25)
+
+    def has(self, field: str, *, month: int, credit: int = 0) -> None:
+        """Waits until this field of the two balances has these values."""
+        self.usage_once(lambda page: balances(page, field) == (month, credit))
+
+
+def balances(page: Any, field: str) -> tuple[int, int]:
+    return page["balances"]["tokens-month"][field], page["balances"].get("credit", {}).get(field, 0)
+
+
+def by_model(page: Any) -> dict[str, int]:
+    models = {row["model"] for row in page["days"]}
+    return {model: sum(row["tokens"] for row in page["days"] if row["model"] == model) for model in models}
+
+
+@pytest.fixture
+def acme(service: httpx.Client) -> Organisation:
+    return Organisation(service)
+
+
+def test_the_keys_of_an_organisation_share_its_bill(acme: Organisation) -> None:
+    assert acme.chat().text.endswith('data: {"type": "done"}\n\n')
+    assert acme.chat(accounts.create_key(acme.name), model="large", max_tokens=50).is_success
+    acme.has("used", month=76)
+    page = acme.usage_once(lambda page: by_model(page) == {"small": 3 + 20, "large": 3 + 50})
+    assert (page["plan"], page["may_be_inexact"]) == ("free", False)
+    assert Organisation(acme.service).usage_once(bool)["days"] == []
+
+
+def test_wrong_requests_cost_nothing(acme: Organisation) -> None:
+    assert acme.chat("sk-unknown").status_code == 401
+    assert acme.service.get("/v1/usage").status_code == 401
+    assert acme.chat(model="made-up").status_code == 422
+    assert acme.chat(max_tokens=-1000).status_code == 422
+    assert acme.chat().is_success
+    acme.has("used", month=23)
+
+
+def test_a_caller_that_hangs_up_pays_for_what_was_sent(acme: Organisation) -> None:
+    with acme.stream(**LONG) as answer:
+        next(line for line in answer.iter_lines() if '"text"' in line)
+    # Both the estimate and the whole answer are 4,003 tokens.
+    acme.usage_once(lambda page: 4 <= balances(page, "used")[0] < 4003)
+
+
+def test_the_free_plan_has_two_streams(acme: Organisation) -> None:
+    with acme.stream(**LONG) as first, acme.stream(**LONG) as second:
+        assert [first.status_code, second.status_code, acme.chat().status_code] == [200, 200, 429]
+    acme.usage_once(lambda _: acme.chat().is_success)
+
+
+def test_credit_pays_for_what_the_month_lacks(acme: Organisation) -> None:
+    prompt = "word " * 12_000
+    denied = acme.chat(prompt=prompt)
+    assert (denied.status_code, denied.json()["detail"]) == (429, "a limit is used up")
+    assert acme.notify("credit.bought", payment=f"{acme.name}-1", tokens=5000) == 204
+    acme.usage_once(lambda _: acme.chat(prompt=prompt).is_success)
+    acme.has("used", month=10_000, credit=2020)
+    assert acme.chat(prompt=prompt).status_code == 429
+
+    assert acme.notify("plan.changed", plan="pro", version=1) == 204
+    acme.usage_once(lambda _: acme.chat(prompt=prompt).is_success)
+    acme.has("used", month=22_020, credit=2020)
+
+
+def test_a_payment_counts_once_and_keeps_the_plan(acme: Organisation) -> None:
+    assert acme.notify("plan.changed", plan="pro", version=1) == 204
+    for payment in (1, 1, 2, 1):
+        assert acme.notify("credit.bought", payment=f"{acme.name}-{payment}", tokens=500) == 204
+    acme.has("limit", month=1_000_000, credit=1000)
+
+
+def test_a_late_event_does_not_bring_an_old_plan_back(acme: Organisation) -> None:
+    for plan, version in [("pro", 1), ("scale", 2), ("pro", 1)]:
+        assert acme.notify("plan.changed", plan=plan, version=version) == 204
+    acme.has("limit", month=50_000_000)
+    assert acme.notify("plan.changed", plan="free", version=3) == 204
+    acme.has("limit", month=10_000)
+
+
+def test_only_fresh_events_with_the_right_signature_count(acme: Organisation) -> None:
+    assert acme.notify("credit.bought", secret="guessed", payment=f"{acme.name}-1", tokens=500) == 400
+    assert acme.notify("credit.bought", age=3600, payment=f"{acme.name}-2", tokens=500) == 400
+    assert acme.notify("invoice.printed") == 204
+    assert acme.notify("credit.bought", payment=f"{acme.name}-3", tokens=7) == 204
+    acme.has("limit", month=10_000, credit=7)
