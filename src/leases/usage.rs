@@ -200,8 +200,12 @@ impl UsageReports {
     /// Waits for the call to the store that is under way. `None` at once if there is none.
     pub(super) async fn store_call(&mut self) -> Option<()> {
         let called = self.call.join_next().await?.ok()?;
-        self.called = called.inspect_err(|error| tracing::debug!(%error, "a call for usage has failed")).ok();
+        self.keep_result(called);
         Some(())
+    }
+
+    fn keep_result(&mut self, called: Result<Called, StoreError>) {
+        self.called = called.inspect_err(|error| tracing::debug!(%error, "a call for usage has failed")).ok();
     }
 
     /// When a backlog needs the next step.
@@ -240,6 +244,10 @@ impl UsageReports {
             return None;
         }
         let session = region.session()?;
+        // A loop that leases keep busy never gets to wait for the call.
+        if let Some(Ok(called)) = self.call.try_join_next() {
+            self.keep_result(called);
+        }
         let read = self.called.take().and_then(|called| self.note(region, called, now));
         if epoch.is_some() {
             self.copies.review(last, session);

@@ -38,6 +38,23 @@ async fn a_backlog_that_reports_have_begun_on_outlives_redis_and_the_member() {
     has_used(&admin, "policy=billed", 2 * NAMES + 1).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reports_go_on_while_new_names_keep_the_leases_busy() {
+    let redis = Redis::start().await;
+    let daemon = Daemon::start(settings(&redis, "")).await;
+    let api = daemon.api();
+    // Each name needs a lease, and the crowds outlast the test.
+    let crowds = (0..4).map(|at| crowd(&api, "billed", at * 200_000..(at + 1) * 200_000, 50));
+    let reported = eventually("several reports are in", 2 * SOON, || async {
+        let rows = metric(&daemon, "quorate_usage_rows").await;
+        hold(rows >= 10_000.0, || rows.to_string())
+    });
+    tokio::select! {
+        () = reported => {}
+        _ = futures::future::join_all(crowds) => panic!("the crowds ended first"),
+    }
+}
+
 /// Waits until the copy has grown by no more than a few bytes in three seconds.
 async fn is_copied(member: &Daemon) {
     let size = |name| std::fs::metadata(member.data_dir().join(name)).map_or(0, |file| file.len());
