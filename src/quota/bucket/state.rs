@@ -3,7 +3,7 @@
 use super::absent::{DatasetOrigin, Initial, Since};
 use super::lease::{Hold, InstalledLease, Lease, LeaseEnd, Liveness, Shrunk};
 use super::part::Part;
-use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, ReserveShape, clamp_exact};
+use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape, clamp_exact};
 use super::slots::SlotLog;
 use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
@@ -162,11 +162,18 @@ impl Bucket {
     /// The shape under which a decision that has `asked` for one loads this stored bucket.
     ///
     /// A daemon that has yet to hear of a [move](super::Moves) must not undo it: that would drop a lease
-    /// that the pool counts. The lease loop is never behind, so its calls take any count.
+    /// that the pool counts. The lease loop is never behind, so its calls take any count. The reserve of a
+    /// sliding limit is not stored, so such a daemon has only the lease.
     #[must_use]
     pub fn shape_for_decision(&self, asked: ReserveShape) -> ReserveShape {
-        let is_behind = self.shape.refills() && asked.refills() && asked.moves.count < self.shape.moves.count;
-        if is_behind && self.leased() != Default::default() { self.shape } else { asked }
+        let is_behind = asked.moves.count < self.shape.moves.count && self.leased() != Default::default();
+        match (asked.refill, self.shape.refill) {
+            (Refill::At(_), Refill::At(_)) if is_behind => self.shape,
+            (Refill::After(slide), Refill::At(_) | Refill::After(_)) if is_behind => {
+                ReserveShape::sliding(slide, Tokens::ZERO).after(self.shape.moves)
+            }
+            _ => asked,
+        }
     }
 
     /// Advances the bucket to `when` under `shape` and `session`.

@@ -3,7 +3,7 @@
 use super::{FULL, SESSION, at, lease};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{
-    Bucket, BucketCharge, DebtRule, Hold, Initial, Moves, Overdraw, ReserveShape, take,
+    Bucket, BucketCharge, DebtRule, Hold, Initial, Moves, Overdraw, ReserveShape, Slide, take,
 };
 
 /// A reserve of this many `own` tokens, which refills one a second.
@@ -94,6 +94,20 @@ fn a_decision_that_is_behind_a_move_leaves_the_lease_alone() {
     assert_eq!((bucket.level().floor(), bucket.cap().floor()), (11, 11));
     let next = shape(2, 0).after(Moves { count: 2, pool: Tokens::whole(18), rate: Rate::ZERO });
     assert_eq!(bucket.shape_for_decision(next), next);
+}
+
+#[test]
+fn a_decision_that_is_behind_a_sliding_limit_s_move_has_only_the_lease() {
+    let slide = Slide { span: Micros::seconds(60), grain: Micros::seconds(1) };
+    let before = ReserveShape::sliding(slide, Tokens::whole(5));
+    let after = ReserveShape::sliding(slide, Tokens::whole(1)).after(Moves { count: 1, ..Moves::default() });
+    let load = |stored, shape| Bucket::load(stored, shape, Initial::Full, FULL, SESSION, at(0));
+    let mut bucket = load(None, after);
+    bucket.install(&lease(1, 0, 0, 9), SESSION, at(0));
+    let behind = bucket.shape_for_decision(before);
+    let bucket = load(Some(bucket), behind);
+    assert_eq!(bucket.level().floor(), 10);
+    assert_eq!(load(Some(bucket), after).level().floor(), 11);
 }
 
 #[test]

@@ -248,12 +248,16 @@ function define_tables()
       if rest % 16 == 8 then
         bucket.refills_from = max(bucket.refills_from, (unpack_at('<d', value, size - 7)))
       end
-      if is_decision and moves < (bucket.moves or 0) and rate >= 0 and not log and not with_log
+      if is_decision and moves < (bucket.moves or 0) and rate >= 0
         and (bucket.burst ~= 0 or bucket.lease_rate > 0)
       then
         -- See Bucket::shape_for_decision.
-        rate, cap, moves = bucket.rate, bucket.cap, bucket.moves
-        overdraft = (bucket.held or 0) + (bucket.missing or 0)
+        if log then
+          log.reserve, reserve, moves = 0, 0, bucket.moves
+        elseif not with_log then
+          rate, cap, moves = bucket.rate, bucket.cap, bucket.moves
+          overdraft = (bucket.held or 0) + (bucket.missing or 0)
+        end
       end
     end
     bucket.absent_full_at = absent_full_at(rate, cap, level, at)
