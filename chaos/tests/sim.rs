@@ -130,6 +130,11 @@ fn credit_pays_only_for_what_the_quota_lacks() {
 }
 
 #[test]
+fn a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
+    run_seeds(62, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
+}
+
+#[test]
 fn customers_keep_their_bounds_with_replicas_and_changing_regions() {
     let options = Options { customers: true, ..Options::default() };
     run_fresh_seeds(5, Options { replicas: true, ..options }, |seeds, counts| {

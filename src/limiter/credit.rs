@@ -82,7 +82,7 @@ pub async fn prepare(
             Some(Finding::Left(tokens)) => sources::divide(order, at, tokens),
             None if is_paid_check && quota.size() == Tokens::ZERO => sources::divide(order, at, Tokens::ZERO),
             None if is_paid_check => {
-                if let Some(spent) = spent_if_used_up(core, quota) {
+                if let Some(spent) = spent_if_used_up(core, quota).await {
                     sources::divide(order, at, Tokens::ZERO);
                     sources::change_part(&mut order.lines[at], |part| part.spent_min = Some(spent));
                 }
@@ -102,8 +102,10 @@ fn is_check(quota: &Line<'_>) -> bool {
 }
 
 /// What the region had spent of the quota by the store's last answer, if that leaves the tenant nothing.
-fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
+async fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
     let UsedUp { level, cap, at } = quota.resolved.as_ref()?.used_up()?;
+    // The store sees only this region's refunds. A replica learns of the others' by asking.
+    core.pool().refresh(quota.policy.id, quota.bucket(), look::BUDGET_AGE_MAX).await;
     let presumed = quota.presuming(Stored { fits: true, level, cap, ..Stored::default() });
     (!judge::left_of(&presumed, &look::at(core, &presumed, at), None).is_positive()).then_some(cap - level)
 }
