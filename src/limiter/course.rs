@@ -2,13 +2,15 @@
 
 use super::charge::Kind;
 use super::judge::Sight;
-use super::line::{Terms, Waited};
+use super::line::{Line, Terms, Waited};
 use super::look;
 use super::order::{Order, Outcome};
 use super::relief::{alone, debts, gateway, overshoot, recovery, shadow};
 use super::state::Core;
+use super::steps::overtaken;
 use super::steps::take::Retake;
 use super::steps::wait::Wait;
+use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::store::Store;
 use tokio::time::Instant;
@@ -54,14 +56,15 @@ const REMEDIES: [Remedy; 12] = {
 
 pub enum Next<'c> {
     Take(Retake<'c>),
-    /// A window has ended or a limit has changed during the wait. The request starts again, and may wait
-    /// until then.
+    /// A window has ended or a limit has changed meanwhile. The request starts again, and may wait until then.
     Restart(Instant),
     Answer(Vec<Sight>),
 }
 
 pub struct Course<'c> {
     core: &'c Core,
+    /// That of the policies under which the order was made.
+    version: u64,
     deadline: Option<Instant>,
     /// The remedies that are left, the next one last.
     remedies: Vec<Remedy>,
@@ -75,10 +78,11 @@ pub struct Course<'c> {
 }
 
 impl<'c> Course<'c> {
-    pub fn new(core: &'c Core, deadline: Option<Instant>) -> Self {
+    pub fn new(core: &'c Core, version: u64, deadline: Option<Instant>) -> Self {
         let remedies = REMEDIES.into_iter().rev().collect();
         Self {
             core,
+            version,
             deadline,
             remedies,
             wait: None,
@@ -118,6 +122,9 @@ impl<'c> Course<'c> {
             }
             let Some(remedy) = self.remedies.pop().filter(|_| order.is_answered()) else {
                 self.look_patiently(order).await;
+                if overtaken::is_by_change(self.core, order, self.version, self.deadline).await {
+                    return Next::Restart(Instant::now() + self.wait_left(order).to_duration());
+                }
                 return Next::Answer(std::mem::take(&mut self.sights));
             };
             if let Some(next) = self.try_out(remedy, store, order).await {
@@ -185,6 +192,13 @@ impl<'c> Course<'c> {
             _ => return None,
         };
         Some(Next::Take(retake))
+    }
+
+    /// How long the request may still wait for leases, if it starts again.
+    fn wait_left(&self, order: &Order<'_>) -> Micros {
+        let wait =
+            |line: &Line<'_>| if self.has_waited { line.policy.local_wait() } else { line.policy.wait() };
+        look::time_left(order.lines.iter().map(wait).max().unwrap_or_default(), self.deadline)
     }
 
     fn look(&mut self, order: &Order<'_>) -> &[Sight] {

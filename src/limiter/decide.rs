@@ -129,7 +129,7 @@ impl<S: Store> Limiter<S> {
         Ok(answer)
     }
 
-    /// Decides one request. It starts again if a window ends or a limit changes while it waits, or if its
+    /// Decides one request. It starts again if a window ends or a limit changes meanwhile, or if its
     /// cost must be divided anew between a quota and credit.
     async fn decide(
         &self,
@@ -164,7 +164,8 @@ impl<S: Store> Limiter<S> {
             let mut sights = Vec::new();
             if taken.is_err() || !is_plainly_admitted(core, &order) {
                 // Boxed, because it would enlarge the future of every request.
-                match Box::pin(self.pursue(&mut order, taken, deadline, &mut waited)).await {
+                match Box::pin(self.pursue((&mut order, active.version), taken, deadline, &mut waited)).await
+                {
                     Ok(seen) => sights = seen,
                     Err(until) => {
                         let is_first = std::mem::take(&mut is_first_try);
@@ -194,13 +195,13 @@ impl<S: Store> Limiter<S> {
     /// The request must start again, and may wait until then.
     async fn pursue(
         &self,
-        order: &mut Order<'_>,
+        (order, version): (&mut Order<'_>, u64),
         mut taken: Result<(), StoreError>,
         deadline: Option<Instant>,
         waited: &mut Vec<BucketId>,
     ) -> Result<Vec<Sight>, Instant> {
         let (core, store) = (&*self.core, &self.store);
-        let mut course = Course::new(core, deadline);
+        let mut course = Course::new(core, version, deadline);
         loop {
             if let Err(error) = taken {
                 store_down::decide(core, order, error).await;

@@ -3,6 +3,7 @@
 pub mod answer;
 pub mod demand;
 pub mod matching;
+pub mod overtaken;
 pub mod record;
 pub mod resize;
 pub mod screen;

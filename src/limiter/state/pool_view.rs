@@ -89,6 +89,11 @@ impl PoolView {
         self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), at(pool, now), me))
     }
 
+    /// On a member: the version of the pool's policies. `None` while the pool is busy.
+    pub(in crate::limiter) fn version(&self) -> Option<u64> {
+        self.read(|pool, _, _| pool.version())
+    }
+
     /// The last reach that is known.
     pub(in crate::limiter) fn news(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<News> {
         match self.remote() {
