@@ -61,6 +61,11 @@ impl Expiries {
     pub(super) async fn next(&mut self) -> Option<Reading> {
         self.0.join_next().await?.ok()
     }
+
+    /// A reading that has finished already.
+    pub(super) fn try_next(&mut self) -> Option<Reading> {
+        self.0.try_join_next()?.ok()
+    }
 }
 
 impl Reading {

@@ -305,6 +305,11 @@ impl Proposals {
         self.tasks.join_next().await?.ok()
     }
 
+    /// A proposal that has finished already.
+    pub(super) fn try_next(&mut self) -> Option<Proposed> {
+        self.tasks.try_join_next()?.ok()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.tasks.len()
     }

@@ -18,7 +18,7 @@ use super::overuse::Overuse;
 use super::pace::{BATCH, Last, RETRY_INTERVAL, ROUND_GAP};
 use super::policies::Policies;
 use super::region::Region;
-use super::request::{Proposals, Round};
+use super::request::{Proposals, Proposed, Round};
 use super::resets::Resets;
 use super::session::{self, Joining};
 use super::standby::Takeover;
@@ -254,17 +254,20 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                     stops = true;
                     continue;
                 }
+                Ok(()) = sessions.changed() => self.on_session(sessions.borrow_and_update().session()),
                 changes = feed.next() => self.on_applied(&changes),
                 () = self.region.core().demand().flagged() => {}
-                Ok(()) = sessions.changed() => self.on_session(sessions.borrow_and_update().session()),
-                Some(done) = self.proposals.next() => {
-                    // Requests that wake to a failure may then decide alone.
-                    self.watch_contact(clock::now());
-                    done.report(self.region.core(), &mut self.borrowed);
-                }
+                Some(done) = self.proposals.next() => self.on_proposed(&done),
                 Some(reading) = self.expiries.next() => reading.note(&mut self.borrowed),
                 Some(()) = self.usage.store_call() => {}
                 () = sleep(pause) => {}
+            }
+            // Under a flood, the log and the callers win every time.
+            while let Some(done) = self.proposals.try_next() {
+                self.on_proposed(&done);
+            }
+            while let Some(reading) = self.expiries.try_next() {
+                reading.note(&mut self.borrowed);
             }
             let current = sessions.borrow().session();
             if let Some(why) = self.region.takeover_end(current) {
@@ -280,6 +283,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             install::write_queued(&self.region, &mut self.borrowed).await;
             self.run_round().await;
         }
+    }
+
+    fn on_proposed(&mut self, done: &Proposed) {
+        // Requests that wake to a failure may then decide alone.
+        self.watch_contact(clock::now());
+        done.report(self.region.core(), &mut self.borrowed);
     }
 
     /// How long the loop may sleep if no event wakes it.
