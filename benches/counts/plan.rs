@@ -22,8 +22,10 @@ const CALLERS: u32 = 64;
 /// Under callgrind each of them asks a few times a second. Every second one has a plan and an anchor.
 const CUSTOMERS: u32 = 200;
 /// The requests of each caller. Together they nearly fill a `receipts.memory_mib` of 1.
-const FILLING: u32 = 500;
+const FILLING: u32 = 400;
 const COUNTED: u32 = 50;
+/// A slow round adds heartbeats and reports, and patches fewer keys. So the cheapest counts.
+const ROUNDS: u32 = 3;
 const START_WITHIN: Duration = Duration::from_secs(120);
 
 /// Instructions for each request.
@@ -66,10 +68,14 @@ pub fn count(program: &OsStr) -> anyhow::Result<Counts> {
     [&redis, &daemon].iter().try_for_each(|process| process.control("--instr=on"))?;
     // Callgrind translates each piece of code anew.
     ask(http, FILLING..FILLING + 10);
-    [&redis, &daemon].iter().try_for_each(|process| process.control("--zero"))?;
-    ask(http, FILLING + 10..FILLING + 10 + COUNTED);
-    let requests = u64::from(CALLERS * COUNTED);
-    Ok(Counts { redis: redis.busiest_thread()? / requests, daemon: daemon.busiest_thread()? / requests })
+    let (requests, mut least) = (u64::from(CALLERS * COUNTED), Counts { daemon: u64::MAX, redis: u64::MAX });
+    for first in (0..ROUNDS).map(|round| FILLING + 10 + round * COUNTED) {
+        [&redis, &daemon].iter().try_for_each(|process| process.control("--zero"))?;
+        ask(http, first..first + COUNTED);
+        least.redis = least.redis.min(redis.busiest_thread()? / requests);
+        least.daemon = least.daemon.min(daemon.busiest_thread()? / requests);
+    }
+    Ok(least)
 }
 
 fn ask(address: SocketAddr, numbers: std::ops::Range<u32>) {
@@ -135,7 +141,9 @@ impl Counted {
         self.control("--dump")?;
         let mut most = None;
         for dump in std::fs::read_dir(&self.dumps)? {
-            let text = String::from_utf8_lossy(&std::fs::read(dump?.path())?).into_owned();
+            let path = dump?.path();
+            let text = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
+            std::fs::remove_file(path)?;
             most = most.max(text.lines().find_map(|line| line.strip_prefix("summary: ")?.parse().ok()));
         }
         most.context("callgrind has counted nothing")
