@@ -8,6 +8,7 @@ use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use futures::future::join_all;
 use serde_json::json;
+use std::time::Duration;
 
 const SOLD: &str = "match: [{ key: customer }], customer_key: customer, wait: 5s";
 
@@ -63,6 +64,21 @@ async fn a_customer_who_upgrades_keeps_its_tokens() {
     put(&daemon.admin(), "acme", json!({"plan": "pro"})).await;
     answers(std::slice::from_ref(&api), bucket, "limit", 1000).await;
     let answer = check(&api, bucket, 10).await;
+    assert_eq!(answer.status, 200, "{answer:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bucket_refills_at_its_former_rate_until_a_change_of_plan() {
+    let keys = "mode: strict, limit: { rate: 10/s, burst: 50 }, plans: { slow: { rate: 1/d, burst: 40 } }";
+    let (_redis, daemon) = start(&[("rate", keys)]).await;
+    let (api, bucket) = (daemon.api(), ("rate", "acme"));
+    assert_eq!(check(&api, bucket, 50).await.status, 200);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    put(&daemon.admin(), "acme", json!({"plan": "slow"})).await;
+    // Asking for this bucket would refill it under the former plan.
+    put(&daemon.admin(), "other", json!({"plan": "slow"})).await;
+    answers(std::slice::from_ref(&api), ("rate", "other"), "limit", 40).await;
+    let answer = check(&api, bucket, 15).await;
     assert_eq!(answer.status, 200, "{answer:?}");
 }
 

@@ -63,7 +63,7 @@ impl ShardClock {
         }
     }
 
-    /// Leaves quota windows alone: they are on the daemon's clock, and are converted when the call is sent.
+    /// Leaves the times that are on the daemon's clock alone. They are converted when the call is sent.
     pub(super) fn initial(self, initial: Initial) -> Initial {
         let Initial::Level(from) = initial else { return initial };
         Initial::Level(InitialLevel { at: self.latest(from.at), ..from })

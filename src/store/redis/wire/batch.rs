@@ -128,10 +128,13 @@ impl TakeBatch {
         self.counted && !self.layout.requests.is_empty() && self.needs_memory == take.only_releases()
     }
 
-    /// Converts quota windows from the daemon's monotonic clock to Redis' clock: see
+    /// Converts quota windows and the times of changes from the daemon's monotonic clock to Redis' clock: see
     /// [`Initial::on_store_clock`].
     pub fn convert_times(&mut self, clock_offset: Micros) {
-        for (index, shape, initial) in self.buckets.values().filter(|(_, shape, _)| shape.is_windowed()) {
+        for (index, shape, initial) in self.buckets.values() {
+            if !shape.is_windowed() && !matches!(initial, Initial::Changed(_)) {
+                continue;
+            }
             let mut bytes = Vec::with_capacity(SHAPE_BYTES);
             put_shape(&mut bytes, *shape, initial.on_store_clock(clock_offset));
             let from = usize::from(*index) * SHAPE_BYTES;
