@@ -56,7 +56,7 @@ pub struct Tally {
     pub costs: BTreeMap<String, Cost>,
     /// By resource and process, the highest values.
     pub resources: BTreeMap<(Resource, String), Series>,
-    /// By policy, the lawful requests that were denied, at the start of their round's fault.
+    /// By policy, the requests within the limit that were denied, at the start of their round's fault.
     pub denied: BTreeMap<String, Series>,
     /// When faults lasted. Empty if they are too many to show.
     pub faults: Vec<(Micros, Micros)>,

@@ -78,7 +78,7 @@ fn assert_plain_counter(runs: impl IntoIterator<Item = (u64, History)>) {
     assert_eq!(survey.untrue, [0, 0], "some histories have an untrue answer");
 }
 
-/// At `most` this many of a thousand histories have an untrue answer. Lower it with each mend.
+/// At `most` this many of a thousand histories have an untrue answer. Lower it with each fix.
 fn assert_only_open_classes(most: usize, runs: impl IntoIterator<Item = (u64, History)>) {
     let survey = survey(runs);
     let is_open =

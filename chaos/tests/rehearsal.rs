@@ -39,7 +39,7 @@ fn costs(keys: &str, files: &[(&str, &str)], flags: &str) -> Value {
     variants.map(|variant| (variant["name"].as_str().expect("a name"), variant["faults"].clone())).collect()
 }
 
-/// The lawful requests of these `tenants` that were denied, and all of them.
+/// The requests within the limit of these `tenants` that were denied, and all of them.
 fn denied(cost: &Value, tenants: &str) -> (u64, u64) {
     let count = |key: &str| cost["lawful_denied"][tenants][key].as_u64().expect("a count");
     (count("part"), count("whole"))
@@ -47,7 +47,7 @@ fn denied(cost: &Value, tenants: &str) -> (u64, u64) {
 
 fn denied_percent(cost: &Value, tenants: &str) -> f64 {
     let (part, whole) = denied(cost, tenants);
-    assert!(whole > 0, "no request of {tenants} tenants was lawful: {cost}");
+    assert!(whole > 0, "no request of {tenants} tenants was within the limit: {cost}");
     100.0 * part as f64 / whole as f64
 }
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 pub const COLUMNS: [&str; 8] = [
-    "lawful requests",
+    "requests within the limit",
     "denied",
     "denied before",
     "last refusal",

@@ -15,7 +15,7 @@ const OVERSHOOT_PERCENT: u32 = 10;
 
 const WEB_RATE: Limit = Limit::Rate(Bound::per_second(10, 20));
 const LARGE_RATE: Limit = Limit::Rate(Bound { amount: 100_000, per_seconds: 60, burst: 100_000 });
-/// A fifth of the lawful chat requests cost more than half of this.
+/// A fifth of the chat requests within the limit cost more than half of this.
 const SMALL_RATE: Limit = Limit::Rate(Bound { amount: 30_000, per_seconds: 60, burst: 30_000 });
 const PLAN: Limit = Limit::Month(1_000_000);
 const RETURNING: [(Traffic, Limit); 3] = [(Web, WEB_RATE), (Chat, LARGE_RATE), (Chat, SMALL_RATE)];

@@ -1,5 +1,5 @@
-//! Counts the lawful requests that a cluster did not admit. A request is lawful if one ideal limiter admits
-//! it.
+//! Counts the requests within the limit that a cluster did not admit. A request is within the limit if one
+//! ideal limiter admits it.
 
 use super::figures::count;
 use crate::oracle::{History, LimitVersion, Outcome, Renewal, Request};
@@ -10,8 +10,9 @@ use std::fmt;
 /// The requests of one limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lawful {
+    /// The requests within the limit.
     pub lawful: usize,
-    /// The lawful ones that were denied, undecided or unanswered.
+    /// Those of them that were denied, undecided or unanswered.
     pub denied: usize,
     /// Those of them that got no answer.
     pub unanswered: usize,
@@ -79,7 +80,7 @@ impl std::ops::AddAssign for Lawful {
 
 impl fmt::Display for Lawful {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of {} denied", self.denied, count(self.lawful, "lawful request"))?;
+        write!(f, "{} of {} within the limit denied", self.denied, count(self.lawful, "request"))?;
         if self.denied > 0 {
             let percent = 100.0 * self.denied as f64 / self.lawful as f64;
             write!(f, " ({percent:.1}%), {} before any fault", self.denied_before_faults)?;
@@ -111,7 +112,7 @@ mod tests {
     use Outcome::{Allowed, Denied, Unavailable, Unknown};
 
     #[test]
-    fn only_requests_that_an_ideal_limiter_admits_count_as_lawful_denials() {
+    fn only_requests_that_an_ideal_limiter_admits_count_as_within_the_limit() {
         let mut history = history_of(1, vec![version(0, Mode::Strict, 1, 2)]);
         history.fault(0, ms(500), ms(600), "a fault");
         for (at, outcome) in [
@@ -127,7 +128,7 @@ mod tests {
         }
         assert_eq!(
             of(&history)[0].1.to_string(),
-            "3 of 4 lawful requests denied (75.0%), 1 before any fault; 1 other admitted"
+            "3 of 4 requests within the limit denied (75.0%), 1 before any fault; 1 other admitted"
         );
     }
 

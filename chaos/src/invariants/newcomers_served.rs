@@ -8,7 +8,7 @@ use crate::oracle::{History, Outcome, Request};
 /// One request in so many may be denied, since `local` takes about a second to begin. Fewer are not judged.
 const ONE_IN: usize = 20;
 
-/// Regions that are not disabled admit the lawful requests of [newcomers](History::newcomers) with `local`.
+/// Regions that are not disabled admit [newcomers](History::newcomers) within the limit, under `local`.
 #[derive(Clone, Copy, Debug)]
 pub struct NewcomersServed;
 

@@ -16,7 +16,7 @@ pub trait Cluster {
     /// for each try.
     async fn act(&self, region: usize, action: &Action, id: String) -> bool;
 
-    /// Returns once the fault is mended, after `length` or as soon as it can be.
+    /// Returns once the fault is fixed, after `length` or as soon as it can be.
     async fn suffer(&self, trouble: Trouble, region: usize, length: Micros) -> anyhow::Result<()>;
 
     /// The policies that withhold tokens which an operator can give back.

@@ -119,8 +119,9 @@ fn lawful_denials(history: &History) -> String {
         return items;
     }
     format!(
-        "<section><h2>Lawful requests denied</h2><p>A request is lawful if one ideal limiter for all regions admits it. \
-         Above the limit, the cluster may admit others in its place.</p><ul class=remarks>{items}</ul></section>"
+        "<section><h2>Requests denied within the limit</h2><p>A request is within the limit if one ideal \
+         limiter for all regions admits it. Above the limit, the cluster may admit others in its place.</p>\
+         <ul class=remarks>{items}</ul></section>"
     )
 }
 

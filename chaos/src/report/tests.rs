@@ -182,11 +182,13 @@ fn the_banner_distinguishes_passed_from_not_judged() {
 }
 
 #[test]
-fn a_run_that_admitted_nothing_proves_nothing_and_counts_its_lawful_denials() {
+fn a_run_that_admitted_nothing_proves_nothing_and_counts_its_denials_within_the_limit() {
     let mut history = history_of(2, vec![version(0, Mode::Strict, 10, 10)]);
     (0..12).for_each(|_| history.add_request(0, ms(0), ms(0), Outcome::Denied));
     for report in [html(&history, &judge(&history)), text(&history, &judge(&history), false)] {
-        assert!(report.contains("proves nothing") && report.contains("10 of 10 lawful requests denied"));
+        assert!(
+            report.contains("proves nothing") && report.contains("10 of 10 requests within the limit denied")
+        );
         assert!(!report.contains("every promise was kept") && !report.contains("✓ Kept:"));
     }
 }

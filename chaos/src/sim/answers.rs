@@ -127,7 +127,7 @@ impl Cluster for Simulated {
             Trouble::DataLoss => inject::lose_data(world, region),
             Trouble::Election => world.consensus.force_election(region),
         }
-        // Another task mends it, which must come first.
+        // Another task fixes it, which must come first.
         sleep(length + Micros::millis(1)).await;
         Ok(())
     }

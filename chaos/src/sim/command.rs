@@ -319,10 +319,13 @@ fn run_one(args: &SimArgs, seed: u64) -> anyhow::Result<ExitCode> {
     Ok(exit_code(violation, has_admitted))
 }
 
-/// The lawful denials of callers that judge their own answers.
+/// The denials within the limit, as counted by callers that judge their own answers.
 fn callers_count(Outcome { counts, .. }: &Outcome) -> Option<String> {
     (counts.judged > 0).then(|| {
-        format!("{} of {} lawful requests that had to pass were denied", counts.denied, counts.judged)
+        format!(
+            "{} of {} requests within the limit that had to pass were denied",
+            counts.denied, counts.judged
+        )
     })
 }
 

@@ -193,7 +193,11 @@ impl Run {
         self.world.must_pass.fetch_add(judged.len() as u64, Ordering::Relaxed);
         self.world.denied.fetch_add(denied.len() as u64, Ordering::Relaxed);
         let first = denied.first().filter(|_| denied.len() * 200 > judged.len())?;
-        Some(format!("A1: {} of {} lawful requests were denied, first {first:?}", denied.len(), judged.len()))
+        Some(format!(
+            "A1: {} of {} requests within the limit were denied, first {first:?}",
+            denied.len(),
+            judged.len()
+        ))
     }
 
     fn check_staying(&self, calls: &[Call]) -> Option<String> {

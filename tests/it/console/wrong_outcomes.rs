@@ -1,4 +1,4 @@
-//! Lawful requests that are denied, and requests that match nothing, show in the console and in `status`.
+//! Denials within the limit, and requests that match nothing, show in the console and in `status`.
 
 use super::fixture::{HOSTILE, SOON};
 use crate::support::browser::Browser;
@@ -25,7 +25,7 @@ async fn status_says(daemon: &Daemon, text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_off_region_says_that_it_denies_lawful_requests_and_what_serves_them() {
+async fn a_cut_off_region_says_that_it_denies_within_the_limit_and_what_serves_them() {
     let plan = Plan { policies: POLICIES.to_owned(), ..Plan::default() };
     let (cluster, browser) = tokio::join!(Cluster::start(plan), Browser::start());
     let (alone, history) = (&cluster.daemons[0], History::default());
@@ -48,7 +48,7 @@ async fn a_cut_off_region_says_that_it_denies_lawful_requests_and_what_serves_th
 
     cluster.cut_off(0);
     browser.shows("[data-banner=quorum]", "cannot reach", SOON).await;
-    let _lawful = Steady::start(
+    let _within_the_limit = Steady::start(
         &LoadSpec::new("api", "api", &[("customer", "acme")]),
         &[replica.api()],
         &[30],
@@ -105,8 +105,8 @@ async fn requests_that_match_nothing_are_logged_once_and_shown_until_the_policie
     let logs = daemon.log() + &replica.log();
     assert!(logs.matches("matches no policy").count() == 3 && !(status + &logs).contains("s3cret"), "{logs}");
 
-    let mended = POLICIES.replace("key: customer", "key: tenant");
-    assert_eq!(daemon.admin().put_yaml("/v1/policies", &mended).await.unwrap().status, 200);
+    let fixed = POLICIES.replace("key: customer", "key: tenant");
+    assert_eq!(daemon.admin().put_yaml("/v1/policies", &fixed).await.unwrap().status, 200);
     eventually("the warnings have ended", SOON, || async {
         let shown = browser.texts("[data-banner^=warning]").await;
         hold(shown.is_empty(), || shown.concat())

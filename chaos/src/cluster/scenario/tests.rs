@@ -212,11 +212,11 @@ load: [ { policy: p, bucket: { k: acme }, rate: 5 } ]
 ";
     let unpaid = errors(text).remove(0);
     assert!(unpaid.starts_with("s.yaml:8:9: `acme` has no prepaid credit under `credit`"), "{unpaid}");
-    let mended = format!("{text}{}", unpaid.rsplit('`').nth(1).expect("a mend"));
-    assert_eq!(parse(Path::new("s.yaml"), &mended).expect(&mended).customers.len(), 1);
+    let fixed = format!("{text}{}", unpaid.rsplit('`').nth(1).expect("a fix"));
+    assert_eq!(parse(Path::new("s.yaml"), &fixed).expect(&fixed).customers.len(), 1);
     for (text, expected) in [
-        (mended.replace("limits:", "plan: pr0, limits:"), "s.yaml:9:35: `customers.plan`"),
-        (mended.replace("100000", "lots"), "`customers.limits.credit"),
+        (fixed.replace("limits:", "plan: pr0, limits:"), "s.yaml:9:35: `customers.plan`"),
+        (fixed.replace("100000", "lots"), "`customers.limits.credit"),
         (format!("{text}customers: [{{ name: a }}, {{ name: a }}]"), "`a` is there twice"),
         (text.replace("policy: p", "policy: jobs"), "or use `quorate-chaos rehearse`"),
     ] {

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// More would overload one machine.
 const GROUPS_MAX: usize = 16;
-/// The part of its limit that a lawful tenant uses.
+/// The part of its limit that every tenant but the greedy one uses.
 const LAWFUL_PERCENT: i64 = 30;
 /// A resident's requests are this far apart, on average. A limit that allows fewer has no residents.
 const RESIDENT_GAP: (Micros, Micros) = (Micros::millis(500), Micros::seconds(15));

@@ -7,16 +7,17 @@ use quorate::quota::amount::Tokens;
 use std::fmt::Write as _;
 
 const COLUMNS: [&str; 6] = [
-    "lawful requests denied",
+    "denied within the limit",
     "unanswered",
     "tokens above the bound",
     "usage less the callers' count",
     "short rows",
     "false reasons",
 ];
-const EXPLANATION: &str = "Lawful tenants use at most a third of their limits. Callers stay with their region, so \
-    they get no answer while its daemon is away. The bound is the one without a fault, which on_partition: local and \
-    on_store_failure may exceed. A row that was marked before still has the mark of an earlier round.";
+const EXPLANATION: &str = "Denials count only for tenants that use at most a third of their limits. \
+    Callers stay with their region, so they get no answer while its daemon is away. \
+    The bound is the one without a fault, which on_partition: local and on_store_failure may exceed. \
+    A row that was marked before still has the mark of an earlier round.";
 
 struct Cell {
     /// Empty if the fault has cost nothing.

@@ -42,7 +42,7 @@ pub(super) fn charts(tally: &Tally) -> String {
         Row::new(policy, format!("r{}", COLOURS - 1 - number % COLOURS), series.values(end))
     });
     let note = if tally.faults.is_empty() { "By round." } else { "By round. Faults are shaded." };
-    let denied = chart(("Lawful requests denied", "requests"), note.into(), (Vec::new(), denied.collect()));
+    let denied = chart(("Denied within the limit", "requests"), note.into(), (Vec::new(), denied.collect()));
     let bands = Vec::from_iter(tally.faults.iter().map(|&span| Band { span, class: "fault" }));
     let charts = Resource::ALL.map(of_resource).into_iter().chain([denied]);
     let charts: String = charts.map(|chart| chart.html(&Bins { width, count, end }, &bands)).collect();

@@ -6,8 +6,8 @@ use crate::invariants::synthetic::*;
 use crate::oracle::{Account, History, Mode, Outcome, RunInfo, Usage, WatchedLimit};
 use quorate::quota::verdict::Reason;
 
-/// A lawful tenant is admitted twice and billed once, and is then told `over_limit`. A greedy one gets 3 too
-/// many.
+/// A tenant within its limit is admitted twice and billed once, and is then told `over_limit`. A greedy one
+/// gets 3 too many.
 fn bad_round() -> History {
     let mut history = history_of(1, vec![version(0, Mode::Strict, 0, 100)]);
     history
@@ -48,7 +48,7 @@ fn the_report_has_each_cost_and_each_trend() {
     for line in [
         "Still rising: us-east by 6 MiB an hour.",
         "Open files     Levelled off. Peak: 30 files.",
-        "lawful requests denied: tenant-requests 120 of 480; unanswered: 120; tokens above the bound: login 360; \
+        "denied within the limit: tenant-requests 120 of 480; unanswered: 120; tokens above the bound: login 360; \
          usage less the callers' count: −120; short rows: 120 unmarked; false reasons: 120\n",
         "true-reasons in 120 rounds, usage-exact in 120 rounds",
     ] {

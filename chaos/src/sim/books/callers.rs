@@ -1,4 +1,4 @@
-//! What callers do in a history. The counter follows each answer that it finds lawful.
+//! What callers do in a history. The counter follows each answer that it finds correct.
 
 use super::history::{Checked, Estimate, History};
 use super::shape::{CUSTOMER, Kind, NAME};
@@ -16,7 +16,7 @@ impl History<'_> {
         Ok(limit)
     }
 
-    /// The last tokens may be in another region, so a lawful request gets one retry.
+    /// The last tokens may be in another region, so a request within the limit gets one retry.
     pub async fn check(&mut self, region: usize) -> Checked {
         let cost = self.random_cost();
         if self.ask(region, cost).await?.allowed {

@@ -47,7 +47,7 @@ pub fn degrade_links(
     let (world, links) = (Arc::clone(world), links.to_vec());
     tokio::spawn(async move {
         sleep(time).await;
-        // The links are mended already, and a later check may have cut them again.
+        // The links are restored already, and a later check may have cut them again.
         if world.history().healed.is_some() {
             return;
         }

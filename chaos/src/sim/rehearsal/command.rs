@@ -247,7 +247,9 @@ fn exit_code(all: &[Findings]) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::FAILURE);
     }
     match all.iter().find(|findings| findings.proves_nothing()) {
-        Some(Findings { name, .. }) => bail!("the rehearsal of `{name}` proves nothing: no token was lawful"),
+        Some(Findings { name, .. }) => {
+            bail!("the rehearsal of `{name}` proves nothing: no token was within the limit")
+        }
         None => Ok(ExitCode::SUCCESS),
     }
 }

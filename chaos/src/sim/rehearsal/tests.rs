@@ -1,4 +1,4 @@
-//! Ceilings for the lawful requests that `keep`, `local` and `allow_and_count` deny in a fault.
+//! Ceilings for the requests within the limit that `keep`, `local` and `allow_and_count` deny in a fault.
 
 use super::cost::Cost;
 use super::customers::Customers;

@@ -30,11 +30,11 @@ pub fn policy(plan: &Plan, findings: &Findings) -> String {
     lines.extend(notes.iter().map(|note| format!("  {note}")));
     if findings.proves_nothing() {
         lines.push(
-            "  This proves nothing: no token was lawful. Check the costs, and the customers' limits.".into(),
+            "  This proves nothing: no token was within the limit. Check the costs, and the customers' limits.".into(),
         );
     } else {
         lines.push(row("", plan.faults.iter().map(|fault| fault.title().to_owned())));
-        lines.push("  lawful requests denied: of returning / new tenants".into());
+        lines.push("  denied within the limit: of returning / new tenants".into());
         lines.extend(rows(findings, denied).map(|(row, _)| row));
         lines.extend(unless_nothing("requests that waited, and the longest wait", rows(findings, waited)));
         lines.extend(unless_nothing(
@@ -56,7 +56,8 @@ pub fn legend(all: &[Findings], skipped: &[String]) -> String {
         lines.push(format!("No fault changes the answers of: {}.", skipped.join(", ")));
     }
     lines.push(
-        "A request is lawful if one ideal limiter admits it. Rows without waits or excess are left out."
+        "A request is within the limit if one ideal limiter admits it. \
+         Rows without waits or excess are left out."
             .into(),
     );
     lines.push(

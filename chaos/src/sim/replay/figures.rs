@@ -135,7 +135,7 @@ impl Figures {
             ("waited over 20 ms", percent(self.slow)),
             ("denied", percent(Ratio { part: self.denials_waited.whole, whole: self.waited.whole })),
             ("wrongly denied", percent(self.wrongly_denied)),
-            ("lawful requests denied", percent(self.lawful_denied)),
+            ("denied within the limit", percent(self.lawful_denied)),
             ("tokens admitted, of the ideal", percent(self.admitted)),
             ("lease requests a decision", format!("{:.3}", self.lease_requests_per_decision())),
             ("lease requests a tenant", format!("{:.3}", self.lease_requests_per_tenant())),

@@ -203,7 +203,7 @@ impl Script {
         self.change_links(region, |from, link| link.lost_percent = if from == region { 100 } else { 0 });
     }
 
-    /// Mends all links of a region.
+    /// Restores all links of a region.
     pub fn heal(&self, region: usize) {
         self.change_links(region, |_, link| (link.down, link.lost_percent) = (false, 0));
     }
