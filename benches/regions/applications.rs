@@ -4,6 +4,7 @@
 
 use crate::cluster::Regions;
 use crate::limitador::Limitador;
+use crate::setup::import_subscribers;
 use crate::support::daemon::{Daemon, Settings, binary, quorate};
 use crate::support::redis::Redis;
 use crate::{median, range};
@@ -158,14 +159,14 @@ impl Site {
         daemon.binary = binary;
         daemon.spawn();
         daemon.ready().await;
-        import_customers(&daemon).await;
+        import_subscribers(&daemon, CUSTOMERS).await;
         Self { name, servers: Servers::Alone(Box::new((daemon, redis))), has_sliding }
     }
 
     async fn three() -> Self {
         let (policies, has_sliding) = policies_for(&binary());
         let regions = Box::new(Regions::with_policies(policies, MORE).await);
-        import_customers(regions.home()).await;
+        import_subscribers(regions.home(), CUSTOMERS).await;
         Self { name: "three regions", servers: Servers::Three(regions), has_sliding }
     }
 
@@ -297,17 +298,6 @@ impl Site {
         let body = format!(r#"{{"receipt":"{receipt}","costs":{{"tokens":60}}}}"#);
         post(stream, "/v1/settle", &body).await?.contains(r#""settled":true"#).then_some(())
     }
-}
-
-/// Every second customer has a plan and a month of its own.
-async fn import_customers(daemon: &Daemon) {
-    let mut csv = String::from("name,plan,anchor\n");
-    csv.extend((0..CUSTOMERS).step_by(2).map(|n| format!("c{n},pro,2026-01-{:02}\n", n % 28 + 1)));
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (file, admin) = (folder.path().join("customers.csv"), daemon.admin().url());
-    std::fs::write(&file, csv).expect("the folder is writable");
-    let output = quorate(&["customers", "import", &file.to_string_lossy(), "--admin", &admin]).await;
-    assert!(output.status.success(), "{output:?}");
 }
 
 fn number(value: &Value) -> f64 {

@@ -1,12 +1,12 @@
 //! What it costs Redis and a replica that many customers reach the replica, beside the last release.
 
 use crate::mib;
+use crate::setup::import_plans;
 use crate::support::daemon::{Daemon, Settings, binary, released_binary};
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use reqwest::Method;
 use std::ffi::OsString;
-use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 const POLICIES: &str = "
@@ -15,7 +15,6 @@ policies:
       limit: { quota: 1000, per: month }, plans: { pro: { quota: 9000 } } }
   - { name: other, domain: other, match: [{ key: tenant }], mode: split, limit: { rate: 1/d, burst: 10 } }
 ";
-const IMPORTS_MAX: usize = 5;
 const PATIENCE: Duration = Duration::from_secs(1_800);
 
 pub async fn compare(customers: u32) {
@@ -35,7 +34,7 @@ async fn measure(build: &str, binary: OsString, customers: u32) {
     (member.binary, replica.binary) = (binary.clone(), binary);
     member.spawn();
     member.ready().await;
-    import(&member, customers).await;
+    import_plans(&member, "customer-", customers).await;
 
     let step = Step::begin(&redis).await;
     replica.spawn();
@@ -56,24 +55,6 @@ async fn measure(build: &str, binary: OsString, customers: u32) {
     member.ready().await;
     set_quota(&member, 70).await;
     step.end("the member restarts", build, &replica, ("sold", "customer-0", 70)).await;
-}
-
-async fn import(member: &Daemon, customers: u32) {
-    let path = member.config_file().with_file_name("customers.csv");
-    let mut file = std::io::BufWriter::new(std::fs::File::create(&path).expect("the folder is writable"));
-    writeln!(file, "name,plan").expect("the disk has room");
-    (0..customers).for_each(|number| writeln!(file, "customer-{number},pro").expect("the disk has room"));
-    file.flush().expect("the disk has room");
-    let mut import = tokio::process::Command::new(&member.binary);
-    import.args(["customers", "import"]).arg(path).args(["--admin", &member.admin().url()]);
-    // On a busy machine an import may time out, and is safe to repeat.
-    for tries_left in (0..IMPORTS_MAX).rev() {
-        let output = import.output().await.expect("the command starts");
-        if output.status.success() {
-            return;
-        }
-        assert!(tries_left > 0, "{output:?}");
-    }
 }
 
 async fn set_quota(member: &Daemon, quota: u64) {

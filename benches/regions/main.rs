@@ -12,7 +12,7 @@
 //! | `-- shards` | a plan on one Redis, and on three and six masters, beside the last release | three minutes |
 //! | `-- book [CUSTOMERS]` | how a million customers reach a replica, beside the last release | two minutes |
 //! | `-- size [CUSTOMERS]` | reports of usage, new addresses and a restart, beside the last release | five minutes |
-//! | `-- turn [TENANTS]` | 1.5 million tenants over the end of a month | five minutes |
+//! | `-- turn [TENANTS]` | 1.5 million tenants over the end of a month | half an hour |
 //!
 //! `DAEMON_BINARY` names another build of the daemon, `RELEASED_BINARY` the last release, and
 //! `LIMITADOR_BINARY` limitador's server.
@@ -27,6 +27,7 @@ mod faults;
 mod idle;
 mod limitador;
 mod outages;
+mod setup;
 mod shards;
 mod size;
 

@@ -3,7 +3,8 @@
 //! A few cores cannot show the throughput of many masters, so each one's CPU is counted. Sites take turns.
 
 use crate::median;
-use crate::support::daemon::{Daemon, Settings, binary, quorate, released_binary};
+use crate::setup::{import_subscribers, quiet};
+use crate::support::daemon::{Daemon, Settings, binary, released_binary};
 use crate::support::masters::Masters;
 use crate::support::redis::Redis;
 use std::ffi::OsString;
@@ -22,7 +23,7 @@ policies:
       plans: { pro: { quota: 9000000000 } }, usage: { keep: 40d } }
 ";
 const MASTERS: [usize; 3] = [1, 3, 6];
-const CUSTOMERS: u64 = 5_000;
+const CUSTOMERS: u32 = 5_000;
 const CALLERS: usize = 768;
 /// How many requests are sent one at a time.
 const SINGLE_REQUESTS: usize = 41;
@@ -84,28 +85,18 @@ impl Site {
             let masters = Masters::start(masters).await;
             (masters.url(), masters.0)
         };
-        let env = [("QUORATE_LOG", "info"), ("QUORATE_STORE__REDIS__TIMEOUT", "5s")];
-        let env = env.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        let mut daemon = Daemon::down(Settings { env, ..Settings::alone(&url, POLICIES) });
+        let mut daemon = Daemon::down(Settings { env: quiet(), ..Settings::alone(&url, POLICIES) });
         daemon.binary = binary;
         daemon.spawn();
         daemon.ready().await;
-        // Every second customer has a plan and a month of its own.
-        let (file, mut csv) =
-            (daemon.config_file().with_file_name("customers.csv"), String::from("name,plan,anchor\n"));
-        csv.extend((0..CUSTOMERS).step_by(2).map(|n| format!("c{n},pro,2026-01-{:02}\n", n % 28 + 1)));
-        std::fs::write(&file, csv).expect("the folder is writable");
-        let output =
-            quorate(&["customers", "import", &file.to_string_lossy(), "--admin", &daemon.admin().url()])
-                .await;
-        assert!(output.status.success(), "{output:?}");
+        import_subscribers(&daemon, CUSTOMERS).await;
         Self { build, daemon, servers }
     }
 
     /// Makes the buckets and their leases.
     fn warm_up(&self) {
         self.under_load(|served| {
-            while served.load(Relaxed) < 2 * CUSTOMERS {
+            while served.load(Relaxed) < 2 * u64::from(CUSTOMERS) {
                 sleep(RAMP);
             }
         });
@@ -190,7 +181,7 @@ impl Caller {
         let number = NEXT_REQUEST.fetch_add(1, Relaxed);
         let body = format!(
             r#"{{"id":"request-{number}","domain":"sold","attributes":{{"tenant":"c{}"}},"costs":{{"tokens":100}}}}"#,
-            number % CUSTOMERS
+            number % u64::from(CUSTOMERS)
         );
         let request = format!(
             "POST /v1/check HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",

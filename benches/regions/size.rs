@@ -2,6 +2,7 @@
 //!
 //! One request names many tenants, so the load is light even if this benchmark is built without optimisation.
 
+use crate::setup::{import_plans, quiet};
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, READY_WITHIN, Settings, binary, quorate_within, released_binary};
@@ -56,11 +57,6 @@ pub async fn compare(customers: u32) {
     for (at, title) in titles.iter().enumerate() {
         println!("| {title} | {} | {} |", all[0][at], all[1][at]);
     }
-}
-
-fn quiet() -> Vec<(String, String)> {
-    let settings = [("QUORATE_LOG", "info"), ("QUORATE_STORE__REDIS__TIMEOUT", "5s")];
-    settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
 }
 
 async fn alone(binary: &OsString, more: &str, clock: Option<i64>) -> (Redis, Daemon) {
@@ -157,20 +153,10 @@ async fn addresses(binary: &OsString) -> String {
     )
 }
 
-async fn import(daemon: &Daemon, customers: u32) {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let file = folder.path().join("customers.csv").display().to_string();
-    let rows: String = (0..customers).map(|name| format!("{name},pro\n")).collect();
-    std::fs::write(&file, format!("name,plan\n{rows}")).expect("the folder is writable");
-    let output =
-        quorate_within(&["customers", "import", &file, "--admin", &daemon.admin().url()], PATIENCE).await;
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
-
 /// The daemon is killed ten seconds after the import, so it cannot prepare for its next start.
 async fn restart(binary: &OsString, customers: u32) -> String {
     let (_redis, mut daemon) = alone(binary, "", None).await;
-    import(&daemon, customers).await;
+    import_plans(&daemon, "", customers).await;
     sleep(Duration::from_secs(10)).await;
     format!("{:.1} s", restarted(&mut daemon, customers).await.as_secs_f64())
 }
@@ -201,7 +187,7 @@ pub async fn turn(tenants: u32) {
     let (limits, customers) = (caller_limits(tenants), (tenants / 3).min(1_000_000));
     let (redis, mut daemon) = alone(&binary(), &format!("{limits}clock_hold: 0s\n"), Some(0)).await;
     let (api, admin) = (daemon.api(), daemon.admin());
-    import(&daemon, customers).await;
+    import_plans(&daemon, "", customers).await;
     print!("{tenants} tenants, of which {customers} are registered, under {limits}");
     for (month, cost) in [("first", NEEDS_LEASE), ("second", NEEDS_LEASE + 1)] {
         let began = Instant::now();
