@@ -276,7 +276,7 @@ fn table() -> Vec<(Bug, u64)> {
 /// Tries the table's seed, which saves the search for as long as its history stays the same.
 fn is_caught(bug: Bug, last_seed: u64) -> bool {
     let known = table().into_iter().filter(|(named, _)| *named == bug).map(|(_, seed)| seed..=seed);
-    let search = |seeds| first_catching_seed(bug, seeds, cores()).expect("the simulations run");
+    let search = |seeds| first_catching_seed(bug, None, seeds, cores()).expect("the simulations run");
     let found = known.chain([1..=last_seed]).find_map(search);
     println!("{bug}: seed {:?}", found.as_ref().map(|(seed, _)| seed));
     found.is_some()
@@ -292,13 +292,15 @@ fn every_bug_is_caught() {
     assert_caught(&Options::seeded_bugs(), SEARCHED_SEEDS);
 }
 
-/// Most seeds catch these, so the short run can afford them.
+/// Most seeds catch these, so the short run can afford them. Larger clusters take much longer, and a second
+/// thread would run seeds beyond the one that catches the bug.
 #[test]
 fn the_checks_of_leases_quotas_permits_and_usage_can_fail() {
-    assert_caught(
-        &[Bug::StopAfterSending, Bug::DebtForgotten, Bug::PermitsGivenUpInUse, Bug::UsageOfOneRegion],
-        50,
-    );
+    for bug in [Bug::StopAfterSending, Bug::DebtForgotten, Bug::PermitsGivenUpInUse, Bug::UsageOfOneRegion] {
+        let found = first_catching_seed(bug, Some(3), 1..=50, 1).expect("the simulations run");
+        let (seed, _) = found.unwrap_or_else(|| panic!("no seed up to 50 catches {bug} in three regions"));
+        println!("{bug}: seed {seed} with three regions");
+    }
 }
 
 #[test]

@@ -68,7 +68,7 @@ pub fn campaign(
     Ok(summary)
 }
 
-/// The first of `seeds` that fails because of `bug`.
+/// The first of `seeds` that fails because of `bug`. Without `regions`, each seed chooses their number.
 ///
 /// Skips seeds that fail without the bug too, or only by a side effect of it: see [`Violation::exposes`].
 ///
@@ -76,10 +76,11 @@ pub fn campaign(
 /// If a simulation panics or cannot be set up.
 pub fn first_catching_seed(
     bug: Bug,
+    regions: Option<usize>,
     seeds: RangeInclusive<u64>,
     threads: usize,
 ) -> anyhow::Result<Option<(u64, Violation)>> {
-    let (options, end) = (Options::to_catch(bug), *seeds.end());
+    let (options, end) = (Options { regions, ..Options::to_catch(bug) }, *seeds.end());
     let mut from = *seeds.start();
     while from <= end {
         let summary = campaign(from..=end, options, threads, true, |_, _| ())?;

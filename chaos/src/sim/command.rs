@@ -198,7 +198,7 @@ pub fn bugs(args: &BugsArgs) -> anyhow::Result<ExitCode> {
     let all = if args.bugs.is_empty() { &seeded } else { &args.bugs };
     let (mut missed, mut rows) = (0, Vec::new());
     for bug in all {
-        match first_catching_seed(*bug, args.seeds.clone(), cores(args.threads))? {
+        match first_catching_seed(*bug, None, args.seeds.clone(), cores(args.threads))? {
             Some((seed, violation)) => {
                 println!("{bug:<28} seed {seed:<6} {}", first_line(&violation.message));
                 rows.push((*bug, seed, violation.summary()));
