@@ -239,9 +239,15 @@ fn steady_demand_below_the_limit_is_admitted() {
 
 /// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones.
 #[test]
-fn everyday_requests_within_the_limit_pass() {
+fn at_length_everyday_requests_within_the_limit_pass() {
     let (seeds, options) = (seed_count(25).max(14), Options { everyday: true, ..on_small_raft() });
     assert!(run_seeds(1, seeds, options).judged > 20 * seeds);
+}
+
+/// Seed 14 guards against a past fault. In the short run, the judge of answers looks for other false denials.
+#[test]
+fn everyday_requests_within_the_limit_pass() {
+    assert!(run_seeds(13, 2, Options { everyday: true, ..on_small_raft() }).judged > 20 * 2);
 }
 
 /// After a policy change, the lease loop persists its acknowledgement through the daemon's own Raft node.
