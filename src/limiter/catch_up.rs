@@ -5,7 +5,7 @@ mod file;
 pub use file::BacklogFile;
 
 use self::file::Inherited;
-use super::charge::{Charge, Kind, Usage};
+use super::charge::{ChargeRule, Kind, LineCharge};
 use super::line::Line;
 use super::order::Order;
 use super::policy::active::ActivePolicies;
@@ -216,12 +216,12 @@ fn as_reports<'a>(
     core: &Core,
     active: &'a ActivePolicies,
     costs: &[DeferredCost],
-) -> Result<Vec<Charge<'a>>, StoreError> {
+) -> Result<Vec<LineCharge<'a>>, StoreError> {
     let (now, mut charges) = (clock::now(), Vec::with_capacity(costs.len()));
     for cost in costs.iter().filter(|cost| cost.charge.policy().is_none_or(|id| active.policy(id).is_some()))
     {
         let charge = matching::resolve(core, active, cost.charge).ok_or(StoreError::Unavailable)?;
-        let mut charge = Charge { usage: Usage::Reported, counter: cost.counter.clone(), ..charge };
+        let mut charge = LineCharge { rule: ChargeRule::Reported, counter: cost.counter.clone(), ..charge };
         charge.matched.cost = match cost.owed(now) {
             owed if charge.scale() == cost.scale => owed,
             owed => charge.scale().tokens(cost.scale.count(owed)),
@@ -264,7 +264,7 @@ async fn send(
 
 /// Lowers the cost on a limit that refills to what it has. A store that has lost its data presumes the rest
 /// spent already, and a debt would deny the tenant for it a second time.
-async fn spare_debt(core: &Core, store: &impl Store, charge: &mut Charge<'_>) -> Result<(), StoreError> {
+async fn spare_debt(core: &Core, store: &impl Store, charge: &mut LineCharge<'_>) -> Result<(), StoreError> {
     if charge.window().is_some() || !charge.is_limited() || !charge.cost().is_positive() {
         return Ok(());
     }

@@ -16,7 +16,7 @@ use crate::quota::verdict::ReportedLimit;
 use std::sync::Arc;
 
 #[derive(Clone)]
-pub struct Charge<'a> {
+pub struct LineCharge<'a> {
     pub matched: MatchedCharge,
     /// The bucket's id without a window, so that it is the same in all windows of a quota.
     pub name: BucketId,
@@ -24,7 +24,7 @@ pub struct Charge<'a> {
     pub kind: Kind,
     /// The action on a counted limit.
     pub action: CountAction,
-    pub usage: Usage,
+    pub rule: ChargeRule,
     /// The standing allotment, which the store adds to the window's bucket unless it has done so.
     pub standing: Tokens,
     /// A refund to a sliding limit frees the slots that were occupied this long ago.
@@ -35,12 +35,12 @@ pub struct Charge<'a> {
     /// Set if later requests may share it.
     pub resolved: Option<Arc<Resolved>>,
     /// Set for a quota with `then`, and for its credit, whose charge follows it.
-    pub part: Option<Box<Part>>,
+    pub portion: Option<Box<Portion>>,
 }
 
 /// The part that a quota, or the credit behind it, has in a request.
 #[derive(Clone, Debug, Default)]
-pub struct Part {
+pub struct Portion {
     pub is_credit: bool,
     /// The cost of both together.
     pub whole: Tokens,
@@ -76,7 +76,7 @@ pub enum Kind {
 
 /// How a cost is charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Usage {
+pub enum ChargeRule {
     /// Only if it fits.
     Fitting,
     /// Unconditionally, because the policy says `charge: always`.
@@ -85,28 +85,28 @@ pub enum Usage {
     Reported,
 }
 
-impl<'a> Charge<'a> {
+impl<'a> LineCharge<'a> {
     pub fn cost(&self) -> Tokens {
         self.matched.cost
     }
 
     /// The same with what the other of a quota and its credit pays.
     pub fn whole_cost(&self) -> Tokens {
-        self.part.as_ref().map_or(self.cost(), |part| part.whole)
+        self.portion.as_ref().map_or(self.cost(), |portion| portion.whole)
     }
 
-    /// See [`Part::is_idle`].
+    /// See [`Portion::is_idle`].
     pub fn is_idle(&self) -> bool {
-        self.part.as_ref().is_some_and(|part| part.is_idle)
+        self.portion.as_ref().is_some_and(|portion| portion.is_idle)
     }
 
-    /// See [`Part::is_undivided`].
+    /// See [`Portion::is_undivided`].
     pub fn is_undivided(&self) -> bool {
-        self.part.as_ref().is_some_and(|part| part.is_undivided)
+        self.portion.as_ref().is_some_and(|portion| portion.is_undivided)
     }
 
     pub fn is_credit(&self) -> bool {
-        self.part.as_ref().is_some_and(|part| part.is_credit)
+        self.portion.as_ref().is_some_and(|portion| portion.is_credit)
     }
 
     pub fn is_meter(&self) -> bool {
@@ -198,7 +198,7 @@ impl<'a> Charge<'a> {
 
     /// The cost that the verdict refers to. A usage report is answered like a zero-cost check.
     pub fn cost_to_judge(&self) -> Tokens {
-        let is_check = self.usage == Usage::Reported || self.cost() == Tokens::ZERO;
+        let is_check = self.rule == ChargeRule::Reported || self.cost() == Tokens::ZERO;
         if is_check { self.least_to_pass() } else { self.cost() }
     }
 

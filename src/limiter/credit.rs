@@ -11,7 +11,7 @@
 //! | a refund | credit gets back what it has paid in the quota's window, and the quota the rest |
 //! | a retry | as the first time, which a local count remembers |
 
-use super::charge::{Charge, Usage};
+use super::charge::{ChargeRule, LineCharge};
 use super::judge::{self, Sight};
 use super::line::{Line, Stored, Waited};
 use super::order::{Order, Outcome};
@@ -84,7 +84,7 @@ pub async fn prepare(
             None if is_paid_check => {
                 if let Some(spent) = spent_if_used_up(core, quota).await {
                     sources::divide(order, at, Tokens::ZERO);
-                    sources::change_part(&mut order.lines[at], |part| part.spent_min = Some(spent));
+                    sources::change_portion(&mut order.lines[at], |portion| portion.spent_min = Some(spent));
                 }
             }
             None | Some(Finding::Refilled | Finding::NoCredit) => {}
@@ -95,9 +95,9 @@ pub async fn prepare(
 
 /// Whether the store charges the quota only if the whole request fits, so that it can be tried again.
 fn is_check(quota: &Line<'_>) -> bool {
-    match quota.usage {
-        Usage::Fitting => quota.whole_cost() >= Tokens::ZERO,
-        Usage::Always | Usage::Reported => quota.whole_cost() == Tokens::ZERO,
+    match quota.rule {
+        ChargeRule::Fitting => quota.whole_cost() >= Tokens::ZERO,
+        ChargeRule::Always | ChargeRule::Reported => quota.whole_cost() == Tokens::ZERO,
     }
 }
 
@@ -146,11 +146,11 @@ pub async fn divide_by_reading(
     Ok(())
 }
 
-fn as_reading<'a>(line: &Line<'a>) -> Charge<'a> {
-    let mut charge = Charge { usage: Usage::Fitting, ..Charge::clone(line) };
+fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
+    let mut charge = LineCharge { rule: ChargeRule::Fitting, ..LineCharge::clone(line) };
     charge.matched.cost = Tokens::ZERO;
     charge.counter.iter_mut().for_each(|counter| counter.label.clear());
-    charge.part.iter_mut().for_each(|part| (part.whole, part.is_idle) = (Tokens::ZERO, true));
+    charge.portion.iter_mut().for_each(|portion| (portion.whole, portion.is_idle) = (Tokens::ZERO, true));
     charge
 }
 
@@ -183,7 +183,7 @@ pub async fn review(
             has_rivals |= order.lines[at].denies() && order.lines[at].waited == Waited::Outbid;
             match find(order, sights, at, findings) {
                 Some(Finding::NoCredit) if order.lines[at + 1].is_idle() => {
-                    sources::change_part(&mut order.lines[at + 1], |part| part.is_too_little = true);
+                    sources::change_portion(&mut order.lines[at + 1], |portion| portion.is_too_little = true);
                     has_rivals = false;
                 }
                 Some(finding) => {
@@ -218,7 +218,7 @@ fn find(order: &Order<'_>, sights: &[Sight], at: usize, findings: &Findings) -> 
         order.lines[at].denies() && verdict().reason == Reason::OverLimit
     };
     if quota
-        .part
+        .portion
         .as_ref()?
         .spent_min
         .zip(quota.stored())

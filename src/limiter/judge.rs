@@ -15,5 +15,5 @@ mod unpooled;
 mod verdicts;
 
 pub use funds::Funds;
-pub use sight::{Losses, Sight};
+pub use sight::{BucketLosses, Sight};
 pub use verdicts::{excuses, funds_of, left_of, verdict_of};

@@ -1,6 +1,6 @@
 //! A charge on its way: the terms on which the store is asked, and what it has answered.
 
-use super::charge::{Charge, Kind, Usage};
+use super::charge::{ChargeRule, Kind, LineCharge};
 use super::state::demand::BucketDemand;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{EXACT_MAX, Overdraw};
@@ -9,10 +9,10 @@ use crate::store::ChargeOutcome;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// One limit's part of an [`Order`](super::order::Order). It reads as its [`Charge`].
+/// One limit's part of an [`Order`](super::order::Order). It reads as its [`LineCharge`].
 #[derive(Clone)]
 pub struct Line<'a> {
-    charge: Charge<'a>,
+    charge: LineCharge<'a>,
     pub terms: Terms,
     /// The tokens that must stay in the store, for other regions' debts.
     pub owed: Tokens,
@@ -126,21 +126,21 @@ impl Terms {
 }
 
 impl<'a> Deref for Line<'a> {
-    type Target = Charge<'a>;
+    type Target = LineCharge<'a>;
 
-    fn deref(&self) -> &Charge<'a> {
+    fn deref(&self) -> &LineCharge<'a> {
         &self.charge
     }
 }
 
 impl<'a> Line<'a> {
-    pub fn new(charge: Charge<'a>) -> Self {
+    pub fn new(charge: LineCharge<'a>) -> Self {
         let (terms, owed, in_pool, lost_usage, demand, waited, stored, is_paid) = Default::default();
         Self { charge, terms, owed, in_pool, lost_usage, demand, waited, stored, is_paid }
     }
 
     /// The same line for another `charge`.
-    pub fn with(&self, charge: Charge<'a>) -> Self {
+    pub fn with(&self, charge: LineCharge<'a>) -> Self {
         Self { charge, demand: self.demand.clone(), ..*self }
     }
 
@@ -159,12 +159,12 @@ impl<'a> Line<'a> {
     /// Keeps the store's answer under the present terms.
     pub fn note(&mut self, outcome: Option<&ChargeOutcome>) {
         self.note_reading(outcome);
-        self.is_paid |= self.stored.is_some() && self.usage != Usage::Fitting;
+        self.is_paid |= self.stored.is_some() && self.rule != ChargeRule::Fitting;
     }
 
     /// Notes that the store has taken an unconditional cost without an answer of this line's own.
     pub fn note_paid(&mut self) {
-        self.is_paid |= self.usage != Usage::Fitting;
+        self.is_paid |= self.rule != ChargeRule::Fitting;
     }
 
     /// The same line as if the store had given this answer.
@@ -212,8 +212,10 @@ impl<'a> Line<'a> {
 
     /// Whether the charge fitted. For a report: whether a check would pass afterwards.
     pub fn fits(&self) -> bool {
-        self.stored.as_ref().is_none_or(|stored| match self.usage {
-            Usage::Reported if !self.is_permits() => stored.level >= self.must_leave() + self.least_to_pass(),
+        self.stored.as_ref().is_none_or(|stored| match self.rule {
+            ChargeRule::Reported if !self.is_permits() => {
+                stored.level >= self.must_leave() + self.least_to_pass()
+            }
             _ => stored.fits,
         })
     }
@@ -233,7 +235,7 @@ impl<'a> Line<'a> {
 
     pub fn is_enforced(&self) -> bool {
         !self.policy.policy.shadow
-            && self.usage != Usage::Reported
+            && self.rule != ChargeRule::Reported
             && self.terms.waiver.is_none()
             && !self.is_idle()
     }
@@ -245,13 +247,13 @@ impl<'a> Line<'a> {
 
     /// Whether an unconditional charge is still outstanding.
     pub fn charges_always(&self) -> bool {
-        self.usage != Usage::Fitting && !self.is_paid
+        self.rule != ChargeRule::Fitting && !self.is_paid
     }
 
     /// The cost that the store has yet to take.
     pub fn cost_to_take(&self) -> Tokens {
-        match self.usage {
-            Usage::Fitting => self.cost(),
+        match self.rule {
+            ChargeRule::Fitting => self.cost(),
             _ if self.is_paid => Tokens::ZERO,
             _ => self.cost().min(Tokens(EXACT_MAX)),
         }

@@ -3,8 +3,8 @@
 //! Every verdict and every wait goes by one [`Sight`], which is filled here once for each answer of the
 //! store.
 
-use super::charge::{Kind, Usage};
-use super::judge::{Losses, Sight};
+use super::charge::{ChargeRule, Kind};
+use super::judge::{BucketLosses, Sight};
 use super::line::Line;
 use super::order::Order;
 use super::state::Core;
@@ -135,7 +135,7 @@ fn split_share(core: &Core, line: &Line<'_>) -> Option<Tokens> {
     Some(core.active().sized(shared, bucket, Some(start), line.matched.quota()).settled_share.cap())
 }
 
-fn losses(core: &Core, line: &Line<'_>, now: Micros) -> Losses {
+fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
     let (faults, policy) = (core.faults(), &*line.policy);
     let lack_of = |shape, initial| faults.lack_of(shape, initial, now);
     let (of_reserve, of_whole) = match line.kind {
@@ -149,7 +149,7 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> Losses {
             (Tokens::whole(unmoved).or_zero(), Tokens::ZERO)
         }
     };
-    Losses {
+    BucketLosses {
         part: faults.losses().withheld.get(&policy.id).copied(),
         age: faults.lost_at().map(|at| now - at),
         of_reserve,
@@ -213,7 +213,7 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     for line in lines.iter().filter(|line| line.is_pooled() || line.counter.is_some() && !line.is_meter()) {
         pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
         let is_budget = line.window().is_some_and(Window::is_budget);
-        let minds_debt = line.whole_cost() <= Tokens::ZERO || line.usage != Usage::Fitting;
+        let minds_debt = line.whole_cost() <= Tokens::ZERO || line.rule != ChargeRule::Fitting;
         let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { is_budget.then_some(BUDGET_AGE_MAX) };
         all.extend(age_max.map(|age_max| pool.refresh(line.policy.id, line.bucket(), age_max)));
     }

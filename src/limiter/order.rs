@@ -1,6 +1,6 @@
 //! The lines of one request, which the store takes together or not at all.
 
-use super::charge::{Charge, Usage};
+use super::charge::{ChargeRule, LineCharge};
 use super::line::Line;
 use super::state::last_use::Asking;
 use crate::quota::amount::Micros;
@@ -36,7 +36,7 @@ pub enum Outcome {
 }
 
 impl<'a> Order<'a> {
-    pub fn of(charges: impl IntoIterator<Item = Charge<'a>>) -> Self {
+    pub fn of(charges: impl IntoIterator<Item = LineCharge<'a>>) -> Self {
         let (lines, used) = (charges.into_iter().map(Line::new).collect(), ThinVec::new());
         Self {
             lines,
@@ -116,7 +116,7 @@ impl<'a> Order<'a> {
     }
 
     pub fn is_report(&self) -> bool {
-        self.lines.iter().any(|line| line.usage == Usage::Reported)
+        self.lines.iter().any(|line| line.rule == ChargeRule::Reported)
     }
 
     /// Whether a report or a settlement is complete once it is deferred. Otherwise its caller must repeat it.

@@ -1,6 +1,6 @@
 //! Settles a receipt: replaces a request's estimate with what it really cost, as a report of the difference.
 
-use super::charge::{Charge, Kind, Usage};
+use super::charge::{ChargeRule, Kind, LineCharge};
 use super::order::Order;
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, Estimate, Receipt, SettleError, Settlement, cost_of, digest};
@@ -142,13 +142,14 @@ fn differences<'a>(
     active: &'a ActivePolicies,
     receipt: &Receipt,
     actual: ActualCosts<'_>,
-) -> Option<Vec<Charge<'a>>> {
-    let mut charges = Vec::<Charge<'a>>::with_capacity(receipt.estimates.len());
+) -> Option<Vec<LineCharge<'a>>> {
+    let mut charges = Vec::<LineCharge<'a>>::with_capacity(receipt.estimates.len());
     // The index of the estimate of the last charge.
     let mut last = None;
     for (index, estimate) in receipt.estimates.iter().enumerate() {
         let Some(matched) = difference(active, &receipt.estimates, index, actual) else { continue };
-        let mut charge = Charge { usage: Usage::Reported, ..matching::resolve(core, active, matched)? };
+        let mut charge =
+            LineCharge { rule: ChargeRule::Reported, ..matching::resolve(core, active, matched)? };
         if !charge.is_limited() && !charge.is_meter() {
             continue;
         }
@@ -213,7 +214,7 @@ fn difference(
 }
 
 /// Makes a refund to a sliding limit free the slots of its own request, which came `age` ago.
-fn date_refund(charge: &mut Charge<'_>, age: Micros) {
+fn date_refund(charge: &mut LineCharge<'_>, age: Micros) {
     let Some(slide) = charge.shape().slide().filter(|_| charge.slides() && charge.cost() < Tokens::ZERO)
     else {
         return;

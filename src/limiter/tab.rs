@@ -2,7 +2,7 @@
 //! the store for a receipt, and collects what the answer needs.
 
 use super::calls::{Answer, Call, IdConflict, Operation, REPEAT_WITHIN, ReceiptWanted};
-use super::charge::{Charge, Usage};
+use super::charge::{ChargeRule, LineCharge};
 use super::line::Line;
 use super::order::Order;
 use super::policy::active::ActivePolicies;
@@ -83,25 +83,25 @@ impl<'a> Tab<'a> {
     }
 
     /// The step that makes the store take these charges only once.
-    pub fn attach(&mut self, charges: &[Charge<'_>], time: &ClusterTime) -> Option<Box<ReceiptStep>> {
+    pub fn attach(&mut self, charges: &[LineCharge<'_>], time: &ClusterTime) -> Option<Box<ReceiptStep>> {
         let is_brief = self.may_be_brief(charges);
         let step = self.step.as_mut()?;
         // The latest start lies in all windows.
-        let starts = charges.iter().filter_map(Charge::counted_window).map(|window| window.start);
+        let starts = charges.iter().filter_map(LineCharge::counted_window).map(|window| window.start);
         step.windows_at = starts.max().unwrap_or_default();
         (step.is_brief, step.home) = (is_brief, home_of(charges));
         if is_brief {
             step.windows_at = NO_WINDOWS;
-        } else if charges.iter().any(Charge::slides) {
+        } else if charges.iter().any(LineCharge::slides) {
             // A settlement finds the request's slots by their age.
             let lasts =
-                charges.iter().filter_map(Charge::counted_window).map(|window| window.end - Micros(1));
+                charges.iter().filter_map(LineCharge::counted_window).map(|window| window.end - Micros(1));
             step.windows_at = lasts.fold(time.now().unwrap_or_default(), Micros::min).max(step.windows_at);
         }
         Some(Box::new(*step))
     }
 
-    fn needs_receipt<'c, 'p: 'c>(&self, mut charges: impl Iterator<Item = &'c Charge<'p>>) -> bool {
+    fn needs_receipt<'c, 'p: 'c>(&self, mut charges: impl Iterator<Item = &'c LineCharge<'p>>) -> bool {
         match self.call.receipt {
             _ if self.call.operation == Operation::Report => false,
             ReceiptWanted::Always => true,
@@ -111,10 +111,10 @@ impl<'a> Tab<'a> {
     }
 
     /// Whether nothing but the caller's retry will look for the id.
-    fn may_be_brief(&self, charges: &[Charge<'_>]) -> bool {
+    fn may_be_brief(&self, charges: &[LineCharge<'_>]) -> bool {
         // `allow_and_count` sends an unanswered request again once the outage is over.
         let may_repeat_later =
-            self.call.operation == Operation::Report || charges.iter().any(Charge::is_deferrable);
+            self.call.operation == Operation::Report || charges.iter().any(LineCharge::is_deferrable);
         !self.needs_receipt(charges.iter()) && !may_repeat_later
     }
 
@@ -127,7 +127,7 @@ impl<'a> Tab<'a> {
             cost: line.scale().count(line.cost()),
             is_named: self.call.costs.is_some() && line.policy.policy.cost.is_some(),
             is_only_counted: line.policy.policy.shadow
-                && line.usage == Usage::Fitting
+                && line.rule == ChargeRule::Fitting
                 && !line.fits()
                 && !line.passes(),
             is_credit: line.is_credit(),
@@ -200,10 +200,11 @@ impl<'a> Tab<'a> {
 }
 
 /// A receipt names its home in one more estimate, for which the longest have no place.
-fn home_of(charges: &[Charge<'_>]) -> ReceiptHome {
+fn home_of(charges: &[LineCharge<'_>]) -> ReceiptHome {
     let stored = charges.iter().filter(|charge| charge.is_limited() || charge.counter.is_some());
-    let customer =
-        |charge: &Charge<'_>| charge.policy.policy.plans.as_ref().map(|_| CustomerId::in_bucket(charge.name));
+    let customer = |charge: &LineCharge<'_>| {
+        charge.policy.policy.plans.as_ref().map(|_| CustomerId::in_bucket(charge.name))
+    };
     if charges.len() < CHARGES_MAX { ReceiptHome::of(stored.map(customer)) } else { ReceiptHome::None }
 }
 

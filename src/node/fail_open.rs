@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const UNTOLD_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Book {
+pub struct OrderBook {
     pub orders: Vec<FailOpenOrder>,
     /// See [`Openings::revision`]. It follows the wall clock, so that it grows across lost data too.
     revision: u64,
@@ -31,7 +31,7 @@ pub struct Book {
     untold: Vec<ResetNote>,
 }
 
-impl Book {
+impl OrderBook {
     /// Records that an operator has changed the orders.
     pub fn note(&mut self, note: ResetNote) {
         self.revision = now_ms().max(self.revision + 1);
@@ -64,7 +64,7 @@ impl Book {
 
 pub struct Orders {
     folder: PathBuf,
-    book: Mutex<Book>,
+    book: Mutex<OrderBook>,
     /// Held until a write has ended, so that none overtakes another.
     writing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -77,13 +77,13 @@ impl Orders {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(%error, "{FILE} in data_dir is ignored; repeat `quorate fail-open` if it is needed");
             }
-            Book::default()
+            OrderBook::default()
         });
         Self { folder: data_dir.to_owned(), book: Mutex::new(book), writing: Arc::default() }
     }
 
     /// Without the orders that have run out.
-    pub fn book(&self) -> MutexGuard<'_, Book> {
+    pub fn book(&self) -> MutexGuard<'_, OrderBook> {
         let mut book = self.book.lock().unwrap_or_else(PoisonError::into_inner);
         book.orders.retain(|order| now_ms() < order.until_ms);
         book

@@ -1,7 +1,7 @@
 //! Reads the replicas' reports on the member. Their demand joins the member's own, so the lease loop sees one
 //! region.
 
-use super::messages::{BucketNews, Demand, LeaseOutcome, News, Report, decode, encode};
+use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
 use super::roster::{self, Roster};
 use crate::bugs::{Bug, planted};
 use crate::clock;
@@ -49,7 +49,7 @@ struct Inbox<'a, S> {
     /// The waiters that have a future in `outcomes`.
     watched: BTreeSet<Waiter>,
     outcomes: FuturesUnordered<BoxFuture<'a, (Waiter, u32, Option<LeaseOutcome>)>>,
-    unsent: BTreeMap<u64, News>,
+    unsent: BTreeMap<u64, NewsBatch>,
     writes: FuturesUnordered<BoxFuture<'a, Result<(), StoreError>>>,
 }
 

@@ -200,7 +200,7 @@ pub(super) struct Status {
 
 /// From the member to one replica.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct News {
+pub(super) struct NewsBatch {
     /// There is a publication that should not wait for the replica's next look.
     pub has_published: bool,
     pub buckets: Vec<BucketNews>,
@@ -246,11 +246,11 @@ mod tests {
 
     #[test]
     fn appended_fields_are_ignored_and_other_formats_are_refused() {
-        let news = encode(&(News { has_published: true, ..News::default() }, "a later field"));
-        assert!(decode::<News>(&news).unwrap().has_published);
-        assert!(decode::<News>(&[&[FORMAT + 1], &news[1..]].concat()).is_none());
-        assert!(decode::<News>(&news[..2]).is_none());
-        assert!(decode::<News>(&[]).is_none());
+        let news = encode(&(NewsBatch { has_published: true, ..NewsBatch::default() }, "a later field"));
+        assert!(decode::<NewsBatch>(&news).unwrap().has_published);
+        assert!(decode::<NewsBatch>(&[&[FORMAT + 1], &news[1..]].concat()).is_none());
+        assert!(decode::<NewsBatch>(&news[..2]).is_none());
+        assert!(decode::<NewsBatch>(&[]).is_none());
     }
 
     #[test]

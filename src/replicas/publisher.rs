@@ -9,7 +9,9 @@ mod tests;
 use super::customers::Writer;
 use super::edition::{Edition, LaterChanges};
 use super::history::{History, HistoryFile};
-use super::messages::{Bulletin, Debt, KnownFaults, NewBuckets, News, PERIOD, SILENT_AFTER, decode, encode};
+use super::messages::{
+    Bulletin, Debt, KnownFaults, NewBuckets, NewsBatch, PERIOD, SILENT_AFTER, decode, encode,
+};
 use super::roster::{Roster, SILENCE_MAX};
 use crate::clock;
 use crate::leases::{Progress, ReplicaUsage};
@@ -362,7 +364,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         (published.active, published.bulletin) = (Some(active), bulletin);
         (published.debt_changes, published.at) = (debt_changes, now);
         if is_news && self.core.replicas().alive() <= NOTIFIED_MAX {
-            let news = encode(&News { has_published: true, ..News::default() });
+            let news = encode(&NewsBatch { has_published: true, ..NewsBatch::default() });
             let ids = self.roster.ids().into_iter();
             join_all(ids.map(|id| self.store.send(Mailbox::Replica(id), news.clone()))).await;
         }

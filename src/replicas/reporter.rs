@@ -4,7 +4,7 @@
 //! idle again when the member answers, or when its requests have ceased.
 
 use super::inbox::receive;
-use super::messages::{BucketNews, Demand, LeaseOutcome, News, Report, decode, encode};
+use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
 use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::demand::{BucketDemand, DemandSample, PoolCopy, RequestState};
@@ -145,7 +145,7 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         has_reported
     }
 
-    fn on_news(&self, buckets: &mut Buckets, news: &News) {
+    fn on_news(&self, buckets: &mut Buckets, news: &NewsBatch) {
         if news.has_published || self.pool.member_is_away() {
             self.published.notify_one();
         }

@@ -1,8 +1,8 @@
 //! The funds of a pooled token bucket.
 
 use super::funds::Funds;
-use super::growth::{Growth, Refill, Turns};
-use super::sight::{Losses, Sight};
+use super::growth::{Growth, IdleBucket, Turns};
+use super::sight::{BucketLosses, Sight};
 use crate::limiter::line::{Line, Stored};
 use crate::pool::{News, Reach, Turn, UncoveredDebt};
 use crate::quota::amount::{Micros, Tokens};
@@ -11,7 +11,7 @@ use crate::quota::policy::{KEPT_PERCENT, OnPartition};
 
 pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let policy = &*line.policy;
-    let own = Refill { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
+    let own = IdleBucket { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
     let funds = match sight.debt.filter(|_| line.has_remote_debt()) {
         Some(debt) => in_remote_debt(line, sight, own, debt),
         None if sight.is_cut_off => cut_off(line, stored, sight, own),
@@ -25,7 +25,7 @@ pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let is_small = policy.is_slow() || !sight.is_cut_off && sight.reach().is_some_and(knows_none);
     let lost =
         if is_small { sight.losses.of_reserve } else { sight.losses.of_whole.max(sight.losses.of_reserve) };
-    let withheld = lost.max(Losses::with_missed_refill(line, sight.losses.of_every_bucket(line)));
+    let withheld = lost.max(BucketLosses::with_missed_refill(line, sight.losses.of_every_bucket(line)));
     // Only the end of a change makes room for a larger cost.
     let unsettled = if line.cost_to_judge() > line.max_level().max(stored.cap) { most } else { Tokens::ZERO };
     Funds { most, withheld: withheld.max(unsettled), ..funds }
@@ -34,11 +34,11 @@ pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
 /// The numbers of a tenant's whole limit at this `level`.
 fn with_level(line: &Line<'_>, level: Tokens) -> Funds {
     let whole = line.policy.whole_shape();
-    let refill = Refill { level: level.min(whole.cap), rate: whole.rate(), cap: whole.cap };
+    let refill = IdleBucket { level: level.min(whole.cap), rate: whole.rate(), cap: whole.cap };
     Funds { reset: refill.until_next_token(), until_full: refill.time_for(whole.cap), ..Funds::default() }
 }
 
-fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Funds {
+fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> Funds {
     let (here, leased) = (own.level, stored.cap - line.policy.shape.cap);
     let reach = sight.recent_reach();
     let in_pool = |reach: Reach| reach.balance() + reach.moving(leased, sight.last_request);
@@ -57,7 +57,7 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fu
     };
     // An idle lease goes back, and then only the reserve refills the store.
     let may_shrink = leased.is_positive() && own.time_for(line.cost_to_judge()) > Some(UNEVEN_FOR);
-    let reserve = Refill { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
+    let reserve = IdleBucket { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
     Funds {
         maybe,
         stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
@@ -72,7 +72,7 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Fu
 
 /// How the tokens that a denied caller can get will grow, which gives `Retry-After`. Store and pool have this
 /// `level` together, and the region is assumed to lease all of the pool's refill.
-fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth {
+fn growth(line: &Line<'_>, sight: &Sight, own: IdleBucket, level: Tokens) -> Growth {
     let policy = &*line.policy;
     // The reserve's own refill is left out, since it stops once the region's bucket is full.
     let rate = policy.pool_rate().max(own.rate - policy.shape.rate());
@@ -86,7 +86,7 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
         false => (is_shared && lost < cost)
             .then(|| lost.min(line.size() - policy.share.burst - policy.pool_capacity)),
     };
-    let refill = Refill { level: level - lost.unwrap_or_default().or_zero(), rate, cap: Tokens::MAX };
+    let refill = IdleBucket { level: level - lost.unwrap_or_default().or_zero(), rate, cap: Tokens::MAX };
     // The pool refills spent tokens only after it learns of them.
     let rate_of = |refill| Growth::Rate(refill, sight.lease_time + sight.lease_time);
     let uneven = Some(until_even(line, sight, own, level)).filter(|time| time.is_positive());
@@ -96,7 +96,7 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
     let overdraft = policy.share.overdraft;
     Growth::Turns(Box::new(Turns {
         turn,
-        leased: (own.cap > policy.shape.cap).then_some(Refill { cap: own.cap - overdraft, ..own }),
+        leased: (own.cap > policy.shape.cap).then_some(IdleBucket { cap: own.cap - overdraft, ..own }),
         kept: own.level.min(policy.share.burst),
         handover: Turn::handover(sight.lease_time),
         after: [Growth::Rate(own, Micros::ZERO), after],
@@ -105,44 +105,44 @@ fn growth(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Growth 
 
 /// Until the region's lease is evened out, the rest of the bucket refills only as far as it has room. This is
 /// for how long that keeps the cost from fitting.
-fn until_even(line: &Line<'_>, sight: &Sight, own: Refill, level: Tokens) -> Micros {
+fn until_even(line: &Line<'_>, sight: &Sight, own: IdleBucket, level: Tokens) -> Micros {
     let Some(reach) = sight.reach() else { return Micros::ZERO };
     let level = level + reach.room(own.cap - line.policy.shape.cap, sight.last_request);
-    let time = Refill { level, cap: Tokens::MAX, ..own }.time_for(line.cost_to_judge());
+    let time = IdleBucket { level, cap: Tokens::MAX, ..own }.time_for(line.cost_to_judge());
     time.unwrap_or_default().min(UNEVEN_FOR)
 }
 
 /// Under `keep`, the empty burst of a kept part stays in the region, and has only that part's refill. This is
 /// how the tokens in reach grow once everything else is full, if the next request keeps all that it may.
-fn kept_refill(line: &Line<'_>, own: Refill) -> Option<Refill> {
+fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     let policy = &*line.policy;
     let kept = (own.cap - policy.shape.cap).min(policy.pool_capacity.percent(KEPT_PERCENT));
     let empty = kept - (own.level - policy.share.burst).or_zero();
     let rate = policy.pool_rate().mul_div(kept.0, policy.pool_capacity.0);
     let level = policy.share.burst + policy.pool_capacity - empty;
     let is_kept = policy.policy.on_partition == Some(OnPartition::Keep) && empty.is_positive();
-    (is_kept && rate.is_positive()).then_some(Refill { level, rate, cap: Tokens::MAX })
+    (is_kept && rate.is_positive()).then_some(IdleBucket { level, rate, cap: Tokens::MAX })
 }
 
-fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Refill) -> Funds {
+fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> Funds {
     let lacks_here = stored.cap - stored.level - sight.losses.of_reserve;
     let stranded_before = sight.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
     let used =
         (known_use(line, stored, sight, sight.cut_off_for) - stranded_before).max(lacks_here).or_zero();
     let whole =
-        Refill { level: line.size() - used, rate: line.policy.whole_shape().rate(), cap: Tokens::MAX };
+        IdleBucket { level: line.size() - used, rate: line.policy.whole_shape().rate(), cap: Tokens::MAX };
     Funds {
         here: own.level,
         stranded: (whole.level - own.level).or_zero(),
-        own_growth: Growth::Rate(Refill { level: stored.level.min(whole.level), ..own }, Micros::ZERO),
+        own_growth: Growth::Rate(IdleBucket { level: stored.level.min(whole.level), ..own }, Micros::ZERO),
         growth: Growth::Rate(whole, Micros::ZERO),
-        reset: Refill { cap: own.cap - line.policy.share.overdraft, ..own }.until_next_token(),
+        reset: IdleBucket { cap: own.cap - line.policy.share.overdraft, ..own }.until_next_token(),
         ..with_level(line, whole.level)
     }
 }
 
 /// The denial ends once the cost fits, and either the debtors have refilled or this bucket covers their debt.
-fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: Refill, debt: UncoveredDebt) -> Funds {
+fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: IdleBucket, debt: UncoveredDebt) -> Funds {
     // Before the pool has tokens again, the debts within the debtors' credit are paid too, and their reserves
     // fill.
     let all_debts = sight.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
@@ -154,7 +154,7 @@ fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: Refill, debt: UncoveredDe
     // reserves' refill never does.
     let pool_rate = line.policy.pool_rate();
     let rate = if needs_pool && pool_rate.is_positive() { pool_rate } else { pool_rate.max(debt.rate) };
-    let refill = Refill { level: own.level - owed, rate, cap: Tokens::MAX };
+    let refill = IdleBucket { level: own.level - owed, rate, cap: Tokens::MAX };
     let (growth, sure) = (Growth::Rate(refill, sight.lease_time.mul_div(4, 1)), -debt.tokens.max(all_debts));
     Funds { here: own.level, sure, growth, ..with_level(line, own.level + sure) }
 }

@@ -1,6 +1,6 @@
 //! Where a tenant's tokens are, and the ladder that turns them into a verdict.
 
-use super::growth::{Growth, Refill};
+use super::growth::{Growth, IdleBucket};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::verdict::{LimitVerdict, Reason, ReportedLimit};
 
@@ -31,7 +31,7 @@ pub struct Funds {
     /// The largest cost that can ever pass.
     pub most: Tokens,
     /// `None` if no lease can come.
-    pub lease: Option<Lease>,
+    pub lease: Option<ExpectedLease>,
     /// The region's store is down, and the fallback keeps the stranded tokens back.
     pub is_fallback: bool,
     /// Callers take `remaining` for their balance, which no fault takes away.
@@ -46,7 +46,7 @@ pub struct Funds {
 
 /// What to expect of a lease request.
 #[derive(Clone, Copy, Debug)]
-pub struct Lease {
+pub struct ExpectedLease {
     /// The usual time to its answer.
     pub time: Micros,
     /// The part of `sure + maybe` that other regions must first return.
@@ -70,7 +70,7 @@ impl Funds {
     /// A token bucket that has nothing outside it.
     #[must_use]
     pub fn of_bucket(level: Tokens, rate: Rate, cap: Tokens) -> Self {
-        let refill = Refill { level, rate, cap };
+        let refill = IdleBucket { level, rate, cap };
         Self {
             here: level,
             most: cap,

@@ -14,7 +14,7 @@ pub enum Growth {
     /// After this time: the end of a window, or what the store has said about this cost.
     After(Micros),
     /// By refill, which is usable after a delay.
-    Rate(Refill, Micros),
+    Rate(IdleBucket, Micros),
     /// Once both have brought the cost.
     Both(Box<[Growth; 2]>),
     /// By the refill of a bucket that regions take turns with.
@@ -25,7 +25,7 @@ pub enum Growth {
 
 /// A token bucket that nobody takes from.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Refill {
+pub struct IdleBucket {
     pub level: Tokens,
     pub rate: Rate,
     pub cap: Tokens,
@@ -35,7 +35,7 @@ pub struct Refill {
 pub struct Turns {
     pub turn: Turn,
     /// The region's bucket, if it has the turn's lease already.
-    pub leased: Option<Refill>,
+    pub leased: Option<IdleBucket>,
     /// What it keeps between turns.
     pub kept: Tokens,
     pub handover: Micros,
@@ -61,7 +61,7 @@ pub struct Freeing {
     pub otherwise: Option<Micros>,
 }
 
-impl Refill {
+impl IdleBucket {
     pub fn time_for(self, cost: Tokens) -> Option<Micros> {
         self.rate.time_for(cost - self.level).filter(|_| cost <= self.cap)
     }

@@ -1,6 +1,6 @@
 //! The funds of pooled permits. Nobody knows when a holder releases one, so a retry comes soon.
 
-use super::funds::{Funds, Lease};
+use super::funds::{ExpectedLease, Funds};
 use super::sight::Sight;
 use crate::limiter::line::{Line, Stored};
 use crate::quota::amount::{Micros, Tokens};
@@ -44,7 +44,7 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
     let sure = if sight.news.is_some() { (in_pool + moving).or_zero() } else { in_pool };
     let maybe = (sight.incoming - moving.or_zero()).or_zero() + (reach.level_at_most() - in_pool).or_zero();
     let is_spoken_for = line.was_refused() && !reach.spare().is_positive();
-    let lease = Lease { is_spoken_for, ..sight.lease(line) };
+    let lease = ExpectedLease { is_spoken_for, ..sight.lease(line) };
     Funds { here, sure, maybe, stranded: reach.details().stranded, lease: Some(lease), ..funds }
 }
 

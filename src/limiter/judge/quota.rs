@@ -1,6 +1,6 @@
 //! The funds of a fixed-window quota, or of prepaid credit.
 
-use super::funds::{Funds, Lease};
+use super::funds::{ExpectedLease, Funds};
 use super::growth::Growth;
 use super::sight::Sight;
 use crate::limiter::line::{Line, Source, Stored};
@@ -84,7 +84,8 @@ fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds 
             let outside =
                 known_outside(line, sight, allotted).unwrap_or_else(|| unused(line, sight, allotted));
             let is_guessed = sight.news.is_none() && sight.allottable.is_none();
-            let lease = Some(Lease { is_spoken_for: line.was_refused() && is_guessed, ..sight.lease(line) });
+            let lease =
+                Some(ExpectedLease { is_spoken_for: line.was_refused() && is_guessed, ..sight.lease(line) });
             let maybe = (outside - sure).or_zero();
             Funds { sure, maybe, unseen: sight.unseen_reserves(line).min(maybe), lease, ..funds }
         }

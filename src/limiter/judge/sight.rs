@@ -1,6 +1,6 @@
 //! All that the region knows of a bucket beyond its store's answer.
 
-use super::funds::Lease;
+use super::funds::ExpectedLease;
 use crate::limiter::charge::Kind;
 use crate::limiter::line::{Line, Waited};
 use crate::pool::{Details, LastRequest, News, Reach, SlotProspect, UncoveredDebt};
@@ -59,7 +59,7 @@ pub struct Sight {
     pub passes_refunds: bool,
     /// For a pooled quota that has changed to `split`: the region's share of the next window.
     pub split_share: Option<Tokens>,
-    pub losses: Losses,
+    pub losses: BucketLosses,
     /// Set if the answer is the fallback's: for how long that has served.
     pub fallback_for: Option<Micros>,
     /// The store is down, and the daemon may have started on an empty folder by mistake. So the limit may not
@@ -69,7 +69,7 @@ pub struct Sight {
 
 /// What counts as spent because data was lost, or shares have moved.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Losses {
+pub struct BucketLosses {
     /// The part of the limit that even an unused bucket lacks. Set if any bucket of the policy may lack some.
     pub part: Option<Fraction>,
     /// The time since the region's store lost its data.
@@ -79,7 +79,7 @@ pub struct Losses {
     pub of_whole: Tokens,
 }
 
-impl Losses {
+impl BucketLosses {
     /// What every bucket of the line's policy lacks.
     pub fn of_every_bucket(&self, line: &Line<'_>) -> Tokens {
         self.part.map_or(Tokens::ZERO, |part| part.of_tokens(line.reported_limit().cost_max()))
@@ -151,9 +151,9 @@ impl Sight {
 
     /// What a limit that time refills may expect of a lease. One request that got nothing does not show that
     /// the tokens are spent: their holder may be slow to return them.
-    pub fn lease(&self, line: &Line<'_>) -> Lease {
+    pub fn lease(&self, line: &Line<'_>) -> ExpectedLease {
         let is_contested = line.waited == Waited::Outbid || self.least_claim.is_positive();
-        Lease {
+        ExpectedLease {
             time: self.lease_time,
             from_others: self.reach().map_or(Tokens::ZERO, |reach| reach.spare()),
             contested: self.contested(line),

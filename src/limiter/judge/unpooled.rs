@@ -2,8 +2,8 @@
 //! region that is cut off, or the fallback's bucket.
 
 use super::funds::Funds;
-use super::growth::{Growth, Refill};
-use super::sight::{Losses, Sight};
+use super::growth::{Growth, IdleBucket};
+use super::sight::{BucketLosses, Sight};
 use crate::limiter::charge::Kind;
 use crate::limiter::line::{Line, Source, Stored};
 use crate::quota::amount::{Micros, Tokens};
@@ -18,10 +18,10 @@ pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let most = line.policy.settled_cap().max(stored.cap);
     let moved = sight.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(most));
     let lost = sight.losses.of_reserve;
-    let coming = Refill { level: funds.here, rate: line.policy.settled_share.shape().rate(), cap: most };
+    let coming = IdleBucket { level: funds.here, rate: line.policy.settled_share.shape().rate(), cap: most };
     Funds {
         most,
-        withheld: (most - stored.cap + lost).max(Losses::with_missed_refill(line, moved.max(lost))),
+        withheld: (most - stored.cap + lost).max(BucketLosses::with_missed_refill(line, moved.max(lost))),
         growth: if most > stored.cap { Growth::Rate(coming, LEASE_MAX) } else { Growth::Never },
         until_full: funds.until_full.filter(|_| most == stored.cap),
         ..funds
@@ -70,7 +70,7 @@ pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
     let growth = match line.kind {
         Kind::TokenBucket => {
             let rate = if line.policy.pooled { line.policy.whole_shape().rate() } else { stored.rate };
-            Growth::Rate(Refill { level: funds.here + stranded, rate, cap: line.bound() }, Micros::ZERO)
+            Growth::Rate(IdleBucket { level: funds.here + stranded, rate, cap: line.bound() }, Micros::ZERO)
         }
         // Slots that were taken before the outage free no later than the fallback's own.
         Kind::Slots => Growth::After(stored.until_empty.unwrap_or(span)),

@@ -3,7 +3,7 @@
 use super::funds::{Ask, Funds};
 use super::sight::Sight;
 use super::{bucket, permits, quota, slots, unpooled};
-use crate::limiter::charge::{Kind, Usage};
+use crate::limiter::charge::{ChargeRule, Kind};
 use crate::limiter::line::{Line, Relief, Stored};
 use crate::limiter::order::{Order, Outcome};
 use crate::quota::amount::Tokens;
@@ -97,7 +97,7 @@ pub fn verdict_of(
     if !verdict.allowed && sight.may_lack_customer {
         verdict = LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false);
     }
-    if line.part.as_ref().is_some_and(|part| part.is_too_little) {
+    if line.portion.as_ref().is_some_and(|portion| portion.is_too_little) {
         (verdict.allowed, verdict.reason, verdict.retry_after) = (false, Reason::OverLimit, None);
     }
     // A refund of lost usage may count here before the log's news of that usage.
@@ -113,7 +113,7 @@ pub fn verdict_of(
 /// went by an earlier level of the pool, and tokens may have moved since. A check stays decided as it is.
 fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool> {
     (line.terms.has(Relief::Pool) && funds.lease.is_some()).then_some(())?;
-    let is_report = line.usage == Usage::Reported;
+    let is_report = line.rule == ChargeRule::Reported;
     match funds.here + funds.sure >= line.least_to_pass() {
         true => is_report.then_some(true),
         false => (line.policy.is_sole && (is_report || order.outcome != Outcome::Admitted)).then_some(false),

@@ -13,7 +13,7 @@
 //! Only `charge: always` charges a denied request. A retry after waiting for a lease is not charged again,
 //! and passes if the debt is gone.
 
-use crate::limiter::charge::Usage;
+use crate::limiter::charge::ChargeRule;
 use crate::limiter::line::{Line, Relief, Source, Terms};
 use crate::limiter::look;
 use crate::limiter::order::{Order, Outcome};
@@ -28,7 +28,7 @@ const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Gives each line the debts of other regions, and the pool's tokens that its own may count on.
 pub fn prepare(core: &Core, order: &mut Order<'_>) {
     let is_plain =
-        |line: &Line<'_>| line.usage == Usage::Fitting && line.cost() != Tokens::ZERO || line.is_idle();
+        |line: &Line<'_>| line.rule == ChargeRule::Fitting && line.cost() != Tokens::ZERO || line.is_idle();
     if core.pool().debts().is_empty() && order.lines.iter().all(is_plain) {
         return;
     }
@@ -39,7 +39,7 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
             continue;
         }
         line.in_pool = look::obtainable(core, line);
-        let takes_nothing = line.cost() == Tokens::ZERO || line.usage == Usage::Reported;
+        let takes_nothing = line.cost() == Tokens::ZERO || line.rule == ChargeRule::Reported;
         // What the pool still shows of a limit that is now 0 cannot be leased.
         if takes_nothing && owed.is_none() && !line.meets_zero_limit() {
             line.terms = Terms::on_credit(

@@ -5,12 +5,12 @@
 
 use super::recovery;
 use crate::clock;
-use crate::limiter::charge::Usage;
+use crate::limiter::charge::ChargeRule;
 use crate::limiter::line::Line;
 use crate::limiter::order::Order;
 use crate::limiter::state::Core;
 use crate::limiter::state::backlog::Deferral;
-use crate::limiter::state::deferred_cost::{DeferredCost, Refill};
+use crate::limiter::state::deferred_cost::{DeferredCost, LimitRefill};
 use crate::quota::amount::Micros;
 use crate::quota::matching::MatchedCharge;
 use crate::store::{ReceiptOutcome, ReceiptStep, Store};
@@ -18,7 +18,8 @@ use crate::store::{ReceiptOutcome, ReceiptStep, Store};
 /// Counts a decided request. `step` is its receipt's, if it is to have one.
 pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<ReceiptStep>) -> Deferral {
     let charged = order.lines.iter().filter(|line| line.is_limited() && !line.is_idle() || line.is_meter());
-    let used = charged.filter(|line| line.is_deferrable() && (is_allowed || line.usage != Usage::Fitting));
+    let used =
+        charged.filter(|line| line.is_deferrable() && (is_allowed || line.rule != ChargeRule::Fitting));
     if !order.is_store_down() {
         if order.is_answered() && !order.is_skipped() && core.recovery().follows_loss() {
             recovery::count(core, used);
@@ -78,6 +79,6 @@ fn cost_of(line: &Line<'_>, now: Micros) -> DeferredCost {
         bucket: line.is_limited().then(|| line.bucket()),
         counter: line.counter.clone(),
         scale: line.scale(),
-        refill: line.policy.policy.window_period().is_none().then(|| Refill::of(&line.policy, now)),
+        refill: line.policy.policy.window_period().is_none().then(|| LimitRefill::of(&line.policy, now)),
     }
 }

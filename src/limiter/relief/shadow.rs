@@ -5,7 +5,7 @@
 //! the credit.
 
 use super::overshoot;
-use crate::limiter::charge::Usage;
+use crate::limiter::charge::ChargeRule;
 use crate::limiter::judge::{self, Sight};
 use crate::limiter::line::{Line, Relief, Terms};
 use crate::limiter::look;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 /// Whether the line belongs to a shadow policy and might fit with a lease.
 fn lacks_tokens(line: &Line<'_>) -> bool {
-    line.policy.policy.shadow && line.is_pooled() && line.usage != Usage::Reported && !line.passes()
+    line.policy.policy.shadow && line.is_pooled() && line.rule != ChargeRule::Reported && !line.passes()
 }
 
 /// Whether this module has anything to do.

@@ -1,6 +1,6 @@
 //! Decides by `on_store_failure` while the store fails.
 
-use crate::limiter::charge::{Charge, Usage};
+use crate::limiter::charge::{ChargeRule, LineCharge};
 use crate::limiter::line::{Line, Source};
 use crate::limiter::order::{Order, Outcome};
 use crate::limiter::state::Core;
@@ -22,7 +22,8 @@ pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
         line.policy.metrics.fell_back(line.policy.policy.on_store_failure);
     }
     // Its caller will send such a report again, and the fallback would not know.
-    let is_repeatable = order.step.is_some() && order.lines.iter().any(|line| line.usage == Usage::Reported);
+    let is_repeatable =
+        order.step.is_some() && order.lines.iter().any(|line| line.rule == ChargeRule::Reported);
     let chooses = |line: &Line<'_>, choice| line.policy.policy.on_store_failure == choice;
     let denies = |line: &Line<'_>| {
         line.is_undivided()
@@ -51,7 +52,7 @@ pub fn forget_answer(order: &mut Order<'_>, error: StoreError) {
     order.used.clear();
     for line in &mut order.lines {
         // The store may hold the standing allotment already.
-        *line = line.with(Charge { standing: Tokens::ZERO, ..Charge::clone(line) });
+        *line = line.with(LineCharge { standing: Tokens::ZERO, ..LineCharge::clone(line) });
         line.note(None);
         if line.terms.is_alone() {
             // Only the store knows what the region has admitted alone.

@@ -18,19 +18,19 @@ pub struct DeferredCost {
     pub counter: Option<Box<Counter>>,
     pub scale: Scale,
     /// Set unless the limit is a fixed-window quota.
-    pub refill: Option<Refill>,
+    pub refill: Option<LimitRefill>,
 }
 
 /// How a limit makes up for a cost as time passes.
 #[derive(Clone, Copy, Debug)]
-pub struct Refill {
+pub struct LimitRefill {
     pub rate: Rate,
     pub cap: Tokens,
     /// On the daemon's clock.
     pub since: Micros,
 }
 
-impl Refill {
+impl LimitRefill {
     /// That of the whole limit. A window's bucket has no rate.
     pub fn of(policy: &ActivePolicy, now: Micros) -> Self {
         let (rate, cap) = policy.bound().unwrap_or_default();

@@ -21,7 +21,7 @@ const ELECTION_USUAL: Micros = Micros::seconds(2);
 
 type Peek = dyn Fn(&mut PoolReader<'_>) + Send + Sync;
 
-enum Source {
+enum PoolSource {
     /// Reads the local pool, unless an entry is being applied.
     Local(Box<Peek>),
     Member(Arc<RemotePool>),
@@ -31,7 +31,7 @@ enum Source {
 
 /// A daemon's view of the pool. It shapes waits and verdicts, and says what may be admitted on credit.
 pub struct PoolView {
-    source: Source,
+    source: PoolSource,
     debts: RemoteDebts,
     faults: Faults,
     lease_latency: AtomicI64,
@@ -44,18 +44,18 @@ pub struct PoolView {
 
 impl PoolView {
     pub(in crate::limiter) fn local(peek: impl Fn(&mut PoolReader<'_>) + Send + Sync + 'static) -> Self {
-        Self::of(Source::Local(Box::new(peek)))
+        Self::of(PoolSource::Local(Box::new(peek)))
     }
 
     pub(in crate::limiter) fn through_member() -> Self {
-        Self::of(Source::Member(Arc::default()))
+        Self::of(PoolSource::Member(Arc::default()))
     }
 
     pub(in crate::limiter) fn absent() -> Self {
-        Self::of(Source::Absent)
+        Self::of(PoolSource::Absent)
     }
 
-    fn of(source: Source) -> Self {
+    fn of(source: PoolSource) -> Self {
         let (debts, quickest_lease, partitioned, usage) = Default::default();
         Self {
             source,
@@ -70,7 +70,7 @@ impl PoolView {
 
     /// On a replica: what its member has told it.
     pub fn remote(&self) -> Option<&Arc<RemotePool>> {
-        if let Source::Member(pool) = &self.source { Some(pool) } else { None }
+        if let PoolSource::Member(pool) = &self.source { Some(pool) } else { None }
     }
 
     pub(in crate::limiter) fn is_replica(&self) -> bool {
@@ -79,7 +79,7 @@ impl PoolView {
 
     /// Whether the daemon has a copy of the pool, which it cannot read only while an entry is being applied.
     pub(in crate::limiter) fn is_local(&self) -> bool {
-        matches!(self.source, Source::Local(_))
+        matches!(self.source, PoolSource::Local(_))
     }
 
     /// On a member: what waiting could bring a bucket. `None` while the pool is busy.
@@ -143,7 +143,7 @@ impl PoolView {
 
     fn read<T>(&self, read: impl Fn(&Pool, Micros, RegionId) -> T) -> Option<T> {
         let mut answer = None;
-        if let Source::Local(peek) = &self.source {
+        if let PoolSource::Local(peek) = &self.source {
             peek(&mut |pool, raft_time, me| answer = Some(read(pool, raft_time, me)));
         }
         answer
@@ -159,13 +159,13 @@ impl PoolView {
         demand: Option<&BucketDemand>,
     ) -> Option<PoolCopy> {
         let copy = match &self.source {
-            Source::Local(_) => {
+            PoolSource::Local(_) => {
                 self.reach(policy, bucket, known).map(|at| PoolCopy::of(at.level(), Some(at)))?
             }
-            Source::Member(pool) => {
+            PoolSource::Member(pool) => {
                 PoolCopy::of(pool.level(policy, bucket)?, pool.news(&bucket).map(|news| news.reach))
             }
-            Source::Absent => return None,
+            PoolSource::Absent => return None,
         };
         if let Some(demand) = demand {
             demand.set_pool_copy(copy);

@@ -1,6 +1,6 @@
 //! What a store that is back may still lack, and what this daemon has admitted meanwhile.
 
-use super::deferred_cost::Refill;
+use super::deferred_cost::LimitRefill;
 use crate::clock;
 use crate::limiter::lock;
 use crate::limiter::policy::active::ActivePolicy;
@@ -37,12 +37,14 @@ struct Spent {
 
 impl Spent {
     /// What the bucket lacks of being full at the time of its `refill`, had this daemon decided alone.
-    fn of(&self, bucket: &BucketId, refill: Refill) -> Tokens {
+    fn of(&self, bucket: &BucketId, refill: LimitRefill) -> Tokens {
         let known = self.young.get(bucket).or_else(|| self.old.get(bucket));
-        known.map_or(Tokens::ZERO, |&(spent, since)| Refill { since, ..refill }.leaves(spent, refill.since))
+        known.map_or(Tokens::ZERO, |&(spent, since)| {
+            LimitRefill { since, ..refill }.leaves(spent, refill.since)
+        })
     }
 
-    fn add(&mut self, bucket: BucketId, refill: Refill, cost: Tokens) {
+    fn add(&mut self, bucket: BucketId, refill: LimitRefill, cost: Tokens) {
         let spent = self.of(&bucket, refill) + cost;
         if self.young.len() >= GENERATION_MAX {
             self.old = std::mem::take(&mut self.young);
@@ -76,12 +78,12 @@ impl Recovery {
     }
 
     pub fn count(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) {
-        lock(&self.spent).add(bucket, Refill::of(policy, clock::now()), cost);
+        lock(&self.spent).add(bucket, LimitRefill::of(policy, clock::now()), cost);
     }
 
     /// Sets the cost aside, if it fits the limit by this daemon's own count after a loss.
     pub fn claim(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<Claim<'_>> {
-        let (mut spent, refill) = (lock(&self.spent), Refill::of(policy, clock::now()));
+        let (mut spent, refill) = (lock(&self.spent), LimitRefill::of(policy, clock::now()));
         if !self.follows_loss()
             || spent.of(&bucket, refill) + cost.max(policy.policy.scale.one()) > refill.cap
         {
@@ -96,12 +98,12 @@ impl Recovery {
 pub struct Claim<'a> {
     spent: &'a Mutex<Spent>,
     bucket: BucketId,
-    refill: Refill,
+    refill: LimitRefill,
     cost: Tokens,
 }
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        lock(self.spent).add(self.bucket, Refill { since: clock::now(), ..self.refill }, -self.cost);
+        lock(self.spent).add(self.bucket, LimitRefill { since: clock::now(), ..self.refill }, -self.cost);
     }
 }

@@ -1,7 +1,7 @@
 //! Has the judge rule on each line, and joins the rulings into the request's verdict.
 
 use super::sources;
-use crate::limiter::charge::{Kind, Usage};
+use crate::limiter::charge::{ChargeRule, Kind};
 use crate::limiter::judge::{self, Sight};
 use crate::limiter::line::Relief;
 use crate::limiter::look;
@@ -26,7 +26,7 @@ pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerd
             None => rule(&look::glance(core, line, order.now)),
         });
     }
-    if order.lines.iter().any(|line| line.part.is_some()) {
+    if order.lines.iter().any(|line| line.portion.is_some()) {
         sources::describe(order, &mut limits);
     }
     limits
@@ -53,7 +53,7 @@ pub fn verdict(
     }
     if !verdict.allowed {
         let unpaid =
-            verdict.limits.iter_mut().zip(&order.lines).filter(|(_, line)| line.usage == Usage::Fitting);
+            verdict.limits.iter_mut().zip(&order.lines).filter(|(_, line)| line.rule == ChargeRule::Fitting);
         unpaid.flat_map(|(limit, _)| &mut limit.payment).for_each(|payment| payment.paid = 0);
     }
     debug_assert!(!verdict.allowed || !matches!(order.outcome, Outcome::Denied | Outcome::DeniedForGood));

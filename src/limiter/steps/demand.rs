@@ -1,6 +1,6 @@
 //! Tells the lease loop what a request has asked for, and flags the buckets that run low.
 
-use crate::limiter::charge::{Kind, Usage};
+use crate::limiter::charge::{ChargeRule, Kind};
 use crate::limiter::line::{Line, Stored};
 use crate::limiter::look;
 use crate::limiter::order::Order;
@@ -23,7 +23,7 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
         if stored.written_off.is_positive() {
             core.metrics().written_off(&line.policy.policy.name, line.scale().shown(stored.written_off));
         }
-        let has_taken = stored.fits && line.usage == Usage::Fitting && line.cost().is_positive();
+        let has_taken = stored.fits && line.rule == ChargeRule::Fitting && line.cost().is_positive();
         if has_taken && stored.level < Tokens::ZERO && line.has_bucket() {
             core.metrics().breached(InvariantCheck::Level);
         }
@@ -70,7 +70,7 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
 
 /// Counts a line as demand. Returns whether the lease loop should know now.
 fn count(line: &Line<'_>, demand: &BucketDemand, level: Tokens, now: Micros) -> bool {
-    if line.usage != Usage::Fitting {
+    if line.rule != ChargeRule::Fitting {
         demand.count_charged(line.cost(), level, now);
         return level < Tokens::ZERO || demand.is_low(level);
     }

@@ -1,7 +1,7 @@
 //! Turns a request into one charge per matching limit.
 
 use super::{sources, usage};
-use crate::limiter::charge::{Charge, Kind, Usage};
+use crate::limiter::charge::{ChargeRule, Kind, LineCharge};
 use crate::limiter::order::Order;
 use crate::limiter::permit_token;
 use crate::limiter::policy::active::{ActivePolicies, ActivePolicy};
@@ -47,23 +47,24 @@ pub fn order<'a>(
     if let Some(tab) = &mut tab {
         tab.price(active, &mut matched);
     }
-    let mut charges = SmallVec::<[Charge<'a>; 2]>::new();
+    let mut charges = SmallVec::<[LineCharge<'a>; 2]>::new();
     for matched in &matched.charges {
         let Some(charge) = resolve(core, active, *matched) else { return Ok(None) };
         charges.push(charge);
     }
     // A request that is denied regardless of its limits costs nothing. Past usage counts all the same.
     let is_void = !matches!(intent, Intent::Report) && is_denied(active, &matched, &charges);
-    for charge in charges.iter_mut().filter(|charge| is_void && charge.usage == Usage::Fitting) {
+    for charge in charges.iter_mut().filter(|charge| is_void && charge.rule == ChargeRule::Fitting) {
         charge.matched.cost = Tokens::ZERO;
     }
-    let follows_gateway = |c: &Charge<'_>| c.is_override() && active.matcher.follows_gateway(request.domain);
+    let follows_gateway =
+        |c: &LineCharge<'_>| c.is_override() && active.matcher.follows_gateway(request.domain);
     if charges.iter().any(|charge| charge.gateway_rule().is_some() || follows_gateway(charge)) {
         apply_gateway_rules(request, &mut charges);
     }
     if matches!(intent, Intent::Report) {
         for (charge, matched) in charges.iter_mut().zip(&matched.charges) {
-            (charge.usage, charge.matched.cost) = (Usage::Reported, matched.cost);
+            (charge.rule, charge.matched.cost) = (ChargeRule::Reported, matched.cost);
         }
     }
     let has_id = tab.as_ref().is_some_and(|tab| tab.has_id());
@@ -95,7 +96,7 @@ pub fn resolve<'a>(
     core: &Core,
     active: &'a ActivePolicies,
     mut matched: MatchedCharge,
-) -> Option<Charge<'a>> {
+) -> Option<LineCharge<'a>> {
     let (shared, time) =
         (matched.policy().map_or(Some(&*active.overrides), |id| active.policy(id))?, core.time());
     let now = LazyCell::new(|| time.now());
@@ -135,29 +136,30 @@ pub fn resolve<'a>(
         _ if policy.shape.slide().is_some() => Kind::Slots,
         _ => Kind::Unlimited,
     };
-    let usage = if shared.policy.charge == Charging::Always { Usage::Always } else { Usage::Fitting };
+    let rule =
+        if shared.policy.charge == Charging::Always { ChargeRule::Always } else { ChargeRule::Fitting };
     let (action, refund_age) = (CountAction::Count, Micros::ZERO);
-    Some(Charge {
+    Some(LineCharge {
         matched,
         name,
         policy,
         kind,
         action,
-        usage,
+        rule,
         standing,
         refund_age,
         counter,
         is_suspended,
         resolved,
-        part: None,
+        portion: None,
     })
 }
 
 /// Whether a request that came now would have another window, limit or policy than this charge.
-pub fn is_outdated(core: &Core, charge: &Charge<'_>) -> bool {
+pub fn is_outdated(core: &Core, charge: &LineCharge<'_>) -> bool {
     let active = core.active();
     let Some(id) = charge.matched.policy().filter(|_| !charge.is_override()) else { return false };
-    let differs = |now: Charge<'_>| {
+    let differs = |now: LineCharge<'_>| {
         (now.matched.bucket, now.is_suspended) != (charge.matched.bucket, charge.is_suspended)
             || now.policy.policy != charge.policy.policy
     };
@@ -195,15 +197,15 @@ fn apply_policy(
 }
 
 /// Whether the request is denied because a descriptor matches no policy, or its customer is suspended.
-fn is_denied(active: &ActivePolicies, matched: &Matched, charges: &[Charge<'_>]) -> bool {
+fn is_denied(active: &ActivePolicies, matched: &Matched, charges: &[LineCharge<'_>]) -> bool {
     !matched.unmatched.is_empty() && !active.unmatched_allowed
         || charges.iter().any(|charge| charge.is_suspended && !charge.policy.policy.shadow)
 }
 
 /// Drops the limits that others replace, and charges usage unconditionally.
-fn apply_gateway_rules(request: &Request<'_>, charges: &mut [Charge<'_>]) {
+fn apply_gateway_rules(request: &Request<'_>, charges: &mut [LineCharge<'_>]) {
     let replaced: Vec<_> =
-        charges.iter().filter_map(Charge::gateway_rule).flat_map(|rule| &rule.replaces).collect();
+        charges.iter().filter_map(LineCharge::gateway_rule).flat_map(|rule| &rule.replaces).collect();
     for charge in charges {
         match charge.gateway_rule() {
             Some(rule) if replaced.contains(&&rule.name) => charge.kind = Kind::Unlimited,
@@ -218,7 +220,7 @@ fn apply_gateway_rules(request: &Request<'_>, charges: &mut [Charge<'_>]) {
 ///
 /// A request's price looks the same. No window ends a token bucket's debt, so charging denied requests would
 /// keep it in debt under overload. There a cost counts as usage only if other requests come without one.
-fn charge_usage(request: &Request<'_>, charge: &mut Charge<'_>) {
+fn charge_usage(request: &Request<'_>, charge: &mut LineCharge<'_>) {
     let Subject::Descriptors(descriptors) = request.subject else { return };
     let Some(descriptor) = descriptors.get(charge.matched.descriptor) else { return };
     let checked_first = &charge.policy.shared.checked_first;
@@ -227,6 +229,6 @@ fn charge_usage(request: &Request<'_>, charge: &mut Charge<'_>) {
     };
     let refills = charge.kind == Kind::TokenBucket;
     if !refills || checked_first.is_set(request.domain, descriptor) {
-        (charge.usage, charge.matched.cost) = (Usage::Always, charge.scale().tokens(cost));
+        (charge.rule, charge.matched.cost) = (ChargeRule::Always, charge.scale().tokens(cost));
     }
 }

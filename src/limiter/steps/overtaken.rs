@@ -4,7 +4,7 @@
 //! old bucket and the new pool would fit neither limit. So a request that has taken nothing starts again.
 
 use super::matching;
-use crate::limiter::charge::Usage;
+use crate::limiter::charge::ChargeRule;
 use crate::limiter::line::Line;
 use crate::limiter::look;
 use crate::limiter::order::{Order, Outcome};
@@ -36,7 +36,7 @@ pub async fn is_by_change(core: &Core, order: &Order<'_>, version: u64, deadline
 
 fn has_taken_nothing(order: &Order<'_>) -> bool {
     match order.outcome {
-        Outcome::Denied => order.lines.iter().all(|line| line.usage == Usage::Fitting),
+        Outcome::Denied => order.lines.iter().all(|line| line.rule == ChargeRule::Fitting),
         // A receipt would make the next attempt look like a retry.
         Outcome::Admitted => {
             order.step.is_none() && order.lines.iter().all(|line| line.cost() == Tokens::ZERO)

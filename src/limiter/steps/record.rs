@@ -1,6 +1,6 @@
 //! Records a verdict in the metrics and the meter. No decision depends on them.
 
-use crate::limiter::charge::Usage;
+use crate::limiter::charge::ChargeRule;
 use crate::limiter::order::Order;
 use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
@@ -20,7 +20,7 @@ pub fn verdict(
     waited: &[BucketId],
 ) {
     for (line, limit) in order.lines.iter().zip(&verdict.limits).filter(|(line, _)| !line.is_idle()) {
-        let reported = line.usage == Usage::Reported;
+        let reported = line.rule == ChargeRule::Reported;
         let has_waited = waited.contains(&line.name);
         if reported {
             line.policy.metrics.reported(line.shown_cost());
@@ -40,7 +40,7 @@ pub fn verdict(
         }
         let (fits, admitted) = (limit.allowed && limit.reason != Reason::Shadow, verdict.allowed);
         if let Some(demand) = &line.demand {
-            let charged = line.usage != Usage::Fitting;
+            let charged = line.rule != ChargeRule::Fitting;
             demand.count_verdict(line.shown_cost(), charged || fits, charged || admitted);
         }
         let is_decision = !reported && (admitted || !limit.allowed);
@@ -51,7 +51,7 @@ pub fn verdict(
             fits: reported || fits,
             admitted: reported || admitted,
             checked: limit.reason != Reason::StoreUnavailable
-                && line.usage == Usage::Fitting
+                && line.rule == ChargeRule::Fitting
                 && !line.terms.is_alone()
                 && !(line.is_deferrable() && core.recovery().follows_loss())
                 && !limit.shadow,

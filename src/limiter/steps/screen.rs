@@ -1,7 +1,7 @@
 //! Refuses buckets that the caller may not create. See [`crate::limiter::new_buckets`] for the limit.
 
 use super::usage;
-use crate::limiter::charge::{Charge, Kind};
+use crate::limiter::charge::{Kind, LineCharge};
 use crate::limiter::line::Line;
 use crate::limiter::order::Order;
 use crate::limiter::policy::active::ActivePolicies;
@@ -61,10 +61,11 @@ fn refuse(active: &ActivePolicies, order: &mut Order<'_>, refused: &[(BucketId, 
     for line in &mut order.lines {
         if line.is_meter() && refused.iter().any(|(bucket, _)| *bucket == line.bucket()) {
             let other = usage::as_other(line, tenant(active, line) != Tenant::Stranger);
-            *line = line.with(other.unwrap_or_else(|| Charge::clone(line)));
+            *line = line.with(other.unwrap_or_else(|| LineCharge::clone(line)));
         }
         if let Some(wait) = wait_of(line) {
-            *line = line.with(Charge { kind: Kind::Refused(wait), counter: None, ..Charge::clone(line) });
+            *line =
+                line.with(LineCharge { kind: Kind::Refused(wait), counter: None, ..LineCharge::clone(line) });
         } else if is_denied {
             *line = line.as_reading();
         }

@@ -1,7 +1,7 @@
 //! A quota with `then` and its credit are the two *sources* of one cost. This pairs their charges, and
 //! divides the cost between them as [`credit`](crate::limiter::credit) has decided.
 
-use crate::limiter::charge::{Charge, Part, Usage};
+use crate::limiter::charge::{ChargeRule, LineCharge, Portion};
 use crate::limiter::line::Line;
 use crate::limiter::order::Order;
 use crate::limiter::policy::active::ActivePolicies;
@@ -18,9 +18,9 @@ const COUNT_MARGIN: Micros = Micros::seconds(15);
 /// out. A caller may send the request with this `retried` step again.
 pub fn link<'a>(
     active: &ActivePolicies,
-    charges: impl Iterator<Item = Charge<'a>>,
+    charges: impl Iterator<Item = LineCharge<'a>>,
     retried: Option<&ReceiptStep>,
-) -> Vec<Charge<'a>> {
+) -> Vec<LineCharge<'a>> {
     let (mut credits, others): (Vec<_>, Vec<_>) =
         charges.partition(|charge| active.is_credit(charge.policy.id) && !charge.is_override());
     let mut linked = Vec::with_capacity(credits.len() + others.len());
@@ -29,7 +29,7 @@ pub fn link<'a>(
         let at = credits.iter().position(|of| (Some(of.policy.id), of.matched.descriptor) == wanted);
         let mut credit = at.map(|at| credits.remove(at)).filter(|credit| credit.size().is_positive());
         if let Some(credit) = &mut credit {
-            (credit.usage, credit.matched.cost) = (quota.usage, Tokens::ZERO);
+            (credit.rule, credit.matched.cost) = (quota.rule, Tokens::ZERO);
             pair(&mut quota, credit, retried);
         }
         linked.push(quota);
@@ -39,7 +39,7 @@ pub fn link<'a>(
 }
 
 /// Makes two charges the sources of their costs' sum.
-pub fn pair(quota: &mut Charge<'_>, credit: &mut Charge<'_>, retried: Option<&ReceiptStep>) {
+pub fn pair(quota: &mut LineCharge<'_>, credit: &mut LineCharge<'_>, retried: Option<&ReceiptStep>) {
     let (whole, is_on_credit) = (quota.cost() + credit.cost(), credit.cost() != Tokens::ZERO);
     let count = |purpose: &[u8]| {
         let mut id = BucketId::default();
@@ -53,14 +53,20 @@ pub fn pair(quota: &mut Charge<'_>, credit: &mut Charge<'_>, retried: Option<&Re
     };
     let paid_in_window = quota.window_left().map(|left| (count(&quota.bucket().0), left + COUNT_MARGIN));
     let paid_for_id = retried.map(|step| {
-        let is_report = quota.usage == Usage::Reported;
+        let is_report = quota.rule == ChargeRule::Reported;
         let repeats_within = if is_report { step.limits.lifetime } else { ReceiptStep::BRIEF_LIFETIME };
         (count(&step.id.0), repeats_within + COUNT_MARGIN)
     });
-    let part = Part { whole, is_idle: is_on_credit && quota.cost() == Tokens::ZERO, ..Part::default() };
-    credit.part =
-        Some(Box::new(Part { is_credit: true, is_idle: !is_on_credit, paid_in_window, paid_for_id, ..part }));
-    quota.part = Some(Box::new(part));
+    let portion =
+        Portion { whole, is_idle: is_on_credit && quota.cost() == Tokens::ZERO, ..Portion::default() };
+    credit.portion = Some(Box::new(Portion {
+        is_credit: true,
+        is_idle: !is_on_credit,
+        paid_in_window,
+        paid_for_id,
+        ..portion
+    }));
+    quota.portion = Some(Box::new(portion));
 }
 
 /// Lets the quota in line `at` pay all.
@@ -81,15 +87,15 @@ pub fn divide(order: &mut Order<'_>, at: usize, tokens: Tokens) {
 }
 
 fn assign(line: &mut Line<'_>, cost: Tokens, is_idle: bool) {
-    let mut charge = Charge::clone(line);
+    let mut charge = LineCharge::clone(line);
     charge.matched.cost = cost;
     *line = line.with(charge);
-    change_part(line, |part| (part.is_idle, part.spent_min) = (is_idle, None));
+    change_portion(line, |portion| (portion.is_idle, portion.spent_min) = (is_idle, None));
 }
 
-pub fn change_part(line: &mut Line<'_>, change: impl FnOnce(&mut Part)) {
-    let mut charge = Charge::clone(line);
-    charge.part.as_deref_mut().map(change);
+pub fn change_portion(line: &mut Line<'_>, change: impl FnOnce(&mut Portion)) {
+    let mut charge = LineCharge::clone(line);
+    charge.portion.as_deref_mut().map(change);
     *line = line.with(charge);
 }
 
@@ -102,8 +108,11 @@ pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
     for at in order.with_credit() {
         let quota = &order.lines[at];
         if quota.whole_cost() < Tokens::ZERO && !order.is_settlement() {
-            (at..=at + 1).for_each(|at| change_part(&mut order.lines[at], |part| part.is_undivided = true));
-        } else if error != StoreError::Unknown && quota.usage == Usage::Fitting && quota.size().is_positive()
+            (at..=at + 1)
+                .for_each(|at| change_portion(&mut order.lines[at], |portion| portion.is_undivided = true));
+        } else if error != StoreError::Unknown
+            && quota.rule == ChargeRule::Fitting
+            && quota.size().is_positive()
         {
             quota_alone(order, at);
         }
@@ -117,8 +126,11 @@ pub fn local_counts(line: &Line<'_>) -> impl Iterator<Item = UsageCharge> + use<
     let charge = |count: Option<(BucketId, Micros)>, refund| {
         count.map(|(id, ttl)| UsageCharge { is_unconditional, refund, ..UsageCharge::local(id, cost, ttl) })
     };
-    let counts = line.part.as_ref().map(|part| {
-        [charge(part.paid_in_window, UsageRefund::DownTo(0)), charge(part.paid_for_id, UsageRefund::Whole)]
+    let counts = line.portion.as_ref().map(|portion| {
+        [
+            charge(portion.paid_in_window, UsageRefund::DownTo(0)),
+            charge(portion.paid_for_id, UsageRefund::Whole),
+        ]
     });
     counts.into_iter().flatten().flatten()
 }
@@ -130,8 +142,8 @@ pub fn paid_by_credit(order: &Order<'_>, at: usize) -> (Tokens, Tokens) {
     let mut totals =
         order.used.iter().skip(usage + earlier).map(|total| order.lines[at].scale().tokens(*total));
     let mut next = |count: Option<_>| count.and_then(|_| totals.next()).unwrap_or_default();
-    let Some(part) = &order.lines[at + 1].part else { return Default::default() };
-    (next(part.paid_in_window), next(part.paid_for_id))
+    let Some(portion) = &order.lines[at + 1].portion else { return Default::default() };
+    (next(portion.paid_in_window), next(portion.paid_for_id))
 }
 
 /// Says in the `limits` of an order what each source pays, and which one is in use.

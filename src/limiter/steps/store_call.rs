@@ -1,7 +1,7 @@
 //! Converts lines into a call to the store.
 
 use super::{sources, usage};
-use crate::limiter::charge::{Kind, Usage};
+use crate::limiter::charge::{ChargeRule, Kind};
 use crate::limiter::line::{Line, Source};
 use crate::limiter::policy::active::ActivePolicy;
 use crate::quota::amount::Tokens;
@@ -58,7 +58,7 @@ pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option
     let mut take = Take { charges, receipt, ..Take::default() };
     let mut local_counts = Vec::new();
     for line in lines {
-        if line.part.is_some() {
+        if line.portion.is_some() {
             local_counts.extend(sources::local_counts(line));
         }
         // Use the newest edition. A retry updates all lines but overrides, which are the same in every
@@ -102,7 +102,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
         _ => (bucket, policy.shape, policy.initial_for_store()),
     };
     let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
-    let spent_min = line.part.as_ref().and_then(|part| part.spent_min);
+    let spent_min = line.portion.as_ref().and_then(|portion| portion.spent_min);
     let debt = DebtRule {
         must_leave: if spent_min.is_some() { Tokens(-EXACT_MAX) } else { line.must_leave() + must_find },
         spent_min,
@@ -116,7 +116,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
 fn count_charge(line: &Line<'_>) -> Option<CountCharge> {
     let Kind::Count(kind, span) = line.kind else { return None };
     // A usage report only checks whether permits are free.
-    let checks_only = line.is_permits() && line.usage == Usage::Reported;
+    let checks_only = line.is_permits() && line.rule == ChargeRule::Reported;
     let is_alone = line.terms.source == Source::LocalBucket;
     let mut allowance =
         if is_alone { line.policy.allowance_alone(span) } else { line.policy.allowance(span) };

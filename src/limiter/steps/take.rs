@@ -2,7 +2,7 @@
 
 use super::{demand, store_call};
 use crate::clock;
-use crate::limiter::charge::{Charge, Kind, Usage};
+use crate::limiter::charge::{ChargeRule, Kind, LineCharge};
 use crate::limiter::line::{Line, Relief, Source, Terms};
 use crate::limiter::order::{Order, Outcome};
 use crate::limiter::policy::active::{ActivePolicies, ActivePolicy};
@@ -76,7 +76,7 @@ fn is_cacheable(line: &Line<'_>) -> bool {
     matches!(line.kind, Kind::TokenBucket | Kind::Slots)
         && !line.is_override()
         && line.is_enforced()
-        && line.usage == Usage::Fitting
+        && line.rule == ChargeRule::Fitting
         && line.cost().is_positive()
         && line.must_leave() == line.overdraft()
 }
@@ -160,7 +160,7 @@ async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: 
     let alone = |&(index, terms): &(usize, Terms)| {
         let line = rebind(&order.lines[index], terms, &active)?;
         let action = if is_admitted { line.action } else { CountAction::Count };
-        Some(line.with(Charge { action, counter: None, ..Charge::clone(&line) }))
+        Some(line.with(LineCharge { action, counter: None, ..LineCharge::clone(&line) }))
     };
     let Some(lines) = chosen.iter().map(alone).collect::<Option<Vec<_>>>() else { return };
     let Ok(taken) = store_call::send(store, &lines, None).await else { return };
@@ -202,7 +202,7 @@ fn rebind<'n>(line: &Line<'n>, terms: Terms, active: &'n ActivePolicies) -> Opti
         (of.count, of.period, of.policy.scale, of.policy.plans.is_some(), of.bound().is_some())
     };
     (form(&policy) == form(&line.policy)).then(|| {
-        let mut line = line.with(Charge { policy, ..Charge::clone(line) });
+        let mut line = line.with(LineCharge { policy, ..LineCharge::clone(line) });
         line.terms = terms;
         line
     })

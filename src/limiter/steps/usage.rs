@@ -1,7 +1,7 @@
 //! Counts what requests use of the policies that keep usage.
 
 use crate::bugs::{Bug, planted};
-use crate::limiter::charge::{Charge, Kind};
+use crate::limiter::charge::{Kind, LineCharge};
 use crate::limiter::line::Line;
 use crate::limiter::state::Core;
 use crate::limiter::state::counter::Counter;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 const OTHER: &str = "(other)";
 
 /// Labels the counts that the request may start. One that only reads starts none, unless it `has_receipt`.
-pub fn label(core: &Core, request: &Request<'_>, charges: &mut [Charge<'_>], has_receipt: bool) {
+pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>], has_receipt: bool) {
     let (redaction, counted) =
         (core.redaction(), charges.iter_mut().filter(|charge| charge.counter.is_some()));
     for charge in counted.filter(|charge| charge.cost() != Tokens::ZERO || has_receipt) {
@@ -39,7 +39,7 @@ pub fn label(core: &Core, request: &Request<'_>, charges: &mut [Charge<'_>], has
     }
 }
 
-fn label_of(charge: &Charge<'_>, values: Values) -> Option<Bytes> {
+fn label_of(charge: &LineCharge<'_>, values: Values) -> Option<Bytes> {
     let (policy, counter) = (&charge.policy.policy, charge.counter.as_deref()?);
     let period =
         UsagePeriod { policy: Arc::clone(&policy.name), window: counter.window, keep: policy.keeps_usage? };
@@ -48,7 +48,7 @@ fn label_of(charge: &Charge<'_>, values: Values) -> Option<Bytes> {
 
 /// A meter's charge on the row that takes its place if there is no room for another. That row has [`OTHER`]
 /// for each value, apart from the name of a customer who `is_registered`.
-pub fn as_other<'a>(meter: &Charge<'a>, is_registered: bool) -> Option<Charge<'a>> {
+pub fn as_other<'a>(meter: &LineCharge<'a>, is_registered: bool) -> Option<LineCharge<'a>> {
     let (policy, counter) = (&meter.policy.policy, meter.counter.as_deref()?);
     let (label, kept) = (Label::decode(&counter.label)?, policy.customer_key().filter(|_| is_registered));
     let entries =
@@ -57,7 +57,7 @@ pub fn as_other<'a>(meter: &Charge<'a>, is_registered: bool) -> Option<Charge<'a
     let name = customer.mark(bucket_id(&policy.bucket_name(), entries()));
     let bucket = policy.window_bucket(name, counter.window.start)?;
     let label = Label { period: label.period.clone(), bucket, values: Values::of(entries()) }.encode().into();
-    Some(Charge {
+    Some(LineCharge {
         matched: MatchedCharge { bucket, ..meter.matched },
         name,
         counter: Some(Box::new(Counter { bucket, label, ..*counter })),

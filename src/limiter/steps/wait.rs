@@ -1,7 +1,7 @@
 //! A denied request waits for a lease that is on its way.
 
 use super::{demand, matching};
-use crate::limiter::charge::{Kind, Usage};
+use crate::limiter::charge::{ChargeRule, Kind};
 use crate::limiter::judge::{self, Sight};
 use crate::limiter::line::{Line, Terms, Waited};
 use crate::limiter::look;
@@ -134,7 +134,7 @@ impl<'c> Wait<'c> {
     /// that was certainly not charged may start again.
     fn must_start_again(&self, core: &Core, order: &Order<'_>) -> bool {
         order.outcome == Outcome::Denied
-            && order.lines.iter().all(|line| line.usage == Usage::Fitting)
+            && order.lines.iter().all(|line| line.rule == ChargeRule::Fitting)
             && Instant::now() < self.until
             && order.lines.iter().any(|line| matching::is_outdated(core, line))
     }

@@ -7,7 +7,7 @@ use crate::limiter::catch_up::{self, BacklogFile, Delivery};
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::receipt::{ActualCosts, SettleError};
 use crate::limiter::state::backlog::Backlog;
-use crate::limiter::state::deferred_cost::Refill;
+use crate::limiter::state::deferred_cost::LimitRefill;
 use crate::limiter::testing::{Region, policy};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::limit::{Limit, Unit};
@@ -311,7 +311,7 @@ async fn a_quota_owes_its_excess_and_a_rate_does_not() {
 
 #[test]
 fn the_refill_makes_up_for_old_costs() {
-    let refill = Refill { rate: Rate::per_second(10), cap: Tokens::whole(50), since: Micros::ZERO };
+    let refill = LimitRefill { rate: Rate::per_second(10), cap: Tokens::whole(50), since: Micros::ZERO };
     let leaves = |spent, seconds| refill.leaves(Tokens::whole(spent), Micros::seconds(seconds)).floor();
     assert_eq!([leaves(30, 1), leaves(30, 9), leaves(900, 1)], [20, 0, 40]);
 }

@@ -3,7 +3,7 @@
 use super::proposal::note;
 use crate::config::error::excerpt;
 use crate::limiter::Core;
-use crate::node::fail_open::{Book, enforce, inherit};
+use crate::node::fail_open::{OrderBook, enforce, inherit};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
@@ -85,7 +85,7 @@ fn is_approximate(policy: &Policy) -> bool {
 }
 
 /// Replaces an earlier order for the same policies.
-fn begin(book: &mut Book, order: &FailOpenOrder) -> Result<(), ApplyError> {
+fn begin(book: &mut OrderBook, order: &FailOpenOrder) -> Result<(), ApplyError> {
     book.orders.retain(|earlier| earlier.policy != order.policy);
     if book.orders.len() >= ORDERS_MAX && order.policy.is_some() {
         return Err(ApplyError::Refused(format!(
@@ -97,7 +97,7 @@ fn begin(book: &mut Book, order: &FailOpenOrder) -> Result<(), ApplyError> {
 }
 
 /// Returns whether any order was in force.
-fn end(book: &mut Book, order: &FailOpenOrder) -> Result<bool, ApplyError> {
+fn end(book: &mut OrderBook, order: &FailOpenOrder) -> Result<bool, ApplyError> {
     if order.policy.is_some() && book.orders.iter().any(|earlier| earlier.policy.is_none()) {
         let why = "all policies are open; end that order, and open those that need it one by one";
         return Err(ApplyError::Refused(why.into()));

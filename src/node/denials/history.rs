@@ -4,7 +4,7 @@
 //! share one. When that is full, the oldest hours are folded, and only then do the largest lose counts. So a
 //! flood costs only the hours in which it lasts.
 
-use super::hour::{Count, Hour, MINUTE_COUNTS_MAX, MINUTES, Part, minutes};
+use super::hour::{Count, Group, Hour, MINUTE_COUNTS_MAX, MINUTES, minutes};
 use crate::limiter::denial_log::{Minute, Refused, Tally};
 use crate::quota::customers::{Book, CustomerId};
 use crate::quota::verdict::Reason;
@@ -120,7 +120,7 @@ impl History {
         let open = split(now.plus(-HOUR)).0..=split(now.plus(1)).0;
         let mut closed: Vec<_> = self.hours.iter_mut().filter(|(number, _)| !open.contains(number)).collect();
         for (number, kept) in &mut closed {
-            kept.hour.parts.iter_mut().for_each(Part::shrink);
+            kept.hour.parts.iter_mut().for_each(Group::shrink);
             kept.room = 0;
             self.changed.extend(kept.has_appendix.then_some(**number));
         }

@@ -16,7 +16,7 @@ pub struct Count {
     pub customer: CustomerId,
     pub policy: u32,
     pub reason: Reason,
-    /// The first and the last minute of the hour with such a denial. They differ only after [`Part::fold`].
+    /// The first and the last minute of the hour with such a denial. They differ only after [`Group::fold`].
     pub first: u8,
     pub last: u8,
     pub requests: u32,
@@ -24,7 +24,7 @@ pub struct Count {
 
 /// The denials of the customers, or those of the strangers. It is stored, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct Group {
     /// Sorted by [`Count::key`], which is unique.
     counts: Vec<Count>,
     /// A bit for each minute of which counts are missing.
@@ -35,7 +35,7 @@ pub struct Part {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hour {
     /// The customers, and the strangers.
-    pub parts: [Part; 2],
+    pub parts: [Group; 2],
     /// The lowest revision of the book by which names were sorted into the parts. A customer who has not
     /// changed since was no stranger in this hour.
     pub revision: Option<u64>,
@@ -61,7 +61,7 @@ pub fn minutes(first: u8, last: u8) -> u64 {
     (first..=last.min(MINUTES - 1)).fold(0, |bits, minute| bits | 1 << minute)
 }
 
-impl Part {
+impl Group {
     pub fn size(&self) -> usize {
         self.counts.len()
     }
@@ -142,6 +142,6 @@ impl Hour {
     }
 
     pub fn sort(&mut self) {
-        self.parts.iter_mut().for_each(Part::sort);
+        self.parts.iter_mut().for_each(Group::sort);
     }
 }

@@ -128,7 +128,7 @@ impl Pool {
         };
         let is_due =
             |reset: &Reset| reset.pending_for(region).is_some() || raft_time - reset.at < REQUEST_AGE_MAX;
-        let sight = Sight { pool: self, capacity, ledger, bucket, me: region };
+        let sight = Viewpoint { pool: self, capacity, ledger, bucket, me: region };
         let reach = match SlotSight::of(self, &sight.capacity, &sight.ledger, region) {
             // Regions report as soon as they have taken a correction of slots.
             Some(slots) => return sight.of_slots(&slots.view()),
@@ -146,7 +146,7 @@ impl Pool {
 }
 
 /// One bucket at one moment, as the region `me` sees it.
-struct Sight<'a> {
+struct Viewpoint<'a> {
     pool: &'a Pool,
     capacity: PoolCapacity<'a>,
     ledger: Ledger,
@@ -154,7 +154,7 @@ struct Sight<'a> {
     me: RegionId,
 }
 
-impl Sight<'_> {
+impl Viewpoint<'_> {
     fn others(&self) -> impl Iterator<Item = &LeaseRecord> {
         self.ledger.records.iter().filter(|record| record.region != self.me)
     }

@@ -71,7 +71,7 @@ pub enum WithheldBy {
 }
 
 /// One cause's part of a [`Withholding`].
-pub(super) struct Part {
+pub(super) struct WithheldPart {
     cause: WithheldBy,
     tokens: Tokens,
     /// It concerns the windows that began by this cluster time.
@@ -173,7 +173,7 @@ impl<'a> Running<'a> {
     }
 
     /// `None` without `parts`.
-    pub(super) fn sum(&self, parts: Vec<Part>) -> Option<Withholding> {
+    pub(super) fn sum(&self, parts: Vec<WithheldPart>) -> Option<Withholding> {
         let (now, at, whole) = (self.now, parts.iter().map(|part| part.at).max()?, self.whole());
         let tokens = parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole);
         let last = if let Until::Before(at) = at { at } else { now };
@@ -215,7 +215,7 @@ impl<'a> Running<'a> {
     }
 
     /// What the holders lack since a restore, or since shares have moved.
-    pub(super) fn moved(&self) -> Option<Part> {
+    pub(super) fn moved(&self) -> Option<WithheldPart> {
         let held = self.held.as_ref().map(|(held, _)| held);
         let cause = match held.and_then(|held| held.lack) {
             Some(Lack::Undecided) => return None,
@@ -223,7 +223,7 @@ impl<'a> Running<'a> {
             Some(Lack::Moved) | None => WithheldBy::Change,
         };
         let tokens = held.map_or(Tokens::ZERO, |held| (self.entitled.pool().1 - held.pool.1).or_zero());
-        let mut part = Part { cause, tokens, at: Until::Before(Micros::ZERO) };
+        let mut part = WithheldPart { cause, tokens, at: Until::Before(Micros::ZERO) };
         for member in self.pool.cluster.holders() {
             let Some((share, until)) = self.share(member.id) else { continue };
             part.tokens += (self.entitled.share(member.id.0.into()).cap() - share.cap()).or_zero();
@@ -243,14 +243,14 @@ impl<'a> Running<'a> {
 
     /// Lost allotments that [`Self::lost`] misses: those of a region that told of its loss only after a later
     /// one was given back, and those that are less than a token of the policy's own limit.
-    fn lost_unnoticed(&self) -> Vec<Part> {
+    fn lost_unnoticed(&self) -> Vec<WithheldPart> {
         let cluster = &self.pool.cluster;
         let is_missed = self.recovers_losses()
             && self.pool.ledgers.lost.has_any(self.id, self.now)
             && self.lost().next().is_none()
             // A store that has yet to be described may have a predecessor in use.
             && cluster.holders().all(|member| cluster.gaps(member.id).is_some());
-        let part = |(member, _, at): (Member, Gaps, Micros)| Part {
+        let part = |(member, _, at): (Member, Gaps, Micros)| WithheldPart {
             cause: WithheldBy::DataLoss(member.name),
             tokens: Tokens::ZERO,
             at: Until::Before(at),
@@ -259,13 +259,13 @@ impl<'a> Running<'a> {
     }
 
     /// What went with stores that lack a part of the window, and the prepaid credit of removed regions.
-    fn lost(&self) -> impl Iterator<Item = Part> {
+    fn lost(&self) -> impl Iterator<Item = WithheldPart> {
         let lost = self
             .gaps()
             .filter_map(|(member, gaps, at)| Some((self.lost_share(member.id, gaps, at)?, member.name, at)));
         let gone = self.pool.gone_with_credit(self.id).filter(|member| !self.is_given_back(member.id));
         lost.chain(gone.map(|member| (Tokens::ZERO, member.name, self.start))).map(|(tokens, name, at)| {
-            Part { cause: WithheldBy::DataLoss(name), tokens, at: Until::Before(at) }
+            WithheldPart { cause: WithheldBy::DataLoss(name), tokens, at: Until::Before(at) }
         })
     }
 

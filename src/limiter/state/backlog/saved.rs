@@ -3,7 +3,7 @@
 use super::{Backlog, CALL_BYTES, Report, bytes_of, key_of};
 use crate::clock;
 use crate::limiter::state::counter::Counter;
-use crate::limiter::state::deferred_cost::{DeferredCost, Refill};
+use crate::limiter::state::deferred_cost::{DeferredCost, LimitRefill};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -88,7 +88,7 @@ impl Cost {
             bucket: self.bucket,
             counter: self.counter.map(counter),
             scale: self.scale,
-            refill: self.refill.map(|(rate, cap, age)| Refill { rate, cap, since: saved_at - age }),
+            refill: self.refill.map(|(rate, cap, age)| LimitRefill { rate, cap, since: saved_at - age }),
         }
     }
 }
