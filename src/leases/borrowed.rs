@@ -142,7 +142,7 @@ impl BorrowedBucket {
     pub fn level(&self, spec: &BucketSpec, store_now: Micros, now: Micros) -> Tokens {
         let ((level, at), shape) = (self.demand.level(), spec.shape);
         if shape.is_windowed() {
-            return if at == Micros::ZERO { spec.credit } else { level };
+            return if at == Micros::ZERO { spec.overdraft } else { level };
         }
         let (rate, burst) = self.borrower.lease(now);
         let mut level = Level::new(level);

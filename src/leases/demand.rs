@@ -205,8 +205,8 @@ impl<'a> Planner<'a> {
             region: me,
             share: spec.share_if(self.has_started),
             now,
-            level: tracked.level(spec, self.store_now, now) - spec.credit + pending_fill,
-            credit: spec.credit,
+            level: tracked.level(spec, self.store_now, now) - spec.overdraft + pending_fill,
+            overdraft: spec.overdraft,
             queued,
             denied: sample.denied,
             queued_max: tracked.borrower.largest_cost().min(largest_unfit).min(queued),
@@ -219,7 +219,7 @@ impl<'a> Planner<'a> {
         let decision = tracked.borrower.consider(&situation);
         tracing::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
         let Decision { plan, low_water, least_claim, keeps_waiting, has_refilled, again_at } = decision;
-        tracked.demand.set_marks(low_water + spec.credit, least_claim);
+        tracked.demand.set_marks(low_water + spec.overdraft, least_claim);
         tracked.publish_pool_level(pool, raft_time, me);
         if has_refilled {
             tracked.demand.notify_installed();

@@ -62,7 +62,7 @@ impl Preparing {
         let (Holding::Rate(hold), Some(tracked)) = (self.plan.hold, borrowed.get(&self.bucket)) else {
             return;
         };
-        let kept = (self.spec.shape.cap + hold.burst).min(hold.tokens + self.spec.credit);
+        let kept = (self.spec.shape.cap + hold.burst).min(hold.tokens + self.spec.overdraft);
         let returned = (tracked.level(&self.spec, store_now, clock::now()) - kept).or_zero();
         tracked.demand.set_last_request(tracked.borrower.next_request(returned, self.last));
     }
@@ -139,7 +139,7 @@ impl Round {
             // Requests that were served since the plan have left the level already.
             let plan = LeasePlan { waiting: plan.waiting.min(tracked.demand.waiting()), ..plan };
             let mut store = PreparedBucket {
-                level: prepared.level - spec.credit + resets.pending_fill(&pool, &bucket, me, epoch),
+                level: prepared.level - spec.overdraft + resets.pending_fill(&pool, &bucket, me, epoch),
                 returned: prepared.returned,
                 burst: prepared.burst,
                 rate: prepared.rate.undiscount(DRIFT_PPM),
@@ -156,7 +156,7 @@ impl Round {
                 keeping,
                 held_in,
                 share: spec.share_if(has_started),
-                credit: spec.credit,
+                overdraft: spec.overdraft,
                 now,
                 store_now,
                 seen: seen.stamp,
@@ -194,7 +194,7 @@ fn store_calls(
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
             Holding::Rate(hold) | Holding::Slots(hold) => Keep::Lease(Hold {
                 rate: hold.rate.discount(DRIFT_PPM),
-                tokens: hold.tokens + spec.credit,
+                tokens: hold.tokens + spec.overdraft,
                 kept: if planted(Bug::KeptShrunkInPoolFirst) { hold.kept } else { keeping.own.discounted() },
                 ..hold
             }),
@@ -206,7 +206,7 @@ fn store_calls(
                 shape = shape.with_standing(standing.usable);
                 let lost = if spec.is_lost { standing.counted } else { Tokens::ZERO };
                 Keep::Allotment {
-                    tokens: tokens + spec.credit,
+                    tokens: tokens + spec.overdraft,
                     counted: pool.allotment(bucket, me, epoch)? + lost,
                 }
             }

@@ -280,8 +280,8 @@ impl DueReset {
         // An overdraft that went with lost data occupies nothing of the limit.
         let has_lost = region.core().faults().lost_at().zip(policy.shape.slide());
         let is_lost = has_lost.is_some_and(|(at, slide)| probe.now < at + slide.span);
-        let lost_credit = if is_lost { policy.share.overdraft } else { Tokens::ZERO };
-        let lacking = self.tokens - (stored.cap - stored.level - lost_credit);
+        let lost_overdraft = if is_lost { policy.share.overdraft } else { Tokens::ZERO };
+        let lacking = self.tokens - (stored.cap - stored.level - lost_overdraft);
         if lacking.is_positive() {
             let taken = region.store().take(self.slot_charge(policy, lacking)).await.ok()?;
             self.publish_level(region, borrowed, &taken);

@@ -26,7 +26,7 @@ pub struct BucketSpec {
     /// The region's usable reserve, without its overdraft.
     pub share: Share,
     /// The level at which the bucket has no tokens of its own and no debt.
-    pub credit: Tokens,
+    pub overdraft: Tokens,
     /// The pool's part of the limit.
     pub pool: Tokens,
     /// The store may have lost the bucket of this window, or slots that are still occupied.
@@ -40,8 +40,8 @@ pub struct BucketSpec {
 impl BucketSpec {
     /// A bucket whose policy is gone, or limits something else.
     fn retired() -> Self {
-        let (shape, initial, share, credit, pool, is_lost, permits, is_pooled) = Default::default();
-        Self { kind: Kind::Rate, shape, initial, share, credit, pool, is_lost, permits, is_pooled }
+        let (shape, initial, share, overdraft, pool, is_lost, permits, is_pooled) = Default::default();
+        Self { kind: Kind::Rate, shape, initial, share, overdraft, pool, is_lost, permits, is_pooled }
     }
 
     /// The reserve to plan with. A leased token bucket has none until the store's dataset `has_started`.
@@ -119,7 +119,7 @@ impl<'a> Specs<'a> {
             share: Share { overdraft: Tokens::ZERO, ..share },
             // An overdraft that was lost with the store's data is no debt. A token bucket's level allows for
             // that.
-            credit: match kind {
+            overdraft: match kind {
                 Kind::Rate => share.overdraft,
                 _ => (absent.level() - share.burst).clamp(Tokens::ZERO, share.overdraft),
             },

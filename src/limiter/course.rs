@@ -220,8 +220,7 @@ fn has_refusal(order: &Order<'_>) -> bool {
 
 /// Gives lines their waivers at once, and returns the attempt that the others need.
 fn apart<'c>(order: &mut Order<'_>, terms: Vec<(usize, Terms)>) -> Option<Retake<'c>> {
-    let (waived, on_credit): (Vec<_>, Vec<_>) =
-        terms.into_iter().partition(|(_, terms)| terms.waiver.is_some());
+    let (waived, owing): (Vec<_>, Vec<_>) = terms.into_iter().partition(|(_, terms)| terms.waiver.is_some());
     waived.into_iter().for_each(|(index, terms)| order.lines[index].terms = terms);
-    (!on_credit.is_empty()).then_some(Retake::Apart(on_credit))
+    (!owing.is_empty()).then_some(Retake::Apart(owing))
 }

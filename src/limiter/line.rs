@@ -45,7 +45,7 @@ pub enum Source {
     /// Also in this much of the overdraft.
     Overdraft(Overdraw),
     /// In the region's bucket, which may then owe this much. Negative if it must cover what the pool owes.
-    OnCredit { up_to: Tokens, why: Relief },
+    Owing { up_to: Tokens, why: Relief },
     /// In a second bucket with the whole limit, while the region decides a token bucket alone. Permits
     /// stay in their own bucket, with the whole limit as its allowance.
     LocalBucket,
@@ -110,18 +110,18 @@ pub struct Stored {
 }
 
 impl Terms {
-    pub fn on_credit(up_to: Tokens, why: Relief) -> Self {
-        Self { source: Source::OnCredit { up_to, why }, waiver: None }
+    pub fn owing(up_to: Tokens, why: Relief) -> Self {
+        Self { source: Source::Owing { up_to, why }, waiver: None }
     }
 
     /// Whether the region decides without the pool.
     pub fn is_alone(self) -> bool {
-        matches!(self.source, Source::LocalBucket | Source::OnCredit { why: Relief::Alone, .. })
+        matches!(self.source, Source::LocalBucket | Source::Owing { why: Relief::Alone, .. })
     }
 
     /// Whether this relief has set the terms.
     pub fn has(self, relief: Relief) -> bool {
-        self.waiver == Some(relief) || matches!(self.source, Source::OnCredit { why, .. } if why == relief)
+        self.waiver == Some(relief) || matches!(self.source, Source::Owing { why, .. } if why == relief)
     }
 }
 
@@ -191,7 +191,7 @@ impl<'a> Line<'a> {
                 until_empty: Some(got.slots.until_empty).filter(|time| time.is_positive()),
                 ..Stored::default()
             },
-            // The store has counted the credit as part of the allowance.
+            // The store has counted what the line may owe as part of the allowance.
             ChargeOutcome::Count(got) => Stored {
                 fits: got.fits,
                 level: Tokens::whole(got.remaining.saturating_add(self.must_leave().floor().min(0))),
@@ -268,7 +268,7 @@ impl<'a> Line<'a> {
     /// The level that must remain after the charge, apart from an [`Overdraw`].
     pub fn must_leave(&self) -> Tokens {
         match self.terms.source {
-            Source::OnCredit { up_to, .. } if up_to != Tokens::ZERO => self.overdraft() - up_to,
+            Source::Owing { up_to, .. } if up_to != Tokens::ZERO => self.overdraft() - up_to,
             _ => self.overdraft() + self.owed,
         }
     }
@@ -305,10 +305,11 @@ impl<'a> Line<'a> {
         if self.window().is_some() && self.policy.pooled { with_pool.max(self.size()) } else { with_pool }
     }
 
-    /// Whether a lease could serve this line at all. A claim of slots is for a whole request, without credit.
+    /// Whether a lease could serve this line at all. A claim of slots is for a whole request, without
+    /// overdraft.
     pub fn may_lease(&self) -> bool {
-        let unusable_credit = if self.slides() { self.share().overdraft } else { Tokens::ZERO };
-        self.cost_to_judge() <= (self.max_level() - unusable_credit).min(self.size())
+        let unusable_overdraft = if self.slides() { self.share().overdraft } else { Tokens::ZERO };
+        self.cost_to_judge() <= (self.max_level() - unusable_overdraft).min(self.size())
             && !self.has_remote_debt()
     }
 

@@ -42,12 +42,12 @@ fn outline(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
         is_cut_off: line.is_pooled() && pool.is_cut_off(demand),
         is_replica: pool.is_replica(),
         old_level: demand.map(BucketDemand::pool_level),
-        lost_credit: lost_credit(core, line, now).unwrap_or_default(),
+        lost_overdraft: lost_overdraft(core, line, now).unwrap_or_default(),
         ..Sight::default()
     }
 }
 
-fn lost_credit(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
+fn lost_overdraft(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
     let Kind::Quota(current) = &line.kind else { return None };
     let share = Some(line.share()).filter(|share| share.overdraft.is_positive())?;
     core.faults().lost_at()?;

@@ -193,7 +193,7 @@ pub enum Mode {
     Strict,
     /// All regions together never exceed the limit plus `max_overshoot`. Permits have no overshoot.
     Approximate {
-        /// The credit of all regions together, as a fraction of the burst. Each gets at most the burst.
+        /// The overdraft of all regions together, as a fraction of the burst. Each gets at most the burst.
         /// [`Mode::APPROXIMATE`] has a mark here instead, so compute with [`Mode::overshoot`].
         max_overshoot: Fraction,
     },
@@ -588,7 +588,8 @@ impl Limit {
         };
         let rates = shares_of(reserve.rate.of_rate(rate).0, weights).map(Rate);
         let bursts = by_weight(reserve.burst.of_tokens(burst));
-        // Credit for the whole burst lets every request within the limit pass, so more would serve nobody.
+        // An overdraft of the whole burst lets every request within the limit pass, so more would serve
+        // nobody.
         let (overdrafts, whole) = (by_weight(mode.overshoot().of_tokens(burst)), burst);
         let overdrafts = overdrafts.into_iter().zip(weights).map(|(overdraft, weight)| {
             if *weight > 0 { overdraft.max(mode.overdraft_min(scale)) } else { overdraft }

@@ -91,8 +91,8 @@ pub(super) async fn run<S: ReplicaLink>(
                 let now = clock::now();
                 inbox.waiting.retain(|_, (_, until)| now < *until);
             }
-            Some(credited) = OptionFuture::from(accounts.map(Accounts::next_credited)) => {
-                for request in &credited {
+            Some(supplemented) = OptionFuture::from(accounts.map(Accounts::next_supplemented)) => {
+                for request in &supplemented {
                     inbox.open(request);
                 }
             }

@@ -39,7 +39,7 @@ const GAP_PER_CUSTOMER: Micros = Micros(30);
 const RETIRE_AFTER: Micros = Micros::seconds(600);
 /// Up to this many replicas are told of a change at once. More would hold Redis up by reading together.
 const NOTIFIED_MAX: usize = 32;
-/// The most debts in a bulletin. A replica that misses one spends only its region's own tokens and credit.
+/// The most debts in a bulletin. A replica that misses one spends only its region's own tokens and overdraft.
 const DEBTS_MAX: usize = 1_024;
 
 /// The member's settings that concern its replicas.

@@ -14,7 +14,7 @@
 //! share, plus requests in flight.
 //!
 //! **An operator's correction** may promise more than `share - lost`. The account then gets the difference as
-//! `credit`, which enlarges its share.
+//! `supplement`, which enlarges its share.
 //!
 //! **A bucket without an account** is full if the accounts are complete since before its window began.
 //! Otherwise the store's data must reach back that far, and the store's answer starts the account. If neither

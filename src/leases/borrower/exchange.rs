@@ -52,9 +52,9 @@ pub(super) struct Exchange {
 struct Sent {
     /// The store's clock before the request was sent.
     store_time: Micros,
-    /// Its level includes the reserve, and leaves out the credit.
+    /// Its level includes the reserve, and leaves out the overdraft.
     reserve: Tokens,
-    credit: Tokens,
+    overdraft: Tokens,
     want: Tokens,
     /// The cost of the callers that waited when the request left.
     waiting: Tokens,
@@ -158,9 +158,9 @@ impl Exchange {
         self.sent.is_some()
     }
 
-    /// Whether the region's reserve or credit has another size than at its last request.
+    /// Whether the region's reserve or overdraft has another size than at its last request.
     pub(super) fn is_resized(&self, s: &Situation<'_>) -> bool {
-        self.sent.is_some_and(|sent| (sent.reserve, sent.credit) != (s.share.burst, s.credit))
+        self.sent.is_some_and(|sent| (sent.reserve, sent.overdraft) != (s.share.burst, s.overdraft))
     }
 
     pub(super) fn requested_at(&self) -> Micros {
@@ -386,7 +386,7 @@ impl Exchange {
             kept,
             store_time: context.store_now,
             reserve: context.share.burst,
-            credit: context.credit,
+            overdraft: context.overdraft,
             want,
             waiting,
             asks_more,

@@ -110,13 +110,14 @@ impl Outlook<'_> {
     }
 
     /// The region's overdraft, unless it has begun to use that.
-    pub(super) fn unused_credit(&self) -> Tokens {
-        if self.s.debt().is_positive() { Tokens::ZERO } else { self.s.credit }
+    pub(super) fn unused_overdraft(&self) -> Tokens {
+        if self.s.debt().is_positive() { Tokens::ZERO } else { self.s.overdraft }
     }
 
     /// Whether the region keeps a quota's tokens, and those that are still to come, for a caller's retry.
     pub(super) fn keeps_for_retry(&self, view: &QuotaView) -> bool {
-        let obtainable = self.s.level.max(view.claimed) + view.left + view.elsewhere + self.unused_credit();
+        let obtainable =
+            self.s.level.max(view.claimed) + view.left + view.elsewhere + self.unused_overdraft();
         !view.others_wait && self.retry.is_some_and(|retry| retry.may_be_served_by(obtainable))
     }
 

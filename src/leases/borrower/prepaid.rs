@@ -86,7 +86,7 @@ impl<'a> Planner<'a> {
     /// retries.
     fn queued(&self) -> Tokens {
         let s = self.o.s;
-        let balance = s.level + self.view.left + self.view.elsewhere + self.o.unused_credit();
+        let balance = s.level + self.view.left + self.view.elsewhere + self.o.unused_overdraft();
         let covered =
             [s.queued, s.queued_max, s.queued - s.queued_max].into_iter().find(|cost| *cost <= balance);
         covered.unwrap_or_default().max(s.waiting())

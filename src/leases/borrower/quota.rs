@@ -54,7 +54,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     }
     let Some(p) = Planner::new(o, view) else { return Advice::default() };
     let plan = if p.view.overdrawn { p.clear() } else { p.take().or_else(|| p.give()) };
-    let lacking = (s.queued_max - s.level.or_zero() - o.unused_credit()).max(s.scale().one());
+    let lacking = (s.queued_max - s.level.or_zero() - o.unused_overdraft()).max(s.scale().one());
     let tokens_may_come = o.exchange.awaits_pushes(s) && p.view.elsewhere >= lacking;
     let timer = Report::new(o, p.is_level_untold());
     let want = if p.is_active { p.stock } else { Tokens::ZERO };

@@ -388,7 +388,7 @@ impl<'a> Planner<'a> {
         let plan = self.keep(kept.max(self.floor()), Tokens::MAX);
         let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
         let serves_waiting =
-            is_doubted || obtainable >= (self.needs() - self.o.unused_credit()).max(Tokens(1));
+            is_doubted || obtainable >= (self.needs() - self.o.unused_overdraft()).max(Tokens(1));
         Some(LeasePlan {
             want: (plan.want + self.increase(shortfall)).min(view.whole.1),
             shortfall: if from_others || s.queued.is_positive() { shortfall } else { Tokens::ZERO },
@@ -439,10 +439,10 @@ impl<'a> Planner<'a> {
         let usual = (self.o.s.queued.max(self.least()) - self.o.s.level).or_zero();
         if self.is_scattered && self.needs_next().is_positive() {
             let (lacks, free) = (self.lacks().max(self.needs_next()), self.view.free_tokens);
-            let (beside_credit, obtainable) =
-                (lacks - self.o.unused_credit(), free + self.view.spare_elsewhere);
-            let needs_credit = free >= beside_credit || (beside_credit..lacks).contains(&obtainable);
-            return usual.min(free.max(if needs_credit { beside_credit } else { lacks }));
+            let (beside_overdraft, obtainable) =
+                (lacks - self.o.unused_overdraft(), free + self.view.spare_elsewhere);
+            let needs_overdraft = free >= beside_overdraft || (beside_overdraft..lacks).contains(&obtainable);
+            return usual.min(free.max(if needs_overdraft { beside_overdraft } else { lacks }));
         }
         usual
     }
@@ -478,7 +478,7 @@ impl<'a> Planner<'a> {
         let (o, view) = (self.o, &self.view);
         let needs = self.needs_next();
         let serves_next =
-            needs.is_positive() && view.free_tokens >= (needs - self.o.unused_credit()).max(Tokens(1));
+            needs.is_positive() && view.free_tokens >= (needs - self.o.unused_overdraft()).max(Tokens(1));
         if self.is_scattered {
             // A pool that fills beside a debt would lose its refill.
             let due = o.s.debt().min(view.free_burst.percent(50));
@@ -509,7 +509,7 @@ impl<'a> Planner<'a> {
             // A denied caller was promised the refill that their full leases lose.
             Tokens(1)
         } else if self.needs_next().is_positive() {
-            (self.needs_next() - self.o.unused_credit() - view.free_tokens).max(Tokens(1))
+            (self.needs_next() - self.o.unused_overdraft() - view.free_tokens).max(Tokens(1))
         } else {
             self.least() + self.least()
         };

@@ -36,7 +36,7 @@ fn situation(pool: &Pool, level: Tokens) -> Situation<'_> {
         share: Share::default(),
         now: pool.raft_time(),
         level,
-        credit: Tokens::ZERO,
+        overdraft: Tokens::ZERO,
         queued: Tokens::ZERO,
         denied: Tokens::ZERO,
         queued_max: Tokens::ZERO,

@@ -46,7 +46,7 @@ pub struct Situation<'a> {
     /// The estimated level in the store. A negative level is a debt.
     pub level: Tokens,
     /// The overdraft below that. Plans ask for the same with and without it, but it may let a request pass.
-    pub credit: Tokens,
+    pub overdraft: Tokens,
     /// The cost of all requests that are waiting or were just denied.
     pub queued: Tokens,
     /// The denied part of `queued`. Those callers are likely to retry.
@@ -227,8 +227,8 @@ pub struct RequestContext {
     pub held_in: Option<Incarnation>,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,
-    /// See [`Situation::credit`].
-    pub credit: Tokens,
+    /// See [`Situation::overdraft`].
+    pub overdraft: Tokens,
     /// The daemon's clock, before anything is sent.
     pub now: Micros,
     /// The store's time as `prepare` read it.

@@ -62,7 +62,7 @@ fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -
         maybe,
         stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
         unseen: sight.unseen_reserves(line),
-        credit: sight.unseen_reserves(line).min(line.overdraft()),
+        overdraft: sight.unseen_reserves(line).min(line.overdraft()),
         lease: Some(sight.lease(line)),
         own_growth: Growth::Rate(if may_shrink { reserve } else { own }, Micros::ZERO),
         growth: growth(line, sight, own, here + sure + maybe.or_zero()),
@@ -143,8 +143,8 @@ fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> 
 
 /// The denial ends once the cost fits, and either the debtors have refilled or this bucket covers their debt.
 fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: IdleBucket, debt: UncoveredDebt) -> Funds {
-    // Before the pool has tokens again, the debts within the debtors' credit are paid too, and their reserves
-    // fill.
+    // Before the pool has tokens again, the debts within the debtors' overdraft are paid too, and their
+    // reserves fill.
     let all_debts = sight.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
     let reserve = sight.reach().map_or(line.policy.share.burst, |reach| reach.details().debtor_reserve);
     let needs_pool = line.cost_to_judge() > own.level.min(line.policy.share.burst);

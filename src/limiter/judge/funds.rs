@@ -27,7 +27,7 @@ pub struct Funds {
     /// Other regions' reserves that nothing shows to be spent. Those of a quota are also in `maybe`.
     pub unseen: Tokens,
     /// The overdraft that can be spent for them, on top of a lease.
-    pub credit: Tokens,
+    pub overdraft: Tokens,
     /// The largest cost that can ever pass.
     pub most: Tokens,
     /// `None` if no lease can come.
@@ -104,7 +104,7 @@ impl Funds {
     /// Whether a lease would make this `cost` fit.
     #[must_use]
     pub fn lease_covers(&self, cost: Tokens) -> bool {
-        self.lease.is_some() && cost <= self.in_reach() + self.credit
+        self.lease.is_some() && cost <= self.in_reach() + self.overdraft
     }
 
     /// Lowers what is stranded and withheld to what a tenant with this much `left` can lack.
@@ -171,9 +171,9 @@ impl Funds {
         let sooner =
             |time: Option<Micros>| time.into_iter().chain(by_itself).min().map(|time| time.max(Micros(1)));
         let lease = self.lease.filter(|lease| !lease.is_spoken_for);
-        if let Some(lease) = lease.filter(|_| ask.now <= self.in_reach() + self.credit) {
+        if let Some(lease) = lease.filter(|_| ask.now <= self.in_reach() + self.overdraft) {
             // A lease often takes longer than usual, and a return from another region takes two more.
-            let trips = if ask.now <= self.in_reach() + self.credit - lease.from_others { 2 } else { 4 };
+            let trips = if ask.now <= self.in_reach() + self.overdraft - lease.from_others { 2 } else { 4 };
             return (Reason::NoLease, sooner(Some(lease.time.mul_div(trips, 1).min(FAULT_RETRY_MAX))));
         }
         let contested = self.lease.map_or(Tokens::ZERO, |lease| lease.contested);

@@ -33,9 +33,9 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
         return Funds { stranded: (line.size() - stored.in_use - free_here - lost_here).or_zero(), ..funds };
     }
     let held = reach.counted() + policy.share.burst - lost_here - line.owed;
-    // A shadow has permits in use on credit, of which the store's level tells nothing.
-    let is_on_credit = policy.policy.shadow && sight.news.is_some() && stored.in_use > held;
-    let here = if is_on_credit { held - stored.in_use } else { stored.level };
+    // A shadow has permits in use that no lease covers, of which the store's level tells nothing.
+    let is_owing = policy.policy.shadow && sight.news.is_some() && stored.in_use > held;
+    let here = if is_owing { held - stored.in_use } else { stored.level };
     if let Some(outside) = sight.outside_sole_store(line) {
         return Funds { here, sure: outside + stored.level - here, lease: Some(sight.lease(line)), ..funds };
     }

@@ -20,7 +20,7 @@ pub fn funds(
     let now = sight.time.unwrap_or(current.now);
     let window_left = (!policy.policy.is_prepaid()).then(|| (current.window.end - now).or_zero());
     let mut funds = Funds {
-        here: stored.level - line.share().overdraft + sight.lost_credit,
+        here: stored.level - line.share().overdraft + sight.lost_overdraft,
         own_growth: window_left.into(),
         reset: window_left.unwrap_or_default(),
         until_full: window_left,
@@ -67,8 +67,8 @@ fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds 
     let allotted = stored.cap - line.share().cap();
     let funds = Funds { is_balance: line.policy.policy.is_prepaid(), ..own };
     match line.terms.source {
-        Source::OnCredit { up_to, .. } if line.terms.is_alone() && up_to.is_positive() => {
-            // An allotment may have come since the credit was set.
+        Source::Owing { up_to, .. } if line.terms.is_alone() && up_to.is_positive() => {
+            // An allotment may have come since `up_to` was set.
             let unspent =
                 known_outside(line, sight, allotted).map_or(Tokens::MAX, |outside| funds.here + outside);
             Funds { here: unspent.min(stored.level - line.overdraft() + up_to), ..funds }

@@ -28,7 +28,7 @@ pub struct Sight {
     /// What the log has of the bucket's usage, apart from the count in the region's store.
     pub used_elsewhere: Option<i64>,
     /// The part of a quota's overdraft that the store has lost with its data. The tenant does not owe it.
-    pub lost_credit: Tokens,
+    pub lost_overdraft: Tokens,
 
     /// `None` while a member's pool is busy, or if a replica has not heard of the bucket.
     pub news: Option<News>,

@@ -57,8 +57,8 @@ impl Slots<'_> {
             ..own
         };
         let funds = match line.terms.source {
-            Source::OnCredit { up_to, .. } if is_alone && up_to.is_positive() => {
-                // A lease may have come since the credit was set.
+            Source::Owing { up_to, .. } if is_alone && up_to.is_positive() => {
+                // A lease may have come since `up_to` was set.
                 let here = self.unused().min(stored.level - line.overdraft() + up_to);
                 Funds { here, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
             }
@@ -95,7 +95,7 @@ impl Slots<'_> {
         }
     }
 
-    /// A claim of slots is for a whole request, so a cost has either the pool or the credit.
+    /// A claim of slots is for a whole request, so a cost has either the pool or the overdraft.
     fn largest_cost(&self) -> Tokens {
         let policy = &*self.line.policy;
         let with = |share: Share, pool: Tokens| share.burst + pool.max(share.overdraft);
@@ -120,7 +120,7 @@ impl Slots<'_> {
         self.line.size() - self.occupied_here() - self.prospect.elsewhere.occupied_at(self.age)
     }
 
-    /// The free slots that the region holds or could lease, without its credit, and when they grow.
+    /// The free slots that the region holds or could lease, without its overdraft, and when they grow.
     fn freeing(&self) -> Freeing {
         let Self { line, stored, sight, prospect, age } = *self;
         let (level, elsewhere) = if line.terms.is_alone() {

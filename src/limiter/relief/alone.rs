@@ -100,7 +100,7 @@ async fn source_of<S: Store>(
             core.pool()
                 .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { BUDGET_AGE_MAX })
                 .await;
-            Ok(Some(Source::OnCredit { up_to: Tokens::ZERO, why: Relief::Alone }))
+            Ok(Some(Source::Owing { up_to: Tokens::ZERO, why: Relief::Alone }))
         }
         (Kind::Count(..), true) => Ok(Some(permits::source(core, line))),
         (Kind::TokenBucket, true)
@@ -137,14 +137,14 @@ pub(in crate::limiter) fn allow_debts(core: &Core, order: &mut Order<'_>, sights
     for (line, sight) in order.lines.iter_mut().zip(sights).filter(|(line, _)| line.terms.has(Relief::Alone))
     {
         let Some(level) = line.stored().map(|stored| stored.level - line.overdraft()) else { continue };
-        line.terms.source = Source::OnCredit { up_to: Tokens::ZERO, why: Relief::Alone };
+        line.terms.source = Source::Owing { up_to: Tokens::ZERO, why: Relief::Alone };
         // The rest of the limit outside the region's store.
         let up_to = (judge::funds_of(line, sight).unspent() - level).min(line.size());
         if !up_to.is_positive() || !may_owe(core, line, order.now) {
             line.terms.source = Source::Own;
             continue;
         }
-        line.terms.source = Source::OnCredit { up_to, why: Relief::Alone };
+        line.terms.source = Source::Owing { up_to, why: Relief::Alone };
         may_pass |= line.denies() && line.cost_to_take() <= level + up_to;
         if line.short_window().is_none() {
             remember(core, line);

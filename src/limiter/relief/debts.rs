@@ -42,10 +42,8 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
         let takes_nothing = line.cost() == Tokens::ZERO || line.rule == ChargeRule::Reported;
         // What the pool still shows of a limit that is now 0 cannot be leased.
         if takes_nothing && owed.is_none() && !line.meets_zero_limit() {
-            line.terms = Terms::on_credit(
-                line.in_pool,
-                if line.terms.is_alone() { Relief::Alone } else { Relief::Pool },
-            );
+            line.terms =
+                Terms::owing(line.in_pool, if line.terms.is_alone() { Relief::Alone } else { Relief::Pool });
         }
     }
 }
@@ -72,9 +70,7 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
         }
     }
     let anew = |line: &Line<'_>| match line.terms.source {
-        Source::OnCredit { why: Relief::Pool, .. } => {
-            Terms::on_credit(look::obtainable(core, line), Relief::Pool)
-        }
+        Source::Owing { why: Relief::Pool, .. } => Terms::owing(look::obtainable(core, line), Relief::Pool),
         _ => line.terms,
     };
     let terms: Vec<Terms> = order.lines.iter().map(anew).collect();

@@ -2,7 +2,7 @@
 //!
 //! | the bucket lacks tokens, because | the request passes if |
 //! | --- | --- |
-//! | its lease is gone, or the backlog has used it | the pool has them: it takes them on credit |
+//! | its lease is gone, or the backlog has used it | the pool has them: it owes them until a lease comes |
 //! | the store has lost its data, and presumes them spent | this daemon has admitted less than the limit |
 //! | the pool has yet to free the permits of lost data | the store has fewer in use than the limit |
 //!
@@ -51,9 +51,9 @@ pub fn terms<'c>(
         let is_excused = line.is_deferrable() && line.is_enforced() && !line.meets_zero_limit();
         let mut may_pass = !line.denies();
         if let Some(stored) = line.stored().filter(|_| is_excused && (has_waited || is_short(line))) {
-            let up_to = credit(line, sight);
+            let up_to = promised(line, sight);
             if up_to.is_positive() {
-                terms.source = Source::OnCredit { up_to, why: Relief::Recovery };
+                terms.source = Source::Owing { up_to, why: Relief::Recovery };
                 may_pass |= line.cost_to_take() <= stored.level - line.overdraft() + up_to;
             }
             let claim =
@@ -73,7 +73,7 @@ pub fn terms<'c>(
 }
 
 /// The tokens that leases will bring. A region that decides alone has counted on them already.
-fn credit(line: &Line<'_>, sight: &Sight) -> Tokens {
+fn promised(line: &Line<'_>, sight: &Sight) -> Tokens {
     if line.demand.is_none() || line.terms.is_alone() {
         return Tokens::ZERO;
     }

@@ -1,8 +1,8 @@
 //! Shadow policies, which must not delay a request.
 //!
 //! An enforced charge that does not fit would wait for a lease. A shadow charge takes the tokens of that
-//! lease on credit instead, and the lease pays the debt. The store decides, so that concurrent requests share
-//! the credit.
+//! lease as a debt instead, and the lease pays the debt. The store decides, so that concurrent requests share
+//! what may be owed.
 
 use super::overshoot;
 use crate::limiter::charge::ChargeRule;
@@ -44,13 +44,13 @@ pub fn terms(
             let up_to = match line.is_permits() {
                 // The store's lease counts only up to the whole limit, wherever that lease is by now.
                 true if line.policy.is_sole => line.policy.pool_capacity - funds.withheld,
-                true => funds.in_reach() + funds.credit - funds.here,
-                false => funds.in_reach() + funds.credit - (level - line.overdraft()),
+                true => funds.in_reach() + funds.overdraft - funds.here,
+                false => funds.in_reach() + funds.overdraft - (level - line.overdraft()),
             };
             let is_covered = up_to.is_positive() && funds.lease_covers(line.cost_to_take());
-            (is_in_time && is_covered).then_some(Terms::on_credit(up_to, Relief::Shadow))?
+            (is_in_time && is_covered).then_some(Terms::owing(up_to, Relief::Shadow))?
         };
-        // Only the store knows the permits that are held on credit, so it answers a mere check too.
+        // Only the store knows the permits that are held without a lease, so it answers a mere check too.
         let takes =
             order.outcome == Outcome::Admitted && line.cost_to_take().is_positive() || line.is_permits();
         Some((index, if takes { terms } else { Terms { waiver: Some(Relief::Shadow), ..line.terms } }))
@@ -66,8 +66,7 @@ pub fn billing(order: &Order<'_>, sights: &[Sight]) -> Vec<(usize, Terms)> {
             (line.counter.is_some() || line.policy.policy.is_prepaid()) && order.outcome == Outcome::Admitted;
         let level = line.stored().filter(|_| lacks_tokens(line) && is_billed)?.level - line.overdraft();
         let (cost, left) = (line.cost_to_take(), judge::funds_of(line, sight).unspent());
-        (cost.is_positive() && cost <= left)
-            .then_some((index, Terms::on_credit(left - level, Relief::Billing)))
+        (cost.is_positive() && cost <= left).then_some((index, Terms::owing(left - level, Relief::Billing)))
     };
     order.lines.iter().zip(sights).enumerate().filter_map(one).collect()
 }

@@ -80,8 +80,8 @@ pub struct BucketDemand {
     is_level_doubted: AtomicBool,
     low_water: AtomicI64,
     least_claim: AtomicI64,
-    /// The credit that the last request had. `low_water` includes it.
-    credit: AtomicI64,
+    /// The overdraft that the last request had. `low_water` includes it.
+    overdraft: AtomicI64,
     pool_level: AtomicI64,
     /// Zero while `pool_level` is the guess that the entry began with.
     pool_level_at: AtomicI64,
@@ -358,10 +358,10 @@ impl BucketDemand {
         self.least_claim.store(least_claim.0, Ordering::Relaxed);
     }
 
-    /// Voids the low-water mark if the region's `credit` has changed with the bucket's limit.
-    pub(in crate::limiter) fn note_credit(&self, credit: Tokens) {
-        if self.credit.load(Ordering::Relaxed) != credit.0 {
-            self.credit.store(credit.0, Ordering::Relaxed);
+    /// Voids the low-water mark if the region's `overdraft` has changed with the bucket's limit.
+    pub(in crate::limiter) fn note_overdraft(&self, overdraft: Tokens) {
+        if self.overdraft.load(Ordering::Relaxed) != overdraft.0 {
+            self.overdraft.store(overdraft.0, Ordering::Relaxed);
             self.low_water.store(i64::MAX, Ordering::Relaxed);
         }
     }

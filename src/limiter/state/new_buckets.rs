@@ -2,13 +2,13 @@
 //!
 //! Callers choose descriptor values, and with them the number of buckets. Each bucket costs a key in the
 //! store and, under load, a demand entry and lease records. A bucket that the daemon has not seen recently
-//! therefore costs one credit. Credits refill at a steady rate, and callers share them fairly.
+//! therefore costs one voucher. Vouchers refill at a steady rate, and callers share them fairly.
 //!
-//! Without a credit, the limiter asks the store whether the bucket exists. If so, the request proceeds. If
+//! Without a voucher, the limiter asks the store whether the bucket exists. If so, the request proceeds. If
 //! not, it is denied with [`Reason::TooManyBuckets`] and leaves no state. This only denies, so it widens no
 //! limit, and it does not affect existing buckets.
 //!
-//! A registered customer's own buckets need no credit, because the number of customers has its own limit.
+//! A registered customer's own buckets need no voucher, because the number of customers has its own limit.
 //! Their further keys have a [`Room`] beyond each cap.
 //!
 //! [`Reason::TooManyBuckets`]: crate::quota::verdict::Reason::TooManyBuckets
@@ -24,14 +24,14 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 use tokio::time::Instant;
 
-/// Credits accumulate for this long, to absorb a spike.
+/// Vouchers accumulate for this long, to absorb a spike.
 pub const BURST_SECONDS: u32 = 10;
 /// The most callers with a budget of their own. Further callers share one.
 const CALLERS_MAX: usize = 4_096;
 /// A caller that brings no new bucket for this long loses its budget.
 const IDLE: Micros = Micros::seconds(10);
-/// One credit in fixed point: at one credit a second, one unit refills per microsecond.
-const CREDIT: i64 = 1_000_000;
+/// One voucher in fixed point: at one voucher a second, one unit refills per microsecond.
+const VOUCHER: i64 = 1_000_000;
 /// The least time between warnings about refused buckets.
 ///
 /// The log's repeat filter is not enough here. It formats and counts every event under one lock, and callers
@@ -99,12 +99,12 @@ impl Caller {
     }
 }
 
-/// Why a caller gets no credit.
+/// Why a caller gets no voucher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::limiter) enum Refusal {
     /// The store holds too many keys.
     Full,
-    /// The caller has credit again after this time.
+    /// The caller has a voucher again after this time.
     TooFast(Micros),
 }
 
@@ -220,8 +220,8 @@ impl NewBucketLimit {
         Micros::from_duration(self.began.elapsed())
     }
 
-    /// Takes one credit per bucket, or none.
-    pub(in crate::limiter) fn take_credits(
+    /// Takes one voucher per bucket, or none.
+    pub(in crate::limiter) fn take_vouchers(
         &self,
         caller: Caller,
         buckets: usize,
@@ -254,7 +254,7 @@ impl NewBucketLimit {
             let size = usize::try_from(room).unwrap_or(usize::MAX) / daemons.max(1);
             return self.beyond_cap.take(taker, size, lasts.max(ROOM_LASTS_MIN), now);
         }
-        let burst = usize::try_from(lock(&self.budget).cap() / CREDIT).unwrap_or(usize::MAX);
+        let burst = usize::try_from(lock(&self.budget).cap() / VOUCHER).unwrap_or(usize::MAX);
         self.beyond_rate.take(taker, burst, Micros::seconds(BURST_SECONDS.into()), now)
     }
 
@@ -289,7 +289,7 @@ impl NewBucketLimit {
     }
 }
 
-/// A token bucket of credits, shared fairly between callers.
+/// A token bucket of vouchers, shared fairly between callers.
 ///
 /// Any caller may use the upper half. The lower half is divided between the `n` active callers, and each part
 /// refills at `1/n` of the rate. A caller that needs at most `1/n` is thus always served, and the others get
@@ -319,10 +319,10 @@ impl Budget {
     }
 
     fn cap(&self) -> i64 {
-        self.rate.saturating_mul(i64::from(BURST_SECONDS)).saturating_mul(CREDIT)
+        self.rate.saturating_mul(i64::from(BURST_SECONDS)).saturating_mul(VOUCHER)
     }
 
-    /// Takes `count` credits, or none.
+    /// Takes `count` vouchers, or none.
     fn take(&mut self, caller: Caller, count: usize, now: Micros) -> bool {
         self.sweep(now);
         let (rate, cap) = (self.rate, self.cap());
@@ -340,7 +340,7 @@ impl Budget {
         let grown = rate.saturating_mul((now - own.at).or_zero().0) / n;
         own.level = own.level.saturating_add(grown).min(cap / 2 / n);
         own.at = own.at.max(now);
-        let need = i64::try_from(count).unwrap_or(i64::MAX).saturating_mul(CREDIT);
+        let need = i64::try_from(count).unwrap_or(i64::MAX).saturating_mul(VOUCHER);
         if own.level >= need && self.level >= need {
             own.level -= need;
         } else if self.level.saturating_sub(need) < cap / 2 {
@@ -350,10 +350,10 @@ impl Budget {
         true
     }
 
-    /// The time in which each caller's own part gains `count` credits.
+    /// The time in which each caller's own part gains `count` vouchers.
     fn time_for(&self, count: usize) -> Micros {
         let parts = i64::try_from(count.saturating_mul(self.callers.len())).unwrap_or(i64::MAX);
-        Micros(CREDIT).mul_div(parts, self.rate.max(1))
+        Micros(VOUCHER).mul_div(parts, self.rate.max(1))
     }
 
     fn sweep(&mut self, now: Micros) {
@@ -368,7 +368,7 @@ fn refilled(level: i64, rate: i64, time: Micros, cap: i64) -> i64 {
     level.saturating_add(rate.saturating_mul(time.or_zero().0)).min(cap)
 }
 
-/// A set-associative cache of about the last million buckets. An evicted bucket only costs another credit.
+/// A set-associative cache of about the last million buckets. An evicted bucket only costs another voucher.
 #[derive(Debug)]
 pub(in crate::limiter) struct RecentBuckets {
     chunks: Vec<OnceLock<Box<[AtomicU64]>>>,
@@ -438,8 +438,8 @@ mod tests {
     const A: Caller = Caller(1);
     const B: Caller = Caller(2);
 
-    /// The credits that each caller gets in a minute, given how many it wants per millisecond.
-    fn credits_in_a_minute(budget: &mut Budget, wants: &[(Caller, usize)]) -> Vec<usize> {
+    /// The vouchers that each caller gets in a minute, given how many it wants per millisecond.
+    fn vouchers_in_a_minute(budget: &mut Budget, wants: &[(Caller, usize)]) -> Vec<usize> {
         let mut got = vec![0; wants.len()];
         for ms in 1..=60_000 {
             for (got, (caller, want)) in got.iter_mut().zip(wants) {
@@ -452,7 +452,7 @@ mod tests {
     #[test]
     fn a_single_caller_gets_the_whole_rate() {
         let mut budget = Budget::new(100);
-        let got = credits_in_a_minute(&mut budget, &[(A, 3)]);
+        let got = vouchers_in_a_minute(&mut budget, &[(A, 3)]);
         // The common half, the caller's part of the other half, and a minute's refill.
         assert!((6_400..=7_000).contains(&got[0]), "{got:?}");
     }
@@ -461,7 +461,7 @@ mod tests {
     fn a_greedy_caller_does_not_starve_a_modest_one() {
         let mut budget = Budget::new(2_000);
         // B wants exactly half of the rate, and A far more than the rest.
-        let got = credits_in_a_minute(&mut budget, &[(A, 9), (B, 1)]);
+        let got = vouchers_in_a_minute(&mut budget, &[(A, 9), (B, 1)]);
         assert!(got[1] >= 59_900, "{got:?}");
         assert!(got[0] >= 59_900, "the greedy caller gets the rest: {got:?}");
         assert!(got.iter().sum::<usize>() <= 2_000 * 70, "{got:?}");
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn credits_are_taken_all_or_none() {
+    fn vouchers_are_taken_all_or_none() {
         let mut budget = Budget::new(10);
         assert!(!budget.take(A, 51, Micros::ZERO), "a new caller gets only the common half");
         assert!(budget.take(A, 50, Micros::ZERO));
@@ -506,14 +506,14 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_has_credit_at_the_time_that_it_was_told() {
+    fn a_caller_has_a_voucher_at_the_time_that_it_was_told() {
         let limit = NewBucketLimit::new(NewBucketConfig { per_second: 1, stored_max: 9 });
-        let drain = |caller, now| (0..99).find_map(|_| limit.take_credits(caller, 1, now).err());
+        let drain = |caller, now| (0..99).find_map(|_| limit.take_vouchers(caller, 1, now).err());
         drain(A, Micros::ZERO);
         let wait = limit.wait(drain(B, Micros::ZERO).unwrap(), Micros::ZERO).unwrap();
         assert_eq!(wait, Micros::seconds(2));
         drain(A, wait);
-        assert_eq!(limit.take_credits(B, 1, wait), Ok(()));
+        assert_eq!(limit.take_vouchers(B, 1, wait), Ok(()));
     }
 
     /// A cheap stand-in for a hash.

@@ -29,7 +29,7 @@ enum PoolSource {
     Absent,
 }
 
-/// A daemon's view of the pool. It shapes waits and verdicts, and says what may be admitted on credit.
+/// A daemon's view of the pool. It shapes waits and verdicts, and says how much debt a request may leave.
 pub struct PoolView {
     source: PoolSource,
     debts: RemoteDebts,

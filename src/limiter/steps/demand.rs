@@ -53,7 +53,7 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
             known => attach(line, known),
         }
         let Some(demand) = &line.demand else { continue };
-        demand.note_credit(line.policy.share.overdraft);
+        demand.note_overdraft(line.policy.share.overdraft);
         if line.cost() < Tokens::ZERO {
             // Other regions may need the refund, or deny for a debt that it pays.
             demand.add_refund(overflow + paid_debt(line, &stored));

@@ -26,8 +26,8 @@ struct NewBucket {
     line: usize,
 }
 
-/// Admits buckets that the daemon has seen recently, that the caller has credit for, that the store holds, or
-/// that a customer has room for.
+/// Admits buckets that the daemon has seen recently, that the caller has vouchers for, that the store holds,
+/// or that a customer has room for.
 ///
 /// # Errors
 /// The store is of no use for this request.
@@ -41,7 +41,7 @@ pub async fn buckets<S: Store>(
     if active.awaits_store {
         return Err(StoreError::Unavailable);
     }
-    if let Some((unpaid, refusal)) = without_credit(core, caller, active, order) {
+    if let Some((unpaid, refusal)) = without_vouchers(core, caller, active, order) {
         // Boxed, because this path is rare and would enlarge every request's future.
         let absent = Box::pin(absent(core, store, unpaid)).await?;
         let refused = without_room(core, (active, order), &absent, refusal);
@@ -89,8 +89,8 @@ fn may_create(line: &Line<'_>) -> bool {
     }
 }
 
-/// The request's new buckets, if the caller has no credit for them. Almost always `None`.
-fn without_credit(
+/// The request's new buckets, if the caller has no vouchers for them. Almost always `None`.
+fn without_vouchers(
     core: &Core,
     caller: Caller,
     active: &ActivePolicies,
@@ -109,7 +109,7 @@ fn without_credit(
             new.push(NewBucket { name: line.name, bucket: line.bucket(), line: index });
         }
     }
-    let refusal = if new.is_empty() { None } else { limit.take_credits(caller, new.len(), now).err() };
+    let refusal = if new.is_empty() { None } else { limit.take_vouchers(caller, new.len(), now).err() };
     if refusal.is_none() {
         new.iter().for_each(|new| limit.recent.insert(&new.name, now));
     }

@@ -40,7 +40,7 @@ pub fn link<'a>(
 
 /// Makes two charges the sources of their costs' sum.
 pub fn pair(quota: &mut LineCharge<'_>, credit: &mut LineCharge<'_>, retried: Option<&ReceiptStep>) {
-    let (whole, is_on_credit) = (quota.cost() + credit.cost(), credit.cost() != Tokens::ZERO);
+    let (whole, credit_pays) = (quota.cost() + credit.cost(), credit.cost() != Tokens::ZERO);
     let count = |purpose: &[u8]| {
         let mut id = BucketId::default();
         blake3::Hasher::new()
@@ -58,10 +58,10 @@ pub fn pair(quota: &mut LineCharge<'_>, credit: &mut LineCharge<'_>, retried: Op
         (count(&step.id.0), repeats_within + COUNT_MARGIN)
     });
     let portion =
-        Portion { whole, is_idle: is_on_credit && quota.cost() == Tokens::ZERO, ..Portion::default() };
+        Portion { whole, is_idle: credit_pays && quota.cost() == Tokens::ZERO, ..Portion::default() };
     credit.portion = Some(Box::new(Portion {
         is_credit: true,
-        is_idle: !is_on_credit,
+        is_idle: !credit_pays,
         paid_in_window,
         paid_for_id,
         ..portion

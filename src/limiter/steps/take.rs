@@ -172,14 +172,14 @@ async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: 
     }
 }
 
-/// Tells the lease loop of a line's new level. What was taken on credit needs a lease to pay it. A charge
+/// Tells the lease loop of a line's new level. A debt needs a lease to pay it. A charge
 /// `is_late` if the lease loop has seen its demand, but no request that waited for it.
 fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
-    let on_credit = [Relief::Alone, Relief::Recovery, Relief::Shadow, Relief::Billing];
+    let owing = [Relief::Alone, Relief::Recovery, Relief::Shadow, Relief::Billing];
     let is_overdrawn =
         matches!(line.terms.source, Source::Overdraft(_)) && order.outcome == Outcome::Admitted;
-    if is_late || is_overdrawn || on_credit.into_iter().any(|why| line.terms.has(why)) {
+    if is_late || is_overdrawn || owing.into_iter().any(|why| line.terms.has(why)) {
         if line.cost().is_positive() {
             demand.mark_used();
         }

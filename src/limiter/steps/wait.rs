@@ -263,7 +263,7 @@ fn is_worth_a_wait(line: &Line<'_>, sight: &Sight) -> bool {
     // Holders may release permits at any time. A sole region's funds hold wherever its tokens are.
     line.is_permits()
         || sight.outside_sole_store(line).is_some() && funds.lease_covers(line.cost_to_take())
-        || line.cost_to_take() - funds.here - funds.credit <= sight.at_best(stored.cap - line.shape().cap)
+        || line.cost_to_take() - funds.here - funds.overdraft <= sight.at_best(stored.cap - line.shape().cap)
 }
 
 /// How long the policy lets a line wait.

@@ -42,7 +42,7 @@ async fn costs_count_as_if_their_leases_had_arrived() {
 }
 
 #[tokio::test]
-async fn a_crowd_shares_the_credit() {
+async fn a_crowd_shares_what_may_be_owed() {
     for limit in [RATE, QUOTA] {
         let mut region = Region::with_time(&[shadow(limit)]);
         region.store.yields = true;
@@ -83,7 +83,7 @@ async fn a_request_that_another_policy_denies_costs_nothing() {
 }
 
 #[tokio::test]
-async fn there_is_no_credit_where_enforcement_would_get_no_lease() {
+async fn nothing_may_be_owed_where_enforcement_would_get_no_lease() {
     let region = Region::with_time(&[Policy { wait: Micros::ZERO, ..shadow(QUOTA) }]);
     assert_eq!(region.check("tenant", 1).await.limits[0].reason, Reason::Shadow, "it may not wait");
 

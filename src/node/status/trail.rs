@@ -17,7 +17,7 @@ pub fn changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
             change.note.restores.map_or("applied".into(), |old| format!("restored from version {old}"));
         (
             change.version,
-            format!("policies version {} is in force, {done} {}", change.version, credit(&change.note)),
+            format!("policies version {} is in force, {done} {}", change.version, attribution(&change.note)),
         )
     });
     described.collect()
@@ -57,28 +57,28 @@ pub fn customer_changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
             CustomerEventKind::TakenBack { policy, .. } => format!("had a top-up of `{policy}` taken back"),
             CustomerEventKind::Restarted { .. } => "was restarted".into(),
         };
-        (*revision, format!("the customer {} {done} {}", excerpt(customer), credit(note)))
+        (*revision, format!("the customer {} {done} {}", excerpt(customer), attribution(note)))
     };
     pool.customer_events().take_while(|event| event.revision > seen).map(describe).collect()
 }
 
 fn describe(reset @ ResetNote { policy, values, left, note, .. }: &ResetNote) -> String {
     if let Some(order) = reset.order() {
-        return format!("{order} {}", credit(note));
+        return format!("{order} {}", attribution(note));
     }
     if reset.is_give_back() {
         return format!(
             "`{}`: what was withheld was given back {}",
             policy.replace(", ", "`, `"),
-            credit(note)
+            attribution(note)
         );
     }
     let done = left.map_or_else(|| "reset".into(), |left| format!("set to {}", left.floor()));
-    format!("`{policy}`: the bucket {values} was {done} {}", credit(note))
+    format!("`{policy}`: the bucket {values} was {done} {}", attribution(note))
 }
 
 /// Who made a change, where, when and why.
-fn credit(note: &ChangeNote) -> String {
+fn attribution(note: &ChangeNote) -> String {
     let late = note.at_ms().filter(|at_ms| now_ms().saturating_sub(*at_ms) > LATE_MS);
     let late = late.map(rfc3339).unwrap_or_default();
     let parts = [("by ", &note.by), (" via ", &note.region), (" at ", &late), (": ", &note.reason)];

@@ -128,7 +128,7 @@ impl Pool {
             self.limits.caps.pool_gain(capacity.slot, window.start)
         };
         let (_, ledger) = self.ledger_to_correct(&set.reset, Some(window))?;
-        let unspent = holders.iter().map(|holder| holder.unspent(ledger) - holder.credit);
+        let unspent = holders.iter().map(|holder| holder.unspent(ledger) - holder.overdraft);
         let left = ledger.level.tokens + gain + unspent.sum();
         self.limits.corrections.add(bucket, wanted - left);
         if self.cluster.feature_level() >= RECOVERS_LOSSES {
@@ -156,11 +156,11 @@ impl Pool {
         let spent = set.spent.iter().find(|(of, since, _)| (*of, *since) == (region, epoch));
         let reported = self.cluster.data_since(region).zip(spent.map(|(.., spent)| spent.or_zero()));
         // Prepaid credit has its overdraft again after a loss.
-        let has_lost_credit = capacity.feature_level >= RECOVERS_LOSSES
+        let has_lost_overdraft = capacity.feature_level >= RECOVERS_LOSSES
             && !self.cluster.has_reserve(region, start)
             && capacity.slot.policy().is_some_and(|policy| !policy.is_prepaid());
-        let credit = if has_lost_credit { Tokens::ZERO } else { share.overdraft };
-        QuotaHolder { region, share, reserve, credit, reported }
+        let overdraft = if has_lost_overdraft { Tokens::ZERO } else { share.overdraft };
+        QuotaHolder { region, share, reserve, overdraft, reported }
     }
 
     /// Sets the pool's level. Returns each region's target level, including tokens under its lease. A region
@@ -212,7 +212,7 @@ struct QuotaHolder {
     /// The reserve as the pool counts it, including the overdraft.
     reserve: Tokens,
     /// The overdraft, unless the store has lost it.
-    credit: Tokens,
+    overdraft: Tokens,
     /// The first epoch with the store's current data, and the spending that the region reported.
     reported: Option<(u64, Tokens)>,
 }

@@ -1,9 +1,9 @@
 //! Regions' debts, as other regions see them.
 //!
-//! Usage charged afterwards, and requests admitted on credit, take a region's bucket below zero. The region
-//! then requests tokens and reports the debt. Granted tokens pay it off, and the rest stays on the record.
-//! Other regions read it there. What exceeds the debtor's credit makes them deny requests that their own
-//! share does not cover.
+//! Usage charged afterwards, and requests admitted ahead of their lease, take a region's bucket below zero.
+//! The region then requests tokens and reports the debt. Granted tokens pay it off, and the rest stays on the
+//! record. Other regions read it there. What exceeds the debtor's overdraft makes them deny requests that
+//! their own share does not cover.
 //!
 //! A token bucket's debt shrinks as the bucket refills. A quota's stays until the region updates it or the
 //! window ends.
@@ -39,7 +39,7 @@ impl Pool {
         ledger.record(region).map_or(Tokens::ZERO, |record| record.debt_at(raft_time, &capacity).0)
     }
 
-    /// What regions other than `me` owe beyond their credit and the pool cannot cover, if anything.
+    /// What regions other than `me` owe beyond their overdraft and the pool cannot cover, if anything.
     #[must_use]
     pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
         if let Some(policy) = self.ledgers.policy_of(bucket).filter(|policy| self.leases_permits(*policy)) {
@@ -50,14 +50,15 @@ impl Pool {
             return slots.uncovered_debt();
         }
         let others = ledger.records.iter().filter(|record| record.region != me && record.has_debt());
-        let beyond_credit = |record: &LeaseRecord| {
+        let beyond_overdraft = |record: &LeaseRecord| {
             let (tokens, rate) = record.debt_at(raft_time, &capacity);
-            let credit = self.limits.reserve(&capacity, record.region).overdraft;
-            (tokens > credit).then_some((tokens - credit, rate))
+            let overdraft = self.limits.reserve(&capacity, record.region).overdraft;
+            (tokens > overdraft).then_some((tokens - overdraft, rate))
         };
-        let debt = others.filter_map(beyond_credit).fold(UncoveredDebt::default(), |all, (tokens, rate)| {
-            UncoveredDebt { tokens: all.tokens + tokens, rate: all.rate + rate, ..all }
-        });
+        let debt =
+            others.filter_map(beyond_overdraft).fold(UncoveredDebt::default(), |all, (tokens, rate)| {
+                UncoveredDebt { tokens: all.tokens + tokens, rate: all.rate + rate, ..all }
+            });
         let tokens = debt.tokens - ledger.level.tokens;
         if !debt.tokens.is_positive() || tokens <= self.claimed_for_debts(&ledger) {
             return None;

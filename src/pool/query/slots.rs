@@ -258,13 +258,13 @@ impl<'a> SlotSight<'a> {
         }
     }
 
-    /// What other regions have occupied beyond their credit, of the slots that this one holds.
+    /// What other regions have occupied beyond their overdraft, of the slots that this one holds.
     pub(super) fn uncovered_debt(&self) -> Option<UncoveredDebt> {
-        let beyond_credit =
+        let beyond_overdraft =
             |r: &LeaseRecord| (r.occupied() - self.capacity.share_of(r.region).overdraft).or_zero();
-        let occupied: Tokens = self.others().map(beyond_credit).sum();
+        let occupied: Tokens = self.others().map(beyond_overdraft).sum();
         let tokens = occupied + self.view().leased - self.capacity.burst;
-        if !tokens.is_positive() || self.others().all(|other| beyond_credit(other) <= other.burst) {
+        if !tokens.is_positive() || self.others().all(|other| beyond_overdraft(other) <= other.burst) {
             return None;
         }
         let lasts = self.prospect().gains.when_freed(tokens, Micros::ZERO)?;

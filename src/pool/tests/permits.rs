@@ -172,7 +172,7 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
             share: Share::default(),
             now,
             level: held,
-            credit: Tokens::ZERO,
+            overdraft: Tokens::ZERO,
             queued,
             denied: Tokens::ZERO,
             queued_max: queued.min(Tokens::whole(1)),

@@ -135,7 +135,7 @@ fn plan(
         share: Default::default(),
         now,
         level: Tokens(level),
-        credit: Tokens::ZERO,
+        overdraft: Tokens::ZERO,
         queued,
         denied: Tokens(denied),
         queued_max: queued.min(Tokens(1)),

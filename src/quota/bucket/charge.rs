@@ -16,7 +16,7 @@ use crate::quota::amount::{Level, Micros, Tokens};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DebtRule {
     /// The level that must remain after the charge: the overdraft, and what covers other regions' debts. It
-    /// is lower by the tokens that are taken on credit.
+    /// is lower by the tokens that the charge may owe.
     pub must_leave: Tokens,
     pub overdraw: Option<Overdraw>,
     /// If set, the charge fits only a bucket that lacks this much of its capacity. Leases do not change that

@@ -36,12 +36,12 @@ impl Dataset {
     }
 }
 
-/// One bucket's account. The [parent module](super) explains `opened`, `lost` and `credit`.
+/// One bucket's account. The [parent module](super) explains `opened`, `lost` and `supplement`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Account {
     pub(super) opened: Tokens,
     pub(super) lost: Tokens,
-    pub(super) credit: Tokens,
+    pub(super) supplement: Tokens,
     /// A lower bound on the tokens spent from this dataset, taken from the store's answers.
     pub(super) spent: Tokens,
     /// Whether `spent` has followed this dataset's answers. The journal does not keep it.
@@ -74,7 +74,7 @@ impl Account {
         let open = (self.opened - self.lost - self.spent).or_zero();
         match self.knows_spent {
             true => open,
-            false if self.opened < share + self.credit => open.min(share.percent(OPEN_AHEAD_PERCENT)),
+            false if self.opened < share + self.supplement => open.min(share.percent(OPEN_AHEAD_PERCENT)),
             false => Tokens::ZERO,
         }
     }
@@ -136,7 +136,8 @@ pub struct Opened {
     pub(super) dataset_id: u64,
     pub(super) opened: Tokens,
     pub(super) lost: Tokens,
-    pub(super) credit: Tokens,
+    #[serde(rename = "credit")]
+    pub(super) supplement: Tokens,
     pub(super) is_overdue: bool,
     /// How long it is worth keeping.
     pub lifetime: Micros,

@@ -33,7 +33,7 @@ impl JournalRecord {
             Self::Began(boot) => (1_u32, boot.to_le_bytes(), [0; 5]),
             Self::Account(id, a) => {
                 let dataset_id = i64::from_le_bytes(a.dataset_id.to_le_bytes());
-                let numbers = [a.opened.0, a.lost.0, dataset_id, a.expires_at.0, a.credit.0];
+                let numbers = [a.opened.0, a.lost.0, dataset_id, a.expires_at.0, a.supplement.0];
                 (if a.is_unverified { 5 } else { 2 }, id.0, numbers)
             }
             Self::CompleteSince(time) => (3, [0; 16], [time.0, 0, 0, 0, 0]),
@@ -64,11 +64,11 @@ impl JournalRecord {
             kind @ (2 | 5) => {
                 let (opened, lost) = (Tokens(next()?), Tokens(next()?));
                 let dataset_id = u64::from_le_bytes(next()?.to_le_bytes());
-                let (expires_at, credit, is_unverified) = (Micros(next()?), Tokens(next()?), kind == 5);
+                let (expires_at, supplement, is_unverified) = (Micros(next()?), Tokens(next()?), kind == 5);
                 let account = Account {
                     opened,
                     lost,
-                    credit,
+                    supplement,
                     dataset_id,
                     expires_at,
                     is_unverified,
@@ -117,7 +117,7 @@ pub(super) fn read(path: &Path) -> io::Result<Recovered> {
             JournalRecord::Began(boot_id) => boot = boot_id,
             JournalRecord::Account(id, new) => {
                 let old = accounts.entry(id).or_insert(new);
-                if (new.opened, new.lost, new.credit) >= (old.opened, old.lost, old.credit) {
+                if (new.opened, new.lost, new.supplement) >= (old.opened, old.lost, old.supplement) {
                     *old = new;
                 }
             }

@@ -24,8 +24,8 @@ const REQUESTS_MAX: usize = 1_024;
 const POLLS_MS: [u64; 11] = [1, 2, 2, 5, 10, 20, 40, 60, 100, 120, 140];
 /// The least time between two early requests for one bucket.
 const EARLY_REQUEST_GAP: Micros = Micros::millis(250);
-/// How late a replica may learn that an operator has credited an account.
-const CREDIT_SEEN_WITHIN: Micros = Micros::seconds(1);
+/// How late a replica may learn that an operator has supplemented an account.
+const SUPPLEMENT_SEEN_WITHIN: Micros = Micros::seconds(1);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Cached {
@@ -91,11 +91,11 @@ impl RemoteAccounts {
         change(cached)
     }
 
-    /// Whether the account may have a credit that this replica has not seen. Only a window with lost data
-    /// or a capped share needs credits.
-    fn may_lack_credit(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> bool {
+    /// Whether the account may have a supplement that this replica has not seen. Only a window with lost data
+    /// or a capped share needs supplements.
+    fn may_lack_supplement(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> bool {
         let is_stale =
-            |cached: &mut Cached| cached.read_at.is_none_or(|at| clock::now() >= at + CREDIT_SEEN_WITHIN);
+            |cached: &mut Cached| cached.read_at.is_none_or(|at| clock::now() >= at + SUPPLEMENT_SEEN_WITHIN);
         (window.is_capped || window.past.given_back_at.is_some() || !dataset.covers(charge.initial))
             && self.update(charge.bucket, dataset, is_stale)
     }
@@ -110,13 +110,13 @@ impl RemoteAccounts {
                 && (opened.is_overdue || !is_overdue(charge))
                 && clock::now() < *until
         };
-        let Some((Opened { opened, lost, credit, is_overdue, .. }, _)) = cached.filter(applies) else {
+        let Some((Opened { opened, lost, supplement, is_overdue, .. }, _)) = cached.filter(applies) else {
             return advance.map(|open| Capacity { open, most: share, is_overdue: false });
         };
-        let open = (opened.min(share + credit) - lost).max(advance.unwrap_or_default());
-        // The member credits what is given back only when it next opens the account.
+        let open = (opened.min(share + supplement) - lost).max(advance.unwrap_or_default());
+        // The member supplements what is given back only when it next opens the account.
         let given = window.given_back(lost, advance.unwrap_or_default());
-        Some(Capacity { open, most: (share + credit.max(given) - lost).max(open), is_overdue })
+        Some(Capacity { open, most: (share + supplement.max(given) - lost).max(open), is_overdue })
     }
 }
 
@@ -151,7 +151,7 @@ where
             let suffices =
                 || accounts.capacity(charge, window, dataset).is_some_and(|c| c.open >= needed.min(c.most));
             let mut polls = POLLS_MS.into_iter();
-            while !suffices() || accounts.may_lack_credit(charge, window, dataset) {
+            while !suffices() || accounts.may_lack_supplement(charge, window, dataset) {
                 let opened = (self.read)(charge.bucket).await?;
                 let now = clock::now();
                 accounts.update(charge.bucket, dataset, |cached| {
@@ -201,8 +201,9 @@ where
             return (left, true);
         }
         // Ask early, so that later requests need not wait and a restart of the member goes unnoticed.
-        let may_get_credit = window.past.given_back_at.is_some() && most < charge.shape.cap;
-        if (open < most || may_get_credit) && open - spent < advance(charge.shape.cap, window).percent(50) {
+        let may_get_supplement = window.past.given_back_at.is_some() && most < charge.shape.cap;
+        if (open < most || may_get_supplement) && open - spent < advance(charge.shape.cap, window).percent(50)
+        {
             let now = clock::now();
             let is_due = self.accounts.update(charge.bucket, dataset, |cached| {
                 let is_due = cached.requested_at.is_none_or(|at| now >= at + EARLY_REQUEST_GAP);
@@ -216,7 +217,7 @@ where
         (left, false)
     }
 
-    fn credit_for_shadows(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Tokens {
+    fn shadow_debt_max(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Tokens {
         self.accounts.capacity(charge, window, dataset).map_or(Tokens::ZERO, |of| of.most - of.open)
     }
 

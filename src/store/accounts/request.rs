@@ -48,7 +48,7 @@ pub(super) trait AccountBook: Sync {
         outcome: &TakenCharge,
     ) -> (Tokens, bool);
     /// What a charge that cannot deny may take beyond the opening, because it does not wait for a larger one.
-    fn credit_for_shadows(&self, _: &TakeCharge, _: &ChargeWindow, _: &Dataset) -> Tokens {
+    fn shadow_debt_max(&self, _: &TakeCharge, _: &ChargeWindow, _: &Dataset) -> Tokens {
         Tokens::ZERO
     }
     /// Replicas go by what the pool lists.
@@ -103,7 +103,7 @@ pub async fn take<S: AccountedStore>(
     if let Some(level) = take.accounts.corrected_to {
         let dataset = store.dataset().ok_or(StoreError::Unavailable)?;
         for window in &take.accounts.windows {
-            accounted(&take, window).inspect(|charge| accounts.credit((charge, window), &dataset, level));
+            accounted(&take, window).inspect(|charge| accounts.supplement((charge, window), &dataset, level));
         }
     }
     take_with(store, accounts, take).await
@@ -252,8 +252,8 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
             let unopened = (charge.shape.cap - cap).or_zero();
             charge.debt.debt_max = charge.debt.debt_max.map(|debt_max| debt_max + unopened);
             if !charge.enforce && charge.debt.debt_max.is_none() {
-                let credit = self.accounts.credit_for_shadows(charge, window, dataset);
-                charge.debt.must_leave -= credit;
+                let debt_max = self.accounts.shadow_debt_max(charge, window, dataset);
+                charge.debt.must_leave -= debt_max;
             }
             charge.shape = ReserveShape::windowed(cap);
             if let Initial::Window(window) = &mut charge.initial {
@@ -274,7 +274,7 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
             let (stored, excess) = (outcome.stored_level(), outcome.level - outcome.stored_level());
             outcome.level = stored;
             let (left, fits_now) = self.accounts.record_answer((charge, window), *opening, dataset, outcome);
-            // What was lost with a dataset takes no refund, and a credit may exceed the share.
+            // What was lost with a dataset takes no refund, and a supplement may exceed the share.
             (outcome.level, outcome.cap) =
                 (left + excess, if excess.is_positive() { left } else { charge.shape.cap.max(left) });
             if !outcome.fits {

@@ -1,8 +1,8 @@
 //! A region's accounts: how much to open for each charge, and the upkeep of their journal.
 
-mod credit;
 mod for_replicas;
 mod set_back;
+mod supplement;
 
 use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, still_needed};
 use super::journal::{self, Journal, JournalRecord, Recovered};
@@ -50,9 +50,9 @@ pub struct Accounts {
     /// Replicas may spend, or may have spent, each bucket's [`advance`].
     has_advances: AtomicBool,
     journal: Journal,
-    /// The credited buckets that replicas have yet to learn of. `credited` is notified for each.
+    /// The supplemented buckets that replicas have yet to learn of. `supplemented` is notified for each.
     unpublished: Mutex<Vec<OpenRequest>>,
-    credited: Notify,
+    supplemented: Notify,
 }
 
 /// The capacity that the store is given for a bucket.
@@ -108,7 +108,7 @@ impl Accounts {
             has_advances: AtomicBool::new(false),
             journal,
             unpublished: Mutex::default(),
-            credited: Notify::new(),
+            supplemented: Notify::new(),
         };
         for (bucket, account) in recovered.accounts.into_iter().take(ACCOUNTS_MAX) {
             accounts.shard(&bucket).accounts.insert(bucket, account);
@@ -138,7 +138,7 @@ impl Accounts {
             account.opened = account.opened.max(account.lost);
         } else {
             let unspent = self.advance(charge, window).max(account.lost_unspent);
-            account.credit = account.credit.max(window.given_back(account.lost, unspent));
+            account.supplement = account.supplement.max(window.given_back(account.lost, unspent));
         }
         account.in_flight += cost;
         self.open_up_to((charge, window), account, account.spent + account.in_flight);
@@ -152,7 +152,7 @@ impl Accounts {
         account: &mut Account,
         spent: Tokens,
     ) {
-        let (share, wanted) = (charge.shape.cap + account.credit, account.lost + spent);
+        let (share, wanted) = (charge.shape.cap + account.supplement, account.lost + spent);
         if wanted > account.opened && wanted <= share {
             let ahead = window.scale.down(share.percent(OPEN_AHEAD_PERCENT));
             let ahead = ahead.max(self.advance(charge, window));
@@ -217,7 +217,7 @@ impl Accounts {
     pub(super) fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Opening {
         let mut shard = self.shard(&charge.bucket);
         if let Some(account) = shard.accounts.get(&charge.bucket) {
-            let cap = (account.opened.min(charge.shape.cap + account.credit) - account.lost).or_zero();
+            let cap = (account.opened.min(charge.shape.cap + account.supplement) - account.lost).or_zero();
             return Opening::Open(cap, account.is_overdue);
         }
         let (is_complete, is_covered) = (self.is_complete(window), dataset.covers(charge.initial));
@@ -260,7 +260,7 @@ impl Accounts {
         if account.dataset_id != dataset.id {
             return (outcome.level, false);
         }
-        let share = share + account.credit;
+        let share = share + account.supplement;
         // With other requests in flight, this answer may be older than one already recorded.
         account.spent = if account.in_flight > cost { account.spent.max(spent) } else { spent.or_zero() };
         account.knows_spent = true;
@@ -286,7 +286,10 @@ impl Accounts {
     /// What the bucket lacks since a loss of data, although its tenant has probably not spent it.
     pub(super) fn withheld(&self, charge: &TakeCharge) -> Tokens {
         let shard = self.shard(&charge.bucket);
-        shard.accounts.get(&charge.bucket).map_or(Tokens::ZERO, |of| (of.lost_unspent - of.credit).or_zero())
+        shard
+            .accounts
+            .get(&charge.bucket)
+            .map_or(Tokens::ZERO, |of| (of.lost_unspent - of.supplement).or_zero())
     }
 
     /// Removes the charge from the amount in flight, whatever its outcome.
@@ -374,11 +377,11 @@ impl AccountShard {
             self.accounts.remove(&charge.bucket);
             return;
         }
-        let (Account { opened, credit, expires_at, .. }, dataset_id) = (*account, dataset.id);
+        let (Account { opened, supplement, expires_at, .. }, dataset_id) = (*account, dataset.id);
         let lost = if planted(Bug::OpenedBackAfterLoss) { Tokens::ZERO } else { opened };
         let lost_unspent = account.lost_unspent + account.unspent(charge.shape.cap);
         let new = Account { dataset_id, expires_at, is_overdue, knows_spent: true, ..Account::default() };
-        *account = Account { opened, lost, lost_unspent, credit, ..new };
+        *account = Account { opened, lost, lost_unspent, supplement, ..new };
     }
 
     fn has_space(&mut self, now: Micros) -> bool {
@@ -443,10 +446,18 @@ impl Accounts {
     pub fn reading(saved: &Saved, is_complete: bool) -> Self {
         let read = |(id, a): &(BucketId, Account)| {
             let is_unverified = a.is_unverified || !is_complete;
-            let Account { opened, lost, credit, dataset_id, expires_at, .. } = *a;
+            let Account { opened, lost, supplement, dataset_id, expires_at, .. } = *a;
             (
                 *id,
-                Account { opened, lost, credit, dataset_id, expires_at, is_unverified, ..Account::default() },
+                Account {
+                    opened,
+                    lost,
+                    supplement,
+                    dataset_id,
+                    expires_at,
+                    is_unverified,
+                    ..Account::default()
+                },
             )
         };
         let accounts = saved.accounts.iter().map(read).collect();

@@ -25,7 +25,7 @@ impl Accounts {
             dataset_id: dataset.id,
             opened: share,
             lost: share,
-            credit: Tokens::ZERO,
+            supplement: Tokens::ZERO,
             is_overdue: true,
             lifetime: CLOSED_LIFETIME,
         };
@@ -58,11 +58,11 @@ impl Accounts {
             let is_open = opening == Opening::Untracked && dataset.covers(initial);
             return if is_open { Opened { lost: Tokens::ZERO, lifetime, ..closed } } else { closed };
         };
-        let wanted = (account.lost + needed + self.advance(charge, window)).min(share + account.credit);
+        let wanted = (account.lost + needed + self.advance(charge, window)).min(share + account.supplement);
         if wanted > account.opened {
             self.set_opened(&bucket, account, wanted);
         }
-        let Account { dataset_id, opened, lost, credit, is_overdue, .. } = *account;
-        Opened { dataset_id, opened, lost, credit, is_overdue, lifetime }
+        let Account { dataset_id, opened, lost, supplement, is_overdue, .. } = *account;
+        Opened { dataset_id, opened, lost, supplement, is_overdue, lifetime }
     }
 }

@@ -149,7 +149,10 @@ async fn correction_restores_tokens_that_were_lost_with_the_data() {
     assert_eq!(region.spend(1, 100, -50).await.1, 60, "nothing is spent that a caller could refund");
     assert_eq!(region.spend(1, 100, 30).await, (true, 30));
     region.restart(|_| {});
-    assert!((28..=30).contains(&region.spend_all(1, 100).await), "the credit survives, and is not repeated");
+    assert!(
+        (28..=30).contains(&region.spend_all(1, 100).await),
+        "the supplement survives, and is not repeated"
+    );
 }
 
 #[tokio::test]

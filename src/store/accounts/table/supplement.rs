@@ -1,7 +1,7 @@
-//! Credits an account when an operator's correction promises more than a refund can restore.
+//! Supplements an account when an operator's correction promises more than a refund can restore.
 //!
 //! A refund restores only what the store's current data has spent. Tokens that were lost with earlier data,
-//! or that a capped share withholds, need a credit.
+//! or that a capped share withholds, need a supplement.
 
 use super::{Accounts, Opening};
 use crate::quota::amount::Tokens;
@@ -10,12 +10,12 @@ use crate::store::accounts::journal::JournalRecord;
 use crate::store::{ChargeWindow, TakeCharge};
 use std::sync::{MutexGuard, PoisonError};
 
-/// The most credited buckets that wait for publication. Without replicas, nothing publishes them.
+/// The most supplemented buckets that wait for publication. Without replicas, nothing publishes them.
 const UNPUBLISHED_MAX: usize = 1_024;
 
 impl Accounts {
     /// Makes sure that the current dataset may spend at least `level` of the bucket in all. Idempotent.
-    pub(in crate::store::accounts) fn credit(
+    pub(in crate::store::accounts) fn supplement(
         &self,
         (charge, window): (&TakeCharge, &ChargeWindow),
         dataset: &Dataset,
@@ -34,8 +34,8 @@ impl Accounts {
         let new = Account { opened: lost, lost, is_unverified, ..Account::new(charge, window, dataset) };
         let mut shard = self.shard(&charge.bucket);
         let known = shard.accounts.get(&charge.bucket).copied().unwrap_or(new);
-        let account = Account { credit: level + known.lost - share, ..known };
-        if account.credit <= known.credit
+        let account = Account { supplement: level + known.lost - share, ..known };
+        if account.supplement <= known.supplement
             || !self.journal.write(&JournalRecord::Account(charge.bucket, account))
         {
             return;
@@ -46,12 +46,12 @@ impl Accounts {
         if unpublished.len() < UNPUBLISHED_MAX {
             unpublished.push(OpenRequest::new(charge, window, Tokens::ZERO));
         }
-        self.credited.notify_one();
+        self.supplemented.notify_one();
     }
 
-    /// Waits until buckets have been credited, and returns the requests that open them for replicas.
-    pub async fn next_credited(&self) -> Vec<OpenRequest> {
-        self.credited.notified().await;
+    /// Waits until buckets have been supplemented, and returns the requests that open them for replicas.
+    pub async fn next_supplemented(&self) -> Vec<OpenRequest> {
+        self.supplemented.notified().await;
         std::mem::take(&mut *self.unpublished())
     }
 
