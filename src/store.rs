@@ -9,8 +9,8 @@
 
 pub mod accounts;
 mod any;
-mod claimant;
 mod consent;
+mod contender;
 mod data_file;
 pub mod installation;
 mod interface;
@@ -27,8 +27,8 @@ mod usage;
 
 pub use crate::quota::matching::CHARGES_MAX;
 pub use any::AnyStore;
-pub use claimant::{Claimant, Owner, TAKEOVER_AFTER};
 pub use consent::{Consent, Ticket};
+pub use contender::{Contender, Owner, TAKEOVER_AFTER};
 pub use data_file::{Content, DataFile, Written};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};

@@ -111,7 +111,7 @@ pub enum RedisKind {
 /// It cannot start.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let host = if args.expose { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST };
-    let (picked, claimed) = (args.base_port == 0).then(|| ports::claim(host)).transpose()?.unzip();
+    let (picked, bound) = (args.base_port == 0).then(|| ports::pick(host)).transpose()?.unzip();
     let args = &Args { base_port: picked.unwrap_or(args.base_port), ..args.clone() };
     let policies = match &args.policies {
         Some(file) => config::policies::load(file, Some(&names(args)))?,
@@ -138,8 +138,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             () = &mut stopped => bail!("interrupted while starting"),
         };
         let at = addr(args, 0, NETWORK_PORT);
-        let listener = match claimed {
-            Some(claimed) => claimed.set_nonblocking(true).and_then(|()| TcpListener::from_std(claimed)),
+        let listener = match bound {
+            Some(bound) => bound.set_nonblocking(true).and_then(|()| TcpListener::from_std(bound)),
             None => TcpListener::bind(args.exposed(at)).await,
         };
         let listener = listener.with_context(|| format!("{at}: cannot listen there to cut and join lines"))?;

@@ -211,7 +211,7 @@ impl Borrowed {
                 let view = pool.quota((policy, bucket, Known::default()), raft_time, me);
                 view.is_some_and(|view| {
                     (view.others_wait || view.is_drained || is_overstocked(&view))
-                        && view.claimed.is_positive()
+                        && view.unspent_here.is_positive()
                 })
             } else if pool.leases_slots(policy) {
                 let view = pool.record(bucket, me).and_then(|_| pool.slots(policy, bucket, raft_time, me));

@@ -308,7 +308,7 @@ impl DueReset {
             }
             pool.quota((self.policy, self.bucket, Known::default()), pool.raft_time(), me)
         };
-        if view.is_none_or(|view| !view.overdrawn || !view.claimed.is_positive()) {
+        if view.is_none_or(|view| !view.overdrawn || !view.unspent_here.is_positive()) {
             return true;
         }
         borrowed.track_claimed(region, &[self.bucket].into());

@@ -65,35 +65,35 @@ fn lifetime(order: &Order<'_>) -> Option<Micros> {
 
 pub(super) async fn renew<S: Store>(core: &Core, store: &S, token: &str) -> Result<Micros, PermitError> {
     let token = decode(core, token)?;
-    let mut claims = claims_of(core, store, &token, CountAction::Renew)?;
-    let mut results = send(core, store, &claims).await?;
-    let again = to_acquire_again(&claims, &results);
+    let mut updates = updates_of(core, store, &token, CountAction::Renew)?;
+    let mut results = send(core, store, &updates).await?;
+    let again = to_acquire_again(&updates, &results);
     if !again.is_empty() {
         send(core, store, &again).await?;
-        results = send(core, store, &claims).await?;
+        results = send(core, store, &updates).await?;
     }
-    let until = Instant::now() + patience(core, &claims, &results).to_duration();
+    let until = Instant::now() + patience(core, &updates, &results).to_duration();
     for _ in 0..LEASE_WAITS_MAX {
-        let Some(bucket) = lacking_lease(&claims, &results) else { break };
+        let Some(bucket) = lacking_lease(&updates, &results) else { break };
         let is_in_time = await_lease(core, bucket, until).await;
         // The policy may have changed meanwhile. One bucket that lacks a lease must not hold up the others.
-        claims = claims_of(core, store, &token, CountAction::Renew)?;
-        claims.iter_mut().for_each(|claim| claim.charge.enforce = false);
-        results = send(core, store, &claims).await?;
+        updates = updates_of(core, store, &token, CountAction::Renew)?;
+        updates.iter_mut().for_each(|update| update.charge.enforce = false);
+        results = send(core, store, &updates).await?;
         if !is_in_time {
             break;
         }
     }
-    let mut expires = claims.iter().map(Claim::full_ttl).min().unwrap_or(TTL_DEFAULT);
-    for (claim, result) in answered(&claims, &results) {
+    let mut expires = updates.iter().map(PermitUpdate::full_ttl).min().unwrap_or(TTL_DEFAULT);
+    for (update, result) in answered(&updates, &results) {
         match result {
             CountOutcome { fits: true, lifetime: ttl, .. } => {
                 expires = expires.min(lease_times::reported_ttl(ttl))
             }
-            _ if claim.shadow => {}
+            _ if update.shadow => {}
             // The permits keep their expiry until the region leases more, or other holders release
             // theirs.
-            CountOutcome { wait: Some(left), .. } if claim.is_pooled => {
+            CountOutcome { wait: Some(left), .. } if update.is_pooled => {
                 expires = expires.min(lease_times::reported_ttl(left))
             }
             CountOutcome { wait: Some(left), .. } => {
@@ -107,30 +107,30 @@ pub(super) async fn renew<S: Store>(core: &Core, store: &S, token: &str) -> Resu
 
 /// Acquisitions of the permits that the store lacks through no fault of their holder. None if the handle has
 /// ended anyway.
-fn to_acquire_again(claims: &[Claim], results: &[Option<CountOutcome>]) -> Vec<Claim> {
-    let unknown = answered(claims, results).filter(|(_, result)| !result.fits && result.wait.is_none());
-    let again = |(claim, _): (&Claim, CountOutcome)| {
-        let (allowance, action) = (claim.allowance_alone, CountAction::Acquire(claim.id));
-        claim
+fn to_acquire_again(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Vec<PermitUpdate> {
+    let unknown = answered(updates, results).filter(|(_, result)| !result.fits && result.wait.is_none());
+    let again = |(update, _): (&PermitUpdate, CountOutcome)| {
+        let (allowance, action) = (update.allowance_alone, CountAction::Acquire(update.id));
+        update
             .may_be_unknown
-            .then_some(Claim { charge: CountCharge { allowance, action, ..claim.charge }, ..*claim })
+            .then_some(PermitUpdate { charge: CountCharge { allowance, action, ..update.charge }, ..*update })
     };
-    let needed = unknown.filter(|(claim, _)| claim.may_be_unknown || !claim.shadow);
+    let needed = unknown.filter(|(update, _)| update.may_be_unknown || !update.shadow);
     needed.map(again).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// The policy and bucket of a claim whose renewal needs a larger lease.
-fn lacking_lease(claims: &[Claim], results: &[Option<CountOutcome>]) -> Option<(u32, BucketId)> {
-    let enforced = || answered(claims, results).filter(|(claim, result)| !claim.shadow && !result.fits);
-    let (claim, _) = enforced().find(|(claim, _)| claim.is_pooled)?;
-    enforced().all(|(_, result)| result.wait.is_some()).then_some((claim.policy, claim.charge.bucket))
+/// The policy and bucket of an update whose renewal needs a larger lease.
+fn lacking_lease(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Option<(u32, BucketId)> {
+    let enforced = || answered(updates, results).filter(|(update, result)| !update.shadow && !result.fits);
+    let (update, _) = enforced().find(|(update, _)| update.is_pooled)?;
+    enforced().all(|(_, result)| result.wait.is_some()).then_some((update.policy, update.charge.bucket))
 }
 
 /// How long a renewal may wait for leases. Its holder needs most of the time that the permits have left.
-fn patience(core: &Core, claims: &[Claim], results: &[Option<CountOutcome>]) -> Micros {
+fn patience(core: &Core, updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Micros {
     let refused =
-        answered(claims, results).filter(|(claim, _)| claim.has_lease() && !core.faults().is_cut_off());
-    let times = refused.filter_map(|(claim, result)| Some(claim.wait.min(result.wait?.percent(25))));
+        answered(updates, results).filter(|(update, _)| update.has_lease() && !core.faults().is_cut_off());
+    let times = refused.filter_map(|(update, result)| Some(update.wait.min(result.wait?.percent(25))));
     times.min().unwrap_or_default()
 }
 
@@ -145,28 +145,28 @@ async fn await_lease(core: &Core, (policy, bucket): (u32, BucketId), until: Inst
 }
 
 pub(super) async fn release<S: Store>(core: &Core, store: &S, token: &str) -> Result<(), PermitError> {
-    let mut claims = claims_of(core, store, &decode(core, token)?, CountAction::Release)?;
-    for claim in &mut claims {
+    let mut updates = updates_of(core, store, &decode(core, token)?, CountAction::Release)?;
+    for update in &mut updates {
         // Release the permits that exist, even if others of the handle are gone.
-        claim.charge.enforce = false;
+        update.charge.enforce = false;
         // A note that they are held may be on its way, from this daemon or another.
-        if claim.may_be_unknown || core.unsent_permits().contains(&claim.key()) {
-            claim.note(core);
-            claim.may_be_unknown = true;
+        if update.may_be_unknown || core.unsent_permits().contains(&update.key()) {
+            update.note(core);
+            update.may_be_unknown = true;
         }
     }
-    let results = send(core, store, &claims).await?;
-    let mut enforced = answered(&claims, &results).filter(|(claim, _)| !claim.shadow).peekable();
+    let results = send(core, store, &updates).await?;
+    let mut enforced = answered(&updates, &results).filter(|(update, _)| !update.shadow).peekable();
     let gone =
-        enforced.peek().is_some() && enforced.all(|(claim, result)| !result.fits && !claim.may_be_unknown);
+        enforced.peek().is_some() && enforced.all(|(update, result)| !result.fits && !update.may_be_unknown);
     if gone { Err(PermitError::Unknown) } else { Ok(()) }
 }
 
 fn answered<'c>(
-    claims: &'c [Claim],
+    updates: &'c [PermitUpdate],
     results: &'c [Option<CountOutcome>],
-) -> impl Iterator<Item = (&'c Claim, CountOutcome)> {
-    claims.iter().zip(results).filter_map(|(claim, result)| Some((claim, (*result)?)))
+) -> impl Iterator<Item = (&'c PermitUpdate, CountOutcome)> {
+    updates.iter().zip(results).filter_map(|(update, result)| Some((update, (*result)?)))
 }
 
 fn decode(core: &Core, token: &str) -> Result<HandleToken, PermitError> {
@@ -177,18 +177,18 @@ fn decode(core: &Core, token: &str) -> Result<HandleToken, PermitError> {
     Ok(token)
 }
 
-/// One claim per entry whose policy still limits permits. The other entries need no permit.
-fn claims_of(
+/// One update per entry whose policy still limits permits. The other entries need no permit.
+fn updates_of(
     core: &Core,
     store: &impl Store,
     token: &HandleToken,
     action: impl Fn(PermitId) -> CountAction,
-) -> Result<Vec<Claim>, PermitError> {
+) -> Result<Vec<PermitUpdate>, PermitError> {
     let active = core.active();
     if !active.is_known() {
         return Err(PermitError::Undecided);
     }
-    let claim = |entry: &BucketPermits| {
+    let update = |entry: &BucketPermits| {
         let policy = active.policy_of(entry.policy, entry.bucket, None)?;
         let (kind, span) = policy.count.filter(|(kind, _)| *kind == CountKind::Permits)?;
         let (id, allowance_alone) =
@@ -206,7 +206,7 @@ fn claims_of(
         let may_be_lost =
             || store.emptied_at().is_some_and(|at| clock::now() < at + span.max(policy.permit_lifetime));
         let Policy { shadow, on_store_failure, wait, .. } = *policy.policy;
-        Some(Claim {
+        Some(PermitUpdate {
             charge,
             id,
             policy: policy.id,
@@ -219,57 +219,57 @@ fn claims_of(
             may_be_unknown: policy.policy.counts_permits_later() && (token.is_uncounted || may_be_lost()),
         })
     };
-    Ok(token.entries.iter().filter_map(claim).collect())
+    Ok(token.entries.iter().filter_map(update).collect())
 }
 
-/// Sends the claims to the store, and returns the outcome of each. During an outage, those that pass without
+/// Sends the updates to the store, and returns the outcome of each. During an outage, those that pass without
 /// the store have none.
 async fn send<S: Store>(
     core: &Core,
     store: &S,
-    claims: &[Claim],
+    updates: &[PermitUpdate],
 ) -> Result<Vec<Option<CountOutcome>>, PermitError> {
-    if claims.is_empty() {
+    if updates.is_empty() {
         return Ok(Vec::new());
     }
-    let error = match ask_store(core, store, claims).await {
+    let error = match ask_store(core, store, updates).await {
         Ok(taken) => {
             core.fallback().store_is_back();
-            report_demand(core, claims, &taken);
+            report_demand(core, updates, &taken);
             return Ok(counts(&taken).map(Some).collect());
         }
         Err(error) => error,
     };
     core.metrics().store_error(error.name());
-    if claims.iter().any(|claim| claim.on_store_failure == OnStoreFailure::Deny) {
+    if updates.iter().any(|update| update.on_store_failure == OnStoreFailure::Deny) {
         return Err(PermitError::Unavailable);
     }
-    let is_local = |claim: &&Claim| claim.on_store_failure == OnStoreFailure::Local;
-    let taken = core.fallback().take(take_of(claims.iter().filter(is_local)), &[]).await;
+    let is_local = |update: &&PermitUpdate| update.on_store_failure == OnStoreFailure::Local;
+    let taken = core.fallback().take(take_of(updates.iter().filter(is_local)), &[]).await;
     let mut local = taken.iter().flat_map(counts);
-    let mut results = Vec::with_capacity(claims.len());
-    for claim in claims {
+    let mut results = Vec::with_capacity(updates.len());
+    for update in updates {
         // Permits that the fallback does not hold may be in the store, so their state is unknown.
-        let result = is_local(&claim).then(|| local.next().filter(|result| claim.shadow || result.fits));
+        let result = is_local(&update).then(|| local.next().filter(|result| update.shadow || result.fits));
         results.push(result.map(|result| result.ok_or(PermitError::Unavailable)).transpose()?);
     }
-    claims.iter().filter(|claim| claim.is_owed_to_store()).for_each(|claim| claim.note(core));
+    updates.iter().filter(|update| update.is_owed_to_store()).for_each(|update| update.note(core));
     Ok(results)
 }
 
-async fn ask_store<S: Store>(core: &Core, store: &S, claims: &[Claim]) -> Result<Taken, StoreError> {
+async fn ask_store<S: Store>(core: &Core, store: &S, updates: &[PermitUpdate]) -> Result<Taken, StoreError> {
     if core.unsent_permits().has_any() {
         let buckets =
-            claims.iter().filter(|claim| !claim.is_release()).map(|claim| claim.charge.bucket).collect();
+            updates.iter().filter(|update| !update.is_release()).map(|update| update.charge.bucket).collect();
         unsent_permits::send_for(core, store, buckets).await?;
     }
-    core.fallback().repay(store, || take_of(claims.iter())).await?;
-    store.take(take_of(claims.iter())).await
+    core.fallback().repay(store, || take_of(updates.iter())).await?;
+    store.take(take_of(updates.iter())).await
 }
 
-fn take_of<'c>(claims: impl Iterator<Item = &'c Claim> + Clone) -> Take {
-    let edition = claims.clone().next().map_or(0, |claim| claim.edition);
-    Take { edition, ..Take::of(claims.map(|claim| Charge::Count(claim.charge))) }
+fn take_of<'c>(updates: impl Iterator<Item = &'c PermitUpdate> + Clone) -> Take {
+    let edition = updates.clone().next().map_or(0, |update| update.edition);
+    Take { edition, ..Take::of(updates.map(|update| Charge::Count(update.charge))) }
 }
 
 fn counts(taken: &Taken) -> impl Iterator<Item = CountOutcome> {
@@ -277,15 +277,15 @@ fn counts(taken: &Taken) -> impl Iterator<Item = CountOutcome> {
 }
 
 /// Tells the lease loop how many pooled permits remain, and where a renewal needs more.
-fn report_demand(core: &Core, claims: &[Claim], taken: &Taken) {
+fn report_demand(core: &Core, updates: &[PermitUpdate], taken: &Taken) {
     let active = core.active();
-    for (claim, result) in claims.iter().zip(counts(taken)).filter(|(claim, _)| claim.is_pooled) {
-        let (bucket, cost) = (claim.charge.bucket, claim.charge.cost);
-        if !claim.has_lease() {
-            alone::permits::remember(core, claim.policy, bucket);
+    for (update, result) in updates.iter().zip(counts(taken)).filter(|(update, _)| update.is_pooled) {
+        let (bucket, cost) = (update.charge.bucket, update.charge.cost);
+        if !update.has_lease() {
+            alone::permits::remember(core, update.policy, bucket);
             continue;
         }
-        let Some(policy) = active.policy_of(claim.policy, bucket, None) else { continue };
+        let Some(policy) = active.policy_of(update.policy, bucket, None) else { continue };
         let left = (Tokens::whole(result.remaining), taken.now);
         if !result.fits && result.wait.is_some() {
             demand::of_permits(core, &policy, bucket, (cost, false), left);
@@ -299,7 +299,7 @@ fn report_demand(core: &Core, claims: &[Claim], taken: &Taken) {
 
 /// A renewal or release of a handle's permits in one bucket.
 #[derive(Clone, Copy)]
-struct Claim {
+struct PermitUpdate {
     charge: CountCharge,
     id: PermitId,
     policy: u32,
@@ -313,7 +313,7 @@ struct Claim {
     may_be_unknown: bool,
 }
 
-impl Claim {
+impl PermitUpdate {
     /// Whether the store goes by the region's lease.
     fn has_lease(&self) -> bool {
         self.charge.allowance.leased.is_some()
@@ -323,7 +323,7 @@ impl Claim {
         matches!(self.charge.action, CountAction::Release(_))
     }
 
-    /// Whether a store that has missed the claim must hear of it. A permit that stayed there after its
+    /// Whether a store that has missed the update must hear of it. A permit that stayed there after its
     /// release would deny others.
     fn is_owed_to_store(&self) -> bool {
         self.on_store_failure == OnStoreFailure::AllowAndCount
@@ -334,7 +334,7 @@ impl Claim {
         (self.charge.bucket, self.id)
     }
 
-    /// Leaves the claim for [`unsent_permits`].
+    /// Leaves the update for [`unsent_permits`].
     fn note(&self, core: &Core) {
         let Allowance { span, loss_span, .. } = self.charge.allowance;
         let until = clock::now() + if self.is_release() { span.max(loss_span) } else { span };

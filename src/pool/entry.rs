@@ -77,7 +77,7 @@ pub enum Op {
     RemoveRegion(RemoveRegion),
     /// An operator refills a token bucket. Only earlier releases propose it.
     ResetBucket(ResetBucket),
-    /// A region claims its part of a reset.
+    /// A region takes its part of a reset.
     TakeReset(TakeReset),
     /// A region requests, renews or returns a lease on a quota. Ignored once the pool allots quotas.
     RequestWindowLease(WindowLeaseRequest),
@@ -623,7 +623,7 @@ pub struct SetBucket {
     pub spent: Vec<(RegionId, u64, Tokens)>,
 }
 
-/// Claims a region's part of a reset. The region refills its reserve only after this commits.
+/// Takes a region's part of a reset. The region refills its reserve only after this commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeReset {
     pub region: RegionId,

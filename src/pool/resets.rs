@@ -1,6 +1,6 @@
 //! The corrections that regions have yet to apply to their stores. A reset is one to the full limit.
 //!
-//! Each region claims its part with [`TakeReset`], and adds tokens only after that commits. A crash in
+//! Each region takes its part with [`TakeReset`], and adds tokens only after that commits. A crash in
 //! between loses the region's part, but no part is ever added twice.
 
 use super::entry::{RegionId, ResetBucket, TakeReset};

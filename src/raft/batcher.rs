@@ -53,7 +53,7 @@ struct Proposal {
     bytes: usize,
     /// Settles the race between the batcher, which sends the proposal, and the proposer, which withdraws it.
     /// The first to set this flag wins.
-    claimed: Arc<AtomicBool>,
+    is_taken: Arc<AtomicBool>,
     reply: oneshot::Sender<ProposeResult>,
     queue_bytes: OwnedSemaphorePermit,
     /// The proposer's trace context.
@@ -90,15 +90,15 @@ impl ProposalQueue {
         let queue_bytes = u32::try_from(bytes).map_err(|_| ProposeError::TooLarge)?.max(1);
         let queue_bytes = Arc::clone(&self.bytes).try_acquire_many_owned(queue_bytes).map_err(|_| busy)?;
         let (reply, outcome) = oneshot::channel();
-        let claimed = Arc::new(AtomicBool::new(false));
+        let is_taken = Arc::new(AtomicBool::new(false));
         let (ops, cause) = (Arc::clone(ops), trace::current_cause());
-        let proposal = Proposal { ops, bytes, claimed: Arc::clone(&claimed), reply, queue_bytes, cause };
+        let proposal = Proposal { ops, bytes, is_taken: Arc::clone(&is_taken), reply, queue_bytes, cause };
         self.queue.try_send(proposal).map_err(|_| busy)?;
         match timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
-            // The deadline passed or the node is stopping. The outcome is unknown if the batcher has claimed
+            // The deadline passed or the node is stopping. The outcome is unknown if the batcher has taken
             // the proposal.
-            _ if claimed.swap(true, Ordering::AcqRel) => Err(ProposeError::Unknown),
+            _ if is_taken.swap(true, Ordering::AcqRel) => Err(ProposeError::Unknown),
             _ => Err(busy),
         }
     }
@@ -171,7 +171,7 @@ impl Batcher {
                 break;
             }
             // Skip a withdrawn proposal: its proposer was told that it was not sent.
-            if !proposal.claimed.swap(true, Ordering::AcqRel) {
+            if !proposal.is_taken.swap(true, Ordering::AcqRel) {
                 batch.add(proposal);
             }
         }
@@ -295,7 +295,7 @@ mod tests {
         let queue_bytes = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
         let bytes = check_size(&ops).unwrap();
         (
-            Proposal { ops: Arc::new(ops), bytes, claimed: Arc::default(), reply, queue_bytes, cause: None },
+            Proposal { ops: Arc::new(ops), bytes, is_taken: Arc::default(), reply, queue_bytes, cause: None },
             outcome,
         )
     }

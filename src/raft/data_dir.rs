@@ -240,7 +240,7 @@ impl KnownPeers {
             return Ok(true);
         }
         if let Some(recorded) = known.get(region) {
-            let newer = node.zip(recorded.node).is_some_and(|(claimed, recorded)| claimed > recorded);
+            let newer = node.zip(recorded.node).is_some_and(|(stated, recorded)| stated > recorded);
             let adds_node_id = recorded.node.is_none() && node.is_some();
             if recorded.instance != instance && !newer {
                 return Ok(false);

@@ -9,7 +9,7 @@ mod check;
 
 pub use check::InstallationCheck;
 
-use super::claimant::{Claimant, TAKEOVER_AFTER};
+use super::contender::{Contender, TAKEOVER_AFTER};
 use crate::quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +61,8 @@ pub struct Record {
     pub condition: Condition,
     /// The session that wrote it. A standby, or a daemon of 0.5.0, opens a session and leaves the record.
     pub session: u64,
-    pub claimed_at: Micros,
+    #[serde(rename = "claimed_at")]
+    pub owned_since: Micros,
     pub written_at: Micros,
     /// The installation whose record this one has replaced.
     pub replaces: Option<u64>,
@@ -191,7 +192,7 @@ impl Traces {
     fn owner(&self) -> Installation {
         let unrecorded = || Installation {
             id: self.session.map_or(0, |last| last.dataset_id),
-            node: self.session.map_or(0, |last| Claimant::of(last.nonce).node),
+            node: self.session.map_or(0, |last| Contender::of(last.nonce).node),
             ..Installation::default()
         };
         self.record.as_ref().map_or_else(unrecorded, |record| record.installation.clone())
@@ -215,7 +216,7 @@ impl Folder {
     /// Whether another installation has found Redis empty while this daemon was trying to reach it again.
     /// A higher node id belongs to a successor.
     fn was_overtaken_by(&self, other: &Record) -> bool {
-        self.last_written_at.is_some_and(|at| at < other.claimed_at)
+        self.last_written_at.is_some_and(|at| at < other.owned_since)
             && other.replaces != Some(self.installation.id)
             && other.installation.node <= self.installation.node
     }
@@ -233,7 +234,7 @@ impl Folder {
         let Some(last) = traces.session.filter(|_| !has_stopped && !is_running) else { return Micros::ZERO };
         let me = &self.installation;
         let is_own_standby = (own.is_some() || self.origin == Origin::Established)
-            && Claimant { node: me.node, standby: false }.outranks(last.nonce);
+            && Contender { node: me.node, standby: false }.outranks(last.nonce);
         let is_same_folder = own.is_some_and(|own| me.place.is_some() && own.installation.place == me.place);
         if is_same_folder || is_own_standby {
             Micros::ZERO

@@ -5,12 +5,12 @@
 //! its `patience`, and an answer that comes `late` is refunded.
 //!
 //! **Sessions.** A meta key records which daemon owns the buckets, on which run of which server, and when the
-//! data began. Every script checks it first. The `control` task claims it (`attach`). If the server, the data
+//! data began. Every script checks it first. The `control` task takes it (`attach`). If the server, the data
 //! or the clock has changed, a new session starts with empty buckets and never reads the old ones. So it does
 //! if Redis has lost `writes` that it had confirmed. A member first checks that the data is of its own
 //! `installation`.
 //!
-//! **Replicas** claim nothing: they `follow` the member's dataset, behind a gate that it sets (`link`).
+//! **Replicas** open no session: they `follow` the member's dataset, behind a gate that it sets (`link`).
 //!
 //! **Connections.** The control task has one, and each `worker` thread has one on its own runtime. A lost
 //! connection is replaced, never resumed (`connection`). Each `sentinel` has one too, which tells when the

@@ -6,7 +6,7 @@ pub struct Session {
     /// Random, non-zero and below 2^52. It changes whenever the daemon starts or the store loses data.
     ///
     /// It is the nonce of the region's [`Join`](crate::pool::Op::Join), so each session has an epoch of its
-    /// own. See also [`Claimant`](super::Claimant).
+    /// own. See also [`Contender`](super::Contender).
     pub nonce: u64,
     /// The store kept the buckets of an earlier session: only the daemon restarted.
     pub kept: bool,

@@ -10,14 +10,14 @@ const BLOCK: u16 = 100;
 
 /// Finds a block of free ports, and returns its first one and the listener of the network's port. That
 /// listener keeps other runs out of the block.
-pub fn claim(host: Ipv4Addr) -> anyhow::Result<(u16, TcpListener)> {
+pub fn pick(host: Ipv4Addr) -> anyhow::Result<(u16, TcpListener)> {
     let bind = |port: u16| TcpListener::bind((host, port)).ok();
-    let claimed = RANGE.step_by(BLOCK.into()).find_map(|base| {
+    let found = RANGE.step_by(BLOCK.into()).find_map(|base| {
         let listener = bind(base + NETWORK_PORT)?;
         let mut others = (0..BLOCK).filter(|offset| *offset != NETWORK_PORT);
         others.all(|offset| bind(base + offset).is_some()).then_some((base, listener))
     });
-    claimed.ok_or_else(|| {
+    found.ok_or_else(|| {
         anyhow::anyhow!("--base-port 0: no {BLOCK} ports in a row are free in {RANGE:?}; name a first port")
     })
 }

@@ -117,7 +117,7 @@ impl Outlook<'_> {
     /// Whether the region keeps a quota's tokens, and those that are still to come, for a caller's retry.
     pub(super) fn keeps_for_retry(&self, view: &QuotaView) -> bool {
         let obtainable =
-            self.s.level.max(view.claimed) + view.left + view.elsewhere + self.unused_overdraft();
+            self.s.level.max(view.unspent_here) + view.left + view.elsewhere + self.unused_overdraft();
         !view.others_wait && self.retry.is_some_and(|retry| retry.may_be_served_by(obtainable))
     }
 

@@ -41,7 +41,7 @@ struct Planner<'a> {
 
 /// Whether other regions have spent so much that this one's stock is too large a part of the balance.
 pub(in crate::leases) fn is_overstocked(view: &QuotaView) -> bool {
-    view.is_prepaid && view.claimed > (view.left + view.claimed).percent(CREDIT_HELD_PERCENT)
+    view.is_prepaid && view.unspent_here > (view.left + view.unspent_here).percent(CREDIT_HELD_PERCENT)
 }
 
 pub(super) fn advise(o: &Outlook<'_>, view: QuotaView) -> Advice {
@@ -119,8 +119,9 @@ impl<'a> Planner<'a> {
             return None;
         }
         // Other regions count on this region's recorded tokens until it reports them spent.
-        let has_too_much =
-            s.level > self.most || is_overstocked(view) || view.others_wait && view.claimed.is_positive();
+        let has_too_much = s.level > self.most
+            || is_overstocked(view)
+            || view.others_wait && view.unspent_here.is_positive();
         let kept = self.stock.max(s.scale().down(self.most.percent(50)));
         has_too_much.then(|| LeasePlan { is_urgent: view.others_wait, want: self.stock, ..self.keep(kept) })
     }
@@ -131,7 +132,7 @@ impl<'a> Planner<'a> {
     }
 
     fn timer(&self) -> Report<'_> {
-        Report::new(self.o, self.o.doubts_level || self.o.s.level.or_zero() != self.view.claimed)
+        Report::new(self.o, self.o.doubts_level || self.o.s.level.or_zero() != self.view.unspent_here)
     }
 
     fn report(&self) -> Option<LeasePlan> {

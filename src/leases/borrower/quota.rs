@@ -114,19 +114,20 @@ impl<'a> Planner<'a> {
     /// Returns everything, because regions hold more than the quota has left.
     fn clear(&self) -> Option<LeasePlan> {
         // No lease record shows tokens that callers refunded here.
-        (self.view.claimed.is_positive() || self.o.s.level.is_positive()).then(|| self.keep(Tokens::ZERO))
+        (self.view.unspent_here.is_positive() || self.o.s.level.is_positive())
+            .then(|| self.keep(Tokens::ZERO))
     }
 
     /// The least that other regions think this one has. In a short window only its last tokens matter.
     fn promised(&self) -> Tokens {
         let is_read = self.view.is_budget || self.is_scarce;
-        if is_read { self.view.claimed - self.o.s.share.burst } else { Tokens::ZERO }
+        if is_read { self.view.unspent_here - self.o.s.share.burst } else { Tokens::ZERO }
     }
 
     /// Whether the region's record is too far from its level.
     fn is_level_untold(&self) -> bool {
         let (s, exchange) = (self.o.s, self.o.exchange);
-        let is_told = (self.promised()..=self.view.claimed).contains(&s.level.or_zero())
+        let is_told = (self.promised()..=self.view.unspent_here).contains(&s.level.or_zero())
             && !exchange.is_resized(s)
             && !(self.view.is_budget && (self.o.doubts_level || debts::is_understated(s)));
         // Only a lease request creates a record, and a cut-off region's would not arrive.
@@ -174,7 +175,7 @@ impl<'a> Planner<'a> {
         if self.is_scarce {
             // Other regions wait for this region's recorded tokens until it reports them spent.
             let is_urgent = view.others_wait && self.stock == Tokens::ZERO;
-            let has_more = s.level.max(view.claimed) > self.stock;
+            let has_more = s.level.max(view.unspent_here) > self.stock;
             let is_wanted = view.is_budget || view.others_wait || view.is_drained;
             return (has_more && is_wanted).then(|| LeasePlan { is_urgent, ..self.keep(self.stock) });
         }

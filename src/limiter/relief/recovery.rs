@@ -44,7 +44,7 @@ pub fn terms<'c>(
     sights: &[Sight],
     has_waited: bool,
 ) -> Option<Retake<'c>> {
-    let (mut all, mut claims) = (Vec::new(), Vec::new());
+    let (mut all, mut set_aside) = (Vec::new(), Vec::new());
     for (line, sight) in order.lines.iter().zip(sights) {
         let mut terms = line.terms;
         // Other requests may take what a line has found, so those that fitted get the allowance too.
@@ -56,11 +56,11 @@ pub fn terms<'c>(
                 terms.source = Source::Owing { up_to, why: Relief::Recovery };
                 may_pass |= line.cost_to_take() <= stored.level - line.overdraft() + up_to;
             }
-            let claim =
-                is_short(line).then(|| core.recovery().claim(&line.policy, line.bucket(), line.cost()));
-            if let Some(claim) = claim.flatten() {
+            let cost =
+                is_short(line).then(|| core.recovery().set_aside(&line.policy, line.bucket(), line.cost()));
+            if let Some(cost) = cost.flatten() {
                 (terms, may_pass) = (Terms { waiver: Some(Relief::Recovery), ..terms }, true);
-                claims.push(claim);
+                set_aside.push(cost);
             }
         }
         let lacks_permits = line.denies() && line.is_pooled() && line.policy.policy.counts_permits_later();
@@ -69,7 +69,7 @@ pub fn terms<'c>(
         }
         all.push(may_pass.then_some(terms)?);
     }
-    Some(Retake::IfAdmitted(all, claims))
+    Some(Retake::IfAdmitted(all, set_aside))
 }
 
 /// The tokens that leases will bring. A region that decides alone has counted on them already.

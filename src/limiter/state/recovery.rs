@@ -82,7 +82,7 @@ impl Recovery {
     }
 
     /// Sets the cost aside, if it fits the limit by this daemon's own count after a loss.
-    pub fn claim(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<Claim<'_>> {
+    pub fn set_aside(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<SetAside<'_>> {
         let (mut spent, refill) = (lock(&self.spent), LimitRefill::of(policy, clock::now()));
         if !self.follows_loss()
             || spent.of(&bucket, refill) + cost.max(policy.policy.scale.one()) > refill.cap
@@ -90,19 +90,19 @@ impl Recovery {
             return None;
         }
         spent.add(bucket, refill, cost);
-        Some(Claim { spent: &self.spent, bucket, refill, cost })
+        Some(SetAside { spent: &self.spent, bucket, refill, cost })
     }
 }
 
 /// Keeps concurrent requests from counting on the same tokens until one is decided.
-pub struct Claim<'a> {
+pub struct SetAside<'a> {
     spent: &'a Mutex<Spent>,
     bucket: BucketId,
     refill: LimitRefill,
     cost: Tokens,
 }
 
-impl Drop for Claim<'_> {
+impl Drop for SetAside<'_> {
     fn drop(&mut self) {
         lock(self.spent).add(self.bucket, LimitRefill { since: clock::now(), ..self.refill }, -self.cost);
     }

@@ -9,7 +9,7 @@ use crate::limiter::policy::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::state::Core;
 use crate::limiter::state::denials::Lookup;
 use crate::limiter::state::last_use;
-use crate::limiter::state::recovery::Claim;
+use crate::limiter::state::recovery::SetAside;
 use crate::quota::amount::Tokens;
 use crate::quota::counted::CountAction;
 use crate::store::{Store, StoreError, Taken};
@@ -21,7 +21,7 @@ pub enum Retake<'c> {
     /// On these terms, one for each line.
     On(Vec<Terms>),
     /// The same, but the earlier answer stands unless this one admits the request.
-    IfAdmitted(Vec<Terms>, Vec<Claim<'c>>),
+    IfAdmitted(Vec<Terms>, Vec<SetAside<'c>>),
     /// Only the lines with these indices, which cannot deny. The request stays decided.
     Apart(Vec<(usize, Terms)>),
 }
@@ -113,14 +113,14 @@ pub async fn quietly<S: Store>(
     order: &mut Order<'_>,
     retake: Retake<'_>,
 ) -> Result<bool, StoreError> {
-    let (terms, if_admitted, _claims) = match retake {
+    let (terms, if_admitted, _set_aside) = match retake {
         Retake::Apart(lines) => {
             apart(core, store, order, lines).await;
             return Ok(false);
         }
         Retake::Same => (order.lines.iter().map(|line| line.terms).collect(), false, Vec::new()),
         Retake::On(terms) => (terms, false, Vec::new()),
-        Retake::IfAdmitted(terms, claims) => (terms, true, claims),
+        Retake::IfAdmitted(terms, set_aside) => (terms, true, set_aside),
     };
     let active = core.active();
     let lines: Option<Vec<_>> =
@@ -172,8 +172,8 @@ async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: 
     }
 }
 
-/// Tells the lease loop of a line's new level. A debt needs a lease to pay it. A charge
-/// `is_late` if the lease loop has seen its demand, but no request that waited for it.
+/// Tells the lease loop of a line's new level. A debt needs a lease to pay it. A charge `is_late` if the
+/// lease loop has seen its demand, but no request that waited for it.
 fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
     let owing = [Relief::Alone, Relief::Recovery, Relief::Shadow, Relief::Billing];

@@ -44,7 +44,7 @@ pub struct Wait<'c> {
     /// See [`decided`].
     decided_before: Tokens,
     has_insisted: bool,
-    has_claimed: bool,
+    awaits_others: bool,
     has_retried: bool,
     /// Set once the next attempt is the last.
     ending: Option<WaitOutcome>,
@@ -107,7 +107,7 @@ impl<'c> Wait<'c> {
             installs_seen: installs(order),
             decided_before: decided(order),
             has_insisted: false,
-            has_claimed: false,
+            awaits_others: false,
             has_retried: false,
             ending: None,
             span: trace::child(|| trace_span!("wait for lease", outcome = Empty)),
@@ -121,8 +121,8 @@ impl<'c> Wait<'c> {
             return false;
         }
         // A flood that one limit denies must not draw the tokens of the others into this region.
-        if order.lines.len() > 1 && !self.has_claimed && order.denying().all(may_be_served) {
-            self.claim_others(core, order);
+        if order.lines.len() > 1 && !self.awaits_others && order.denying().all(may_be_served) {
+            self.await_others(core, order);
         }
         self.ending = self.next_change(core, order).await.err();
         let is_last_answer_final = self.ending == Some(WaitOutcome::Denied) && self.has_retried;
@@ -172,10 +172,10 @@ impl<'c> Wait<'c> {
 
     /// Makes a request wait for the pooled buckets that it fitted at first, too.
     ///
-    /// It has taken nothing from them. Without a claim the region would return their tokens meanwhile, or
+    /// The request has taken nothing from them. Otherwise the region would return their tokens meanwhile, or
     /// lease too few for the crowd that retries with it.
-    fn claim_others(&mut self, core: &Core, order: &mut Order<'_>) {
-        self.has_claimed = true;
+    fn await_others(&mut self, core: &Core, order: &mut Order<'_>) {
+        self.awaits_others = true;
         for (line, _) in order.lines.iter_mut().zip(&self.awaited).filter(|(_, awaited)| !**awaited) {
             let (cost, Some(level)) = (line.cost_to_take(), line.stored().map(|stored| stored.level)) else {
                 continue;

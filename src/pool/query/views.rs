@@ -66,7 +66,7 @@ pub struct QuotaView {
     /// An upper bound on other regions' unspent tokens, which they may return.
     pub elsewhere: Tokens,
     /// This region's unspent tokens, as far as the pool knows.
-    pub claimed: Tokens,
+    pub unspent_here: Tokens,
     /// This region's debt, or its recent unmet shortfall.
     pub unmet: Tokens,
     /// Regions hold more than the quota has left, so each must return all its tokens.
@@ -201,7 +201,7 @@ impl Pool {
             left,
             others_wait: ledger.records.iter().find(waits).is_some(),
             elsewhere: others.iter().map(unspent).sum(),
-            claimed: mine.iter().map(unspent).sum(),
+            unspent_here: mine.iter().map(unspent).sum(),
             overdrawn: ledger.level.tokens < Tokens::ZERO,
             is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_unasked()),
             is_budget,

@@ -141,7 +141,7 @@ fn returned_tokens_go_to_a_waiting_region() {
     let all = pool.request(A, 1, 0, 10).unwrap();
     assert_eq!((all, pool.request(B, 1, 0, 3)), (10, Some(0)));
     let view = pool.0.quota((0, BUCKET, Known::default()), pool.0.raft_time(), A).unwrap();
-    assert!(view.others_wait && view.claimed == Tokens::whole(10), "{view:?}");
+    assert!(view.others_wait && view.unspent_here == Tokens::whole(10), "{view:?}");
     assert_eq!(pool.request(A, 2, 5, 0), Some(5));
     let record = pool.0.record(BUCKET, B).unwrap();
     assert_eq!((record.burst, record.push), (Tokens::whole(3), 1));

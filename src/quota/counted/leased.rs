@@ -37,8 +37,8 @@
 //! orphaned until they expire. It counts new leases on top, so the region uses them at once.
 //!
 //! A daemon that restarts on an intact store still sees the permits in use, and reports them in its first
-//! lease request. The pool moves them from the orphaned lease to the new epoch's record. A region can claim
-//! only permits that its store holds, so after a loss it claims none.
+//! lease request. The pool moves them from the orphaned lease to the new epoch's record. A region can report
+//! only permits that its store holds, so after a loss it reports none.
 //!
 //! # Policy changes
 //!

@@ -188,12 +188,12 @@ pub(super) fn whole_shares(whole: Tokens, weights: &[u32], scale: Scale) -> Smal
     if total(weights) > 0 {
         for _ in sum(&shares)..tokens {
             // Maximise weight / (share + 1). The first region wins a tie.
-            let claims = shares.iter_mut().zip(weights).rev();
-            let first = claims.max_by(|(a, weight_a), (b, weight_b)| {
-                let claim = |weight: u32, other: i64| {
+            let candidates = shares.iter_mut().zip(weights).rev();
+            let first = candidates.max_by(|(a, weight_a), (b, weight_b)| {
+                let priority = |weight: u32, other: i64| {
                     i128::from(weight).saturating_mul(i128::from(other).saturating_add(1))
                 };
-                claim(**weight_a, **b).cmp(&claim(**weight_b, **a))
+                priority(**weight_a, **b).cmp(&priority(**weight_b, **a))
             });
             if let Some((share, _)) = first {
                 *share = share.saturating_add(1);

@@ -29,7 +29,7 @@ pub(crate) fn is_overriding(url: &str) -> bool {
 }
 
 /// The region, node id and instance in a request's headers.
-type ClaimedIdentity = (RegionName, Option<u64>, u64);
+type StatedIdentity = (RegionName, Option<u64>, u64);
 
 /// All regions but this one.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl Peers {
         Self { feature_level, ..self }
     }
 
-    /// Counts a call that claims to come from `region`, and returns whether it is within the rate limit.
+    /// Counts a call that says it comes from `region`, and returns whether it is within the rate limit.
     pub fn count_call(&self, region: &str) -> bool {
         self.get(region).map_or_else(|| self.non_member_calls.count(), |peer| peer.calls.count())
     }
@@ -180,7 +180,7 @@ impl Peers {
         &self,
         headers: &HeaderMap,
         allow_non_member: bool,
-    ) -> Result<Option<ClaimedIdentity>, Refusal> {
+    ) -> Result<Option<StatedIdentity>, Refusal> {
         let get = |name| headers.get(name).and_then(|value| value.to_str().ok());
         if get(header::PROTOCOL) != Some(super::wire::PROTOCOL) {
             return Err(Refusal::Protocol);
@@ -214,8 +214,8 @@ impl Peers {
         caller.map(Some)
     }
 
-    /// The identity that the caller claims, checked against the membership.
-    fn caller(&self, headers: &HeaderMap) -> Result<ClaimedIdentity, Refusal> {
+    /// The identity that the caller states, checked against the membership.
+    fn caller(&self, headers: &HeaderMap) -> Result<StatedIdentity, Refusal> {
         let get = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let region = get(header::REGION).ok_or(Refusal::NotMember)?;
         let node = get(header::NODE).and_then(|n| n.parse().ok());

@@ -252,8 +252,8 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
             let unopened = (charge.shape.cap - cap).or_zero();
             charge.debt.debt_max = charge.debt.debt_max.map(|debt_max| debt_max + unopened);
             if !charge.enforce && charge.debt.debt_max.is_none() {
-                let debt_max = self.accounts.shadow_debt_max(charge, window, dataset);
-                charge.debt.must_leave -= debt_max;
+                let may_owe = self.accounts.shadow_debt_max(charge, window, dataset);
+                charge.debt.must_leave -= may_owe;
             }
             charge.shape = ReserveShape::windowed(cap);
             if let Initial::Window(window) = &mut charge.initial {

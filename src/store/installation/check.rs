@@ -84,12 +84,12 @@ impl InstallationCheck {
     /// The record with which this daemon takes the place of the `former` one, at Redis' `time`.
     pub(in crate::store) fn first_record(&self, former: Option<&Record>, time: Micros) -> Record {
         let installation = lock(&self.folder).installation.clone();
-        let (claimed_at, replaces) = match former {
-            Some(own) if own.installation.id == installation.id => (own.claimed_at, own.replaces),
+        let (owned_since, replaces) = match former {
+            Some(own) if own.installation.id == installation.id => (own.owned_since, own.replaces),
             other => (time, other.map(|other| other.installation.id)),
         };
         let condition = *self.condition.borrow();
-        Record { installation, condition, session: 0, claimed_at, written_at: time, replaces }
+        Record { installation, condition, session: 0, owned_since, written_at: time, replaces }
     }
 
     pub(in crate::store) fn confirm(&self, grounds: Grounds, former: Option<Record>, record: Record) {

@@ -15,16 +15,16 @@ fn folder(id: u64, origin: Origin) -> Folder {
 
 /// Those of a member that has just written, and has customers.
 fn traces(id: u64) -> Traces {
-    let nonce = Claimant { node: 1, standby: false }.nonce(5);
+    let nonce = Contender { node: 1, standby: false }.nonce(5);
     let condition = Condition { commit: 50, has_customers_or_usage: true, ..Condition::default() };
-    let (claimed_at, written_at) = (NOW - Micros::seconds(5), NOW);
+    let (owned_since, written_at) = (NOW - Micros::seconds(5), NOW);
     let installation = installation(id, 1);
     Traces {
         record: Some(Record {
             installation,
             condition,
             session: nonce,
-            claimed_at,
+            owned_since,
             written_at,
             replaces: None,
         }),
@@ -58,7 +58,7 @@ fn an_orderly_stop_counts_only_until_the_next_session() {
     let mut stopped = with_record(traces(1), |record| record.condition.phase = Phase::Stopped);
     let newcomer = folder(2, Origin::Restored);
     assert_eq!(newcomer.silence_needed(&stopped, NOW), Micros::ZERO);
-    stopped.session.as_mut().unwrap().nonce = Claimant { node: 1, standby: true }.nonce(9);
+    stopped.session.as_mut().unwrap().nonce = Contender { node: 1, standby: true }.nonce(9);
     assert_eq!(newcomer.silence_needed(&stopped, NOW), TAKEOVER_AFTER);
     let mut moved = folder(1, Origin::Established);
     moved.installation.place = None;

@@ -1,4 +1,4 @@
-//! Establishes a session: claims each shard's meta key, and decides whether the stored data is still valid.
+//! Establishes a session: takes each shard's meta key, and decides whether the stored data is still valid.
 
 use super::checkpoint::{ClockCheckpoint, MachineClocks};
 use super::clock::{ClockBounds, ClockReading};
@@ -19,7 +19,7 @@ use crate::quota::amount::Micros;
 use crate::quota::bucket::DatasetOrigin;
 use crate::store::link::FAILOVER_GRACE;
 use crate::store::session::new_nonce;
-use crate::store::{Claimant, Session, StoreHealth, TAKEOVER_AFTER};
+use crate::store::{Contender, Session, StoreHealth, TAKEOVER_AFTER};
 use futures::future::{join_all, try_join_all};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,7 +31,7 @@ const ALIVE_WITHIN: Micros = Micros::seconds(5);
 /// What this daemon remembers of its last session.
 #[derive(Default)]
 pub(super) struct SessionHistory {
-    claimant: Claimant,
+    contender: Contender,
     session: Option<Session>,
     /// The run id of each shard's server.
     run_ids: Vec<String>,
@@ -40,13 +40,13 @@ pub(super) struct SessionHistory {
 }
 
 impl SessionHistory {
-    pub(super) fn new(claimant: Claimant, run_ids: Vec<String>) -> Self {
-        Self { claimant, run_ids, ..Self::default() }
+    pub(super) fn new(contender: Contender, run_ids: Vec<String>) -> Self {
+        Self { contender, run_ids, ..Self::default() }
     }
 }
 
 /// The ids that a daemon proposes in case it needs a new session or dataset.
-struct SessionClaim {
+struct SessionBid {
     session: u64,
     dataset_id: u64,
     /// The daemon already knows that the stored data is invalid.
@@ -84,13 +84,13 @@ pub(super) async fn attach(
     }
     inspect(state, &connections, &addresses).await?;
     if let Some(check) = &state.installation {
-        installation::claim(state, check, &connections).await?;
+        installation::await_permission(state, check, &connections).await?;
     }
     let new_placement = switch::for_new_data(state).await?;
     let run_ids: Vec<String> = connections.iter().map(|c| c.info.run_id.clone()).collect();
     let is_in_doubt = history.session.is_some() && is_unverifiable(history, &connections);
     let has_ended = history.ousted || is_in_doubt || state.lost.load(Ordering::SeqCst);
-    if history.claimant.standby && (has_ended || history.run_ids != run_ids) {
+    if history.contender.standby && (has_ended || history.run_ids != run_ids) {
         // A takeover covers one session on the servers that the standby has checked.
         return Err(CallError::Fenced);
     }
@@ -174,23 +174,23 @@ fn is_unverifiable(history: &SessionHistory, connections: &[Connection]) -> bool
     connections.iter().any(|c| c.info.hides_restarts() || reconnects && c.info.hides_failovers())
 }
 
-/// Claims each shard's meta key in order, so that all end with the same session and dataset.
+/// Takes each shard's meta key in order, so that all end with the same session and dataset.
 async fn agree(
     state: &RedisState,
     history: &SessionHistory,
     connections: &[Connection],
     (lost, grace, placement): (bool, Micros, Placement),
 ) -> Result<Vec<TimedAnswer>, CallError> {
-    let (session, yields) = (history.claimant.nonce(new_nonce()), history.ousted || history.claimant.standby);
+    let (session, yields) =
+        (history.contender.nonce(new_nonce()), history.ousted || history.contender.standby);
     let keeps_only = state.may_have_two_primaries() && !state.sharing.consent.allows_new_data();
-    let mut claim =
-        SessionClaim { session, dataset_id: new_nonce(), lost, yields, grace, keeps_only, placement };
+    let mut bid = SessionBid { session, dataset_id: new_nonce(), lost, yields, grace, keeps_only, placement };
     let mut answers: Vec<TimedAnswer> = Vec::with_capacity(connections.len());
     for (shard, connection) in state.shards.iter().zip(connections) {
-        let mut answer = claim_shard(shard, history, connection, &claim).await?;
-        if answer.1.kind == HELD && history.claimant.outranks(answer.1.session) {
-            claim.yields = false;
-            answer = claim_shard(shard, history, connection, &claim).await?;
+        let mut answer = attach_shard(shard, history, connection, &bid).await?;
+        if answer.1.kind == HELD && history.contender.outranks(answer.1.session) {
+            bid.yields = false;
+            answer = attach_shard(shard, history, connection, &bid).await?;
         }
         if answer.1.kind == HELD {
             return Err(CallError::Fenced);
@@ -210,13 +210,13 @@ async fn agree(
         return Ok(answers);
     }
     // Start a new dataset on every shard.
-    claim.lost = true;
-    let fresh = (LOST, claim.session, claim.dataset_id);
+    bid.lost = true;
+    let fresh = (LOST, bid.session, bid.dataset_id);
     let shards = state.shards.iter().zip(connections);
     for ((shard, connection), answer) in
         shards.zip(&mut answers).filter(|(_, answer)| identity(answer) != fresh)
     {
-        *answer = claim_shard(shard, history, connection, &claim).await?;
+        *answer = attach_shard(shard, history, connection, &bid).await?;
     }
     Ok(answers)
 }
@@ -229,17 +229,17 @@ async fn switches(
     answers: &[TimedAnswer],
     new: Placement,
 ) -> Result<bool, CallError> {
-    match answers.first().filter(|_| history.session.is_none() && !history.claimant.standby) {
+    match answers.first().filter(|_| history.session.is_none() && !history.contender.standby) {
         Some((_, found)) => switch::is_due(state, connections, found, new).await,
         None => Ok(false),
     }
 }
 
-async fn claim_shard(
+async fn attach_shard(
     shard: &ShardState,
     history: &SessionHistory,
     connection: &Connection,
-    claim: &SessionClaim,
+    bid: &SessionBid,
 ) -> Result<TimedAnswer, CallError> {
     let all = [&SCRIPTS.take, &SCRIPTS.prepare, &SCRIPTS.install, &SCRIPTS.heartbeat];
     let info = &connection.info;
@@ -258,18 +258,18 @@ async fn claim_shard(
         let (run_id, replication) = (id(&info.run_id), id(&info.replication));
         let call = AttachCall {
             current_session: history.session.map_or(0, |session| session.nonce),
-            new_session: claim.session,
-            new_dataset_id: claim.dataset_id,
+            new_session: bid.session,
+            new_dataset_id: bid.dataset_id,
             run_id: &run_id,
             replication: &replication,
             replication_may_change: info.replication_may_change,
-            lost: claim.lost && !blind,
-            yields: claim.yields,
-            alive_within: if history.claimant.standby { TAKEOVER_AFTER } else { ALIVE_WITHIN },
+            lost: bid.lost && !blind,
+            yields: bid.yields,
+            alive_within: if history.contender.standby { TAKEOVER_AFTER } else { ALIVE_WITHIN },
             ttl: META_TTL,
-            grace: claim.grace,
-            keeps_only: claim.keeps_only,
-            new_placement: claim.placement,
+            grace: bid.grace,
+            keeps_only: bid.keeps_only,
+            new_placement: bid.placement,
         };
         let sent = clock::now();
         let script = if shard.prefix.is_standalone() { &SCRIPTS.attach_shared } else { &SCRIPTS.attach };

@@ -1,4 +1,4 @@
-//! A replica's counterpart of `attach`: it follows the member's dataset, and claims nothing.
+//! A replica's counterpart of `attach`: it follows the member's dataset, and opens no session.
 //!
 //! Only the member may declare data lost. A replica that doubts the data or the clock waits until the member
 //! vouches for them with a new publication, or replaces them.

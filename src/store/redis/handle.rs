@@ -20,7 +20,7 @@ use crate::store::accounts::{self, AccountedStore, Accounts, Dataset};
 use crate::store::installation::{Folder, InstallationCheck, Refusal, Traces};
 use crate::store::link::Company;
 use crate::store::{
-    Claimant, CountCursor, CountPage, Install, Listing, Mark, Prepare, Prepared, Session, SessionState,
+    Contender, CountCursor, CountPage, Install, Listing, Mark, Prepare, Prepared, Session, SessionState,
     Store, StoreError, StoreHealth, StoredCount, Take, Taken, Unreported,
 };
 use crate::telemetry::metrics::StoreMetrics;
@@ -67,7 +67,7 @@ impl RedisStore {
     ) -> Result<Self, RedisConfigError> {
         let mut state = Self::configure(config)?;
         (state.sharing, state.installation) = (Sharing::expecting(company), check);
-        Ok(Self::run(state, SessionHistory::new(Claimant { node, standby: false }, Vec::new())))
+        Ok(Self::run(state, SessionHistory::new(Contender { node, standby: false }, Vec::new())))
     }
 
     /// Finds out whether a `folder` would be refused, and changes nothing. Returns its [`Folder::silent`].
@@ -81,11 +81,11 @@ impl RedisStore {
         Ok(installation::preview(&Self::configure(config)?, folder).await)
     }
 
-    /// Like [`Self::connect_as`], also for errors, for the standby of `node`. It claims only the servers that
+    /// Like [`Self::connect_as`], also for errors, for the standby of `node`. It takes only the servers that
     /// it has `seen`, and only from a silent owner.
     pub fn take_over(config: &RedisConfig, node: u64, seen: Sighting) -> Result<Self, RedisConfigError> {
         let sharing = Sharing::expecting(Company::Replicas);
-        Self::start(config, sharing, SessionHistory::new(Claimant { node, standby: true }, seen.run_ids))
+        Self::start(config, sharing, SessionHistory::new(Contender { node, standby: true }, seen.run_ids))
     }
 
     /// Like [`Self::connect`], also for errors, for a replica.

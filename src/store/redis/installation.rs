@@ -32,7 +32,7 @@ const SEARCH_MAX: Duration = Duration::from_secs(2);
 const SEARCH_KEYS: i64 = 1_000;
 
 /// Returns once the member may open a session. `connections` has one element for each shard.
-pub(super) async fn claim(
+pub(super) async fn await_permission(
     state: &RedisState,
     check: &InstallationCheck,
     connections: &[Connection],

@@ -24,7 +24,7 @@ pub struct OwnerWatch {
 pub struct Sighting {
     /// `None` if a new session would not keep the data.
     pub owner: Option<Owner>,
-    /// The servers that it saw. A takeover claims no others.
+    /// The servers that it saw. A takeover takes no others.
     pub(super) run_ids: Vec<String>,
 }
 

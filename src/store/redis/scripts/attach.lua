@@ -1,4 +1,4 @@
--- Claims a shard's buckets for a daemon, and decides whether their data can still be trusted. Follows
+-- Takes a shard's buckets for a daemon, and decides whether their data can still be trusted. Follows
 -- placement.lua.
 --
 -- KEYS[1]  the meta key. Its value is '<ddddB': session, dataset, dataset start, `written_at` (see

@@ -294,35 +294,35 @@ local function add_cost(count, cost)
 end
 
 -- Applies the unconditional charges of a denied request.
-local function count_unconditional(claims)
-  for i = 1, #claims do
-    local claim = claims[i]
-    if claim.debt_max >= 0 and claim.cost ~= 0 then
-      add_cost(claim.count, claim.cost)
-      claim.count.dirty = true
+local function count_unconditional(count_charges)
+  for i = 1, #count_charges do
+    local count_charge = count_charges[i]
+    if count_charge.debt_max >= 0 and count_charge.cost ~= 0 then
+      add_cost(count_charge.count, count_charge.cost)
+      count_charge.count.dirty = true
     end
   end
-  for i = 1, #claims do
-    claims[i].count.this_request = 0
+  for i = 1, #count_charges do
+    count_charges[i].count.this_request = 0
   end
 end
 
 -- Writes off debt above each charge's limit, and updates the wait of unconditional charges that did not fit.
-local function write_off_counts(claims)
-  for i = 1, #claims do
-    local claim = claims[i]
-    local count = claim.count
-    local excess = claim.debt_max >= 0 and -remaining(count) - claim.debt_max or 0
+local function write_off_counts(count_charges)
+  for i = 1, #count_charges do
+    local count_charge = count_charges[i]
+    local count = count_charge.count
+    local excess = count_charge.debt_max >= 0 and -remaining(count) - count_charge.debt_max or 0
     if excess > 0 then
       local undone = min(excess, count.added)
       count.added, count.stored, count.dirty =
         count.added - undone, max(count.stored - (excess - undone), 0), true
     end
   end
-  for i = 1, #claims do
-    local claim = claims[i]
-    if claim.debt_max >= 0 and claim.fits == 0 then
-      claim.wait = wait(claim.count, claim.cost)
+  for i = 1, #count_charges do
+    local count_charge = count_charges[i]
+    if count_charge.debt_max >= 0 and count_charge.fits == 0 then
+      count_charge.wait = wait(count_charge.count, count_charge.cost)
     end
   end
 end

@@ -1,4 +1,4 @@
--- Reads the meta key for a replica, which never claims it. Follows placement.lua.
+-- Reads the meta key for a replica, which never takes it. Follows placement.lua.
 --
 -- KEYS    those of attach.lua. publish.lua describes the rest of the meta key.
 -- Answer  F if there is none; otherwise K, '<dB': time, 1 if the dataset is placed by customer; the meta

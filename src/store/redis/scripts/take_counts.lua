@@ -15,7 +15,7 @@ local counts = load_counts(last_fetched + 1, tabled, last_plain, last_fetched + 
 local offset = 1
 
 -- Reads a charge, and applies it in memory.
-local function check_claim(is_skipped)
+local function check_count_charge(is_skipped)
   local number, rule, action, cost, permit_id
   local debt_max = -1
   number, rule, action, cost, offset = unpack_at('<HBBd', ARGV[6], offset)
@@ -29,50 +29,52 @@ local function check_claim(is_skipped)
     rule, action, cost, debt_max = 0, 0, 0, -1
   end
   local count = counts[number]
-  local claim = {
+  local count_charge = {
     is_enforced = rule == 1, action = action, cost = cost, permit_id = permit_id, debt_max = debt_max,
     count = count, stored = count.stored, added = count.added, touched = count.touched, lifetime = 0,
   }
-  claim.fits, claim.wait, claim.not_refunded = check_count(count, action, cost, permit_id, debt_max)
-  return claim
+  count_charge.fits, count_charge.wait, count_charge.not_refunded =
+    check_count(count, action, cost, permit_id, debt_max)
+  return count_charge
 end
 
-local function commit_claims(claims, is_allowed)
-  for i = #claims, 1, -1 do
-    local claim = claims[i]
-    local count = claim.count
+local function commit_count_charges(count_charges, is_allowed)
+  for i = #count_charges, 1, -1 do
+    local count_charge = count_charges[i]
+    local count = count_charge.count
     count.this_request = 0
     if is_allowed then
       count.dirty = count.dirty or count.touched
     else
-      count.stored, count.added, count.touched = claim.stored, claim.added, claim.touched
-      claim.not_refunded = claim.debt_max >= 0 and claim.not_refunded
+      count.stored, count.added, count.touched = count_charge.stored, count_charge.added, count_charge.touched
+      count_charge.not_refunded = count_charge.debt_max >= 0 and count_charge.not_refunded
     end
   end
   if not is_allowed then
-    return count_unconditional(claims)
+    return count_unconditional(count_charges)
   end
-  for i = 1, #claims do
-    local claim = claims[i]
-    if claim.fits == 1 and claim.action > 0 and claim.count.kind == PERMITS then
-      claim.lifetime = apply_permits(claim.count, claim.action, claim.cost, claim.permit_id)
+  for i = 1, #count_charges do
+    local count_charge = count_charges[i]
+    if count_charge.fits == 1 and count_charge.action > 0 and count_charge.count.kind == PERMITS then
+      count_charge.lifetime =
+        apply_permits(count_charge.count, count_charge.action, count_charge.cost, count_charge.permit_id)
     end
   end
 end
 
-local function answer_claims(claims)
-  for i = 1, #claims do
-    claims[i].remaining = remaining(claims[i].count)
+local function answer_count_charges(count_charges)
+  for i = 1, #count_charges do
+    count_charges[i].remaining = remaining(count_charges[i].count)
   end
-  write_off_counts(claims)
-  for i = 1, #claims do
-    local claim, count = claims[i], claims[i].count
-    answer[size + 1] = claim.fits
-    answer[size + 2] = claim.remaining
+  write_off_counts(count_charges)
+  for i = 1, #count_charges do
+    local count_charge, count = count_charges[i], count_charges[i].count
+    answer[size + 1] = count_charge.fits
+    answer[size + 2] = count_charge.remaining
     answer[size + 3] = count.carried + count.stored + count.added
-    answer[size + 4] = claim.wait
-    answer[size + 5] = max(wait(count, max(claim.remaining, 0) + 1), 0)
-    answer[size + 6] = claim.lifetime - (claim.not_refunded or 0)
+    answer[size + 4] = count_charge.wait
+    answer[size + 5] = max(wait(count, max(count_charge.remaining, 0) + 1), 0)
+    answer[size + 6] = count_charge.lifetime - (count_charge.not_refunded or 0)
     size = size + 6
   end
 end
@@ -81,14 +83,14 @@ counting = {}
 
 -- Takes and answers a request's charges, after those on token buckets. Returns whether all allow it.
 function counting.decide(is_allowed, is_skipped)
-  local claims, n = {}, string.byte(ARGV[6], offset)
+  local count_charges, n = {}, string.byte(ARGV[6], offset)
   offset = offset + 1
   for i = 1, n do
-    claims[i] = check_claim(is_skipped)
-    is_allowed = is_allowed and (claims[i].fits == 1 or not claims[i].is_enforced)
+    count_charges[i] = check_count_charge(is_skipped)
+    is_allowed = is_allowed and (count_charges[i].fits == 1 or not count_charges[i].is_enforced)
   end
-  commit_claims(claims, is_allowed)
-  answer_claims(claims)
+  commit_count_charges(count_charges, is_allowed)
+  answer_count_charges(count_charges)
   return is_allowed
 end
 

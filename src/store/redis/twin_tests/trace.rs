@@ -300,8 +300,8 @@ impl<'a> Trace<'a> {
             let receipt = receipt.filter(|step| step.action != ReceiptAction::Retire);
             let mut take = Take { receipt, ..Take::default() };
             if counted {
-                let claims = self.rng.random_range(0..4);
-                take.charges = (0..claims)
+                let charge_count = self.rng.random_range(0..4);
+                take.charges = (0..charge_count)
                     .map(|_| Charge::Count(self.inputs.count_charge(&mut self.rng, &mut named)))
                     .collect();
             }

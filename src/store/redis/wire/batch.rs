@@ -47,7 +47,7 @@ pub(in crate::store::redis) struct TakeBatch {
     permit_leases: Vec<BucketId>,
     allowances: Vec<u8>,
     /// The charges on counted limits.
-    claims: Vec<u8>,
+    count_charges: Vec<u8>,
     receipts: ReceiptSteps,
     usage: BatchUsage,
     /// The charges on buckets and of usage.
@@ -109,7 +109,7 @@ impl TakeBatch {
             + if is_usual { 0 } else { UNUSUAL };
         if self.counted {
             self.needs_memory = self.needs_memory || !take.only_releases();
-            self.claims.push(u8::try_from(layout.count_mask.count_ones()).unwrap_or(u8::MAX));
+            self.count_charges.push(u8::try_from(layout.count_mask.count_ones()).unwrap_or(u8::MAX));
             for charge in &take.charges {
                 if let Charge::Count(charge) = charge {
                     self.put_count(charge);
@@ -184,8 +184,13 @@ impl TakeBatch {
         }
         let key_of = |bucket: &BucketId| self.buckets.get(bucket).map(|(index, ..)| index + FIRST_KEY);
         let copy = copy.map_or_else(Vec::new, |copy| copy.call.to_vec());
-        let more =
-            [self.allowances, self.claims, self.receipts.into_arg(), self.usage.into_arg(key_of), copy];
+        let more = [
+            self.allowances,
+            self.count_charges,
+            self.receipts.into_arg(),
+            self.usage.into_arg(key_of),
+            copy,
+        ];
         let needed = more.iter().rposition(|arg| !arg.is_empty()).map_or(0, |last| last + 1);
         call.args.extend(more.into_iter().take(needed).map(Bytes::from));
         self.layout.buckets = self.order.len() + self.permit_leases.len();
@@ -316,13 +321,13 @@ impl TakeBatch {
             }
         };
         let (action, permit) = charge.action.script_args();
-        self.claims.put_u16_le(number);
-        self.claims.push(u8::from(charge.enforce) | u8::from(charge.debt_max.is_some()) << 1);
-        self.claims.push(action);
-        put(&mut self.claims, counted::whole_cost(charge.cost));
-        self.claims.extend_from_slice(permit.map_or(&[], |permit| &permit.0[..]));
+        self.count_charges.put_u16_le(number);
+        self.count_charges.push(u8::from(charge.enforce) | u8::from(charge.debt_max.is_some()) << 1);
+        self.count_charges.push(action);
+        put(&mut self.count_charges, counted::whole_cost(charge.cost));
+        self.count_charges.extend_from_slice(permit.map_or(&[], |permit| &permit.0[..]));
         if let Some(debt_max) = charge.debt_max {
-            put(&mut self.claims, exact(counted::whole_cost(debt_max)));
+            put(&mut self.count_charges, exact(counted::whole_cost(debt_max)));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Who claims a region's store, and what a standby can see of the current owner.
+//! Who may open a session with a region's store, and what a standby can see of the current owner.
 
 use crate::quota::amount::Micros;
 use crate::quota::bucket::SESSIONS_PER_NODE;
@@ -12,13 +12,13 @@ const SESSIONS_PER_ROLE: u64 = SESSIONS_PER_NODE / 2;
 
 /// A daemon that opens sessions. Their numbers identify it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Claimant {
+pub struct Contender {
     /// The Raft node id of the region's member. With 0, a session inherits no leases.
     pub node: u64,
     pub standby: bool,
 }
 
-impl Claimant {
+impl Contender {
     /// The daemon that opened the session `nonce`.
     #[must_use]
     pub fn of(nonce: u64) -> Self {
