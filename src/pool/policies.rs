@@ -93,7 +93,7 @@ pub(super) enum Returning {
 
 /// The cleanup that remains after versions settle.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Settlement {
+pub(super) struct Cleanup {
     /// Some version has settled.
     pub(super) has_settled: bool,
     /// The sorted ids of policies whose ledgers must be dropped.
@@ -309,17 +309,17 @@ impl Policies {
     }
 
     /// Settles all versions that are ready, which may raise the usable reserves.
-    pub(super) fn settle(&mut self, cluster: &Cluster) -> Settlement {
-        let mut settlement = Settlement::default();
+    pub(super) fn settle(&mut self, cluster: &Cluster) -> Cleanup {
+        let mut cleanup = Cleanup::default();
         let mut acked_by_all = self.acked.iter().copied().min().unwrap_or(0);
         if planted(Bug::RaiseUnacknowledged) {
             acked_by_all = u64::MAX;
         }
         let is_ready = |v: &&Unsettled| v.version <= acked_by_all && v.settles_at <= cluster.raft_time;
         let ready = self.unsettled.iter().take_while(is_ready).count();
-        let Some(last) = self.unsettled.drain(..ready).next_back() else { return settlement };
+        let Some(last) = self.unsettled.drain(..ready).next_back() else { return cleanup };
         self.advance(cluster.raft_time);
-        (self.settled, settlement.has_settled) = (last.version, true);
+        (self.settled, cleanup.has_settled) = (last.version, true);
         let settled = self.settled;
         let counts =
             self.slots.iter().filter_map(|slot| Some((slot.id, counted::counted_change(slot, settled)?)));
@@ -328,10 +328,10 @@ impl Policies {
             let lifetime = slot.permit_lifetime();
             let (alive, bucketless) = slot.forget_before(settled, cluster.leases_stay());
             if lifetime > slot.permit_lifetime() {
-                settlement.former_lifetimes.push((slot.id, lifetime));
+                cleanup.former_lifetimes.push((slot.id, lifetime));
             }
             if bucketless {
-                settlement.dropped.push(slot.id);
+                cleanup.dropped.push(slot.id);
             }
             alive
         });
@@ -341,7 +341,7 @@ impl Policies {
                 slot.initial_levels = change.caps(std::mem::take(&mut slot.initial_levels));
             }
         }
-        settlement
+        cleanup
     }
 
     /// Whether only one version is live.

@@ -51,7 +51,7 @@ pub(super) struct ProposalQueue {
 struct Proposal {
     ops: Arc<Vec<Op>>,
     bytes: usize,
-    /// Settles the race between the batcher, which sends the proposal, and the proposer, which withdraws it.
+    /// Decides the race between the batcher, which sends the proposal, and the proposer, which withdraws it.
     /// The first to set this flag wins.
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Sender<ProposeResult>,

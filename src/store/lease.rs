@@ -42,7 +42,7 @@ impl Prepare {
         }
     }
 
-    /// Applies this to its bucket, settled under [`Self::reserve`]. For permits, `in_use` returns those in
+    /// Applies this to its bucket, advanced under [`Self::reserve`]. For permits, `in_use` returns those in
     /// use and the effective allowance.
     pub fn apply_to(
         &self,

@@ -237,20 +237,20 @@ impl MemoryStore {
         }
         let mut counts = self.take_counts(&mut shards, &charged_counts, when);
         let checked = counted::check(&counts, &count_charges, when);
-        let mut settled: Vec<Bucket> = charged
+        let mut advanced: Vec<Bucket> = charged
             .iter()
             .map(|(id, shape, initial)| {
                 let stored = find_locked(&mut shards, id).and_then(|shard| shard.buckets.get(id).cloned());
                 let shape = stored.as_ref().map_or(*shape, |stored| stored.shape_for_decision(*shape));
-                self.settle(stored, shape, *initial, when)
+                self.advanced(stored, shape, *initial, when)
             })
             .collect();
-        let before = settled.clone();
-        let (fitted, fits) = bucket::take(&mut settled, &charges);
+        let before = advanced.clone();
+        let (fitted, fits) = bucket::take(&mut advanced, &charges);
         let allowed = fitted && checked.allowed;
         if fitted && !allowed {
-            settled.clone_from(&before);
-            take_unconditional(&mut settled, &charges);
+            advanced.clone_from(&before);
+            take_unconditional(&mut advanced, &charges);
         }
         let (counted, changed) = checked.commit(allowed, &mut counts, &count_charges, when);
         for (((id, ..), (count, allowance)), changed) in charged_counts.iter().zip(counts).zip(changed) {
@@ -258,10 +258,10 @@ impl MemoryStore {
                 shard.put_count(*id, count, allowance.span, changed);
             }
         }
-        let answer = TakenCharge::commit(&mut settled, &charges, (allowed, &fits), when).into_iter();
+        let answer = TakenCharge::commit(&mut advanced, &charges, (allowed, &fits), when).into_iter();
         let outcomes = take.outcomes(answer, &counted);
-        write_off(&mut settled, &charges);
-        for (index, ((id, ..), (old, new))) in charged.iter().zip(before.iter().zip(settled)).enumerate() {
+        write_off(&mut advanced, &charges);
+        for (index, ((id, ..), (old, new))) in charged.iter().zip(before.iter().zip(advanced)).enumerate() {
             let is_made = |(charge, fits): (&BucketCharge, &bool)| {
                 let is_due = allowed && *fits || charge.debt.debt_max.is_some();
                 charge.bucket == index && charge.cost != Tokens::ZERO && is_due
@@ -275,7 +275,7 @@ impl MemoryStore {
         Ok(Taken { allowed, now: when.now, outcomes, receipt: None, used: Default::default() })
     }
 
-    /// Moves counts out of their shards and settles them. Returns each with its effective allowance.
+    /// Moves counts out of their shards and advances them. Returns each with its effective allowance.
     fn take_counts(
         &self,
         shards: &mut [(usize, MutexGuard<'_, MemoryShard>)],
@@ -288,9 +288,9 @@ impl MemoryStore {
             let lease = shard.as_ref().and_then(|shard| shard.buckets.get(id).cloned());
             let stored = shard.and_then(|shard| shard.take_count(id));
             let mut count = stored.unwrap_or_else(|| CountState::new(*kind));
-            count.settle(allowance.span, when.now);
+            count.advance(allowance.span, when.now);
             let lease =
-                lease.map(|lease| self.settle(Some(lease), ReserveShape::default(), Initial::Full, when));
+                lease.map(|lease| self.advanced(Some(lease), ReserveShape::default(), Initial::Full, when));
             let lease = lease.as_ref().map_or_else(LeasedPermits::default, LeasedPermits::of);
             (count, allowance.in_dataset(dataset_origin, when.now).with_leased(lease))
         };
@@ -302,7 +302,7 @@ impl MemoryStore {
         shard.sweep(when.now, SWEEP_STEP);
         let stored = shard.buckets.get(&prepare.bucket).cloned();
         let (shape, initial) = prepare.reserve();
-        let mut bucket = self.settle(stored, shape, initial, when);
+        let mut bucket = self.advanced(stored, shape, initial, when);
         let in_use =
             |allowance: &Allowance| shard.permits(&prepare.bucket, allowance, self.dataset_origin(), when);
         let prepared = prepare.apply_to(&mut bucket, in_use, self.inner.session.nonce, when);
@@ -315,7 +315,7 @@ impl MemoryStore {
         shard.sweep(when.now, SWEEP_STEP);
         let stored = shard.buckets.get(&install.bucket).cloned();
         let shape = if install.permits.is_some() { ReserveShape::default() } else { install.shape };
-        let mut bucket = self.settle(stored, shape, install.initial, when);
+        let mut bucket = self.advanced(stored, shape, install.initial, when);
         let before = bucket.clone();
         bucket.install(&install.lease, self.inner.session.nonce, when);
         shard.put(install.bucket, bucket.clone(), bucket != before)?;
@@ -324,7 +324,13 @@ impl MemoryStore {
         Ok(leased::available(&bucket, &count, &allowance, when.now))
     }
 
-    fn settle(&self, stored: Option<Bucket>, shape: ReserveShape, initial: Initial, when: Moment) -> Bucket {
+    fn advanced(
+        &self,
+        stored: Option<Bucket>,
+        shape: ReserveShape,
+        initial: Initial,
+        when: Moment,
+    ) -> Bucket {
         let initial = initial.on_store_clock(when.now - clock::now());
         let stored = stored.map(|bucket| bucket.extended(self.inner.liveness.load().as_deref().copied()));
         Bucket::load(stored, shape, initial, self.dataset_origin(), self.inner.session.nonce, when)

@@ -1,4 +1,4 @@
-//! Settles the debts of `on_store_failure: local` that no request comes for.
+//! Repays the debts of `on_store_failure: local` that no request comes for.
 //!
 //! They would otherwise fill the fallback, which then serves no new bucket in the next outage.
 

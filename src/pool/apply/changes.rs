@@ -305,20 +305,18 @@ impl Pool {
     /// versions, hence the loop.
     pub(in crate::pool) fn settle(&mut self, applied: &mut Applied) {
         loop {
-            let mut settlement = self.limits.policies.settle(&self.cluster);
-            self.limits.former_ttls.settled(&settlement, self.cluster.raft_time);
+            let mut cleanup = self.limits.policies.settle(&self.cluster);
+            self.limits.former_ttls.settled(&cleanup, self.cluster.raft_time);
             // A running window keeps its pool.
-            settlement
-                .dropped
-                .retain(|id| !self.limits.schedules.governs(*id) || self.division(*id).is_none());
-            self.ledgers.drop_policies(&mut self.limits, &settlement.dropped);
+            cleanup.dropped.retain(|id| !self.limits.schedules.governs(*id) || self.division(*id).is_none());
+            self.ledgers.drop_policies(&mut self.limits, &cleanup.dropped);
             self.limits.follow_reserves(match self.cluster.feature_level() {
                 1 => Some(self.cluster.now().unwrap_or_default()),
                 _ => self.cluster.furthest_time(),
             });
             self.settle_layouts();
             self.limits.schedules.decide(&self.limits.policies, &self.limits.late_regions, &self.cluster);
-            if settlement.has_settled {
+            if cleanup.has_settled {
                 self.follow_restore();
                 self.drop_retired();
                 self.limits.start_schedules(&self.cluster);

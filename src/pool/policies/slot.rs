@@ -333,7 +333,7 @@ impl PolicySlot {
     }
 
     /// The largest live limit holds until its version is superseded, so it has room for the old reserves.
-    /// Versions settle one by one, and the pool must fit at each step, because no settlement can take a lease
+    /// Versions settle one by one, and the pool must fit at each step, because settling cannot take a lease
     /// back.
     fn pool_while_settling(&self, settled: (Rate, Tokens), acked: &[u64]) -> (Rate, Tokens) {
         let steps = (0..self.revisions.len()).filter_map(|first| self.revisions.get(first..));

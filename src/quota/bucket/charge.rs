@@ -72,7 +72,8 @@ impl BucketCharge {
     }
 }
 
-/// Charges a request to settled buckets. Returns whether the request is allowed and whether each charge fits.
+/// Charges a request to advanced buckets. Returns whether the request is allowed and whether each charge
+/// fits.
 ///
 /// Each charge is checked against the level that earlier charges leave. If an enforced charge does not fit,
 /// only the unconditional charges are taken. Call [`write_off`] afterwards.

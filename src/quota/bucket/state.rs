@@ -33,7 +33,7 @@ pub struct Bucket {
     pub(super) level: Level,
     /// The part of a token bucket's level that stands for [missing overdraft](super::overdraft).
     pub(super) missing: Tokens,
-    pub(super) settled_at: Micros,
+    pub(super) advanced_to: Micros,
     /// The reserve refills only from this time (see [`super::InitialLevel::at`]). A leased rate applies
     /// regardless.
     refills_from: Micros,
@@ -50,7 +50,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// A `stored` or absent bucket, settled at `when`.
+    /// A `stored` or absent bucket, advanced to `when`.
     #[must_use]
     pub fn load(
         mut stored: Option<Self>,
@@ -124,7 +124,7 @@ impl Bucket {
             shape,
             level: Level::new(shape.cap),
             missing: Tokens::ZERO,
-            settled_at: now,
+            advanced_to: now,
             refills_from: now,
             lease: None,
             window_end: None,
@@ -141,12 +141,12 @@ impl Bucket {
         let Some(initial) = dataset_origin.initial_level(shape, initial.level(), now) else { return full };
         let level = Level::new(Tokens(clamp_exact(initial.level.0)).min(shape.cap));
         let refills_from = if level.tokens.is_positive() { initial.at.min(now) } else { initial.at };
-        let mut bucket = Self { level, settled_at: initial.at.min(now), refills_from, ..full };
+        let mut bucket = Self { level, advanced_to: initial.at.min(now), refills_from, ..full };
         bucket.restore_overdraft(Tokens::ZERO);
         bucket
     }
 
-    /// The shape to settle under. Until its dataset starts, the reserve may still be full on a replaced
+    /// The shape to advance under. Until its dataset starts, the reserve may still be full on a replaced
     /// server, so a lease must not fill the reserve's capacity here.
     #[must_use]
     pub fn usable_shape(
@@ -188,7 +188,7 @@ impl Bucket {
     ///
     /// A larger capacity and its rate count from [`Since::raised`], when absent buckets begin to refill to
     /// it. Otherwise a tenant would have less for having called shortly before the change. A running lease
-    /// has settled all of that time already.
+    /// has been advanced through all of that time already.
     pub fn advance(&mut self, (shape, since): (ReserveShape, Since), session: u64, when: Moment) {
         let shape = shape.clamped();
         if shape.refills() && self.shape.refills() && shape.moves.count != self.shape.moves.count {
@@ -206,7 +206,7 @@ impl Bucket {
         self.lease = self.lease.and_then(|lease| lease.in_session(session));
         let running = self.lease.filter(|lease| lease.held().is_any());
         if let Some(at) = since.changed.filter(|_| self.shape.refills() && shape.cap <= self.shape.cap)
-            && self.refills_from <= self.settled_at
+            && self.refills_from <= self.advanced_to
             && running.is_none_or(|lease| lease.end.deadline() > when.late)
         {
             let (leased_rate, burst) = self.leased();
@@ -221,7 +221,7 @@ impl Bucket {
         }
         self.lease = self.lease.filter(|lease| lease.fenced_until > when.late || lease.is_allotment());
         let burst = self.lease.map_or(Tokens::ZERO, |lease| lease.burst);
-        self.settled_at = self.settled_at.max(self.refills_from.min(when.now));
+        self.advanced_to = self.advanced_to.max(self.refills_from.min(when.now));
         if shape.cap > self.shape.cap && since.raised < when.now {
             self.refill(rate, Rate::ZERO, since.raised, cap_sum(cap, burst));
             (rate, cap) = (shape.rate(), shape.cap);
@@ -238,7 +238,7 @@ impl Bucket {
     /// changed, and at the new whole rate since. Without that time it gets the larger part that is known. The
     /// pool has forgotten the lease, and it does not matter when that would have ended.
     fn follow_move(&mut self, shape: ReserveShape, changed_at: Option<Micros>, now: Micros) {
-        self.settled_at = self.settled_at.max(self.refills_from.min(now));
+        self.advanced_to = self.advanced_to.max(self.refills_from.min(now));
         if let Some(at) = changed_at {
             self.refill(self.rate(), Rate::ZERO, at.min(now), self.cap());
             self.refill(shape.rate(), shape.moves.rate, now, self.cap());
@@ -263,18 +263,18 @@ impl Bucket {
             (lease.burst, lease.rate, lease.kept) = (rest.burst, rest.rate, rest);
         }
         let reserve_start = until.min(self.refills_from);
-        self.level.accrue(leased_rate, reserve_start - self.settled_at, cap);
-        self.settled_at = self.settled_at.max(reserve_start);
+        self.level.accrue(leased_rate, reserve_start - self.advanced_to, cap);
+        self.advanced_to = self.advanced_to.max(reserve_start);
         self.refill(rate, leased_rate, until, cap);
     }
 
     /// Refills up to `until` at both rates.
     fn refill(&mut self, reserve: Rate, leased_rate: Rate, until: Micros, cap: Tokens) {
-        self.level.accrue(rate_sum(reserve, leased_rate), until - self.settled_at, cap);
-        self.settled_at = self.settled_at.max(until);
+        self.level.accrue(rate_sum(reserve, leased_rate), until - self.advanced_to, cap);
+        self.advanced_to = self.advanced_to.max(until);
     }
 
-    /// The reserve under which the bucket was last settled.
+    /// The reserve under which the bucket was last advanced.
     #[must_use]
     pub fn shape(&self) -> ReserveShape {
         self.shape
@@ -364,7 +364,7 @@ impl Bucket {
         let (burst, rate) = (lease.burst, lease.rate);
         if (burst, rate) == Default::default() && lease.end.stays() {
             // Nothing stays, so the bucket need not be stored for long.
-            (lease.end, lease.fenced_until) = (LeaseEnd::At(lease.end.deadline()), self.settled_at);
+            (lease.end, lease.fenced_until) = (LeaseEnd::At(lease.end.deadline()), self.advanced_to);
         }
         let before = self.level.tokens;
         self.level.clip(self.cap().min(hold.tokens.or_zero().max(before - released)));
@@ -434,8 +434,9 @@ impl Bucket {
     #[must_use]
     pub fn keep_until(&self) -> Micros {
         let fill = self.shape.rate().time_for(self.shape.cap - self.spendable());
-        let full = self.settled_at.max(self.refills_from) + fill.map_or(KEEP_MAX, |t| t.min(KEEP_MAX));
-        let full = if self.shape.slide().is_some() { self.settled_at } else { full.max(self.absent_full_at) };
+        let full = self.advanced_to.max(self.refills_from) + fill.map_or(KEEP_MAX, |t| t.min(KEEP_MAX));
+        let full =
+            if self.shape.slide().is_some() { self.advanced_to } else { full.max(self.absent_full_at) };
         let full = self.window_end.unwrap_or(full).max(self.log.end());
         self.lease.map_or(full, |lease| full.max(lease.fenced_until)) + KEEP_MARGIN
     }

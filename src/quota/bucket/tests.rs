@@ -17,7 +17,7 @@ const FULL: DatasetOrigin = DatasetOrigin { start: Micros::ZERO, full: true };
 
 impl Bucket {
     /// Like [`Self::advance`], if a larger `shape` counts only from `when`.
-    fn settle(&mut self, shape: ReserveShape, session: u64, when: Moment) {
+    fn advance_under(&mut self, shape: ReserveShape, session: u64, when: Moment) {
         self.advance((shape, Since { raised: when.now, changed: None }), session, when);
     }
 }
@@ -66,9 +66,9 @@ fn refills_piecewise_over_the_end_of_a_lease() {
     let mut b = bucket(s, 0);
     b.install(&lease(1, 0, 3, 4), SESSION, at(0));
     assert_eq!((b.level(), b.cap(), b.rate()), (Tokens::whole(3), Tokens::whole(15), Rate::per_second(3)));
-    b.settle(s, SESSION, at(2));
+    b.advance_under(s, SESSION, at(2));
     assert_eq!(b.level(), Tokens::whole(9));
-    b.settle(s, SESSION, at(4));
+    b.advance_under(s, SESSION, at(4));
     assert_eq!((b.level(), b.cap(), b.rate()), (Tokens::whole(5), Tokens::whole(5), Rate::per_second(1)));
     assert_eq!(b.lease, None);
 }
@@ -78,7 +78,7 @@ fn a_lease_ends_by_the_later_clock_and_refills_by_the_earlier() {
     let s = shape(1, 5);
     let mut b = bucket(s, 0);
     b.install(&lease(1, 0, 0, 4), SESSION, at(0));
-    b.settle(s, SESSION, Moment { now: Micros::seconds(1), late: Micros::seconds(4) });
+    b.advance_under(s, SESSION, Moment { now: Micros::seconds(1), late: Micros::seconds(4) });
     assert_eq!((b.level(), b.cap(), b.rate()), (Tokens::whole(3), Tokens::whole(5), Rate::per_second(1)));
 }
 
@@ -87,7 +87,7 @@ fn duplicate_and_stale_leases_add_no_tokens() {
     let s = shape(0, 5);
     let mut b = bucket(s, 0);
     let mut level_after = |offer: Lease| {
-        b.settle(s, SESSION, at(1));
+        b.advance_under(s, SESSION, at(1));
         b.install(&offer, SESSION, at(1));
         b.level().floor()
     };
@@ -98,7 +98,7 @@ fn duplicate_and_stale_leases_add_no_tokens() {
     assert_eq!(level_after(lease(3, 0, 2, 5)), 6);
     assert_eq!(level_after(lease(4, 0, 2, 1)), 6, "an expired lease is ignored");
     // The current lease has ended, but the older, longer lease may still arrive.
-    b.settle(s, SESSION, at(6));
+    b.advance_under(s, SESSION, at(6));
     b.install(&lease(2, 1, 4, 9), SESSION, at(6));
     assert_eq!((b.level().floor(), b.cap().floor()), (5, 5));
     assert!(b.keep_until() >= Micros::seconds(9));
@@ -109,7 +109,7 @@ fn new_session_voids_the_lease_but_keeps_the_reserve() {
     let s = shape(1, 5);
     let mut b = bucket(s, 1);
     b.install(&lease(5, 0, 8, 9), SESSION, at(0));
-    b.settle(s, 8, at(0));
+    b.advance_under(s, 8, at(0));
     assert_eq!((b.level(), b.cap()), (Tokens::whole(5), Tokens::whole(5)));
     b.install(&lease(1, 0, 2, 9), 8, at(0));
     assert_eq!(b.level(), Tokens::whole(7));
@@ -151,11 +151,11 @@ fn shrink_returns_no_more_tokens_than_the_burst_that_it_gives_up() {
 #[test]
 fn larger_shape_adds_no_tokens_and_smaller_shape_clips_at_once() {
     let mut b = bucket(shape(1, 10), 10);
-    b.settle(shape(100, 1_000), SESSION, at(5));
+    b.advance_under(shape(100, 1_000), SESSION, at(5));
     assert_eq!(b.level(), Tokens::whole(10));
-    b.settle(shape(100, 1_000), SESSION, at(6));
+    b.advance_under(shape(100, 1_000), SESSION, at(6));
     assert_eq!(b.level(), Tokens::whole(110));
-    b.settle(shape(1, 10), SESSION, at(6));
+    b.advance_under(shape(1, 10), SESSION, at(6));
     assert_eq!(b.level(), Tokens::whole(10));
 }
 
@@ -207,7 +207,7 @@ fn absent_bucket_starts_empty_after_data_loss() {
     let s = shape(2, 50);
     let level = |initial: Option<InitialLevel>, now| {
         let mut b = Bucket::absent(s, initial.into(), lost, Micros::seconds(now));
-        b.settle(s, SESSION, at(now));
+        b.advance_under(s, SESSION, at(now));
         b.level().floor()
     };
     assert_eq!(level(None, 100), 0);
@@ -226,8 +226,8 @@ fn extreme_values_do_not_overflow() {
     let mut b = Bucket::absent(largest, Initial::Full, FULL, Micros::ZERO);
     let offer = Lease { granted: Tokens::MAX, burst: Tokens::MAX, rate: Rate::MAX, ..lease(1, 0, 0, 9) };
     b.install(&offer, SESSION, at(0));
-    b.settle(largest, SESSION, Moment { now: Micros(i64::MIN), late: Micros(i64::MIN) });
-    b.settle(largest, SESSION, Moment::at(Micros::MAX));
+    b.advance_under(largest, SESSION, Moment { now: Micros(i64::MIN), late: Micros(i64::MIN) });
+    b.advance_under(largest, SESSION, Moment::at(Micros::MAX));
     assert_eq!(b.level(), Tokens(EXACT_MAX));
     let refund = BucketCharge { bucket: 0, cost: Tokens(i64::MIN), enforce: true, debt: DebtRule::default() };
     assert!(take(std::slice::from_mut(&mut b), &[refund]).0);
@@ -278,7 +278,7 @@ fn a_bucket_that_starts_with_tokens_refills_at_once() {
     for (level, later) in [(7, 12), (0, 0)] {
         let initial = InitialLevel { level: Tokens::whole(level), at: Micros::seconds(3_600) };
         let mut b = Bucket::absent(shape(1, 100), Initial::Level(initial), FULL, Micros::ZERO);
-        b.settle(shape(1, 100), SESSION, Moment::at(Micros::seconds(5)));
+        b.advance_under(shape(1, 100), SESSION, Moment::at(Micros::seconds(5)));
         assert_eq!(b.level(), Tokens::whole(later));
     }
 }
@@ -347,10 +347,10 @@ proptest! {
                     let before = dataset_origin.initial_level(model.shape, initial, now);
                     absent = absent.changed(new, Fraction::ALL, Change { dataset_origin, now, delay: Micros::ZERO, is_part_held });
                     initial = if asks_pool { InitialLevel::after_change(model.shape, new, Micros::ZERO, before, now) } else { absent.levels()[0] };
-                    // Settle every bucket, because one that is idle through two changes misses the first.
+                    // Advance every bucket, because one that is idle through two changes misses the first.
                     for (b, _) in stored.values_mut() {
-                        b.settle(model.shape, SESSION, Moment::at(now));
-                        b.settle(new, SESSION, Moment::at(now));
+                        b.advance_under(model.shape, SESSION, Moment::at(now));
+                        b.advance_under(new, SESSION, Moment::at(now));
                     }
                     model.change(new);
                 }
@@ -360,7 +360,7 @@ proptest! {
                 }
                 Step::Spend(id, cost) => {
                     let mut b = stored.get(&id).map(|(b, _)| b.clone()).unwrap_or_else(|| Bucket::absent(model.shape, initial.into(), dataset_origin, now));
-                    b.settle(model.shape, SESSION, Moment::at(now));
+                    b.advance_under(model.shape, SESSION, Moment::at(now));
                     let expected = model.buckets.get_mut(&id).unwrap();
                     prop_assert!(b.level() <= expected.tokens, "{} > {}", b.level().0, expected.tokens.0);
                     let cost = Tokens(cost).min(b.level());
@@ -373,9 +373,9 @@ proptest! {
         }
     }
 
-    /// Settling many times gives the same state as settling once.
+    /// Advancing many times gives the same state as advancing once.
     #[test]
-    fn settling_is_path_independent(
+    fn advancing_is_path_independent(
         rate in 0_i64..5_000_000, cap in 0_i64..40_000_000, burst in 0_i64..9_000_000, leased_rate in 0_i64..9_000_000,
         deadline in 1_i64..9_000_000, mut times in prop::collection::vec(0_i64..10_000_000, 1..9),
     ) {
@@ -386,9 +386,9 @@ proptest! {
         often.install(&offer, SESSION, at(0));
         let mut once = often.clone();
         for time in &times {
-            often.settle(s, SESSION, Moment::at(Micros(*time)));
+            often.advance_under(s, SESSION, Moment::at(Micros(*time)));
         }
-        once.settle(s, SESSION, Moment::at(Micros(times[times.len() - 1])));
+        once.advance_under(s, SESSION, Moment::at(Micros(times[times.len() - 1])));
         prop_assert_eq!(often, once);
     }
 }
@@ -400,7 +400,7 @@ fn window_remembers_spending_across_quota_changes() {
     let initial = Initial::Window(StoreWindow::between(window.start, window.end));
     let mut b = Bucket::absent(of(10), initial, FULL, Micros::seconds(20));
     let mut level_after = |cap, cost: i64| {
-        b.settle(of(cap), SESSION, at(20));
+        b.advance_under(of(cap), SESSION, at(20));
         let charge =
             BucketCharge { bucket: 0, cost: Tokens::whole(cost), enforce: true, debt: DebtRule::default() };
         (take(std::slice::from_mut(&mut b), &[charge]).0, b.level().floor())
@@ -475,6 +475,6 @@ fn expired_lease_in_a_window_is_clipped_to_the_reserve() {
     let tokens_only = |seq| Lease { rate: Rate::ZERO, ..lease(seq, 0, 6, 5) };
     b.install(&tokens_only(1), SESSION, at(0));
     assert_eq!((b.level(), b.cap(), b.rate()), (Tokens::whole(6), Tokens::whole(14), Rate::ZERO));
-    b.settle(s, SESSION, at(6));
+    b.advance_under(s, SESSION, at(6));
     assert_eq!(b.level(), Tokens::whole(4), "expiry clips the level to the reserve");
 }

@@ -104,7 +104,7 @@ pub struct LeasedPermits {
 }
 
 impl LeasedPermits {
-    /// Reads the lease of a settled bucket.
+    /// Reads the lease of an advanced bucket.
     #[must_use]
     pub fn of(bucket: &Bucket) -> Self {
         let (burst, until) = bucket.lease_burst_and_deadline();

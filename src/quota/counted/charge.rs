@@ -107,7 +107,7 @@ impl Draft {
     }
 }
 
-/// Checks a request's charges against settled counts, each against the usage that earlier charges leave.
+/// Checks a request's charges against advanced counts, each against the usage that earlier charges leave.
 /// Nothing changes until [`CheckedCharges::commit`].
 #[must_use]
 pub fn check(counts: &[(CountState, Allowance)], charges: &[CountedCharge], when: Moment) -> CheckedCharges {

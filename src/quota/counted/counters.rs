@@ -29,7 +29,7 @@ pub struct Counters {
 
 impl Counters {
     /// Advances to the window that contains `now`.
-    pub(super) fn settle(&mut self, span: Micros, now: Micros) {
+    pub(super) fn advance(&mut self, span: Micros, now: Micros) {
         let start = now - Micros(now.0.checked_rem_euclid(span.0).unwrap_or(0));
         if start <= self.start {
             return;

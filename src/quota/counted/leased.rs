@@ -73,7 +73,8 @@ pub struct ShrunkPermits {
 /// Shrinks the lease in `bucket` to `hold` before a lease request, but keeps all permits in use above the
 /// reserve.
 ///
-/// `bucket` and `count` must be settled, and `allowance` must come from [`Allowance::in_dataset`].
+/// `bucket` and `count` must be advanced to the present, and `allowance` must come from
+/// [`Allowance::in_dataset`].
 pub fn shrink(
     bucket: &mut Bucket,
     count: &CountState,
@@ -94,7 +95,7 @@ pub fn shrink(
     }
 }
 
-/// The permits that a region can still issue from a settled bucket.
+/// The permits that a region can still issue from an advanced bucket.
 #[must_use]
 pub fn available(bucket: &Bucket, count: &CountState, allowance: &Allowance, now: Micros) -> Tokens {
     let capacity =

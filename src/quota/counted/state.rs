@@ -8,7 +8,7 @@ use super::permits::Permits;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::{KEEP_MARGIN, Moment};
 
-/// The stored state of one bucket of a counted limit. Call [`Self::settle`] before any other operation.
+/// The stored state of one bucket of a counted limit. Call [`Self::advance`] before any other operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CountState {
     Counters(Counters),
@@ -36,9 +36,9 @@ impl CountState {
     }
 
     /// Advances the state to `now`. Time that runs backwards has no effect.
-    pub fn settle(&mut self, span: Micros, now: Micros) {
+    pub fn advance(&mut self, span: Micros, now: Micros) {
         if let Self::Counters(counters) = self {
-            counters.settle(span, now);
+            counters.advance(span, now);
         }
     }
 

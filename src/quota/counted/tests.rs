@@ -23,7 +23,7 @@ impl Recorder {
 
     fn act(&mut self, at: i64, cost: i64, act: CountAction) -> CountOutcome {
         let when = Moment::at(Micros(at));
-        self.count.settle(self.allowance.span, when.now);
+        self.count.advance(self.allowance.span, when.now);
         let charges = [CountedCharge { bucket: 0, cost, action: act, enforce: true, debt_max: None }];
         let mut counts = [(self.count.clone(), self.allowance)];
         let checked = check(&counts, &charges, when);

@@ -230,7 +230,7 @@ impl StoreServer {
     pub fn spendable(&self, bucket: BucketId, shape: ReserveShape, initial: Initial) -> Tokens {
         let state = self.state();
         let Some(session) = state.session else { return Tokens::ZERO };
-        state.settled(bucket, shape, initial, session.nonce, state.clock.at(self.time.now())).spendable()
+        state.advanced(bucket, shape, initial, session.nonce, state.clock.at(self.time.now())).spendable()
     }
 
     /// All tokens that refunds have added to the bucket.
@@ -251,7 +251,7 @@ impl StoreServer {
         let state = self.state();
         let Some(session) = state.session else { return Default::default() };
         let now = state.clock.at(self.time.now());
-        let bucket = state.settled(bucket, shape, initial, session.nonce, now);
+        let bucket = state.advanced(bucket, shape, initial, session.nonce, now);
         bucket.leased()
     }
 
@@ -290,7 +290,7 @@ impl StoreServer {
             Tenure::Allotment(_) => LeaseEnd::At(now),
         });
         // The worst case: callers empty the bucket just before the lease arrives.
-        let mut bucket = [state.settled(id, shape, initial, session.nonce, now)];
+        let mut bucket = [state.advanced(id, shape, initial, session.nonce, now)];
         let all =
             BucketCharge { bucket: 0, cost: bucket[0].spendable(), enforce: true, debt: DebtRule::default() };
         bucket::take(&mut bucket, &[all]);

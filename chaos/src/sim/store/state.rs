@@ -91,7 +91,7 @@ impl StoreState {
         self.data.gate.is_some_and(|gate| gate.admits(edition(gate), now))
     }
 
-    pub fn settled(
+    pub fn advanced(
         &self,
         bucket: BucketId,
         shape: ReserveShape,
@@ -125,8 +125,8 @@ impl StoreState {
         let (charged_counts, claims) = take.indexed_counts();
         let load_count = |(id, kind, allowance): &ChargedCount| {
             let mut count = self.data.counts.get(id).cloned().unwrap_or_else(|| CountState::new(*kind));
-            count.settle(allowance.span, now);
-            let leased = LeasedPermits::of(&self.settled(
+            count.advance(allowance.span, now);
+            let leased = LeasedPermits::of(&self.advanced(
                 *id,
                 ReserveShape::default(),
                 Initial::Full,
@@ -140,11 +140,11 @@ impl StoreState {
         };
         let mut counts: Vec<_> = charged_counts.iter().map(load_count).collect();
         let checked = counted::check(&counts, &claims, when);
-        let settled = |(id, shape, initial): &ChargedBucket| {
+        let advanced = |(id, shape, initial): &ChargedBucket| {
             let shape = self.data.buckets.get(id).map_or(*shape, |stored| stored.shape_for_decision(*shape));
-            self.settled(*id, shape, *initial, session.nonce, now)
+            self.advanced(*id, shape, *initial, session.nonce, now)
         };
-        let mut buckets: Vec<Bucket> = charged.iter().map(settled).collect();
+        let mut buckets: Vec<Bucket> = charged.iter().map(advanced).collect();
         let before = buckets.clone();
         let (fitted, fits) = bucket::take(&mut buckets, &charges);
         let allowed = fitted && checked.allowed;
@@ -183,7 +183,7 @@ impl StoreState {
 
     pub fn prepare(&mut self, request: &Prepare, session: Session, now: Micros) -> Prepared {
         let (shape, initial) = request.reserve();
-        let mut bucket = self.settled(request.bucket, shape, initial, session.nonce, now);
+        let mut bucket = self.advanced(request.bucket, shape, initial, session.nonce, now);
         let in_use = |allowance: &Allowance| self.permits(&request.bucket, allowance, now);
         let prepared = request.apply_to(&mut bucket, in_use, session.nonce, Moment::at(now));
         self.data.buckets.insert(request.bucket, bucket);
@@ -192,7 +192,7 @@ impl StoreState {
 
     pub fn install(&mut self, record: &Install, session: Session, now: Micros) -> Tokens {
         let shape = if record.permits.is_some() { ReserveShape::default() } else { record.shape };
-        let mut bucket = self.settled(record.bucket, shape, record.initial, session.nonce, now);
+        let mut bucket = self.advanced(record.bucket, shape, record.initial, session.nonce, now);
         bucket.install(&record.lease, session.nonce, Moment::at(now));
         self.data.buckets.insert(record.bucket, bucket.clone());
         let Some(allowance) = &record.permits else { return bucket.level() };

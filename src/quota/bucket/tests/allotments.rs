@@ -51,7 +51,7 @@ fn allotment_installs_once_and_lasts_until_returned() {
     b.install(&allotted(1, 1, 22), 7, at(3));
     assert_eq!(b.level(), Tokens::whole(27), "a push adds only the difference");
     // The allotment outlasts any lease and survives a new session.
-    b.settle(shape, 8, at(3_000));
+    b.advance_under(shape, 8, at(3_000));
     assert_eq!(b.level(), Tokens::whole(27));
     let shrunk = b.shrink_allotment(Tokens::whole(2), Tokens::ZERO, 1, 8, at(3_000));
     assert_eq!(

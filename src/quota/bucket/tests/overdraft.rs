@@ -53,7 +53,7 @@ fn another_overdraft_neither_adds_nor_takes_own_tokens() {
         let debt = DebtRule { must_leave: Tokens::whole(before), ..DebtRule::default() };
         let charge = BucketCharge { bucket: 0, cost: Tokens::whole(1), enforce: true, debt };
         take(std::slice::from_mut(&mut bucket), &[charge]);
-        bucket.settle(shape(5, after), SESSION, at(0));
+        bucket.advance_under(shape(5, after), SESSION, at(0));
         assert_eq!(drain(&mut bucket, None), 4, "from {before} to {after}");
         let overdraw = known(100, &bucket);
         assert_eq!(drain(&mut bucket, Some(overdraw)), usize::try_from(before.min(after)).unwrap());
@@ -64,8 +64,8 @@ fn another_overdraft_neither_adds_nor_takes_own_tokens() {
 fn a_larger_overdraft_fills_from_the_refill_of_a_full_bucket() {
     let mut bucket = full(shape(5, 0));
     drain(&mut bucket, None);
-    bucket.settle(shape(5, 10), SESSION, at(0));
-    bucket.settle(shape(5, 10), SESSION, at(7));
+    bucket.advance_under(shape(5, 10), SESSION, at(0));
+    bucket.advance_under(shape(5, 10), SESSION, at(7));
     assert_eq!(drain(&mut bucket, None), 5);
     let overdraw = known(100, &bucket);
     assert_eq!(drain(&mut bucket, Some(overdraw)), 2);
@@ -78,7 +78,7 @@ fn a_bucket_lacks_as_much_after_a_move_as_before() {
     assert_eq!((bucket.level().floor(), bucket.cap().floor()), (8, 15));
     for (count, reserve, level) in [(1, 20, 13), (2, 1, -6), (3, 20, 13)] {
         let moves = Moves { count, pool: Tokens::whole(20 - reserve), rate: Rate::ZERO };
-        bucket.settle(shape(reserve, 0).after(moves), SESSION, at(0));
+        bucket.advance_under(shape(reserve, 0).after(moves), SESSION, at(0));
         assert_eq!((bucket.level().floor(), bucket.cap().floor()), (level, reserve));
     }
 }
@@ -90,7 +90,7 @@ fn a_decision_that_is_behind_a_move_leaves_the_lease_alone() {
     let mut bucket = full(after);
     assert_eq!(bucket.shape_for_decision(before), before, "without a lease a move back loses nothing");
     bucket.install(&lease(1, 0, 10, 9), SESSION, at(0));
-    bucket.settle(bucket.shape_for_decision(before), SESSION, at(0));
+    bucket.advance_under(bucket.shape_for_decision(before), SESSION, at(0));
     assert_eq!((bucket.level().floor(), bucket.cap().floor()), (11, 11));
     let next = shape(2, 0).after(Moves { count: 2, pool: Tokens::whole(18), rate: Rate::ZERO });
     assert_eq!(bucket.shape_for_decision(next), next);
@@ -114,7 +114,7 @@ fn a_decision_that_is_behind_a_sliding_limit_s_move_has_only_the_lease() {
 fn a_bucket_keeps_its_tokens_if_it_shrinks_as_it_moves() {
     let mut bucket = full(shape(100, 0));
     assert_eq!(drain(&mut bucket, None), 100);
-    bucket.settle(
+    bucket.advance_under(
         shape(1, 0).after(Moves { count: 1, pool: Tokens::whole(9), rate: Rate::ZERO }),
         SESSION,
         at(6),
@@ -127,7 +127,11 @@ fn a_bucket_has_refilled_at_the_whole_rate_before_a_move() {
     let mut bucket = full(shape(50, 0));
     assert_eq!(drain(&mut bucket, None), 50);
     let whole = ReserveShape::refilling(Rate::per_second(20), Tokens::whole(1_000));
-    bucket.settle(whole.after(Moves { count: 1, pool: Tokens::ZERO, rate: Rate::ZERO }), SESSION, at(2));
+    bucket.advance_under(
+        whole.after(Moves { count: 1, pool: Tokens::ZERO, rate: Rate::ZERO }),
+        SESSION,
+        at(2),
+    );
     assert_eq!(bucket.level().floor(), 990);
 }
 

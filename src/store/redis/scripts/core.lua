@@ -25,7 +25,7 @@
 -- script loads all its keys before its first write, so a failure to load changes nothing.
 --
 -- A stored bucket, in little-endian doubles unless stated otherwise:
---     always               level, settled_at, rate, cap, and the refill's remainder in 4 bytes
+--     always               level, advanced_to, rate, cap, and the refill's remainder in 4 bytes
 --     with a lease         session, seq, push, granted, burst, lease_rate, deadline, fenced_until
 --     with a kept part     kept_burst, kept_rate, and 16 zero bytes
 --     until refill starts  refills_from

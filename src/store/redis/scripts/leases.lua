@@ -36,7 +36,7 @@ local function shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
   bucket.burst, bucket.lease_rate = bucket.burst - released, min(bucket.lease_rate, lease_rate)
   set_kept(bucket, min(bucket.kept_burst or 0, kept_burst), min(bucket.kept_rate or 0, kept_rate))
   if bucket.burst == 0 and bucket.lease_rate == 0 and bucket.incarnation > 0 then
-    bucket.incarnation, bucket.fenced_until = 0, bucket.settled_at
+    bucket.incarnation, bucket.fenced_until = 0, bucket.advanced_to
   end
   local most = min(bucket.cap + bucket.burst, EXACT_MAX, max(tokens, before - released))
   if bucket.log then

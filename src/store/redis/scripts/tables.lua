@@ -15,8 +15,8 @@ function define_tables()
   ---@param cap number
   local function refill(bucket, reserve, leased_rate, up_to, cap)
     local rate = min(max(reserve, 0) + leased_rate, EXACT_MAX)
-    bucket.level, bucket.rem = accrued(bucket.level, bucket.rem, rate, up_to - bucket.settled_at, cap)
-    bucket.settled_at = max(bucket.settled_at, up_to)
+    bucket.level, bucket.rem = accrued(bucket.level, bucket.rem, rate, up_to - bucket.advanced_to, cap)
+    bucket.advanced_to = max(bucket.advanced_to, up_to)
   end
 
   -- Refills with the lease until `ends`. From then on, only `rest_burst` and `rest_rate` are left of it.
@@ -42,7 +42,7 @@ function define_tables()
   ---@param cap number
   ---@param raised_at number
   ---@param changed_at number 0 if it is unknown
-  local function settle(bucket, rate, cap, raised_at, changed_at)
+  local function advance(bucket, rate, cap, raised_at, changed_at)
     local stayed = bucket.seq and bucket.incarnation > 0
     local burst_before, rate_before = bucket.burst, bucket.lease_rate
     if rate >= 0 then
@@ -63,7 +63,7 @@ function define_tables()
       end
     end
     local is_running = bucket.burst ~= 0 or bucket.lease_rate > 0
-    if changed_at > 0 and bucket.rate >= 0 and cap <= bucket.cap and bucket.refills_from <= bucket.settled_at
+    if changed_at > 0 and bucket.rate >= 0 and cap <= bucket.cap and bucket.refills_from <= bucket.advanced_to
       and (not is_running or bucket.deadline > late)
     then
       local most = min(min_cap + bucket.burst, EXACT_MAX)
@@ -86,7 +86,7 @@ function define_tables()
       -- The region has seen the lease end, so a later renewal must not bring it back.
       bucket.dirty = true
     end
-    bucket.settled_at = max(bucket.settled_at, min(bucket.refills_from, now))
+    bucket.advanced_to = max(bucket.advanced_to, min(bucket.refills_from, now))
     if cap > bucket.cap and raised_at < now then
       refill(bucket, min_rate, 0, raised_at, min(min_cap + bucket.burst, EXACT_MAX))
       min_rate, min_cap = rate, cap
@@ -106,19 +106,19 @@ function define_tables()
     bucket.level, bucket.missing, bucket.held = bucket.level + missing, missing, overdraft - missing
   end
 
-  -- Settles a token bucket under a reserve that may have another overdraft. See Bucket::release_overdraft.
+  -- Advances a token bucket under a reserve that may have another overdraft. See Bucket::release_overdraft.
   ---@param bucket Bucket
   ---@param rate number
   ---@param cap number
   ---@param overdraft number
   ---@param raised_at number
   ---@param changed_at number
-  local function settle_with_overdraft(bucket, rate, cap, overdraft, raised_at, changed_at)
+  local function advance_with_overdraft(bucket, rate, cap, overdraft, raised_at, changed_at)
     local held = bucket.held or bucket.cap == cap and overdraft or 0
     if held > overdraft then
       bucket.level, held = max(bucket.level - (held - overdraft), -EXACT_MAX), overdraft
     end
-    settle(bucket, rate, cap, raised_at, changed_at)
+    advance(bucket, rate, cap, raised_at, changed_at)
     restore_overdraft(bucket, overdraft, held)
   end
 
@@ -133,7 +133,7 @@ function define_tables()
   local function follow_move(bucket, rate, cap, overdraft, pool, pool_rate, changed_at)
     local missing, full = bucket.missing or 0, min(bucket.cap + bucket.burst, EXACT_MAX)
     bucket.level = bucket.level + missing
-    bucket.settled_at = max(bucket.settled_at, min(bucket.refills_from, now))
+    bucket.advanced_to = max(bucket.advanced_to, min(bucket.refills_from, now))
     if changed_at > 0 then
       refill(bucket, bucket.rate, bucket.lease_rate, min(changed_at, now), full)
       refill(bucket, rate, pool_rate, now, full)
@@ -156,7 +156,7 @@ function define_tables()
   ---@return Bucket
   local function absent(key, rate, cap, level, at)
     local bucket = {
-      key = key, level = cap, rem = 0, settled_at = now, refills_from = now, rate = rate, cap = cap,
+      key = key, level = cap, rem = 0, advanced_to = now, refills_from = now, rate = rate, cap = cap,
       burst = 0, lease_rate = 0,
     }
     if rate < 0 then
@@ -175,14 +175,14 @@ function define_tables()
     else
       bucket.level, bucket.refills_from = 0, dataset_start
     end
-    bucket.settled_at = min(bucket.refills_from, now)
+    bucket.advanced_to = min(bucket.refills_from, now)
     if bucket.level > 0 then
-      bucket.refills_from = bucket.settled_at
+      bucket.refills_from = bucket.advanced_to
     end
     return bucket
   end
 
-  -- Decodes and settles the bucket of KEYS[k]. `value` is false if the bucket is absent.
+  -- Decodes and advances the bucket of KEYS[k]. `value` is false if the bucket is absent.
   ---@param k integer
   ---@param value string|false
   ---@param is_decision boolean?
@@ -210,14 +210,14 @@ function define_tables()
       -- One constructor, because a growing table is rehashed repeatedly.
       if size < LEASED_BYTES then
         bucket = {
-          key = key, level = old_level, settled_at = since, rate = old_rate, cap = old_cap, rem = rem,
+          key = key, level = old_level, advanced_to = since, rate = old_rate, cap = old_cap, rem = rem,
           burst = 0, lease_rate = 0, refills_from = 0,
         }
       else
         local owner, seq, push, granted, burst, lease_rate, deadline, fenced_until =
           unpack_at('<dddddddd', value, PLAIN_BYTES + 1)
         bucket = {
-          key = key, level = old_level, settled_at = since, rate = old_rate, cap = old_cap, rem = rem,
+          key = key, level = old_level, advanced_to = since, rate = old_rate, cap = old_cap, rem = rem,
           burst = burst, lease_rate = lease_rate, refills_from = 0, session = owner, seq = seq,
           push = push % PUSHES, incarnation = (push - push % PUSHES) / PUSHES, granted = granted,
           deadline = extended(push, deadline, fenced_until), fenced_until = fenced_until, dirty = false,
@@ -270,14 +270,14 @@ function define_tables()
     local held, missing = bucket.held or 0, bucket.missing or 0
     if rate < 0 then
       bucket.held, bucket.missing, bucket.moves = 0, 0, 0
-      settle(bucket, rate, cap, dataset_start, 0)
+      advance(bucket, rate, cap, dataset_start, 0)
     else
       local raised_at = level >= 0 and max(at, dataset_start) or dataset_start
       local changed_at = level < 0 and at or 0
       if bucket.rate >= 0 and moves ~= (bucket.moves or 0) then
         follow_move(bucket, rate, cap, overdraft, pool, -1 - level, changed_at)
       end
-      settle_with_overdraft(bucket, rate, cap, overdraft, raised_at, changed_at)
+      advance_with_overdraft(bucket, rate, cap, overdraft, raised_at, changed_at)
       bucket.moves = moves
       bucket.dirty = bucket.dirty or value and (bucket.held ~= held or bucket.missing ~= missing)
     end
@@ -324,8 +324,8 @@ function define_tables()
           bucket.level = bucket.level - bucket.missing
         end
         local keep_until = bucket.window_end and max(bucket.window_end, now) or max(bucket.absent_full_at,
-          max(bucket.settled_at, bucket.refills_from) + time_to_fill(bucket.level, bucket.rate, bucket.cap))
-        local value = pack('<ddddI4', bucket.level, bucket.settled_at, bucket.rate, bucket.cap,
+          max(bucket.advanced_to, bucket.refills_from) + time_to_fill(bucket.level, bucket.rate, bucket.cap))
+        local value = pack('<ddddI4', bucket.level, bucket.advanced_to, bucket.rate, bucket.cap,
           bucket.is_reserve_lost and bucket.rem + RESERVE_LOST or bucket.rem)
         if bucket.seq then
           keep_until = max(keep_until, bucket.fenced_until)

@@ -1,4 +1,4 @@
--- Reads all that a batch of requests needs, and settles its buckets. Follows tables.lua. take.lua describes
+-- Reads all that a batch of requests needs, and advances its buckets. Follows tables.lua. take.lua describes
 -- the call.
 --
 -- Nearly all buckets are *plain*: absent, or stored under their current reserve with no lease or a live one.

@@ -73,7 +73,7 @@ impl Trace<'_> {
             let stored = self.model.buckets.get(&charge.bucket);
             let Some(stored) = stored.filter(|stored| stored.has_staying_lease()) else { continue };
             let stays =
-                self.model.settle(charge.bucket, charge.shape, charge.initial, when).has_staying_lease();
+                self.model.advanced(charge.bucket, charge.shape, charge.initial, when).has_staying_lease();
             self.coverage.inherited += u64::from(stays && stored.lease_session() != Some(self.model.session));
             if stored.lease_burst_and_deadline().1 <= when.late {
                 let is_live = self.model.liveness.is_some_and(|live| live.until > when.late);

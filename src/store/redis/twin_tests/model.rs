@@ -20,7 +20,13 @@ pub(super) struct BucketModel {
 }
 
 impl BucketModel {
-    pub(super) fn settle(&self, id: BucketId, shape: ReserveShape, initial: Initial, when: Moment) -> Bucket {
+    pub(super) fn advanced(
+        &self,
+        id: BucketId,
+        shape: ReserveShape,
+        initial: Initial,
+        when: Moment,
+    ) -> Bucket {
         let stored = self.buckets.get(&id).map(|stored| stored.clone().extended(self.liveness));
         if shape.slide().is_some()
             || shape.is_windowed()
@@ -34,7 +40,8 @@ impl BucketModel {
         b
     }
 
-    /// Like the scripts, skips a bucket that was only settled. The difference shows when time runs backwards.
+    /// Like the scripts, skips a bucket that was only advanced. The difference shows when time runs
+    /// backwards.
     pub(super) fn put(&mut self, id: BucketId, changed: bool, after: Bucket) {
         // A sliding limit's reserve is not stored.
         let written = |b: &Bucket| {
@@ -51,45 +58,49 @@ impl BucketModel {
 
     pub(super) fn take(&mut self, take: &Take, counts: &mut CountModel, when: Moment) -> Taken {
         let mut ids: Vec<BucketId> = Vec::new();
-        let mut settled = Vec::new();
+        let mut advanced = Vec::new();
         let mut charges = Vec::new();
         for c in take.charges.iter().filter_map(Charge::as_bucket) {
             let bucket = ids.iter().position(|id| *id == c.bucket).unwrap_or_else(|| {
                 ids.push(c.bucket);
                 let shape =
                     self.before_call.get(&c.bucket).map_or(c.shape, |b| b.shape_for_decision(c.shape));
-                settled.push(self.settle(c.bucket, shape, c.initial, when));
+                advanced.push(self.advanced(c.bucket, shape, c.initial, when));
                 ids.len() - 1
             });
             charges.push(BucketCharge { bucket, cost: c.cost, enforce: c.enforce, debt: c.debt });
         }
         let leased_permits =
-            |id| LeasedPermits::of(&self.settle(id, ReserveShape::default(), Initial::Full, when));
+            |id| LeasedPermits::of(&self.advanced(id, ReserveShape::default(), Initial::Full, when));
         let drafted = counts.check(take, self.dataset_origin, leased_permits, when);
-        let before = settled.clone();
-        let (mut allowed, fits) = bucket::take(&mut settled, &charges);
+        let before = advanced.clone();
+        let (mut allowed, fits) = bucket::take(&mut advanced, &charges);
         if allowed && !drafted.checked.allowed {
-            (allowed, settled) = (false, before);
-            take_unconditional(&mut settled, &charges);
+            (allowed, advanced) = (false, before);
+            take_unconditional(&mut advanced, &charges);
         }
         let counts = counts.commit(drafted, allowed, when);
-        let answer = TakenCharge::commit(&mut settled, &charges, (allowed, &fits), when).into_iter();
+        let answer = TakenCharge::commit(&mut advanced, &charges, (allowed, &fits), when).into_iter();
         let outcomes = take.outcomes(answer, &counts);
-        let before = settled.clone();
-        write_off(&mut settled, &charges);
+        let before = advanced.clone();
+        write_off(&mut advanced, &charges);
         for (i, id) in ids.iter().enumerate() {
             let made = |(c, fits): (&BucketCharge, &bool)| allowed && *fits || c.debt.debt_max.is_some();
             let took = |pair: (&BucketCharge, &bool)| {
                 pair.0.bucket == i && pair.0.cost != Tokens::ZERO && made(pair)
             };
-            self.put(*id, before[i] != settled[i] || charges.iter().zip(&fits).any(took), settled[i].clone());
+            self.put(
+                *id,
+                before[i] != advanced[i] || charges.iter().zip(&fits).any(took),
+                advanced[i].clone(),
+            );
         }
         Taken { allowed, now: when.now, outcomes, receipt: None, used: Default::default() }
     }
 
     pub(super) fn prepare(&mut self, prepare: &Prepare, counts: &CountModel, when: Moment) -> Prepared {
         let (shape, initial) = prepare.reserve();
-        let mut b = self.settle(prepare.bucket, shape, initial, when);
+        let mut b = self.advanced(prepare.bucket, shape, initial, when);
         let in_use =
             |allowance: &Allowance| counts.in_use(prepare.bucket, allowance, self.dataset_origin, when);
         let prepared = prepare.apply_to(&mut b, in_use, self.session, when);
@@ -98,7 +109,7 @@ impl BucketModel {
     }
 
     pub(super) fn install(&mut self, install: &Install, when: Moment) -> Tokens {
-        let before = self.settle(install.bucket, install.shape, install.initial, when);
+        let before = self.advanced(install.bucket, install.shape, install.initial, when);
         let mut b = before.clone();
         b.install(&install.lease, self.session, when);
         self.put(install.bucket, before != b, b.clone());
@@ -140,14 +151,14 @@ impl CountModel {
         when: Moment,
     ) -> CheckedCounts {
         let (charged, charges) = take.indexed_counts();
-        let settled = charged.iter().map(|(id, kind, allowance)| {
+        let advanced = charged.iter().map(|(id, kind, allowance)| {
             let mut count = self.stored.get(id).cloned().unwrap_or_else(|| CountState::new(*kind));
-            count.settle(allowance.span, when.now);
+            count.advance(allowance.span, when.now);
             (count, allowance.in_dataset(dataset_origin, when.now).with_leased(leased_permits(*id)))
         });
-        let settled: Vec<_> = settled.collect();
-        let checked = counted::check(&settled, &charges, when);
-        CheckedCounts { ids: charged.iter().map(|(id, ..)| *id).collect(), charges, settled, checked }
+        let advanced: Vec<_> = advanced.collect();
+        let checked = counted::check(&advanced, &charges, when);
+        CheckedCounts { ids: charged.iter().map(|(id, ..)| *id).collect(), charges, advanced, checked }
     }
 
     pub(super) fn commit(
@@ -156,9 +167,9 @@ impl CountModel {
         allowed: bool,
         when: Moment,
     ) -> Vec<counted::CountOutcome> {
-        let (outcome, changed) = draft.checked.commit(allowed, &mut draft.settled, &draft.charges, when);
+        let (outcome, changed) = draft.checked.commit(allowed, &mut draft.advanced, &draft.charges, when);
         for ((id, (count, allowance)), _) in
-            draft.ids.iter().zip(draft.settled).zip(changed).filter(|(_, changed)| *changed)
+            draft.ids.iter().zip(draft.advanced).zip(changed).filter(|(_, changed)| *changed)
         {
             self.spans.insert(*id, allowance.span);
             self.stored.insert(*id, count);
@@ -178,6 +189,6 @@ impl CountModel {
 pub(super) struct CheckedCounts {
     ids: Vec<BucketId>,
     charges: Vec<counted::CountedCharge>,
-    settled: Vec<(CountState, Allowance)>,
+    advanced: Vec<(CountState, Allowance)>,
     pub(super) checked: counted::CheckedCharges,
 }

@@ -447,7 +447,7 @@ impl<'a> Trace<'a> {
         }
         let (write, prepared) = prepared.unwrap();
         assert!(write.after > write.before, "even if the clock runs backwards");
-        // A bucket that appears twice is settled once, so both answers are for the same moment.
+        // A bucket that appears twice is advanced once, so both answers are for the same moment.
         assert_eq!(prepared, (when.now, expected), "{prepares:?}");
     }
 
@@ -570,7 +570,7 @@ impl<'a> Trace<'a> {
             let prepared = self.model.prepare(prepare, &self.counts, when);
             let holds_more =
                 matches!(prepare.keep, Keep::Permits { permits, .. } if prepared.burst > permits);
-            let after = self.model.settle(prepare.bucket, ReserveShape::default(), Initial::Full, when);
+            let after = self.model.advanced(prepare.bucket, ReserveShape::default(), Initial::Full, when);
             self.coverage.kept += u64::from(holds_more && after.lease_burst_and_deadline().0.is_positive());
             expected.push(prepared);
         }
@@ -601,13 +601,13 @@ impl<'a> Trace<'a> {
         let levels = answer.and_then(|answer| wire::decode_install(answer, installs.len()));
         let Some(when) = when else { return assert_eq!(levels.unwrap_err(), CallError::Clock) };
         for install in &installs {
-            let before = self.model.settle(install.bucket, ReserveShape::default(), Initial::Full, when);
+            let before = self.model.advanced(install.bucket, ReserveShape::default(), Initial::Full, when);
             let mut b = before.clone();
             b.install(&install.lease, self.model.session, when);
             self.model.put(install.bucket, before != b, b);
         }
         let expected = installs.iter().map(|install| {
-            let b = self.model.settle(install.bucket, ReserveShape::default(), Initial::Full, when);
+            let b = self.model.advanced(install.bucket, ReserveShape::default(), Initial::Full, when);
             let (count, allowance) = self.counts.in_use(
                 install.bucket,
                 &install.permits.unwrap(),
