@@ -14,7 +14,7 @@ use crate::quota::customers::Tenant;
 use crate::store::maps::BucketMap;
 use crate::telemetry::trace::Cause;
 use serde::{Deserialize, Serialize};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
@@ -65,12 +65,8 @@ pub struct BucketDemand {
     /// The bucket's window, if the policy is a fixed-window quota.
     pub window: Option<Window>,
     name: OnceLock<BucketId>,
-    offered: AtomicI64,
-    /// A request was charged since the last sample, although an earlier one had its cost.
-    is_used: AtomicBool,
-    largest: AtomicI64,
+    unsampled: Unsampled,
     largest_unfit: AtomicI64,
-    denied: AtomicI64,
     queued: AtomicI64,
     admitted_total: AtomicI64,
     denied_total: AtomicI64,
@@ -89,7 +85,6 @@ pub struct BucketDemand {
     with_lease: AtomicI64,
     allottable: Mutex<Option<Tokens>>,
     incoming: AtomicI64,
-    refunded: AtomicI64,
     last_request: Mutex<LastRequest>,
     request_state: AtomicU8,
     /// When the request state last left [`RequestState::Idle`].
@@ -104,14 +99,45 @@ pub struct BucketDemand {
     pub changed: Notify,
 }
 
+/// What requests have done since the last [`DemandSample`].
+#[derive(Debug, Default)]
+struct Unsampled {
+    offered: AtomicI64,
+    largest: AtomicI64,
+    /// Negative if a request has begun to wait after the last sample had it as denied.
+    denied: AtomicI64,
+    refunded: AtomicI64,
+    /// The number of unconditional charges that have left the bucket in debt.
+    charges_in_debt: AtomicU32,
+    /// A request was charged whose cost an earlier sample had.
+    is_used: AtomicBool,
+}
+
+impl Unsampled {
+    /// A sample has only amounts, because replicas send it in a fixed encoding. So this is where use and debt
+    /// become the smallest cost and the smallest denial.
+    fn take(&self, queued: Tokens) -> DemandSample {
+        let take = |amount: &AtomicI64| Tokens(amount.swap(0, Ordering::Relaxed));
+        let for_use = Tokens(self.is_used.swap(false, Ordering::Relaxed).into());
+        let for_debts = Tokens(self.charges_in_debt.swap(0, Ordering::Relaxed).into());
+        DemandSample {
+            cost: take(&self.offered).max(for_use),
+            largest: take(&self.largest),
+            denied: (take(&self.denied) + for_debts).or_zero(),
+            queued,
+            refunded: take(&self.refunded),
+        }
+    }
+}
+
 /// Demand since the previous sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DemandSample {
-    /// Cost of all requests, admitted or not.
+    /// Cost of all requests, admitted or not. Positive whenever the bucket was used.
     pub cost: Tokens,
     /// The largest cost of one request.
     pub largest: Tokens,
-    /// Cost of the denied requests that are not waiting.
+    /// Cost of the denied requests that are not waiting, plus one unit for each charge that has left a debt.
     pub denied: Tokens,
     /// Cost of the waiting requests.
     pub queued: Tokens,
@@ -138,11 +164,11 @@ impl BucketDemand {
 
     /// Counts a request that left the bucket at `level`, at store time `at`.
     pub fn count(&self, cost: Tokens, fits: bool, level: Tokens, at: Micros) {
-        self.offered.fetch_add(cost.0.max(0), Ordering::Relaxed);
-        self.largest.fetch_max(cost.0, Ordering::Relaxed);
+        self.unsampled.offered.fetch_add(cost.0.max(0), Ordering::Relaxed);
+        self.unsampled.largest.fetch_max(cost.0, Ordering::Relaxed);
         if !fits {
             self.largest_unfit.fetch_max(cost.0, Ordering::Relaxed);
-            self.denied.fetch_add(cost.0, Ordering::Relaxed);
+            self.unsampled.denied.fetch_add(cost.0, Ordering::Relaxed);
         }
         self.set_level(level, at);
     }
@@ -157,17 +183,16 @@ impl BucketDemand {
         };
     }
 
-    /// Counts an unconditional charge. The level already shows any debt, so the smallest denial is enough to
-    /// signal it. The cost need not fit at once, so it does not count as the largest.
+    /// Counts an unconditional charge. The cost need not fit at once, so it does not count as the largest.
     pub fn count_charged(&self, cost: Tokens, level: Tokens, at: Micros) {
-        self.offered.fetch_add(cost.0.max(0), Ordering::Relaxed);
-        self.denied.fetch_add(i64::from(level < Tokens::ZERO), Ordering::Relaxed);
+        self.unsampled.offered.fetch_add(cost.0.max(0), Ordering::Relaxed);
+        self.unsampled.charges_in_debt.fetch_add(u32::from(level < Tokens::ZERO), Ordering::Relaxed);
         self.set_level(level, at);
     }
 
     /// Notes a charge whose cost is counted already.
     pub fn mark_used(&self) {
-        self.is_used.store(true, Ordering::Relaxed);
+        self.unsampled.is_used.store(true, Ordering::Relaxed);
     }
 
     /// Records the bucket's level at store time `at`.
@@ -199,15 +224,7 @@ impl BucketDemand {
 
     /// Takes the demand since the last call.
     pub fn take_sample(&self) -> DemandSample {
-        // Replicas send samples in a fixed encoding, where only a cost can show use.
-        let least = i64::from(self.is_used.swap(false, Ordering::Relaxed));
-        DemandSample {
-            cost: Tokens(self.offered.swap(0, Ordering::Relaxed).max(least)),
-            largest: Tokens(self.largest.swap(0, Ordering::Relaxed)),
-            denied: Tokens(self.denied.swap(0, Ordering::Relaxed)).or_zero(),
-            queued: Tokens(self.queued.load(Ordering::Relaxed)),
-            refunded: Tokens(self.refunded.swap(0, Ordering::Relaxed)),
-        }
+        self.unsampled.take(self.waiting())
     }
 
     /// The largest cost that did not fit, since the last call at which no request waited.
@@ -221,10 +238,10 @@ impl BucketDemand {
 
     /// Adds a replica's demand, without its waiting requests.
     pub fn add_sample(&self, sample: &DemandSample) {
-        self.offered.fetch_add(sample.cost.0, Ordering::Relaxed);
-        self.largest.fetch_max(sample.largest.0, Ordering::Relaxed);
+        self.unsampled.offered.fetch_add(sample.cost.0, Ordering::Relaxed);
+        self.unsampled.largest.fetch_max(sample.largest.0, Ordering::Relaxed);
         self.largest_unfit.fetch_max(sample.largest.min(sample.queued + sample.denied).0, Ordering::Relaxed);
-        self.denied.fetch_add(sample.denied.0, Ordering::Relaxed);
+        self.unsampled.denied.fetch_add(sample.denied.0, Ordering::Relaxed);
         self.count_verdict(sample.cost - sample.denied, true, true);
         self.count_verdict(sample.denied, false, false);
         self.add_refund(sample.refunded);
@@ -238,7 +255,7 @@ impl BucketDemand {
 
     /// Records refunded tokens that overflowed the bucket.
     pub fn add_refund(&self, tokens: Tokens) {
-        self.refunded.fetch_add(tokens.0, Ordering::Relaxed);
+        self.unsampled.refunded.fetch_add(tokens.0, Ordering::Relaxed);
     }
 
     /// The tokens admitted and denied since the entry was created.
@@ -255,13 +272,13 @@ impl BucketDemand {
         let with_cost = |queued: i64| queued.checked_add(cost.0).filter(|sum| *sum <= max.0);
         self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_cost).ok()?;
         // `count` has recorded the request as denied.
-        self.denied.fetch_sub(cost.0, Ordering::Relaxed);
+        self.unsampled.denied.fetch_sub(cost.0, Ordering::Relaxed);
         Some(WaitGuard { demand: self.clone(), cost })
     }
 
     /// Counts a request that has waited in vain as denied, because its caller is likely to retry.
     pub fn count_denial(&self, cost: Tokens) {
-        self.denied.fetch_add(cost.0, Ordering::Relaxed);
+        self.unsampled.denied.fetch_add(cost.0, Ordering::Relaxed);
     }
 
     /// The cost of all waiting requests.

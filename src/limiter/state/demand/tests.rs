@@ -72,3 +72,14 @@ fn the_largest_unfit_cost_is_known_while_requests_wait() {
     drop(waiting);
     assert_eq!([(); 2].map(|()| demand.take_largest_unfit()), [Some(Tokens(2)), None]);
 }
+
+#[test]
+fn a_sample_shows_use_and_debt_once_as_the_smallest_amounts() {
+    let demand = BucketDemand::default();
+    demand.mark_used();
+    for level in [0, -5, -9] {
+        demand.count_charged(Tokens::ZERO, Tokens(level), Micros(1));
+    }
+    let expected = DemandSample { cost: Tokens(1), denied: Tokens(2), ..DemandSample::default() };
+    assert_eq!([(); 2].map(|()| demand.take_sample()), [expected, DemandSample::default()]);
+}
