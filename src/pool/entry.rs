@@ -323,10 +323,8 @@ pub struct LeaseRequest {
     pub demand: Rate,
     /// Advisory: the burst that the region would like to hold. A negative value reports a debt.
     pub want: Tokens,
-    /// Advisory: the tokens that the region lacks at present.
-    ///
-    /// From feature level 5, a negative value passes on refunded tokens that do not fit the region's token
-    /// bucket. For permits, a negative value is the part of `want` that the region asks for as spares.
+    /// Advisory: [`Self::lacking`] if positive. The log has no field for [`Self::spares`], nor had it one for
+    /// the refunds of timed token buckets, so a negative value stands for those.
     pub shortfall: Tokens,
     /// Advisory: the largest cost of a caller's request. A smaller burst is useless.
     pub largest_cost: Tokens,
@@ -334,6 +332,24 @@ pub struct LeaseRequest {
     pub seen: Stamp,
     /// The time since the region applied `seen`, on its own clock.
     pub age: Micros,
+}
+
+impl LeaseRequest {
+    /// The tokens that the region lacks at present.
+    pub(super) fn lacking(&self) -> Tokens {
+        self.shortfall.or_zero()
+    }
+
+    /// For permits: the part of `want` that no request needs yet.
+    pub(super) fn spares(&self) -> Tokens {
+        (-self.shortfall).or_zero()
+    }
+
+    /// This request for permits, if the region lacks none and asks for these `spares`.
+    #[must_use]
+    pub fn for_spares(self, spares: Tokens) -> Self {
+        Self { shortfall: -spares, ..self }
+    }
 }
 
 /// A [`LeaseRequest`] for a lease of a token bucket, which stays.

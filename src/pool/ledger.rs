@@ -215,11 +215,11 @@ impl Ledger {
             return Err(Breach::Level);
         }
         let bad = |r: &LeaseRecord| {
-            !r.is_allotment() && r.offer_burst > r.burst
+            !r.is_allotment() && r.offer_or_balance > r.burst
                 || r.offer_rate > r.rate
                 || r.kept.at_most(r.held()) != r.kept
                 || r.granted < Tokens::ZERO
-                || matches!(r.tenure, Tenure::Timed(_)) && r.offer_burst < Tokens::ZERO
+                || matches!(r.tenure, Tenure::Timed(_)) && r.timed_offer() < Tokens::ZERO
                 || r.offer_rate < Rate::ZERO
         };
         if self.records.iter().any(bad) { Err(Breach::Offer) } else { Ok(()) }

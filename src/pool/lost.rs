@@ -158,7 +158,7 @@ impl LeaseRecord {
     /// Sets aside what the record shows as unspent beyond the `reserve`. A debt stays.
     pub(super) fn lose_beyond(&mut self, reserve: Tokens) {
         let unspent = (self.balance() - reserve).min(self.burst).or_zero();
-        self.offer_burst = self.offer_burst.min(Tokens::ZERO);
+        self.set_stated_balance(self.stated_balance().min(Tokens::ZERO));
         self.lose_reserve();
         self.set_aside(unspent);
     }

@@ -43,9 +43,9 @@ pub struct LeaseRecord {
     /// Liability: the most that the region may hold once its incarnation has ended. At most `burst` and
     /// `rate`. It falls only to what a prepare step has left in the store.
     pub kept: Part,
-    /// Timed: the burst that the region should hold after reading this, at most the liability. Otherwise the
-    /// pool never offers less than it counts, and this is [`Self::balance`].
-    pub offer_burst: Tokens,
+    /// [`Self::timed_offer`] or [`Self::stated_balance`], by the `tenure`. Snapshots have one number for
+    /// both.
+    pub(super) offer_or_balance: Tokens,
     /// The rate that the region should hold after reading this. At most the liability.
     pub offer_rate: Rate,
     /// Tokens granted under `seq`. The count is cumulative, so reading it twice adds nothing.
@@ -182,10 +182,29 @@ impl LeaseRecord {
         if let Tenure::Stays(incarnation) = self.tenure { Some(incarnation) } else { None }
     }
 
+    /// Of a timed lease: the burst that the region should hold after reading this, at most the liability.
+    pub(super) fn timed_offer(&self) -> Tokens {
+        self.offer_or_balance
+    }
+
+    pub(super) fn set_timed_offer(&mut self, burst: Tokens) {
+        self.offer_or_balance = burst;
+    }
+
+    /// Of an allotment or a lease that stays: the tokens that the region had at its last request, and those
+    /// granted since. Negative in debt. Such a record offers all that it counts, so it needs no offer.
+    pub(super) fn stated_balance(&self) -> Tokens {
+        self.offer_or_balance
+    }
+
+    pub(super) fn set_stated_balance(&mut self, tokens: Tokens) {
+        self.offer_or_balance = tokens;
+    }
+
     /// The rate and burst that the region should hold after reading this. For an allotment, the total.
     #[must_use]
     pub fn offer(&self) -> (Rate, Tokens) {
-        (self.offer_rate, if let Tenure::Timed(_) = self.tenure { self.offer_burst } else { self.burst })
+        (self.offer_rate, if let Tenure::Timed(_) = self.tenure { self.timed_offer() } else { self.burst })
     }
 
     /// The offer as a store installs it.
@@ -199,22 +218,25 @@ impl LeaseRecord {
     /// include the reserve.
     #[must_use]
     pub fn unspent(&self) -> Tokens {
-        if let Tenure::Timed(_) = self.tenure { self.granted } else { self.offer_burst.or_zero() }
+        if let Tenure::Timed(_) = self.tenure { self.granted } else { self.stated_balance().or_zero() }
     }
 
     /// Like [`Self::unspent`], but negative while the region is in debt.
     #[must_use]
     pub fn balance(&self) -> Tokens {
-        self.offer_burst - self.need.owed()
+        self.stated_balance() - self.need.owed()
     }
 
     /// Whether the region has reported a debt. Refill may have paid it since.
     pub(super) fn has_debt(&self) -> bool {
-        self.need.owed().is_positive() || self.offer_burst < Tokens::ZERO || self.free_slots() < Tokens::ZERO
+        self.need.owed().is_positive()
+            || self.stated_balance() < Tokens::ZERO
+            || self.free_slots() < Tokens::ZERO
     }
 
     pub(super) fn clear_debt(&mut self) {
-        (self.need, self.offer_burst) = (Need::wanting(self.need.wanted()), self.offer_burst.or_zero());
+        (self.need, self.offer_or_balance) =
+            (Need::wanting(self.need.wanted()), self.offer_or_balance.or_zero());
     }
 
     /// Moves an allotment's balance with the region's `reserve`, as its store does: what is spent stays
@@ -224,7 +246,7 @@ impl LeaseRecord {
             && let Some(before) = counted.tokens()
         {
             *counted = CountedReserve::of(reserve);
-            self.offer_burst += reserve - before;
+            self.set_stated_balance(self.stated_balance() + (reserve - before));
         }
     }
 
@@ -297,7 +319,7 @@ impl LeaseRecord {
         if is_forfeit {
             self.state.shortage = Shortage::Forfeit;
         }
-        (self.tenure, self.offer_burst, self.expires) = (Tenure::default(), self.burst, until);
+        (self.tenure, self.offer_or_balance, self.expires) = (Tenure::default(), self.burst, until);
     }
 
     /// Ends a timed lease of permits if the region's liveness has lapsed since it asked for that.
@@ -328,7 +350,7 @@ impl LeaseRecord {
             self.extra.orphan_or_new().add(orphaned, until);
         }
         (self.rate, self.burst, self.kept) = (rest.rate, rest.burst, self.kept.at_most(rest));
-        (self.offer_rate, self.offer_burst) = (rest.rate, self.offer_burst.min(rest.burst));
+        (self.offer_rate, self.offer_or_balance) = (rest.rate, self.offer_or_balance.min(rest.burst));
     }
 
     /// Whether this is an allotment to the data that the region's store has had since epoch `since`.
@@ -339,7 +361,7 @@ impl LeaseRecord {
     /// The region's unpaid debt. For a token bucket, this ignores refill since the lease request.
     #[must_use]
     pub fn debt(&self) -> Tokens {
-        (self.need.owed() - self.granted).max(-self.offer_burst).or_zero()
+        (self.need.owed() - self.granted).max(-self.stated_balance()).or_zero()
     }
 
     /// What refill has left of the debt at `raft_time`, and the rate of that refill.
@@ -364,6 +386,6 @@ impl LeaseRecord {
     /// Ends the lease. Its rate and burst become free, and its tokens are presumed spent.
     pub(super) fn end(&mut self) {
         self.state.live = false;
-        (self.burst, self.rate, self.offer_burst, self.offer_rate, self.kept) = Default::default();
+        (self.burst, self.rate, self.offer_or_balance, self.offer_rate, self.kept) = Default::default();
     }
 }

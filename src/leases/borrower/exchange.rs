@@ -359,9 +359,10 @@ impl Exchange {
             }
             Holding::Permits(_) => {
                 let in_use = store.burst - store.level;
+                let request = LeaseRequest { want: (in_use + plan.want).or_zero(), ..request };
                 // If no request lacks permits, all that the plan wants are spares.
-                let shortfall = if plan.shortfall.is_positive() { plan.shortfall } else { -plan.want };
-                Op::RequestLease(LeaseRequest { want: (in_use + plan.want).or_zero(), shortfall, ..request })
+                let lacks_any = plan.shortfall.is_positive();
+                Op::RequestLease(if lacks_any { request } else { request.for_spares(plan.want) })
             }
         }
     }

@@ -82,13 +82,13 @@ pub(in crate::pool) fn answer(
     ledger.level.tokens += counted - held;
     // Below feature level 8, the record has just forgotten what lost data had returned of its reserve.
     ledger.clip(capacity);
-    let shortfall = if sender.is_active { request.shortfall.or_zero() } else { Tokens::ZERO };
+    let shortfall = if sender.is_active { request.lacking() } else { Tokens::ZERO };
     let left = left_for(capacity, ledger, Some(request.region));
     let lacks = (wants.1 - request.level).max(shortfall);
     let more = share((ledger, capacity.scale), (request.region, left), lacks, shortfall, expects_spike);
     let record = ledger.record_mut(request.region)?;
     let may_owe = capacity.feature_level >= KEEPS_BALANCES && sender.is_active;
-    record.offer_burst = if may_owe { request.level } else { request.level.or_zero() };
+    record.set_stated_balance(if may_owe { request.level } else { request.level.or_zero() });
     record.need = match capacity.feature_level {
         KEEPS_BALANCES.. => Need::wanting(shortfall - more),
         LEASES_STAY.. => Need::after_grant(shortfall - more, -request.level, more),
@@ -113,7 +113,7 @@ pub(in crate::pool) fn allot_unasked(
     let now = ledger.at;
     let Some(record) = ledger.record_mut(region) else { return };
     (record.epoch, record.tenure, record.requested_at) = (epoch, tenure(capacity, region, true), now);
-    record.offer_burst = capacity.share_of(region).burst;
+    record.set_stated_balance(capacity.share_of(region).burst);
     allot(record, tokens);
     ledger.level.tokens -= tokens;
 }
@@ -126,7 +126,7 @@ fn tenure(capacity: &PoolCapacity<'_>, region: RegionId, has_reserve: bool) -> T
 
 fn allot(record: &mut LeaseRecord, more: Tokens) {
     record.burst += more;
-    record.offer_burst += more;
+    record.set_stated_balance(record.stated_balance() + more);
     record.granted += more;
     if more.is_positive() {
         (record.state.live, record.expires) = (true, Micros::MAX);
@@ -141,7 +141,8 @@ pub(in crate::pool) fn left_for(
     region: Option<RegionId>,
 ) -> Tokens {
     let missing = |r: &LeaseRecord| {
-        let (excess, debt) = (-(capacity.share_of(r.region).cap() + r.burst), (-r.offer_burst).or_zero());
+        let (excess, debt) =
+            (-(capacity.share_of(r.region).cap() + r.burst), (-r.stated_balance()).or_zero());
         if region.is_some() { excess.max(debt) } else { (excess - debt).or_zero() }
     };
     let others = ledger.records.iter().filter(|r| r.is_allotment() && Some(r.region) != region);

@@ -47,7 +47,7 @@ pub(in crate::pool) fn note_demand(
 /// and spend that. The expiry never precedes `older`, because the region may use its previous lease until it
 /// reads this record.
 pub(in crate::pool) fn write(record: &mut LeaseRecord, now: Micros, older: Micros, allocation: &Allocation) {
-    record.offer_burst = allocation.burst;
+    record.set_timed_offer(allocation.burst);
     record.offer_rate = allocation.rate;
     record.granted = allocation.tokens;
     record.burst = (record.burst + allocation.tokens).max(allocation.burst);

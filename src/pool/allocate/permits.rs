@@ -29,14 +29,14 @@ pub(in crate::pool) fn answer(
     let (demand, want) = if sender.is_active { (request.demand, request.want) } else { Default::default() };
     note_demand(record, capacity, now, demand, want, request.largest_cost);
     let allocation = match sender.is_active && !ledger.frozen {
-        true => decide(capacity, ledger, ledger.record(request.region)?, request.shortfall.or_zero()),
+        true => decide(capacity, ledger, ledger.record(request.region)?, request.lacking()),
         false => Allocation::default(),
     };
     let record = ledger.record_mut(request.region)?;
     write(record, now, released.expires, &allocation);
     if capacity.feature_level >= EXPLAINS_LACKS && allocation.burst >= want {
         // The region returns spares on demand, so other regions must not take them to be in use.
-        record.need.meet((-request.shortfall).or_zero());
+        record.need.meet(request.spares());
     }
     let regions = distribute(capacity, ledger, request.region);
     let is_overcommitted = ledger.free(capacity).1 < free_before.min(Tokens::ZERO);
@@ -57,7 +57,7 @@ fn decide(
         // The limit shrank. Lower the offer, but not below the fair share.
         let others = ledger.records.iter().filter(|r| r.region != record.region);
         let offered: Tokens =
-            others.map(|r| r.offer_burst + orphaned_burst(r)).sum::<Tokens>() + orphaned_burst(record);
+            others.map(|r| r.timed_offer() + orphaned_burst(r)).sum::<Tokens>() + orphaned_burst(record);
         held.min(share(whole, ledger, record.region, |r| r.burst).max(whole - offered)).or_zero()
     } else {
         let due = share(whole, ledger, record.region, |r| wants(r).max(r.burst));
@@ -74,14 +74,14 @@ fn distribute(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Regio
         let (_, free) = ledger.free(capacity);
         let Some(record) = ledger.records.get(at) else { break };
         // Skip a record until its region confirms that it shrank to the last offer.
-        let confirmed = record.state.live && record.offer_burst == record.burst;
+        let confirmed = record.state.live && record.timed_offer() == record.burst;
         let more = Tokens::whole(unmet_demand(ledger, record).min(free).floor());
         if ledger.frozen || record.region == requester || !confirmed || !more.is_positive() {
             continue;
         }
         let Some(record) = ledger.records.get_mut(at) else { break };
         record.burst += more;
-        record.offer_burst = record.burst;
+        record.set_timed_offer(record.burst);
         record.push = record.push.saturating_add(1);
         pushed.push(record.region);
     }
@@ -96,7 +96,7 @@ fn wants(record: &LeaseRecord) -> Tokens {
 /// The region's recent unmet demand.
 pub(in crate::pool) fn unmet_demand(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let recent = ledger.at - record.requested_at < RETRY_WINDOW;
-    if recent { (wants(record) - record.offer_burst).or_zero() } else { Tokens::ZERO }
+    if recent { (wants(record) - record.timed_offer()).or_zero() } else { Tokens::ZERO }
 }
 
 fn orphaned_burst(record: &LeaseRecord) -> Tokens {

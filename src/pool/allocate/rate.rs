@@ -79,11 +79,11 @@ pub(in crate::pool) fn answer(
         ledger.keep(request.region, keeping.all);
     }
     let record = ledger.record_mut(request.region)?;
-    record.offer_burst = (request.level + record.granted).min(record.burst).or_zero();
+    record.set_stated_balance((request.level + record.granted).min(record.burst).or_zero());
     if capacity.feature_level < KEEPS_BALANCES {
         record.need = Need::after_grant(record.need.wanted(), claims(*debt), record.granted);
     } else if claims(*debt) > record.granted {
-        record.offer_burst = record.granted - *debt;
+        record.set_stated_balance(record.granted - *debt);
     }
 
     let (rate, burst) = ledger.free(capacity);
@@ -116,7 +116,7 @@ pub(in crate::pool) fn take_back(ledger: &mut Ledger, request: &LeaseRequest, si
         return false;
     };
     (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
-    (record.burst, record.rate, record.offer_burst, record.offer_rate) = Default::default();
+    (record.burst, record.rate, record.offer_or_balance, record.offer_rate) = Default::default();
     record.kept = Part::NONE;
     (record.granted, record.demand, record.need) = Default::default();
     true
@@ -219,7 +219,7 @@ fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens
     record.offer_rate = record.rate;
     record.burst += burst;
     record.granted += tokens;
-    record.offer_burst = (record.offer_burst + tokens - lacked).min(record.burst);
+    record.set_stated_balance((record.stated_balance() + tokens - lacked).min(record.burst));
     record.need.meet(tokens);
 }
 

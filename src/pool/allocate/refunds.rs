@@ -65,7 +65,7 @@ pub(super) fn add_to_leases(
         }
         let Some(record) = ledger.record_mut(region) else { continue };
         record.granted += tokens;
-        record.offer_burst = (record.offer_burst + tokens).min(record.burst);
+        record.set_stated_balance((record.stated_balance() + tokens).min(record.burst));
         record.need.meet(tokens);
         left -= tokens;
         if !served.contains(&region) {

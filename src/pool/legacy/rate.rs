@@ -127,7 +127,7 @@ pub(in crate::pool) fn distribute(
         record.rate += push.rate;
         record.burst += push.burst;
         record.offer_rate = record.rate;
-        record.offer_burst = record.burst;
+        record.set_timed_offer(record.burst);
         record.granted += push.tokens;
         record.push = record.push.saturating_add(1);
         record.state.set_waits(record.state.waits() && !push.tokens.is_positive());
@@ -147,7 +147,7 @@ fn push_for(
     due: FairShare,
 ) -> Option<Allocation> {
     // Skip a record until its region confirms that it shrank to the last offer.
-    let confirmed = record.burst - record.offer_burst <= ROUNDING_SLACK && record.offer_rate == record.rate;
+    let confirmed = record.burst - record.timed_offer() <= ROUNDING_SLACK && record.offer_rate == record.rate;
     let recent = ledger.at - record.requested_at < PUSH_WINDOW;
     if record.region == requester
         || !record.state.live

@@ -71,7 +71,7 @@ impl Ledger {
             return pushed;
         }
         for record in self.records.iter_mut().filter(|r| r.timed_end().is_some() && r.burst.is_positive()) {
-            record.offer_burst = record.burst;
+            record.set_timed_offer(record.burst);
             record.granted += record.burst;
             record.push = record.push.saturating_add(1);
             pushed.push(record.region);

@@ -230,7 +230,7 @@ impl Pool {
             offered: self
                 .lease(bucket, region)
                 .and(ledger.record(region))
-                .map_or(Tokens::ZERO, |r| r.offer_burst),
+                .map_or(Tokens::ZERO, |r| r.timed_offer()),
             missing: (lack - free.or_zero()).or_zero().max(-free.min(Tokens::ZERO)),
             elsewhere: others().filter(|r| r.state.live).map(|r| r.burst).sum(),
         })
@@ -239,7 +239,7 @@ impl Pool {
 
 /// The permits that a region held at its last request, beyond those in use or wanted.
 pub(super) fn unused_permits(record: &LeaseRecord) -> Tokens {
-    if record.state.live { (record.offer_burst - record.need.wanted()).or_zero() } else { Tokens::ZERO }
+    if record.state.live { (record.timed_offer() - record.need.wanted()).or_zero() } else { Tokens::ZERO }
 }
 
 /// The same, unless its callers may have taken them since.

@@ -39,7 +39,7 @@ impl Serialize for LeaseRecord {
             (of_orphan, None) => Tail::Keeps(orphan, self.stays_in(), of_orphan, self.kept),
         };
         let identity = (self.region, self.state, self.push, self.epoch, self.seq);
-        let amounts = (self.burst, self.rate, self.offer_burst, self.offer_rate, self.granted);
+        let amounts = (self.burst, self.rate, self.offer_or_balance, self.offer_rate, self.granted);
         let advice = (self.requested_at, self.demand, self.need, self.largest_cost);
         (identity, amounts, length, self.expires, advice, tail).serialize(serializer)
     }
@@ -49,7 +49,7 @@ impl<'de> Deserialize<'de> for LeaseRecord {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (identity, amounts, length, expires, advice, tail) = Deserialize::deserialize(deserializer)?;
         let (region, state, push, epoch, seq) = identity;
-        let (burst, rate, offer_burst, offer_rate, granted) = amounts;
+        let (burst, rate, offer_or_balance, offer_rate, granted) = amounts;
         let (requested_at, demand, need, largest_cost) = advice;
         let timed =
             if ENDLESS == length { Tenure::Allotment(CountedReserve::NONE) } else { Tenure::timed(length) };
@@ -75,7 +75,7 @@ impl<'de> Deserialize<'de> for LeaseRecord {
             burst,
             rate,
             kept,
-            offer_burst,
+            offer_or_balance,
             offer_rate,
             granted,
             tenure,

@@ -45,7 +45,7 @@ fn request(pool: &mut Pool, region: RegionId, seq: u64, held: i64, want: i64) ->
 }
 
 fn offer(pool: &Pool, region: RegionId) -> i64 {
-    pool.record(ID, region).map_or(0, |record| record.offer_burst.floor())
+    pool.record(ID, region).map_or(0, |record| record.timed_offer().floor())
 }
 
 fn free(pool: &Pool) -> i64 {

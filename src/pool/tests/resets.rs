@@ -48,7 +48,7 @@ fn again(read: &LeaseRecord) -> LeaseRequest {
     LeaseRequest {
         read_seq: read.seq,
         read_granted: read.granted,
-        held_burst: read.offer_burst,
+        held_burst: read.timed_offer(),
         held_rate: read.offer_rate,
         ..request(A, read.seq + 1)
     }
@@ -67,11 +67,11 @@ fn a_reset_refills_pool_leases_and_reserves_once() {
     let op = request_ops(&pool, LeaseRequest { region: A, level: whole(10), ..request(A, 1) });
     apply(&mut pool, 1, op);
     let before = pool.record(BUCKET, A).unwrap().clone();
-    assert!(before.granted.is_positive() && before.offer_burst.is_positive());
+    assert!(before.granted.is_positive() && before.timed_offer().is_positive());
 
     assert_eq!(reset(&mut pool), Ok(1));
     let after = pool.record(BUCKET, A).unwrap().clone();
-    assert_eq!(after.granted - before.granted, after.offer_burst, "the lease gets its burst again");
+    assert_eq!(after.granted - before.granted, after.timed_offer(), "the lease gets its burst again");
     assert_eq!((after.seq, after.push), (before.seq, before.push + 1), "the tokens arrive as a push");
     assert_eq!((after.burst, after.rate, after.expires), (before.burst, before.rate, before.expires));
     let free = pool.balance(0, BUCKET, pool.raft_time()).unwrap().free.1;
@@ -98,7 +98,7 @@ fn a_reset_refills_a_lease_that_was_about_to_shrink() {
     let op = request_ops(&pool, less);
     apply(&mut pool, 1, op);
     let shrinking = pool.record(BUCKET, A).unwrap().clone();
-    assert!(shrinking.offer_burst < shrinking.burst, "{shrinking:?}");
+    assert!(shrinking.timed_offer() < shrinking.burst, "{shrinking:?}");
 
     reset(&mut pool).unwrap();
     let after = pool.record(BUCKET, A).unwrap().clone();
@@ -109,7 +109,7 @@ fn a_reset_refills_a_lease_that_was_about_to_shrink() {
         "the whole burst outside the reserves: {after:?}"
     );
     assert_eq!(
-        (after.offer_burst, after.burst),
+        (after.timed_offer(), after.burst),
         (shrinking.burst, shrinking.burst),
         "the offer has space for the tokens"
     );
@@ -145,7 +145,7 @@ fn a_request_racing_a_reset_gets_the_tokens_in_its_answer() {
     let more = |seq, read: &LeaseRecord| LeaseRequest {
         read_seq: read.seq,
         read_granted: read.granted,
-        held_burst: first.offer_burst,
+        held_burst: first.timed_offer(),
         held_rate: first.offer_rate,
         ..request(A, seq)
     };
@@ -154,8 +154,8 @@ fn a_request_racing_a_reset_gets_the_tokens_in_its_answer() {
     apply(&mut pool, 1, op);
     let second = pool.record(BUCKET, A).unwrap().clone();
     let left = pool.free(0, BUCKET, pool.raft_time());
-    assert_eq!(second.granted, first.offer_burst + (in_pool - left), "{second:?}");
-    assert!(second.granted >= first.offer_burst, "{second:?}");
+    assert_eq!(second.granted, first.timed_offer() + (in_pool - left), "{second:?}");
+    assert!(second.granted >= first.timed_offer(), "{second:?}");
     assert!(pool.balance(0, BUCKET, pool.raft_time()).is_some_and(|balance| !balance.frozen));
     // The next answer does not repeat the reset's tokens.
     let op = request_ops(&pool, more(3, &second));
@@ -174,18 +174,24 @@ fn tokens_granted_during_a_reset_fit_the_bucket() {
         reset(&mut pool).unwrap();
         apply(&mut pool, 1, op);
         let record = pool.record(BUCKET, A).unwrap().clone();
-        assert!(record.granted >= first.offer_burst, "{want}: the lease keeps its reset tokens: {record:?}");
-        assert!(record.granted <= record.offer_burst, "{want}: the grant fits the leased burst: {record:?}");
+        assert!(
+            record.granted >= first.timed_offer(),
+            "{want}: the lease keeps its reset tokens: {record:?}"
+        );
+        assert!(
+            record.granted <= record.timed_offer(),
+            "{want}: the grant fits the leased burst: {record:?}"
+        );
         // After seeing the reset, A gets only the tokens that it still lacks.
         let knows = LeaseRequest {
             read_seq: 2,
             read_granted: record.granted,
-            held_burst: record.offer_burst,
+            held_burst: record.timed_offer(),
             ..request(A, 3)
         };
         let op = request_ops(
             &pool,
-            LeaseRequest { level: record.offer_burst, want: Tokens::ZERO, demand: Rate::ZERO, ..knows },
+            LeaseRequest { level: record.timed_offer(), want: Tokens::ZERO, demand: Rate::ZERO, ..knows },
         );
         apply(&mut pool, 1, op);
         assert_eq!(pool.record(BUCKET, A).unwrap().granted, Tokens::ZERO);

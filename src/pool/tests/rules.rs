@@ -269,7 +269,7 @@ fn an_unbalanced_ledger_is_frozen_until_its_records_expire() {
     let mut pool = cluster(vec![limit(100, 100, 10)]);
     let op = request_ops(&pool, request(A, 1));
     apply(&mut pool, 1, op);
-    pool.ledgers.buckets.get_mut(&BUCKET).unwrap().records[0].offer_burst = Tokens::whole(500);
+    pool.ledgers.buckets.get_mut(&BUCKET).unwrap().records[0].offer_or_balance = Tokens::whole(500);
     assert_eq!(pool.check(), Err((BUCKET, Breach::Offer)));
     let op = request_ops(&pool, request(B, 1));
     let entry = Entry { stamp: Stamp { term: 1, raft_time: pool.raft_time() }, ops: op };
