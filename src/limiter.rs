@@ -44,6 +44,7 @@ pub use decide::{Decide, Limiter};
 pub use judge::Funds;
 pub use policy::{active, cluster_time, customers, overrides};
 pub use relief::alone;
+pub use state::link::Link;
 pub use state::pool_view::PoolView;
 pub use state::{
     Core, demand, denial_log, denials, faults, meter, new_buckets, remote_pool, replica_state, room,

@@ -9,8 +9,8 @@ use super::region::Region;
 use super::request::PROPOSE_WITHIN;
 use super::resets::Resets;
 use super::spec::{BucketSpec, Specs};
-use crate::limiter::Core;
 use crate::limiter::demand::{DemandSample, RequestState};
+use crate::limiter::{Core, Link};
 use crate::pool::{Pool, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
@@ -142,35 +142,33 @@ impl<'a> Planner<'a> {
         match eviction.filter(|_| !self.resets.holds_lease(pool, &bucket, me, epoch)) {
             Some(Eviction::Forget) => self.rest(tracked, true),
             // A partitioned region would lose what it returns.
-            Some(Eviction::Return) if !core.pool().is_partitioned() => {
+            Some(Eviction::Return) if !core.link().is_pool_stale() => {
                 Step { plan: Some(return_all), ..self.rest(tracked, false) }
             }
             _ if !self.memory.has_room_for(tracked, pool, core.time().now()) => {
-                // The pool is out of this bucket's reach, as in a partition.
-                tracked.demand.set_partitioned(true);
+                tracked.demand.set_blocked(true);
                 self.rest(tracked, tracked.borrower.is_idle(now))
             }
             _ => self.consider(tracked, &spec, (me, epoch), &sample),
         }
     }
 
-    /// A failed lease request marks its bucket as partitioned. An answer removes the mark, but the bucket may
+    /// A failed lease request marks its bucket as blocked. An answer removes the mark, but the bucket may
     /// have nothing more to ask, so the region's own contact does too. Returns whether the mark stays.
-    fn is_still_unheard(&self, tracked: &BorrowedBucket) -> bool {
-        if !tracked.demand.is_partitioned() {
+    fn is_still_blocked(&self, tracked: &BorrowedBucket) -> bool {
+        if !tracked.demand.is_blocked() {
             return false;
         }
-        let is_cut_off = self.core.faults().is_cut_off() || self.core.pool().is_partitioned();
         // A region notices only after some time that it is cut off.
         let is_recent = self.now < tracked.borrower.requested_at() + Micros::from_duration(PROPOSE_WITHIN);
-        let stays = is_cut_off || is_recent || tracked.borrower.awaits_answer(self.now);
-        tracked.demand.set_partitioned(stays);
+        let stays = self.core.link() != Link::Up || is_recent || tracked.borrower.awaits_answer(self.now);
+        tracked.demand.set_blocked(stays);
         stays
     }
 
     /// The region's join or renewal is on its way, and requests wait for that.
     fn await_pool(&self, tracked: &BorrowedBucket, sample: &DemandSample) -> Step {
-        if self.core.pool().is_partitioned() {
+        if self.core.link().is_pool_stale() {
             return self.rest(tracked, false);
         }
         let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
@@ -213,7 +211,7 @@ impl<'a> Planner<'a> {
             rtt: self.rtt,
             stamp_age: raft_time - pool.raft_time(),
             doubted_before: self.doubted_before,
-            is_cut_off: self.core.faults().is_cut_off(),
+            is_cut_off: self.core.link().is_cut_off(),
             saves_ledgers: self.memory.is_short(),
         };
         let decision = tracked.borrower.consider(&situation);
@@ -225,7 +223,7 @@ impl<'a> Planner<'a> {
             tracked.demand.notify_installed();
         }
         let again_at =
-            if self.is_still_unheard(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
+            if self.is_still_blocked(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
         // A region that is cut off has yet to tell what its callers have used or refunded.
         let is_over = plan.is_none() && tracked.borrower.is_idle(now) && !situation.is_cut_off;
         if self.resets.holds_lease(pool, &bucket, me, epoch) {

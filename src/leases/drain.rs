@@ -73,7 +73,7 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
     /// Returns the leases that are not `kept`, until all are back, progress stalls, or the time is up. Then
     /// waits for the loop's `earlier` proposals.
     pub(super) async fn run(mut self, kept: &BTreeSet<BucketId>, earlier: &mut Proposals) {
-        if self.region.core().pool().is_partitioned() {
+        if self.region.core().link().is_pool_stale() {
             // A return would not arrive, and the next daemon would lack the tokens.
             return tracing::info!("there is no quorum, so the leases stay in the store");
         }

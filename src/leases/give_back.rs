@@ -34,7 +34,7 @@ impl GivingBack {
         if self.proposed.is_within(RETRY_AFTER, now) {
             return None;
         }
-        let is_current = region.id().is_some() && !region.core().faults().is_cut_off();
+        let is_current = region.id().is_some() && !region.core().link().is_cut_off();
         let Some(give) = withheld.filter(|_| is_current).and_then(|withheld| proposal(region, withheld))
         else {
             self.due_since = None;

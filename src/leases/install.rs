@@ -57,7 +57,7 @@ impl Installer {
             let (_, held) = tracked.borrower.lease(now);
             let Some(update) = tracked.borrower.on_record(record, liveness, now) else {
                 if tracked.borrower.has_asked() && tracked.borrower.unanswered().is_none() {
-                    tracked.demand.set_partitioned(false);
+                    tracked.demand.set_blocked(false);
                 }
                 let is_over = !tracked.borrower.awaits_answer(now) && !tracked.is_installing();
                 if is_over && tracked.demand.request_state() == RequestState::InFlight {
@@ -72,7 +72,7 @@ impl Installer {
                 region.core().metrics().lease_latency.observe(waited.to_duration());
                 region.core().pool().note_lease(waited, self.rtt);
             }
-            tracked.demand.set_partitioned(false);
+            tracked.demand.set_blocked(false);
             let permits = tracked.demand.is_permits().then(|| (update.lease.burst - held).or_zero());
             tracked.demand.set_incoming(permits.unwrap_or(update.lease.granted));
             let at = if exceeds_batch && tracked.demand.waiting().is_positive() { URGENT } else { now };

@@ -189,7 +189,7 @@ fn store_calls(
         let tracked = borrowed.get(&bucket)?;
         let spec = specs.of(&tracked.demand)?;
         let mut shape = spec.shape;
-        let keeping = if region.core().faults().is_cut_off() { Pool::keeping_most } else { Pool::keeping };
+        let keeping = if region.core().link().is_cut_off() { Pool::keeping_most } else { Pool::keeping };
         let keeping = keeping(&pool, tracked.demand.policy, bucket, region.id()?, region.failovers());
         let keep = match if planted(Bug::StopAfterSending) { plan.hold.everything() } else { plan.hold } {
             Holding::Rate(hold) | Holding::Slots(hold) => Keep::Lease(Hold {
@@ -337,7 +337,7 @@ impl Proposed {
             let Some(tracked) = borrowed.get_mut(&bucket).filter(|t| !t.borrower.is_answered(seq)) else {
                 continue;
             };
-            tracked.demand.set_partitioned(true);
+            tracked.demand.set_blocked(true);
             // A newer lease request may still succeed.
             if tracked.borrower.unanswered() == Some(seq) {
                 tracked.demand.set_request_state(RequestState::Idle);

@@ -327,23 +327,24 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         region.core().metrics().buckets.set(i64::try_from(self.borrowed.len()).unwrap_or(i64::MAX));
     }
 
-    fn is_cut_off(&self, now: Micros) -> bool {
+    /// Whether the lease loop should declare an outage.
+    fn finds_outage(&self, now: Micros) -> bool {
         let is_silent = self.proposals.contact().lost_at().is_some_and(|at| at <= now);
         let is_partitioned =
-            self.region.core().pool().is_partitioned() && !self.unfounded.is_within(FOUNDED_WITHIN, now);
+            self.region.core().link().is_pool_stale() && !self.unfounded.is_within(FOUNDED_WITHIN, now);
         self.policies.version() > 0 && (is_silent || is_partitioned)
     }
 
     /// Tells the limiter when the log is silent or slow.
     fn watch_contact(&mut self, now: Micros) {
         let faults = self.region.core().faults();
-        self.proposals.contact().follow_term(self.region.raft().term(), faults.is_cut_off(), now);
+        self.proposals.contact().follow_term(self.region.raft().term(), faults.link().is_cut_off(), now);
         if self.policies.version() == 0 {
             self.unfounded.set(now);
             self.proposals.contact().forget_slowness();
         }
-        let is_cut_off = self.is_cut_off(now);
-        if faults.is_cut_off() && !is_cut_off {
+        let is_cut_off = self.finds_outage(now);
+        if faults.link().is_cut_off() && !is_cut_off {
             self.borrowed.wake_unreported(now);
         }
         faults.set_cut_off(is_cut_off);

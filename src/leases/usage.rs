@@ -172,7 +172,7 @@ impl UsageReports {
     async fn report_rest(&mut self, region: &Region<impl Log, impl RegionStore>) -> Option<u64> {
         let core = region.core();
         let (me, epoch) =
-            region.joined().filter(|_| core.active().keeps_usage && !core.pool().is_partitioned())?;
+            region.joined().filter(|_| core.active().keeps_usage && !core.link().is_pool_stale())?;
         let mut is_last = false;
         loop {
             self.store_call().await;

@@ -27,7 +27,7 @@ const BUSY_WAIT_MAX: Micros = Micros::millis(20);
 /// What the answer to a plainly admitted request needs.
 pub fn glance(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     let mut sight = outline(core, line, now);
-    if line.is_pooled() && line.stored().is_some() && !sight.is_cut_off {
+    if line.is_pooled() && line.stored().is_some() && !sight.is_blocked {
         let copy = recent_copy(core, line, line.demand.as_deref());
         (sight.level, sight.with_lease) =
             (copy.map(|copy| copy.level), copy.and_then(|copy| copy.with_lease));
@@ -39,7 +39,7 @@ pub fn glance(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
 fn outline(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     let (pool, demand) = (core.pool(), line.demand.as_deref());
     Sight {
-        is_cut_off: line.is_pooled() && pool.is_cut_off(demand),
+        is_blocked: line.is_pooled() && pool.is_blocked(demand),
         is_replica: pool.is_replica(),
         old_level: demand.map(BucketDemand::pool_level),
         lost_overdraft: lost_overdraft(core, line, now).unwrap_or_default(),
@@ -68,7 +68,7 @@ pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
     // Callers read a balance with a check without a cost, and a prepaid one with any.
     let reads_balance = || {
         !line.whole_cost().is_positive()
-            || line.policy.policy.is_prepaid() && core.pool().is_cut_off(line.demand.as_deref())
+            || line.policy.policy.is_prepaid() && core.pool().is_blocked(line.demand.as_deref())
     };
     !line.passes() || line.terms.is_alone() || line.is_pooled() && reads_balance()
 }
@@ -123,7 +123,7 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     }
     (sight.lease_time, sight.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
     (sight.cut_off_for, sight.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
-    (sight.passes_refunds, sight.split_share) = (!pool.is_partitioned(), split_share(core, line));
+    (sight.passes_refunds, sight.split_share) = (!core.link().is_pool_stale(), split_share(core, line));
     with_usage(core, line, sight)
 }
 
@@ -239,7 +239,7 @@ pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
     let demand = core.demand().get(line.policy.id, &line.bucket());
     let (demand, guess) = (demand.as_deref(), demand.as_ref().map(|demand| demand.pool_level()));
     let incoming = demand.map_or(Tokens::ZERO, BucketDemand::incoming);
-    if demand.is_some_and(BucketDemand::is_partitioned) {
+    if demand.is_some_and(BucketDemand::is_blocked) {
         return incoming;
     }
     let level = recent_copy(core, line, demand).map(|copy| copy.level);

@@ -129,7 +129,7 @@ fn lacking_lease(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> 
 /// How long a renewal may wait for leases. Its holder needs most of the time that the permits have left.
 fn patience(core: &Core, updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Micros {
     let refused =
-        answered(updates, results).filter(|(update, _)| update.has_lease() && !core.faults().is_cut_off());
+        answered(updates, results).filter(|(update, _)| update.has_lease() && !core.link().is_cut_off());
     let times = refused.filter_map(|(update, result)| Some(update.wait.min(result.wait?.percent(25))));
     times.min().unwrap_or_default()
 }

@@ -4,7 +4,7 @@
 //! | module | holds | written by |
 //! | --- | --- | --- |
 //! | [`pool_view`] | the tokens in reach, [`debts`] of other regions, the time of a lease | lease loop |
-//! | [`faults`] | outages, losses, and what an operator has opened | lease loop |
+//! | [`faults`] | the [`link`] to the pool, past outages, losses, and what an operator has opened | lease loop |
 //! | [`demand`] | demand and lease request state per bucket | both |
 //! | [`denials`] | recent denials of the store | both |
 //! | [`resizes`] | overrides' quotas on their way to the pool | both |
@@ -31,6 +31,7 @@ pub mod fallback;
 pub mod faults;
 pub mod gaps;
 pub mod last_use;
+pub mod link;
 pub mod meter;
 pub mod new_buckets;
 pub mod pool_view;
@@ -50,6 +51,7 @@ use self::denials::DenialCache;
 use self::fallback::Fallback;
 use self::faults::Faults;
 use self::gaps::FoundGaps;
+use self::link::Link;
 use self::meter::Meter;
 use self::new_buckets::{NewBucketConfig, NewBucketLimit};
 use self::pool_view::PoolView;
@@ -306,6 +308,10 @@ impl Core {
 
     pub fn faults(&self) -> &Faults {
         self.pool.faults()
+    }
+
+    pub fn link(&self) -> Link {
+        self.faults().link()
     }
 
     pub(super) fn served(&self) -> &Served {

@@ -336,10 +336,10 @@ pub async fn count_keys(store: AnyStore, core: Arc<Core>) -> Infallible {
     }
 }
 
-/// Tells the limiter whether the region is partitioned.
+/// Tells the limiter whether Raft reaches a majority.
 pub async fn watch_partition(raft: Raft, core: Arc<Core>) -> Infallible {
     loop {
-        core.pool().set_partitioned(raft.status().is_partitioned());
+        core.faults().set_pool_stale(raft.status().is_partitioned());
         sleep(PARTITION_INTERVAL).await;
     }
 }

@@ -93,7 +93,7 @@ impl Replica {
         let mut is_ready = self.parts.readiness().is_ready();
         let (mut sessions, mut no_leases) = (self.store.session(), Episode::default());
         loop {
-            let lacks_leases = *is_ready.borrow() && self.parts.core().pool().is_partitioned();
+            let lacks_leases = *is_ready.borrow() && self.parts.core().link().is_pool_stale();
             let found = lacks_leases.then(|| NO_LEASES.to_owned());
             self.parts.set_degraded(Vec::from_iter(no_leases.update(
                 Degradation::QUORUM,

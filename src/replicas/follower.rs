@@ -191,7 +191,7 @@ impl<S: ReplicaLink> Follower<S> {
             // The member may have run for another period after its last publication.
             self.pool.set_member_is_away(is_away, silence - PERIOD);
             if is_away {
-                self.core.pool().set_partitioned(true);
+                self.core.faults().set_pool_stale(true);
             }
             self.send_status(false).await;
             let pause = if read.is_ok() && self.problem().is_none() {
@@ -305,7 +305,7 @@ impl<S: ReplicaLink> Follower<S> {
         if let Some(time) = &bulletin.time {
             core.time().import(time, shared.ahead_of_daemon.0);
         }
-        core.pool().set_partitioned(bulletin.is_partitioned || age > AWAY_AFTER);
+        core.faults().set_pool_stale(bulletin.is_partitioned || age > AWAY_AFTER);
         core.faults().set_cut_off(bulletin.faults.is_cut_off || age > SILENT_AFTER);
         if bulletin.is_slow {
             core.faults().note_slowness();

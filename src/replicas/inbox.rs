@@ -269,9 +269,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         // A meter has no pool, but a replica may need its usage.
         let is_meter = || self.core.active().policy(policy).is_some_and(|of| of.policy.meter.is_some());
         let Some(pool_level) = pool_level.or_else(|| is_meter().then_some(Tokens::ZERO)) else { return };
-        let (incoming, is_partitioned) =
-            demand.map(|d| (d.incoming(), d.is_partitioned())).unwrap_or_default();
-        let news = BucketNews { policy, bucket, pool_level, incoming, is_partitioned, outcome };
+        let (incoming, is_blocked) = demand.map(|d| (d.incoming(), d.is_blocked())).unwrap_or_default();
+        let news = BucketNews { policy, bucket, pool_level, incoming, is_blocked, outcome };
         let unsent = self.unsent.entry(replica).or_default();
         unsent.buckets.push(news);
         unsent.reaches.push(reach);

@@ -229,7 +229,8 @@ pub(super) struct BucketNews {
     pub bucket: BucketId,
     pub pool_level: Tokens,
     pub incoming: Tokens,
-    pub is_partitioned: bool,
+    #[serde(rename = "is_partitioned")]
+    pub is_blocked: bool,
     pub outcome: Option<LeaseOutcome>,
 }
 

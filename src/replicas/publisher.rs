@@ -312,7 +312,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let debt_changes = self.core.pool().debts().changes();
         let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
         let (faults, told) = (self.core.faults(), &published.bulletin.faults);
-        let has_faults = faults.is_cut_off() != told.is_cut_off
+        let has_faults = faults.link().is_cut_off() != told.is_cut_off
             || self.config.progress.borrow().is_slow != published.bulletin.is_slow
             || faults.openings(Micros::ZERO).revision != told.openings.revision
             || !faults.losses().withheld.keys().eq(told.losses.withheld.keys());
@@ -391,7 +391,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             admin_url: self.config.admin_url.clone(),
             // A restarted member needs a quorum to learn the time. The store's clock has kept it meanwhile.
             time: core.time().export(shared.ahead_of_daemon.0).or_else(|| before.time.clone()),
-            is_partitioned: core.pool().is_partitioned(),
+            is_partitioned: core.link().is_pool_stale(),
             lease_latency: core.pool().lease_latency(),
             quickest_lease: core.pool().quickest_lease(),
             replicas,
@@ -406,7 +406,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             lacks_memory: core.faults().lacks_memory(),
             room_in: core.new_buckets().room_in(),
             faults: KnownFaults {
-                is_cut_off: core.faults().is_cut_off(),
+                is_cut_off: core.link().is_cut_off(),
                 losses: Arc::unwrap_or_clone(core.faults().losses()),
                 openings: core.faults().openings(shared.ahead_of_daemon.0),
             },

@@ -274,7 +274,7 @@ impl Tracked {
     fn on_news(&mut self, news: &BucketNews, one_token: Tokens) {
         let demand = &self.demand;
         demand.set_incoming(news.incoming);
-        demand.set_partitioned_until(news.is_partitioned.then(|| clock::now() + FAILURE_COUNTS_FOR));
+        demand.set_blocked_until(news.is_blocked.then(|| clock::now() + FAILURE_COUNTS_FOR));
         let Some(outcome) = news.outcome else { return };
         // The member judged by a level that other daemons have lowered since, and knew nothing of later
         // requests. While the pool has enough, waiting requests therefore retry and ask again.

@@ -141,7 +141,7 @@ impl GapReports {
         usage: &mut UsageReports,
     ) {
         let core = region.core();
-        if !core.active().keeps_usage || core.pool().is_partitioned() {
+        if !core.active().keeps_usage || core.link().is_pool_stale() {
             return;
         }
         if core.replicas().are_expected() && region.is_attached() {

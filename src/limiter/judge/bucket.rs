@@ -14,7 +14,7 @@ pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let own = IdleBucket { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
     let funds = match sight.debt.filter(|_| line.has_remote_debt()) {
         Some(debt) => in_remote_debt(line, sight, own, debt),
-        None if sight.is_cut_off => cut_off(line, stored, sight, own),
+        None if sight.is_blocked => blocked(line, stored, sight, own),
         None => connected(line, stored, sight, own),
     };
     let most = policy.settled_cap().max(line.max_level()).max(stored.cap);
@@ -22,7 +22,7 @@ pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let knows_none = |reach: Reach| {
         reach.out_of_reach() == Tokens::ZERO && reach.counted() <= stored.cap - policy.shape.cap
     };
-    let is_small = policy.is_slow() || !sight.is_cut_off && sight.reach().is_some_and(knows_none);
+    let is_small = policy.is_slow() || !sight.is_blocked && sight.reach().is_some_and(knows_none);
     let lost =
         if is_small { sight.losses.of_reserve } else { sight.losses.of_whole.max(sight.losses.of_reserve) };
     let withheld = lost.max(BucketLosses::with_missed_refill(line, sight.losses.of_every_bucket(line)));
@@ -124,7 +124,7 @@ fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     (is_kept && rate.is_positive()).then_some(IdleBucket { level, rate, cap: Tokens::MAX })
 }
 
-fn cut_off(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> Funds {
+fn blocked(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> Funds {
     let lacks_here = stored.cap - stored.level - sight.losses.of_reserve;
     let stranded_before = sight.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
     let used =

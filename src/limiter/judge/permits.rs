@@ -17,7 +17,7 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
     let by_release = if is_held_up { reach.out_of_reach_for().max(RETRY_HINT) } else { RETRY_HINT };
     // The store knows only when its own expire.
     let is_held_elsewhere =
-        sight.news.is_some() && !sight.is_cut_off && in_pool + reach.counted() < policy.pool_capacity;
+        sight.news.is_some() && !sight.is_blocked && in_pool + reach.counted() < policy.pool_capacity;
     let funds = Funds {
         here: stored.level,
         withheld: lost_here + unsettled + reach.out_of_reach(),
@@ -27,7 +27,7 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> F
         reset: if is_held_elsewhere { stored.next_free.min(RETRY_HINT) } else { stored.next_free },
         ..Funds::default()
     };
-    if sight.is_cut_off {
+    if sight.is_blocked {
         // A level that covers the cost has not served it: its lease is about to end, so it is stranded too.
         let free_here = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
         return Funds { stranded: (line.size() - stored.in_use - free_here - lost_here).or_zero(), ..funds };

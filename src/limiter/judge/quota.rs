@@ -74,7 +74,7 @@ fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds 
             Funds { here: unspent.min(stored.level - line.overdraft() + up_to), ..funds }
         }
         _ if line.has_remote_debt() => Funds { sure: -line.owed, ..funds },
-        _ if sight.is_cut_off || line.terms.is_alone() => {
+        _ if sight.is_blocked || line.terms.is_alone() => {
             let outside =
                 known_outside(line, sight, allotted).unwrap_or_else(|| guess(line, sight, allotted));
             Funds { sure: outside.min(Tokens::ZERO), stranded: outside.or_zero(), ..funds }

@@ -16,8 +16,8 @@ const REPORT_DELAY: Micros = Micros::millis(200);
 /// A request that is plainly admitted gets only the first fields, so that it stays off the pool's lock.
 #[derive(Clone, Debug, Default)]
 pub struct Sight {
-    /// The region cannot reach the pool, or has a stale view of it.
-    pub is_cut_off: bool,
+    /// No lease can come: the link to the pool is not up, or this bucket's lease requests are blocked.
+    pub is_blocked: bool,
     pub is_replica: bool,
     /// The pool's [level](Reach::level), or a young copy of it.
     pub level: Option<Tokens>,
@@ -118,7 +118,7 @@ impl Sight {
     /// travel with their burst, so this follows from the lease that the store has seen. In doubt nothing is
     /// missing.
     pub fn outside_sole_store(&self, line: &Line<'_>) -> Option<Tokens> {
-        let stored = line.stored().filter(|_| line.policy.is_sole && !self.is_cut_off)?;
+        let stored = line.stored().filter(|_| line.policy.is_sole && !self.is_blocked)?;
         let (pool, reserve) = (line.policy.pool_capacity, line.share().cap());
         // A token bucket's lease takes all empty burst along, and a replica's copy may be older than that.
         let is_outdated =

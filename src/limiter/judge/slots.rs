@@ -19,7 +19,7 @@ pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let own = Funds { here, reset: stored.next_free, ..Funds::default() };
     let Some((prospect, age)) = &sight.prospect else {
         if line.passes() && !line.terms.is_alone() {
-            let sure = if sight.is_cut_off { Tokens::ZERO } else { sight.level_or_guess(line) };
+            let sure = if sight.is_blocked { Tokens::ZERO } else { sight.level_or_guess(line) };
             return Funds { sure, ..own };
         }
         let full = SlotProspect { leasable: line.policy.pool_capacity, ..SlotProspect::default() };
@@ -66,7 +66,7 @@ impl Slots<'_> {
                 let sure = outside.min(-line.owed);
                 Funds { sure, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
             }
-            _ if sight.is_cut_off || is_alone => {
+            _ if sight.is_blocked || is_alone => {
                 let stranded = outside.or_zero() + prospect.stranded;
                 Funds {
                     sure: (self.unused() - funds.here).min(Tokens::ZERO),

@@ -52,7 +52,7 @@ pub(in crate::limiter) async fn terms<S: Store>(
 pub(in crate::limiter) fn crowded_out(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
     let one = |(line, sight): (&Line<'_>, &Sight)| {
         // A replica hears only that nothing came if its member could not track the bucket.
-        let gets_no_lease = line.demand.as_ref().is_none_or(|demand| demand.is_partitioned())
+        let gets_no_lease = line.demand.as_ref().is_none_or(|demand| demand.is_blocked())
             || core.pool().is_replica() && line.was_refused();
         line.denies()
             && gets_no_lease
@@ -109,7 +109,7 @@ async fn source_of<S: Store>(
             remember(core, line);
             Ok(Some(Source::LocalBucket))
         }
-        (Kind::TokenBucket, false) if !core.faults().is_cut_off() && core.served().contains(&id) => {
+        (Kind::TokenBucket, false) if !core.link().is_cut_off() && core.served().contains(&id) => {
             if bucket::hand_back(core, store, policy, id).await.is_ok() {
                 core.served().remove(&id);
             }

@@ -89,8 +89,8 @@ pub struct BucketDemand {
     request_state: AtomicU8,
     /// When the request state last left [`RequestState::Idle`].
     awaited_since: AtomicI64,
-    /// The time until which a failed lease request counts, or zero.
-    partitioned_until: AtomicI64,
+    /// The time until which the bucket [is blocked](Self::is_blocked), or zero.
+    blocked_until: AtomicI64,
     permits: AtomicBool,
     installs: AtomicU64,
     /// A traced request that needs a lease: see [`crate::telemetry::trace`].
@@ -216,10 +216,10 @@ impl BucketDemand {
         (Tokens(self.level.load(Ordering::Relaxed)), Micros(self.level_at.load(Ordering::Relaxed)))
     }
 
-    /// Whether the region can reach the pool, and the pool has the part of `cost` that the store lacks. A
+    /// Whether the bucket is not blocked, and the pool has the part of `cost` that the store lacks. A
     /// pool with fewer than `least` tokens counts as empty.
     pub fn pool_can_supply(&self, cost: Tokens, least: Tokens) -> bool {
-        !self.is_partitioned() && self.pool_level() >= (cost - self.level().0.or_zero()).max(least)
+        !self.is_blocked() && self.pool_level() >= (cost - self.level().0.or_zero()).max(least)
     }
 
     /// Takes the demand since the last call.
@@ -343,20 +343,21 @@ impl BucketDemand {
         *lock(&self.last_request) = request;
     }
 
-    /// Whether the bucket's last lease request failed.
-    pub fn is_partitioned(&self) -> bool {
-        let until = Micros(self.partitioned_until.load(Ordering::Relaxed));
+    /// Whether the bucket gets no lease, whatever the link: its last lease request failed, or the pool's
+    /// ledgers have no room for it.
+    pub fn is_blocked(&self) -> bool {
+        let until = Micros(self.blocked_until.load(Ordering::Relaxed));
         until.is_positive() && clock::now() < until
     }
 
-    /// See [`Self::is_partitioned`].
-    pub fn set_partitioned(&self, partitioned: bool) {
-        self.set_partitioned_until(partitioned.then_some(Micros::MAX));
+    /// See [`Self::is_blocked`].
+    pub fn set_blocked(&self, is_blocked: bool) {
+        self.set_blocked_until(is_blocked.then_some(Micros::MAX));
     }
 
-    /// Lets a failed lease request count `until` then. A replica is not told when the failure is over.
-    pub fn set_partitioned_until(&self, until: Option<Micros>) {
-        self.partitioned_until.store(until.unwrap_or_default().0, Ordering::Relaxed);
+    /// Blocks the bucket `until` then. A replica is not told when a block is over.
+    pub fn set_blocked_until(&self, until: Option<Micros>) {
+        self.blocked_until.store(until.unwrap_or_default().0, Ordering::Relaxed);
     }
 
     /// Whether the bucket holds permits. A policy that changes to or from permits gets new buckets.

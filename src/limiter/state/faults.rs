@@ -1,5 +1,6 @@
 //! What a daemon knows of the faults that keep tokens from its callers.
 
+use super::link::Link;
 use crate::clock;
 use crate::limiter::lock;
 use crate::limiter::policy::active::ActivePolicy;
@@ -61,9 +62,10 @@ impl Openings {
     }
 }
 
-/// Written by the lease loop, or by a replica's follower.
+/// Written by the lease loop and by Raft's watcher, or by a replica's follower.
 #[derive(Debug, Default)]
 pub struct Faults {
+    is_pool_stale: AtomicBool,
     outage: ArcSwapOption<Outage>,
     /// When the log last answered too late, on the daemon's clock.
     slow_at: ArcSwapOption<Micros>,
@@ -77,12 +79,17 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// Whether the region gets no answer from the pool, or a replica none from its member.
-    pub fn is_cut_off(&self) -> bool {
-        self.outage().is_some_and(|outage| outage.ended.is_none())
+    pub fn link(&self) -> Link {
+        let is_cut_off = self.outage().is_some_and(|outage| outage.ended.is_none());
+        Link::of(self.is_pool_stale.load(Ordering::Relaxed), is_cut_off)
     }
 
-    /// For how long it has been. Zero if it is not.
+    /// See [`Link::is_pool_stale`].
+    pub fn set_pool_stale(&self, is_stale: bool) {
+        self.is_pool_stale.store(is_stale, Ordering::Relaxed);
+    }
+
+    /// For how long the region has been cut off. Zero if it is not.
     pub(in crate::limiter) fn cut_off_for(&self) -> Micros {
         match self.outage() {
             Some(Outage { since, ended: None, .. }) => clock::now() - since,
@@ -148,8 +155,9 @@ impl Faults {
         policy.quick_fill().is_some_and(|fill| clock::now() < caught_up_at.min(ended + fill))
     }
 
+    /// See [`Link::is_cut_off`].
     pub fn set_cut_off(&self, is_cut_off: bool) {
-        match (self.is_cut_off(), is_cut_off) {
+        match (self.link().is_cut_off(), is_cut_off) {
             (false, true) => self.set_outage(Micros::ZERO, None),
             (true, false) => self.set_outage(self.cut_off_for(), Some(clock::now())),
             _ => {}
@@ -158,7 +166,7 @@ impl Faults {
 
     /// Notes that the log answers too late. The daemon decides alone for a while, but is not cut off.
     pub fn note_slowness(&self) {
-        if !self.is_cut_off() {
+        if !self.link().is_cut_off() {
             self.slow_at.store(Some(Arc::new(clock::now())));
         }
     }
@@ -166,7 +174,7 @@ impl Faults {
     /// Notes that a member's replicas were without it for this `time`, after which it decides alone for a
     /// while.
     pub fn note_absence(&self, time: Micros) {
-        self.set_outage(time.max(self.cut_off_for()), (!self.is_cut_off()).then(clock::now));
+        self.set_outage(time.max(self.cut_off_for()), (!self.link().is_cut_off()).then(clock::now));
     }
 
     fn set_outage(&self, lasted: Micros, ended: Option<Micros>) {

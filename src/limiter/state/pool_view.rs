@@ -3,6 +3,7 @@
 use super::debts::RemoteDebts;
 use super::demand::{BucketDemand, PoolCopy};
 use super::faults::Faults;
+use super::link::Link;
 use super::remote_pool::RemotePool;
 use crate::pool::{self, Known, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
 use crate::quota::amount::{Micros, Tokens};
@@ -10,7 +11,7 @@ use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 /// The assumed latency of a lease request until the lease loop has measured one.
 const INITIAL_LEASE_LATENCY: Micros = Micros::millis(250);
@@ -37,7 +38,6 @@ pub struct PoolView {
     lease_latency: AtomicI64,
     /// Zero until a lease has arrived.
     quickest_lease: AtomicI64,
-    partitioned: AtomicBool,
     /// On a member: the pool's usage, and the region with the dataset of its store.
     usage: ArcSwap<(pool::Usage, Option<(pool::RegionId, u64)>)>,
 }
@@ -56,14 +56,13 @@ impl PoolView {
     }
 
     fn of(source: PoolSource) -> Self {
-        let (debts, quickest_lease, partitioned, usage) = Default::default();
+        let (debts, quickest_lease, usage) = Default::default();
         Self {
             source,
             debts,
             faults: Faults::default(),
             lease_latency: INITIAL_LEASE_LATENCY.0.into(),
             quickest_lease,
-            partitioned,
             usage,
         }
     }
@@ -125,7 +124,7 @@ impl PoolView {
     }
 
     /// Whether the region has been cut off for so long that a `wait` would not see the end of it.
-    pub(in crate::limiter) fn is_beyond(&self, wait: Micros) -> bool {
+    pub(in crate::limiter) fn outage_outlasts(&self, wait: Micros) -> bool {
         self.faults.cut_off_for() > wait.max(ELECTION_USUAL)
     }
 
@@ -217,17 +216,9 @@ impl PoolView {
         self.set_lease_times(usual, took.min(before + QUICKEST_LEASE_STEP));
     }
 
-    /// In a partition the local pool is stale, so verdicts report only the region's own tokens.
-    pub fn is_partitioned(&self) -> bool {
-        self.partitioned.load(Relaxed)
-    }
-
-    pub fn set_partitioned(&self, partitioned: bool) {
-        self.partitioned.store(partitioned, Relaxed);
-    }
-
-    /// Whether the region cannot reach the pool for a bucket with this `demand`, or has a stale view of it.
-    pub(in crate::limiter) fn is_cut_off(&self, demand: Option<&BucketDemand>) -> bool {
-        self.is_partitioned() || self.faults.is_cut_off() || demand.is_some_and(BucketDemand::is_partitioned)
+    /// Whether no lease can come for a bucket with this `demand`: the link is not up, or the bucket itself
+    /// [is blocked](BucketDemand::is_blocked). Verdicts then report only the region's own tokens.
+    pub(in crate::limiter) fn is_blocked(&self, demand: Option<&BucketDemand>) -> bool {
+        self.faults.link() != Link::Up || demand.is_some_and(BucketDemand::is_blocked)
     }
 }

@@ -42,7 +42,7 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
         }
         // Charges on one bucket all see the same level, so a refund's overflow counts only once.
         let goes_to_pool =
-            line.kind == Kind::TokenBucket && stored.overflow.is_positive() && !core.pool().is_partitioned();
+            line.kind == Kind::TokenBucket && stored.overflow.is_positive() && !core.link().is_pool_stale();
         let overflow =
             if goes_to_pool && !refunded.contains(&line.bucket()) { stored.overflow } else { Tokens::ZERO };
         // What has no room now must not fill the room that later requests make.

@@ -31,7 +31,7 @@ pub async fn await_pool(core: &Core, lines: &[Line<'_>], deadline: Option<Instan
     let until = Instant::now() + wait.to_duration();
     let until = deadline.map_or(until, |deadline| deadline.min(until));
     while asked.iter().any(|line| lacks(line).is_some())
-        && !core.pool().is_partitioned()
+        && !core.link().is_pool_stale()
         && Instant::now() < until
     {
         tokio::time::sleep_until(until.min(Instant::now() + POLL_INTERVAL)).await;

@@ -24,7 +24,7 @@ const TURN_MARGIN: Micros = Micros::millis(10);
 /// A cut-off member installs a kept part for its replica within this time.
 const KEPT_WAIT_MAX: Micros = Micros::millis(100);
 /// The longest wait after a failed lease request: the next one probably fails too.
-const PARTITIONED_WAIT_MAX: Micros = Micros::millis(250);
+const BLOCKED_WAIT_MAX: Micros = Micros::millis(250);
 
 /// A sole region's leases depend on nobody else. If one takes this long, its member is stopping or stuck, and
 /// cannot say so itself.
@@ -247,7 +247,7 @@ fn max_wait(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Option<Micros> 
     if core.pool().remote().is_some_and(|pool| !pool.may_lease(wait)) {
         return None;
     }
-    if core.pool().is_beyond(wait) {
+    if core.pool().outage_outlasts(wait) {
         return order.denying().all(|line| lacks_kept_part(core, line)).then(|| wait.min(KEPT_WAIT_MAX));
     }
     Some(wait)
@@ -269,7 +269,7 @@ fn is_worth_a_wait(line: &Line<'_>, sight: &Sight) -> bool {
 /// How long the policy lets a line wait.
 pub fn allowed(line: &Line<'_>) -> Micros {
     match line.demand.as_ref().filter(|_| line.may_wait()) {
-        Some(demand) if demand.is_partitioned() => line.policy.wait().min(PARTITIONED_WAIT_MAX),
+        Some(demand) if demand.is_blocked() => line.policy.wait().min(BLOCKED_WAIT_MAX),
         Some(_) => line.policy.wait(),
         None => Micros::ZERO,
     }

@@ -56,11 +56,11 @@ async fn remaining_includes_the_pool_unless_partitioned() {
     for key in ["rate", "quota"] {
         let (allowed, all) = remaining(key, 0).await;
         assert!(allowed && (380..=400).contains(&all), "{key}: {all}");
-        region.core.pool().set_partitioned(true);
+        region.core.faults().set_pool_stale(true);
         let (allowed, own) = remaining(key, 0).await;
         assert!(allowed && own <= 10, "{key}: {own}, and its reserve is ten");
         assert_eq!(remaining(key, 11).await, (false, own), "{key}");
-        region.core.pool().set_partitioned(false);
+        region.core.faults().set_pool_stale(false);
         assert_eq!(remaining(key, 11).await, (false, own), "{key}: no lease arrived in time");
         assert_eq!(remaining(key, 0).await, (true, all), "{key}");
     }

@@ -72,7 +72,7 @@ async fn a_member_counts_an_allotment_on_its_way_while_its_pool_is_busy() {
         let demand = member.core.demand().get(POLICY, &bucket).unwrap();
         demand.set_reach(pool.reach(POLICY, bucket, pool.raft_time(), A));
         for has_timed_out in [false, true] {
-            demand.set_partitioned(has_timed_out);
+            demand.set_blocked(has_timed_out);
             assert_eq!(reason(&member).await, expected);
         }
     }

@@ -88,7 +88,7 @@ async fn nothing_may_be_owed_where_enforcement_would_get_no_lease() {
     assert_eq!(region.check("tenant", 1).await.limits[0].reason, Reason::Shadow, "it may not wait");
 
     let region = Region::with_time(&[shadow(QUOTA)]);
-    region.core.pool().set_partitioned(true);
+    region.core.faults().set_pool_stale(true);
     assert_eq!(region.check("tenant", 1).await.limits[0].reason, Reason::Shadow, "the pool is out of reach");
 
     let region = Region::with_time(&[shadow(QUOTA)]);
@@ -101,11 +101,11 @@ async fn nothing_may_be_owed_where_enforcement_would_get_no_lease() {
 #[tokio::test]
 async fn what_is_billed_in_a_partition_leaves_the_balance() {
     let region = Region::with_time(&[Policy { keeps_usage: Some(Micros::seconds(3_600)), ..shadow(QUOTA) }]);
-    region.core.pool().set_partitioned(true);
+    region.core.faults().set_pool_stale(true);
     for cost in [5, 7] {
         assert_eq!(region.check("tenant", cost).await.limits[0].reason, Reason::Shadow);
     }
-    region.core.pool().set_partitioned(false);
+    region.core.faults().set_pool_stale(false);
     let verdict = region.check("tenant", 0).await;
     assert_eq!((verdict.limits[0].used, verdict.limits[0].remaining), (Some(12), 6));
 }

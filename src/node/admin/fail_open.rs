@@ -23,7 +23,7 @@ impl FailOpenSource for MemberDaemon {
     fn fail_open_state(&self) -> FailOpenState {
         let region = self.standby().map_or(&self.config().region, |standby| standby.region()).to_string();
         let (core, orders) = (self.serving_core(), self.orders().book().orders.clone());
-        let cut_off = core.as_ref().is_some_and(|core| core.faults().is_cut_off());
+        let cut_off = core.as_ref().is_some_and(|core| core.link().is_cut_off());
         let warnings = core.map(|core| warnings(&core, &orders)).unwrap_or_default();
         FailOpenState { region, orders, cut_off, warnings }
     }

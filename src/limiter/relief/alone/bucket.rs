@@ -81,7 +81,7 @@ pub(super) async fn take_over<S: Store>(
     let (local, pooled) = (Side::local(store, policy, bucket), Side::pooled(store, policy, bucket));
     let (read, now) = local.read().await?;
     if core.faults().lack_of(whole, Initial::Full, now).is_positive()
-        && (!core.faults().is_cut_off() || read.level < pooled.read().await?.0.level)
+        && (!core.link().is_cut_off() || read.level < pooled.read().await?.0.level)
     {
         return Ok(false);
     }

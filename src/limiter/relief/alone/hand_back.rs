@@ -12,7 +12,7 @@ use crate::store::{Store, StoreError};
 
 /// Hands some buckets back. Call this regularly.
 pub async fn hand_back<S: Store>(core: &Core, store: &S) {
-    if core.faults().is_cut_off() || !core.served().has_any() {
+    if core.link().is_cut_off() || !core.served().has_any() {
         return;
     }
     let active = &core.active();
