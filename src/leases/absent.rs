@@ -7,7 +7,6 @@ use crate::limiter::overrides::upgraded_at;
 use crate::pool::{MemberPhase, PolicyView, Pool, RegionId};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{AbsentLevel, Change, InitialLevel, ReserveShape};
-use crate::quota::limit::Limit;
 use crate::quota::policy::Fraction;
 use crate::store::RegionStore;
 use serde::{Deserialize, Serialize};
@@ -70,7 +69,7 @@ impl AbsentLevels {
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
         // A restart may have lost changes, under which used buckets have expired early.
         let later = self.noted.as_ref().filter(|_| version > pool.version());
-        for view in pool.policies().filter(|view| matches!(view.policy.limit, Limit::TokenBucket(_))) {
+        for view in pool.policies().filter(|view| view.policy.is_token_bucket()) {
             let (policy, part) = (view.id, part_of_rate(pool, view, me));
             let shape = pool.limits().usable_reserve(policy, me).unwrap_or_default().shape();
             let in_pool = pool.initial_level(policy, me);

@@ -23,7 +23,7 @@ pub async fn first<S: Store>(
 ) -> Result<(), StoreError> {
     if alone::may_apply(core) {
         // Boxed, because this path is rare and would enlarge every request's future.
-        let terms = Box::pin(alone::terms(core, store, order)).await?;
+        let terms = Box::pin(alone::terms(core, store, order, &[])).await?;
         order.lines.iter_mut().zip(terms).for_each(|(line, terms)| line.terms = terms);
     }
     if core.pool().is_replica() {

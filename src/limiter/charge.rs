@@ -44,18 +44,37 @@ pub struct Portion {
     pub is_credit: bool,
     /// The cost of both together.
     pub whole: Tokens,
-    /// It pays nothing, and is only read.
-    pub is_idle: bool,
-    /// For an idle quota: the store admits the request only if the region has still spent this much.
-    pub spent_min: Option<Tokens>,
-    /// For idle credit: the quota is used up, and the credit is too little for the rest.
-    pub is_too_little: bool,
+    pub duty: Duty,
     /// It is a refund that the store has failed to divide, so no `on_store_failure` serves it.
     pub is_undivided: bool,
     /// For credit: the local counts of what it has paid in the quota's window, and for this request's id.
     /// Each has its lifetime.
     pub paid_in_window: Option<(BucketId, Micros)>,
     pub paid_for_id: Option<(BucketId, Micros)>,
+}
+
+/// Whether a quota or its credit pays for a request. In every state but `Pays` its line is *idle*.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Duty {
+    #[default]
+    Pays,
+    /// The line pays nothing, and is only read.
+    Idle,
+    /// The quota seems used up. The store admits the request only if the region has still spent this much.
+    IdleIfSpent(Tokens),
+    /// The quota is used up, and this credit is too little for the rest.
+    TooLittle,
+}
+
+impl Duty {
+    pub fn idle_if(is_idle: bool) -> Self {
+        if is_idle { Self::Idle } else { Self::Pays }
+    }
+
+    /// The amount of [`Self::IdleIfSpent`].
+    pub fn spent_min(self) -> Option<Tokens> {
+        if let Self::IdleIfSpent(tokens) = self { Some(tokens) } else { None }
+    }
 }
 
 /// How the store keeps a limit.
@@ -95,9 +114,14 @@ impl<'a> LineCharge<'a> {
         self.portion.as_ref().map_or(self.cost(), |portion| portion.whole)
     }
 
-    /// See [`Portion::is_idle`].
+    /// A limit without `then` always pays.
+    pub fn duty(&self) -> Duty {
+        self.portion.as_ref().map_or(Duty::Pays, |portion| portion.duty)
+    }
+
+    /// Whether the line pays nothing, and is only read.
     pub fn is_idle(&self) -> bool {
-        self.portion.as_ref().is_some_and(|portion| portion.is_idle)
+        self.duty() != Duty::Pays
     }
 
     /// See [`Portion::is_undivided`].

@@ -161,7 +161,7 @@ impl<'c> Course<'c> {
                 return None;
             }
             Remedy::GoAlone if is_denied && self.has_waited && alone::may_apply(core) => {
-                let terms = alone::terms(core, store, order).await.ok()?;
+                let terms = alone::terms(core, store, order, &[]).await.ok()?;
                 order.lines.iter().zip(&terms).find(|(line, terms)| line.terms != **terms)?;
                 self.remedies.push(Remedy::DebtAlone);
                 Retake::On(terms)
@@ -169,7 +169,7 @@ impl<'c> Course<'c> {
             Remedy::CrowdedOut if is_denied && core.faults().lacks_memory() => {
                 let crowded_out = alone::crowded_out(core, order, self.look(order));
                 crowded_out.contains(&true).then_some(())?;
-                let terms = alone::terms_if_crowded_out(core, store, order, &crowded_out).await.ok()?;
+                let terms = alone::terms(core, store, order, &crowded_out).await.ok()?;
                 self.remedies.push(Remedy::DebtAlone);
                 Retake::On(terms)
             }

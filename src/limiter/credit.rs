@@ -11,7 +11,7 @@
 //! | a refund | credit gets back what it has paid in the quota's window, and the quota the rest |
 //! | a retry | as the first time, which a local count remembers |
 
-use super::charge::{ChargeRule, LineCharge};
+use super::charge::{ChargeRule, Duty, LineCharge};
 use super::judge::{self, Sight};
 use super::line::{Line, Stored, Waited};
 use super::order::{Order, Outcome};
@@ -84,7 +84,9 @@ pub async fn prepare(
             None if is_paid_check => {
                 if let Some(spent) = spent_if_used_up(core, quota).await {
                     sources::divide(order, at, Tokens::ZERO);
-                    sources::change_portion(&mut order.lines[at], |portion| portion.spent_min = Some(spent));
+                    sources::change_portion(&mut order.lines[at], |portion| {
+                        portion.duty = Duty::IdleIfSpent(spent)
+                    });
                 }
             }
             None | Some(Finding::Refilled | Finding::NoCredit) => {}
@@ -150,7 +152,8 @@ fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
     let mut charge = LineCharge { rule: ChargeRule::Fitting, ..LineCharge::clone(line) };
     charge.matched.cost = Tokens::ZERO;
     charge.counter.iter_mut().for_each(|counter| counter.label.clear());
-    charge.portion.iter_mut().for_each(|portion| (portion.whole, portion.is_idle) = (Tokens::ZERO, true));
+    let duty = if line.is_idle() { line.duty() } else { Duty::Idle };
+    charge.portion.iter_mut().for_each(|portion| (portion.whole, portion.duty) = (Tokens::ZERO, duty));
     charge
 }
 
@@ -183,7 +186,9 @@ pub async fn review(
             has_rivals |= order.lines[at].denies() && order.lines[at].waited == Waited::Outbid;
             match find(order, sights, at, findings) {
                 Some(Finding::NoCredit) if order.lines[at + 1].is_idle() => {
-                    sources::change_portion(&mut order.lines[at + 1], |portion| portion.is_too_little = true);
+                    sources::change_portion(&mut order.lines[at + 1], |portion| {
+                        portion.duty = Duty::TooLittle
+                    });
                     has_rivals = false;
                 }
                 Some(finding) => {
@@ -217,13 +222,8 @@ fn find(order: &Order<'_>, sights: &[Sight], at: usize, findings: &Findings) -> 
         let verdict = || judge::verdict_of((order, at), &sights[at], order.used_of(at), false);
         order.lines[at].denies() && verdict().reason == Reason::OverLimit
     };
-    if quota
-        .portion
-        .as_ref()?
-        .spent_min
-        .zip(quota.stored())
-        .is_some_and(|(least, got)| got.cap - got.level < least)
-    {
+    let spent_min = quota.portion.as_ref()?.duty.spent_min();
+    if spent_min.zip(quota.stored()).is_some_and(|(least, got)| got.cap - got.level < least) {
         return Some(Finding::Refilled);
     }
     if is_over(at + 1) {

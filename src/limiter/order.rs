@@ -5,6 +5,7 @@ use super::line::Line;
 use super::state::last_use::Asking;
 use crate::quota::amount::Micros;
 use crate::store::{ReceiptAction, ReceiptOutcome, ReceiptStep, StoreError, Taken};
+use smallvec::SmallVec;
 use thin_vec::ThinVec;
 
 pub struct Order<'a> {
@@ -68,7 +69,7 @@ impl<'a> Order<'a> {
     }
 
     /// The indices of the quotas that have their credit in the next line.
-    pub fn with_credit(&self) -> Vec<usize> {
+    pub fn with_credit(&self) -> SmallVec<[usize; 2]> {
         (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(|at| at - 1).collect()
     }
 

@@ -6,7 +6,6 @@ use super::policies::slot::PolicySlot;
 use super::windows::last_end;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
-use crate::quota::limit::Limit;
 use crate::quota::policy::{Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,7 +94,7 @@ impl GivenBack {
             policy.and_then(end).is_some_and(|end| cluster_time < end)
         };
         let is_recent = |id: u32, at: Micros| {
-            let is_bucket = policies.policy(id).is_some_and(|p| matches!(p.limit, Limit::TokenBucket(_)));
+            let is_bucket = policies.policy(id).is_some_and(|p| p.is_token_bucket());
             is_bucket && cluster_time < at + KEPT_FOR_BUCKETS
         };
         let keeps_buckets = feature_level >= REFILLS_MOVED_SHARES;

@@ -507,7 +507,7 @@ impl Policy {
     /// Whether this is a token bucket that regions lease from a pool.
     #[must_use]
     pub fn leases_rate(&self) -> bool {
-        matches!(self.limit, Limit::TokenBucket(_)) && self.mode != Mode::Split
+        self.is_token_bucket() && self.mode != Mode::Split
     }
 
     /// How a store frees the slots of a sliding limit that regions lease from a pool.

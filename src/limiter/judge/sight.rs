@@ -133,6 +133,11 @@ impl Sight {
         })
     }
 
+    /// The bucket's usage in all regions, if the region's store has counted `used_here`.
+    pub fn used_everywhere(&self, used_here: Option<i64>) -> Option<i64> {
+        Some(used_here?.saturating_add(self.used_elsewhere?))
+    }
+
     /// The last reach that is known.
     pub fn reach(&self) -> Option<Reach> {
         self.news.map(|news| news.reach)

@@ -3,7 +3,7 @@
 use super::funds::{Ask, Funds};
 use super::sight::Sight;
 use super::{bucket, permits, quota, slots, unpooled};
-use crate::limiter::charge::{ChargeRule, Kind};
+use crate::limiter::charge::{ChargeRule, Duty, Kind};
 use crate::limiter::line::{Line, Relief, Stored};
 use crate::limiter::order::{Order, Outcome};
 use crate::quota::amount::Tokens;
@@ -19,7 +19,7 @@ pub fn funds_of(line: &Line<'_>, sight: &Sight) -> Funds {
 /// the store's count of its usage.
 pub fn left_of(line: &Line<'_>, sight: &Sight, used_here: Option<i64>) -> Tokens {
     let Some(stored) = line.stored() else { return Tokens::ZERO };
-    let used = used_here.zip(sight.used_elsewhere).map(|(here, elsewhere)| here.saturating_add(elsewhere));
+    let used = sight.used_everywhere(used_here);
     let funds = funds(line, stored, sight, used);
     funds.unspent() + quota::withheld_beside(&funds, line, stored, sight, used)
 }
@@ -68,7 +68,7 @@ pub fn verdict_of(
 ) -> LimitVerdict {
     let line = &order.lines[index];
     let (reported, descriptor) = (line.reported_limit(), line.matched.descriptor);
-    let used = used_here.zip(sight.used_elsewhere).map(|(here, elsewhere)| here.saturating_add(elsewhere));
+    let used = sight.used_everywhere(used_here);
     let on_failure = line.policy.policy.on_store_failure;
     let mut verdict = match (&line.kind, line.stored()) {
         (Kind::Unlimited, _) => LimitVerdict::unlimited(reported, descriptor),
@@ -97,7 +97,7 @@ pub fn verdict_of(
     if !verdict.allowed && sight.may_lack_customer {
         verdict = LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false);
     }
-    if line.portion.as_ref().is_some_and(|portion| portion.is_too_little) {
+    if line.duty() == Duty::TooLittle {
         (verdict.allowed, verdict.reason, verdict.retry_after) = (false, Reason::OverLimit, None);
     }
     // A refund of lost usage may count here before the log's news of that usage.

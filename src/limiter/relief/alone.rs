@@ -36,18 +36,6 @@ pub(in crate::limiter) fn may_apply(core: &Core) -> bool {
     core.served().has_any() || core.faults().was_unheard(CATCH_UP_MAX)
 }
 
-/// The terms of each line: those that it has, unless the region now decides it alone.
-///
-/// # Errors
-/// The store has failed. The request has not been charged.
-pub(in crate::limiter) async fn terms<S: Store>(
-    core: &Core,
-    store: &S,
-    order: &Order<'_>,
-) -> Result<Vec<Terms>, StoreError> {
-    terms_if_crowded_out(core, store, order, &[]).await
-}
-
 /// For each line, whether it denies only because the memory for leases is full, and may be decided alone.
 pub(in crate::limiter) fn crowded_out(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
     let one = |(line, sight): (&Line<'_>, &Sight)| {
@@ -63,8 +51,12 @@ pub(in crate::limiter) fn crowded_out(core: &Core, order: &Order<'_>, sights: &[
     order.lines.iter().zip(sights).map(one).collect()
 }
 
-/// Like [`terms`], also for errors, with the lines that have just been [`crowded_out`].
-pub(in crate::limiter) async fn terms_if_crowded_out<S: Store>(
+/// The terms of each line: those that it has, unless the region now decides it alone. `crowded_out` marks the
+/// lines that have just been found [`crowded_out`], and may be empty.
+///
+/// # Errors
+/// The store has failed. The request has not been charged.
+pub(in crate::limiter) async fn terms<S: Store>(
     core: &Core,
     store: &S,
     order: &Order<'_>,

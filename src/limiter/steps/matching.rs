@@ -15,7 +15,6 @@ use crate::limiter::tab::Tab;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::calendar::Window;
 use crate::quota::counted::{CountAction, PermitId};
-use crate::quota::limit::Limit;
 use crate::quota::matching::{ChargeLimit, Matched, MatchedCharge, Request, RequestError, Subject};
 use crate::quota::policy::Charging;
 use smallvec::SmallVec;
@@ -132,7 +131,7 @@ pub fn resolve<'a>(
             Kind::Quota(CurrentWindow { window, now, for_store })
         }
         (_, Some((kind, span))) => Kind::Count(kind, span),
-        _ if matches!(policy.policy.limit, Limit::TokenBucket(_)) => Kind::TokenBucket,
+        _ if policy.policy.is_token_bucket() => Kind::TokenBucket,
         _ if policy.shape.slide().is_some() => Kind::Slots,
         _ => Kind::Unlimited,
     };

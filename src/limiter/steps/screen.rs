@@ -168,7 +168,7 @@ fn without_room(
 /// About how long the store would keep the line's bucket.
 fn lifetime(line: &Line<'_>) -> Micros {
     match line.kind {
-        Kind::Quota(current) => current.window.end - current.now,
+        Kind::Quota(_) => line.window_left().unwrap_or_default(),
         Kind::Count(_, span) => span,
         Kind::Unlimited => line.counter.as_ref().map_or(Micros::ZERO, |counter| counter.ttl),
         Kind::Slots => line.policy.policy.slides_over().unwrap_or_default(),

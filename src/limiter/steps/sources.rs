@@ -1,7 +1,7 @@
 //! A quota with `then` and its credit are the two *sources* of one cost. This pairs their charges, and
 //! divides the cost between them as [`credit`](crate::limiter::credit) has decided.
 
-use crate::limiter::charge::{ChargeRule, LineCharge, Portion};
+use crate::limiter::charge::{ChargeRule, Duty, LineCharge, Portion};
 use crate::limiter::line::Line;
 use crate::limiter::order::Order;
 use crate::limiter::policy::active::ActivePolicies;
@@ -57,11 +57,14 @@ pub fn pair(quota: &mut LineCharge<'_>, credit: &mut LineCharge<'_>, retried: Op
         let repeats_within = if is_report { step.limits.lifetime } else { ReceiptStep::BRIEF_LIFETIME };
         (count(&step.id.0), repeats_within + COUNT_MARGIN)
     });
-    let portion =
-        Portion { whole, is_idle: credit_pays && quota.cost() == Tokens::ZERO, ..Portion::default() };
+    let portion = Portion {
+        whole,
+        duty: Duty::idle_if(credit_pays && quota.cost() == Tokens::ZERO),
+        ..Portion::default()
+    };
     credit.portion = Some(Box::new(Portion {
         is_credit: true,
-        is_idle: !credit_pays,
+        duty: Duty::idle_if(!credit_pays),
         paid_in_window,
         paid_for_id,
         ..portion
@@ -72,8 +75,8 @@ pub fn pair(quota: &mut LineCharge<'_>, credit: &mut LineCharge<'_>, retried: Op
 /// Lets the quota in line `at` pay all.
 pub fn quota_alone(order: &mut Order<'_>, at: usize) {
     let whole = order.lines[at].whole_cost();
-    assign(&mut order.lines[at], whole, false);
-    assign(&mut order.lines[at + 1], Tokens::ZERO, true);
+    assign(&mut order.lines[at], whole, Duty::Pays);
+    assign(&mut order.lines[at + 1], Tokens::ZERO, Duty::Idle);
 }
 
 /// Lets the quota in line `at` pay these `tokens`, and its credit the rest.
@@ -82,15 +85,15 @@ pub fn divide(order: &mut Order<'_>, at: usize, tokens: Tokens) {
     if rest == Tokens::ZERO && tokens != Tokens::ZERO {
         return quota_alone(order, at);
     }
-    assign(&mut order.lines[at], tokens, tokens == Tokens::ZERO);
-    assign(&mut order.lines[at + 1], rest, false);
+    assign(&mut order.lines[at], tokens, Duty::idle_if(tokens == Tokens::ZERO));
+    assign(&mut order.lines[at + 1], rest, Duty::Pays);
 }
 
-fn assign(line: &mut Line<'_>, cost: Tokens, is_idle: bool) {
+fn assign(line: &mut Line<'_>, cost: Tokens, duty: Duty) {
     let mut charge = LineCharge::clone(line);
     charge.matched.cost = cost;
+    charge.portion.iter_mut().for_each(|portion| portion.duty = duty);
     *line = line.with(charge);
-    change_portion(line, |portion| (portion.is_idle, portion.spent_min) = (is_idle, None));
 }
 
 pub fn change_portion(line: &mut Line<'_>, change: impl FnOnce(&mut Portion)) {

@@ -102,7 +102,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
         _ => (bucket, policy.shape, policy.initial_for_store()),
     };
     let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
-    let spent_min = line.portion.as_ref().and_then(|portion| portion.spent_min);
+    let spent_min = line.duty().spent_min();
     let debt = DebtRule {
         must_leave: if spent_min.is_some() { Tokens(-EXACT_MAX) } else { line.must_leave() + must_find },
         spent_min,

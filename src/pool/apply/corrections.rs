@@ -31,7 +31,6 @@ use crate::pool::resets::RESET_TEXT_MAX;
 use crate::quota::amount::{Level, Micros, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
-use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, SHORT_WINDOW_MAX, Share};
 
 impl Pool {
@@ -70,7 +69,7 @@ impl Pool {
         let &Division { burst: whole, pooled, .. } = own.as_ref().unwrap_or(usual);
         let wanted = left.map_or(whole, |left| left.or_zero().min(whole));
         let regions: Vec<RegionId> = self.cluster.holders().map(|member| member.id).collect();
-        let is_refill = left.is_none() && matches!(policy.limit, Limit::TokenBucket(_));
+        let is_refill = left.is_none() && policy.is_token_bucket();
         let awaits_pool = slot.grants_after_settling() && self.ledgers.policy_of(*bucket).is_none();
         let targets = match window {
             None if is_refill && (awaits_pool || !pooled) => {

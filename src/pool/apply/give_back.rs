@@ -22,7 +22,6 @@ use crate::pool::members::{Member, MemberPhase};
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
-use crate::quota::limit::Limit;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Pool {
@@ -37,13 +36,10 @@ impl Pool {
         if due.is_empty() {
             return PolicyOutcome::Refused;
         }
-        let (buckets, counted): (Vec<u32>, Vec<u32>) =
-            due.iter().map(|withheld| withheld.id).partition(|id| {
-                self.limits
-                    .policies
-                    .policy(*id)
-                    .is_some_and(|policy| matches!(policy.limit, Limit::TokenBucket(_)))
-            });
+        let (buckets, counted): (Vec<u32>, Vec<u32>) = due
+            .iter()
+            .map(|withheld| withheld.id)
+            .partition(|id| self.limits.policies.policy(*id).is_some_and(|policy| policy.is_token_bucket()));
         buckets.into_iter().for_each(|id| self.refill_moved_shares(id, now));
         self.give_back_counts(&counted, now);
         let (number, names) =

@@ -7,7 +7,6 @@ use crate::pool::legacy::peaks::RECORDS_PEAKS;
 use crate::pool::policies::Policies;
 use crate::pool::policies::revision::PolicyRevision;
 use crate::pool::policies::slot::PolicySlot;
-use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, Mode, Policy, Share};
 use std::sync::Arc;
 
@@ -82,7 +81,7 @@ impl PolicySlot {
 
     /// Whether the policy changed from a pooled token bucket to a split one, which keeps the same buckets.
     pub(in crate::pool) fn stopped_lending(&self, feature_level: u32) -> bool {
-        let split = |p: &Arc<Policy>| p.mode == Mode::Split && matches!(p.limit, Limit::TokenBucket(_));
+        let split = |p: &Arc<Policy>| p.mode == Mode::Split && p.is_token_bucket();
         self.may_lend(feature_level) && self.policy().is_some_and(split)
     }
 

@@ -7,7 +7,6 @@ use crate::pool::ledger::Ledger;
 use crate::pool::legacy::loans::LOAN_LENGTH;
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::bucket::InitialLevel;
-use crate::quota::limit::Limit;
 use crate::quota::policy::{Division, Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -403,8 +402,7 @@ fn parts_of(rate: Rate, live: &[PolicyRevision], acked: &[u64]) -> Rate {
 
 /// The largest rate, and the largest burst with its overshoot, of the revisions that are token buckets.
 fn largest_token_bucket(live: &[PolicyRevision]) -> (Rate, Tokens) {
-    let is_bucket =
-        |r: &&PolicyRevision| r.policy.as_ref().is_some_and(|p| matches!(p.limit, Limit::TokenBucket(_)));
+    let is_bucket = |r: &&PolicyRevision| r.policy.as_ref().is_some_and(|p| p.is_token_bucket());
     let divisions = live.iter().filter(is_bucket).filter_map(|revision| revision.division.as_ref());
     divisions.fold(Default::default(), |(rate, burst): (Rate, Tokens), division| {
         (rate.max(division.rate), burst.max(division.burst + division.overshoot()))
