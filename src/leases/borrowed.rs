@@ -44,7 +44,7 @@ pub struct BorrowedBucket {
     pub borrower: Borrower,
     /// When to read whether permits have expired: see [`super::expiries`].
     pub read_permits_at: Micros,
-    /// It has taken room for a ledger beyond the cap: see [`super::memory`].
+    /// The bucket has taken room for a ledger beyond the cap: see [`super::memory`].
     pub has_room: bool,
     /// The trace of the lease request in flight.
     cause: Option<Box<Cause>>,
@@ -101,7 +101,8 @@ impl BorrowedBucket {
             .unwrap_or_default()
     }
 
-    /// What puts the standing allotment into the store, once. Replicas cannot do that by themselves.
+    /// The update that puts the standing allotment into the store, once. Replicas cannot do that by
+    /// themselves.
     pub fn take_standing(&mut self, pool: &Pool, spec: &BucketSpec, me: RegionId) -> Option<LeaseUpdate> {
         let tokens = Some(self.standing(pool, spec, me).usable).filter(|tokens| tokens.is_positive())?;
         let is_new = !std::mem::replace(&mut self.has_standing, true);

@@ -56,8 +56,8 @@ const FORGET_AFTER: Micros = Micros::seconds(60);
 const PASSING_REQUESTS: u8 = 8;
 /// How often a bucket is considered while requests wait for it.
 const WAITING_GAP: Micros = Micros::millis(20);
-/// The same while their crowd may still outgrow the lease request in flight. A full pool loses its refill
-/// until the larger request arrives.
+/// How often a bucket is considered while its waiting requests may still outgrow the lease request in flight.
+/// A full pool loses its refill until the larger request arrives.
 const CROWD_GAP: Micros = Micros::millis(10);
 /// Requests wait for a lease request that is held back for at most this long.
 const HELD_BACK_MAX: Micros = Micros::millis(500);
@@ -274,7 +274,7 @@ impl Borrower {
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
         let insisted = denials.insisting(s.now).is_some();
-        // Less than a token only signals a debt.
+        // A denial of less than a token stands for a debt: see `DemandSample::denied`.
         if is_denying && s.queued_max >= s.scale().one() {
             denials.add(self.demand.last(), s.queued_max, retry_by);
         }

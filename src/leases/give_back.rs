@@ -61,7 +61,7 @@ fn proposal(region: &Region<impl Log, impl RegionStore>, withheld: &Withheld) ->
     Some(GiveBack { policies: due.iter().map(|part| part.id).collect(), version: pool.version(), note })
 }
 
-/// What to give back.
+/// The withheld amounts that may go back without an operator now.
 fn due<'a>(pool: &Pool, withheld: &'a Withheld) -> Vec<&'a Withholding> {
     let is_settled = pool.unsettled_restore().is_none();
     let serving = pool.policies().filter(|view| {

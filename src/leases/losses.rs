@@ -84,7 +84,7 @@ fn of_rates(pool: &Pool, me: RegionId, raft_time: Micros) -> impl Iterator<Item 
     })
 }
 
-/// Rounded up.
+/// `tokens` as a fraction of `whole`, rounded up.
 fn part(tokens: Tokens, whole: Tokens) -> Fraction {
     let rest = (whole - tokens).or_zero().mul_div(Fraction::ALL.0.into(), whole.0);
     Fraction(Fraction::ALL.0.saturating_sub(u32::try_from(rest.0).unwrap_or(0)))

@@ -37,7 +37,7 @@ pub(super) struct Resets {
 /// A bucket that holds no more than its target.
 #[derive(Debug, Default)]
 struct Lowered {
-    /// That of the correction.
+    /// The correction's number.
     number: u64,
     shortfall: Shortfall,
     /// The lease request that was under way. The confirmation follows it, or the tokens that it brings back
@@ -64,8 +64,8 @@ impl From<Tokens> for Shortfall {
 impl Resets {
     /// The tokens that a reset has yet to add to this bucket.
     ///
-    /// They need space, so the region keeps its lease and requests no tokens in their place. Resets add no
-    /// permits or slots: those only become free.
+    /// These tokens need space, so the region keeps its lease and requests no tokens in their place. Resets
+    /// add no permits or slots: those only become free.
     pub(super) fn pending_fill(&self, pool: &Pool, bucket: &BucketId, me: RegionId, epoch: u64) -> Tokens {
         let reset = pool
             .reset(bucket)
@@ -289,7 +289,8 @@ impl DueReset {
         Some((-lacking).or_zero())
     }
 
-    /// It frees the oldest slots, so that requests since the correction keep theirs.
+    /// A correction's charge on a sliding limit. It frees the oldest slots, so that requests since the
+    /// correction keep theirs.
     fn slot_charge(&self, policy: &ActivePolicy, cost: Tokens) -> Take {
         let mut take = policy.take(self.bucket, cost);
         if let ([Charge::Bucket(charge)], Some(slide)) = (&mut take.charges[..], policy.shape.slide()) {

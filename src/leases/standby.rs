@@ -12,14 +12,14 @@ use crate::store::Session;
 /// A standby gives up after this long without its session. A broken connection is usually replaced sooner.
 const DETACHED_MAX: Micros = Micros::seconds(3);
 
-/// One takeover.
+/// A standby's lease loop in place of its member's.
 #[derive(Debug)]
 pub(super) struct Takeover {
     /// The Raft node id of the region's member.
     member: u64,
     /// The standby's own id, under which its wall clock counts.
     own_id: RegionId,
-    /// It rests on the member's [offer](crate::pool::OfferDataset).
+    /// The takeover rests on the member's [offer](crate::pool::OfferDataset).
     on_offer: bool,
     session: Option<Session>,
     attached_at: Micros,

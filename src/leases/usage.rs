@@ -100,7 +100,7 @@ struct Unsent {
     until: Micros,
 }
 
-/// What a report tells.
+/// The data whose counts a report of usage carries.
 #[derive(Clone, Copy, Debug)]
 enum About {
     /// The counts of the store's dataset, and perhaps the gaps up to this number.
@@ -109,16 +109,17 @@ enum About {
     LostData(u64),
 }
 
-/// What the store has done.
+/// The result of a call to the store.
 #[derive(Debug)]
 enum Called {
-    /// It has read counts for a report of this epoch, at this cluster time.
+    /// The store has read counts for a report of this epoch, at this cluster time.
     Read {
         read: Reading,
         epoch: u64,
         cluster_time: Micros,
     },
-    /// It has read counts for the copy, after this report. Unless it `has_marked` them, it lists them again.
+    /// The store has read counts for the copy, after this report. Unless it `has_marked` them, it lists them
+    /// again.
     Copied {
         read: Reading,
         last_read: ReportId,

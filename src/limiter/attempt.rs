@@ -57,7 +57,7 @@ async fn overdraw<S: Store>(
     take::quietly(core, store, order, Retake::On(terms)).await.map(drop)
 }
 
-/// The same for an order that has only a receipt's step, and perhaps usage.
+/// Like [`first`], for an order that has only a receipt's step, and perhaps usage.
 ///
 /// # Errors
 /// The store has failed.

@@ -45,7 +45,7 @@ pub struct Portion {
     /// The cost of both together.
     pub whole: Tokens,
     pub duty: Duty,
-    /// It is a refund that the store has failed to divide, so no `on_store_failure` serves it.
+    /// The cost is a refund that the store has failed to divide, so no `on_store_failure` serves it.
     pub is_undivided: bool,
     /// For credit: the local counts of what it has paid in the quota's window, and for this request's id.
     /// Each has its lifetime.
@@ -109,7 +109,7 @@ impl<'a> LineCharge<'a> {
         self.matched.cost
     }
 
-    /// The same with what the other of a quota and its credit pays.
+    /// The request's cost before it is divided between a quota and its credit.
     pub fn whole_cost(&self) -> Tokens {
         self.portion.as_ref().map_or(self.cost(), |portion| portion.whole)
     }
@@ -154,7 +154,7 @@ impl<'a> LineCharge<'a> {
         if let Kind::Quota(current) = &self.kind { Some(current.window) } else { None }
     }
 
-    /// For how long that window runs after the request.
+    /// For how long a quota's window runs after the request.
     pub fn window_left(&self) -> Option<Micros> {
         if let Kind::Quota(current) = &self.kind { Some(current.window.end - current.now) } else { None }
     }
@@ -164,17 +164,17 @@ impl<'a> LineCharge<'a> {
         self.window().filter(|_| self.policy.policy.has_standing_allotments())
     }
 
-    /// What the region has without a lease.
+    /// The region's reserve: what it has without a lease.
     pub fn share(&self) -> Share {
         self.window().map_or(self.policy.share, |window| self.policy.share_in(window))
     }
 
-    /// The same as a bucket.
+    /// The region's reserve as a bucket.
     pub fn shape(&self) -> ReserveShape {
         self.window().map_or(self.policy.shape, |window| self.policy.shape_in(window))
     }
 
-    /// Whether the store is asked about it.
+    /// Whether the store is asked about this charge.
     pub fn is_limited(&self) -> bool {
         !matches!(self.kind, Kind::Unlimited | Kind::Refused(_))
     }
@@ -202,7 +202,7 @@ impl<'a> LineCharge<'a> {
         self.is_counted_later() && self.policy.policy.permits().is_none()
     }
 
-    /// The same, or it is for permits that wait for the store too.
+    /// Whether the policy says `allow_and_count`. Its permits wait for the store too, but not in the backlog.
     pub fn is_counted_later(&self) -> bool {
         self.policy.policy.on_store_failure == OnStoreFailure::AllowAndCount
     }

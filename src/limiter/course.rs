@@ -56,7 +56,8 @@ const REMEDIES: [Remedy; 12] = {
 
 pub enum Next<'c> {
     Take(Retake<'c>),
-    /// A window has ended or a limit has changed meanwhile. The request starts again, and may wait until then.
+    /// A window has ended or a limit has changed meanwhile. The request starts again, and may wait until
+    /// then.
     Restart(Instant),
     Answer(Vec<Sight>),
 }

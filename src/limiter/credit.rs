@@ -35,11 +35,11 @@ const RIVALS_PAUSE: Duration = Duration::from_millis(10);
 /// What a check has learnt of one quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Finding {
-    /// It has tokens again.
+    /// The quota has tokens again.
     Refilled,
-    /// It has only these left.
+    /// The quota has only these tokens left.
     Left(Tokens),
-    /// Its credit is too little for the rest.
+    /// The quota's credit is too little for the rest.
     NoCredit,
 }
 

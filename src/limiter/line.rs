@@ -99,9 +99,9 @@ pub struct Stored {
     pub withheld: Tokens,
     /// For slots and counts: the time until the next one frees, or zero.
     pub next_free: Micros,
-    /// For those that did not fit: the time until they do, if that needs no further lease.
+    /// For slots and counts that did not fit: the time until they do, if that needs no further lease.
     pub until_fits: Option<Micros>,
-    /// For slots that need one: the time until all have freed.
+    /// For slots that need a further lease: the time until all have freed.
     pub until_empty: Option<Micros>,
     /// The permits in use.
     pub in_use: Tokens,
@@ -220,7 +220,7 @@ impl<'a> Line<'a> {
         })
     }
 
-    /// Whether the caller is told that it did.
+    /// Whether the caller is told that the charge fitted.
     pub fn passes(&self) -> bool {
         match self.terms.waiver {
             Some(Relief::Recovery | Relief::Shadow) => true,
@@ -318,7 +318,7 @@ impl<'a> Line<'a> {
         matches!(self.waited, Waited::InVain | Waited::Outbid)
     }
 
-    /// Whether the policy lets this line wait for one.
+    /// Whether the policy lets this line wait for a lease.
     pub fn may_wait(&self) -> bool {
         self.policy.wait().is_positive()
             && self.demand.is_some()

@@ -73,7 +73,7 @@ pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
     !line.passes() || line.terms.is_alone() || line.is_pooled() && reads_balance()
 }
 
-/// Everything, for each line of the `order`.
+/// The full sight of each line of the `order`.
 pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
     let one = |line: &Line<'_>| match order.is_store_down() {
         true => {
@@ -94,7 +94,7 @@ fn in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> Sight {
     Sight { is_stacked: order.lines.len() > 1, ..at(core, line, order.now) }
 }
 
-/// Everything, for a line that the store has answered at time `now` of its clock.
+/// The full sight of a line that the store has answered at time `now` of its clock.
 pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     let (pool, faults, policy) = (core.pool(), core.faults(), &*line.policy);
     let time = line.window().and_then(|_| core.time().now());

@@ -63,7 +63,7 @@ impl<'a> Order<'a> {
         self.limited().next().is_some()
     }
 
-    /// Whether it has a limit or a meter.
+    /// Whether the order has a limit or a meter.
     pub fn needs_store(&self) -> bool {
         self.lines.iter().any(|line| line.is_limited() || line.is_meter())
     }

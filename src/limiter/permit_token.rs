@@ -15,7 +15,7 @@ const TOKEN_BYTES_MAX: usize = 2 + 16 + 255 + CHARGES_MAX * ENTRY_BYTES;
 const ENTRY_BYTES: usize = 1 + 4 + 16 + 8;
 /// The first byte of a token.
 const VERSION: u8 = 1;
-/// The same for permits that were issued without the store.
+/// The first byte of a token for permits that were issued without the store.
 const VERSION_UNCOUNTED: u8 = 2;
 
 /// The content of a permit handle's token.

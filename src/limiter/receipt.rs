@@ -47,11 +47,11 @@ pub(super) struct Estimate {
     pub(super) name: BucketId,
     /// In whole tokens.
     pub(super) cost: i64,
-    /// It came from the request's named costs, so its plain cost does not replace it.
+    /// The estimate came from the request's named costs, so its plain cost does not replace it.
     pub(super) is_named: bool,
-    /// It did not fit a shadow policy, so only the usage has it.
+    /// The estimate did not fit a shadow policy, so only the usage has it.
     pub(super) is_only_counted: bool,
-    /// It is the rest of a cost of which the previous estimate has the quota's part.
+    /// Credit has paid this part of a cost. The previous estimate has the quota's part.
     #[serde(skip)]
     pub(super) is_credit: bool,
     /// Names a customer's window that began before `windows_at`. A restart can end it before that time too,

@@ -1,4 +1,5 @@
-//! The exceptions to the plain rules. Each looks at an order and returns other terms.
+//! The exceptions to the plain rules. Most look at an order and return other terms. Those for a failed store
+//! decide without it, and later deliver what it has missed.
 //!
 //! | module | lets a request pass although |
 //! | --- | --- |

@@ -57,7 +57,7 @@ impl<'a> Tab<'a> {
         self.call.id.is_some()
     }
 
-    /// The same for every retry, so that it finds the permits of the first.
+    /// The id of the request's permits. Every retry gets the same, and so finds the permits of the first.
     pub fn permit_id(&self) -> PermitId {
         let mut id = PermitId([0; 16]);
         if let Some(step) = &self.step {

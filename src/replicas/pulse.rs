@@ -57,7 +57,7 @@ fn address(id: u64) -> io::Result<String> {
     }
 }
 
-/// A replica's side.
+/// A replica's socket, on which it tells its member whether it may hold usage.
 #[derive(Debug)]
 pub struct Pulse {
     id: u64,

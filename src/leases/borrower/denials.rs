@@ -5,7 +5,8 @@ use crate::quota::amount::{Micros, Tokens};
 /// Callers insist once they have come back after this many denials in a row, and for this long.
 const INSISTING_DENIALS: u8 = 3;
 const INSISTING_FOR: Micros = Micros::seconds(2);
-/// That time doubles up to this whenever they stay away from their first turn, which served nobody.
+/// [`INSISTING_FOR`] doubles up to this whenever callers stay away from their first turn, which served
+/// nobody.
 const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
 /// A caller who could not wait for its lease is back within this time: `Retry-After` has whole seconds.
 const BACK_WITHIN: Micros = Micros::millis(2_500);
@@ -16,7 +17,7 @@ pub(super) struct Denials {
     pub(super) since: Option<Micros>,
     /// When it last denied one.
     pub(super) last_at: Micros,
-    /// That request. `None` once it may have been repeated.
+    /// The request that was denied last. `None` once it may have been repeated.
     retry: Option<Retry>,
     /// Whether a lease request has asked for more since.
     pub(super) has_asked: bool,

@@ -52,7 +52,7 @@ pub(super) struct Exchange {
 struct Sent {
     /// The store's clock before the request was sent.
     store_time: Micros,
-    /// Its level includes the reserve, and leaves out the overdraft.
+    /// The region's reserve at the time. The reported level includes it, and leaves out the overdraft.
     reserve: Tokens,
     overdraft: Tokens,
     want: Tokens,
@@ -62,9 +62,10 @@ struct Sent {
     serves_waiting: bool,
     /// The request gives tokens or permits back to the pool.
     returns: bool,
-    /// The same for it, or one of the unanswered requests before it.
+    /// This request, or an unanswered one before it, has given tokens or permits back.
     has_returned: bool,
-    /// The largest kept part that it, and the unanswered requests before it, have left in the store.
+    /// The largest kept part that this request, and the unanswered requests before it, have left in the
+    /// store.
     kept: Part,
     /// The request certainly never takes effect.
     is_void: bool,
@@ -107,7 +108,8 @@ impl Exchange {
         }
     }
 
-    /// It remembers what it has read, so that the pool takes back the tokens of answers that it now ignores.
+    /// Starts anew, but remembers the last record read, so that the pool takes back the tokens of answers
+    /// that it now ignores.
     pub(super) fn restart(&mut self, now: Micros) {
         let new = Self::new(now);
         *self = Self { seq: new.seq.max(self.seq), read: self.read, ..new };

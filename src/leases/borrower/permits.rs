@@ -18,7 +18,7 @@ const HORIZON: Micros = Micros::seconds(1);
 const SPARE_PERCENT: i64 = 10;
 /// Permits are released and expire silently, so the region looks at a lease this often.
 const CHECK_EVERY: Micros = Micros::millis(250);
-/// It asks its store this often while another region waits.
+/// The region asks its store this often while another region waits.
 const POLL_EVERY: Micros = Micros::seconds(1);
 
 /// One evaluation of a bucket.

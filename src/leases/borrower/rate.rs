@@ -35,7 +35,7 @@ use crate::quota::policy::empty_burst_max;
 const FILL_MAX: Micros = Micros::seconds(60);
 /// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
 const SLOW_IDLE_AFTER: Micros = UNEVEN_FOR;
-/// It keeps at most this part of the pool empty.
+/// An idle region's lease of a slow bucket keeps at most this part of the pool empty.
 const IDLE_EMPTY_PERCENT: i64 = 1;
 /// A record that is off by less than this tenth of a token needs no report.
 const RECORD_ERROR_MAX: Tokens = Tokens(100_000);
@@ -59,7 +59,8 @@ const SWAP_AFTER: Micros = Micros::millis(500);
 const DEBT_EVERY: Micros = Micros::seconds(1);
 /// A bucket that has been denying for this long is overloaded: its requests no longer wait.
 const OVERLOADED_AFTER: Micros = Micros::seconds(1);
-/// Its demand must amount to this many of its largest requests in that time. Fewer are each worth a claim.
+/// An overloaded bucket's demand must amount to this many of its largest requests in [`OVERLOADED_AFTER`].
+/// Fewer are each worth a claim.
 const OVERLOAD_REQUESTS: i64 = 4;
 /// Demand is a flood if this much silence shows that it has stopped.
 const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);

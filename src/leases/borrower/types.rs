@@ -72,7 +72,7 @@ impl Situation<'_> {
         self.pool.raft_time() + self.stamp_age.or_zero()
     }
 
-    /// What the tokens count.
+    /// Whether the bucket counts whole tokens or millionths.
     pub(super) fn scale(&self) -> Scale {
         self.pool.scale(self.policy)
     }
@@ -208,7 +208,7 @@ pub struct PreparedBucket {
     pub rate: Rate,
     /// A sliding limit's occupied slots.
     pub forecast: Forecast,
-    /// Its reserve counts as occupied too, because the store has lost its data.
+    /// A sliding limit's reserve counts as occupied too, because the store has lost its data.
     pub is_reserve_lost: bool,
 }
 
@@ -221,7 +221,7 @@ pub struct RequestContext {
     pub bucket: BucketId,
     /// The start of a quota's window.
     pub window_start: Micros,
-    /// Its own part was passed to `Store::prepare`.
+    /// The kept parts. The region's own was passed to `Store::prepare`.
     pub keeping: Keeping,
     /// See [`RateTerms::held_in`](crate::pool::RateTerms::held_in).
     pub held_in: Option<Incarnation>,
@@ -242,7 +242,7 @@ pub struct RequestContext {
 /// A new or changed lease for the store to install.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseUpdate {
-    /// Its rate is discounted for drift.
+    /// The lease, with its rate discounted for drift.
     pub lease: Lease,
     /// The request's round trip, for the region's average. `None` for a later push.
     pub waited: Option<Micros>,

@@ -33,7 +33,8 @@ const RECORDED_WITHIN: Micros = Micros::millis(1_500);
 /// When a session, given by its nonce, wrote the installation's record that Redis has come back with.
 pub type RecordFound = Box<dyn Fn(u64) -> Option<Micros> + Send + Sync>;
 
-/// One session's data. Times are on the store's clock.
+/// What the member last knew of a session's dataset, in case the store loses it. Times are on the store's
+/// clock.
 #[derive(Clone, Copy, Debug)]
 struct Watched {
     session: Session,
@@ -44,7 +45,7 @@ struct Watched {
     reported_until: Micros,
     /// When the store last answered the member's question.
     alive_at: Micros,
-    /// The member then knew of every replica that could charge.
+    /// At `alive_at` the member knew of every replica that could charge.
     knew_replicas: bool,
 }
 

@@ -86,7 +86,8 @@ impl ReplicaUsage {
         *self.departure.borrow() == Departure::Asked
     }
 
-    /// They `are_gone` if no replica runs, and none can charge the store before the next member.
+    /// Tells the lease loop whether the replicas `are_gone`: none runs, and none can charge the store before
+    /// the next member.
     pub fn answer(&self, are_gone: bool) {
         self.departure.send_replace(Departure::Answered { are_gone });
     }

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 const FILE: &str = "stopped.json";
 
-/// This is a stored format.
+/// The note's content. This is a stored format.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     epoch: u64,

@@ -9,24 +9,25 @@ const FAULT_RETRY_MAX: Micros = Micros::seconds(60);
 /// The retry if nothing but the end of the fault would help by then.
 const FAULT_RETRY: Micros = Micros::seconds(10);
 
-/// One bucket as a request finds it. The amounts add up.
+/// One bucket as a request finds it. The amounts from `here` to `withheld` add up. Some depend on the cost.
 ///
 /// `sure` and `maybe` are apart because `remaining` must not overstate, and a guess must not deny.
 #[derive(Clone, Debug, Default)]
 pub struct Funds {
     /// In the region's store, without its overdraft. Negative in debt.
     pub here: Tokens,
-    /// A lease certainly brings it. Negative if other regions owe more than the pool has.
+    /// Tokens that a lease certainly brings. Negative if other regions owe more than the pool has.
     pub sure: Tokens,
-    /// On its way, or others may return it. Negative if the region leaves some of `sure` to them.
+    /// Tokens that are on their way, or that others may return. Negative if the region leaves some of `sure`
+    /// to them.
     pub maybe: Tokens,
-    /// The tenant's, but out of touch. Never negative.
+    /// Tokens that are the tenant's, but out of the region's reach. Never negative.
     pub stranded: Tokens,
-    /// Counts as spent, although the tenant may not have spent it. Never negative.
+    /// Tokens that count as spent, although the tenant may not have spent them. Never negative.
     pub withheld: Tokens,
     /// Other regions' reserves that nothing shows to be spent. Those of a quota are also in `maybe`.
     pub unseen: Tokens,
-    /// The overdraft that can be spent for them, on top of a lease.
+    /// The overdraft that can be spent in place of the `unseen` reserves, on top of a lease.
     pub overdraft: Tokens,
     /// The largest cost that can ever pass.
     pub most: Tokens,
@@ -60,7 +61,7 @@ pub struct ExpectedLease {
 /// What a charge that did not fit asks for.
 #[derive(Clone, Copy, Debug)]
 pub struct Ask {
-    /// What it lacks now. An unconditional cost is in the level already.
+    /// The tokens that the charge needs now. An unconditional cost is in the level already.
     pub now: Tokens,
     /// What the caller's retry will cost.
     pub again: Tokens,

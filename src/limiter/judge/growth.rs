@@ -36,7 +36,7 @@ pub struct Turns {
     pub turn: Turn,
     /// The region's bucket, if it has the turn's lease already.
     pub leased: Option<IdleBucket>,
-    /// What it keeps between turns.
+    /// The tokens that the region keeps between turns.
     pub kept: Tokens,
     pub handover: Micros,
     /// The refill once the turns have ended: the region's own, and that of a new lease.

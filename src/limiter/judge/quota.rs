@@ -107,13 +107,14 @@ fn sure(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
     if is_budget || line.policy.is_sole { level } else { level.or_zero() }
 }
 
-/// The most that they can have, going by usage alone.
+/// The most that the pool and the other regions can have, going by usage alone.
 fn unused(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
     let used = line.scale().tokens(sight.used_elsewhere.unwrap_or(0));
     (line.size() - used - line.policy.share.burst - allotted).or_zero()
 }
 
-/// The most that they have, unless the region has read nothing of the pool's ledger.
+/// The most that the pool and the other regions have, unless the region has read nothing of the pool's
+/// ledger.
 fn known_outside(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Option<Tokens> {
     let Some(reach) = sight.reach() else { return Some(sight.allottable? - allotted) };
     let most = reach.beyond(allotted, LastRequest::default());
@@ -121,7 +122,7 @@ fn known_outside(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Option<Tok
     Some(if line.counter.is_some() { most.min(reach.balance_beside(allotted)) } else { most })
 }
 
-/// What a region that is cut off takes them to have then.
+/// What a region that is cut off, and has read no ledger, takes the pool and the other regions to have.
 fn guess(line: &Line<'_>, sight: &Sight, allotted: Tokens) -> Tokens {
     match sight.is_replica {
         false => sight.level.or(sight.old_level).unwrap_or_default(),

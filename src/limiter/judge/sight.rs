@@ -21,7 +21,7 @@ pub struct Sight {
     pub is_replica: bool,
     /// The pool's [level](Reach::level), or a young copy of it.
     pub level: Option<Tokens>,
-    /// The [same with the region's lease](Reach::with_lease).
+    /// The pool's level [with the region's lease](Reach::with_lease).
     pub with_lease: Option<Tokens>,
     /// The last copy of any age, if the bucket's demand is tracked.
     pub old_level: Option<Tokens>,
@@ -143,7 +143,7 @@ impl Sight {
         self.news.map(|news| news.reach)
     }
 
-    /// The same, unless it is so old that a guess is better.
+    /// The last reach, unless it is so old that a guess is better.
     pub fn recent_reach(&self) -> Option<Reach> {
         self.level.and(self.reach())
     }

@@ -19,10 +19,10 @@ pub struct ActiveCustomers {
     pub book: Book,
     /// By policy id.
     pub layouts: Arc<BTreeMap<u32, Layouts>>,
-    /// They go before `layouts`. An edition has them at its end.
+    /// By policy id. A schedule takes precedence over `layouts`. An edition has the schedules at its end.
     #[serde(skip)]
     pub schedules: Arc<BTreeMap<u32, Schedule>>,
-    /// The region's index in them.
+    /// The region's index in the layouts and schedules.
     pub region: usize,
     /// See [`upgraded_at`](super::overrides::upgraded_at).
     pub upgraded_at: Micros,

@@ -59,7 +59,7 @@ pub struct ActivePolicy {
     pub is_sole: bool,
     /// The tokens in a full pool of one bucket.
     pub pool_capacity: Tokens,
-    /// The same once no former layout concerns the bucket.
+    /// The tokens in a full pool once no former layout concerns the bucket.
     pub settled_pool: Tokens,
     /// The part of a bucket's own quota that ends with its window.
     pub topped_up: Tokens,
@@ -239,7 +239,7 @@ impl ActivePolicy {
         Allowance { limit, span, capped_until, cap, loss_span, forgives_loss, whole, leased }
     }
 
-    /// The same for pooled permits that the region decides alone: the whole limit, whatever its lease.
+    /// The allowance of pooled permits that the region decides alone: the whole limit, whatever its lease.
     pub(in crate::limiter) fn allowance_alone(&self, span: Micros) -> Allowance {
         let own = self.allowance(span);
         own.whole.map_or(own, |limit| Allowance { limit, capped_until: Micros::ZERO, leased: None, ..own })

@@ -56,11 +56,11 @@ impl SharedBacklog {
 /// What became of a request's costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deferral {
-    /// They are not in the backlog.
+    /// The costs are not in the backlog.
     None,
-    /// They were added to their buckets' sums.
+    /// The costs were added to their buckets' sums.
     Summed,
-    /// They wait with their receipt, or those of an earlier request with its id do.
+    /// The costs wait with their receipt, or those of an earlier request with its id do.
     Remembered(ReceiptOutcome),
 }
 

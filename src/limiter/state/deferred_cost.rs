@@ -11,7 +11,7 @@ const COST_BYTES: usize = 320;
 
 #[derive(Clone, Debug)]
 pub struct DeferredCost {
-    /// Its bucket has no window.
+    /// What the request had matched. Its bucket has no window.
     pub charge: MatchedCharge,
     /// The bucket in the store. `None` if only the usage changes.
     pub bucket: Option<BucketId>,
@@ -31,7 +31,7 @@ pub struct LimitRefill {
 }
 
 impl LimitRefill {
-    /// That of the whole limit. A window's bucket has no rate.
+    /// The refill of the policy's whole limit. A window's bucket has no rate.
     pub fn of(policy: &ActivePolicy, now: Micros) -> Self {
         let (rate, cap) = policy.bound().unwrap_or_default();
         let rate = match policy.count.map(|(_, span)| span).or(policy.policy.slides_over()) {

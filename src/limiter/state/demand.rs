@@ -206,7 +206,7 @@ impl BucketDemand {
         self.is_level_doubted.store(true, Ordering::Relaxed);
     }
 
-    /// Whether that has happened since the last call.
+    /// Whether the level has been [doubted](Self::doubt_level) since the last call.
     pub fn take_doubt(&self) -> bool {
         self.is_level_doubted.swap(false, Ordering::Relaxed)
     }
@@ -296,7 +296,7 @@ impl BucketDemand {
         self.set_pool_copy(PoolCopy { level: tokens, with_lease: None });
     }
 
-    /// The same with all that requests need of the pool.
+    /// Keeps all that plainly admitted requests need of the pool.
     pub fn set_pool_copy(&self, copy: PoolCopy) {
         self.with_lease.store(copy.with_lease.map_or(UNKNOWN, |tokens| tokens.0), Ordering::Relaxed);
         self.pool_level.store(copy.level.0, Ordering::Relaxed);
@@ -523,8 +523,8 @@ impl DemandTable {
         self.insert_within(self.capacity, (policy, bucket), window, pool_level)
     }
 
-    /// The same for a full table. Customers may fill it to twice its capacity, and their further keys half of
-    /// the way.
+    /// Like [`Self::get_or_insert`], for a full table. Customers may fill it to twice its capacity, and their
+    /// further keys half of the way.
     pub(in crate::limiter) fn insert_beyond_capacity(
         &self,
         tenant: Tenant,

@@ -29,7 +29,8 @@ use std::sync::{Mutex, MutexGuard};
 
 /// The lifetime of a cached denial.
 pub const DENIAL_TTL: Micros = Micros::millis(100);
-/// The same where other daemons use the buckets, and their refunds go unseen. It still absorbs a flood.
+/// The lifetime of a cached denial where other daemons use the buckets, and their refunds go unseen. It still
+/// absorbs a flood.
 const SHARED_DENIAL_TTL: Micros = Micros::millis(2);
 const SHARDS: usize = 64;
 /// Slots per shard; all 2,048 take 464 KiB. Buckets that share a slot evict each other.
@@ -182,7 +183,7 @@ impl Denial {
         Some(self.answer(TakenCharge { level, ..self.result }, since))
     }
 
-    /// The same for a sliding limit, whose answer tells the wait for one cost only.
+    /// Replays the cached denial of a sliding limit, whose answer tells the wait for one cost only.
     fn replay_slots(&self, charge: &TakeCharge, age_max: Micros, now: Micros) -> Option<Taken> {
         let (mut result, since) = (self.result, (now - self.answered).or_zero());
         if charge.cost != self.cost

@@ -55,7 +55,7 @@ struct Debt {
     expires: Micros,
 }
 
-/// What names a debt's bucket in a repayment without a request.
+/// Lets the background task find this debt's bucket.
 #[derive(Clone, Copy)]
 pub struct Debtor {
     /// The first charge, under the policy of that time.

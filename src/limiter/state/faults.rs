@@ -123,7 +123,7 @@ impl Faults {
         (self.was_unheard(REJOIN_WITHIN) || self.pool_lacks_refill(policy)) && self.may_decide_alone(policy)
     }
 
-    /// Whether it would if it got no leases.
+    /// Whether the region would decide this policy alone if it got no leases.
     pub(in crate::limiter) fn may_decide_alone(&self, policy: &ActivePolicy) -> bool {
         policy.pooled
             && (policy.count.is_none() || policy.policy.mode != Mode::Strict)
@@ -210,7 +210,7 @@ impl Faults {
         Bucket::load(None, shape, initial.on_store_clock(now - clock::now()), origin, 0, Moment::at(now))
     }
 
-    /// What an unused bucket lacks then, because data was lost or its policy has changed.
+    /// What an unused bucket lacks at store time `now`, because data was lost or its policy has changed.
     pub(in crate::limiter) fn lack_of(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Tokens {
         let unused = self.unused(shape, initial, now);
         unused.cap() - unused.level()
@@ -232,7 +232,7 @@ impl Faults {
         *lock(&self.openings) = openings.shifted(Micros::ZERO - ahead);
     }
 
-    /// The same, unless a later revision is known.
+    /// Sets the openings, unless a later revision is known.
     pub fn merge_openings(&self, openings: Openings, ahead: Micros) {
         let mut known = lock(&self.openings);
         if openings.revision >= known.revision {

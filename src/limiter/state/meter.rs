@@ -63,7 +63,7 @@ pub struct MeteredCharge {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decisions {
     pub all: u64,
-    /// Those that came after a wait for a lease.
+    /// The decisions that came after a wait for a lease.
     pub waited: u64,
 }
 

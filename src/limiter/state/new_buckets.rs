@@ -203,14 +203,14 @@ impl NewBucketLimit {
         self.stored() >= self.stored_max.load(Ordering::Relaxed)
     }
 
-    /// Whether it holds nine tenths of that.
+    /// Whether the store holds nine tenths of the keys that make it full.
     #[must_use]
     pub fn is_nearly_full(&self) -> bool {
         let most = self.stored_max.load(Ordering::Relaxed);
         self.stored() >= most - most / 10
     }
 
-    /// Whether it holds half of that.
+    /// Whether the store holds half of the keys that make it full.
     #[must_use]
     pub fn is_half_full(&self) -> bool {
         self.stored() >= self.stored_max.load(Ordering::Relaxed) / 2

@@ -36,7 +36,7 @@ pub struct RemotePool {
 #[derive(Debug, Default)]
 struct State {
     levels: BucketMap<Cached>,
-    /// Those of `levels` that are of sliding limits, with the time of their arrival.
+    /// The prospects of the sliding limits among `levels`, with the time of their arrival.
     prospects: BucketMap<(SlotProspect, Micros)>,
     inquiries: Vec<(u32, BucketId)>,
     is_awaited: bool,
@@ -48,7 +48,7 @@ struct State {
 struct Cached {
     /// With the time of its arrival.
     level: Option<(Tokens, Micros)>,
-    /// It came with the level.
+    /// The reach that came with the level.
     reach: Option<Reach>,
     /// The lease loop got nothing, whatever other regions seem to hold.
     is_in_vain: bool,

@@ -25,10 +25,10 @@ pub type Key = (BucketId, PermitId);
 pub struct Note {
     pub policy: u32,
     pub cost: Tokens,
-    /// Otherwise it is released.
+    /// Whether the permit is held, and not released.
     pub is_held: bool,
     pub until: Micros,
-    /// Once the store has had it: when it is due again, and the pause before that.
+    /// Once the store has had this note: when it is due again, and the pause before that.
     repeat: Option<(Micros, Micros)>,
 }
 

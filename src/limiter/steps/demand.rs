@@ -91,7 +91,7 @@ pub fn track(core: &Core, line: &mut Line<'_>) {
     attach(line, demand);
 }
 
-/// Does that for a line which a further attempt has left low.
+/// Starts to record the demand of a line that a further attempt has left low.
 pub fn track_if_low(core: &Core, line: &mut Line<'_>) {
     let is_untracked = line.demand.is_none() && line.is_pooled() && line.has_bucket() && !line.is_idle();
     if is_untracked && line.stored().is_some_and(|stored| is_worth_tracking(line, stored)) {

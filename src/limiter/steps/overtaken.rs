@@ -1,7 +1,8 @@
 //! A change of policy may overtake a request where one region serves.
 //!
-//! The pool follows such a change at once, and the policies in force a moment later. An answer from the store's
-//! old bucket and the new pool would fit neither limit. So a request that has taken nothing starts again.
+//! The pool follows such a change at once, and the policies in force a moment later. An answer from the
+//! store's old bucket and the new pool would fit neither limit. So a request that has taken nothing starts
+//! again.
 
 use super::matching;
 use crate::limiter::charge::ChargeRule;

@@ -20,7 +20,7 @@ pub enum Retake<'c> {
     Same,
     /// On these terms, one for each line.
     On(Vec<Terms>),
-    /// The same, but the earlier answer stands unless this one admits the request.
+    /// On these terms, but the earlier answer stands unless this one admits the request.
     IfAdmitted(Vec<Terms>, Vec<SetAside<'c>>),
     /// Only the lines with these indices, which cannot deny. The request stays decided.
     Apart(Vec<(usize, Terms)>),

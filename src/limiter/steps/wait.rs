@@ -296,7 +296,7 @@ fn lacks_standing(core: &Core, line: &Line<'_>) -> bool {
     core.pool().is_replica() && line.short_window().is_some() && has_no_lease
 }
 
-/// Whether it may have one even in a partition.
+/// Whether a replica's member may have a standing allotment for the line even in a partition.
 fn lacks_kept_part(core: &Core, line: &Line<'_>) -> bool {
     let policy = &*line.policy;
     // `keep` is the default where only one region serves, and then no other has a reserve.

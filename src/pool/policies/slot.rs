@@ -79,7 +79,7 @@ impl PolicySlot {
         self.revisions.last()?.division.as_ref()
     }
 
-    /// Those of the live revisions.
+    /// The division of each revision that is still in use and has a pool.
     pub(super) fn pooled_divisions(&self) -> impl Iterator<Item = &Division> {
         self.revisions.iter().flat_map(|revision| &revision.division).filter(|division| division.pooled)
     }

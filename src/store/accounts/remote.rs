@@ -124,7 +124,7 @@ impl RemoteAccounts {
 #[derive(Clone, Copy, Debug, Default)]
 struct Capacity {
     open: Tokens,
-    /// Once the member has opened everything.
+    /// The most that `open` can reach.
     most: Tokens,
     is_overdue: bool,
 }

@@ -23,7 +23,7 @@ const BUCKET_BYTES: usize = 17;
 /// After a failure, the next write waits for this long.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
-/// This is a stored format.
+/// One dataset's copied counts on disk. This is a stored format.
 #[derive(Serialize, Deserialize)]
 struct StoredCopy {
     data: u64,
@@ -48,7 +48,7 @@ struct Writer {
 #[derive(Debug, Default)]
 struct Queue {
     whole: Option<Vec<DatasetCopy>>,
-    /// They follow `whole`.
+    /// The changes to write after `whole`.
     changes: Vec<Change>,
     /// The numbers of the last change that was queued, and of the last that is done with.
     queued: u64,
@@ -176,7 +176,7 @@ impl Writer {
         File::open(self.data_dir.join(WHOLE))?.read_exact(&mut checksum).map(|()| checksum)
     }
 
-    /// Those before the first that is torn or damaged.
+    /// The saved changes, up to the first that is torn or damaged.
     fn read_changes(&self) -> Option<Vec<Change>> {
         let bytes = fs::read(self.data_dir.join(CHANGES)).ok()?;
         let mut rest = bytes.strip_prefix(&self.checksum_of_whole().ok()?)?;
