@@ -136,6 +136,11 @@ impl Funds {
         ask: Option<Ask>,
     ) -> LimitVerdict {
         debug_assert!(self.stranded >= Tokens::ZERO && self.withheld >= Tokens::ZERO, "{self:?}");
+        debug_assert!(
+            self.lease.is_some() || (self.unseen, self.overdraft) == Default::default(),
+            "{self:?}"
+        );
+        debug_assert!(self.lease.is_none() || !self.is_fallback, "{self:?}");
         let mut verdict = LimitVerdict::unlimited(reported, descriptor);
         let mut left = self.here + self.sure + if self.is_balance { self.stranded } else { Tokens::ZERO };
         (verdict.reset, verdict.until_full) = (self.reset, self.until_full);
@@ -143,6 +148,7 @@ impl Funds {
             None => {}
             Some(_) if reported.shadow => verdict.reason = Reason::Shadow,
             Some((ask, (reason, retry))) => {
+                debug_assert!(retry.is_some() || reason == Reason::OverLimit, "a fault ends: {self:?}");
                 (verdict.allowed, verdict.reason, verdict.retry_after) = (false, reason, retry);
                 if reason != Reason::OverLimit && self.is_balance {
                     left = self.unspent();
