@@ -5,6 +5,7 @@ use super::judge::Sight;
 use super::line::{Line, Terms, Waited};
 use super::look;
 use super::order::{Order, Outcome};
+use super::policy::active::ActivePolicies;
 use super::relief::{alone, debts, gateway, overshoot, recovery, shadow};
 use super::state::Core;
 use super::steps::overtaken;
@@ -64,8 +65,8 @@ pub enum Next<'c> {
 
 pub struct Course<'c> {
     core: &'c Core,
-    /// That of the policies under which the order was made.
-    version: u64,
+    /// The policies under which the order was made.
+    active: &'c ActivePolicies,
     deadline: Option<Instant>,
     /// The remedies that are left, the next one last.
     remedies: Vec<Remedy>,
@@ -79,11 +80,11 @@ pub struct Course<'c> {
 }
 
 impl<'c> Course<'c> {
-    pub fn new(core: &'c Core, version: u64, deadline: Option<Instant>) -> Self {
+    pub fn new(core: &'c Core, active: &'c ActivePolicies, deadline: Option<Instant>) -> Self {
         let remedies = REMEDIES.into_iter().rev().collect();
         Self {
             core,
-            version,
+            active,
             deadline,
             remedies,
             wait: None,
@@ -123,7 +124,9 @@ impl<'c> Course<'c> {
             }
             let Some(remedy) = self.remedies.pop().filter(|_| order.is_answered()) else {
                 self.look_patiently(order).await;
-                if overtaken::is_by_change(self.core, order, self.version, self.deadline).await {
+                if overtaken::is_by_change((self.core, self.active), (order, &self.sights), self.deadline)
+                    .await
+                {
                     return Next::Restart(Instant::now() + self.wait_left(order).to_duration());
                 }
                 return Next::Answer(std::mem::take(&mut self.sights));

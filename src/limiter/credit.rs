@@ -7,6 +7,7 @@
 //! | cost | how it is divided |
 //! | --- | --- |
 //! | a check | as above. If the quota was used up last time, credit pays at once, and the store makes sure. |
+//! | a check without a cost | It passes unless both are used up and one is in debt, which a reading tells. |
 //! | a report, or what a settlement adds | by a reading of both. A customer without a balance owes the quota. |
 //! | a refund | credit gets back what it has paid in the quota's window, and the quota the rest |
 //! | a retry | as the first time, which a local count remembers |
@@ -43,11 +44,24 @@ enum Finding {
     NoCredit,
 }
 
+/// What a finding is about. It says nothing of another window, or of the quota after a change of plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Subject {
+    line: usize,
+    bucket: BucketId,
+    size: Tokens,
+}
+
+impl Subject {
+    fn of(order: &Order<'_>, line: usize) -> Self {
+        Self { line, bucket: order.lines[line].bucket(), size: order.lines[line].size() }
+    }
+}
+
 /// What a check has learnt in its earlier attempts.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// By the index of the quota's line, and its bucket.
-    of_quotas: Vec<((usize, BucketId), Finding)>,
+    of_quotas: Vec<(Subject, Finding)>,
     attempts: u32,
     /// The end of the time that all further attempts may wait.
     until: Option<Instant>,
@@ -55,8 +69,8 @@ pub struct Findings {
 
 impl Findings {
     fn of(&self, order: &Order<'_>, at: usize) -> Option<Finding> {
-        let key = (at, order.lines[at].bucket());
-        self.of_quotas.iter().rev().find(|(of, _)| *of == key).map(|(_, finding)| *finding)
+        let subject = Subject::of(order, at);
+        self.of_quotas.iter().rev().find(|(of, _)| *of == subject).map(|(_, finding)| *finding)
     }
 }
 
@@ -89,6 +103,7 @@ pub async fn prepare(
                     });
                 }
             }
+            None if quota.rule != ChargeRule::Reported => heed_debt_of_credit(core, store, order, at).await?,
             None | Some(Finding::Refilled | Finding::NoCredit) => {}
         }
     }
@@ -126,26 +141,57 @@ pub async fn divide_by_reading(
         sources::divide(order, at, Tokens::ZERO);
         return Ok(());
     }
-    let mut reading = Order::of(order.lines[at..=at + 1].iter().map(as_reading));
-    if core.active().awaits_store || attempt::first(core, store, &mut reading, None).await.is_err() {
-        return Err(StoreError::Unavailable);
-    }
+    let mut reading = read_both(core, store, order, at).await?;
     let whole = order.lines[at].whole_cost();
     if whole < Tokens::ZERO {
         let returned = sources::paid_by_credit(&reading, 0).0.min(-whole).or_zero();
         sources::divide(order, at, whole + returned);
         return Ok(());
     }
-    let mut sights = look::at_all(core, &reading);
-    look::again_if_stale(core, &reading, &mut sights, None).await;
-    if alone::has_debts(&reading) {
-        alone::allow_debts(core, &mut reading, &sights);
-    }
+    let sights = look_at(core, &mut reading).await;
     // The estimate that a settlement raises may have taken the last of the credit.
     let has_credit = left(&reading, &sights, 1).is_positive() || !order.lines[at + 1].is_idle();
     let in_quota = (left(&reading, &sights, 0) - asked_earlier(order, at)).clamp(Tokens::ZERO, whole);
     sources::divide(order, at, if has_credit { in_quota } else { whole });
     Ok(())
+}
+
+/// Lets a credit that is in debt deny a check without a cost, if the quota in line `at` is used up.
+async fn heed_debt_of_credit(
+    core: &Core,
+    store: &impl Store,
+    order: &mut Order<'_>,
+    at: usize,
+) -> Result<(), StoreError> {
+    let mut reading = read_both(core, store, order, at).await?;
+    let sights = look_at(core, &mut reading).await;
+    if !left(&reading, &sights, 0).is_positive() && left(&reading, &sights, 1) < Tokens::ZERO {
+        sources::change_portion(&mut order.lines[at + 1], |portion| portion.duty = Duty::Pays);
+    }
+    Ok(())
+}
+
+/// The store's answer for the quota in line `at` and its credit, which are only read.
+async fn read_both<'a>(
+    core: &Core,
+    store: &impl Store,
+    order: &Order<'a>,
+    at: usize,
+) -> Result<Order<'a>, StoreError> {
+    let mut reading = Order::of(order.lines[at..=at + 1].iter().map(as_reading));
+    if core.active().awaits_store || attempt::first(core, store, &mut reading, None).await.is_err() {
+        return Err(StoreError::Unavailable);
+    }
+    Ok(reading)
+}
+
+async fn look_at(core: &Core, reading: &mut Order<'_>) -> Vec<Sight> {
+    let mut sights = look::at_all(core, reading);
+    look::again_if_stale(core, reading, &mut sights, None).await;
+    if alone::has_debts(reading) {
+        alone::allow_debts(core, reading, &sights);
+    }
+    sights
 }
 
 fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
@@ -192,7 +238,7 @@ pub async fn review(
                     has_rivals = false;
                 }
                 Some(finding) => {
-                    findings.of_quotas.push(((at, order.lines[at].bucket()), finding));
+                    findings.of_quotas.push((Subject::of(order, at), finding));
                     has_news = true;
                 }
                 None => {}
@@ -227,10 +273,12 @@ fn find(order: &Order<'_>, sights: &[Sight], at: usize, findings: &Findings) -> 
         return Some(Finding::Refilled);
     }
     if is_over(at + 1) {
-        return Some(Finding::NoCredit);
+        // Without a cost, it is the credit's debt that denies.
+        return quota.whole_cost().is_positive().then_some(Finding::NoCredit);
     }
     is_over(at).then_some(())?;
-    let left_in_quota = (left(order, sights, at) - asked_earlier(order, at)).or_zero();
+    // The pool may have a raised quota already.
+    let left_in_quota = (left(order, sights, at).min(quota.size()) - asked_earlier(order, at)).or_zero();
     // If what it seems to have did not fit, the tenant's other requests are about to take that.
     let is_there = left_in_quota < quota.cost() && findings.attempts < ATTEMPTS_MAX;
     let tokens = if is_there { left_in_quota } else { Tokens::ZERO };

@@ -164,8 +164,7 @@ impl<S: Store> Limiter<S> {
             let mut sights = Vec::new();
             if taken.is_err() || !is_plainly_admitted(core, &order) {
                 // Boxed, because it would enlarge the future of every request.
-                match Box::pin(self.pursue((&mut order, active.version), taken, deadline, &mut waited)).await
-                {
+                match Box::pin(self.pursue((&active, &mut order), taken, deadline, &mut waited)).await {
                     Ok(seen) => sights = seen,
                     Err(until) => {
                         let is_first = std::mem::take(&mut is_first_try);
@@ -195,13 +194,13 @@ impl<S: Store> Limiter<S> {
     /// The request must start again, and may wait until then.
     async fn pursue(
         &self,
-        (order, version): (&mut Order<'_>, u64),
+        (active, order): (&ActivePolicies, &mut Order<'_>),
         mut taken: Result<(), StoreError>,
         deadline: Option<Instant>,
         waited: &mut Vec<BucketId>,
     ) -> Result<Vec<Sight>, Instant> {
         let (core, store) = (&*self.core, &self.store);
-        let mut course = Course::new(core, version, deadline);
+        let mut course = Course::new(core, active, deadline);
         loop {
             if let Err(error) = taken {
                 store_down::decide(core, order, error).await;

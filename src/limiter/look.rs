@@ -257,7 +257,7 @@ pub fn room_in_sole_pool(core: &Core, line: &Line<'_>) -> Option<Tokens> {
 
 /// A young copy keeps a busy bucket off the pool's lock.
 fn recent_copy(core: &Core, line: &Line<'_>, demand: Option<&BucketDemand>) -> Option<PoolCopy> {
-    let copy = demand.and_then(|demand| demand.pool_copy_within(LEVEL_AGE_MAX));
+    let copy = demand.and_then(|demand| demand.pool_copy_within(LEVEL_AGE_MAX, line.policy.pool_capacity));
     copy.or_else(|| {
         core.pool().read_level(line.policy.id, line.bucket(), line.policy.known_in(line.window()), demand)
     })

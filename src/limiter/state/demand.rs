@@ -79,10 +79,12 @@ pub struct BucketDemand {
     /// The overdraft that the last request had. `low_water` includes it.
     overdraft: AtomicI64,
     pool_level: AtomicI64,
-    /// Zero while `pool_level` is the guess that the entry began with.
+    /// Zero while `pool_level` is a guess.
     pool_level_at: AtomicI64,
     /// The same copy's [`Reach::with_lease`], or [`UNKNOWN`].
     with_lease: AtomicI64,
+    /// The size of the pool at the last request that has used the copy.
+    pool_capacity: AtomicI64,
     allottable: Mutex<Option<Tokens>>,
     incoming: AtomicI64,
     last_request: Mutex<LastRequest>,
@@ -315,8 +317,13 @@ impl BucketDemand {
         *lock(&self.allottable) = Some(reach.with_lease());
     }
 
-    /// The copy of the pool's level, if it was set at most `age` ago.
-    pub fn pool_copy_within(&self, age: Micros) -> Option<PoolCopy> {
+    /// The copy of the pool's level, if it was set at most `age` ago. After a change of the pool's `capacity`
+    /// there is none, because it may be of the former limit.
+    pub fn pool_copy_within(&self, age: Micros, capacity: Tokens) -> Option<PoolCopy> {
+        if self.pool_capacity.load(Ordering::Relaxed) != capacity.0 {
+            self.pool_level_at.store(0, Ordering::Relaxed);
+            self.pool_capacity.store(capacity.0, Ordering::Relaxed);
+        }
         let at = Micros(self.pool_level_at.load(Ordering::Relaxed));
         let with_lease = Some(self.with_lease.load(Ordering::Relaxed)).filter(|tokens| *tokens != UNKNOWN);
         let copy = PoolCopy { level: self.pool_level(), with_lease: with_lease.map(Tokens) };

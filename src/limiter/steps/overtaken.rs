@@ -1,38 +1,61 @@
-//! A change of policy may overtake a request where one region serves.
+//! A change of a limit may overtake a request.
 //!
-//! The pool follows such a change at once, and the policies in force a moment later. An answer from the
-//! store's old bucket and the new pool would fit neither limit. So a request that has taken nothing starts
-//! again.
+//! The pool follows a change before the policies in force do. An answer from the old limit and the new pool
+//! would fit neither, and credit might pay for what the new quota has. So a request that has taken nothing
+//! waits for the change, and starts again.
 
 use super::matching;
 use crate::limiter::charge::ChargeRule;
+use crate::limiter::judge::Sight;
 use crate::limiter::line::Line;
 use crate::limiter::look;
 use crate::limiter::order::{Order, Outcome};
+use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
+use crate::pool::Reach;
 use crate::quota::amount::{Micros, Tokens};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The longest wait for the lease loop to put the pool's policies in force.
-const ACTIVATION_WAIT_MAX: Micros = Micros::millis(50);
+/// The longest wait for the lease loop, or for a replica's member, to put a change in force.
+const ACTIVATION_WAIT_MAX: Micros = Micros::millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Whether an `order` that was made under this `version` of the policies must start again.
-pub async fn is_by_change(core: &Core, order: &Order<'_>, version: u64, deadline: Option<Instant>) -> bool {
-    let is_sole = |line: &&Line<'_>| line.is_pooled() && line.policy.is_sole;
-    if !order.lines.iter().any(|line| is_sole(&line)) || !has_taken_nothing(order) {
+/// Whether an `order` that was made under the policies `made_under` must start again.
+pub async fn is_by_change(
+    (core, made_under): (&Core, &ActivePolicies),
+    (order, sights): (&Order<'_>, &[Sight]),
+    deadline: Option<Instant>,
+) -> bool {
+    let pooled = || order.lines.iter().filter(|line| line.is_pooled());
+    if pooled().next().is_none() || !has_taken_nothing(order) {
         return false;
     }
-    let newest = core.pool().version().unwrap_or(version);
-    if newest > version {
-        let until = Instant::now() + look::time_left(ACTIVATION_WAIT_MAX, deadline).to_duration();
-        while core.active().version < newest && Instant::now() < until {
-            tokio::time::sleep(POLL_INTERVAL).await;
+    // With several regions, a change of policies reaches the pool's buckets only as it settles.
+    let in_pool = pooled().any(|line| line.policy.is_sole).then(|| core.pool().version()).flatten();
+    let is_raised = order.lines.iter().zip(sights).any(|(line, sight)| is_denied_below_pool(line, sight));
+    let (began, mut seen) = (Instant::now(), made_under.revision.number());
+    loop {
+        let active = core.active();
+        let is_new = std::mem::replace(&mut seen, active.revision.number()) != seen;
+        if is_new && pooled().any(|line| matching::is_outdated(core, line)) {
+            return true;
         }
+        let is_behind = is_raised || in_pool.is_some_and(|version| active.version < version);
+        let has_time = began.elapsed() < ACTIVATION_WAIT_MAX.to_duration()
+            && look::time_left(ACTIVATION_WAIT_MAX, deadline).to_duration() > POLL_INTERVAL + POLL_INTERVAL;
+        if !is_behind || !has_time {
+            return false;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    core.active().version > version
-        && order.lines.iter().filter(is_sole).any(|line| matching::is_outdated(core, line))
+}
+
+/// Whether a quota denies although the pool holds more than its limit leaves there. That has been raised.
+fn is_denied_below_pool(line: &Line<'_>, sight: &Sight) -> bool {
+    let is_larger =
+        |reach: Reach| reach.with_lease() - reach.details().corrected > line.bound() - line.share().cap();
+    line.denies() && line.window().is_some() && sight.reach().is_some_and(is_larger)
 }
 
 fn has_taken_nothing(order: &Order<'_>) -> bool {

@@ -139,6 +139,43 @@ async fn other_limits_hold_and_a_new_plan_pays_before_credit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_debt_of_credit_denies_a_check_without_a_cost_once_the_quota_is_used_up() {
+    let redis = Redis::start().await;
+    let member = start(&redis.url()).await;
+    let api = member.api();
+    buy(&member, &[member.api()], "acme", 500).await;
+    send(&api, "report", "acme", 1_500, None).await;
+    assert_paid(&send(&api, "check", "acme", 0, None).await, 200, [0, 0]);
+
+    buy(&member, &[member.api()], "debtor", 500).await;
+    send(&api, "report", "debtor", 1_700, None).await;
+    let denied = send(&api, "check", "debtor", 0, None).await;
+    assert_paid(&denied, 429, [0, 0]);
+    assert_eq!(denied.json()["limits"][1]["reason"], "over_limit", "{denied:?}");
+
+    put(&member.admin(), "debtor", json!({ "plan": "pro" })).await;
+    answers(&[member.api()], ("llm", "debtor"), "limit", 3_000).await;
+    assert_paid(&send(&api, "check", "debtor", 0, None).await, 200, [0, 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_just_after_an_upgrade_pays_by_one_of_the_two_plans() {
+    let redis = Redis::start().await;
+    let member = start(&redis.url()).await;
+    let replica = Daemon::start(member.replica_settings()).await;
+    for number in 0..12 {
+        let (api, customer) =
+            (if number % 3 == 0 { member.api() } else { replica.api() }, format!("c{number}"));
+        buy(&member, std::slice::from_ref(&api), &customer, 5_000).await;
+        assert_paid(&send(&api, "check", &customer, 400, None).await, 200, [400, 0]);
+        put(&member.admin(), &customer, json!({ "plan": "pro" })).await;
+        let answer = send(&api, "check", &customer, 1_500, None).await;
+        let is_upgraded = answer.json()["limits"][0]["limit"] == 3_000;
+        assert_paid(&answer, 200, if is_upgraded { [1_500, 0] } else { [600, 900] });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crowd_gets_exactly_the_quota_and_the_credit() {
     let redis = Redis::start().await;
     let member = start(&redis.url()).await;

@@ -83,3 +83,14 @@ fn a_sample_shows_use_and_debt_once_as_the_smallest_amounts() {
     let expected = DemandSample { cost: Tokens(1), denied: Tokens(2), ..DemandSample::default() };
     assert_eq!([(); 2].map(|()| demand.take_sample()), [expected, DemandSample::default()]);
 }
+
+#[test]
+fn a_copy_of_the_pool_s_level_ends_with_the_pool_s_size() {
+    let demand = BucketDemand::default();
+    let level = |size| demand.pool_copy_within(Micros::seconds(600), Tokens(size)).map(|copy| copy.level);
+    assert_eq!(level(100), None);
+    demand.set_pool_level(Tokens(70));
+    assert_eq!([level(100), level(500), level(500)], [Some(Tokens(70)), None, None]);
+    demand.set_pool_level(Tokens(470));
+    assert_eq!(level(500), Some(Tokens(470)));
+}
