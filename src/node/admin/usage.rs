@@ -180,10 +180,10 @@ impl Selection {
             return true;
         }
         let Some(limit) = self.limit(row) else { return false };
-        let left = limit.saturating_sub(row.used.max(0).unsigned_abs());
+        let left = i128::from(limit) - i128::from(row.used.max(0));
         (self.query.from.or(self.query.to).is_some() || self.running_policy(row).is_some())
             && self.above.is_none_or(|threshold| threshold.is_reached(row.used, limit))
-            && self.left_below.is_none_or(|amount| left < amount)
+            && self.left_below.is_none_or(|amount| left < amount.into())
     }
 
     fn running_policy(&self, row: &UsageRow<'_>) -> Option<&Arc<Policy>> {
