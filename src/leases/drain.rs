@@ -130,8 +130,11 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
                     .await
                 {
                     Ok(Ok(())) => break,
-                    Ok(Err(StoreError::Fenced)) | Err(_) => return false,
-                    Ok(Err(StoreError::Unavailable | StoreError::Unknown)) => sleep(RETRY).await,
+                    // A store that is away fails at once, so the timeout alone would never end this.
+                    Ok(Err(StoreError::Unavailable | StoreError::Unknown)) if Instant::now() < deadline => {
+                        sleep(RETRY).await;
+                    }
+                    Ok(Err(_)) | Err(_) => return false,
                 }
             }
             self.progress = Instant::now();

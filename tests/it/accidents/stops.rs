@@ -1,7 +1,7 @@
 //! An orderly stop loses nothing, and a kill nothing that is on disk.
 
 use super::fixture::*;
-use crate::customers::fixture::{DEADLINE, check};
+use crate::customers::fixture::{DEADLINE, check, usage};
 use crate::outages::invoices::is_on_disk;
 use crate::support::daemon::Daemon;
 use crate::support::redis::Redis;
@@ -30,6 +30,19 @@ async fn a_reboot_is_exact_and_marks_nothing_but_a_crash_does() {
     redis.cli(&["FLUSHALL"]).await;
     shop.restart().await;
     shop.is_marked().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_with_leases_reports_its_last_usage_if_redis_stops_first() {
+    let (mut redis, mut shop) = Shop::with_redis().await;
+    assert_eq!(check(&shop.daemon.api(), ("rate", "acme"), 300).await.status, 200);
+    shop.sell(5).await;
+    redis.kill();
+    shop.stop().await;
+    assert!(!shop.daemon.log().contains("not returned in time"), "{}", shop.daemon.log());
+    redis.up().await;
+    shop.restart().await;
+    usage(&shop.daemon.admin(), ACME, &[shop.admitted]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
