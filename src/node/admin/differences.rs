@@ -106,7 +106,8 @@ impl<'a> Differences<'a> {
                 format!("`{name}` keeps its running window; the next one ends by the current rules of {zone}")
             })
         });
-        let warnings = layouts.iter().map(ToString::to_string).chain(warnings);
+        let of_usage = self.0.iter().filter_map(|&(old, new)| usage_warning(old?, new?));
+        let warnings = layouts.iter().map(ToString::to_string).chain(warnings).chain(of_usage);
         let mut warnings: Vec<String> = withheld.iter().map(ToString::to_string).chain(warnings).collect();
         if warnings.len() > WARNINGS_MAX {
             let more = warnings.split_off(WARNINGS_MAX).len();
@@ -114,6 +115,19 @@ impl<'a> Differences<'a> {
         }
         warnings
     }
+}
+
+/// What a change of a policy's `usage` takes from invoices.
+fn usage_warning(old: &Policy, new: &Policy) -> Option<String> {
+    let effect = match (old.keeps_usage, new.keeps_usage) {
+        (Some(_), None) => "no longer counts usage: its rows will lack all later charges, and have no mark",
+        (None, Some(_)) if old.period().is_some() => {
+            "begins to count usage: the rows of its running windows lack all earlier charges, and have no mark"
+        }
+        (Some(before), Some(after)) if after < before => "keeps usage for less time: export older rows first",
+        _ => return None,
+    };
+    Some(format!("`{}` {effect}", new.name))
 }
 
 /// What a new bucket of the policy holds, or `None` if it has no limit.
