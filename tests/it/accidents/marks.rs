@@ -138,13 +138,13 @@ async fn no_replica_serves_behind_a_member_that_has_vouched_for_all_usage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_that_takes_usage_from_invoices_warns() {
-    let (_redis, shop) = super::fixture::Shop::with_redis().await;
+    let (_redis, shop) = Shop::with_redis().await;
     for (usage, says) in [
         (", usage: { keep: 2h }", "keeps usage for less time"),
         ("", "no longer counts usage"),
         (", usage: { keep: 1d }", "begins to count usage"),
     ] {
-        let file = super::fixture::POLICIES.replace(", usage: { keep: 1d }", usage);
+        let file = POLICIES.replace(", usage: { keep: 1d }", usage);
         let applied = shop.daemon.admin().put_yaml("/v1/policies", &file).await.unwrap();
         assert!(applied.json()["warnings"].to_string().contains(&format!("`plan` {says}")), "{applied:?}");
     }
