@@ -211,6 +211,7 @@ pub async fn turn(tenants: u32) {
     .await;
     let sums =
         quorate_within(&["usage", "--csv", "--sum-by", "start", "--admin", &admin.url()], PATIENCE).await;
+    assert!(sums.status.success(), "{}", String::from_utf8_lossy(&sums.stderr));
     let sums = String::from_utf8_lossy(&sums.stdout).into_owned();
     let column = sums.lines().next().and_then(|titles| titles.split(',').position(|title| title == "used"));
     let used = sums.lines().skip(1).filter_map(|row| row.split(',').nth(column?)?.parse::<u64>().ok());

@@ -11,8 +11,8 @@ use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How long the export of a full table may take.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// How long an export, a sum or a selection may take when the table is full.
+const WALK_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// List or export what customers have used.
 #[derive(Debug, clap::Args)]
@@ -79,8 +79,9 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<()> {
-    let request = |more| admin.request(Method::GET, "usage", &[query, &[more]].concat());
-    let whole = request(("format", "csv")).timeout(EXPORT_TIMEOUT);
+    let request =
+        |more| admin.request(Method::GET, "usage", &[query, &[more]].concat()).timeout(WALK_TIMEOUT);
+    let whole = request(("format", "csv"));
     let mut answer = admin.accepted(admin.answer(whole).await?).await?;
     let has_gaps = answer.headers().get(GAPS_HEADER).is_some_and(|gaps| gaps != "0");
     let is_stale = answer.headers().contains_key(STALE_HEADER);
@@ -116,7 +117,7 @@ async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Resu
         let paging = [("limit", "10000")].into_iter().chain(after.as_deref().map(|after| ("after", after)));
         let query: Vec<_> = query.iter().copied().chain(paging).collect();
         let (_, UsagePage { usage, next, gaps, stale }) =
-            admin.send(admin.request(Method::GET, "usage", &query)).await?;
+            admin.send(admin.request(Method::GET, "usage", &query).timeout(WALK_TIMEOUT)).await?;
         if json {
             out!(
                 "{}",

@@ -63,6 +63,8 @@ use tokio::task::JoinSet;
 /// The longest rejection text from axum that is kept.
 const REJECTION_MAX_BYTES: usize = 4 * 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// A sum or a selection of usage walks over all rows, of which there may be tens of millions.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long requests in flight may still take when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -189,7 +191,8 @@ async fn snapshot(
 }
 
 async fn with_timeout(request: Request<axum::body::Body>, next: Next) -> Response {
-    tokio::time::timeout(REQUEST_TIMEOUT, next.run(request)).await.unwrap_or_else(|_| {
+    let limit = if request.uri().path() == "/v1/usage" { USAGE_TIMEOUT } else { REQUEST_TIMEOUT };
+    tokio::time::timeout(limit, next.run(request)).await.unwrap_or_else(|_| {
         Problem::new(StatusCode::GATEWAY_TIMEOUT, "no answer in time; the outcome is not known")
             .into_response()
     })
