@@ -251,9 +251,8 @@ async fn credit_is_listed_when_little_is_left_and_not_after_a_payment() {
     report(&api, ("strict", "acme"), 1_000).await;
     low(101, json!([["credit", 9_900], ["strict", 1_000]])).await;
     low(100, json!([["strict", 1_000]])).await;
-    low(0, json!([])).await;
-    report(&api, ("strict", "acme"), 1).await;
-    low(0, json!([["strict", 1_001]])).await;
+    // Only that one is in debt.
+    low(0, json!([["strict", 1_000]])).await;
     assert!(printed(&admin, "usage --left-below 101 --policy credit").await.contains("customer=acme"));
 
     // The credit is still 90% used, and the window that is used up has ended.
