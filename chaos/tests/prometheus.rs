@@ -33,7 +33,7 @@ const LAZY_METRICS: [&str; 6] = [
 async fn correct_daemons_raise_no_alert_and_export_the_dashboards_metrics() {
     let cluster = Cluster::start(&["serve"]).await;
     let rounds = cluster.evaluated().await;
-    cluster.spike(Duration::from_secs(6)).await;
+    cluster.spike(0, Duration::from_secs(6)).await;
     eventually("the rules are evaluated a few more times", || async {
         let now = cluster.evaluated().await;
         if now >= rounds + 5.0 { Ok(()) } else { Err(format!("{now} rounds, {rounds} before")) }
@@ -75,8 +75,9 @@ async fn correct_daemons_raise_no_alert_and_export_the_dashboards_metrics() {
 async fn double_leasing_fires_alerts() {
     let cluster = Cluster::start(&["planted", "outstanding-not-counted"]).await;
     let spike = async {
-        loop {
-            cluster.spike(Duration::from_secs(5)).await;
+        // Regions that stay busy soon shrink to their fair shares, so each tenant's callers leave before that.
+        for tenant in 0.. {
+            cluster.spike(tenant, Duration::from_secs(1)).await;
         }
     };
     let paged = eventually("Prometheus pages", || async {
@@ -113,12 +114,11 @@ impl Cluster {
     /// Starts all processes, and waits until Prometheus sees every region ready.
     async fn start(daemon: &[&str]) -> Self {
         let folder = tempfile::Builder::new().prefix("quorate-alerts-").tempdir().expect("a folder");
-        let free = free_addresses(16);
+        let free = free_addresses(15);
         let daemons: Vec<Ports> = free
             .chunks_exact(5)
             .map(|a| Ports { http: a[0], grpc: a[1], peer: a[2], admin: a[3], redis: a[4] })
             .collect();
-        let prometheus = free[15];
         let mut processes = Vec::new();
         for (region, ports) in REGIONS.iter().zip(&daemons) {
             processes.push(redis(folder.path(), region, ports.redis));
@@ -127,17 +127,28 @@ impl Cluster {
             command.args(daemon).arg("--config").arg(config);
             processes.push(Process::start(folder.path(), region, command));
         }
-        processes.push(start_prometheus(folder.path(), prometheus, &daemons));
         // Fails only if the other test has already installed a provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(10)).build();
-        let cluster = Self {
-            http: http.expect("a client"),
-            daemons,
-            prometheus,
-            _processes: processes,
-            _folder: folder,
-        };
+        let http = http.expect("a client");
+        // One scrape of a daemon that is still starting would silence QuorateOvercommitted for two minutes.
+        for ports in &daemons {
+            eventually("the policies have settled", || async {
+                let metrics =
+                    async { http.get(format!("http://{}/metrics", ports.admin)).send().await?.text().await };
+                let metrics = metrics.await.map_err(|error| error.to_string())?;
+                let settled = metrics.lines().find(|line| line.starts_with("quorate_policies_settled"));
+                if settled.is_some_and(|line| line.ends_with(" 1")) {
+                    Ok(())
+                } else {
+                    Err(format!("{settled:?}"))
+                }
+            })
+            .await;
+        }
+        let prometheus = free_addresses(1)[0];
+        processes.push(start_prometheus(folder.path(), prometheus, &daemons));
+        let cluster = Self { http, daemons, prometheus, _processes: processes, _folder: folder };
         eventually("Prometheus sees three regions ready", || async {
             let ready = cluster.number("sum(quorate_ready)").await;
             if ready == Some(3.0) { Ok(()) } else { Err(format!("{ready:?}")) }
@@ -147,12 +158,12 @@ impl Cluster {
     }
 
     /// Sends back-to-back requests for one bucket of each policy to every region.
-    async fn spike(&self, time: Duration) {
+    async fn spike(&self, tenant: u32, time: Duration) {
         let until = Instant::now() + time;
         let callers = self.daemons.iter().flat_map(|ports| ["k", "l"].map(|key| (ports.http, key)));
         futures::future::join_all(callers.map(|(address, key)| async move {
             while Instant::now() < until {
-                let body = format!(r#"{{"domain":"d","attributes":{{"{key}":"x"}},"cost":2}}"#);
+                let body = format!(r#"{{"domain":"d","attributes":{{"{key}":"{tenant}"}},"cost":2}}"#);
                 let answer = self.http.post(format!("http://{address}/v1/check")).body(body).send().await;
                 let status = answer.expect("an answer").status().as_u16();
                 assert!([200, 429, 503].contains(&status), "{status}");
