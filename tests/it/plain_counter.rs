@@ -69,7 +69,7 @@ async fn a_customer_who_upgrades_keeps_its_tokens() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bucket_refills_at_its_former_rate_until_a_change_of_plan() {
-    let keys = "mode: strict, limit: { rate: 10/s, burst: 50 }, plans: { slow: { rate: 1/d, burst: 40 } }";
+    let keys = "mode: strict, limit: { rate: 10/s, burst: 50 }, plans: { slow: { rate: 1/s, burst: 40 } }";
     let (_redis, daemon) = start(&[("rate", keys)]).await;
     let (api, bucket) = (daemon.api(), ("rate", "acme"));
     assert_eq!(check(&api, bucket, 50).await.status, 200);
