@@ -49,10 +49,7 @@ fn outline(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
 
 fn lost_overdraft(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
     let Kind::Quota(current) = &line.kind else { return None };
-    let share = Some(line.share()).filter(|share| share.overdraft.is_positive())?;
-    core.faults().lost_at()?;
-    let unused = core.faults().unused(line.shape(), Initial::Window(current.for_store), now);
-    Some((share.cap() - unused.level()).clamp(Tokens::ZERO, share.overdraft))
+    Some(core.faults().lost_overdraft(line.shape(), Initial::Window(current.for_store), now))
 }
 
 /// Adds the usage where the answer tells it, or where it must stand in for the pool's level.

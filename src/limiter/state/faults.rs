@@ -210,6 +210,14 @@ impl Faults {
         Bucket::load(None, shape, initial.on_store_clock(now - clock::now()), origin, 0, Moment::at(now))
     }
 
+    /// The part of a quota's overdraft that the level of its bucket lacks, because data was lost.
+    pub fn lost_overdraft(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Tokens {
+        if !shape.is_windowed() || !shape.overdraft.is_positive() || self.lost_at().is_none() {
+            return Tokens::ZERO;
+        }
+        (shape.cap - self.unused(shape, initial, now).level()).clamp(Tokens::ZERO, shape.overdraft)
+    }
+
     /// What an unused bucket lacks at store time `now`, because data was lost or its policy has changed.
     pub(in crate::limiter) fn lack_of(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Tokens {
         let unused = self.unused(shape, initial, now);

@@ -97,9 +97,10 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
             let allotted = pool.allotment(bucket, region, pool.epoch(region).0).filter(|_| counts_moving);
             allotted.map_or(Tokens::ZERO, |allotted| shown(allotted + share.cap()) - Tokens(stored.cap))
         };
-        left = left
-            .zip(stored.as_ref())
-            .map(|(left, stored)| left + Tokens(stored.level) + moving(stored) - shown(share.overdraft));
+        left = left.zip(stored.as_ref()).map(|(left, stored)| {
+            let overdraft = shown(share.overdraft) - Tokens(stored.lost_overdraft.unwrap_or(0));
+            left + Tokens(stored.level) + moving(stored) - overdraft
+        });
         BucketRegion {
             region: name.to_string(),
             reserve_cap: shown(share.cap()).0,
@@ -210,9 +211,13 @@ pub async fn read_bucket(
     tokio::time::timeout(REVISION_TIMEOUT, caught_up).await.ok()?;
     let active = daemon.core().active();
     let known = active.policies().find(|p| &*p.policy.name == policy)?;
-    let mut reads = BucketReads::default();
-    reads.push(bucket, zero_cost_take(daemon, known, bucket)?);
-    reads.run(daemon.store()).await.next().map(|(_, held)| held)
+    let (mut reads, take) = (BucketReads::default(), zero_cost_take(daemon, known, bucket)?);
+    let lost = take.charges.iter().find_map(Charge::as_bucket).map(|charge| {
+        daemon.core().faults().lost_overdraft(charge.shape, charge.initial, daemon.store().now()).0
+    });
+    reads.push(bucket, take);
+    let (_, held) = reads.run(daemon.store()).await.next()?;
+    Some(PeerBucket { lost_overdraft: lost.filter(|lost| *lost > 0), ..held })
 }
 
 /// Reads the busiest buckets from the store in one call.
@@ -291,7 +296,7 @@ impl BucketReads {
             let (rate, cap) = outcome.as_bucket().map_or((0, limit), |bucket| (bucket.rate.0, bucket.cap.0));
             let next_free_ms =
                 outcome.as_bucket().map(|bucket| bucket.slots.next_free.ceil_millis()).filter(|ms| *ms > 0);
-            (id, PeerBucket { level: outcome.level().0, rate, cap, next_free_ms })
+            (id, PeerBucket { level: outcome.level().0, rate, cap, next_free_ms, lost_overdraft: None })
         })
     }
 }

@@ -382,14 +382,18 @@ pub struct PeerBucket {
     /// For a pooled sliding limit, the milliseconds until the oldest admission stops counting.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_free_ms: Option<i64>,
+    /// The micro-tokens of a quota's overdraft that `level` lacks, because the store has lost its data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lost_overdraft: Option<i64>,
 }
 
 impl PeerBucket {
     /// In micro-tokens, if it was read in this `scale`.
     #[must_use]
     pub fn shown(self, scale: Scale) -> Self {
-        let [level, cap] = [self.level, self.cap].map(|amount| scale.shown(Tokens(amount)).0);
-        Self { level, cap, ..self }
+        let shown = |amount| scale.shown(Tokens(amount)).0;
+        let lost_overdraft = self.lost_overdraft.map(shown);
+        Self { level: shown(self.level), cap: shown(self.cap), lost_overdraft, ..self }
     }
 }
 

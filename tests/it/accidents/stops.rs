@@ -33,6 +33,21 @@ async fn a_reboot_is_exact_and_marks_nothing_but_a_crash_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_customer_s_balance_is_whole_after_a_reboot() {
+    let (mut redis, mut shop) = Shop::with_redis().await;
+    assert_eq!(check(&shop.daemon.api(), ACME, 500_000).await.status, 200);
+    shop.stop().await;
+    redis.kill();
+    redis.up().await;
+    shop.restart().await;
+    eventually("the balance is the limit less the usage", DEADLINE, || async {
+        let activity = shop.daemon.admin().get("/v1/customers/acme/activity").await?.json();
+        hold(activity["balances"][0]["remaining"] == 500_000 - shop.admitted, || activity.to_string())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_leases_reports_its_last_usage_if_redis_stops_first() {
     let (mut redis, mut shop) = Shop::with_redis().await;
     assert_eq!(check(&shop.daemon.api(), ("rate", "acme"), 300).await.status, 200);
