@@ -75,7 +75,7 @@ async fn correct_daemons_raise_no_alert_and_export_the_dashboards_metrics() {
 async fn double_leasing_fires_alerts() {
     let cluster = Cluster::start(&["planted", "outstanding-not-counted"]).await;
     let spike = async {
-        // Regions that stay busy soon shrink to their fair shares, so each tenant's callers leave before that.
+        // Busy regions soon shrink to their fair shares, so each tenant's callers leave before that.
         for tenant in 0.. {
             cluster.spike(tenant, Duration::from_secs(1)).await;
         }

@@ -143,8 +143,15 @@ async fn raising_a_split_quota_adds_only_the_difference() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raising_an_approximate_quota_adds_only_the_difference() {
-    // A 5% overshoot rounds down to no token of 10, and is one token of 20. No known limit admits it.
-    only_the_difference_passes("mode: approximate, max_overshoot: 5%", &[(20, 10)]).await;
+    // A 5% overshoot rounds down to no token of 10, and is one token of 20.
+    let rest = "mode: approximate, max_overshoot: 5%";
+    let cluster = Cluster::start(plan("{ quota: 10, per: year }", rest)).await;
+    let history = History::default();
+    assert_eq!(admitted_of(&cluster, &history, 10, 40).await, 10);
+    set_quota(&cluster, 20, rest).await;
+    // The regions are called at once, so one of them may spend that token before it hears of the others.
+    let more = admitted_of(&cluster, &history, 10, 30).await;
+    assert!((10..=11).contains(&more), "{more}:\n{}", history.denials("all"));
 }
 
 /// `policies apply`, and waits until every region has read it.
