@@ -26,8 +26,8 @@ const KEPT_WAIT_MAX: Micros = Micros::millis(100);
 /// The longest wait after a failed lease request: the next one probably fails too.
 const BLOCKED_WAIT_MAX: Micros = Micros::millis(250);
 
-/// A sole region's leases depend on nobody else. If one takes this long, its member is stopping or stuck, and
-/// cannot say so itself.
+/// A sole region's leases depend on nobody else. If a waiting replica hears nothing for this long, its member
+/// is stopping or stuck, and cannot say so itself.
 const LATE_AFTER: Micros = Micros::millis(750);
 
 /// Counts a request as waiting until it ends.
@@ -213,7 +213,7 @@ impl<'c> Wait<'c> {
             line.policy.metrics.waited(outcome, self.began.elapsed());
         }
         let has_lasted = outcome == WaitOutcome::TimedOut && self.began.elapsed() >= LATE_AFTER.to_duration();
-        if has_lasted && order.denying().any(|line| line.policy.is_sole) {
+        if has_lasted && order.denying().any(|line| line.policy.is_sole && is_member_silent(core, line)) {
             core.faults().note_slowness();
         }
         let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == Outcome::DeniedForGood;
@@ -235,6 +235,12 @@ impl<'c> Wait<'c> {
         }
         self.must_start_again(core, order).then_some(self.until)
     }
+}
+
+/// Whether this is a replica without recent news of the bucket. A wait for refill may last as long.
+fn is_member_silent(core: &Core, line: &Line<'_>) -> bool {
+    let remote = core.pool().remote();
+    remote.is_some_and(|pool| pool.news(&line.bucket()).is_none_or(|news| news.age >= LATE_AFTER))
 }
 
 /// How long the policies let the request wait. `None` unless leases may supply everything that it lacks.

@@ -155,11 +155,19 @@ async fn a_request_that_nothing_could_serve_is_denied_at_once_and_counts_as_dema
 
 #[tokio::test(start_paused = true)]
 async fn a_sole_region_that_serves_through_faults_does_not_deny_for_a_late_lease() {
-    for (is_sole, wait_ms, passes) in [(true, 1_000, true), (true, 500, false), (false, 1_000, false)] {
+    // A member's own lease loop tells whether its leases are late.
+    for (is_replica, is_sole, wait_ms, passes) in [
+        (true, true, 1_000, true),
+        (true, true, 500, false),
+        (true, false, 1_000, false),
+        (false, true, 1_000, false),
+    ] {
         let mode = Mode::Approximate { max_overshoot: Fraction::percent(1) };
         let served = testing::policy("tenant", mode, Micros::millis(wait_ms));
-        let region = Region::new(&[Policy { on_partition: Some(OnPartition::Local), ..served }]);
+        let served = Policy { on_partition: Some(OnPartition::Local), ..served };
+        let wire = |core: crate::limiter::Core| if is_replica { core.for_replica() } else { core };
+        let region = Region::wired(&[served], Micros::seconds(1_000), wire);
         region.set_sole(is_sole);
-        assert_eq!(region.check("tenant", 50).await.allowed, passes, "sole: {is_sole}, {wait_ms} ms");
+        assert_eq!(region.check("tenant", 50).await.allowed, passes, "{is_replica}, {is_sole}, {wait_ms} ms");
     }
 }
