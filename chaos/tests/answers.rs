@@ -14,7 +14,7 @@ const CHAOS: &str = env!("CARGO_BIN_EXE_quorate-chaos");
 const SEEDS: [u64; 2] = [11, 16];
 
 /// They have changes that meet a waiting request, a replica's call or news, a correction and an idle bucket.
-const ONE_REGION_SEEDS: [u64; 11] = [7, 14, 21, 42, 49, 110, 207, 224, 303, 309, 542];
+const ONE_REGION_SEEDS: [u64; 13] = [7, 14, 21, 42, 49, 110, 207, 224, 303, 309, 540, 542, 549];
 
 /// The untrue answers that other seeds and real daemons still find. Remove a class once it is fixed. A rule
 /// that costs money is never open.

@@ -135,6 +135,11 @@ fn a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
 }
 
 #[test]
+fn credit_does_not_pay_while_a_refund_is_on_its_way_to_another_region_s_debt() {
+    run_seeds(136, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
+}
+
+#[test]
 fn customers_keep_their_bounds_with_replicas_and_changing_regions() {
     let options = Options { customers: true, ..Options::default() };
     run_fresh_seeds(5, Options { replicas: true, ..options }, |seeds, counts| {

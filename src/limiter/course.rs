@@ -2,16 +2,15 @@
 
 use super::charge::Kind;
 use super::judge::Sight;
-use super::line::{Line, Terms, Waited};
+use super::line::{Terms, Waited};
 use super::look;
 use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
 use super::relief::{alone, debts, gateway, overshoot, recovery, shadow};
 use super::state::Core;
-use super::steps::overtaken;
+use super::steps::restart;
 use super::steps::take::Retake;
 use super::steps::wait::Wait;
-use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::store::Store;
 use tokio::time::Instant;
@@ -123,13 +122,7 @@ impl<'c> Course<'c> {
                 self.restart_until = self.wait.take().and_then(|wait| wait.end(self.core, order, waited));
             }
             let Some(remedy) = self.remedies.pop().filter(|_| order.is_answered()) else {
-                self.look_patiently(order).await;
-                if overtaken::is_by_change((self.core, self.active), (order, &self.sights), self.deadline)
-                    .await
-                {
-                    return Next::Restart(Instant::now() + self.wait_left(order).to_duration());
-                }
-                return Next::Answer(std::mem::take(&mut self.sights));
+                return self.conclude(order).await;
             };
             if let Some(next) = self.try_out(remedy, store, order).await {
                 return next;
@@ -198,11 +191,15 @@ impl<'c> Course<'c> {
         Some(Next::Take(retake))
     }
 
-    /// How long the request may still wait for leases, if it starts again.
-    fn wait_left(&self, order: &Order<'_>) -> Micros {
-        let wait =
-            |line: &Line<'_>| if self.has_waited { line.policy.local_wait() } else { line.policy.wait() };
-        look::time_left(order.lines.iter().map(wait).max().unwrap_or_default(), self.deadline)
+    /// Call this once no remedy is left.
+    async fn conclude(&mut self, order: &Order<'_>) -> Next<'c> {
+        let (core, deadline) = (self.core, self.deadline);
+        self.look_patiently(order).await;
+        if restart::is_due_after_change((core, self.active), (order, &self.sights), deadline).await {
+            return Next::Restart(restart::time_after_change(order, self.has_waited, deadline));
+        }
+        debts::await_repayment(core, order, &self.sights, deadline).await;
+        Next::Answer(std::mem::take(&mut self.sights))
     }
 
     fn look(&mut self, order: &Order<'_>) -> &[Sight] {

@@ -44,15 +44,15 @@ enum Finding {
     NoCredit,
 }
 
-/// What a finding is about. It says nothing of another window, or of the quota after a change of plan.
+/// A finding says nothing of another window, or of the quota after a change of plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Subject {
+struct SizedQuota {
     line: usize,
     bucket: BucketId,
     size: Tokens,
 }
 
-impl Subject {
+impl SizedQuota {
     fn of(order: &Order<'_>, line: usize) -> Self {
         Self { line, bucket: order.lines[line].bucket(), size: order.lines[line].size() }
     }
@@ -61,7 +61,7 @@ impl Subject {
 /// What a check has learnt in its earlier attempts.
 #[derive(Debug, Default)]
 pub struct Findings {
-    of_quotas: Vec<(Subject, Finding)>,
+    of_quotas: Vec<(SizedQuota, Finding)>,
     attempts: u32,
     /// The end of the time that all further attempts may wait.
     until: Option<Instant>,
@@ -69,8 +69,8 @@ pub struct Findings {
 
 impl Findings {
     fn of(&self, order: &Order<'_>, at: usize) -> Option<Finding> {
-        let subject = Subject::of(order, at);
-        self.of_quotas.iter().rev().find(|(of, _)| *of == subject).map(|(_, finding)| *finding)
+        let quota = SizedQuota::of(order, at);
+        self.of_quotas.iter().rev().find(|(of, _)| *of == quota).map(|(_, finding)| *finding)
     }
 }
 
@@ -103,7 +103,9 @@ pub async fn prepare(
                     });
                 }
             }
-            None if quota.rule != ChargeRule::Reported => heed_debt_of_credit(core, store, order, at).await?,
+            None if quota.rule != ChargeRule::Reported => {
+                let_credit_debt_deny(core, store, order, at).await?
+            }
             None | Some(Finding::Refilled | Finding::NoCredit) => {}
         }
     }
@@ -157,7 +159,7 @@ pub async fn divide_by_reading(
 }
 
 /// Lets a credit that is in debt deny a check without a cost, if the quota in line `at` is used up.
-async fn heed_debt_of_credit(
+async fn let_credit_debt_deny(
     core: &Core,
     store: &impl Store,
     order: &mut Order<'_>,
@@ -238,7 +240,7 @@ pub async fn review(
                     has_rivals = false;
                 }
                 Some(finding) => {
-                    findings.of_quotas.push((Subject::of(order, at), finding));
+                    findings.of_quotas.push((SizedQuota::of(order, at), finding));
                     has_news = true;
                 }
                 None => {}

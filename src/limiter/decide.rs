@@ -14,7 +14,7 @@ use super::state::Core;
 use super::state::backlog::Deferral;
 use super::state::new_buckets::Caller;
 use super::steps::matching::{self, Intent};
-use super::steps::{answer, record, resize, screen, take};
+use super::steps::{answer, record, resize, restart, screen, take};
 use super::tab::Tab;
 use super::{attempt, look, permits, settle};
 use crate::quota::amount::Micros;
@@ -167,8 +167,10 @@ impl<S: Store> Limiter<S> {
                 match Box::pin(self.pursue((&active, &mut order), taken, deadline, &mut waited)).await {
                     Ok(seen) => sights = seen,
                     Err(until) => {
-                        let is_first = std::mem::take(&mut is_first_try);
-                        deadline = Some(if is_first { prolonged(&order, until, deadline) } else { until });
+                        deadline = Some(match std::mem::take(&mut is_first_try) {
+                            true => restart::prolonged(&order, until, deadline),
+                            false => until,
+                        });
                         continue;
                     }
                 }
@@ -212,13 +214,6 @@ impl<S: Store> Limiter<S> {
             };
         }
     }
-}
-
-/// Until when a request that starts again may wait. The lease that it has waited for was of no use, so one
-/// from the region's own disk gets its time anew, within the caller's `deadline`.
-fn prolonged(order: &Order<'_>, until: Instant, deadline: Option<Instant>) -> Instant {
-    let anew = order.denying().map(|line| line.policy.local_wait()).min().unwrap_or_default();
-    until.max(Instant::now() + look::time_left(anew, deadline).to_duration())
 }
 
 /// Whether the store's first answer is the last word, and a glance at the pool will do for the verdict.

@@ -4,7 +4,7 @@ use super::charge::{ChargeRule, Kind, LineCharge};
 use super::order::Order;
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, Estimate, Receipt, SettleError, Settlement, cost_of, digest};
-use super::relief::{alone, deferred, lost_receipts, store_down};
+use super::relief::{alone, debts, deferred, lost_receipts, store_down};
 use super::state::Core;
 use super::state::backlog::Deferral;
 use super::state::counter::Counter;
@@ -60,6 +60,7 @@ pub async fn settle<S: Store>(
         if alone::has_debts(&order) {
             alone::allow_debts(core, &mut order, &sights);
         }
+        debts::await_repayment(core, &order, &sights, None).await;
     }
     let limits = answer::limits(core, &order, &sights).into_iter().zip(&order.lines);
     let mut limits: Vec<_> = limits.filter(|(_, line)| line.is_limited()).map(|(limit, _)| limit).collect();

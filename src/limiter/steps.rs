@@ -3,9 +3,9 @@
 pub mod answer;
 pub mod demand;
 pub mod matching;
-pub mod overtaken;
 pub mod record;
 pub mod resize;
+pub mod restart;
 pub mod screen;
 pub mod sources;
 pub mod store_call;

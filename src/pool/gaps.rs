@@ -76,6 +76,8 @@ pub enum GapCause {
     Late,
     /// Anything that the region had not reported.
     Other,
+    /// What was spent while a policy's `usage` was taken away.
+    Uncounted,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,7 +157,7 @@ impl Gap {
             GapCause::Backlog => {
                 is_same && self.policies == next.policies && self.end().is_none_or(|end| next.start <= end)
             }
-            GapCause::Data(_) | GapCause::Other => false,
+            GapCause::Data(_) | GapCause::Other | GapCause::Uncounted => false,
         }
     }
 }
@@ -280,6 +282,11 @@ impl UsageGaps {
     pub(super) fn formerly_in(&self, place: Place, since: Micros) -> impl Iterator<Item = &Arc<str>> {
         let former = self.former.iter().filter(move |((_, of), until)| *of == place && since <= **until);
         former.map(|((name, _), _)| name)
+    }
+
+    /// When the policy has last stopped counting usage.
+    pub(super) fn counted_until(&self, policy: &Arc<str>) -> Option<Micros> {
+        self.former.get(&(Arc::clone(policy), Place::Store)).copied()
     }
 
     /// Notes that a policy stops keeping usage in a place `now`. No new gap begins before `final_until`.

@@ -60,7 +60,7 @@ struct Conditions {
     serves: [bool; 2],
     /// When the first fault began, and until when the last one is felt.
     troubled: Cell<Option<(Micros, Micros)>>,
-    has_lost_data: Cell<bool>,
+    data_losses: Cell<u32>,
 }
 
 /// Odd seeds have faults, and a quarter have replicas.
@@ -74,7 +74,7 @@ pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, Opt
         is_strict: settings.map(|at| at == 0),
         serves: settings.map(|at| at == 2),
         troubled: Cell::default(),
-        has_lost_data: Cell::default(),
+        data_losses: Cell::default(),
     };
     let names = Vec::from_iter((0..CUSTOMERS).map(|number| format!("c{number}")));
     let credits = Vec::from_iter(names.iter().map(|_| rng.pick(&[0, 150, 700, 700, 5_000])));
@@ -90,7 +90,7 @@ pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, Opt
         .fetch_add(books.iter().filter(|books| books.has_used_credit()).count() as u64, Ordering::Relaxed);
     let failure = |(name, books): (&String, &Books)| {
         let rows = world.bound.with_pool(|pool| rows(pool, name));
-        let failure = books.failure(rows.filter(|_| !conditions.has_lost_data.get()))?;
+        let failure = books.failure(rows.filter(|_| conditions.data_losses.get() == 0))?;
         Some(format!("{failure}\n  {name}, under {:?}{faults}", settings.map(|at| SETTINGS[at])))
     };
     let violation = names.iter().zip(&books).find_map(failure);
@@ -155,7 +155,7 @@ async fn inject_faults(conditions: &Conditions, rng: SimRng, has_faults: bool) -
             Fault::Partition => inject::partition(world, &[region], false, length),
             Fault::Outage => inject::stop_store(world, region, length),
             Fault::DataLoss => {
-                conditions.has_lost_data.set(true);
+                conditions.data_losses.set(conditions.data_losses.get() + 1);
                 inject::lose_data(world, region);
             }
             Fault::Crash => inject::crash(world, region, length),

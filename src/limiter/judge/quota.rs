@@ -5,7 +5,7 @@ use super::growth::Growth;
 use super::sight::Sight;
 use crate::limiter::line::{Line, Source, Stored};
 use crate::limiter::policy::cluster_time::CurrentWindow;
-use crate::pool::LastRequest;
+use crate::pool::{LastRequest, Reach};
 use crate::quota::amount::Tokens;
 
 /// `used` is what all regions have used of the window, if the policy counts that.
@@ -73,7 +73,7 @@ fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds 
                 known_outside(line, sight, allotted).map_or(Tokens::MAX, |outside| funds.here + outside);
             Funds { here: unspent.min(stored.level - line.overdraft() + up_to), ..funds }
         }
-        _ if line.has_remote_debt() => Funds { sure: -line.owed, ..funds },
+        _ if line.has_remote_debt() => in_remote_debt(line, sight, allotted, funds),
         _ if sight.is_blocked || line.terms.is_alone() => {
             let outside =
                 known_outside(line, sight, allotted).unwrap_or_else(|| guess(line, sight, allotted));
@@ -89,6 +89,16 @@ fn pooled(line: &Line<'_>, stored: &Stored, sight: &Sight, own: Funds) -> Funds 
             let maybe = (outside - sure).or_zero();
             Funds { sure, maybe, unseen: sight.unseen_reserves(line).min(maybe), lease, ..funds }
         }
+    }
+}
+
+/// The region may have returned more than that debt, in a lease request that the pool has yet to answer.
+fn in_remote_debt(line: &Line<'_>, sight: &Sight, allotted: Tokens, own: Funds) -> Funds {
+    let beyond_debt = |reach: Reach| reach.balance_beside(allotted) + line.owed;
+    match sight.recent_reach().map(beyond_debt).filter(|tokens| tokens.is_positive()) {
+        None => Funds { sure: -line.owed, ..own },
+        Some(stranded) if sight.is_blocked => Funds { sure: -line.owed, stranded, ..own },
+        Some(returned) => Funds { sure: returned - line.owed, lease: Some(sight.lease(line)), ..own },
     }
 }
 

@@ -14,16 +14,20 @@
 //! and passes if the debt is gone.
 
 use crate::limiter::charge::ChargeRule;
+use crate::limiter::judge::Sight;
 use crate::limiter::line::{Line, Relief, Source, Terms};
 use crate::limiter::look;
 use crate::limiter::order::{Order, Outcome};
 use crate::limiter::state::Core;
-use crate::quota::amount::Tokens;
+use crate::quota::amount::{Micros, Tokens};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The longest that a zero-cost request waits for a granted lease to reach the store.
 const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
+/// The longest that a refund waits for the lease loop to take it to the pool.
+const REPAYMENT_WAIT_MAX: Micros = Micros::millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Gives each line the debts of other regions, and the pool's tokens that its own may count on.
 pub fn prepare(core: &Core, order: &mut Order<'_>) {
@@ -75,4 +79,28 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
     };
     let terms: Vec<Terms> = order.lines.iter().map(anew).collect();
     order.lines.iter().zip(&terms).any(|(line, terms)| line.terms != *terms).then_some(terms)
+}
+
+/// Where one region serves, lets a refund wait until it has reached the pool of a quota that was lowered below
+/// its use. That pool is in debt, and the caller's next request must not spend what pays it.
+pub async fn await_repayment(core: &Core, order: &Order<'_>, sights: &[Sight], deadline: Option<Instant>) {
+    let is_refund =
+        |line: &Line<'_>| line.policy.is_sole && line.window().is_some() && line.cost() < Tokens::ZERO;
+    let refunds = order.lines.iter().zip(sights).filter(|(line, sight)| is_refund(line) && !sight.is_blocked);
+    for (line, sight) in refunds {
+        let Some((stored, in_pool)) = line.stored().zip(sight.level) else { continue };
+        let repaid = (stored.level - line.overdraft()).min(-in_pool);
+        if !repaid.is_positive() {
+            continue;
+        }
+        let arrival = async {
+            let reach = || look::current_reach(core, line.policy.id, line.bucket());
+            while reach().await.is_some_and(|reach| reach.level() < in_pool + repaid) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        // The answer needs the other half of the time. A late lease loop costs no more than the old limit.
+        let time = look::time_left(REPAYMENT_WAIT_MAX + REPAYMENT_WAIT_MAX, deadline).percent(50);
+        let _ = tokio::time::timeout(time.to_duration(), arrival).await;
+    }
 }

@@ -66,7 +66,9 @@ pub fn billing(order: &Order<'_>, sights: &[Sight]) -> Vec<(usize, Terms)> {
             (line.counter.is_some() || line.policy.policy.is_prepaid()) && order.outcome == Outcome::Admitted;
         let level = line.stored().filter(|_| lacks_tokens(line) && is_billed)?.level - line.overdraft();
         let (cost, left) = (line.cost_to_take(), judge::funds_of(line, sight).unspent());
-        (cost.is_positive() && cost <= left).then_some((index, Terms::owing(left - level, Relief::Billing)))
+        // Enforcement would have denied a cost above the limit for good, whatever corrections have left.
+        let is_covered = cost.is_positive() && cost <= left.min(line.size());
+        is_covered.then_some((index, Terms::owing(left - level, Relief::Billing)))
     };
     order.lines.iter().zip(sights).enumerate().filter_map(one).collect()
 }

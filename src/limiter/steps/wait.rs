@@ -1,7 +1,7 @@
 //! A denied request waits for a lease that is on its way.
 
-use super::{demand, matching};
-use crate::limiter::charge::{ChargeRule, Kind};
+use super::{demand, restart};
+use crate::limiter::charge::Kind;
 use crate::limiter::judge::{self, Sight};
 use crate::limiter::line::{Line, Terms, Waited};
 use crate::limiter::look;
@@ -130,13 +130,8 @@ impl<'c> Wait<'c> {
         !is_last_answer_final && !self.must_start_again(core, order)
     }
 
-    /// Whether a window has ended or a limit has changed, and the request has time for the new one. Only one
-    /// that was certainly not charged may start again.
     fn must_start_again(&self, core: &Core, order: &Order<'_>) -> bool {
-        order.outcome == Outcome::Denied
-            && order.lines.iter().all(|line| line.rule == ChargeRule::Fitting)
-            && Instant::now() < self.until
-            && order.lines.iter().any(|line| matching::is_outdated(core, line))
+        Instant::now() < self.until && restart::is_due(core, order)
     }
 
     async fn next_change(&mut self, core: &Core, order: &Order<'_>) -> Result<(), WaitOutcome> {

@@ -57,7 +57,7 @@ pub(super) struct Selection {
     policies: BTreeMap<Arc<str>, Arc<Policy>>,
     query: UsageQuery,
     above: Option<Threshold>,
-    left_below: Option<u64>,
+    left_below: Option<i64>,
     grouping: Option<Grouping>,
     redaction: Redaction,
     /// The customer that all rows belong to, if that is known.
@@ -140,7 +140,8 @@ impl Selection {
         if let Some(text) = self.take(UsageQuery::LEFT_BELOW, has_removed) {
             let problem =
                 || format!("left_below: is no whole amount: {}; write one such as 50000", excerpt(&text));
-            self.left_below = Some(text.parse().map_err(|_| invalid(problem()))?);
+            let amount = text.parse().ok().filter(|amount| *amount >= 0);
+            self.left_below = Some(amount.ok_or_else(|| invalid(problem()))?);
         }
         self.grouping = self.take(UsageQuery::SUM_BY, has_removed).as_deref().map(Grouping::parse);
         let mut keys = self.grouping.iter().flat_map(Grouping::keys);

@@ -62,6 +62,7 @@ impl Pool {
         if self.cluster.feature_level() < COUNTS_EXACTLY {
             return;
         }
+        next.iter().for_each(|policy| self.note_uncounted(policy));
         let now = self.cluster.furthest_time().unwrap_or(WALL_MAX);
         for place in [Place::Store, Place::Backlog] {
             let staying = next.iter().filter(|policy| place.is_used_by(policy));
@@ -71,6 +72,32 @@ impl Pool {
                 self.gaps.note_former((name, place), now, self.usage.final_until());
             }
         }
+    }
+
+    /// Marks the running windows of a policy whose `next` version stops counting usage, or counts it again.
+    fn note_uncounted(&mut self, next: &Policy) {
+        let present = self.limits.policies.iter().find(|(_, policy, _)| policy.name == next.name);
+        let Some(kept_so_far) = present.map(|(_, policy, _)| policy.keeps_usage) else { return };
+        let noted_at = self.cluster.now().unwrap_or_default();
+        let start = match (kept_so_far, next.keeps_usage) {
+            (Some(_), None) => Some(noted_at),
+            (None, Some(_)) => self.gaps.counted_until(&next.name).map(|until| until.min(noted_at)),
+            _ => None,
+        };
+        let Some(start) = start else { return };
+        for member in self.cluster.holders() {
+            self.gaps.add(Gap {
+                region: Arc::clone(&member.name),
+                cause: GapCause::Uncounted,
+                start,
+                end: End::Soon,
+                noted_at,
+                policies: GapPolicies::Only([Arc::clone(&next.name)].into()),
+                buckets: None,
+                knows_customers: true,
+            });
+        }
+        self.date_gaps();
     }
 
     pub(super) fn report_gaps(&mut self, report: &GapReport) {

@@ -133,6 +133,20 @@ fn a_gap_of_the_last_release_goes_on_marking_every_row_of_its_time() {
 }
 
 #[test]
+fn usage_that_is_taken_away_marks_the_windows_until_it_is_back() {
+    let mut pool = shop(FEATURE_LEVEL);
+    let mut uncounted = policies();
+    uncounted[1].keeps_usage = None;
+    at(&mut pool, 13, set(uncounted));
+    assert_eq!(marked(&pool, 13, "acme"), "strict");
+    at(&mut pool, 30, set(policies()));
+    for (hours, marks) in [(31, "strict"), (50, "")] {
+        charge(&mut pool, hours, "acme");
+        assert_eq!(marked(&pool, hours, "acme"), marks);
+    }
+}
+
+#[test]
 fn a_gap_names_a_policy_that_has_stopped_serving_within_it() {
     let mut pool = shop(FEATURE_LEVEL);
     let mut changed = policies();

@@ -61,7 +61,7 @@ impl std::fmt::Display for CallError {
             Self::Refused(why) if why.starts_with("OOM ") => f.write_str("Redis is full (OOM); raise its `maxmemory`"),
             Self::Refused(why) => write!(f, "Redis refuses: {why}"),
             Self::NotPrimary(why) => write!(f, "this Redis is not a usable primary: {why}"),
-            Self::Fenced => f.write_str("another daemon has taken over (in a cluster, all but one daemon of a region need `role: replica`), or the data is gone"),
+            Self::Fenced => f.write_str("the data is gone, or another daemon has taken over (in a cluster, all but one daemon of a region need `role: replica`)"),
             Self::AwaitsMember(why) => write!(f, "waiting for the region's member: {why}"),
             Self::AwaitsLog => f.write_str("Redis answers, and is used once this region is in the cluster's log; is there a leader?"),
             Self::Clock => f.write_str("the call reached Redis too late, or Redis' clock has stepped"),

@@ -20,7 +20,7 @@ public class Main {
 
         Map<String, Object> limits = Map.of("tokens", Map.of("quota", 90_000_000_000L));
         customers.setCustomer("acme", new CustomerFields().limits(limits), null, null, null, null, null);
-        var stored = customers.getCustomer("acme").getLimits();
+        var stored = customers.getCustomer("acme", null, null).getLimits();
         assert limits.equals(stored) : stored;
 
         var values = Map.of("customer", "acme");

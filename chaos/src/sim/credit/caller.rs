@@ -49,13 +49,13 @@ impl Caller<'_> {
         let answer = self.send(region, cost, check).await?;
         let estimate = self.note(region, Kind::Check, cost, &answer.verdict);
         let Some(mut receipt) = answer.receipt.filter(|_| answer.verdict.allowed) else { return Some(()) };
-        let had_lost_data = self.conditions.has_lost_data.get();
+        let earlier_losses = self.conditions.data_losses.get();
         if self.rng.percent(30) {
             let again = self.send(region, cost, check).await?;
             // Across an outage or a loss, the store and the backlog know nothing of each other.
             let is_same_store =
                 again.verdict.is_deferred == answer.verdict.is_deferred && again.verdict.allowed;
-            (is_same_store && self.conditions.has_lost_data.get() == had_lost_data).then_some(())?;
+            (is_same_store && self.conditions.data_losses.get() == earlier_losses).then_some(())?;
             self.note(region, Kind::Retry(estimate), cost, &again.verdict);
             receipt = again.receipt?;
         }
@@ -65,7 +65,7 @@ impl Caller<'_> {
                 let actual = self.rng.int(0, cost + cost / 2);
                 let settled =
                     region.settlement(&receipt, actual).await.filter(|settled| settled.is_settled)?;
-                (self.conditions.has_lost_data.get() == had_lost_data).then_some(())?;
+                (self.conditions.data_losses.get() == earlier_losses).then_some(())?;
                 self.note(region, Kind::Settlement(estimate), actual - cost, &settled.verdict);
             }
             5 => {
@@ -92,7 +92,7 @@ impl Caller<'_> {
         let mut payments = verdict.limits.iter().filter_map(|limit| Some(limit.payment?.paid));
         let alone = [if is_charged { cost + dropped } else { 0 }, 0];
         let paid = payments.next().zip(payments.next()).map_or(alone, <[i64; 2]>::from);
-        let (troubled, has_lost_data) = (conditions.troubled.get(), conditions.has_lost_data.get());
+        let (troubled, has_lost_data) = (conditions.troubled.get(), conditions.data_losses.get() > 0);
         self.books.note(Entry {
             at,
             region: region.number,

@@ -1,8 +1,9 @@
-//! A change of a limit may overtake a request.
+//! Says whether a request must start again, and until when it may wait then.
 //!
-//! The pool follows a change before the policies in force do. An answer from the old limit and the new pool
-//! would fit neither, and credit might pay for what the new quota has. So a request that has taken nothing
-//! waits for the change, and starts again.
+//! A window may end, or a limit may change, while a request is being decided. The pool follows a change
+//! before the policies in force do. An answer from the old limit and the new pool would fit neither, and
+//! credit might pay for what the new quota has. So a request that has taken nothing waits for the change, and
+//! starts again.
 
 use super::matching;
 use crate::limiter::charge::ChargeRule;
@@ -21,8 +22,14 @@ use tokio::time::Instant;
 const ACTIVATION_WAIT_MAX: Micros = Micros::millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Whether an `order` that was made under the policies `made_under` must start again.
-pub async fn is_by_change(
+/// Whether a window of the order has ended or a limit has changed, and it can still start again.
+pub fn is_due(core: &Core, order: &Order<'_>) -> bool {
+    has_taken_nothing(order) && order.lines.iter().any(|line| matching::is_outdated(core, line))
+}
+
+/// The same for an `order` that was made under the policies `made_under`, and is about to be answered. It
+/// waits for a change that the pool has already.
+pub async fn is_due_after_change(
     (core, made_under): (&Core, &ActivePolicies),
     (order, sights): (&Order<'_>, &[Sight]),
     deadline: Option<Instant>,
@@ -67,4 +74,20 @@ fn has_taken_nothing(order: &Order<'_>) -> bool {
         }
         _ => false,
     }
+}
+
+/// Until when an order that a change has overtaken may wait.
+pub fn time_after_change(order: &Order<'_>, has_waited: bool, deadline: Option<Instant>) -> Instant {
+    let wait = |line: &Line<'_>| if has_waited { line.policy.local_wait() } else { line.policy.wait() };
+    from_now(order.lines.iter().map(wait).max(), deadline)
+}
+
+/// Prolongs the time `until` for a request's first restart. The lease that it has waited for was of no use,
+/// so one from the region's own disk gets its time anew, within the caller's `deadline`.
+pub fn prolonged(order: &Order<'_>, until: Instant, deadline: Option<Instant>) -> Instant {
+    until.max(from_now(order.denying().map(|line| line.policy.local_wait()).min(), deadline))
+}
+
+fn from_now(wait: Option<Micros>, deadline: Option<Instant>) -> Instant {
+    Instant::now() + look::time_left(wait.unwrap_or_default(), deadline).to_duration()
 }
