@@ -106,6 +106,13 @@ fn at_length_one_region_is_a_plain_counter_in_five_thousand_histories() {
     assert_plain_counter((1..=50).map(|seed| (seed, simulated_in_one_region(seed))));
 }
 
+/// Two changes within a millisecond meet a sliding limit and a lease request, and an admission follows a
+/// cached denial.
+#[test]
+fn at_length_one_region_is_a_plain_counter_through_quick_changes() {
+    assert_plain_counter([605, 640, 667].map(|seed| (seed, simulated_in_one_region(seed))));
+}
+
 #[test]
 fn at_length_one_daemon_with_redis_is_a_plain_counter() {
     assert_plain_counter([(1, real_with("redis", 1, &["--one-region"]))]);

@@ -309,6 +309,10 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             return;
         }
         for batch in due.chunks(BATCH) {
+            // A plan for a newer pool would return burst that the store's older shape still needs.
+            if region.pool().version() != self.policies.version() {
+                self.policies.read(region);
+            }
             let plans = {
                 let (pool, rtt, doubted_before) =
                     (region.pool(), self.installer.rtt(), self.liveness.doubted_before());

@@ -62,10 +62,12 @@ async fn overdraw<S: Store>(
 /// # Errors
 /// The store has failed.
 pub async fn without_limits<S: Store>(
+    core: &Core,
     store: &S,
     active: &ActivePolicies,
     order: &mut Order<'_>,
 ) -> Result<(), StoreError> {
+    usage::find_lost_usage(core, store, &mut order.lines);
     let take = store_call::build(order.lines.iter(), order.step.as_deref());
     order.note(store.take(Take { edition: active.overrides.edition, ..take }).await?);
     Ok(())

@@ -253,7 +253,7 @@ async fn send(
     if order.has_limits() {
         attempt::first(core, store, &mut order, None).await?;
     } else {
-        attempt::without_limits(store, &active, &mut order).await?;
+        attempt::without_limits(core, store, &active, &mut order).await?;
     }
     if alone::has_debts(&order) {
         let sights = look::at_all(core, &order);

@@ -81,7 +81,7 @@ async fn take<S: Store>(
     order: &mut Order<'_>,
 ) -> Result<(), SettleError> {
     if !order.has_limits() {
-        if let Err(error) = attempt::without_limits(store, active, order).await {
+        if let Err(error) = attempt::without_limits(core, store, active, order).await {
             store_down::forget_answer(order, error);
         }
     } else if let Err(error) = divide_additions(core, store, order).await {

@@ -81,8 +81,8 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
     order.lines.iter().zip(&terms).any(|(line, terms)| line.terms != *terms).then_some(terms)
 }
 
-/// Where one region serves, lets a refund wait until it has reached the pool of a quota that was lowered below
-/// its use. That pool is in debt, and the caller's next request must not spend what pays it.
+/// Where one region serves, lets a refund wait until it has reached the pool of a quota that was lowered
+/// below its use. That pool is in debt, and the caller's next request must not spend what pays it.
 pub async fn await_repayment(core: &Core, order: &Order<'_>, sights: &[Sight], deadline: Option<Instant>) {
     let is_refund =
         |line: &Line<'_>| line.policy.is_sole && line.window().is_some() && line.cost() < Tokens::ZERO;

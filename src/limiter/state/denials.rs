@@ -89,6 +89,8 @@ pub(in crate::limiter) struct Ticket {
     sent: Micros,
     epoch: u64,
     invalidations: u64,
+    /// The cache has a denial for the bucket, whose level an admission makes too high.
+    has_entry: bool,
 }
 
 impl Default for DenialCache {
@@ -122,11 +124,12 @@ impl DenialCache {
             |d: &Denial| now - d.sent <= SHARED_DENIAL_TTL || !self.is_shared.load(Ordering::Relaxed);
         let denied =
             slot.denial.filter(|d| d.epoch == epoch && is_recent(d)).and_then(|d| d.replay(charge, now));
-        let invalidations = slot.invalidations;
-        denied.map_or(Lookup::Miss(Ticket { sent: now, epoch, invalidations }), Lookup::Denied)
+        let has_entry = slot.denial.is_some_and(|denial| denial.bucket == charge.bucket);
+        let ticket = Ticket { sent: now, epoch, invalidations: slot.invalidations, has_entry };
+        denied.map_or(Lookup::Miss(ticket), Lookup::Denied)
     }
 
-    /// Caches the store's answer if it is a denial.
+    /// Caches the store's answer if it is a denial. An admission ends the bucket's entry.
     pub(in crate::limiter) fn insert(
         &self,
         ticket: Ticket,
@@ -136,11 +139,14 @@ impl DenialCache {
     ) {
         let [ChargeOutcome::Bucket(result)] = taken.outcomes[..] else { return };
         if taken.allowed || result.fits {
+            if ticket.has_entry {
+                self.invalidate(&charge.bucket);
+            }
             return;
         }
         let (bucket, shape, initial) = (charge.bucket, charge.shape, charge.initial);
         let fastest = result.rate.max(shape.rate());
-        let Ticket { sent, epoch, invalidations } = ticket;
+        let Ticket { sent, epoch, invalidations, .. } = ticket;
         let at = taken.now;
         let denial =
             Denial { bucket, shape, initial, cost: charge.cost, result, at, sent, answered, fastest, epoch };

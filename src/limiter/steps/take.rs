@@ -66,7 +66,7 @@ async fn from_cache_or_store<S: Store>(
     }
     let taken = taken?;
     core.fallback().store_is_back();
-    if let Some((only, ticket)) = ticket.filter(|_| !taken.allowed) {
+    if let Some((only, ticket)) = ticket {
         denials.insert(ticket, &store_call::bucket_charge(only), &taken, clock::now());
     }
     Ok(taken)

@@ -1,6 +1,7 @@
 //! Counts what requests use of the policies that keep usage.
 
 use crate::bugs::{Bug, planted};
+use crate::clock;
 use crate::limiter::charge::{Kind, LineCharge};
 use crate::limiter::line::Line;
 use crate::limiter::state::Core;
@@ -77,14 +78,19 @@ pub fn charge(line: &Line<'_>, step: Option<&ReceiptStep>) -> Option<UsageCharge
 }
 
 /// Lets refunds reach the usage that the store has lost in their window. Their buckets have room for the lost
-/// reserve, and the answer calls that much refunded.
+/// reserve, and the answer calls that much refunded. Settlements of lost receipts may have taken the store's
+/// own count below zero already.
 pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) {
     for line in lines.iter_mut().filter(|line| line.cost() < Tokens::ZERO) {
-        let (Kind::Quota(current), Some(counter)) = (line.kind, &line.counter) else { continue };
-        let has_lost = |at: Micros| !matches!(current.for_store.start, WindowStart::At(start) if at < start);
+        let Some(counter) = &line.counter else { continue };
+        let has_lost = |at: Micros| match line.kind {
+            Kind::Quota(current) => !matches!(current.for_store.start, WindowStart::At(start) if at < start),
+            _ => core.time().now().is_none_or(|now| clock::now() - at <= now - counter.window.start),
+        };
         if store.emptied_at().is_some_and(has_lost) {
             let elsewhere = core.pool().used_elsewhere(counter.bucket).unwrap_or(0);
-            let room = if is_in_step(line) { i64::MAX } else { line.scale().count(line.share().cap()) };
+            let is_whole = is_in_step(line) || !line.is_limited();
+            let room = if is_whole { i64::MAX } else { line.scale().count(line.share().cap()) };
             line.lost_usage = room.min(elsewhere).max(0);
         }
     }

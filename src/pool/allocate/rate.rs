@@ -67,7 +67,8 @@ pub(in crate::pool) fn answer(
     let mut regions = turns::serve(capacity, ledger, request.region).unwrap_or_else(|| {
         // Its record shows the debt only once the grant is known.
         let is_debtor = debt.is_positive() && capacity.feature_level >= PAYS_DEBTS_IN_PARTS;
-        let passed_over = passed_over(ledger, is_debtor.then_some(request.region));
+        // A sole region's store refills the rest of a request, so a part serves it.
+        let passed_over = passed_over(ledger, (is_debtor || is_sole).then_some(request.region));
         serve_claims(capacity, ledger, (request.region, claims(request.want)), &passed_over)
     });
     if is_sole && request.want.is_positive() && !ledger.frozen {
@@ -174,14 +175,15 @@ fn serve_claims(
 }
 
 /// The regions that claim only tokens, and whose next request the pool cannot complete, with earlier claims
-/// served first. A part of a request would serve nobody there, but it pays a part of a debt.
-fn passed_over(ledger: &Ledger, debtor: Option<RegionId>) -> Vec<RegionId> {
+/// served first. A part of a request would serve nobody there, but it pays a part of a debt. The region
+/// `takes_parts` is never passed over.
+fn passed_over(ledger: &Ledger, takes_parts: Option<RegionId>) -> Vec<RegionId> {
     let mut claims: Vec<_> = ledger.records.iter().filter(|record| record.demand == Rate::ZERO).collect();
     claims.sort_by_key(|record| record.requested_at);
     let mut left = ledger.level.tokens;
     claims.retain(|record| {
         let needs = lacks(ledger, record).min(record.largest_cost);
-        let fits = needs <= left || record.debt().is_positive() || debtor == Some(record.region);
+        let fits = needs <= left || record.debt().is_positive() || takes_parts == Some(record.region);
         left -= if fits { needs.min(left) } else { Tokens::ZERO };
         !fits
     });

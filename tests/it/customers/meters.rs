@@ -83,6 +83,22 @@ async fn a_meter_alone_counts_on_a_replica_and_through_an_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_settlement_lowers_a_meter_after_another_has_settled_a_lost_receipt() {
+    let mut redis = Redis::start().await;
+    let member = start(&redis, "").await;
+    let (api, admin) = (member.api(), member.admin());
+    let lost = check(&api, "alone", ("acme", "large"), 1_000).await;
+    has_used(&admin, "policy=alone", 1_000).await;
+    redis.kill();
+    redis.up().await;
+    settle(&api, &lost, 10).await;
+    has_used(&admin, "policy=alone", 10).await;
+    let later = check(&api, "alone", ("acme", "large"), 500).await;
+    settle(&api, &later, 100).await;
+    has_used(&admin, "policy=alone", 110).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_beyond_the_cap_on_buckets_are_counted_together() {
     let redis = Redis::start().await;
     let member = start(&redis, "caller_limits: { new_buckets_per_second: 1 }\n").await;
