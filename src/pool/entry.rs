@@ -323,7 +323,7 @@ pub struct LeaseRequest {
     pub demand: Rate,
     /// Advisory: the burst that the region would like to hold. A negative value reports a debt.
     pub want: Tokens,
-    /// Advisory: [`Self::lacking`] if positive. The log has no field for [`Self::spares`], nor had it one for
+    /// Advisory: `lacking` if positive. The log has no field for `spares`, nor had it one for
     /// the refunds of timed token buckets, so a negative value stands for those.
     pub shortfall: Tokens,
     /// Advisory: the largest cost of a caller's request. A smaller burst is useless.

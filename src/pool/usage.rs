@@ -22,7 +22,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// The most rows of all policies together, unless a report brings [another limit](super::Op::LimitUsage).
-/// Customers have [room](room) beyond it.
+/// Customers have room beyond it.
 pub const USAGE_ROWS_MAX: usize = 4_000_000;
 /// The limit in the rows of a meter.
 pub const NO_LIMIT: u64 = u64::MAX;

@@ -6,7 +6,7 @@
 //!
 //! | the member finds that a replica | the log gets |
 //! | --- | --- |
-//! | has ended with an empty backlog, by its last status or its [pulse](super::pulse) | nothing |
+//! | has ended with an empty backlog, by its last status or its [pulse] | nothing |
 //! | has ended otherwise, has dropped usage, or has a successor at its place | a gap that ends now |
 //! | is only silent | a gap without an end |
 //! | is heard again with an empty backlog | the withdrawal of that gap |
