@@ -40,8 +40,8 @@ pub struct StoreState {
     pub prepared: BTreeMap<BucketId, (u64, Micros)>,
     /// For [`Bug::OverdraftForgottenOnLoss`].
     pub overdrafts: BTreeMap<BucketId, Tokens>,
-    /// The tokens that refunds have added to each bucket. Only the checkers read it, so it survives data
-    /// loss.
+    /// The tokens that refunds have added to each bucket, beyond paying its debt: a reset forgives that. Only
+    /// the checkers read it, so it survives data loss.
     pub refunded: BTreeMap<BucketId, Tokens>,
     /// For [`Bug::ResetTwice`].
     pub last_refund: Option<Take>,
@@ -169,7 +169,7 @@ impl StoreState {
         write_off(&mut buckets, &charges);
         for (((id, ..), bucket), before) in charged.into_iter().zip(buckets).zip(before) {
             if bucket.level() > before.level() {
-                *self.refunded.entry(id).or_default() += bucket.level() - before.level();
+                *self.refunded.entry(id).or_default() += bucket.level().or_zero() - before.level().or_zero();
                 self.last_refund = planted(Bug::ResetTwice).then(|| take.clone());
             }
             // Write a stored bucket back even after a denial, because its shape may have changed or its lease
