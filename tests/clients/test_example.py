@@ -192,6 +192,8 @@ def test_the_tokens_sent_are_billed_and_metered(shop: tuple[Service, Redis], res
         service.notify("plan.changed", organisation="upgrading", plan="pro", version=2)
         service.notify("plan.changed", organisation="downgrading", plan="free", version=2)
         service.send(5000, *solvent)
+        # Until lost tokens are given back, the lowered quota does not know all that was spent.
+        eventually(lambda: service.rows("downgrading", "credit")[0] > 0, PATIENCE)
     # No restart may mark the rows of a later customer.
     service.sign_up("later", credit=1_000_000)
     with service.crowd("later"):
