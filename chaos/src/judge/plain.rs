@@ -1,7 +1,7 @@
 //! With one region and no fault, Quorate is a plain counter for a caller that waits for each answer.
 //!
 //! None of the [allowances](super::allowances) applies. An answer must lie between the least and the most
-//! that a [`Counter`] has, and those differ only by clocks, a sliding window's steps, and the moments at
+//! that a `Counter` has, and those differ only by clocks, a sliding window's steps, and the moments at
 //! which a window turns and a change applies.
 
 mod counter;

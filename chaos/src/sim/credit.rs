@@ -1,6 +1,6 @@
 //! The `--credit` run: customers spend a quota and then prepaid credit, beside a meter.
 //!
-//! Each customer's caller waits for every answer, and keeps [books](books) of who has paid. A history ends at
+//! Each customer's caller waits for every answer, and keeps [books] of who has paid. A history ends at
 //! the first answer that leaves them in doubt.
 
 mod books;
