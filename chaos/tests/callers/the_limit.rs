@@ -42,3 +42,12 @@ fn a_caller_that_takes_three_regions_in_turn_gets_the_limit_and_no_more() {
     }
     cases.assert_all_met();
 }
+
+#[test]
+fn a_region_that_has_spent_a_short_window_alone_tells_the_others() {
+    let policy = Policy { mode: Mode::APPROXIMATE, ..reserving(0, Script::policy(quota(20, Minute))) };
+    let mut sim = three(&policy);
+    assert!(ask(&sim, 0, 20).allowed);
+    idle(&mut sim, s(5));
+    assert_eq!([1, 2].map(|region| ask(&sim, region, 1).allowed), [false; 2]);
+}

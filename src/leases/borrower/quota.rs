@@ -118,10 +118,13 @@ impl<'a> Planner<'a> {
             .then(|| self.keep(Tokens::ZERO))
     }
 
-    /// The least that other regions think this one has. In a short window only its last tokens matter.
+    /// The least that other regions think this one has. In a short window only its last tokens matter: other
+    /// regions wait for those, or spend their overdraft in their place.
     fn promised(&self) -> Tokens {
-        let is_read = self.view.is_budget || self.is_scarce;
-        if is_read { self.view.unspent_here - self.o.s.share.burst } else { Tokens::ZERO }
+        let (s, view) = (self.o.s, &self.view);
+        let backs_overdrafts = view.left < s.overdraft && !s.pool.cluster().has_one_holder();
+        let is_read = view.is_budget || self.is_scarce || backs_overdrafts;
+        if is_read { view.unspent_here - s.share.burst } else { Tokens::ZERO }
     }
 
     /// Whether the region's record is too far from its level.
