@@ -3,6 +3,7 @@
 use crate::support::*;
 use quorate::quota::limit::{Concurrent, Limit};
 use quorate::quota::policy::{Mode, OnPartition, OnStoreFailure, Plans};
+use quorate::quota::verdict::Reason;
 use std::sync::Arc;
 
 const TTL: Micros = s(60);
@@ -46,6 +47,24 @@ fn any_connected_region_gets_the_limit_and_no_more() {
             idle(&mut sim, s(1));
         }
     }
+}
+
+#[test]
+fn a_shadow_s_permits_count_everywhere_once_the_pool_has_room_for_them() {
+    let mut sim = three(&Policy { shadow: true, ..reserving(0, permits(10)) });
+    // A shadow waits for no lease, so both regions find the pool full.
+    let [first, second] = [0, 2].map(|region| Vec::from_iter((0..10).filter_map(|_| sim.hold(region))));
+    idle(&mut sim, s(10));
+    release_all(&sim, 0, &first);
+    idle(&mut sim, s(5));
+    assert_eq!(sim.acquire(0, 1).map(|verdict| verdict.reason), Some(Reason::Shadow));
+    release_all(&sim, 2, &second);
+    idle(&mut sim, s(5));
+    assert_eq!(sim.acquire(0, 10).map(|verdict| verdict.reason), Some(Reason::Ok));
+    idle(&mut sim, s(5));
+    let requests = sim.lease_requests();
+    idle(&mut sim, s(10));
+    assert!(sim.lease_requests() <= requests + 2, "no region goes on asking");
 }
 
 #[test]

@@ -39,12 +39,12 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     let is_starved = s.queued > p.left;
     let plan = if is_starved { p.take() } else { p.give().or_else(|| p.stock_up()) };
     Advice {
-        plan: plan.or_else(|| p.renew()).or_else(|| p.report()),
+        plan: plan.or_else(|| p.cover()).or_else(|| p.renew()).or_else(|| p.report()),
         low_water: p.low,
         tokens_may_come: is_starved
             && p.view.elsewhere.is_positive()
             && p.left + p.view.free + p.view.elsewhere >= s.queued_max,
-        again_at: p.held.is_positive().then_some(s.now + CHECK_EVERY),
+        again_at: (p.held + p.view.unleased).is_positive().then_some(s.now + CHECK_EVERY),
         ..Advice::default()
     }
 }
@@ -113,6 +113,16 @@ impl<'a> Planner<'a> {
             let plan = self.keep(self.held, self.spare.min(self.left + self.view.free));
             LeasePlan { asks_more: true, serves_waiting: true, ..plan }
         })
+    }
+
+    /// Keeps claiming the permits that a shadow has in use without a lease. Other regions would otherwise take
+    /// them for free.
+    fn cover(&self) -> Option<LeasePlan> {
+        let s = self.o.s;
+        let is_due = s.now >= self.o.exchange.requested_at() + REPORT_WITHIN && !s.is_cut_off;
+        let plan = self.keep(self.held, Tokens::ZERO);
+        (is_due && self.view.unleased.is_positive())
+            .then_some(LeasePlan { demand: plan.demand.max(Rate(1)), ..plan })
     }
 
     /// Tells the pool of the spares once callers have stopped, and that it must not count on them afterwards.

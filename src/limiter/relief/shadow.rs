@@ -35,9 +35,11 @@ pub fn terms(
     let one = |(index, (line, sight)): (usize, (&Line<'_>, &Sight))| {
         let (level, funds) =
             (line.stored().filter(|_| lacks_tokens(line))?.level, judge::funds_of(line, sight));
+        // The store may lack an overdraft that its level shows, so the same one is not tried twice.
+        let overdraft = overshoot::source(line, sight).filter(|source| *source != line.terms.source);
         let terms = if line.terms.is_alone() {
             (line.cost_to_take() + line.must_leave() <= level).then_some(line.terms)?
-        } else if let Some(source) = overshoot::source(line, sight) {
+        } else if let Some(source) = overdraft {
             Terms { source, ..line.terms }
         } else {
             let is_in_time = wait::may_fit_within(core, line, look::time_left(wait::allowed(line), deadline));

@@ -91,6 +91,8 @@ pub struct PermitsView {
     pub missing: Tokens,
     /// This region's recent unmet demand.
     pub unmet: Tokens,
+    /// What a shadow had in use beyond its lease, at the region's last request. It waits for no lease.
+    pub unleased: Tokens,
     /// The lease that the pool offers to the region's present data.
     pub offered: Tokens,
     /// Permits leased to other regions.
@@ -222,7 +224,10 @@ impl Pool {
         let (_, free) = ledger.free(&capacity);
         let others = || ledger.records.iter().filter(|r| r.region != region);
         let lack = others().map(|r| permits::unmet_demand(&ledger, r)).sum::<Tokens>();
+        let is_shadow = capacity.slot.policy().is_some_and(|policy| policy.shadow);
+        let of_shadow = ledger.record(region).filter(|record| is_shadow && record.state.live);
         Some(PermitsView {
+            unleased: of_shadow.map_or(Tokens::ZERO, |r| (r.need.wanted() - r.timed_offer()).or_zero()),
             unmet: ledger.record(region).map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
             unused: ledger.record(region).map_or(Tokens::ZERO, unused_permits),
             spare: ledger.record(region).map_or(Tokens::ZERO, spare_permits),
