@@ -205,7 +205,8 @@ impl Bucket {
         let (mut rate, mut cap) = (self.shape.rate().min(shape.rate()), self.shape.cap.min(shape.cap));
         self.lease = self.lease.and_then(|lease| lease.in_session(session));
         let running = self.lease.filter(|lease| lease.held().is_any());
-        if let Some(at) = since.changed.filter(|_| self.shape.refills() && shape.cap <= self.shape.cap)
+        let is_raised = shape.cap > self.shape.cap && shape.rate() >= self.shape.rate();
+        if let Some(at) = since.changed.filter(|_| self.shape.refills() && !is_raised)
             && self.refills_from <= self.advanced_to
             && running.is_none_or(|lease| lease.end.deadline() > when.late)
         {

@@ -159,6 +159,15 @@ fn a_rate_counts_from_the_time_of_its_change_if_that_is_known() {
 }
 
 #[test]
+fn a_larger_burst_keeps_the_refill_from_before_the_rate_fell() {
+    let of = |rate, burst| ReserveShape::refilling(Rate::per_second(rate), Tokens::whole(burst));
+    let mut bucket = full(of(10, 100));
+    assert_eq!(drain(&mut bucket, None), 100);
+    let changed = Initial::Changed(Micros::seconds(3));
+    assert_eq!(Bucket::load(Some(bucket), of(1, 200), changed, FULL, SESSION, at(5)).level().floor(), 32);
+}
+
+#[test]
 fn an_empty_lease_does_not_hold_a_larger_burst_back() {
     let mut bucket = full(shape(5, 0));
     bucket.fence(1, SESSION, at(0));

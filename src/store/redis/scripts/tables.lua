@@ -63,8 +63,8 @@ function define_tables()
       end
     end
     local is_running = bucket.burst ~= 0 or bucket.lease_rate > 0
-    if changed_at > 0 and bucket.rate >= 0 and cap <= bucket.cap and bucket.refills_from <= bucket.advanced_to
-      and (not is_running or bucket.deadline > late)
+    if changed_at > 0 and bucket.rate >= 0 and (cap <= bucket.cap or rate < bucket.rate)
+      and bucket.refills_from <= bucket.advanced_to and (not is_running or bucket.deadline > late)
     then
       local most = min(min_cap + bucket.burst, EXACT_MAX)
       refill(bucket, bucket.rate, bucket.lease_rate, min(changed_at, now), most)
