@@ -142,6 +142,12 @@ impl Pool {
         (policy.is_token_bucket() || is_sliding(policy)) && self.cluster.has_one_holder() && is_first()
     }
 
+    /// See [`Policy::moves`].
+    #[must_use]
+    pub fn moves(&self, policy: u32) -> Option<u32> {
+        Some(self.limits.policies.policy(policy)?.moves)
+    }
+
     /// Gives each of the `next` policies its count of moves, and a sliding limit the name of its counts.
     /// Nothing counts as changed unless the change `is_sole`.
     pub(super) fn count_moves(&self, next: &mut [Policy], is_sole: bool) -> Changed {

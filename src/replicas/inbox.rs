@@ -254,6 +254,10 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
 
     fn on_outcome(&mut self, (waiter, policy, outcome): (Waiter, u32, Option<LeaseOutcome>)) {
         self.watched.remove(&waiter);
+        if outcome == Some(LeaseOutcome::Nothing) {
+            // Its requests give up or ask again. Meanwhile they must not crowd out those of other daemons.
+            self.waiting.remove(&waiter);
+        }
         self.reply(waiter, policy, outcome);
     }
 
@@ -279,6 +283,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let details = reach.map(Reach::details).unwrap_or_default();
         unsent.details.push(details);
         unsent.unseen_reserves.push(details.unseen_reserves);
+        unsent.moves.push(self.core.pool().moves(policy));
         unsent.used_elsewhere.extend(self.core.pool().used_elsewhere(bucket));
     }
 

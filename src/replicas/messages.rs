@@ -220,6 +220,9 @@ pub(super) struct NewsBatch {
     /// The [`Details::unseen_reserves`] of each.
     #[serde(deserialize_with = "if_present")]
     pub unseen_reserves: Vec<Tokens>,
+    /// The [`Policy::moves`](crate::quota::policy::Policy::moves) of each, as the pool has them.
+    #[serde(deserialize_with = "if_present")]
+    pub moves: Vec<Option<u32>>,
 }
 
 /// See [`BucketDemand`](crate::limiter::demand::BucketDemand).

@@ -151,25 +151,36 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         }
         let (mut levels, mut reaches, mut turns) = (Vec::new(), news.reaches.iter(), news.turns.iter());
         let (mut details, mut unseen) = (news.details.iter().copied(), news.unseen_reserves.iter().copied());
+        let (active, mut moves, mut ignored) =
+            (self.core.active(), news.moves.iter().copied(), BTreeSet::new());
         for news in &news.buckets {
+            let policy = active.policy(news.policy).map(|active| &*active.policy);
             let (turn, one) = (turns.next().copied().flatten(), one_token(self.core, news.policy));
             let mut details = details.next().unwrap_or_default();
             details.unseen_reserves = unseen.next().unwrap_or_default();
             let reach = reaches.next().copied().flatten().map(|reach| reach.with(turn, details));
+            // The pool before a move does not add up with the reserve after it, nor the other way round.
+            let fits = moves.next().flatten().zip(policy).is_none_or(|(moves, policy)| moves == policy.moves);
             if let Some(tracked) =
                 buckets.tracked.get_mut(&news.bucket).filter(|t| t.demand.policy == news.policy)
             {
                 self.core.denials().invalidate(&news.bucket);
-                tracked.demand.set_pool_copy(PoolCopy::of(news.pool_level, reach));
+                if fits {
+                    tracked.demand.set_pool_copy(PoolCopy::of(news.pool_level, reach));
+                }
                 tracked.on_news(news, one);
             }
             let is_in_vain = news.outcome == Some(LeaseOutcome::Nothing) && news.pool_level < one;
-            levels.push((news.bucket, news.pool_level, reach, is_in_vain));
+            if fits {
+                levels.push((news.bucket, news.pool_level, reach, is_in_vain));
+            } else {
+                ignored.insert(news.bucket);
+            }
         }
         self.pool.set_used_elsewhere(
             news.buckets.iter().map(|of| of.bucket).zip(news.used_elsewhere.iter().copied()),
         );
-        self.pool.set_prospects(&news.prospects);
+        self.pool.set_prospects(news.prospects.iter().filter(|(bucket, _)| !ignored.contains(bucket)));
         self.pool.set_levels(levels.into_iter());
     }
 }

@@ -127,7 +127,7 @@ impl Sight {
         Some(match line.has_bucket() {
             // The store holds all debts, so only a lease from before a lowered limit exceeds the pool. A
             // replica's news may be of a later policy, with a larger pool.
-            true if line.kind == Kind::TokenBucket => (with_lease + reserve - stored.cap).min(pool).or_zero(),
+            true if line.kind == Kind::TokenBucket => (with_lease.min(pool) + reserve - stored.cap).or_zero(),
             true => with_lease + reserve - stored.cap,
             // The store uses a lease of permits only as far as the pool has room for it.
             false => with_lease.min(pool) + reserve - stored.level - stored.in_use,

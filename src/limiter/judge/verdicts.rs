@@ -4,7 +4,7 @@ use super::funds::{Ask, Funds};
 use super::sight::Sight;
 use super::{bucket, permits, quota, slots, unpooled};
 use crate::limiter::charge::{ChargeRule, Duty, Kind};
-use crate::limiter::line::{Line, Relief, Stored};
+use crate::limiter::line::{Line, Relief, Stored, Waited};
 use crate::limiter::order::{Order, Outcome};
 use crate::quota::amount::Tokens;
 use crate::quota::policy::OnStoreFailure;
@@ -48,7 +48,9 @@ fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> 
 /// would have served are excused, so that the answer names the right limit.
 pub fn excuses(order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
     let is_leasable = |(line, sight): (&Line<'_>, &Sight)| {
-        let may_wait = line.denies() && line.may_wait() && !line.was_refused();
+        // A sole region's pool refuses nothing that it has, so another line has ended that wait.
+        let was_refused = line.was_refused() && (line.waited == Waited::Outbid || !line.policy.is_sole);
+        let may_wait = line.denies() && line.may_wait() && !was_refused;
         may_wait && funds_of(line, sight).lease_covers(line.cost_to_take())
     };
     if order.denying().count() < 2 {

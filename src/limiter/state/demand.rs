@@ -218,10 +218,11 @@ impl BucketDemand {
         (Tokens(self.level.load(Ordering::Relaxed)), Micros(self.level_at.load(Ordering::Relaxed)))
     }
 
-    /// Whether the bucket is not blocked, and the pool has the part of `cost` that the store lacks. A
-    /// pool with fewer than `least` tokens counts as empty.
+    /// Whether the bucket is not blocked, and the pool has the part of `cost` that the store lacks, after
+    /// its debt. A pool with fewer than `least` tokens counts as empty.
     pub fn pool_can_supply(&self, cost: Tokens, least: Tokens) -> bool {
-        !self.is_blocked() && self.pool_level() >= (cost - self.level().0.or_zero()).max(least)
+        let own = self.level().0 - Tokens(self.overdraft.load(Ordering::Relaxed));
+        !self.is_blocked() && self.pool_level() >= (cost - own).max(least)
     }
 
     /// Takes the demand since the last call.

@@ -93,6 +93,12 @@ impl PoolView {
         self.read(|pool, _, _| pool.version())
     }
 
+    /// On a member: the pool's count of a policy's [moves](crate::quota::policy::Policy::moves). `None` while
+    /// the pool is busy.
+    pub fn moves(&self, policy: u32) -> Option<u32> {
+        self.read(|pool, _, _| pool.moves(policy))?
+    }
+
     /// The last reach that is known.
     pub(in crate::limiter) fn news(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<News> {
         match self.remote() {

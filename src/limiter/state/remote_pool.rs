@@ -42,6 +42,8 @@ struct State {
     is_awaited: bool,
     /// How long the member has been gone at least.
     absence: Micros,
+    /// When its last message has arrived.
+    heard_at: Option<Micros>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -151,8 +153,8 @@ impl RemotePool {
     }
 
     /// Call this before [`Self::set_levels`], which wakes the requests that wait.
-    pub fn set_prospects(&self, prospects: &[(BucketId, SlotProspect)]) {
-        let arrived = prospects.iter().map(|(bucket, prospect)| (*bucket, (prospect.clone(), clock::now())));
+    pub fn set_prospects<'a>(&self, prospects: impl Iterator<Item = &'a (BucketId, SlotProspect)>) {
+        let arrived = prospects.map(|(bucket, prospect)| (*bucket, (prospect.clone(), clock::now())));
         lock(&self.state).prospects.extend(arrived);
     }
 
@@ -196,12 +198,18 @@ impl RemotePool {
     /// Takes each bucket with its level, its reach, and whether the lease loop has asked in vain.
     pub fn set_levels(&self, levels: impl Iterator<Item = (BucketId, Tokens, Option<Reach>, bool)>) {
         let (mut state, now) = (lock(&self.state), clock::now());
+        state.heard_at = Some(now);
         for (bucket, level, reach, is_in_vain) in levels {
             let cached = state.entry(bucket);
             (cached.level, cached.reach, cached.is_in_vain) = (Some((level, now)), reach, is_in_vain);
         }
         drop(state);
         self.answered.notify_waiters();
+    }
+
+    /// The age of the member's last message.
+    pub(in crate::limiter) fn unheard_for(&self) -> Option<Micros> {
+        lock(&self.state).heard_at.map(|at| clock::now() - at)
     }
 
     /// Whether the member has stopped publishing.

@@ -26,8 +26,7 @@ const KEPT_WAIT_MAX: Micros = Micros::millis(100);
 /// The longest wait after a failed lease request: the next one probably fails too.
 const BLOCKED_WAIT_MAX: Micros = Micros::millis(250);
 
-/// A sole region's leases depend on nobody else. If a waiting replica hears nothing for this long, its member
-/// is stopping or stuck, and cannot say so itself.
+/// If a waiting replica hears nothing for this long, its member is gone or stuck, and cannot say so itself.
 const LATE_AFTER: Micros = Micros::millis(750);
 
 /// Counts a request as waiting until it ends.
@@ -40,7 +39,8 @@ pub struct Wait<'c> {
     /// The end of the policies' `wait`, and the same unless a quota's window ends first.
     until: Instant,
     until_here: Instant,
-    installs_seen: u64,
+    /// See [`installs`].
+    installs_seen: Vec<Option<u64>>,
     /// See [`decided`].
     decided_before: Tokens,
     has_insisted: bool,
@@ -151,9 +151,10 @@ impl<'c> Wait<'c> {
         });
         let changed = futures::future::select_all(changed.collect::<Vec<_>>());
         if demands().all(|demand| demand.request_state() == RequestState::Idle) {
-            if installs(order) != self.installs_seen {
-                // A lease arrived and other requests used it up. The pool may have more.
-                (self.installs_seen, self.has_insisted) = (installs(order), false);
+            let installs = installs(order);
+            if installs.iter().zip(&self.installs_seen).any(|(now, seen)| now.is_some() && now != seen) {
+                // A lease was too small, or other requests have used it up. The pool may have more.
+                (self.installs_seen, self.has_insisted) = (installs, false);
             } else if !self.has_insisted && lacking.iter().all(|line| pool_can_supply(line)) {
                 // Answers overtake each other, so the lease loop may have counted tokens that were spent.
                 self.has_insisted = true;
@@ -208,7 +209,7 @@ impl<'c> Wait<'c> {
             line.policy.metrics.waited(outcome, self.began.elapsed());
         }
         let has_lasted = outcome == WaitOutcome::TimedOut && self.began.elapsed() >= LATE_AFTER.to_duration();
-        if has_lasted && order.denying().any(|line| line.policy.is_sole && is_member_silent(core, line)) {
+        if has_lasted && order.denying().any(|line| is_member_silent(core, line)) {
             core.faults().note_slowness();
         }
         let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == Outcome::DeniedForGood;
@@ -232,10 +233,13 @@ impl<'c> Wait<'c> {
     }
 }
 
-/// Whether this is a replica without recent news of the bucket. A wait for refill may last as long.
+/// Whether this is a replica without recent news. A sole region's lease depends on nobody else, so there the
+/// bucket's own news counts. Otherwise the member may be waiting for other regions, and any news will do.
 fn is_member_silent(core: &Core, line: &Line<'_>) -> bool {
-    let remote = core.pool().remote();
-    remote.is_some_and(|pool| pool.news(&line.bucket()).is_none_or(|news| news.age >= LATE_AFTER))
+    let Some(pool) = core.pool().remote() else { return false };
+    let age =
+        if line.policy.is_sole { pool.news(&line.bucket()).map(|news| news.age) } else { pool.unheard_for() };
+    age.is_none_or(|age| age >= LATE_AFTER)
 }
 
 /// How long the policies let the request wait. `None` unless leases may supply everything that it lacks.
@@ -317,8 +321,11 @@ fn window_left(core: &Core, order: &Order<'_>) -> Option<Micros> {
     Some((end - core.time().now()?).or_zero())
 }
 
-fn installs(order: &Order<'_>) -> u64 {
-    order.lines.iter().filter_map(|line| Some(line.demand.as_ref()?.installs())).sum()
+/// For each line that denies: how many leases have come for it. Those of the other lines bring the request no
+/// closer.
+fn installs(order: &Order<'_>) -> Vec<Option<u64>> {
+    let of = |line: &Line<'_>| Some(line.demand.as_ref().filter(|_| line.denies())?.installs());
+    order.lines.iter().map(of).collect()
 }
 
 /// The cost of all requests that the order's buckets have decided.

@@ -154,13 +154,14 @@ async fn a_request_that_nothing_could_serve_is_denied_at_once_and_counts_as_dema
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sole_region_that_serves_through_faults_does_not_deny_for_a_late_lease() {
+async fn a_replica_that_serves_through_faults_does_not_deny_for_a_silent_member() {
     // A member's own lease loop tells whether its leases are late.
-    for (is_replica, is_sole, wait_ms, passes) in [
-        (true, true, 1_000, true),
-        (true, true, 500, false),
-        (true, false, 1_000, false),
-        (false, true, 1_000, false),
+    for case @ (is_replica, is_sole, has_other_news, wait_ms, passes) in [
+        (true, true, true, 1_000, true),
+        (true, true, false, 500, false),
+        (true, false, false, 1_000, true),
+        (true, false, true, 1_000, false),
+        (false, true, false, 1_000, false),
     ] {
         let mode = Mode::Approximate { max_overshoot: Fraction::percent(1) };
         let served = testing::policy("tenant", mode, Micros::millis(wait_ms));
@@ -168,6 +169,11 @@ async fn a_sole_region_that_serves_through_faults_does_not_deny_for_a_late_lease
         let wire = |core: crate::limiter::Core| if is_replica { core.for_replica() } else { core };
         let region = Region::wired(&[served], Micros::seconds(1_000), wire);
         region.set_sole(is_sole);
-        assert_eq!(region.check("tenant", 50).await.allowed, passes, "{is_replica}, {is_sole}, {wait_ms} ms");
+        let news = async {
+            tokio::time::sleep(Duration::from_millis(600)).await;
+            let pool = region.core.pool().remote().filter(|_| has_other_news);
+            pool.inspect(|pool| pool.set_levels(std::iter::empty()));
+        };
+        assert_eq!(tokio::join!(region.check("tenant", 50), news).0.allowed, passes, "{case:?}");
     }
 }
