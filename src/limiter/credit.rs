@@ -44,7 +44,8 @@ enum Finding {
     NoCredit,
 }
 
-/// A finding says nothing of another window, or of the quota after a change of plan.
+/// What a finding is about: the quota of one line, in one window and at one size. So it says nothing of the
+/// next window, or of the quota after a change of plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SizedQuota {
     line: usize,

@@ -155,9 +155,9 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
 }
 
 /// Looks again where waiting briefly brings what a sight lacks: a member's pool that was busy, or a replica's
-/// news from its member. The answer needs the other half of the time until the `deadline`.
+/// news from its member.
 pub async fn again_if_stale(core: &Core, order: &Order<'_>, sights: &mut [Sight], deadline: Option<Instant>) {
-    let until = |most: Micros| Instant::now() + time_left(most + most, deadline).percent(50).to_duration();
+    let until = |most: Micros| Instant::now() + time_to_spare(most, deadline).to_duration();
     let stale = order.lines.iter().zip(&*sights).filter(|(line, sight)| is_stale(line, sight));
     let all: Vec<_> =
         stale.map(|(line, _)| core.pool().refresh(line.policy.id, line.bucket(), Micros::ZERO)).collect();
@@ -264,4 +264,10 @@ fn recent_copy(core: &Core, line: &Line<'_>, demand: Option<&BucketDemand>) -> O
 pub fn time_left(wait: Micros, deadline: Option<Instant>) -> Micros {
     let left = |deadline: Instant| Micros::from_duration(deadline.saturating_duration_since(Instant::now()));
     deadline.map_or(wait, |deadline| wait.min(left(deadline)))
+}
+
+/// How long an optional step may take: at `most` this, and half of the time until the `deadline`. The answer
+/// needs the other half.
+pub fn time_to_spare(most: Micros, deadline: Option<Instant>) -> Micros {
+    time_left(most + most, deadline).percent(50)
 }

@@ -165,7 +165,7 @@ impl Policies {
         let mut full = Vec::new();
         for slot in &mut self.slots {
             // Slots count for one length of window. A policy with another one, or none, gets a new id.
-            // A slot that a sole region has left has no policy any more, and only waits to be dropped.
+            // If one region serves, the former id keeps no earlier revision, and only waits to be dropped.
             let window = slot.latest_policy().map(Policy::slides_over);
             let policy = next.get(&*slot.name).copied().filter(|policy| Some(policy.slides_over()) == window);
             // The removal has emptied the buckets without a ledger, so they start full as in a new policy.

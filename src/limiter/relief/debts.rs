@@ -99,8 +99,8 @@ pub async fn await_repayment(core: &Core, order: &Order<'_>, sights: &[Sight], d
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        // The answer needs the other half of the time. A late lease loop costs no more than the old limit.
-        let time = look::time_left(REPAYMENT_WAIT_MAX + REPAYMENT_WAIT_MAX, deadline).percent(50);
+        // A late lease loop costs no more than the old limit.
+        let time = look::time_to_spare(REPAYMENT_WAIT_MAX, deadline);
         let _ = tokio::time::timeout(time.to_duration(), arrival).await;
     }
 }

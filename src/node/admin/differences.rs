@@ -122,7 +122,8 @@ fn usage_warning(old: &Policy, new: &Policy) -> Option<String> {
     let effect = match (old.keeps_usage, new.keeps_usage) {
         (Some(_), None) => "no longer counts usage: its rows will lack all later charges",
         (None, Some(_)) if old.period().is_some() => {
-            "begins to count usage: the rows of its running windows lack all earlier charges"
+            "begins to count usage: the rows of its running windows lack all earlier charges, and have no mark \
+             unless it has counted usage before"
         }
         (Some(before), Some(after)) if after < before => "keeps usage for less time: export older rows first",
         _ => return None,

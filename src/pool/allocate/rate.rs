@@ -175,15 +175,15 @@ fn serve_claims(
 }
 
 /// The regions that claim only tokens, and whose next request the pool cannot complete, with earlier claims
-/// served first. A part of a request would serve nobody there, but it pays a part of a debt. The region
-/// `takes_parts` is never passed over.
-fn passed_over(ledger: &Ledger, takes_parts: Option<RegionId>) -> Vec<RegionId> {
+/// served first. A part of a request would serve nobody there, but it pays a part of a debt. The `exempt`
+/// region is never passed over: it has a debt, or is the only one.
+fn passed_over(ledger: &Ledger, exempt: Option<RegionId>) -> Vec<RegionId> {
     let mut claims: Vec<_> = ledger.records.iter().filter(|record| record.demand == Rate::ZERO).collect();
     claims.sort_by_key(|record| record.requested_at);
     let mut left = ledger.level.tokens;
     claims.retain(|record| {
         let needs = lacks(ledger, record).min(record.largest_cost);
-        let fits = needs <= left || record.debt().is_positive() || takes_parts == Some(record.region);
+        let fits = needs <= left || record.debt().is_positive() || exempt == Some(record.region);
         left -= if fits { needs.min(left) } else { Tokens::ZERO };
         !fits
     });

@@ -6,7 +6,7 @@ use crate::pool::gaps::{End, GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, Place}
 use crate::quota::amount::Micros;
 use crate::quota::calendar::WALL_MAX;
 use crate::quota::policy::{OnStoreFailure, Policy};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl Place {
@@ -62,7 +62,12 @@ impl Pool {
         if self.cluster.feature_level() < COUNTS_EXACTLY {
             return;
         }
-        next.iter().for_each(|policy| self.note_uncounted(policy));
+        let present = self.limits.policies.iter().map(|(_, policy, _)| policy);
+        let counts: BTreeMap<&str, bool> = present.map(|p| (&*p.name, p.keeps_usage.is_some())).collect();
+        let switches = |next: &&Policy| counts.get(&*next.name) == Some(&next.keeps_usage.is_none());
+        for policy in Vec::from_iter(next.iter().filter(switches)) {
+            self.note_uncounted(policy);
+        }
         let now = self.cluster.furthest_time().unwrap_or(WALL_MAX);
         for place in [Place::Store, Place::Backlog] {
             let staying = next.iter().filter(|policy| place.is_used_by(policy));
@@ -76,13 +81,10 @@ impl Pool {
 
     /// Marks the running windows of a policy whose `next` version stops counting usage, or counts it again.
     fn note_uncounted(&mut self, next: &Policy) {
-        let present = self.limits.policies.iter().find(|(_, policy, _)| policy.name == next.name);
-        let Some(kept_so_far) = present.map(|(_, policy, _)| policy.keeps_usage) else { return };
         let noted_at = self.cluster.now().unwrap_or_default();
-        let start = match (kept_so_far, next.keeps_usage) {
-            (Some(_), None) => Some(noted_at),
-            (None, Some(_)) => self.gaps.counted_until(&next.name).map(|until| until.min(noted_at)),
-            _ => None,
+        let start = match next.keeps_usage {
+            None => Some(noted_at),
+            Some(_) => self.gaps.counted_until(&next.name).map(|until| until.min(noted_at)),
         };
         let Some(start) = start else { return };
         for member in self.cluster.holders() {
