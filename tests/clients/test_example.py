@@ -127,6 +127,9 @@ class Service:
             rows += answer.raise_for_status().json()["usage"]
         return sum(row["used"] for row in rows), any(row["lost"] or row["incomplete"] for row in rows)
 
+    def withheld(self) -> list[object]:
+        return HTTP.get(f"{self.admin}/v1/withheld").raise_for_status().json()["withheld"]
+
     def books(self, name: str) -> dict[str, tuple[int, int, bool]]:
         """For the bill and for each model: what was sent, what was counted, and whether that is marked."""
         books = {f"{name}'s bill": (self.sent(name), *self.rows(name, "tokens-month", "credit"))}
@@ -189,11 +192,11 @@ def test_the_tokens_sent_are_billed_and_metered(shop: tuple[Service, Redis], res
             service.send(2000, "steady")
             redis.start()
         service.send(3000, *solvent)
+        # Until lost tokens are given back, a lowered quota does not know all that was spent.
+        eventually(lambda: service.withheld() == [], PATIENCE)
         service.notify("plan.changed", organisation="upgrading", plan="pro", version=2)
         service.notify("plan.changed", organisation="downgrading", plan="free", version=2)
         service.send(5000, *solvent)
-        # Until lost tokens are given back, the lowered quota does not know all that was spent.
-        eventually(lambda: service.rows("downgrading", "credit")[0] > 0, PATIENCE)
     # No restart may mark the rows of a later customer.
     service.sign_up("later", credit=1_000_000)
     with service.crowd("later"):
