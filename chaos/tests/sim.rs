@@ -130,12 +130,12 @@ fn credit_pays_only_for_what_the_quota_lacks() {
 }
 
 #[test]
-fn a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
+fn at_length_a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
     run_seeds(62, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }
 
 #[test]
-fn credit_does_not_pay_while_a_refund_is_on_its_way_to_another_region_s_debt() {
+fn at_length_credit_does_not_pay_while_a_refund_is_on_its_way_to_another_region_s_debt() {
     run_seeds(136, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }
 
@@ -303,12 +303,18 @@ fn every_bug_is_caught() {
     assert_caught(&Options::seeded_bugs(), SEARCHED_SEEDS);
 }
 
-/// Most seeds catch these, so the short run can afford them. Larger clusters take much longer, and a second
-/// thread would run seeds beyond the one that catches the bug.
+/// Many seeds catch these, and a known one saves the search while its history stays the same. Larger clusters
+/// take much longer, and a second thread would run seeds beyond the one that catches the bug.
 #[test]
 fn the_checks_of_leases_quotas_permits_and_usage_can_fail() {
-    for bug in [Bug::StopAfterSending, Bug::DebtForgotten, Bug::PermitsGivenUpInUse, Bug::UsageOfOneRegion] {
-        let found = first_catching_seed(bug, Some(3), 1..=50, 1).expect("the simulations run");
+    for (bug, known) in [
+        (Bug::StopAfterSending, 1),
+        (Bug::DebtForgotten, 7),
+        (Bug::PermitsGivenUpInUse, 11),
+        (Bug::UsageOfOneRegion, 1),
+    ] {
+        let search = |seeds| first_catching_seed(bug, Some(3), seeds, 1).expect("the simulations run");
+        let found = [known..=known, 1..=50].into_iter().find_map(search);
         let (seed, _) = found.unwrap_or_else(|| panic!("no seed up to 50 catches {bug} in three regions"));
         println!("{bug}: seed {seed} with three regions");
     }
