@@ -115,8 +115,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Keeps claiming the permits that a shadow has in use without a lease. Other regions would otherwise take
-    /// them for free.
+    /// Keeps claiming the permits that a shadow has in use without a lease. Other regions would otherwise
+    /// take them for free.
     fn cover(&self) -> Option<LeasePlan> {
         let s = self.o.s;
         let is_due = s.now >= self.o.exchange.requested_at() + REPORT_WITHIN && !s.is_cut_off;
