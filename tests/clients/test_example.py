@@ -127,8 +127,9 @@ class Service:
             rows += answer.raise_for_status().json()["usage"]
         return sum(row["used"] for row in rows), any(row["lost"] or row["incomplete"] for row in rows)
 
-    def withheld(self) -> list[object]:
-        return HTTP.get(f"{self.admin}/v1/withheld").raise_for_status().json()["withheld"]
+    def withholds(self, policy: str) -> bool:
+        quotas = HTTP.get(f"{self.admin}/v1/withheld").raise_for_status().json()["withheld"]
+        return any(quota["policy"] == policy for quota in quotas)
 
     def books(self, name: str) -> dict[str, tuple[int, int, bool]]:
         """For the bill and for each model: what was sent, what was counted, and whether that is marked."""
@@ -193,7 +194,7 @@ def test_the_tokens_sent_are_billed_and_metered(shop: tuple[Service, Redis], res
             redis.start()
         service.send(3000, *solvent)
         # Until lost tokens are given back, a lowered quota does not know all that was spent.
-        eventually(lambda: service.withheld() == [], PATIENCE)
+        eventually(lambda: not service.withholds("tokens-month"), PATIENCE)
         service.notify("plan.changed", organisation="upgrading", plan="pro", version=2)
         service.notify("plan.changed", organisation="downgrading", plan="free", version=2)
         service.send(5000, *solvent)
