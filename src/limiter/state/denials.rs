@@ -14,7 +14,8 @@
 //! | a change of policy or share | an entry matches only the same shape and initial level |
 //! | a new store session, or news about absent buckets | everything is invalidated, as on a store error |
 //!
-//! An answer that was in flight during an invalidation is not cached.
+//! An answer that was in flight during an invalidation is not cached. Any other charge of the bucket ends its
+//! entry too, because a denial tells the caller what remains.
 //!
 //! The daemon cannot see another daemon during a takeover, store calls that finish after their timeout, a
 //! store clock that steps forward, or evictions. Entries therefore expire after [`DENIAL_TTL`], and a store
@@ -111,6 +112,13 @@ impl DenialCache {
     /// Call this after any bucket may have gained tokens, or the store has failed.
     pub fn invalidate_all(&self) {
         self.epoch.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Call this after a bucket may have lost tokens. It leaves other buckets' entries alone.
+    pub(in crate::limiter) fn forget(&self, bucket: &BucketId) {
+        if let Some(slot) = self.shard(bucket).get_mut(slot_of(bucket)) {
+            slot.denial.take_if(|denial| denial.bucket == *bucket);
+        }
     }
 
     pub(in crate::limiter) fn set_shared(&self, is_shared: bool) {

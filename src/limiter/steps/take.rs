@@ -61,8 +61,12 @@ async fn from_cache_or_store<S: Store>(
         _ => None,
     };
     let taken = store_call::send(store, &order.lines, order.step.as_deref()).await;
-    for line in order.lines.iter().filter(|line| line.has_bucket() && line.cost() < Tokens::ZERO) {
-        denials.invalidate(&store_call::bucket_charge(line).bucket);
+    for line in order.lines.iter().filter(|line| line.has_bucket()) {
+        if line.cost() < Tokens::ZERO {
+            denials.invalidate(&store_call::bucket_charge(line).bucket);
+        } else if line.cost().is_positive() && ticket.is_none() && has_cached_kind(line) {
+            denials.forget(&line.bucket());
+        }
     }
     let taken = taken?;
     core.fallback().store_is_back();
@@ -72,8 +76,12 @@ async fn from_cache_or_store<S: Store>(
     Ok(taken)
 }
 
-fn is_cacheable(line: &Line<'_>) -> bool {
+fn has_cached_kind(line: &Line<'_>) -> bool {
     matches!(line.kind, Kind::TokenBucket | Kind::Slots)
+}
+
+fn is_cacheable(line: &Line<'_>) -> bool {
+    has_cached_kind(line)
         && !line.is_override()
         && line.is_enforced()
         && line.rule == ChargeRule::Fitting

@@ -184,6 +184,18 @@ async fn a_refund_invalidates_the_denial() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_denial_shows_what_a_report_or_several_limits_have_taken() {
+    let region = Region::new(&[split("tenant"), split("user")]);
+    region.check("tenant", 100).await;
+    let remaining = async || region.deny_from_cache("tenant", 150).await.limits[0].remaining;
+    let before = remaining().await;
+    region.report("tenant", 30).await;
+    assert_eq!(remaining().await, before - 30);
+    assert!(region.check_all(&["tenant", "user"], 20).await.allowed);
+    assert_eq!(remaining().await, before - 50);
+}
+
 #[tokio::test]
 async fn the_cache_does_not_hide_a_store_outage() {
     let region = Region::new(&[split("tenant"), split("user")]);
