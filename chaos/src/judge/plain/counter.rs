@@ -8,6 +8,7 @@ use quorate::quota::limit::{Algorithm, Limit, Quota};
 use quorate::quota::policy::{Mode, Policy};
 use quorate::quota::verdict::Reason;
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 /// What rounding takes from the rates of the reserve and of the pool.
 const ROUNDING: Rate = Rate(2);
@@ -125,9 +126,20 @@ impl<'a> Counter<'a> {
         let has_tokens = match (self.bucket.kind, self.side) {
             (Kind::Bucket, Side::Least) => own <= others && self.refilled >= other.refilled,
             (Kind::Bucket, Side::Most) => own >= others,
-            _ => own == others && self.reference.held().eq(other.reference.held()),
+            _ => own == others && self.charges().eq(other.charges()),
         };
         self.side == other.side && has_tokens && self.state == other.state
+    }
+
+    /// It is the same for two counters of which one [covers](Self::covers) the other.
+    pub fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        self.charges().for_each(|held| (held.cost.0, held.until.0).hash(&mut hasher));
+        hasher.finish()
+    }
+
+    fn charges(&self) -> impl Iterator<Item = &Held> {
+        self.reference.held().filter(|held| held.cost != Tokens::ZERO)
     }
 
     pub fn advance(&mut self, now: Micros) {
@@ -319,12 +331,13 @@ impl<'a> Counter<'a> {
         if self.bucket.kind != Kind::Sliding || self.side == Side::Least {
             return self.reference.set_left(left, until);
         }
-        let freed = rounded_up((left - self.left()).or_zero());
+        // The less the store has found left, the more whole tokens it frees.
+        let freed = rounded_up((left - self.left_on(Side::Least)).or_zero());
         match choice {
             Choice::Usual => self.reference.cancel(freed, |_| true),
             Choice::Alternative => self.reference.cancel_oldest(freed),
         }
-        self.reference.charge(Tokens::whole((self.left() - left).or_zero().floor()), until);
+        self.reference.charge(Tokens::whole((self.left_on(Side::Least) - left).or_zero().floor()), until);
     }
 
     fn start_anew(&mut self, window_end: Micros, choice: Choice) {
@@ -335,12 +348,16 @@ impl<'a> Counter<'a> {
         self.reference.set_left(self.reference.size, None);
     }
 
-    /// Of two counters, the previous window's weighs less as the running one goes on.
     fn left(&self) -> Tokens {
+        self.left_on(self.side)
+    }
+
+    /// Of two counters, the previous window's weighs less as the running one goes on.
+    fn left_on(&self, side: Side) -> Tokens {
         if !self.has_two_counters() {
             return self.reference.left();
         }
-        let error = if self.side == Side::Least { -STORE_CLOCK_ERROR } else { STORE_CLOCK_ERROR };
+        let error = if side == Side::Least { -STORE_CLOCK_ERROR } else { STORE_CLOCK_ERROR };
         let (span, now) = (self.bucket.span(), self.state.now + error);
         let weighed = |held: &Held| held.cost.mul_div_up((held.until - now).or_zero().min(span).0, span.0);
         self.reference.size - self.reference.held().map(weighed).sum::<Tokens>()

@@ -4,7 +4,7 @@ use super::counter::{Choice, Counter, Outcome, Side};
 use crate::judge::bucket::{BOUNDARY, Bucket};
 use crate::judge::history::{Action, Call};
 use quorate::quota::amount::Micros;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// A change has applied this long after it was confirmed.
 const APPLIES_WITHIN: Micros = Micros::seconds(2);
@@ -59,9 +59,10 @@ impl<'a> Counters<'a> {
     /// Adds the ways in which what has begun by `end` applies `now`, and drops those that are overdue.
     fn branch(&mut self, now: Micros, end: Micros) {
         let actions = &self.bucket.actions;
-        let (mut open, mut ways) = (std::mem::take(&mut self.ways), Vec::<Way<'a>>::new());
+        let (mut open, mut found) = (std::mem::take(&mut self.ways), BTreeMap::<u64, Vec<Way<'a>>>::new());
         while let Some(mut way) = open.pop() {
             way.counter.advance(now);
+            let ways = found.entry(way.counter.fingerprint()).or_default();
             if ways.iter().any(|other| other.covers(&way)) {
                 continue;
             }
@@ -86,11 +87,10 @@ impl<'a> Counters<'a> {
             }
             ways.push(way);
         }
-        ways.retain(|way| {
+        self.ways.extend(found.into_values().flatten().filter(|way| {
             now <= way.counter.window_end() + BOUNDARY
                 && way.pending.iter().all(|place| now < due(actions[*place]))
-        });
-        self.ways = ways;
+        }));
     }
 }
 
