@@ -231,8 +231,9 @@ impl CheckedCharges {
             if let (Some((count, allowance)), Some(changed)) =
                 (counts.get_mut(charge.bucket), changed.get_mut(charge.bucket))
             {
-                *changed |=
-                    charge.debt_max.is_some_and(|debt_max| count.write_off(debt_max, allowance, when));
+                *changed |= charge
+                    .debt_max
+                    .is_some_and(|debt_max| count.write_off(charge.cost, debt_max, allowance, when));
             }
         }
         let all = charges.iter().zip(&self.fits).zip(lifetimes).zip(remaining).zip(&self.not_refunded);

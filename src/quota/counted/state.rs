@@ -109,9 +109,16 @@ impl CountState {
         allowance.wait(cost, when, |target| self.until_at_most(target, stored, allowance.span, when.now))
     }
 
-    /// Forgives debt beyond `debt_max`, and returns whether there was any.
-    pub(super) fn write_off(&mut self, debt_max: i64, allowance: &Allowance, when: Moment) -> bool {
-        let excess = self.remaining(allowance, when).saturating_neg().saturating_sub(debt_max);
+    /// Forgives the part of a counted `cost` that is debt beyond `debt_max`, and returns whether there was
+    /// any. Earlier use stays, however far the limit has been lowered below it.
+    pub(super) fn write_off(
+        &mut self,
+        cost: i64,
+        debt_max: i64,
+        allowance: &Allowance,
+        when: Moment,
+    ) -> bool {
+        let excess = self.remaining(allowance, when).saturating_neg().saturating_sub(debt_max).min(cost);
         if excess <= 0 {
             return false;
         }

@@ -22,9 +22,13 @@ impl Recorder {
     }
 
     fn act(&mut self, at: i64, cost: i64, act: CountAction) -> CountOutcome {
+        self.charge(at, CountedCharge { bucket: 0, cost, action: act, enforce: true, debt_max: None })
+    }
+
+    fn charge(&mut self, at: i64, charge @ CountedCharge { cost, .. }: CountedCharge) -> CountOutcome {
         let when = Moment::at(Micros(at));
         self.count.advance(self.allowance.span, when.now);
-        let charges = [CountedCharge { bucket: 0, cost, action: act, enforce: true, debt_max: None }];
+        let charges = [charge];
         let mut counts = [(self.count.clone(), self.allowance)];
         let checked = check(&counts, &charges, when);
         let (outcomes, _) = checked.commit(checked.allowed, &mut counts, &charges, when);
@@ -399,4 +403,23 @@ fn bucket_id_depends_on_kind_and_span() {
         ],
         [1, 2, 0, -2]
     );
+}
+
+#[test]
+fn a_report_forgives_no_earlier_use_that_a_lowered_limit_has_made_a_debt() {
+    for kind in [CountKind::Counters, CountKind::Log] {
+        let mut count = Recorder::new(kind, 100, 20 * SECOND);
+        assert!(count.take(0, 90).fits);
+        count.allowance.limit = 10;
+        for (cost, used) in [(-18, 72), (0, 72), (5, 72)] {
+            let report = CountedCharge {
+                bucket: 0,
+                cost,
+                action: CountAction::Count,
+                enforce: false,
+                debt_max: Some(10),
+            };
+            assert_eq!(count.charge(SECOND, report).used, used, "{kind:?} after {cost}");
+        }
+    }
 }

@@ -307,12 +307,13 @@ local function count_unconditional(count_charges)
   end
 end
 
--- Writes off debt above each charge's limit, and updates the wait of unconditional charges that did not fit.
+-- See CountState::write_off. Also updates the wait of unconditional charges that did not fit.
 local function write_off_counts(count_charges)
   for i = 1, #count_charges do
     local count_charge = count_charges[i]
     local count = count_charge.count
-    local excess = count_charge.debt_max >= 0 and -remaining(count) - count_charge.debt_max or 0
+    local debt_max = count_charge.debt_max
+    local excess = debt_max >= 0 and min(-remaining(count) - debt_max, count_charge.cost) or 0
     if excess > 0 then
       local undone = min(excess, count.added)
       count.added, count.stored, count.dirty =
