@@ -3,7 +3,7 @@
 //! The request's cost is opened before it is sent, so one attempt usually suffices. A retry is needed when
 //! the account underestimates spending: after a daemon restart, or when only the store knows the amount.
 
-use super::account::Dataset;
+use super::account::{Dataset, still_needed};
 use super::table::{Accounts, Opening};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{Initial, ReserveShape, WindowStart};
@@ -282,6 +282,9 @@ impl<'a, B: AccountBook> OpenedTake<'a, B> {
             }
             if fits_now && (charge.enforce != taken.allowed) {
                 retry.push(window.charge);
+            } else if fits_now {
+                // A shadow's charge is not retried for a request that is denied. Its share tells if it fits.
+                outcome.fits = still_needed(charge, left) <= left;
             }
         }
         (taken, retry)

@@ -134,7 +134,8 @@ impl Accounts {
         }
         let Some(account) = shard.accounts.get_mut(&charge.bucket) else { return };
         if !dataset.covers(charge.initial) {
-            account.lost = account.lost.max(self.lost_advance(charge, window));
+            let presumed = (self.lost_advance(charge, window) - account.lost).or_zero();
+            (account.lost, account.lost_unspent) = (account.lost + presumed, account.lost_unspent + presumed);
             account.opened = account.opened.max(account.lost);
         } else {
             let unspent = self.advance(charge, window).max(account.lost_unspent);

@@ -377,6 +377,34 @@ async fn giving_back_returns_what_lost_data_was_opened_and_had_not_spent() {
 }
 
 #[tokio::test]
+async fn giving_back_returns_the_advance_of_each_loss() {
+    let mut region = Region::new();
+    region.accounts.grant_advances();
+    region.lose_store_data();
+    assert_eq!(region.spend(1, 1_000, 1).await, (true, 899));
+    region.lose_store_data();
+    let mut take = request(1, 1_000, 999, WindowStart::At(clock::now() + Micros::seconds(3)));
+    take.accounts.windows[0].past.given_back_at = Some(NOON);
+    assert_eq!(answer(&region, take).await, (true, 0));
+}
+
+#[tokio::test]
+async fn a_shadow_in_a_denied_request_fits_if_its_share_has_the_cost() {
+    let region = Region::new();
+    let began = WindowStart::At(clock::now() - DAY.mul_div(1, 2));
+    assert!(region.spend(1, 1_000, 1).await.0);
+    let by_replica = Take { accounts: AccountedCharges::default(), ..request(1, 1_000, 100, began) };
+    assert!(region.store.take(by_replica).await.unwrap().allowed);
+    for (cost, fits) in [(50, true), (900, false)] {
+        let mut take = request(1, 1_000, cost, began);
+        let shadow = TakeCharge { enforce: false, ..*take.charges[0].as_bucket().unwrap() };
+        take.charges = vec![Charge::Bucket(shadow), request(2, 0, 1, began).charges[0]];
+        let taken = region.store.take(take).await.unwrap();
+        assert_eq!((taken.allowed, taken.outcomes[0].as_bucket().unwrap().fits), (false, fits), "{cost}");
+    }
+}
+
+#[tokio::test]
 async fn after_a_restart_only_the_last_step_of_an_account_counts_as_unspent() {
     let mut region = Region::new();
     assert!(region.spend(1, 1_000, 100).await.0 && region.spend(2, 1_000, 1_000).await.0);
