@@ -217,6 +217,11 @@ impl StandingAllotments {
         (&self.buckets, &self.covers, self.paused_until, self.sweep_after)
     }
 
+    /// The buckets with a standing allotment, each after its policy.
+    pub(super) fn names(&self) -> impl Iterator<Item = (u32, BucketId)> {
+        self.buckets.iter().map(|(name, holders)| (holders.policy(), *name))
+    }
+
     /// The number of buckets with a standing allotment.
     pub(super) fn len(&self) -> usize {
         self.buckets.len()

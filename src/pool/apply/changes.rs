@@ -116,6 +116,7 @@ impl Pool {
             ledger.policy = heirs.get(&ledger.policy).copied().unwrap_or(ledger.policy);
         }
         self.advance(|_| true); // Clips the levels to the new capacities.
+        self.open_overdrawn_windows(|_| true);
         self.settle(applied);
         PolicyOutcome::Set(self.version())
     }

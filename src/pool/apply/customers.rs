@@ -21,11 +21,15 @@ impl Pool {
     pub(super) fn set_customers(&mut self, set: &SetCustomers) -> Result<u64, CustomerRefusal> {
         let (policies, now) = (self.sold_policies(), self.cluster.caught_up_time());
         self.check_changes(&set.changes, &policies, now)?;
-        let (mut first, mut count) = (None, 0_u64);
+        let (mut first, mut count, reductions) = (None, 0_u64, self.customer_reductions());
         for change in &set.changes {
             if self.change_customer(change, &policies, now.unwrap_or_default()) {
                 (first, count) = (first.or(Some(change)), count.saturating_add(1));
             }
+        }
+        if self.customer_reductions() != reductions {
+            let changed = BTreeSet::from_iter(set.changes.iter().map(|change| CustomerId::of(&change.name)));
+            self.open_overdrawn_windows(|name| changed.contains(&CustomerId::in_bucket(name)));
         }
         if let Some(CustomerChange { name, terms, .. }) = first {
             let change = terms.clone().map_or(CustomerEventKind::Removed, CustomerEventKind::Set);

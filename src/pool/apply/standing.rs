@@ -10,7 +10,7 @@ use crate::pool::ledgers::BUCKETS_MAX;
 use crate::pool::members::MemberPhase;
 use crate::pool::query::keeping::Failovers;
 use crate::pool::standing::Sizing;
-use crate::quota::amount::Micros;
+use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::WALL_MAX;
 
@@ -48,6 +48,24 @@ impl Pool {
             }
         }
         Some(())
+    }
+
+    /// Where one region serves, opens the running windows whose standing allotment exceeds a quota that
+    /// `may_be_lowered`. The region finds them overdrawn, and returns the tokens that it would have spent.
+    pub(super) fn open_overdrawn_windows(&mut self, may_be_lowered: impl Fn(BucketId) -> bool) {
+        if !self.cluster.has_one_holder() {
+            return;
+        }
+        let standing = &self.ledgers.standing;
+        let overdrawn =
+            standing.names().filter(|(_, name)| may_be_lowered(*name)).filter_map(|(policy, name)| {
+                let Sizing { pool, window, .. } = self.sizing(policy, name, None)?;
+                let counted: Tokens = standing.counted(name, window).map(|(_, tokens)| tokens).sum();
+                (counted > pool?).then_some(OpenWindow { policy, name, start: window.start, ask: None })
+            });
+        for op in Vec::from_iter(overdrawn) {
+            self.open_ledger(&op);
+        }
     }
 
     fn enlarge_standing(&mut self, op: &OpenWindow, ask: &StandingAsk) -> Option<()> {
