@@ -17,9 +17,13 @@ const SEEDS: [u64; 2] = [11, 16];
 /// They have changes that meet a waiting request, and the last has replicas.
 const ONE_REGION_SEEDS: [u64; 5] = [7, 14, 21, 42, 807];
 /// Each has found a fault. Changes meet a waiting request, a replica's call or news, a correction, an idle
-/// bucket or each other, and one limit ends the wait for another.
-const SEEDS_OF_PAST_FAULTS: [u64; 20] =
-    [110, 207, 224, 303, 309, 508, 531, 540, 542, 549, 605, 617, 618, 640, 647, 654, 667, 677, 715, 801];
+/// bucket, a standing allotment or each other. One limit ends the wait for another, and a request meets the
+/// return of a surplus.
+const SEEDS_OF_PAST_FAULTS: &[u64] = &[
+    110, 207, 224, 303, 309, 508, 531, 540, 542, 549, 551, 605, 617, 618, 640, 647, 654, 667, 677, 710, 715,
+    724, 801, 802, 806, 906, 916, 919, 927, 944, 948, 1059, 1070, 1086, 1108, 1189, 1223, 1278, 1305, 1330,
+    1333, 2009,
+];
 /// In one region a lease takes a few calls of the store. The shortest default `wait` is a second.
 const ONE_REGION_ANSWER_MAX: Micros = Micros::millis(500);
 
@@ -121,7 +125,14 @@ fn at_length_one_region_is_a_plain_counter_in_five_thousand_histories() {
 
 #[test]
 fn at_length_one_region_is_a_plain_counter_where_it_once_was_not() {
-    assert_plain_counter(SEEDS_OF_PAST_FAULTS.map(|seed| (seed, simulated_in_one_region(seed))));
+    assert_plain_counter(SEEDS_OF_PAST_FAULTS.iter().map(|&seed| (seed, simulated_in_one_region(seed))));
+}
+
+/// Another tenant of this seed has a bucket that expires at a former rate, so not all of its answers are true.
+#[test]
+fn at_length_a_request_waits_for_a_lease_that_must_first_fit_a_moved_reserve() {
+    let classes = survey([(613, simulated_in_one_region(613))]).classes().into_keys().collect::<Vec<_>>();
+    assert!(!classes.contains(&(Rule::UnexplainedDenial, Bucket)), "{classes:?}");
 }
 
 #[test]

@@ -285,8 +285,8 @@ impl Shares<'_> {
         active.settled_share = settled.copied().unwrap_or(share);
         active.previous_share = pool.limits().capped_reserve(id, me, cluster_time);
         active.was_never_pooled = pool.limits().was_never_pooled(id);
-        (active.past, active.is_sole) = (self.past(view), pool.cluster().has_one_holder());
+        active.past = self.past(view);
         active.permit_lifetime = pool.limits().permit_lifetime(id, raft_time);
-        active
+        active.where_sole(pool.cluster().has_one_holder())
     }
 }

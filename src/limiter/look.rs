@@ -14,7 +14,6 @@ use crate::clock;
 use crate::pool::{Known, News, Reach};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, Initial};
-use crate::quota::calendar::Window;
 use tokio::time::Instant;
 
 /// A copy of a bucket's level serves for this long.
@@ -100,16 +99,9 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
         return with_usage(core, line, sight);
     }
     let (id, bucket) = (policy.id, line.bucket());
-    // The pool may be ahead of the policies in force, and a denial must go by the pool.
-    sight.news = pool.news(id, bucket, Known::only(line.window()));
-    if let Some(remote) = pool.remote() {
-        (sight.level, sight.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
-    } else if let Some(reach) = sight.reach() {
-        sight.level = Some(reach.level());
-        sight.prospect =
-            line.slides().then(|| pool.prospect(id, bucket)).flatten().map(|all| (all, Micros::ZERO));
+    if !is_behind_move(core, line) {
+        add_news(core, line, &mut sight);
     }
-    sight.with_lease = sight.recent_reach().map(Reach::with_lease);
     if let Some(demand) = line.demand.clone().or_else(|| core.demand().get(id, &bucket)) {
         sight.level.inspect(|level| demand.set_pool_copy(PoolCopy::of(*level, sight.reach())));
         let (level, at) = demand.level();
@@ -122,6 +114,31 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
     (sight.cut_off_for, sight.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
     (sight.passes_refunds, sight.split_share) = (!core.link().is_pool_stale(), split_share(core, line));
     with_usage(core, line, sight)
+}
+
+fn add_news(core: &Core, line: &Line<'_>, sight: &mut Sight) {
+    let (pool, id, bucket) = (core.pool(), line.policy.id, line.bucket());
+    // The pool may be ahead of the policies in force, and a denial must go by the pool.
+    sight.news = pool.news(id, bucket, Known::only(line.window()));
+    if let Some(remote) = pool.remote() {
+        (sight.level, sight.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
+    } else if let Some(reach) = sight.reach() {
+        sight.level = Some(reach.level());
+        sight.prospect =
+            line.slides().then(|| pool.prospect(id, bucket)).flatten().map(|all| (all, Micros::ZERO));
+    }
+    sight.with_lease = sight.recent_reach().map(Reach::with_lease);
+}
+
+/// Whether the daemon knows of a later [move](crate::quota::bucket::Moves) than the line does. What it reads
+/// of the pool does not add up with the line's reserve then. A replica's news follows its policies.
+fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
+    let (id, pool) = (line.policy.id, core.pool());
+    let moves = || match pool.is_replica() {
+        true => core.active().policy(id).map(|newest| newest.policy.moves),
+        false => pool.moves(id),
+    };
+    line.policy.is_sole && moves().is_some_and(|moves| moves != line.policy.policy.moves)
 }
 
 /// See [`Sight::split_share`].
@@ -208,8 +225,9 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     let Some(pool) = core.pool().remote() else { return };
     let mut all = Vec::new();
     for line in lines.iter().filter(|line| line.is_pooled() || line.counter.is_some() && !line.is_meter()) {
-        pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
-        let is_budget = line.window().is_some_and(Window::is_budget);
+        // Only the pool knows a quota's corrections, so what is forgotten of one must be heard again.
+        let is_forgotten = pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
+        let is_budget = line.window().is_some_and(|window| is_forgotten || window.is_budget());
         let minds_debt = line.whole_cost() <= Tokens::ZERO || line.rule != ChargeRule::Fitting;
         let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { is_budget.then_some(BUDGET_AGE_MAX) };
         all.extend(age_max.map(|age_max| pool.refresh(line.policy.id, line.bucket(), age_max)));
@@ -255,9 +273,7 @@ pub fn room_in_sole_pool(core: &Core, line: &Line<'_>) -> Option<Tokens> {
 /// A young copy keeps a busy bucket off the pool's lock.
 fn recent_copy(core: &Core, line: &Line<'_>, demand: Option<&BucketDemand>) -> Option<PoolCopy> {
     let copy = demand.and_then(|demand| demand.pool_copy_within(LEVEL_AGE_MAX, line.policy.pool_capacity));
-    copy.or_else(|| {
-        core.pool().read_level(line.policy.id, line.bucket(), line.policy.known_in(line.window()), demand)
-    })
+    copy.or_else(|| core.pool().read_level(&line.policy, line.bucket(), line.window(), demand))
 }
 
 /// How long a request may wait, if its policies allow `wait` and its caller has this `deadline`.

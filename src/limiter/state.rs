@@ -281,7 +281,7 @@ impl Core {
             let tenant = self.active.load().customers.book.tenant(&policy.policy, bucket);
             table.insert_beyond_capacity(tenant, (policy.id, bucket), window, level)
         })?;
-        self.pool.read_level(policy.id, bucket, policy.known_in(window), Some(&demand));
+        self.pool.read_level(policy, bucket, window, Some(&demand));
         Some(demand)
     }
 

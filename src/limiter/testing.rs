@@ -113,10 +113,8 @@ impl Region {
     pub fn set_sole(&self, is_sole: bool) {
         let (active, metrics) = (self.core.active(), self.core.metrics());
         let renewed = active.policies().map(|p| {
-            let mut policy =
-                ActivePolicy::new(p.id, Arc::clone(&p.policy), p.division.as_ref(), p.share, None, metrics);
-            policy.is_sole = is_sole;
-            policy
+            ActivePolicy::new(p.id, Arc::clone(&p.policy), p.division.as_ref(), p.share, None, metrics)
+                .where_sole(is_sole)
         });
         self.core.activate(ActivePolicies::new(1, renewed.collect(), true, metrics));
     }

@@ -158,13 +158,13 @@ impl Edition {
             let initial = p.initial.map(local);
             let mut active =
                 ActivePolicy::new(p.id, p.policy, p.division.as_ref(), p.share, initial, metrics);
-            (active.edition, active.is_sole) = (self.number, self.is_sole);
+            active.edition = self.number;
             active.settled_share = p.settled_share;
             active.previous_share = p.previous_share;
             active.was_never_pooled = p.was_never_pooled;
             active.past = self.pasts.get(&p.id).copied().unwrap_or_default();
             active.permit_lifetime = p.permit_lifetime;
-            active
+            active.where_sole(self.is_sole)
         };
         let policies = self.policies.into_iter().map(activate).collect();
         let mut active = ActivePolicies::new(self.version, policies, self.unmatched_allowed, metrics);

@@ -31,7 +31,7 @@ floor, min, max = math.floor, math.min, math.max
 enter = nil
 ---@type fun(key: string, keep_until: number, value: string)
 put = nil
----@type fun(value: string, held: number, missing: number, moves: number): string
+---@type fun(value: string, held: number, missing: number, moves: number, pool: number): string
 noted = nil
 ---@type fun(level: number, rem: number, rate: number, time: number, cap: number): number, number
 accrued = nil

@@ -336,8 +336,9 @@ impl Exchange {
         };
         (self.held.rate, self.held.burst) = (store.rate, store.burst);
         match plan.hold {
-            Holding::Rate(_) => {
-                let request = LeaseRequest { level: request.level - plan.waiting, ..request };
+            Holding::Rate(hold) => {
+                let want = if hold.keeps_empty_burst { store.burst } else { plan.want };
+                let request = LeaseRequest { level: request.level - plan.waiting, want, ..request };
                 let &RequestContext { held_in, keeping, .. } = context;
                 let terms = RateTerms { held_in, keeping, booking: plan.booking };
                 Op::RequestTokens(RateRequest { request, debt, refund }, Box::new(terms))

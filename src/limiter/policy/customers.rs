@@ -96,7 +96,7 @@ impl ActiveCustomers {
             own.was_never_pooled = schedule.is_some() || !holdings.has_had_pool;
             own.may_be_pooled = schedule.is_some() && holdings.has_had_pool;
         }
-        Some(Arc::new(own))
+        Some(Arc::new(own.where_sole(shared.is_sole)))
     }
 }
 

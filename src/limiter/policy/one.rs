@@ -124,7 +124,14 @@ impl ActivePolicy {
             Arc::clone(&self.metrics),
         );
         let Self { edition, permit_lifetime, past, is_sole, .. } = *self;
-        Self { edition, permit_lifetime, past, is_sole, ..resized }
+        Self { edition, permit_lifetime, past, ..resized }.where_sole(is_sole)
+    }
+
+    /// This policy where one region serves, or several do. Call this once [`Self::pool_capacity`] is set.
+    #[must_use]
+    pub fn where_sole(self, is_sole: bool) -> Self {
+        let moves = moves(&self.policy, (self.pool_capacity, self.pool_rate()), is_sole);
+        Self { is_sole, shape: self.shape.after(moves), ..self }
     }
 
     fn counting_in(
@@ -152,7 +159,7 @@ impl ActivePolicy {
                 None => share.shape(),
             }
             .with_overdraft(share.overdraft)
-            .after(Moves { count: policy.moves, pool: pool_capacity, rate: pool_rate(division) }),
+            .after(moves(&policy, (pool_capacity, pool_rate(division)), false)),
             initial,
             changed_at: None,
             period,
@@ -320,6 +327,10 @@ impl ActivePolicy {
         }
         take
     }
+}
+
+fn moves(policy: &Policy, (pool, rate): (Tokens, Rate), is_sole: bool) -> Moves {
+    if is_sole || policy.moves > 0 { Moves { count: policy.moves, pool, rate } } else { Moves::default() }
 }
 
 /// The Raft clock is slow too, so the discount for drift counts twice.

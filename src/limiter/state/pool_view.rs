@@ -5,6 +5,7 @@ use super::demand::{BucketDemand, PoolCopy};
 use super::faults::Faults;
 use super::link::Link;
 use super::remote_pool::RemotePool;
+use crate::limiter::policy::active::ActivePolicy;
 use crate::pool::{self, Known, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
@@ -83,9 +84,12 @@ impl PoolView {
 
     /// On a member: what waiting could bring a bucket. `None` while the pool is busy.
     pub fn reach(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<Reach> {
-        // The view stands still in an outage, or the end of the region's leases would look like spending.
-        let at = |pool: &Pool, now: Micros| (now - self.faults.cut_off_for()).max(pool.raft_time());
-        self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), at(pool, now), me))
+        self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), self.time_in(pool, now), me))
+    }
+
+    /// The view stands still in an outage, or the end of the region's leases would look like spending.
+    fn time_in(&self, pool: &Pool, now: Micros) -> Micros {
+        (now - self.faults.cut_off_for()).max(pool.raft_time())
     }
 
     /// On a member: the version of the pool's policies. `None` while the pool is busy.
@@ -158,17 +162,24 @@ impl PoolView {
     /// `demand` entry.
     pub(in crate::limiter) fn read_level(
         &self,
-        policy: u32,
+        policy: &ActivePolicy,
         bucket: BucketId,
-        known: Known<'_>,
+        window: Option<Window>,
         demand: Option<&BucketDemand>,
     ) -> Option<PoolCopy> {
         let copy = match &self.source {
             PoolSource::Local(_) => {
-                self.reach(policy, bucket, known).map(|at| PoolCopy::of(at.level(), Some(at)))?
+                let reach = self.read(|pool, now, me| {
+                    // The pool after a move does not add up with the reserve before it.
+                    let has_moved = policy.is_sole
+                        && pool.moves(policy.id).is_some_and(|moves| moves != policy.policy.moves);
+                    let of = (policy.id, bucket, policy.known_in(window));
+                    (!has_moved).then(|| pool.reach_knowing(of, self.time_in(pool, now), me))
+                })??;
+                PoolCopy::of(reach.level(), Some(reach))
             }
             PoolSource::Member(pool) => {
-                PoolCopy::of(pool.level(policy, bucket)?, pool.news(&bucket).map(|news| news.reach))
+                PoolCopy::of(pool.level(policy.id, bucket)?, pool.news(&bucket).map(|news| news.reach))
             }
             PoolSource::Absent => return None,
         };

@@ -42,7 +42,7 @@ struct State {
     is_awaited: bool,
     /// How long the member has been gone at least.
     absence: Micros,
-    /// When its last message has arrived.
+    /// When its last news of any bucket has arrived.
     heard_at: Option<Micros>,
 }
 
@@ -89,14 +89,16 @@ impl RemotePool {
             .map(|(level, _)| level)
     }
 
-    /// Forgets what was heard of a bucket while its pool had another `capacity`.
-    pub(in crate::limiter) fn follow_capacity(&self, bucket: BucketId, capacity: Tokens) {
+    /// Forgets what was heard of a bucket while its pool had another `capacity`. Returns whether it had.
+    pub(in crate::limiter) fn follow_capacity(&self, bucket: BucketId, capacity: Tokens) -> bool {
         let mut state = lock(&self.state);
         let cached = state.entry(bucket);
-        if cached.capacity.replace(capacity).is_some_and(|before| before != capacity) {
+        let is_resized = cached.capacity.replace(capacity).is_some_and(|before| before != capacity);
+        if is_resized {
             (cached.level, cached.reach, cached.asked_at) = (None, None, None);
             state.prospects.remove(&bucket);
         }
+        is_resized
     }
 
     /// Waits briefly for a level that is at most `age_max` old.
@@ -207,7 +209,7 @@ impl RemotePool {
         self.answered.notify_waiters();
     }
 
-    /// The age of the member's last message.
+    /// The age of the member's last news.
     pub(in crate::limiter) fn unheard_for(&self) -> Option<Micros> {
         lock(&self.state).heard_at.map(|at| clock::now() - at)
     }

@@ -45,7 +45,7 @@ pub async fn is_due_after_change(
     loop {
         let active = core.active();
         let is_new = std::mem::replace(&mut seen, active.revision.number()) != seen;
-        if is_new && pooled().any(|line| matching::is_outdated(core, line)) {
+        if is_new && order.lines.iter().any(|line| matching::is_outdated(core, line)) {
             return true;
         }
         let is_behind = is_raised || in_pool.is_some_and(|version| active.version < version);
@@ -67,7 +67,9 @@ fn is_denied_below_pool(line: &Line<'_>, sight: &Sight) -> bool {
 
 fn has_taken_nothing(order: &Order<'_>) -> bool {
     match order.outcome {
-        Outcome::Denied => order.lines.iter().all(|line| line.rule == ChargeRule::Fitting),
+        Outcome::Denied | Outcome::DeniedForGood => {
+            order.lines.iter().all(|line| line.rule == ChargeRule::Fitting)
+        }
         // A receipt would make the next attempt look like a retry.
         Outcome::Admitted => {
             order.step.is_none() && order.lines.iter().all(|line| line.cost() == Tokens::ZERO)

@@ -44,9 +44,10 @@ impl Pool {
         })
     }
 
-    /// The corrected buckets of pooled short windows that may still run at `raft_time`, with their policies.
+    /// The corrected buckets of short windows that may still run at `raft_time`, with their policies. A
+    /// window keeps its pool if the policy changes to `split`, so the mode does not matter.
     pub fn corrected_short_windows(&self, raft_time: Micros) -> impl Iterator<Item = (u32, BucketId)> {
-        let is_short = |id| self.limits.policies.slot(id).is_some_and(|slot| slot.has_standing_allotments());
+        let is_short = |id| self.limits.policies.policy(id).is_some_and(|policy| policy.has_short_windows());
         let recent = self.resets().filter(move |(_, reset)| raft_time - reset.at <= SHORT_WINDOW_MAX);
         recent.map(|(bucket, reset)| (reset.policy, bucket)).filter(move |(policy, _)| is_short(*policy))
     }

@@ -198,9 +198,13 @@ impl Viewpoint<'_> {
         let is_out_of_touch =
             |record: &&LeaseRecord| capacity.permits && is_live(self.me) && !is_live(record.region);
         let in_doubt = |record: &LeaseRecord| (record.burst - views::unused_permits(record)).or_zero();
-        let elsewhere = ledger.level.tokens + spare - debts;
+        // A lowered limit offers fewer permits than the lease counts. No other region can want the rest.
+        let is_sole = || capacity.permits && pool.cluster.has_one_holder();
+        let unoffered = own.filter(is_usable).filter(|_| is_sole()).map(|own| own.burst - counted);
+        let in_pool = ledger.level.tokens + unoffered.unwrap_or_default().or_zero();
+        let elsewhere = in_pool + spare - debts;
         Reach {
-            level: elsewhere.min(ledger.level.tokens + staying.map(spare_of).sum()),
+            level: elsewhere.min(in_pool + staying.map(spare_of).sum()),
             spare,
             elsewhere,
             refill: (capacity.rate - own_rate).or_zero(),

@@ -210,13 +210,21 @@ pub struct Hold {
     pub rate: Rate,
     /// The bucket returns tokens above this level, as far as the burst that it gives up can carry them.
     pub tokens: Tokens,
+    /// The bucket gives up only burst that is full of such tokens, and so may keep more than `burst`.
+    pub keeps_empty_burst: bool,
     /// The largest kept part.
     pub kept: Part,
 }
 
 impl Hold {
     /// Gives up nothing.
-    pub const ALL: Self = Self { burst: Tokens::MAX, rate: Rate::MAX, tokens: Tokens::MAX, kept: Part::ALL };
+    pub const ALL: Self = Self {
+        burst: Tokens::MAX,
+        rate: Rate::MAX,
+        tokens: Tokens::MAX,
+        keeps_empty_burst: false,
+        kept: Part::ALL,
+    };
     /// Gives up the whole lease, and keeps what the reserve holds.
     pub const RESERVE: Self = Self { burst: Tokens::ZERO, rate: Rate::ZERO, ..Self::ALL };
 }

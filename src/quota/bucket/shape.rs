@@ -25,11 +25,13 @@ pub struct ReserveShape {
 
 /// Tells a stored token bucket or sliding limit that capacity has moved between its reserve and the pool,
 /// where one region serves. The bucket then keeps what it lacks, and drops its lease: the pool starts full.
+///
+/// All amounts are zero if several regions serve and nothing has ever moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moves {
     /// See [`Policy::moves`](crate::quota::policy::Policy::moves).
     pub count: u32,
-    /// The pool's burst. A bucket lacks at most that, its reserve and its debt.
+    /// The pool's burst. A bucket keeps it, to tell at a move whether its limit has shrunk too.
     pub pool: Tokens,
     /// The pool's rate. With the reserve's, a bucket has had it since its limit last changed.
     pub rate: Rate,

@@ -162,13 +162,18 @@ impl Bucket {
     /// The shape under which a decision that has `asked` for one loads this stored bucket.
     ///
     /// A daemon that has yet to hear of a [move](super::Moves) must not undo it: that would drop a lease
-    /// that the pool counts. The lease loop is never behind, so its calls take any count. The reserve of a
-    /// sliding limit is not stored, so such a daemon has only the lease.
+    /// that the pool counts. It keeps its own overdraft, by which it reads the answer. The reserve of a
+    /// sliding limit is not stored, so such a daemon has only the lease. The lease loop is never behind, so
+    /// its calls take any count.
     #[must_use]
     pub fn shape_for_decision(&self, asked: ReserveShape) -> ReserveShape {
         let is_behind = asked.moves.count < self.shape.moves.count && self.leased() != Default::default();
         match (asked.refill, self.shape.refill) {
-            (Refill::At(_), Refill::At(_)) if is_behind => self.shape,
+            (Refill::At(_), Refill::At(_)) if is_behind => {
+                let overdraft = asked.clamped().overdraft;
+                let cap = cap_sum(self.shape.cap - self.shape.overdraft, overdraft);
+                ReserveShape { cap, overdraft, ..self.shape }
+            }
             (Refill::After(slide), Refill::At(_) | Refill::After(_)) if is_behind => {
                 ReserveShape::sliding(slide, Tokens::ZERO).after(self.shape.moves)
             }
@@ -233,7 +238,7 @@ impl Bucket {
     }
 
     /// Gives the bucket the same lack under its new shape: see [`Moves`](super::Moves). If the limit has
-    /// shrunk too, it keeps at least the tokens that the store held.
+    /// shrunk too, it keeps its tokens instead, with those of the burst that the region had not leased.
     ///
     /// A move leaves the whole rate as it is. So the bucket has refilled at its stored rate until its limit
     /// changed, and at the new whole rate since. Without that time it gets the larger part that is known. The
@@ -246,7 +251,8 @@ impl Bucket {
         } else {
             self.refill(self.rate().max(shape.rate()), Rate::ZERO, now, self.cap());
         }
-        let (own, tokens) = (shape.cap - shape.overdraft, self.level.tokens - self.shape.overdraft);
+        let outside = (self.shape.moves.pool - self.leased().1).or_zero();
+        let (own, tokens) = (shape.cap - shape.overdraft, self.level.tokens - self.shape.overdraft + outside);
         let most = (cap_sum(own, shape.moves.pool) - tokens).clamp(Tokens::ZERO, Tokens(EXACT_MAX));
         let lack = (self.cap() - self.level.tokens).min(most);
         if let Some(lease) = &mut self.lease {
@@ -358,7 +364,10 @@ impl Bucket {
         let Some(lease) = &mut self.lease else { return Shrunk::default() };
         // Free slots have no way back but with their burst.
         let surplus = self.shape.slide().map_or(Tokens::ZERO, |_| self.level.tokens - hold.tokens.or_zero());
-        let released = (lease.burst - hold.burst.or_zero()).max(surplus.min(lease.burst)).or_zero();
+        let mut released = (lease.burst - hold.burst.or_zero()).max(surplus.min(lease.burst)).or_zero();
+        if hold.keeps_empty_burst {
+            released = released.min(self.level.tokens - hold.tokens.or_zero()).or_zero();
+        }
         lease.burst -= released;
         lease.rate = lease.rate.min(hold.rate.or_zero());
         lease.kept = lease.kept.at_most(hold.kept).at_most(lease.held());

@@ -25,7 +25,12 @@ impl Planner<'_> {
             return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
         }
         let confirm = || (o.has_refund || o.chore.is_some()).then(|| self.hold_all());
-        let plan = self.fit().or_else(|| self.restock(stock)).or_else(|| self.return_surplus(stock));
+        // A change may have left the pool tokens, which come with the answer or the request after it.
+        let fit = self.fit().map(|plan| {
+            let is_awaited = self.lacks().is_positive();
+            LeasePlan { serves_waiting: is_awaited, is_urgent: is_awaited, ..plan }
+        });
+        let plan = fit.or_else(|| self.restock(stock)).or_else(|| self.return_surplus(stock));
         plan.or_else(|| self.gather(stock)).or_else(confirm)
     }
 
@@ -88,12 +93,12 @@ impl Planner<'_> {
         })
     }
 
-    /// If the level is lower than it seems, the burst goes back empty, and the answer brings it again.
+    /// Callers may spend the surplus meanwhile. Its burst then stays, because answers take the pool for full.
     fn return_surplus(&self, stock: Stock) -> Option<LeasePlan> {
         let (o, s) = (self.o, self.o.s);
         let is_idle = s.now >= self.idle_at() || o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
         let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
-        let hold = Hold { burst, tokens: s.share.burst + stock.usual, ..Hold::ALL };
+        let hold = Hold { burst, tokens: s.share.burst + stock.usual, keeps_empty_burst: true, ..Hold::ALL };
         (is_idle && self.spare() > stock.most && !s.is_cut_off)
             .then(|| LeasePlan { want: burst, ..o.plan(Holding::Rate(hold), Rate::ZERO) })
     }

@@ -72,6 +72,17 @@ fn a_larger_overdraft_fills_from_the_refill_of_a_full_bucket() {
 }
 
 #[test]
+fn a_bucket_that_keeps_its_empty_burst_gives_up_only_as_much_as_it_returns() {
+    for (granted, returned) in [(10, 6), (6, 2), (1, 0)] {
+        let mut bucket = full(shape(5, 0));
+        bucket.install(&lease(1, 0, granted, 9), SESSION, at(0));
+        let (burst, tokens) = (Tokens::whole(4), Tokens::whole(5 + 4));
+        let shrunk = bucket.shrink(Hold { burst, tokens, keeps_empty_burst: true, ..Hold::ALL });
+        assert_eq!((shrunk.returned.floor(), shrunk.burst.floor()), (returned, 10 - returned));
+    }
+}
+
+#[test]
 fn a_bucket_lacks_as_much_after_a_move_as_before() {
     let mut bucket = full(shape(5, 0));
     bucket.install(&lease(1, 0, 3, 9), SESSION, at(0));
@@ -94,6 +105,15 @@ fn a_decision_that_is_behind_a_move_leaves_the_lease_alone() {
     assert_eq!((bucket.level().floor(), bucket.cap().floor()), (11, 11));
     let next = shape(2, 0).after(Moves { count: 2, pool: Tokens::whole(18), rate: Rate::ZERO });
     assert_eq!(bucket.shape_for_decision(next), next);
+}
+
+#[test]
+fn a_decision_that_is_behind_a_move_has_its_own_overdraft() {
+    let after = shape(30, 5).after(Moves { count: 1, pool: Tokens::whole(70), rate: Rate::ZERO });
+    let mut bucket = full(after);
+    bucket.install(&lease(1, 0, 70, 9), SESSION, at(0));
+    bucket.advance_under(bucket.shape_for_decision(shape(5, 1)), SESSION, at(0));
+    assert_eq!((bucket.level().floor(), bucket.cap().floor()), (101, 101));
 }
 
 #[test]
@@ -120,6 +140,17 @@ fn a_bucket_keeps_its_tokens_if_it_shrinks_as_it_moves() {
         at(6),
     );
     assert_eq!(bucket.level().floor(), 1 - 4, "it has 6 of 10, and the pool starts with 9");
+}
+
+#[test]
+fn a_bucket_keeps_the_tokens_of_its_pool_if_it_shrinks_as_it_moves() {
+    let moves = |count, pool| Moves { count, pool: Tokens::whole(pool), rate: Rate::ZERO };
+    for (pool, tokens) in [(95, 70), (75, 70), (45, 50), (195, 170)] {
+        let mut bucket = full(shape(30, 0).after(moves(0, 70)));
+        assert_eq!(drain(&mut bucket, None), 30);
+        bucket.advance_under(shape(5, 0).after(moves(1, pool)), SESSION, at(0));
+        assert_eq!(bucket.level().floor() + pool, tokens, "it had 70 of 100, and its burst is {}", 5 + pool);
+    }
 }
 
 #[test]

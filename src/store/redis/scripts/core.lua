@@ -31,9 +31,9 @@
 --     until refill starts  refills_from
 --     with an overdraft    a token bucket's note: minus what is held of it, and minus what is missing
 --     from 0.2.0 or older  instead a lent rate and its end, which is read as refills_from
---     once it has moved    the count of its `Moves`, in 4 bytes
+--     with `Moves`         their count in 4 bytes, and their pool
 --
--- Releases up to 0.5.0 take the note for a lent rate that has ended, and never run beside a move.
+-- Releases up to 0.5.0 take the note for a lent rate that has ended, and never run beside `Moves`.
 --
 -- A lease that stays has its incarnation times PUSHES added to `push`. Its `deadline` is the region's as of
 -- the bucket's last write. Without an incarnation, the deadline is the lease's own.
@@ -52,7 +52,7 @@ local PLAIN_BYTES = 36
 local LEASED_BYTES = 100
 local KEPT_BYTES = 132
 local NOTE_BYTES = 16
-local MOVES_BYTES = 4
+local MOVES_BYTES = 12
 local SHAPE_BYTES = 56
 local LOG_END_BYTES = 25
 local KEPT_IN_STORE = 61 * 60 * 1000000
@@ -164,12 +164,13 @@ end
 ---@param held number
 ---@param missing number
 ---@param moves number
+---@param pool number
 ---@return string
-local function noted(value, held, missing, moves)
+local function noted(value, held, missing, moves, pool)
   if held + missing > 0 then
     value = pack('<c0dd', value, -held, -missing)
   end
-  return moves > 0 and pack('<c0I4', value, moves) or value
+  return moves + pool > 0 and pack('<c0I4d', value, moves, pool) or value
 end
 
 -- The last two formatted TTLs. Most buckets of a limit get the same one, and a plan's limits alternate.

@@ -29,6 +29,10 @@ local function shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
   if bucket.deadline <= late then
     burst, lease_rate = min(burst, kept_burst), min(lease_rate, kept_rate) -- see Bucket::holdable
   end
+  if tokens < 0 then
+    tokens = -1 - tokens
+    burst = max(burst, bucket.burst - max(bucket.level - tokens, 0))
+  end
   if bucket.log then
     burst = max(min(burst, bucket.burst - (bucket.level - tokens)), 0)
   end

@@ -5,8 +5,8 @@
 -- failover brought back would not end by itself.
 --
 -- ARGV[4]  for each bucket '<dddddd': the seq of the coming lease request; the burst, rate, tokens, kept
---          burst and kept rate of its `Hold`. For an allotment: the seq; its total as the pool counts it; -1;
---          the tokens to keep; 0; 0.
+--          burst and kept rate of its `Hold`. One that keeps its empty burst has -1 less its tokens. For an
+--          allotment: the seq; its total as the pool counts it; -1; the tokens to keep; 0; 0.
 -- ARGV[5]  '<dd': the meta key's TTL in microseconds; the confirmed `written_at`
 -- Answer   K, '<ddd': now, `written_at` before and after; for each bucket '<ddddd': the new level; the tokens
 --          removed; the lease's new burst and rate; how many entries of a sliding limit's log follow

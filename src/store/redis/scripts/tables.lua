@@ -140,7 +140,8 @@ function define_tables()
     else
       refill(bucket, max(bucket.rate + bucket.lease_rate, rate), 0, now, full)
     end
-    local own, tokens = cap - overdraft, bucket.level - missing - (bucket.held or 0)
+    local outside = max((bucket.pool or 0) - bucket.burst, 0)
+    local own, tokens = cap - overdraft, bucket.level - missing - (bucket.held or 0) + outside
     local lack = min(full - bucket.level, max(min(own + pool, EXACT_MAX) - tokens, 0), EXACT_MAX)
     bucket.burst, bucket.lease_rate, bucket.kept_burst, bucket.kept_rate = 0, 0, nil, nil
     bucket.rate, bucket.cap, bucket.level, bucket.rem, bucket.dirty = rate, cap, own - lack, 0, true
@@ -204,7 +205,7 @@ function define_tables()
     rate = standing > 0 and -1 or rate
     if not value then
       bucket = absent(key, rate, cap, level, at)
-      bucket.held, bucket.moves = max(bucket.level - (cap - overdraft), 0), moves
+      bucket.held, bucket.moves, bucket.pool = max(bucket.level - (cap - overdraft), 0), moves, pool
     else
       local size, old_level, since, old_rate, old_cap, rem = #value, unpack_at('<ddddI4', value)
       -- One constructor, because a growing table is rehashed repeatedly.
@@ -233,7 +234,7 @@ function define_tables()
       end
       if size % 8 == 0 then
         size = size - MOVES_BYTES
-        bucket.moves = unpack_at('<I4', value, size + 1)
+        bucket.moves, bucket.pool = unpack_at('<I4d', value, size + 1)
       end
       local rest = (size - PLAIN_BYTES) % 32 -- a lease and its kept part take multiples of 32 bytes
       if rest >= NOTE_BYTES then
@@ -255,8 +256,8 @@ function define_tables()
         if log then
           log.reserve, reserve, moves = 0, 0, bucket.moves
         elseif not with_log then
-          rate, cap, moves = bucket.rate, bucket.cap, bucket.moves
-          overdraft = (bucket.held or 0) + (bucket.missing or 0)
+          rate, moves, pool = bucket.rate, bucket.moves, bucket.pool
+          cap = min(bucket.cap - (bucket.held or 0) - (bucket.missing or 0) + overdraft, EXACT_MAX)
         end
       end
     end
@@ -269,7 +270,7 @@ function define_tables()
     end
     local held, missing = bucket.held or 0, bucket.missing or 0
     if rate < 0 then
-      bucket.held, bucket.missing, bucket.moves = 0, 0, 0
+      bucket.held, bucket.missing, bucket.moves, bucket.pool = 0, 0, 0, 0
       advance(bucket, rate, cap, dataset_start, 0)
     else
       local raised_at = level >= 0 and max(at, dataset_start) or dataset_start
@@ -278,8 +279,9 @@ function define_tables()
         follow_move(bucket, rate, cap, overdraft, pool, -1 - level, changed_at)
       end
       advance_with_overdraft(bucket, rate, cap, overdraft, raised_at, changed_at)
-      bucket.moves = moves
-      bucket.dirty = bucket.dirty or value and (bucket.held ~= held or bucket.missing ~= missing)
+      bucket.dirty = bucket.dirty
+        or value and (bucket.held ~= held or bucket.missing ~= missing or (bucket.pool or 0) ~= pool)
+      bucket.moves, bucket.pool = moves, pool
     end
     if standing > 0 and not bucket.seq and not bucket.is_reserve_lost then
       bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.deadline,
@@ -339,7 +341,7 @@ function define_tables()
         if bucket.refills_from > now then
           value = value .. pack('<d', bucket.refills_from)
         end
-        value = noted(value, bucket.held, bucket.missing, bucket.moves)
+        value = noted(value, bucket.held, bucket.missing, bucket.moves, bucket.pool)
         if bucket.log then
           keep_until, value = max(keep_until, bucket.log.last_at), slots.encode(bucket.log, value)
         elseif bucket.unread_log then

@@ -67,15 +67,15 @@ local shapes, has_many_shapes = ARGV[3], #ARGV[3] > SHAPE_BYTES
 local period_start = now - now % PERIOD
 local seconds_left = (period_start + PERIOD - now) / 1000000
 -- The shape of the bucket at hand.
-local shape_rate, shape_cap, overdraft, moves, shape_level, shape_at = 0, 0, 0, 0, 0, 0
+local shape_rate, shape_cap, overdraft, moves, shape_level, shape_at, pool = 0, 0, 0, 0, 0, 0, 0
 if last_bucket > 1 then
-  shape_rate, shape_cap, overdraft, moves, shape_level, shape_at = unpack_at('<dddddd', shapes)
+  shape_rate, shape_cap, overdraft, moves, shape_level, shape_at, pool = unpack_at('<ddddddd', shapes)
 end
 
 for k = 2, last_bucket do
   if has_many_shapes then
-    shape_rate, shape_cap, overdraft, moves, shape_level, shape_at =
-      unpack_at('<dddddd', shapes, (k - 2) * SHAPE_BYTES + 1)
+    shape_rate, shape_cap, overdraft, moves, shape_level, shape_at, pool =
+      unpack_at('<ddddddd', shapes, (k - 2) * SHAPE_BYTES + 1)
   end
   local value, rate, cap, least, level, rem = stored[k], shape_rate, shape_cap, NEVER, nil, 0
   local length, reserve = value and #value, nil
@@ -83,8 +83,9 @@ for k = 2, last_bucket do
     length, reserve, rate, cap = value and length % 2 == 1 and string.byte(value, -1), cap, 0, 0
   elseif value and rate >= 0 then
     -- The length without the note and the moves, or 0 if they are not those of the shape.
-    if moves > 0 then
-      length = unpack_at('<I4', value, length - MOVES_BYTES + 1) == moves and length - MOVES_BYTES or 0
+    if moves + pool > 0 then
+      local old_moves, old_pool = unpack_at('<I4d', value, length - MOVES_BYTES + 1)
+      length = old_moves == moves and old_pool == pool and length - MOVES_BYTES or 0
     end
     if overdraft > 0 and length > 0 then
       local held, missing = unpack_at('<dd', value, length - NOTE_BYTES + 1)

@@ -19,8 +19,8 @@ for k = 2, last_bucket do
     and not (old and level > patch_from[k] and patch(keys[k], old, '0', pack('<dd', level, now)))
   then
     if has_many_shapes then
-      shape_rate, shape_cap, overdraft, moves, shape_level, shape_at =
-        unpack_at('<dddddd', shapes, (k - 2) * SHAPE_BYTES + 1)
+      shape_rate, shape_cap, overdraft, moves, shape_level, shape_at, pool =
+        unpack_at('<ddddddd', shapes, (k - 2) * SHAPE_BYTES + 1)
     end
     local rate, cap, initial, initial_at = shape_rate, shape_cap, shape_level, shape_at
     local log, rem, length, keep_until = logs[k], rems[k] or 0, old and #old, now
@@ -55,8 +55,8 @@ for k = 2, last_bucket do
     if log then
       value = slots.encode(log, value)
     else
-      if rate >= 0 and overdraft + moves > 0 then
-        value = noted(value, overdraft, 0, moves)
+      if rate >= 0 and overdraft + moves + pool > 0 then
+        value = noted(value, overdraft, 0, moves, pool)
       end
       if not old and not has_many_shapes and dataset_full then
         shared_level, shared_until, shared_value = level, keep_until, value

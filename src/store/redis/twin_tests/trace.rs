@@ -427,7 +427,7 @@ impl<'a> Trace<'a> {
                 4.. if shape.is_windowed() => Keep::Allotment { tokens, counted },
                 0 => Keep::Lease(Hold::RESERVE),
                 1 => Keep::Lease(Hold::ALL),
-                _ => Keep::Lease(Hold { burst, rate, tokens, kept: self.kept() }),
+                n => Keep::Lease(Hold { burst, rate, tokens, keeps_empty_burst: n == 2, kept: self.kept() }),
             };
             prepares.push(Prepare { bucket, shape, initial, seq: self.rng.random_range(1..6), keep });
         }

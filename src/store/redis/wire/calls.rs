@@ -349,8 +349,9 @@ impl SessionKeys {
 /// See `prepare.lua`. `prepare_permits.lua` takes only the first number.
 fn keep_on_wire(keep: Keep) -> [i64; 5] {
     match keep {
-        Keep::Lease(Hold { burst, rate, tokens, kept }) => {
-            [burst.0, rate.0, tokens.0, kept.burst.0, kept.rate.0].map(exact)
+        Keep::Lease(Hold { burst, rate, tokens, keeps_empty_burst, kept }) => {
+            let tokens = if keeps_empty_burst { -1 - exact(tokens.0) } else { exact(tokens.0) };
+            [exact(burst.0), exact(rate.0), tokens, exact(kept.burst.0), exact(kept.rate.0)]
         }
         Keep::Allotment { tokens, counted } => [counted.0, -1, exact(tokens.0), 0, 0],
         Keep::Permits { permits, .. } => [exact(permits.0), 0, 0, 0, 0],
