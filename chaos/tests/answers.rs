@@ -128,7 +128,7 @@ fn at_length_one_region_is_a_plain_counter_where_it_once_was_not() {
     assert_plain_counter(SEEDS_OF_PAST_FAULTS.iter().map(|&seed| (seed, simulated_in_one_region(seed))));
 }
 
-/// Another tenant of this seed has a bucket that expires at a former rate, so not all of its answers are true.
+/// This seed has other untrue answers: a second tenant's bucket expires at a former rate.
 #[test]
 fn at_length_a_request_waits_for_a_lease_that_must_first_fit_a_moved_reserve() {
     let classes = survey([(613, simulated_in_one_region(613))]).classes().into_keys().collect::<Vec<_>>();

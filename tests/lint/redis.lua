@@ -103,7 +103,7 @@ answer, size, flags, flag_count = {}, 0, {}, 0
 levels, found, patch_from, rems = {}, {}, {}, {}
 ---@type table<integer, Bucket>, table<integer, number>?
 tabled, dropped = {}, nil
----@type number, number, number, number, number, number
-shape_rate, shape_cap, overdraft, moves, shape_level, shape_at = 0, 0, 0, 0, 0, 0
+---@type number, number, number, number, number, number, number
+shape_rate, shape_cap, overdraft, moves, shape_level, shape_at, pool = 0, 0, 0, 0, 0, 0, 0
 ---@type Tally
 tally = nil

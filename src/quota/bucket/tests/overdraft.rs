@@ -111,9 +111,9 @@ fn a_decision_that_is_behind_a_move_leaves_the_lease_alone() {
 fn a_decision_that_is_behind_a_move_has_its_own_overdraft() {
     let after = shape(30, 5).after(Moves { count: 1, pool: Tokens::whole(70), rate: Rate::ZERO });
     let mut bucket = full(after);
-    bucket.install(&lease(1, 0, 70, 9), SESSION, at(0));
+    bucket.install(&lease(1, 0, 10, 9), SESSION, at(0));
     bucket.advance_under(bucket.shape_for_decision(shape(5, 1)), SESSION, at(0));
-    assert_eq!((bucket.level().floor(), bucket.cap().floor()), (101, 101));
+    assert_eq!((bucket.level().floor(), bucket.cap().floor()), (30 + 1 + 10, 30 + 1 + 10));
 }
 
 #[test]

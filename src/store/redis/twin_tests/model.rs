@@ -46,7 +46,7 @@ impl BucketModel {
         // A sliding limit's reserve is not stored.
         let written = |b: &Bucket| {
             let shape = if b.shape().slide().is_some() { b.shape().of_lease_alone() } else { b.shape() };
-            let moves = if shape.refills() { shape.moves.count } else { 0 };
+            let moves = shape.refills().then_some((shape.moves.count, shape.moves.pool));
             (shape.refill, shape.cap, b.held_overdraft().map(|held| (held, shape.overdraft)), moves)
         };
         let reshaped = self.buckets.get(&id).is_some_and(|stored| written(stored) != written(&after));
