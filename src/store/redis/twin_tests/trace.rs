@@ -162,10 +162,9 @@ impl<'a> Trace<'a> {
         let former = self.shapes[i].0;
         let shape =
             if former.refills() && !self.slides && self.rng.random_bool(0.2) { former } else { shape };
-        let moves = Moves {
-            count: self.rng.random_range(0..6_u32).saturating_sub(3),
-            pool: Tokens(amount / 4),
-            rate: Rate(amount / 3),
+        let moves = match self.rng.random_range(0..6_u32).checked_sub(3) {
+            Some(count) => Moves { count, pool: Tokens(amount / 4), rate: Rate(amount / 3) },
+            None => Moves::default(),
         };
         // Lua is inexact for a debt above the largest limit.
         let is_small = shape.cap.max(former.cap).0 < EXACT_MAX / 4 && !self.slides;
