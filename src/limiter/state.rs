@@ -65,12 +65,13 @@ use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
 use crate::clock;
 use crate::pool::{PoolReader, USAGE_ROWS_MAX};
+use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::RegionName;
 use crate::quota::redaction::Redaction;
 use crate::store::memory::MemoryStore;
-use crate::store::{ReceiptLimits, ReceiptStep, Store, StoreError};
+use crate::store::{ReceiptLimits, ReceiptStep, Store, StoreError, TakenCharge};
 use crate::telemetry::Metrics;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
@@ -283,6 +284,20 @@ impl Core {
         })?;
         self.pool.read_level(policy, bucket, window, Some(&demand));
         Some(demand)
+    }
+
+    /// Call this with what the store has `found` at its time `now`, for a reading that is no request. That
+    /// may have made a token bucket follow a [move](crate::quota::bucket::Moves), which drops its lease. It
+    /// would refill at the reserve's rate until its tenant calls again.
+    pub fn note_reading(&self, policy: u32, bucket: BucketId, found: &TakenCharge, now: Micros) {
+        let active = self.active();
+        let shared = active.policy(policy).filter(|of| of.pooled && of.policy.is_token_bucket());
+        let policy = shared.and_then(|_| active.policy_of(policy, bucket, None));
+        let policy = policy.filter(|policy| policy.needs_whole_rate(found.cap - found.level, found.rate));
+        if let Some(demand) = policy.and_then(|policy| self.track_demand(&policy, bucket, None)) {
+            demand.set_level(found.level, now);
+            self.demand.flag(&demand);
+        }
     }
 
     /// The part of their memory that ledgers of this size take. From 100 on, only customers get new ones.

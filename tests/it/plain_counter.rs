@@ -113,6 +113,25 @@ async fn another_mode_or_reserve_leaves_each_bucket_what_it_had() {
 }
 
 #[tokio::test]
+async fn an_idle_bucket_goes_on_refilling_if_it_is_looked_at_after_another_reserve() {
+    let with =
+        |reserve: u8| format!("mode: strict, reserve: {reserve}%, limit: {{ rate: 1/s, burst: 1000 }}");
+    let (_redis, daemon) = start(&[("rate", &with(30))]).await;
+    assert_eq!(check(&daemon.api(), ("rate", "acme"), 500).await.status, 200);
+    // By then the lease loop has stopped looking at the bucket.
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    let applied = daemon.admin().put_yaml("/v1/policies", &file(&[("rate", &with(0))])).await.unwrap();
+    assert_eq!(applied.status, 200, "{applied:?}");
+    eventually("the pool's rate is leased again", Duration::from_secs(20), || async {
+        let view = daemon.admin().get("/v1/buckets/rate?customer=acme").await?.json();
+        let region = &view["regions"][0];
+        let is_leased = region["lease"].is_object() && region["rate"].as_i64() > Some(0);
+        hold(region["reserve_cap"] == 0 && is_leased, || view.to_string())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_split_sliding_limit_says_what_a_refund_could_not_undo() {
     let all = "domain: log, match: [{ key: customer }], mode: split";
     let policy =

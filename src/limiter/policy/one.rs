@@ -9,7 +9,7 @@ use crate::quota::calendar::Window;
 use crate::quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
 use crate::quota::lease_times::CATCH_UP_MAX;
 use crate::quota::limit::{Limit, Period};
-use crate::quota::policy::{Division, Policy, Share};
+use crate::quota::policy::{Division, Policy, Share, unleased_lack_max};
 use crate::store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowPast};
 use crate::telemetry::{Metrics, PolicyMetrics};
 use std::sync::Arc;
@@ -216,6 +216,12 @@ impl ActivePolicy {
     /// The refill of a token bucket's whole pool.
     pub(in crate::limiter) fn pool_rate(&self) -> Rate {
         pool_rate(self.division.as_ref())
+    }
+
+    /// Whether a sole region must lease the pool's rate for a token bucket that `lacks` this much, and
+    /// refills at this `rate`.
+    pub(in crate::limiter) fn needs_whole_rate(&self, lacks: Tokens, rate: Rate) -> bool {
+        self.is_sole && lacks > unleased_lack_max(self.whole_shape().cap) && rate < self.pool_rate()
     }
 
     /// One token bucket for the whole limit. It refills slower than written, in case a clock is fast.

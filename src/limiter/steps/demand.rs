@@ -10,7 +10,7 @@ use crate::limiter::state::demand::BucketDemand;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
-use crate::quota::policy::{empty_burst_max, unleased_lack_max};
+use crate::quota::policy::empty_burst_max;
 use crate::telemetry::metrics::InvariantCheck;
 use crate::telemetry::trace;
 use std::sync::Arc;
@@ -121,13 +121,7 @@ fn is_worth_tracking(line: &Line<'_>, stored: &Stored) -> bool {
     // The pool's refill should make up for what a lease lacks.
     let is_draining =
         || line.window().is_none() && has_lease && lacks > empty_burst_max(policy.pool_capacity, line.cost());
-    // A region that serves alone refills the bucket at the whole rate, once it has leased that.
-    let lacks_rate = || {
-        policy.is_sole
-            && line.kind == Kind::TokenBucket
-            && lacks > unleased_lack_max(line.size())
-            && stored.rate < policy.pool_rate()
-    };
+    let lacks_rate = || line.kind == Kind::TokenBucket && policy.needs_whole_rate(lacks, stored.rate);
     !line.fits() || is_refund || is_half_spent || is_forecast || is_missed() || is_draining() || lacks_rate()
 }
 

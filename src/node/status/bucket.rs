@@ -15,7 +15,7 @@ use crate::quota::matching::{CHARGES_MAX, bucket_of};
 use crate::quota::policy::RegionName;
 use crate::server::admin::BucketError;
 use crate::server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
-use crate::store::{AnyStore, Charge, ChargeWindow, RegionStore as _, Store as _, Take};
+use crate::store::{Charge, ChargeWindow, RegionStore as _, Store as _, Take};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -215,8 +215,8 @@ pub async fn read_bucket(
     let lost = take.charges.iter().find_map(Charge::as_bucket).map(|charge| {
         daemon.core().faults().lost_overdraft(charge.shape, charge.initial, daemon.store().now()).0
     });
-    reads.push(bucket, take);
-    let (_, held) = reads.run(daemon.store()).await.next()?;
+    reads.push(known.id, bucket, take);
+    let (_, held) = reads.run(daemon).await.next()?;
     Some(PeerBucket { lost_overdraft: lost.filter(|lost| *lost > 0), ..held })
 }
 
@@ -229,7 +229,7 @@ pub async fn read_busiest(daemon: &MemberDaemon, reading: &MeterReading) -> Hash
         let take =
             active.policy(bucket.policy).and_then(|policy| zero_cost_take(daemon, policy, bucket.bucket));
         if let Some(take) = take {
-            reads.push(bucket.bucket, take);
+            reads.push(bucket.policy, bucket.bucket, take);
         }
     }
     if reads.take.charges.is_empty() || daemon.store().session().borrow().session().is_none() {
@@ -243,11 +243,7 @@ pub async fn read_busiest(daemon: &MemberDaemon, reading: &MeterReading) -> Hash
             .and_then(|of| active.policy(of.policy))
             .map(|p| p.policy.scale)
     };
-    reads
-        .run(daemon.store())
-        .await
-        .map(|(id, held)| (id, held.shown(scale(id).unwrap_or_default())))
-        .collect()
+    reads.run(daemon).await.map(|(id, held)| (id, held.shown(scale(id).unwrap_or_default()))).collect()
 }
 
 /// A take that reads a bucket without changing its level.
@@ -272,27 +268,32 @@ fn zero_cost_take(daemon: &MemberDaemon, policy: &ActivePolicy, bucket: BucketId
 #[derive(Default)]
 struct BucketReads {
     take: Take,
-    /// The bucket of each charge, with the limit in micro-tokens if it is a counted limit.
-    buckets: Vec<(BucketId, i64)>,
+    /// The policy and bucket of each charge, with the limit in micro-tokens if it is a counted limit.
+    buckets: Vec<(u32, BucketId, i64)>,
 }
 
 impl BucketReads {
-    fn push(&mut self, bucket: BucketId, Take { charges, accounts, .. }: Take) {
+    fn push(&mut self, policy: u32, bucket: BucketId, Take { charges, accounts, .. }: Take) {
         let before = self.take.charges.len();
         let windows = accounts.windows.into_iter();
         let windows = windows.map(|window| ChargeWindow { charge: before + window.charge, ..window });
         self.take.accounts.windows.extend(windows);
         self.buckets.extend(charges.iter().map(|charge| match charge {
-            Charge::Bucket(_) => (bucket, 0),
-            Charge::Count(count) => (bucket, Tokens::whole(count.allowance.limit).0),
+            Charge::Bucket(_) => (policy, bucket, 0),
+            Charge::Count(count) => (policy, bucket, Tokens::whole(count.allowance.limit).0),
         }));
         self.take.charges.extend(charges);
     }
 
     /// Sends the batch. Yields nothing if the store fails.
-    async fn run(self, store: &AnyStore) -> impl Iterator<Item = (BucketId, PeerBucket)> {
-        let taken = if self.take.charges.is_empty() { None } else { store.take(self.take).await.ok() };
-        self.buckets.into_iter().zip(taken.unwrap_or_default().outcomes).map(|((id, limit), outcome)| {
+    async fn run(self, daemon: &MemberDaemon) -> impl Iterator<Item = (BucketId, PeerBucket)> {
+        let taken =
+            if self.take.charges.is_empty() { None } else { daemon.store().take(self.take).await.ok() };
+        let taken = taken.unwrap_or_default();
+        for (&(policy, id, _), outcome) in self.buckets.iter().zip(&taken.outcomes) {
+            outcome.as_bucket().inspect(|found| daemon.core().note_reading(policy, id, found, taken.now));
+        }
+        self.buckets.into_iter().zip(taken.outcomes).map(|((_, id, limit), outcome)| {
             let (rate, cap) = outcome.as_bucket().map_or((0, limit), |bucket| (bucket.rate.0, bucket.cap.0));
             let next_free_ms =
                 outcome.as_bucket().map(|bucket| bucket.slots.next_free.ceil_millis()).filter(|ms| *ms > 0);
