@@ -130,15 +130,14 @@ fn add_news(core: &Core, line: &Line<'_>, sight: &mut Sight) {
     sight.with_lease = sight.recent_reach().map(Reach::with_lease);
 }
 
-/// Whether the daemon knows of a later [move](crate::quota::bucket::Moves) than the line does. What it reads
-/// of the pool does not add up with the line's reserve then. A replica's news follows its policies.
+/// Whether the daemon knows of a later [move](crate::quota::bucket::Moves) than the line does. A replica's
+/// news follows its policies.
 fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
     let (id, pool) = (line.policy.id, core.pool());
-    let moves = || match pool.is_replica() {
+    line.policy.differs_in_moves(|| match pool.is_replica() {
         true => core.active().policy(id).map(|newest| newest.policy.moves),
         false => pool.moves(id),
-    };
-    line.policy.is_sole && moves().is_some_and(|moves| moves != line.policy.policy.moves)
+    })
 }
 
 /// See [`Sight::split_share`].
@@ -227,9 +226,9 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     for line in lines.iter().filter(|line| line.is_pooled() || line.counter.is_some() && !line.is_meter()) {
         // Only the pool knows a quota's corrections, so what is forgotten of one must be heard again.
         let is_forgotten = pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
-        let is_budget = line.window().is_some_and(|window| is_forgotten || window.is_budget());
+        let needs_level = line.window().is_some_and(|window| is_forgotten || window.is_budget());
         let minds_debt = line.whole_cost() <= Tokens::ZERO || line.rule != ChargeRule::Fitting;
-        let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { is_budget.then_some(BUDGET_AGE_MAX) };
+        let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { needs_level.then_some(BUDGET_AGE_MAX) };
         all.extend(age_max.map(|age_max| pool.refresh(line.policy.id, line.bucket(), age_max)));
     }
     if !all.is_empty() {

@@ -154,13 +154,12 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         let (active, mut moves, mut ignored) =
             (self.core.active(), news.moves.iter().copied(), BTreeSet::new());
         for news in &news.buckets {
-            let policy = active.policy(news.policy).map(|active| &*active.policy);
             let (turn, one) = (turns.next().copied().flatten(), one_token(self.core, news.policy));
             let mut details = details.next().unwrap_or_default();
             details.unseen_reserves = unseen.next().unwrap_or_default();
             let reach = reaches.next().copied().flatten().map(|reach| reach.with(turn, details));
-            // The pool before a move does not add up with the reserve after it, nor the other way round.
-            let fits = moves.next().flatten().zip(policy).is_none_or(|(moves, policy)| moves == policy.moves);
+            let count = moves.next().flatten();
+            let fits = !active.policy(news.policy).is_some_and(|policy| policy.differs_in_moves(|| count));
             if let Some(tracked) =
                 buckets.tracked.get_mut(&news.bucket).filter(|t| t.demand.policy == news.policy)
             {

@@ -124,13 +124,14 @@ impl ActivePolicy {
             Arc::clone(&self.metrics),
         );
         let Self { edition, permit_lifetime, past, is_sole, .. } = *self;
-        Self { edition, permit_lifetime, past, ..resized }.where_sole(is_sole)
+        Self { edition, permit_lifetime, past, is_sole, ..resized }
     }
 
     /// This policy where one region serves, or several do. Call this once [`Self::pool_capacity`] is set.
     #[must_use]
     pub fn where_sole(self, is_sole: bool) -> Self {
-        let moves = moves(&self.policy, (self.pool_capacity, self.pool_rate()), is_sole);
+        let moves = Moves { count: self.policy.moves, pool: self.pool_capacity, rate: self.pool_rate() };
+        let moves = if is_sole || moves.count > 0 { moves } else { Moves::default() };
         Self { is_sole, shape: self.shape.after(moves), ..self }
     }
 
@@ -158,8 +159,7 @@ impl ActivePolicy {
                 None if period.is_some() => ReserveShape::windowed(share.cap()),
                 None => share.shape(),
             }
-            .with_overdraft(share.overdraft)
-            .after(moves(&policy, (pool_capacity, pool_rate(division)), false)),
+            .with_overdraft(share.overdraft),
             initial,
             changed_at: None,
             period,
@@ -213,9 +213,16 @@ impl ActivePolicy {
         self.settled_share.cap() + self.settled_pool
     }
 
-    /// The refill of a token bucket's whole pool.
+    /// The refill of a token bucket's whole pool. The Raft clock is slow too, so the discount for drift
+    /// counts twice.
     pub(in crate::limiter) fn pool_rate(&self) -> Rate {
-        pool_rate(self.division.as_ref())
+        self.division.as_ref().map_or(Rate::ZERO, |division| division.pool().0.discount(2 * DRIFT_PPM))
+    }
+
+    /// Whether a pool with this count of [moves](Moves) is of another time than the reserve. The two do not
+    /// add up then. The count is asked for only where one region serves.
+    pub fn differs_in_moves(&self, count: impl FnOnce() -> Option<u32>) -> bool {
+        self.is_sole && count().is_some_and(|count| count != self.policy.moves)
     }
 
     /// Whether a sole region must lease the pool's rate for a token bucket that `lacks` this much, and
@@ -333,13 +340,4 @@ impl ActivePolicy {
         }
         take
     }
-}
-
-fn moves(policy: &Policy, (pool, rate): (Tokens, Rate), is_sole: bool) -> Moves {
-    if is_sole || policy.moves > 0 { Moves { count: policy.moves, pool, rate } } else { Moves::default() }
-}
-
-/// The Raft clock is slow too, so the discount for drift counts twice.
-fn pool_rate(division: Option<&Division>) -> Rate {
-    division.map_or(Rate::ZERO, |division| division.pool().0.discount(2 * DRIFT_PPM))
 }

@@ -76,7 +76,8 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
     let anew = |line: &Line<'_>| match line.terms.source {
         Source::Owing { why: Relief::Pool, .. } => {
             // A replica's copy of the pool may be older than the lease that the store has named.
-            let outside = look::glance(core, line, order.now).outside_sole_store(line);
+            let sight = line.policy.is_sole.then(|| look::glance(core, line, order.now));
+            let outside = sight.and_then(|sight| sight.outside_sole_store(line));
             Terms::owing(look::obtainable(core, line).min(outside.unwrap_or(Tokens::MAX)), Relief::Pool)
         }
         _ => line.terms,

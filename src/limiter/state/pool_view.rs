@@ -170,9 +170,7 @@ impl PoolView {
         let copy = match &self.source {
             PoolSource::Local(_) => {
                 let reach = self.read(|pool, now, me| {
-                    // The pool after a move does not add up with the reserve before it.
-                    let has_moved = policy.is_sole
-                        && pool.moves(policy.id).is_some_and(|moves| moves != policy.policy.moves);
+                    let has_moved = policy.differs_in_moves(|| pool.moves(policy.id));
                     let of = (policy.id, bucket, policy.known_in(window));
                     (!has_moved).then(|| pool.reach_knowing(of, self.time_in(pool, now), me))
                 })??;

@@ -199,8 +199,8 @@ impl Viewpoint<'_> {
             |record: &&LeaseRecord| capacity.permits && is_live(self.me) && !is_live(record.region);
         let in_doubt = |record: &LeaseRecord| (record.burst - views::unused_permits(record)).or_zero();
         // A lowered limit offers fewer permits than the lease counts. No other region can want the rest.
-        let is_sole = || capacity.permits && pool.cluster.has_one_holder();
-        let unoffered = own.filter(is_usable).filter(|_| is_sole()).map(|own| own.burst - counted);
+        let are_sole_permits = capacity.permits && pool.cluster.has_one_holder();
+        let unoffered = own.filter(is_usable).filter(|_| are_sole_permits).map(|own| own.burst - counted);
         let in_pool = ledger.level.tokens + unoffered.unwrap_or_default().or_zero();
         let elsewhere = in_pool + spare - debts;
         Reach {
