@@ -295,7 +295,13 @@ impl Borrower {
     pub fn next_request(&self, returned: Tokens, last: LastRequest) -> LastRequest {
         let is_replaced = self.unanswered() == Some(last.seq);
         let returned_before = if is_replaced { last.returned + last.returned_before } else { Tokens::ZERO };
-        LastRequest { seq: self.next_seq(), returned, returned_before, read: self.exchange.last_read() }
+        LastRequest {
+            seq: self.next_seq(),
+            returned,
+            returned_before,
+            read: self.exchange.last_read(),
+            ..last
+        }
     }
 
     /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.

@@ -163,7 +163,8 @@ impl Round {
                 age: now - seen.at,
             };
             self.requests.push((bucket, tracked.borrower.next_seq()));
-            tracked.demand.set_last_request(tracked.borrower.next_request(store.returned, last));
+            let request = tracked.borrower.next_request(store.returned, last);
+            tracked.demand.set_last_request(LastRequest { leased: store.burst, ..request });
             let saves_memory = self.saves_memory && pool.tenant(context.policy, bucket) != Tenant::Customer;
             self.ops.extend(tracked.open_window(&plan, me, saves_memory));
             self.ops.extend(tracked.borrower.request(&plan, &store, &context));

@@ -99,16 +99,17 @@ pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
         return with_usage(core, line, sight);
     }
     let (id, bucket) = (policy.id, line.bucket());
+    let demand = line.demand.clone().or_else(|| core.demand().get(id, &bucket));
+    sight.last_request = demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default();
     if !is_behind_move(core, line) {
         add_news(core, line, &mut sight);
     }
-    if let Some(demand) = line.demand.clone().or_else(|| core.demand().get(id, &bucket)) {
+    if let Some(demand) = demand {
         sight.level.inspect(|level| demand.set_pool_copy(PoolCopy::of(*level, sight.reach())));
         let (level, at) = demand.level();
         sight.last_level = at.is_positive().then_some((level, now - at));
         (sight.old_level, sight.allottable) = (Some(demand.pool_level()), demand.allottable());
-        (sight.last_request, sight.incoming) = (demand.last_request(), demand.incoming());
-        sight.least_claim = demand.least_claim();
+        (sight.incoming, sight.least_claim) = (demand.incoming(), demand.least_claim());
     }
     (sight.lease_time, sight.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
     (sight.cut_off_for, sight.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
@@ -127,7 +128,12 @@ fn add_news(core: &Core, line: &Line<'_>, sight: &mut Sight) {
         sight.prospect =
             line.slides().then(|| pool.prospect(id, bucket)).flatten().map(|all| (all, Micros::ZERO));
     }
-    sight.with_lease = sight.recent_reach().map(Reach::with_lease);
+    let stored = line.stored().filter(|_| line.policy.is_sole && line.kind == Kind::TokenBucket);
+    let leased = stored.map(|stored| stored.cap - line.shape().cap);
+    sight.with_lease = sight.recent_reach().map(|reach| {
+        let empty = leased.map(|leased| reach.empty_on_its_way(leased, sight.last_request));
+        reach.with_lease() - empty.unwrap_or_default()
+    });
 }
 
 /// Whether the daemon knows of a later [move](crate::quota::bucket::Moves) than the line does. A replica's
@@ -262,10 +268,10 @@ pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
     (if line.policy.is_sole && line.standing == Tokens::ZERO { level } else { level.or_zero() }) + incoming
 }
 
-/// Where one region serves: what a token bucket's pool could take of a refund.
-pub fn room_in_sole_pool(core: &Core, line: &Line<'_>) -> Option<Tokens> {
-    let copy = line.policy.is_sole.then(|| recent_copy(core, line, line.demand.as_deref()))?;
-    let with_lease = copy.and_then(|copy| copy.with_lease);
+/// Where one region serves: what a token bucket could take of a refund, outside a store that has answered at
+/// time `now` of its clock.
+pub fn room_in_sole_pool(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
+    let with_lease = line.policy.is_sole.then(|| at(core, line, now).with_lease)?;
     Some(with_lease.map_or(Tokens::ZERO, |tokens| (line.policy.pool_capacity - tokens).or_zero()))
 }
 

@@ -21,7 +21,8 @@ pub struct Sight {
     pub is_replica: bool,
     /// The pool's [level](Reach::level), or a young copy of it.
     pub level: Option<Tokens>,
-    /// The pool's level [with the region's lease](Reach::with_lease).
+    /// The pool's level [with the region's lease](Reach::with_lease), apart from burst that is known to be
+    /// [on its way without tokens](Reach::empty_on_its_way).
     pub with_lease: Option<Tokens>,
     /// The last copy of any age, if the bucket's demand is tracked.
     pub old_level: Option<Tokens>,

@@ -46,7 +46,7 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
         let overflow =
             if goes_to_pool && !refunded.contains(&line.bucket()) { stored.overflow } else { Tokens::ZERO };
         // What has no room now must not fill the room that later requests make.
-        let room = overflow.is_positive().then(|| look::room_in_sole_pool(core, line)).flatten();
+        let room = overflow.is_positive().then(|| look::room_in_sole_pool(core, line, now)).flatten();
         let overflow = room.map_or(overflow, |room| overflow.min(room));
         match core.demand().get(line.policy.id, &line.bucket()) {
             None if is_worth_tracking(line, &stored) => track(core, line),

@@ -88,6 +88,8 @@ pub struct News {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastRequest {
     pub seq: u64,
+    /// The burst that the store had leased when the request left.
+    pub leased: Tokens,
     pub returned: Tokens,
     /// What earlier requests have returned whose answers were still to come.
     pub returned_before: Tokens,
@@ -372,6 +374,14 @@ impl Reach {
     #[must_use]
     pub fn with_lease(self) -> Tokens {
         self.balance() + self.counted
+    }
+
+    /// The empty burst in the answer to the region's `last` request, if a store that has `leased` this much
+    /// capacity has yet to install that.
+    #[must_use]
+    pub fn empty_on_its_way(self, leased: Tokens, last: LastRequest) -> Tokens {
+        let answer = self.granted.filter(|(answered, _)| (*answered, leased) == (last.seq, last.leased));
+        answer.map_or(Tokens::ZERO, |(_, granted)| (self.counted - leased - granted).or_zero())
     }
 
     /// The region's allotment or leased burst, as the pool counts it.
