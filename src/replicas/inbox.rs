@@ -7,7 +7,7 @@ use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::leases::Progress;
 use crate::limiter::Core;
-use crate::limiter::demand::{BucketDemand, RequestState, WaitGuard};
+use crate::limiter::demand::{BucketDemand, Queue, RequestState, WaitGuard};
 use crate::limiter::denial_log::Minute;
 use crate::pool::{Known, Reach};
 use crate::quota::amount::{Micros, Tokens};
@@ -217,7 +217,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let before = demand.waiting();
         drop(earlier);
         if sample.queued.is_positive() {
-            self.waiting.insert(waiter, (demand.queue(sample.queued), clock::now() + REPORT_LIFETIME));
+            let guard = demand.queue(Queue::Reported, sample.queued);
+            self.waiting.insert(waiter, (guard, clock::now() + REPORT_LIFETIME));
             if before <= sample.largest && demand.waiting() > sample.largest {
                 core.demand().flag_again(&demand);
             }
@@ -255,7 +256,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     fn on_outcome(&mut self, (waiter, policy, outcome): (Waiter, u32, Option<LeaseOutcome>)) {
         self.watched.remove(&waiter);
         if outcome == Some(LeaseOutcome::Nothing) {
-            // Its requests give up or ask again. Meanwhile they must not crowd out those of other daemons.
+            // Its requests give up or ask again.
             self.waiting.remove(&waiter);
         }
         self.reply(waiter, policy, outcome);

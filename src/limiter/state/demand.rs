@@ -55,6 +55,14 @@ pub enum RequestState {
     InFlight = 2,
 }
 
+/// Where requests wait.
+#[derive(Clone, Copy, Debug)]
+pub enum Queue {
+    Here,
+    /// On a member: in its replicas, by their last reports. Those requests may have ended since.
+    Reported,
+}
+
 /// One bucket's demand, and the last known state of its pool.
 #[derive(Debug, Default)]
 pub struct BucketDemand {
@@ -67,7 +75,8 @@ pub struct BucketDemand {
     name: OnceLock<BucketId>,
     unsampled: Unsampled,
     largest_unfit: AtomicI64,
-    queued: AtomicI64,
+    queued_here: AtomicI64,
+    queued_reported: AtomicI64,
     admitted_total: AtomicI64,
     denied_total: AtomicI64,
     level: AtomicI64,
@@ -250,10 +259,17 @@ impl BucketDemand {
         self.add_refund(sample.refunded);
     }
 
-    /// Counts a replica's requests as waiting until the guard drops.
-    pub fn queue(self: &Arc<Self>, cost: Tokens) -> WaitGuard {
-        self.queued.fetch_add(cost.0, Ordering::Relaxed);
-        WaitGuard { demand: self.clone(), cost }
+    /// Counts this `cost` as waiting until the guard drops.
+    pub fn queue(self: &Arc<Self>, queue: Queue, cost: Tokens) -> WaitGuard {
+        self.queued(queue).fetch_add(cost.0, Ordering::Relaxed);
+        WaitGuard { demand: self.clone(), queue, cost }
+    }
+
+    fn queued(&self, queue: Queue) -> &AtomicI64 {
+        match queue {
+            Queue::Here => &self.queued_here,
+            Queue::Reported => &self.queued_reported,
+        }
     }
 
     /// Records refunded tokens that overflowed the bucket.
@@ -269,14 +285,14 @@ impl BucketDemand {
         )
     }
 
-    /// Counts a request as waiting until the guard drops. Returns `None` if the waiting cost would exceed
-    /// `max`.
+    /// Counts a request as waiting until the guard drops. Returns `None` if the cost that waits in this
+    /// daemon would exceed `max`. A replica's report is too old to deny a request for.
     pub fn wait(self: &Arc<Self>, cost: Tokens, max: Tokens) -> Option<WaitGuard> {
         let with_cost = |queued: i64| queued.checked_add(cost.0).filter(|sum| *sum <= max.0);
-        self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_cost).ok()?;
+        self.queued(Queue::Here).fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_cost).ok()?;
         // `count` has recorded the request as denied.
         self.unsampled.denied.fetch_sub(cost.0, Ordering::Relaxed);
-        Some(WaitGuard { demand: self.clone(), cost })
+        Some(WaitGuard { demand: self.clone(), queue: Queue::Here, cost })
     }
 
     /// Counts a request that has waited in vain as denied, because its caller is likely to retry.
@@ -286,7 +302,11 @@ impl BucketDemand {
 
     /// The cost of all waiting requests.
     pub fn waiting(&self) -> Tokens {
-        Tokens(self.queued.load(Ordering::Relaxed))
+        self.waiting_in(Queue::Here) + self.waiting_in(Queue::Reported)
+    }
+
+    pub fn waiting_in(&self, queue: Queue) -> Tokens {
+        Tokens(self.queued(queue).load(Ordering::Relaxed))
     }
 
     /// The tokens that the region could get, as last read.
@@ -459,12 +479,13 @@ impl BucketDemand {
 #[derive(Debug)]
 pub struct WaitGuard {
     demand: Arc<BucketDemand>,
+    queue: Queue,
     cost: Tokens,
 }
 
 impl Drop for WaitGuard {
     fn drop(&mut self) {
-        self.demand.queued.fetch_sub(self.cost.0, Ordering::Relaxed);
+        self.demand.queued(self.queue).fetch_sub(self.cost.0, Ordering::Relaxed);
     }
 }
 

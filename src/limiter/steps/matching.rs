@@ -154,13 +154,14 @@ pub fn resolve<'a>(
     })
 }
 
-/// Whether a request that came now would have another window, limit or policy than this charge.
+/// Whether a request that came now would have another window, limit, policy or reserve than this charge.
 pub fn is_outdated(core: &Core, charge: &LineCharge<'_>) -> bool {
     let active = core.active();
     let Some(id) = charge.matched.policy().filter(|_| !charge.is_override()) else { return false };
     let differs = |now: LineCharge<'_>| {
         (now.matched.bucket, now.is_suspended) != (charge.matched.bucket, charge.is_suspended)
             || now.policy.policy != charge.policy.policy
+            || now.shape() != charge.shape()
     };
     active.policy(id).is_none()
         || resolve(core, &active, MatchedCharge { bucket: charge.name, ..charge.matched })

@@ -7,7 +7,7 @@ use crate::limiter::line::{Line, Terms, Waited};
 use crate::limiter::look;
 use crate::limiter::order::{Order, Outcome};
 use crate::limiter::state::Core;
-use crate::limiter::state::demand::{RequestState, WaitGuard};
+use crate::limiter::state::demand::{Queue, RequestState, WaitGuard};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::policy::OnPartition;
@@ -185,7 +185,7 @@ impl<'c> Wait<'c> {
                 line.demand.iter().for_each(|demand| demand.count(cost, true, level, order.now));
             }
             let Some(demand) = &line.demand else { continue };
-            self.guards.push(demand.queue(cost));
+            self.guards.push(demand.queue(Queue::Here, cost));
             let missing = demand.waiting() - level;
             if is_new || missing.is_positive() {
                 core.demand().flag(demand);
@@ -335,7 +335,8 @@ fn decided(order: &Order<'_>) -> Tokens {
 }
 
 fn is_queue_full(line: &Line<'_>) -> bool {
-    line.demand.as_ref().is_some_and(|demand| demand.waiting() + cost_to_await(line) > line.max_level())
+    let waiting = line.demand.as_ref().map(|demand| demand.waiting_in(Queue::Here));
+    waiting.is_some_and(|waiting| waiting + cost_to_await(line) > line.max_level())
 }
 
 /// A sole region's copy of the pool lacks the tokens that are on their way.

@@ -1,16 +1,18 @@
 //! Which requests wait, in a region whose leases never arrive.
 
 use crate::limiter::calls::Call;
-use crate::limiter::demand::RequestState;
+use crate::limiter::demand::{Queue, RequestState};
+use crate::limiter::policy::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::testing::{self, Region};
 use crate::limiter::{Core, Decide as _};
 use crate::pool::{Pool, Reach, RegionId};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::limit::{Limit, TokenBucket, Unit};
 use crate::quota::matching::{Request, Subject};
-use crate::quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy};
+use crate::quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy, Share};
 use crate::quota::verdict::{Reason, Verdict};
 use futures::FutureExt as _;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -103,6 +105,40 @@ async fn a_request_asks_once_more_if_the_pool_has_what_the_store_lacks() {
         }
         assert_eq!(asked, expected, "the store has 10, and the pool {pool}");
     }
+}
+
+#[tokio::test]
+async fn only_requests_of_its_own_fill_a_daemon_s_queue() {
+    for (queue, waits) in [(Queue::Here, false), (Queue::Reported, true)] {
+        let region = Region::new(&[waiting(5)]);
+        assert_eq!(at_once(&region, 50, None), None);
+        let demand = region.core.demand().take_flagged().pop().expect("the bucket is flagged");
+
+        let _all = demand.queue(queue, Tokens::whole(400));
+        assert_eq!(at_once(&region, 50, None).is_none(), waits, "{queue:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overdraft_that_grows_during_the_wait_adds_no_tokens() {
+    let mode = Mode::Approximate { max_overshoot: Fraction::percent(10) };
+    let policy = testing::policy("tenant", mode, Micros::seconds(5));
+    let (region, division) = (
+        Region::new(std::slice::from_ref(&policy)),
+        policy.divide(&["here".into(), "there".into()]).unwrap(),
+    );
+    let activate = |share| {
+        let metrics = region.core.metrics();
+        let active = ActivePolicy::new(1, Arc::new(policy.clone()), Some(&division), share, None, metrics);
+        region.core.activate(ActivePolicies::new(1, vec![active], true, metrics));
+    };
+    activate(Share { overdraft: Tokens::ZERO, ..division.shares[0] });
+    let mut request = std::pin::pin!(region.check("tenant", 50));
+    assert!((&mut request).now_or_never().is_none(), "it waits");
+
+    activate(division.shares[0]);
+    region.core.demand().take_flagged().pop().expect("the bucket is flagged").notify_installed();
+    assert_eq!(request.await.limits[0].remaining, 10, "the reserve");
 }
 
 #[tokio::test]
