@@ -182,7 +182,7 @@ impl Viewpoint<'_> {
         let staying = heard().filter(|record| capacity.permits || record.stays_in().is_some());
         let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
         let (own, debtors) = (ledger.record(self.me), self.others().filter(|record| record.has_debt()));
-        let (own_rate, counted) = own.filter(is_usable).map(LeaseRecord::offer).unwrap_or_default();
+        let (own_rate, offered) = own.filter(is_usable).map(LeaseRecord::offer).unwrap_or_default();
         let on_its_way =
             |own: &LeaseRecord| if is_of_lost_data(pool, own) { Tokens::ZERO } else { own.granted };
         let mut room = (ledger.free(capacity).1 - ledger.level.tokens).or_zero();
@@ -200,10 +200,11 @@ impl Viewpoint<'_> {
         let is_out_of_touch =
             |record: &&LeaseRecord| capacity.permits && is_live(self.me) && !is_live(record.region);
         let in_doubt = |record: &LeaseRecord| (record.burst - views::unused_permits(record)).or_zero();
-        // A lowered limit offers fewer permits than the lease counts. No other region can want the rest.
+        // A lowered limit offers fewer permits than the lease holds. Where one region serves, no other can
+        // want the rest. They are not free either, so no request should wait for them.
         let are_sole_permits = capacity.permits && pool.cluster.has_one_holder();
-        let unoffered = own.filter(is_usable).filter(|_| are_sole_permits).map(|own| own.burst - counted);
-        let in_pool = ledger.level.tokens + unoffered.unwrap_or_default().or_zero();
+        let held = own.filter(is_usable).filter(|_| are_sole_permits).map(|own| own.burst);
+        let (counted, in_pool) = (offered.max(held.unwrap_or_default()), ledger.level.tokens);
         let elsewhere = in_pool + spare - debts;
         Reach {
             level: elsewhere.min(in_pool + staying.map(spare_of).sum()),
