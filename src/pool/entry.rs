@@ -278,6 +278,12 @@ pub(super) const OVERSHOOTS_BY_DEFAULT: u32 = 8;
 /// The feature level from which one region counts like a plain counter, and permits can be `approximate`.
 pub const COUNTS_EXACTLY: u32 = 9;
 
+/// From this feature level on, the pool counts a correction's slots before their region has occupied them.
+pub(super) const COUNTS_CORRECTED_SLOTS: u32 = 9;
+
+/// From this feature level on, a region that books a turn twice has one, and keeps its place.
+pub(super) const BOOKS_ONCE: u32 = 9;
+
 /// From this feature level on, the caps on usage and ledgers can be raised, and spare registered customers.
 pub const KEEPS_ROOM: u32 = 9;
 
@@ -402,7 +408,7 @@ pub struct Keeping {
 /// The turn that a region asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Booking {
-    /// One of this length, after all others.
+    /// One of this length, after all others, unless the region has one already.
     New(Micros),
     /// The one that it has booked.
     Same,

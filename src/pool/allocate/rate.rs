@@ -35,6 +35,7 @@ pub(in crate::pool) fn answer(
     (sender, incarnation): (Sender, Incarnation),
 ) -> Option<Answer> {
     let is_sole = capacity.is_sole() && sender.is_active;
+    let booking = booking.map(|booking| turns::meant(capacity, ledger, request.region, booking));
     // A lowered limit has left these tokens no room in the pool, so they go into the lease like a refund.
     let unhoused = (ledger.level.tokens - ledger.free(capacity).1.or_zero()).or_zero();
     let (now, before) = (ledger.at, ledger.level.tokens);

@@ -8,8 +8,8 @@ use super::offer::Answer;
 use super::rate::is_claiming;
 use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{RegionId, SlotRequest};
-use crate::pool::ledger::{Breach, Ledger, Sender};
+use crate::pool::entry::{COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
+use crate::pool::ledger::{Breach, Ledger, PendingCorrection, Sender};
 use crate::pool::record::{LeaseRecord, Need, Occupancy, Tenure};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::bucket::{Forecast, Incarnation};
@@ -30,7 +30,7 @@ pub(in crate::pool) fn answer(
     let (now, leased_before) = (ledger.at, leased(ledger));
     let record = ledger.record_mut(request.region)?;
     record.tenure = Tenure::Stays(incarnation);
-    note_request(record, capacity, op, now);
+    note_request(record, capacity, (op, sender), now);
     if !sender.is_active {
         record.need = Need::default();
     }
@@ -49,7 +49,12 @@ fn leased(ledger: &Ledger) -> Tokens {
     ledger.records.iter().map(|record| record.burst).sum()
 }
 
-fn note_request(record: &mut LeaseRecord, capacity: &PoolCapacity<'_>, op: &SlotRequest, now: Micros) {
+fn note_request(
+    record: &mut LeaseRecord,
+    capacity: &PoolCapacity<'_>,
+    (op, sender): (&SlotRequest, Sender),
+    now: Micros,
+) {
     let (request, before) = (&op.request, record.extra.slots().cloned().unwrap_or_default());
     (record.epoch, record.seq, record.push, record.state.live) = (request.epoch, request.seq, 0, true);
     (record.requested_at, record.demand, record.largest_cost) = (now, request.demand, request.largest_cost);
@@ -59,10 +64,18 @@ fn note_request(record: &mut LeaseRecord, capacity: &PoolCapacity<'_>, op: &Slot
     let on_raft_clock =
         |time: Micros| now + time.mul_div(1_000_000, DRIFT_PPM.saturating_add(1_000_000)) + Micros(1);
     let is_starved = op.is_denying && (request.shortfall.is_positive() || before.starved_since.is_some());
+    let reported = Forecast::of(op.forecast.steps()).converted(on_raft_clock);
+    let reserve = if op.has_reserve { capacity.share_of(request.region).burst } else { Tokens::ZERO };
+    // The store may have yet to occupy its part of a correction.
+    let lacks_correction = sender.correction != PendingCorrection::None
+        && capacity.feature_level >= COUNTS_CORRECTED_SLOTS
+        && (reported.occupied_at(now) - reserve).or_zero() < before.above_reserve;
+    let (forecast, has_reserve) =
+        if lacks_correction { (before.forecast, before.has_reserve) } else { (reported, op.has_reserve) };
     record.extra.set_slots(Some(Occupancy {
         window: capacity.slides_over.unwrap_or_default(),
-        forecast: Forecast::of(op.forecast.steps()).converted(on_raft_clock),
-        has_reserve: op.has_reserve,
+        forecast,
+        has_reserve,
         awaited: op.waiting,
         starved_since: is_starved.then(|| before.starved_since.unwrap_or(now)),
         // A store frees slots before its record does. By the old count, `advance_slots` still saves those

@@ -3,7 +3,7 @@
 
 use super::rate;
 use crate::pool::capacity::PoolCapacity;
-use crate::pool::entry::{Booking, RegionId};
+use crate::pool::entry::{BOOKS_ONCE, Booking, RegionId};
 use crate::pool::ledger::Ledger;
 use crate::pool::liveness::Fate;
 use crate::pool::record::{LeaseRecord, Shortage};
@@ -13,6 +13,18 @@ use crate::quota::amount::{Micros, Tokens};
 const TURN_MAX: Micros = Micros::seconds(8);
 /// A region without a turn is served if it has asked within this time, which spans a usual turn.
 const ASKED_WITHIN: Micros = Micros::seconds(5);
+
+/// What a region's `booking` means. A request that replaces an unanswered one repeats its new booking, which
+/// would move the region back, and give the time in between to another.
+pub(super) fn meant(
+    capacity: &PoolCapacity<'_>,
+    ledger: &Ledger,
+    region: RegionId,
+    booking: Booking,
+) -> Booking {
+    let has_turn = booked(capacity, ledger).any(|record| record.region == region);
+    if has_turn && capacity.feature_level >= BOOKS_ONCE { Booking::Same } else { booking }
+}
 
 /// Notes the booking of a region whose record has just been renewed.
 pub(super) fn book(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, booking: Booking) {

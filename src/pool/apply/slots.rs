@@ -1,7 +1,7 @@
 //! What operators do to a pooled sliding limit: they correct a bucket, or give back what is withheld.
 
 use crate::pool::Pool;
-use crate::pool::entry::{RegionId, ResetBucket, ResetRefusal};
+use crate::pool::entry::{COUNTS_CORRECTED_SLOTS, RegionId, ResetBucket, ResetRefusal};
 use crate::quota::amount::Tokens;
 use crate::quota::bucket::Forecast;
 
@@ -14,6 +14,8 @@ impl Pool {
         mut used: Tokens,
         regions: &[RegionId],
     ) -> Result<Vec<Tokens>, ResetRefusal> {
+        let first_epoch = |region: &RegionId| self.cluster.datasets.first_epoch(*region).unwrap_or_default();
+        let first_epochs: Vec<u64> = regions.iter().map(first_epoch).collect();
         let (capacity, ledger) = self.ledger_to_correct(reset, None)?;
         let mut take = |most: Tokens| {
             let taken = most.min(used);
@@ -28,6 +30,15 @@ impl Pool {
         let first_live = regions.iter().position(|region| capacity.liveness.incarnation(*region).is_some());
         if let Some(target) = targets.get_mut(first_live.unwrap_or(0)) {
             *target += used;
+        }
+        for ((region, target), since) in regions.iter().zip(&targets).zip(first_epochs) {
+            let is_counted = *target > capacity.share_of(*region).burst || ledger.record(*region).is_some();
+            if is_counted && capacity.feature_level >= COUNTS_CORRECTED_SLOTS {
+                ledger
+                    .record_mut(*region)
+                    .into_iter()
+                    .for_each(|record| record.ready_slots(&capacity, since));
+            }
         }
         // The regions report again once they have taken the correction. Those that cannot must not delay it.
         for record in &mut ledger.records {

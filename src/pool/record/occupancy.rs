@@ -140,6 +140,18 @@ impl LeaseRecord {
         self.end();
     }
 
+    /// Makes the record count a correction's slots, reserve included, as those of the data that the store has
+    /// had `since` an epoch.
+    pub(in crate::pool) fn ready_slots(&mut self, capacity: &PoolCapacity<'_>, since: u64) {
+        if self.epoch < since {
+            self.orphan_slots();
+            let extra = std::mem::take(&mut self.extra);
+            *self = Self { region: self.region, epoch: since, extra, ..Self::default() };
+        }
+        let (window, known) = (capacity.slides_over.unwrap_or_default(), self.extra.slots().cloned());
+        self.extra.set_slots(Some(Occupancy { window, has_reserve: true, ..known.unwrap_or_default() }));
+    }
+
     /// Frees the slots that are only presumed occupied, on an operator's word. Stores may still use ended
     /// leases `until` this time.
     pub(in crate::pool) fn forgive_slots(&mut self, until: Micros) {

@@ -89,6 +89,24 @@ fn the_lease_of_lost_data_counts_beside_the_next() {
     frees(&mut pool, &[A, B], &[(110, 1), (1, 7)]);
 }
 
+/// The log of an older release must replay as it did.
+#[test]
+fn a_correction_counts_until_its_region_has_reported_it() {
+    for (level, expected) in [(PEER_LEVEL_MIN, [10, 10, 7]), (FEATURE_LEVEL, [2, 2, 7])] {
+        let mut pool = cluster_at(level, sliding(10));
+        live(&mut pool, 1, &[A, B]);
+        let reset = ResetBucket { policy: 0, bucket: BUCKET, by: "operator".into(), reason: "test".into() };
+        let set = SetBucket { reset, start: None, left: Some(Tokens(2)), spent: Vec::new() };
+        apply(&mut pool, 1, vec![Op::SetBucket(set)]);
+        let (at_once, number) = (free(&pool), pool.reset(&BUCKET).unwrap().number);
+        ask(&mut pool, returning(1), &[]);
+        let after_earlier_request = free(&pool);
+        apply(&mut pool, 1, vec![Op::TakeReset(TakeReset { region: A, epoch: 1, bucket: BUCKET, number })]);
+        ask(&mut pool, returning(2), &[(90, 3)]);
+        assert_eq!([at_once, after_earlier_request, free(&pool)], expected, "at level {level}");
+    }
+}
+
 #[test]
 fn only_another_window_or_split_mode_makes_a_new_policy() {
     let changed = |policy: Policy| {

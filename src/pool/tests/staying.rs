@@ -52,6 +52,23 @@ pub(crate) fn live(pool: &mut Pool, seconds: i64, regions: &[RegionId]) {
     }
 }
 
+/// The log of an older release must replay as it did.
+#[test]
+fn a_region_that_repeats_a_new_booking_keeps_its_turn() {
+    for (level, expected) in [(PEER_LEVEL_MIN, [12, 8]), (FEATURE_LEVEL, [4, 8])] {
+        let mut pool = cluster_at(level, limit(1, 1, 0));
+        live(&mut pool, 1, &[A, B]);
+        for (region, seq) in [(A, 1), (B, 1), (A, 2)] {
+            let mut ops = rate_ops(&pool, request(region, seq));
+            let [Op::RequestTokens(_, terms)] = &mut ops[..] else { panic!("{ops:?}") };
+            terms.booking = Some(Booking::New(Micros::seconds(4)));
+            apply(&mut pool, 0, ops);
+        }
+        let ends = |region| pool.record(BUCKET, region).unwrap().turn_end().unwrap() - pool.raft_time();
+        assert_eq!([A, B].map(ends), expected.map(Micros::seconds), "at level {level}");
+    }
+}
+
 #[test]
 fn a_lease_stays_while_its_region_renews_its_liveness() {
     let mut pool = leased();

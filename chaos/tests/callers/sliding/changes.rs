@@ -31,6 +31,32 @@ fn a_correction_leaves_what_it_states() {
     }
 }
 
+/// Region 0 is to occupy most of the slots, and has never leased one.
+#[test]
+fn a_correction_holds_before_a_region_has_applied_it() {
+    for store_is_away in [ms(0), s(8)] {
+        let mut sim = three(&reserving(0, log(100, 70)));
+        sim.stop_store(0, store_is_away);
+        sim.set_left(Tokens(4)).expect("a correction");
+        idle(&mut sim, ms(100));
+        assert!(!ask(&mut sim, 2, 10).admitted, "{store_is_away:?}");
+        idle(&mut sim, s(15));
+        assert_eq!(spike(&mut sim, 2, 45), 4, "{store_is_away:?}");
+    }
+}
+
+#[test]
+fn a_correction_counts_no_slot_of_lost_data() {
+    let mut sim = three(&reserving(0, log(100, 70)));
+    assert!(ask(&mut sim, 0, 20).admitted);
+    idle(&mut sim, s(3));
+    sim.lose_data(0);
+    idle(&mut sim, s(15));
+    sim.set_left(Tokens(40)).expect("a correction");
+    assert_eq!(remaining(&mut sim), [40; 3]);
+    assert_eq!(spike(&mut sim, 2, 45), 40);
+}
+
 #[test]
 fn a_new_size_counts_what_was_used() {
     let mut sim = used_up();
