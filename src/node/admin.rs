@@ -5,6 +5,7 @@ mod customers;
 mod differences;
 mod fail_open;
 mod history;
+mod own_limits;
 mod policies;
 mod proposal;
 mod recovery;

@@ -2,6 +2,7 @@
 
 use super::differences::Differences;
 use super::history::InForce;
+use super::own_limits;
 use super::proposal::{apply_error, catch_up, check_level, note};
 use crate::clock;
 use crate::config;
@@ -51,6 +52,7 @@ pub async fn apply_policies(
     let (withheld, layouts) = preview(daemon, written.clone()).await?;
     let (withheld, layout_changes) = (differences.withheld(withheld), differences.layout_changes(layouts));
     let mut warnings = differences.warnings(&withheld, &layout_changes);
+    warnings.extend(lost_own_limits(daemon, in_force.policies.clone(), policies.clone()).await?);
     warnings.extend(crate::config::warnings::of_plans(&written));
     if regions.len() > 1 {
         warnings.extend(config::unchosen::of_policies(
@@ -96,6 +98,15 @@ async fn preview(
     let preview = ChangePreview::of(&daemon.raft().pool().read());
     let now = daemon.core().time().now().unwrap_or_else(clock::wall);
     blocking(move || Ok(preview.effects(policies, now))).await.map_err(ApplyError::Refused)
+}
+
+async fn lost_own_limits(
+    daemon: &MemberDaemon,
+    before: Vec<Arc<Policy>>,
+    next: Vec<Arc<Policy>>,
+) -> Result<Vec<String>, ApplyError> {
+    let book = daemon.raft().pool().read().customers().clone();
+    blocking(move || Ok(own_limits::warnings(&book, &before, &next))).await.map_err(ApplyError::Refused)
 }
 
 async fn reach(daemon: &MemberDaemon, version: u64) {
