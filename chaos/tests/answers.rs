@@ -18,11 +18,11 @@ const SEEDS: [u64; 2] = [11, 16];
 const ONE_REGION_SEEDS: [u64; 5] = [7, 14, 21, 42, 807];
 /// Each has found a fault. Changes meet a waiting request, a replica's call or news, a correction, an idle
 /// bucket, a standing allotment or each other. One limit ends the wait for another, and a request meets the
-/// return of a surplus, a replica's old report, or empty burst on its way.
+/// return of a surplus, a replica's old report, empty burst on its way, or a plan that is held back.
 const SEEDS_OF_PAST_FAULTS: &[u64] = &[
     110, 207, 224, 303, 309, 508, 531, 540, 542, 549, 551, 605, 617, 618, 640, 647, 654, 667, 677, 710, 715,
     724, 801, 802, 806, 906, 916, 919, 927, 944, 948, 1059, 1070, 1086, 1108, 1189, 1223, 1278, 1305, 1330,
-    1333, 2009, 3028, 3038, 3049, 3071,
+    1333, 2009, 3028, 3038, 3049, 3071, 4272, 4357, 4411, 4578, 4968,
 ];
 /// In one region a lease takes a few calls of the store. The shortest default `wait` is a second.
 const ONE_REGION_ANSWER_MAX: Micros = Micros::millis(500);

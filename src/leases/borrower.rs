@@ -229,8 +229,11 @@ impl Borrower {
     /// Holds the advised plan back if it comes too soon after the last lease request.
     fn pace(&mut self, s: &Situation<'_>, advice: &Advice) -> Decision {
         let due = advice.plan.map(|plan| self.exchange.next_chance(s, &plan));
-        let is_soon = |due: Micros| due <= s.now + HELD_BACK_MAX;
-        let may_serve = advice.plan.is_some_and(|plan| plan.serves_waiting) && due.is_some_and(is_soon);
+        // A plan that is held back for nobody must leave the next caller able to wake the lease loop.
+        let is_awaited = s.queued.is_positive() || s.falls_short();
+        let leaves_in_time = |due: Micros| due <= s.now || is_awaited && due <= s.now + HELD_BACK_MAX;
+        let may_serve =
+            advice.plan.is_some_and(|plan| plan.serves_waiting) && due.is_some_and(leaves_in_time);
         let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(s);
         let is_denying = s.denied.is_positive() || !keeps_waiting && s.falls_short();
         let begins_insisting = self.note_denials(s, advice, is_denying);

@@ -256,7 +256,7 @@ impl DueReset {
             return Some(Shortfall::default());
         }
         let probe = region.store().take(self.charge(policy, core, Tokens::ZERO)?).await.ok()?;
-        let above = level_of(&probe)? - self.tokens;
+        let above = level_of(&probe)? - self.target(policy);
         if !above.is_positive() {
             let room = room_of(&probe).filter(|_| policy.is_sole && policy.policy.is_token_bucket());
             return Some(Shortfall { tokens: -above, room: room.map(|room| room + above) });
@@ -265,6 +265,13 @@ impl DueReset {
         let lowered = region.store().take(self.charge(policy, core, above)?).await.ok()?;
         self.publish_level(region, borrowed, &lowered);
         lowered.allowed.then(Shortfall::default)
+    }
+
+    /// The level that a correction asks for. A `split` share may have been lowered since. One that is only
+    /// withheld has its settled size, since the correction replaces that caution.
+    fn target(&self, policy: &ActivePolicy) -> Tokens {
+        let size = policy.share.cap().max(policy.settled_share.cap());
+        if policy.pooled { self.tokens } else { self.tokens.min(size) }
     }
 
     /// Occupies what the region lacks of its part of a corrected sliding limit. Returns the slots to free

@@ -7,30 +7,46 @@ use super::one::ActivePolicy;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Book, Change, CustomerId, SharedMap};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The most customers whose time is kept. Beyond that all are forgotten, as they are at a restart.
 const CUSTOMERS_MAX: usize = 65_536;
 
 /// When customers have got another plan or limit, on the monotonic clock.
 #[derive(Clone, Debug, Default)]
-pub struct PlanChanges(SharedMap<CustomerId, Micros>);
+pub struct PlanChanges(SharedMap<CustomerId, Times>);
+
+/// One customer's last changes.
+#[derive(Clone, Debug, Default)]
+struct Times {
+    plan: Option<Micros>,
+    /// By the name of the policy.
+    own_limits: BTreeMap<Arc<str>, Micros>,
+}
 
 impl PlanChanges {
     /// A copy in which the customers whose limits differ in the `next` book have changed `now`.
     pub(super) fn updated(&self, before: &Book, next: &Book, now: Micros) -> Self {
         let Some(changes) = next.changes_since(before.revision()) else { return Self::default() };
-        let mut times = if self.0.len() < CUSTOMERS_MAX { self.0.clone() } else { SharedMap::default() };
+        let mut all = if self.0.len() < CUSTOMERS_MAX { self.0.clone() } else { SharedMap::default() };
         for change in changes {
             let Change::Customer(id, _) = change else { continue };
-            let [old, new] = [before, next].map(|book| {
+            let [(old_plan, old), (new_plan, new)] = [before, next].map(|book| {
                 let terms = book.get(id).and_then(|customer| customer.terms.as_ref());
                 terms.map(|terms| (terms.plan.as_ref(), &*terms.limits)).unwrap_or_default()
             });
-            if old != new {
-                times.insert_cow(id, now);
+            if (old_plan, old) == (new_plan, new) {
+                continue;
             }
+            let mut times = all.get(&id).cloned().unwrap_or_default();
+            times.plan = if old_plan == new_plan { times.plan } else { Some(now) };
+            let differing =
+                old.iter().chain(new).filter(|limit| !(old.contains(limit) && new.contains(limit)));
+            times.own_limits.extend(differing.map(|(policy, _)| (Arc::clone(policy), now)));
+            all.insert_cow(id, times);
         }
-        Self(times)
+        Self(all)
     }
 
     /// When the limit of a customer's bucket has last changed.
@@ -38,10 +54,12 @@ impl PlanChanges {
         if !follows_customers(shared) {
             return shared.changed_at;
         }
-        let id = CustomerId::in_bucket(bucket);
+        let (id, name) = (CustomerId::in_bucket(bucket), &shared.policy.name);
         let terms = book.get(id).and_then(|customer| customer.terms.as_ref());
-        let has_own = terms.is_some_and(|terms| terms.limits.iter().any(|(of, _)| *of == shared.policy.name));
-        self.0.get(&id).copied().max(shared.changed_at.filter(|_| !has_own))
+        let has_own = terms.is_some_and(|terms| terms.limits.iter().any(|(of, _)| of == name));
+        let times = self.0.get(&id);
+        let of_own = times.and_then(|times| times.own_limits.get(name).copied());
+        if has_own { of_own } else { of_own.max(times.and_then(|times| times.plan)).max(shared.changed_at) }
     }
 }
 

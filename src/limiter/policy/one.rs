@@ -219,8 +219,8 @@ impl ActivePolicy {
         self.division.as_ref().map_or(Rate::ZERO, |division| division.pool().0.discount(2 * DRIFT_PPM))
     }
 
-    /// Whether a pool with this count of [moves](Moves) is of another time than the reserve. The two do not
-    /// add up then. The count is asked for only where one region serves.
+    /// Whether the pool has seen another `count` of [moves](Moves) than this policy. Its level and the
+    /// reserve's then belong to different layouts, and must not be added. Only a sole region counts moves.
     pub fn differs_in_moves(&self, count: impl FnOnce() -> Option<u32>) -> bool {
         self.is_sole && count().is_some_and(|count| count != self.policy.moves)
     }

@@ -29,8 +29,10 @@ impl Bucket {
     /// Takes the missing overdraft out of the level, and what the `next` shape no longer has. Returns the
     /// overdraft that is held then.
     pub(super) fn release_overdraft(&mut self, next: ReserveShape) -> Tokens {
-        // Releases up to 0.5.0 noted none, although their capacity includes it.
-        let unnoted = if self.shape.cap == next.cap { next.overdraft } else { Tokens::ZERO };
+        // Releases up to 0.5.0 noted none, although their capacity includes it. They noted no pool either.
+        let is_same_limit = (self.shape.cap, self.shape.rate()) == (next.cap, next.rate());
+        let may_be_older = is_same_limit && self.shape.moves.pool == Tokens::ZERO;
+        let unnoted = if may_be_older { next.overdraft } else { Tokens::ZERO };
         let held = self.held_overdraft().unwrap_or(unnoted);
         self.level.tokens -= std::mem::take(&mut self.missing);
         if !next.refills() {

@@ -60,6 +60,21 @@ fn another_overdraft_neither_adds_nor_takes_own_tokens() {
     }
 }
 
+/// A bucket of 0.5.0 notes no overdraft either, but it has the same rate and no pool.
+#[test]
+fn a_lowered_limit_s_first_overdraft_takes_no_tokens_if_the_capacity_stays() {
+    let faster = ReserveShape::refilling(Rate::per_second(2), Tokens::whole(10));
+    let beside_pool = shape(10, 0).after(Moves { pool: Tokens::whole(90), ..Moves::default() });
+    for (before, left) in [(faster, 3), (beside_pool, 3), (shape(10, 0), 0)] {
+        let mut bucket = full(before);
+        let charge =
+            BucketCharge { bucket: 0, cost: Tokens::whole(7), enforce: true, debt: DebtRule::default() };
+        take(std::slice::from_mut(&mut bucket), &[charge]);
+        bucket.advance_under(shape(5, 5), SESSION, at(0));
+        assert_eq!(drain(&mut bucket, None), left, "from {before:?}");
+    }
+}
+
 #[test]
 fn a_larger_overdraft_fills_from_the_refill_of_a_full_bucket() {
     let mut bucket = full(shape(5, 0));

@@ -114,7 +114,8 @@ function define_tables()
   ---@param raised_at number
   ---@param changed_at number
   local function advance_with_overdraft(bucket, rate, cap, overdraft, raised_at, changed_at)
-    local held = bucket.held or bucket.cap == cap and overdraft or 0
+    local held = bucket.held
+      or bucket.cap == cap and bucket.rate == rate and (bucket.pool or 0) == 0 and overdraft or 0
     if held > overdraft then
       bucket.level, held = max(bucket.level - (held - overdraft), -EXACT_MAX), overdraft
     end
