@@ -375,7 +375,7 @@ impl DueReset {
         }
         if policy.count.is_none() {
             let mut take = self.charge(policy, core, -lacks)?;
-            take.accounts.corrected_to = Some(self.tokens);
+            take.accounts.corrected_to = Some(self.target(policy));
             return Some(take);
         }
         let mut take = policy.take(self.bucket, lacks);

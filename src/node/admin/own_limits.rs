@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::sync::Arc;
 
-/// One warning for each policy. It reads all customers, but only if a policy takes other amounts than `before`.
+/// One warning for each policy. It reads all customers only if a policy takes other amounts than `before`.
 pub(super) fn warnings(book: &Book, before: &[Arc<Policy>], next: &[Arc<Policy>]) -> Vec<String> {
     let before: BTreeMap<&str, &Policy> = before.iter().map(|old| (&*old.name, &**old)).collect();
     let narrowed: BTreeMap<&str, (&Policy, &Policy)> = next
@@ -30,8 +30,8 @@ pub(super) fn warnings(book: &Book, before: &[Arc<Policy>], next: &[Arc<Policy>]
     let warning = |(policy, (count, example)): (&str, (usize, &str))| {
         let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
         format!(
-            "`{policy}` cannot hold the own limit of customer {example:?}{others}, which is of another kind or \
-             too large: the plan's or the policy's limit applies; give new ones with `quorate customers set`"
+            "`{policy}` cannot hold the own limit of customer {example:?}{others}, which is of another kind \
+             or too large; the plan's or the policy's applies until `quorate customers set` gives a new one"
         )
     };
     losers.into_iter().map(warning).collect()

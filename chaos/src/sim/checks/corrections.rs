@@ -66,9 +66,12 @@ impl CorrectionChecker {
     pub fn filled(&self, now: Micros, region: &RegionName, fill: &Fill) {
         let mut inner = lock(&self.0);
         let unused = inner.unused.entry((fill.bucket, region.clone())).or_default();
+        let exact = unused.iter().position(|level| *level == fill.level);
+        // A share that has been lowered since is filled only to its new size.
+        let larger = || unused.iter().position(|level| *level > fill.level).filter(|_| fill.is_full);
         if fill.is_refused {
             unused.push(fill.level);
-        } else if let Some(at) = unused.iter().position(|level| *level == fill.level) {
+        } else if let Some(at) = exact.or_else(larger) {
             unused.swap_remove(at);
         } else {
             let message = format!("C2: {region} fills a bucket to {} without a correction", show(fill.level));
@@ -125,7 +128,7 @@ mod tests {
         checker.accepted(Micros::ZERO, &set, &pool);
         let (bucket, level) = (set.reset.bucket, Tokens::whole(5));
         let fill = |region: &str, is_refused| {
-            let fill = Fill { bucket, level, tokens: level, data: 1, is_refused };
+            let fill = Fill { bucket, level, is_full: false, tokens: level, data: 1, is_refused };
             checker.filled(Micros::ZERO, &region.into(), &fill);
         };
         for (region, is_refused) in [("a", false), ("b", false), ("b", true), ("b", false)] {

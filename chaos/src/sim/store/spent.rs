@@ -44,6 +44,8 @@ pub struct Fill {
     pub bucket: BucketId,
     /// The region's part of the correction.
     pub level: Tokens,
+    /// That part is at least the whole reserve.
+    pub is_full: bool,
     /// What it adds.
     pub tokens: Tokens,
     /// See [`Spent::data`].
@@ -56,6 +58,7 @@ impl Fill {
     /// `None` for any other call.
     pub fn of(take: &Take, data: u64) -> Option<Self> {
         let (level, charge) = (take.accounts.corrected_to?, take.charges.first()?.as_bucket()?);
-        Some(Self { bucket: charge.bucket, level, tokens: -charge.cost, data, is_refused: false })
+        let is_full = level >= charge.shape.cap;
+        Some(Self { bucket: charge.bucket, level, is_full, tokens: -charge.cost, data, is_refused: false })
     }
 }
