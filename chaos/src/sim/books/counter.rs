@@ -2,6 +2,7 @@
 
 use crate::reference::{Held, Reference};
 use quorate::quota::amount::{Micros, Rate, Tokens};
+use std::collections::BTreeMap;
 
 /// One window of a quota, a sliding limit, or a token bucket without its refill.
 #[derive(Clone, Debug)]
@@ -9,15 +10,16 @@ pub struct Counter {
     /// Its size includes the top-ups.
     pub reference: Reference,
     top_ups: i64,
-    /// Charges less refunds, which no correction changes.
-    billed: i64,
+    /// By region: charges less refunds, which no correction changes.
+    billed: BTreeMap<usize, i64>,
     /// Under `split` each region has a part of its own, with this weight.
     split: Option<Vec<i64>>,
 }
 
 impl Counter {
     pub fn new(size: i64, split: Option<Vec<i64>>) -> Self {
-        Self { reference: Reference::new(Tokens::whole(size), Rate::ZERO), top_ups: 0, billed: 0, split }
+        let reference = Reference::new(Tokens::whole(size), Rate::ZERO);
+        Self { reference, top_ups: 0, billed: BTreeMap::new(), split }
     }
 
     pub fn is_split(&self) -> bool {
@@ -29,7 +31,7 @@ impl Counter {
     }
 
     pub fn billed(&self) -> i64 {
-        self.billed
+        self.billed.values().sum()
     }
 
     pub fn spent_in(&self, region: usize) -> i64 {
@@ -47,7 +49,9 @@ impl Counter {
     /// A negative cost is a refund.
     pub fn charge(&mut self, region: usize, cost: i64) {
         self.add(Some(region), cost);
-        self.billed += cost;
+        let billed = self.billed.entry(region).or_default();
+        // A correction of a `split` limit makes room for refunds of what nobody was billed for.
+        *billed += if self.split.is_some() { cost.max(-*billed) } else { cost };
     }
 
     pub fn resize(&mut self, size: i64) {

@@ -37,10 +37,20 @@ pub struct SmallRaft {
     /// The last proposal id, and the waiting proposers by id.
     pub(super) calls: Mutex<(u64, BTreeMap<u64, oneshot::Sender<ProposeResult>>)>,
     /// With [`SmallRaftConfig::in_order`], the messages in flight by sender and receiver.
-    in_flight: Mutex<BTreeMap<(usize, usize), VecDeque<Message>>>,
+    in_flight: Mutex<BTreeMap<(usize, usize), VecDeque<Sent>>>,
+    /// How many disks each region has lost. A real cluster tells their nodes apart by id.
+    lost_disks: Mutex<BTreeMap<usize, u32>>,
     pub(super) stalls: Stalls,
     committed: Mutex<Committed>,
     on_commit: OnCommit,
+}
+
+/// A message in flight.
+#[derive(Clone)]
+struct Sent {
+    message: Message,
+    /// The disks that its sender had lost by then.
+    lost_disks: u32,
 }
 
 /// The term first committed at each index, which every node must agree with.
@@ -71,7 +81,7 @@ impl SmallRaft {
         on_commit: OnCommit,
     ) -> Arc<Self> {
         let nodes = (0..machines.len()).map(|_| Mutex::new(Node::new(genesis.clone()))).collect();
-        let (calls, in_flight, stalls, committed) = Default::default();
+        let (calls, in_flight, lost_disks, stalls, committed) = Default::default();
         Arc::new(Self {
             time,
             rng,
@@ -82,6 +92,7 @@ impl SmallRaft {
             nodes,
             calls,
             in_flight,
+            lost_disks,
             stalls,
             committed,
             on_commit,
@@ -115,6 +126,7 @@ impl SmallRaft {
         let committed = lock(&self.committed).terms.len() as u64;
         self.node(region).lose_disk(self.genesis.clone(), committed);
         // The other nodes treat it as a new node.
+        *lock(&self.lost_disks).entry(region).or_default() += 1;
         (0..self.nodes.len()).for_each(|other| self.node(other).forget_peer(region));
     }
 
@@ -251,24 +263,29 @@ impl SmallRaft {
                 .get_or_insert_with(|| format!("more than {IN_FLIGHT_MAX} messages are under way"));
             return;
         }
+        let sent = Sent { message, lost_disks: self.lost_disks(from) };
         for delay in self.net.delivery_delays(from, to).into_iter().flatten() {
-            let (cluster, mut message) = (Arc::clone(self), Some(message.clone()));
+            let (cluster, mut sent) = (Arc::clone(self), Some(sent.clone()));
             if self.config.in_order {
-                lock(&self.in_flight).entry((from, to)).or_default().extend(message.take());
+                lock(&self.in_flight).entry((from, to)).or_default().extend(sent.take());
             }
             // The message is lost if the receiver crashes first.
             let arrive = self.machines[to].run(async move {
                 sleep(delay).await;
                 let oldest = || lock(&cluster.in_flight).get_mut(&(from, to))?.pop_front();
-                if let Some(message) = message.or_else(oldest) {
-                    cluster.receive(to, from, message);
+                if let Some(sent) = sent.or_else(oldest) {
+                    cluster.receive(to, from, sent);
                 }
             });
             tokio::spawn(arrive);
         }
     }
 
-    fn receive(self: &Arc<Self>, me: usize, from: usize, message: Message) {
+    fn lost_disks(&self, region: usize) -> u32 {
+        lock(&self.lost_disks).get(&region).copied().unwrap_or_default()
+    }
+
+    fn receive(self: &Arc<Self>, me: usize, from: usize, Sent { message, lost_disks }: Sent) {
         if !self.node(me).up {
             return;
         }
@@ -297,6 +314,8 @@ impl SmallRaft {
                 let reply = self.node(me).on_snapshot(from, term, &snapshot, election_at);
                 self.send(me, from, reply);
             }
+            // The leader would never send the new node what the former one had.
+            Message::Appended { .. } if lost_disks != self.lost_disks(from) => {}
             Message::Appended { term, upto, success } => {
                 let more = self.node(me).on_appended(from, (term, upto, success), self.time.now());
                 self.advance(me);

@@ -74,6 +74,7 @@ impl StoreServer {
             prepared: BTreeMap::new(),
             overdrafts: BTreeMap::new(),
             refunded: BTreeMap::new(),
+            read_debts: BTreeMap::new(),
             last_refund: None,
         };
         let (state, changed, disk) = (Mutex::new(state), Notify::new(), AccountsDisk::default());

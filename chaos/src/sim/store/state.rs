@@ -43,6 +43,9 @@ pub struct StoreState {
     /// The tokens that refunds have added to each bucket, beyond paying its debt: a reset forgives that. Only
     /// the checkers read it, so it survives data loss.
     pub refunded: BTreeMap<BucketId, Tokens>,
+    /// The debt that each bucket had when a call last read it without a cost. A correction forgives that
+    /// much, although refill may have paid a part before its tokens arrive.
+    pub read_debts: BTreeMap<BucketId, Tokens>,
     /// For [`Bug::ResetTwice`].
     pub last_refund: Option<Take>,
 }
@@ -168,10 +171,7 @@ impl StoreState {
         };
         write_off(&mut buckets, &charges);
         for (((id, ..), bucket), before) in charged.into_iter().zip(buckets).zip(before) {
-            if bucket.level() > before.level() {
-                *self.refunded.entry(id).or_default() += bucket.level().or_zero() - before.level().or_zero();
-                self.last_refund = planted(Bug::ResetTwice).then(|| take.clone());
-            }
+            self.note_refund(take, id, before.level(), bucket.level());
             // Write a stored bucket back even after a denial, because its shape may have changed or its lease
             // ended.
             if allowed || self.data.buckets.contains_key(&id) {
@@ -179,6 +179,21 @@ impl StoreState {
             }
         }
         taken
+    }
+
+    /// Keeps what the checkers must know of a call that has changed a level from `before` to `after`.
+    fn note_refund(&mut self, take: &Take, id: BucketId, before: Tokens, after: Tokens) {
+        let debt = (-before).or_zero();
+        if take.charges.iter().all(|charge| charge.as_bucket().is_some_and(|of| of.cost == Tokens::ZERO)) {
+            self.read_debts.insert(id, debt);
+        }
+        if after > before {
+            let read_debt = take.accounts.corrected_to.and_then(|_| self.read_debts.remove(&id));
+            let paid_by_refill = (read_debt.unwrap_or_default() - debt).or_zero();
+            let added = after.or_zero() - before.or_zero();
+            *self.refunded.entry(id).or_default() += (added - paid_by_refill).or_zero();
+            self.last_refund = planted(Bug::ResetTwice).then(|| take.clone());
+        }
     }
 
     pub fn prepare(&mut self, request: &Prepare, session: Session, now: Micros) -> Prepared {
