@@ -81,9 +81,9 @@ impl PoolCapacity<'_> {
 
     /// The most tokens that a ledger with this `free` burst holds. After a limit is lowered, the sole
     /// region's lease may leave no room. The ledger keeps its tokens until the next lease request puts them
-    /// there, or in the reserve.
+    /// there, or in the reserve. Without a lease no request follows, and they would add to a full reserve.
     pub(super) fn room_for(&self, level: Tokens, free: Tokens) -> Tokens {
-        if level > free && self.is_sole() {
+        if level > free && free < self.burst && self.is_sole() {
             level.min(self.division.burst).max(free).or_zero()
         } else {
             free.or_zero()
