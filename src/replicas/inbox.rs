@@ -234,7 +234,11 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         {
             core.demand().flag(&demand);
         }
-        if reported.awaits_outcome && self.watched.insert(waiter) {
+        // A lease that came between the replica's attempt and its report is followed by no further install.
+        let has_missed_lease = !is_later && known > level && known - policy.share.overdraft >= sample.queued;
+        if reported.awaits_outcome && has_missed_lease {
+            self.reply(waiter, policy.id, Some(LeaseOutcome::Installed));
+        } else if reported.awaits_outcome && self.watched.insert(waiter) {
             let mut progress = self.progress.clone();
             self.outcomes.push(Box::pin(async move {
                 let outcome = async {

@@ -135,14 +135,14 @@ impl<'c> Wait<'c> {
     }
 
     async fn next_change(&mut self, core: &Core, order: &Order<'_>) -> Result<(), WaitOutcome> {
-        // By now one bucket may have its lease, and another may have run out.
-        let lacking: Vec<_> = order.denying().collect();
+        let lacking = self.lacking(order);
         if lacking.is_empty()
-            || lacking.iter().any(|line| line.demand.is_none() || !line.policy.wait().is_positive())
+            || order.denying().any(|line| line.demand.is_none() || !line.policy.wait().is_positive())
         {
             return Err(WaitOutcome::Denied);
         }
-        let demands = || lacking.iter().filter_map(|line| line.demand.as_ref());
+        let lines = || lacking.iter().map(|&at| &order.lines[at]);
+        let demands = || lines().filter_map(|line| line.demand.as_ref());
         // Subscribe before checking the state, so that no notification is lost in between.
         let changed = demands().map(|demand| {
             let mut changed = Box::pin(demand.changed.notified());
@@ -152,10 +152,10 @@ impl<'c> Wait<'c> {
         let changed = futures::future::select_all(changed.collect::<Vec<_>>());
         if demands().all(|demand| demand.request_state() == RequestState::Idle) {
             let installs = installs(order);
-            if installs.iter().zip(&self.installs_seen).any(|(now, seen)| now.is_some() && now != seen) {
+            if lacking.iter().any(|&at| installs[at] != self.installs_seen[at]) {
                 // A lease was too small, or other requests have used it up. The pool may have more.
                 (self.installs_seen, self.has_insisted) = (installs, false);
-            } else if !self.has_insisted && lacking.iter().all(|line| pool_can_supply(line)) {
+            } else if !self.has_insisted && lines().all(pool_can_supply) {
                 // Answers overtake each other, so the lease loop may have counted tokens that were spent.
                 self.has_insisted = true;
             } else {
@@ -164,6 +164,14 @@ impl<'c> Wait<'c> {
             demands().for_each(|demand| core.demand().flag(demand));
         }
         tokio::time::timeout_at(self.until_here, changed).await.map(drop).map_err(|_| WaitOutcome::TimedOut)
+    }
+
+    /// The indices of the lines whose leases decide the wait. By now one bucket may have its lease, and
+    /// another may have run out. Nothing comes for that one while the request is queued only for others.
+    fn lacking(&self, order: &Order<'_>) -> Vec<usize> {
+        let denying = (0..order.lines.len()).filter(|&at| order.lines[at].denies());
+        let (queued, others): (Vec<_>, _) = denying.partition(|&at| self.awaits_others || self.awaited[at]);
+        if queued.is_empty() { others } else { queued }
     }
 
     /// Makes a request wait for the pooled buckets that it fitted at first, too.
