@@ -35,7 +35,7 @@ const OPEN: &[(Rule, &[Kind])] = &[
     (Rule::HiddenOverLimit, &[Bucket, Quota, Prepaid]),
     (Rule::RetryDenied, &[Bucket, Quota, Prepaid, Sliding]),
     (Rule::RetryEarly, &[Bucket, Sliding]),
-    (Rule::RetryLate, &[Bucket, Sliding]),
+    (Rule::RetryLate, &[Bucket, Sliding, Permits]),
     (Rule::RetryInVain, &[Bucket, Quota]),
     (Rule::RemainingHigh, &[Bucket, Quota, Prepaid, Sliding, Permits]),
     (Rule::RemainingLow, &[Bucket, Quota, Prepaid, Sliding]),

@@ -313,6 +313,11 @@ impl<'a> Line<'a> {
             && !self.has_remote_debt()
     }
 
+    /// Whether the cost exceeds the whole limit, and neither credit nor `quota_mode` can let it pass.
+    pub fn can_never_pass(&self) -> bool {
+        self.denies() && self.cost() > self.size() && self.portion.is_none() && self.gateway_rule().is_none()
+    }
+
     /// Whether the pool has had its say, and the line has got too little.
     pub fn was_refused(&self) -> bool {
         matches!(self.waited, Waited::InVain | Waited::Outbid)

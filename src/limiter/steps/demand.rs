@@ -18,6 +18,7 @@ use std::sync::Arc;
 /// Call this once for each request, after the store's first answer.
 pub fn report(core: &Core, order: &mut Order<'_>) {
     let (now, mut refunded) = (order.now, Vec::new());
+    let is_hopeless = order.lines.iter().any(Line::can_never_pass);
     for line in &mut order.lines {
         let Some(&stored) = line.stored() else { continue };
         if stored.written_off.is_positive() {
@@ -62,19 +63,20 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
             demand.set_level(stored.level, now);
             core.demand().flag(demand);
         }
-        if count(line, demand, stored.level, now) {
+        if count(line, demand, (stored.level, now), is_hopeless) {
             core.demand().flag(demand);
         }
     }
 }
 
-/// Counts a line as demand. Returns whether the lease loop should know now.
-fn count(line: &Line<'_>, demand: &BucketDemand, level: Tokens, now: Micros) -> bool {
+/// Counts a line as demand, unless no lease would let its request pass. Returns whether the lease loop should
+/// know now.
+fn count(line: &Line<'_>, demand: &BucketDemand, (level, now): (Tokens, Micros), is_hopeless: bool) -> bool {
     if line.rule != ChargeRule::Fitting {
         demand.count_charged(line.cost(), level, now);
         return level < Tokens::ZERO || demand.is_low(level);
     }
-    if !line.fits() && !line.may_lease() {
+    if !line.fits() && (is_hopeless || !line.may_lease()) {
         // Counting it would take tokens from requests that fit. But the lease loop removes only the entries
         // that it has seen.
         let is_new = demand.level().1 == Micros::ZERO;

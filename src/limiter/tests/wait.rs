@@ -47,6 +47,18 @@ async fn a_request_with_too_little_time_is_answered_at_once_and_starts_the_lease
 }
 
 #[tokio::test]
+async fn a_cost_above_one_limit_draws_no_lease_for_another() {
+    for (burst, denied) in [(49, 0), (50, 50)] {
+        let limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Second, burst });
+        let small = Policy { limit, ..testing::policy("small", Mode::Split, Micros::ZERO) };
+        let region = Region::new(&[waiting(0), small]);
+        assert!(!region.check_all(&["tenant", "small"], 50).await.allowed);
+        let demand = region.core.demand().take_flagged().pop().expect("the bucket is flagged");
+        assert_eq!(demand.take_sample().denied, Tokens::whole(denied), "beside a burst of {burst}");
+    }
+}
+
+#[tokio::test]
 async fn a_request_waits_if_its_tokens_can_come_in_time() {
     assert_eq!(at_once(&far_region(waiting(100)), 50, Some(100)), None, "by a lease");
     assert_eq!(at_once(&Region::new(&[waiting(5)]), 50, Some(1)), None, "no lease has been timed yet");
