@@ -44,11 +44,17 @@ async fn logs_of_0_5_0_give_the_pool_that_it_computed() {
     replay_release("0.5.0", 8, 42..45).await;
 }
 
+#[tokio::test]
+async fn logs_of_0_6_0_give_the_pool_that_it_computed() {
+    replay_release("0.6.0", 9, 45..51).await;
+}
+
 /// `added` numbers the variants of `Op` that the release added for its feature `level`.
 async fn replay_release(version: &str, level: u32, added: Range<u8>) {
     let (mut recorded, mut compared) = (BTreeSet::new(), 0);
     let restored = (version >= "0.4.0").then_some("restored");
-    for recording in ["busy", "stopped"].into_iter().chain(restored) {
+    let sole = (version >= "0.6.0").then_some("sole");
+    for recording in ["busy", "stopped"].into_iter().chain(restored).chain(sole) {
         let name = format!("tests/released/{version}/{recording}.tar.xz");
         let folder = tempfile::tempdir().unwrap();
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(&name);
@@ -102,11 +108,14 @@ fn replay(name: &str, mut pool: Pool, log: &[LoggedEntry], snapshots: &[SavedPoo
     }
 }
 
-/// A log that was compacted has its beginning in an earlier copy.
+/// A log that was compacted has its beginning in earlier copies.
 async fn read_log(region: &Path, start: u64) -> Vec<LoggedEntry> {
     let mut entries = BTreeMap::new();
-    for copy in ["earlier-log", "log"].map(|name| region.join(name)).iter().filter(|copy| copy.exists()) {
-        let read = LogStore::open(copy).unwrap().try_get_log_entries(start..u64::MAX).await.unwrap();
+    let all =
+        std::fs::read_dir(region).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let copies: BTreeSet<_> = all.filter(|name| name.starts_with("earlier-log") || name == "log").collect();
+    for copy in copies.iter().map(|name| region.join(name)) {
+        let read = LogStore::open(&copy).unwrap().try_get_log_entries(start..u64::MAX).await.unwrap();
         entries.extend(read.into_iter().map(|logged| (logged.log_id.index, logged)));
     }
     assert!(entries.keys().zip(start..).all(|(index, expected)| *index == expected), "the log has a gap");

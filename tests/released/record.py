@@ -6,6 +6,7 @@ import contextlib
 import functools
 import itertools
 import json
+import os
 import pathlib
 import random
 import re
@@ -13,6 +14,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tarfile
 import tempfile
 import threading
@@ -30,10 +32,12 @@ Step = Callable[[], float]
 
 DEADLINE_S = 90
 SNAPSHOT_INTERVAL_S = 0.5
-# A daemon's first compaction, at 8,192 entries, keeps the entries from here on.
-FIRST_KEPT_ENTRY = 7_168
+# A daemon compacts its log after so many entries, and keeps the last 1,024. A copy is made among those.
+COMPACTS_EVERY = 8_192
+COPIES_BEFORE = 768
 # In Envoy's `RateLimitUnit`.
 UNIT_DAY = 4
+WRONG_CLOCK = pathlib.Path(__file__).resolve().parents[2] / "chaos/src/cluster/wrong_clock.c"
 
 BUSY = {
     "rate": "limit: { rate: 40/s, burst: 80 }, mode: strict, reserve: 30%",
@@ -101,6 +105,12 @@ LOWERED_SINCE_0_5 = {
     "default-rate": "limit: { rate: 10/s, burst: 30 }, mode: approximate, max_overshoot: 30%, on_fault: serve",
     "slow": "limit: { rate: 60/h, burst: 90 }, mode: strict, reserve: 40%",
 }
+SINCE_0_6 = {
+    "paid": f"limit: {{ quota: 400, per: month }}, then: paid-credit, mode: strict, {SOLD}",
+    "paid-credit": f"domain: paid, limit: {{ quota: 0, per: never }}, mode: strict, {SOLD}",
+    "meter": "domain: paid, unlimited: true, customer_key: k, usage: { per: month, keep: 40d }",
+    "served-permits": "limit: { concurrent: 6, ttl: 4s }, mode: approximate, on_fault: serve",
+}
 
 # None of these gains a whole token within an hour.
 QUIET = {
@@ -123,6 +133,11 @@ QUIET_SINCE_0_4 = {
     "slots-window": "limit: { quota: 40, per: 300d, algorithm: sliding_window }, mode: strict, reserve: 30%",
 }
 QUIET_SINCE_0_5 = {"served": f"limit: {{ quota: 200, per: year }}, {SERVED}"}
+QUIET_SINCE_0_6 = {
+    "paid": f"limit: {{ quota: 40, per: year }}, then: paid-credit, mode: strict, {SOLD}",
+    "paid-credit": SINCE_0_6["paid-credit"],
+    "meter": SINCE_0_6["meter"],
+}
 
 
 def until(what: str, condition: Callable[[], object]) -> object:
@@ -153,8 +168,13 @@ def call(port: int, method: str, path: str, body: object = None) -> tuple[int, b
 
 
 def policy_file(policies: Policies) -> str:
-    lines = (f"  - {{ name: {n}, domain: {n}, match: [{{ key: k }}], {p} }}\n" for n, p in policies.items() if p)
-    return "policies:\n" + "".join(lines)
+    """A policy's domain is its name, unless its keys begin with another."""
+
+    def line(name: str, keys: str) -> str:
+        domain = "" if keys.startswith("domain:") else f"domain: {name}, "
+        return f"  - {{ name: {name}, {domain}match: [{{ key: k }}], {keys} }}\n"
+
+    return "policies:\n" + "".join(line(name, keys) for name, keys in policies.items() if keys)
 
 
 def resp(*words: object) -> bytes:
@@ -182,6 +202,10 @@ class Region:
         self.url = f"http://127.0.0.1:{peer}"
         self.policies = str(cluster.folder / "policies.yaml")
         self.daemon = None
+        # Further keys of the region file, and further variables of the environment.
+        self.settings: dict[str, object] = {}
+        self.environment: dict[str, str] = {}
+        self.beside: dict[str, subprocess.Popen[bytes]] = {}
         self.hidden_port = 0
         self.redis_url = f"redis://127.0.0.1:{self.redis_port}"
         if not is_witness:
@@ -189,7 +213,8 @@ class Region:
 
     def run(self, *command: str) -> subprocess.Popen[bytes]:
         with open(self.folder / "output", "ab") as output:
-            process = subprocess.Popen(command, cwd=self.folder, stdout=output, stderr=output)
+            environment = os.environ | self.environment
+            process = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=output, stderr=output)
         self.cluster.cleanup.callback(lambda: (process.kill(), process.wait()))
         return process
 
@@ -200,6 +225,18 @@ class Region:
         self.run("redis-server", "sentinel.conf", "--sentinel")
         self.redis_url = f"redis-sentinel://127.0.0.1:{port}?sentinelServiceName=main"
 
+    def use_wrong_clock(self) -> None:
+        """Lets `set_clock` step the wall clock of the daemons that start from now on."""
+        library = self.folder / "wrong_clock.so"
+        subprocess.run(["cc", "-O1", "-shared", "-fPIC", "-o", library, WRONG_CLOCK], check=True)
+        (self.folder / "offset").write_bytes(bytes(8))
+        self.environment = {"LD_PRELOAD": str(library), "WRONG_CLOCK_FILE": str(self.folder / "offset")}
+
+    def set_clock(self, days_ahead: int) -> None:
+        # In place: the daemon has the file mapped.
+        with open(self.folder / "offset", "r+b") as offset:
+            offset.write((days_ahead * 86_400_000_000).to_bytes(8, sys.byteorder))
+
     def start_beside(self, role: str) -> dict[str, int]:
         """Starts a replica or a standby of this member, and returns the ports of its listeners."""
         ports = {listener: free_port() for listener in ("http", "grpc", "peer", "admin")}
@@ -207,7 +244,7 @@ class Region:
         config["listen"] = {listener: f"127.0.0.1:{port}" for listener, port in ports.items()}
         config |= {"role": role, "data_dir": str(self.folder / role)}
         (self.folder / f"{role}.yaml").write_text(json.dumps(config))
-        self.run(self.cluster.binary, "serve", "--config", f"{role}.yaml")
+        self.beside[role] = self.run(self.cluster.binary, "serve", "--config", f"{role}.yaml")
         return ports
 
     def start(self, binary: str) -> None:
@@ -226,7 +263,7 @@ class Region:
         if not self.is_witness:
             config["listen"] |= {"http": f"127.0.0.1:{self.http}", "grpc": f"127.0.0.1:{self.grpc}"}
             config["store"] = {"redis": {"url": self.redis_url, "timeout": "250ms"}}
-        (self.folder / "region.yaml").write_text(json.dumps(config))
+        (self.folder / "region.yaml").write_text(json.dumps(config | self.settings))
         self.daemon = self.run(binary, "serve", "--config", "region.yaml")
 
     def await_ready(self) -> None:
@@ -340,11 +377,13 @@ class Cluster:
             (folder / f"{len(list(folder.iterdir())):04}").write_bytes(snapshot)
 
     def save_earlier_log(self) -> float:
-        """Copies the log once, before a compaction drops its beginning."""
-        a, copy = self.regions["a"], self.out / "a" / "earlier-log"
+        """Copies the log once before each compaction."""
+        a = self.regions["a"]
         status, snapshot = call(a.admin, "GET", "/v1/snapshot")
         applied = re.search(rb'"applied":(\d+)', snapshot) if status == 200 else None
-        if applied and int(applied[1]) > FIRST_KEPT_ENTRY and not copy.exists():
+        number = (int(applied[1]) + COPIES_BEFORE) // COMPACTS_EVERY if applied else 0
+        copy = self.out / "a" / f"earlier-log-{number}"
+        if number and not copy.exists():
             shutil.copytree(a.folder / "data" / "log", copy)
         return 2
 
@@ -413,6 +452,22 @@ def customer(region: Region) -> Step:
     return step
 
 
+def buyer(region: Region) -> Step:
+    """Estimates that a quota and then credit pay for, and permits that are served through faults."""
+
+    def step() -> float:
+        key = random.choice(["hot", "hot", region.name])
+        receipt = region.estimate("paid", key, random.choice([1, 5, 40]))
+        if receipt and random.random() < 0.7:
+            call(region.http, "POST", "/v1/settle", {"receipt": receipt, "cost": random.choice([0, 3, 60])})
+        status, body = region.post("/v1/acquire", "served-permits", key, 1)
+        if status == 200 and (lease := json.loads(body).get("lease")) and random.random() < 0.7:
+            call(region.http, "POST", "/v1/release", {"lease": lease})
+        return random.choice([0.3, 0.9])
+
+    return step
+
+
 def has_customers(version: str) -> bool:
     return version not in ("0.1.0", "0.2.0")
 
@@ -423,6 +478,10 @@ def serves_through_faults(version: str) -> bool:
 
 def reports_gaps(version: str) -> bool:
     return serves_through_faults(version) and version != "0.4.0"
+
+
+def counts_exactly(version: str) -> bool:
+    return reports_gaps(version) and version != "0.5.0"
 
 
 def subscriber(region: Region, policies: Policies) -> Step:
@@ -475,6 +534,7 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
     callers += [step for region in (a, b, c) for step in (subscriber(region, SINCE_0_4), worker(region)) if serves]
     has_gaps = reports_gaps(args.version)
     callers += [subscriber(region, SINCE_0_5) for region in (a, b, c) if has_gaps]
+    callers += [buyer(region) for region in (a, b, c) if counts_exactly(args.version)]
     with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S, cluster.save_earlier_log):
         with cluster.repeating(flood(a), *callers):
             time.sleep(12)
@@ -490,6 +550,8 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
                 sell(cluster)
             if has_gaps:
                 cluster.lasting |= SINCE_0_5
+            if counts_exactly(args.version):
+                sell_credit(cluster)
             if serves:
                 serve_through_faults(cluster)
             correct_buckets(cluster, is_first_release())
@@ -527,9 +589,16 @@ def sell(cluster: Cluster) -> None:
         cluster.command(f"customers set {terms}")
     for policy, key in [("credit", "hot"), ("credit", "b"), ("plan", "a"), ("plan-split", "hot")]:
         cluster.command(f"bucket add --policy {policy} k={key} --amount 2000 --id {policy}-{key}")
-    for region, per_day in zip(cluster.regions.values(), [120, 40, 90], strict=True):
+    for region, per_day in zip(cluster.regions.values(), [120, 40, 90], strict=False):
         time.sleep(3)
         region.override(per_day)
+
+
+def sell_credit(cluster: Cluster) -> None:
+    cluster.lasting |= SINCE_0_6
+    cluster.apply(BUSY)
+    for key in ("hot", "a"):
+        cluster.command(f"bucket add --policy paid-credit k={key} --amount 2000 --id paid-{key}")
 
 
 def serve_through_faults(cluster: Cluster) -> None:
@@ -646,6 +715,68 @@ def change_members(cluster: Cluster, is_first_release: bool) -> None:
     time.sleep(5)
 
 
+def record_sole(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Cluster:
+    """Two minutes of a single region, which at last gets a second one: its log, and the pool twice a second."""
+    # The weights would name other regions.
+    unweighted = {"small": "limit: { rate: 20/m, burst: 5 }, mode: strict"}
+    cluster = Cluster(cleanup, args.binary, BUSY | unweighted)
+    a = cluster.add("a")
+    a.settings = {"clock_hold": "2s", "caller_limits": {"usage_rows": 1000}}
+    a.use_wrong_clock()
+    cluster.found()
+    cluster.lasting |= unweighted | SINCE_0_4 | SINCE_0_5
+    callers = [caller(a, lambda: False), customer(a), buyer(a), subscriber(a, SINCE_0_4 | SINCE_0_5)]
+    with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S, cluster.save_earlier_log):
+        with cluster.repeating(*callers):
+            sell(cluster)
+            sell_credit(cluster)
+            correct_buckets(cluster, is_first_release=False)
+        # Data that is lost after an orderly stop leaves no gap.
+        a.stop()
+        a.redis("FLUSHALL")
+        a.start(args.binary)
+        a.await_ready()
+        with cluster.repeating(*callers):
+            time.sleep(3)
+            cluster.command("withheld give-back --all --reason recording")
+            end_an_open_gap(cluster, a)
+            change_customers(cluster)
+            # The quick policy `plan-rate` gets its pool back.
+            cluster.command("customers set c --limit plan-rate=20/h")
+            change_policies(cluster, is_first_release=False)
+            set_time_back(cluster, a)
+            b = cluster.add("b")
+            b.start(args.binary)
+            cluster.command(f"region add b --url {b.url}")
+            b.await_ready()
+            with cluster.repeating(caller(b, lambda: False)):
+                time.sleep(8)
+    a.stop()
+    shutil.copytree(a.folder / "data" / "log", cluster.out / "a" / "log")
+    return cluster
+
+
+def end_an_open_gap(cluster: Cluster, region: Region) -> None:
+    """A replica falls silent, and an operator says that it is gone."""
+    replica = region.start_beside("replica")
+    until("the replica is ready", lambda: call(replica["admin"], "GET", "/readyz")[0] == 200)
+    time.sleep(4)
+    region.beside["replica"].send_signal(signal.SIGSTOP)
+    until("an open gap", lambda: b'"open":true' in call(region.admin, "GET", "/v1/usage")[1])
+    cluster.command(f"gaps end {region.name} --reason recording")
+    region.beside["replica"].kill()
+
+
+def set_time_back(cluster: Cluster, region: Region) -> None:
+    """The wall clock is ahead for longer than `clock_hold`."""
+    for days_ahead in (45, 0):
+        region.set_clock(days_ahead)
+        time.sleep(12)
+    cluster.command("clock set-back --reason recording")
+    until("marked rows", lambda: b'"wrong_clock":true' in call(region.admin, "GET", "/v1/usage")[1])
+    time.sleep(3)
+
+
 def record_restored(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Cluster:
     """A region that is restored from a backup which lacks usage: its first pool, its log, and later pools."""
     cluster = Cluster(cleanup, args.binary, QUIET_SINCE_0_3)
@@ -680,6 +811,8 @@ def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> C
     quiet = QUIET | (QUIET_SINCE_0_4 if serves else {})
     has_gaps = reports_gaps(args.version)
     sold = (QUIET_SINCE_0_3 if sells else {}) | (QUIET_SINCE_0_5 if has_gaps else {})
+    has_credit = counts_exactly(args.version)
+    sold |= QUIET_SINCE_0_6 if has_credit else {}
     cluster = Cluster(cleanup, args.binary, quiet | sold)
     # The log names these ports, so the test listens on the same. Each release has its own.
     port = 14_000 + 10 * int(args.version.split(".")[1])
@@ -690,6 +823,7 @@ def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> C
         leave_a_gap(cluster, b, "served")
         a.spend("served", "deferred", 30)
     estimates = sell_quiet_limits(cluster) if sells else []
+    estimates += [spend_quota_and_credit(cluster, a)] if has_credit else []
     keys = spend_quiet_limits(a, b, quiet, args.version)
     if serves:
         cluster.command("fail-open --for 24h --policy credit --reason recording")
@@ -710,6 +844,7 @@ def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> C
         "buckets": [[policy, key] for policy in quiet for key in keys],
         "estimates": estimates,
         "served": ["gap", "deferred"] if has_gaps else [],
+        "credited": ["pro"] if has_credit else [],
     }
     (cluster.out / "about.json").write_text(json.dumps(about))
     return cluster
@@ -739,6 +874,15 @@ def sell_quiet_limits(cluster: Cluster) -> list[dict[str, object]]:
     return estimates
 
 
+def spend_quota_and_credit(cluster: Cluster, region: Region) -> dict[str, object]:
+    """Leaves one denial, and returns an estimate of which quota and credit have paid 15 each."""
+    cluster.command("bucket add --policy paid-credit k=pro --amount 300 --id paid-pro")
+    region.spend("paid", "pro", 25)
+    receipt = until("a receipt", lambda: region.estimate("paid", "pro", 30))
+    assert region.post("/v1/check", "paid", "pro", 290)[0] == 429
+    return {"region": region.name, "policy": "paid", "customer": "pro", "receipt": receipt}
+
+
 def spend_quiet_limits(a: Region, b: Region, policies: Policies, version: str) -> list[str]:
     """Returns the keys of the buckets."""
     for policy in policies:
@@ -762,7 +906,7 @@ def spend_quiet_limits(a: Region, b: Region, policies: Policies, version: str) -
 
 
 def main() -> None:
-    recordings = {"busy": record_busy, "restored": record_restored, "stopped": record_stopped}
+    recordings = {"busy": record_busy, "sole": record_sole, "restored": record_restored, "stopped": record_stopped}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("recording", choices=recordings)
     parser.add_argument("version", help="the release's number, such as 0.2.0")

@@ -62,6 +62,14 @@ files:
           max_overshoot: 10%, on_partition: local, on_store_failure: allow_and_count }
       - { name: billed, domain: billed, match: [{ key: customer }], customer_key: customer, mode: approximate, on_fault: serve,
           wait: 5s, limit: { quota: 600, per: month }, plans: { pro: { quota: 6000 } }, usage: { keep: 40d } }
+      - { name: paid, domain: paid, match: [{ key: buyer }], customer_key: buyer, mode: strict, wait: 5s,
+          limit: { quota: 100, per: month }, then: paid-credit, usage: { keep: 40d } }
+      - { name: paid-credit, domain: paid, match: [{ key: buyer }], customer_key: buyer, mode: strict, wait: 5s,
+          limit: { quota: 0, per: never }, usage: { keep: 40d } }
+      - { name: meter, domain: metered, match: [{ key: buyer }, { key: model }], customer_key: buyer, unlimited: true,
+          usage: { per: day, keep: 40d } }
+      - { name: served-permits, domain: served-permits, match: [{ key: k }], limit: { concurrent: 9, ttl: 60s },
+          mode: approximate, on_fault: serve, wait: 5s }
   customers.csv: |
     name,anchor,tokens
     globex,2031-01-31,6000
@@ -333,6 +341,28 @@ steps:
   - { name: usage-above-wrong, admin: "GET /v1/usage?above=much", status: 400 }
   - { name: plan-free, admin: PUT /v1/customers/hooli, body: { plan: free }, status: 200, leeway: *dated }
 
+  # A quota and then credit, meters, sums, denials, gaps and clocks
+  - { name: buyer, admin: PUT /v1/customers/wayne, body: {}, status: 200, leeway: *dated }
+  - { name: buyer-credit, admin: "POST /v1/buckets/paid-credit/add?buyer=wayne", body: { amount: 500, id: order-3 }, status: 200 }
+  - { name: paid, http: POST /v1/check, body: { domain: paid, attributes: { buyer: wayne }, cost: 300, id: paid }, status: 200, leeway: *leased, until: { status: 200 } }
+  - { name: paid-settle, http: POST /v1/settle, body: { receipt: $RECEIPT, cost: 250 }, status: 200, leeway: *leased }
+  - { name: paid-denied, http: POST /v1/check, body: { domain: paid, attributes: { buyer: wayne }, cost: 400 }, status: 429, leeway: *leased }
+  - { name: usage-paid, admin: "GET /v1/usage?policy=paid-credit", status: 200, until: { body.usage.0.used: 150 } }
+  - { name: usage-left-below, run: quorate usage --policy paid-credit --left-below 351 --csv, status: 0 }
+  - { name: usage-left-enough, admin: "GET /v1/usage?policy=paid-credit&left_below=350", status: 200 }
+  - { name: metered, http: POST /v1/check, body: { domain: metered, attributes: { buyer: wayne, model: large }, cost: 70 }, status: 200 }
+  - { name: metered-elsewhere, region: 1, http: POST /v1/report, body: { domain: metered, attributes: { buyer: wayne, model: small }, cost: 5 }, status: 200 }
+  - { name: usage-sum, admin: "GET /v1/usage?policy=meter&sum_by=buyer", status: 200, until: { body.usage.0.used: 75 } }
+  - { name: usage-sum-csv, run: quorate usage --policy meter --sum-by model --csv, status: 0 }
+  - { name: denials, admin: "GET /v1/customers/wayne/activity?from=2031-03-12&to=2031-03-13", status: 200, until: { body.denials.0.policy: paid },
+      leeway: { varies: ["*.at", "*.minute", "*.remaining", "*_ms"] } }
+  - { name: customer-search, admin: "GET /v1/customer-search?name=way", status: 200 }
+  - { name: served-permit, http: POST /v1/acquire, body: { domain: served-permits, attributes: { k: a } }, status: 200, leeway: *leased }
+  - { name: gaps, run: quorate gaps list --json, status: 0 }
+  - { name: gaps-end, run: quorate gaps end us-east --reason asked --json, status: 0 }
+  - { name: gaps-end-unknown, admin: POST /v1/gaps/end, body: { region: nowhere, reason: asked }, status: 404 }
+  - { name: set-back, run: quorate clock set-back --reason asked --dry-run --json, status: 0, leeway: { varies: [stdout.from, stdout.to, "stdout.offsets_ms.*"] } }
+
   # Metrics. Some appear a second after the traffic.
   - name: metrics
     admin: GET /metrics
@@ -371,6 +401,7 @@ steps:
   - { name: snapshot-save, run: quorate snapshot save pool.snapshot --json, status: 0,
       leeway: &saved { varies: [stdout.snapshot.version, stdout.snapshot.applied] } }
   - { name: snapshot-show, run: quorate snapshot show pool.snapshot --json, status: 0, leeway: *saved }
+  - { name: snapshot-copy, run: quorate snapshot copy pool.snapshot copy.snapshot --json, status: 0, leeway: *saved }
   - { name: snapshot-wrong, run: quorate snapshot show wrong.yaml, status: 1 }
 
   # Policies

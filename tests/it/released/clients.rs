@@ -25,6 +25,7 @@ const PROGRAMS: &str = "tests/released/clients";
 const RELEASE_0_3_0: &str = "14857fa";
 const RELEASE_0_4_0: &str = "c62d25de";
 const RELEASE_0_5_0: &str = "1d64ce4c";
+const RELEASE_0_6_0: &str = "84aefbff";
 
 #[tokio::test]
 async fn the_released_python_client_charges_settles_and_holds() {
@@ -108,6 +109,27 @@ async fn the_released_typescript_client_of_0_5_0_runs_its_service() {
 #[tokio::test]
 async fn today_s_typescript_client_runs_the_service_of_0_5_0() {
     serves(typescript(root(), tempfile::tempdir().unwrap().path(), "service_0_5_0")).await;
+}
+
+#[tokio::test]
+async fn the_released_python_client_of_0_6_0_runs_its_service() {
+    serves(python(clients_of(RELEASE_0_6_0).path(), "service_0_6_0")).await;
+}
+
+#[tokio::test]
+async fn today_s_python_client_runs_the_service_of_0_6_0() {
+    serves(python(root(), "service_0_6_0")).await;
+}
+
+#[tokio::test]
+async fn the_released_typescript_client_of_0_6_0_runs_its_service() {
+    let folder = clients_of(RELEASE_0_6_0);
+    serves(typescript(folder.path(), folder.path(), "service_0_6_0")).await;
+}
+
+#[tokio::test]
+async fn today_s_typescript_client_runs_the_service_of_0_6_0() {
+    serves(typescript(root(), tempfile::tempdir().unwrap().path(), "service_0_6_0")).await;
 }
 
 /// Runs a `caller`.

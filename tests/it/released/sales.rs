@@ -58,6 +58,23 @@ pub async fn served(admin: &Api, customers: &[String]) -> String {
     lines
 }
 
+/// Lines with what each of these customers has used of its credit and its meter, and with its denials.
+pub async fn credited(admin: &Api, customers: &[String]) -> String {
+    let mut lines = String::new();
+    for customer in customers {
+        for policy in ["paid-credit", "meter"] {
+            let row = row(admin, policy, customer).await;
+            lines += &format!("{policy} {customer}: {}\n", fields(&row, &["used", "limit", "lost"]));
+        }
+        let activity = admin.get(&format!("/v1/customers/{customer}/activity")).await;
+        let activity = activity.expect("an answer").json();
+        for denial in activity["denials"].as_array().into_iter().flatten().filter(|d| d["policy"] == "paid") {
+            lines += &format!("denied {customer}: {}\n", fields(denial, &["region", "reason", "count"]));
+        }
+    }
+    lines
+}
+
 /// A customer's only row of usage.
 pub async fn row(admin: &Api, policy: &str, customer: &str) -> Value {
     let page = admin.get(&format!("/v1/usage?policy={policy}&customer={customer}")).await;
