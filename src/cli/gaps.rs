@@ -70,7 +70,6 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 pub(super) fn describe(UsageGap { region, from, to, open, policies }: &UsageGap) -> String {
     let from = from.as_ref().map(|from| format!(" from {from}")).unwrap_or_default();
     let mut text = format!("some usage of {region}{from} until {to} may be missing");
-    // Daemons up to 0.5.0 name none.
     if !policies.is_empty() {
         text += &format!(", in {}", policies.join(", "));
     }

@@ -157,7 +157,6 @@ fn store(state: &State) -> String {
     out
 }
 
-/// Empty for a daemon of 0.5.0 or older.
 fn caps(state: &State) -> String {
     let mut out = String::new();
     for (CapState { cap, used, limit }, title) in

@@ -1,4 +1,4 @@
-//! `quorate upgrade`: ends the way back to the previous release.
+//! `quorate upgrade`: turns on the features that earlier releases lack.
 
 use super::client;
 use super::out::EXIT_NO;
@@ -25,7 +25,8 @@ pub struct Args {
 /// The subcommands.
 #[derive(Debug, clap::Subcommand)]
 pub enum Action {
-    /// Turn this release's features on. No member can go back afterwards. Exit code 1: one is not upgraded
+    /// Turn new features on. Members cannot go back to a release without them. Exit code 1: one is not
+    /// upgraded
     Finish,
 }
 
@@ -44,7 +45,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             }
             let (_, step): (_, UpgradeStep) = admin.read(answer).await?;
             if step.done {
-                outln!("the upgrade is finished: the cluster refuses members of earlier releases");
+                outln!("the upgrade is finished: the cluster uses all features of this release");
                 return Ok(ExitCode::SUCCESS);
             }
             if said != step.waits_for {

@@ -82,7 +82,6 @@ fn describe(answer: &GivenBack) -> Vec<String> {
         format!("`{}` {gives} back what it withheld; {risk} {may} pass twice{plans}", part.policy)
     };
     let left = |part: &WithholdingState| {
-        // Daemons up to 0.5.0 name no obstacle.
         format!("{part}; {}", part.obstacle.as_deref().unwrap_or("that cannot be given back now"))
     };
     answer.given_back.iter().map(given).chain(answer.still_withheld.iter().map(left)).collect()

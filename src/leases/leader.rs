@@ -26,8 +26,8 @@ impl Leader {
             && self.ticked.retry(now)
     }
 
-    /// Brings the log of an older release to the level that leases need, once every member runs this release
-    /// and the loans in it have ended. A member of the previous release may still have older replicas.
+    /// Brings the log of an older release to the level that leases need, once every member supports this
+    /// release's level and the loans in the log have ended.
     pub(super) fn raise_level(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,

@@ -68,8 +68,6 @@ pub struct Progress {
     /// On a standby: the latest that it may keep replicas spending, on its monotonic clock. The member can
     /// start other data only later.
     pub vouches_until: Option<Micros>,
-    /// The upgrade to this release is finished, so no member goes back to the previous one.
-    pub is_upgraded: bool,
 }
 
 /// The lease loop of one region. It owns the parts, and hands each what it needs of the others.
@@ -514,14 +512,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
         let vouched = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
         let is_slow = self.proposals.contact().is_slow(clock::now());
-        let is_upgraded = !self.region.pool().is_upgrading();
         let next = Progress {
             policies,
             epoch,
             is_filling: self.joining.may_become_full(&self.region),
             lacks_memory: self.memory.is_lacking(),
             is_slow,
-            is_upgraded,
             has_standby: self.offer.has_standby(&self.region),
             vouches_until: Some(vouched)
                 .filter(|_| self.region.is_on_offer() && !planted(Bug::GateWithoutLiveness)),

@@ -86,7 +86,6 @@ impl Joining {
         let is_due = pool.cluster().can_lease() && !is_known && self.reported_data.retry(now);
         let name = NameDataset { region: me, nonce: session.nonce, data: session.dataset_id };
         let after_stop = reported.map(|epoch| Op::NameDatasetAfterStop(name, epoch));
-        let after_stop = after_stop.filter(|op| op.level_to_propose() <= pool.cluster().feature_level());
         is_due.then(|| after_stop.unwrap_or(Op::NameDataset(name)))
     }
 

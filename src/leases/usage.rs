@@ -420,7 +420,7 @@ impl UsageReports {
             return;
         }
         self.copy_next.0 = now + RETRY_INTERVAL;
-        // A member of an earlier release may still take over, and would not report marked counts.
+        // Until its log is raised, an older release may start on it again, and would miss marked counts.
         let marks = keeps_room(region) && self.has_room(region);
         let (store, page) = (region.session_store(), if marks { 0 } else { self.copy_next.1 });
         self.call.spawn(async move {

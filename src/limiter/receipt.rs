@@ -23,7 +23,7 @@ const VERSION: u8 = 1;
 const CHECKSUM_POLICY: u32 = u32::MAX - 1;
 /// An estimate's `window_start` follows it under this id, as a cost in seconds.
 const WINDOW_POLICY: u32 = u32::MAX - 2;
-/// The receipt's home ends the estimates under this id. 0.5.0 skips it like that of a removed policy.
+/// The receipt's home ends the estimates under this id.
 const HOME_POLICY: u32 = u32::MAX - 3;
 /// An entry under this id says that the estimate before it [is credit](Estimate::is_credit).
 const CREDIT_POLICY: u32 = u32::MAX - 4;

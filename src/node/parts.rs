@@ -10,7 +10,6 @@ use crate::clock;
 use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
 use crate::leases::{AnswerLog, LoggedStore};
 use crate::limiter::{BacklogFile, Core, Limiter};
-use crate::pool::FEATURE_LEVEL;
 use crate::quota::amount::Micros;
 use crate::quota::policy::Mode;
 use crate::raft::Raft;
@@ -255,14 +254,18 @@ fn open_store(
         Some(raft) => {
             let company = HistoryOnDisk::new(&config.data_dir).read().company();
             RedisStore::connect_member(
-                &placed_by_log(redis, raft),
+                &redis,
                 raft.node_id(),
                 company,
                 installation.map(InstallationGuard::check),
             )?
         }
         None if kind == Kind::Replica => RedisStore::follow(&redis)?,
-        None => RedisStore::connect(&RedisConfig { region: STANDALONE_REGION.into(), ..redis })?,
+        None => {
+            // Standalone daemons have no customers.
+            let (region, placement) = (STANDALONE_REGION.into(), PlacementRule::default());
+            RedisStore::connect(&RedisConfig { region, placement, ..redis })?
+        }
     }))
 }
 
@@ -298,20 +301,9 @@ pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig
                 config::Placement::Bucket => Placement::ByBucket,
                 config::Placement::Customer => Placement::ByCustomer,
             }),
-            is_upgraded: None,
+            otherwise: Placement::ByCustomer,
         },
     }
-}
-
-/// Lets the log tell the store whether the upgrade is finished. A new member learns that with its own entry.
-pub fn placed_by_log(mut redis: RedisConfig, raft: &Raft) -> RedisConfig {
-    let (pool, node) = (raft.pool(), raft.node_id());
-    redis.placement.is_upgraded = Some(Arc::new(move || {
-        let pool = pool.read();
-        let is_upgraded = pool.cluster().feature_level() >= FEATURE_LEVEL;
-        (is_upgraded || pool.members().any(|member| member.node == node)).then_some(is_upgraded)
-    }));
-    redis
 }
 
 /// Reports the store's key count to the limit on new buckets. A replica gets it from its member.

@@ -4,7 +4,7 @@
 //! For each takeover it runs a second lease loop, in the region's name and on the region's Redis.
 
 use super::error::NodeError;
-use super::parts::{count_keys, placed_by_log, redis_config, watch_partition};
+use super::parts::{count_keys, redis_config, watch_partition};
 use super::wiring::{PoolAccess, Wiring};
 use crate::clock;
 use crate::clock::SteadyClock;
@@ -163,7 +163,7 @@ impl Standby {
                 due = self.watch(&mut owner, &raft) => due,
             };
             tracing::warn!(region = %self.region(), "the member is silent: the standby takes over");
-            match RedisStore::take_over(&placed_by_log(self.redis.clone(), &raft), due.node, seen) {
+            match RedisStore::take_over(&self.redis, due.node, seen) {
                 Ok(store) => {
                     self.stand_in(&store, due, &raft, &metrics, stop.clone()).await;
                     self.store.send_replace(StandbyStore::Watched(Ok(store.rtt())));

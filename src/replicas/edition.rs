@@ -3,7 +3,8 @@
 //! Only bounds on the clocks' offsets are known. Each conversion therefore moves the start of a refill later
 //! and a deadline earlier.
 //!
-//! For replicas of 0.5.0 an edition has all customers too. Otherwise those [travel apart](super::customers).
+//! Customers [travel apart](super::customers). An edition that an older release has left in the store has
+//! them all, and so has one of 0.6.0 before its upgrade is finished.
 
 use super::messages::{decode, encode, if_present};
 use crate::limiter::Core;
@@ -18,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Precedes an edition without customers. A replica of 0.5.0 refuses that, where it would find no customer.
+/// Precedes an edition without customers. Replicas up to 0.5.0 refuse that, and would otherwise take every
+/// customer for unknown.
 const WITHOUT_CUSTOMERS: u8 = 2;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,7 +47,7 @@ pub(super) struct Edition {
     pub lacks_customers: bool,
 }
 
-/// The changes of customers since an edition that has them. They spare replicas from reading all again.
+/// The changes of customers since an edition that has them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct LaterChanges {
     pub edition: u64,
@@ -70,8 +72,8 @@ impl LaterChanges {
 #[derive(Debug, Serialize, Deserialize)]
 struct PublishedSchedule {
     schedule: Schedule,
-    /// Repeats the policy's, because a replica of 0.5.0 reads it here.
-    previous_share: Option<(Micros, Share)>,
+    /// Empty. It keeps the layout that releases read and have left in Redis.
+    unused: Option<(Micros, Share)>,
 }
 
 /// See [`ActivePolicy`].
@@ -109,8 +111,7 @@ impl Edition {
             unused_flag: false,
         };
         let published = |(id, schedule): (&u32, &Schedule)| {
-            let previous_share = active.policy(*id)?.previous_share;
-            Some((*id, PublishedSchedule { schedule: schedule.clone(), previous_share }))
+            active.policy(*id).map(|_| (*id, PublishedSchedule { schedule: schedule.clone(), unused: None }))
         };
         Self {
             number,
@@ -127,7 +128,8 @@ impl Edition {
         }
     }
 
-    pub fn encode_without_customers(self) -> Bytes {
+    /// Leaves the customers out.
+    pub fn encode(self) -> Bytes {
         [&[WITHOUT_CUSTOMERS][..], &encode(&self.with_customers(Book::default()))].concat().into()
     }
 

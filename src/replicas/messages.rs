@@ -56,14 +56,14 @@ pub(super) struct Bulletin {
     pub debts: Vec<Debt>,
     #[serde(deserialize_with = "if_present")]
     pub quickest_lease: Micros,
-    /// Empty. It keeps the layout that 0.5.0 reads.
+    /// Empty. Like the unused flags, it keeps the layout that releases read and have left in Redis.
     #[serde(deserialize_with = "if_present")]
     pub unused: Vec<Tokens>,
+    /// Only older releases fill it.
     #[serde(deserialize_with = "if_present")]
     pub customers: LaterChanges,
     #[serde(deserialize_with = "if_present")]
     pub faults: KnownFaults,
-    /// Keeps `is_slow` where 0.5.0 reads and writes it.
     #[serde(deserialize_with = "if_present")]
     pub unused_flag: bool,
     /// See [`Progress::is_slow`](crate::leases::Progress::is_slow).
@@ -72,9 +72,9 @@ pub(super) struct Bulletin {
     /// Set if the edition lacks the customers. It then takes the place of `customers`.
     #[serde(deserialize_with = "if_present")]
     pub recent_customers: Option<Recent>,
-    /// Tells the next member of replicas of 0.5.0, before it has heard them.
+    /// If it were set, a member of 0.6.0 would put all customers into its editions.
     #[serde(deserialize_with = "if_present")]
-    pub has_older_replicas: bool,
+    pub second_unused_flag: bool,
     /// See [`Faults::lacks_memory`](crate::limiter::faults::Faults::lacks_memory).
     #[serde(deserialize_with = "if_present")]
     pub lacks_memory: bool,

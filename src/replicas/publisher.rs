@@ -12,7 +12,7 @@ use super::history::{History, HistoryFile};
 use super::messages::{
     Bulletin, Debt, KnownFaults, NewBuckets, NewsBatch, PERIOD, SILENT_AFTER, decode, encode,
 };
-use super::roster::{Roster, SILENCE_MAX};
+use super::roster::Roster;
 use crate::clock;
 use crate::leases::{Progress, ReplicaUsage};
 use crate::limiter::Core;
@@ -33,8 +33,6 @@ use tokio::sync::watch;
 
 /// How long a replaced edition stays valid. It exceeds [`PERIOD`].
 const ADOPT_WITHIN: Micros = Micros::millis(2_000);
-/// If an edition has all customers and only they have changed, the next comes this much later for each.
-const GAP_PER_CUSTOMER: Micros = Micros(30);
 /// A region that has had no replica for this long is treated as a single daemon again.
 const RETIRE_AFTER: Micros = Micros::seconds(600);
 /// Up to this many replicas are told of a change at once. More would hold Redis up by reading together.
@@ -86,31 +84,10 @@ struct Published {
     bulletin: Bulletin,
     debt_changes: u64,
     at: Micros,
-    /// When the newest edition was made.
-    edition_at: Micros,
     /// Published editions, each with the time from which the gate excludes all older ones.
     maturing: VecDeque<(Micros, u64, Enforced)>,
-    /// `None` while the editions have all customers.
+    /// `None` until the member may publish.
     customers: Option<Writer>,
-    /// Until when replicas of 0.5.0 may be running.
-    older_replicas_until: Micros,
-}
-
-impl Published {
-    /// What turns the newest edition into `active`. `None` if that takes a new edition.
-    fn changes_to(&self, active: &ActivePolicies, now: Micros) -> Option<LaterChanges> {
-        let (book, edition) =
-            (&active.customers.book, self.active.as_ref().filter(|last| last.has_policies_of(active))?);
-        if self.customers.is_some() {
-            return Some(LaterChanges::default());
-        }
-        let since = edition.customers.book.revision();
-        let gap = GAP_PER_CUSTOMER.mul_div(i64::try_from(book.size() + book.adjusted()).unwrap_or(0), 1);
-        match book.changes_since(since) {
-            Some(changes) => Some(LaterChanges { edition: self.newest, since, changes }),
-            None => (now < self.edition_at + gap).then(|| self.bulletin.customers.clone()),
-        }
-    }
 }
 
 impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
@@ -241,7 +218,6 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         if absence > SILENT_AFTER {
             self.core.faults().note_absence(absence - SILENT_AFTER);
         }
-        let older_replicas_for = if bulletin.has_older_replicas { SILENCE_MAX } else { Micros::ZERO };
         Ok(Published {
             session,
             oldest: board.gate.map(|ReplicaGate { oldest, .. }| oldest),
@@ -250,10 +226,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             bulletin,
             debt_changes: 0,
             at: Micros::ZERO,
-            edition_at: Micros::ZERO,
             maturing: VecDeque::new(),
             customers: None,
-            older_replicas_until: clock::now() + older_replicas_for,
         })
     }
 
@@ -267,26 +241,14 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         !active.awaits_store && (has_caught_up || active.version >= published.bulletin.version)
     }
 
-    /// Customers travel apart from the editions once no daemon of 0.5.0 needs them there.
     async fn write_customers(&mut self, published: &mut Published) -> Result<(), StoreError> {
-        let (active, now) = (self.core.active(), clock::now());
-        let Progress { policies, is_upgraded, .. } = *self.config.progress.borrow();
+        let (active, policies) = (self.core.active(), self.config.progress.borrow().policies);
         // The lease loop tells its progress just after it has activated the first policies.
         if !self.may_publish(&active, published) || active.is_known() && policies == 0 {
             return Err(StoreError::Unavailable);
         }
-        if self.roster.has_older() {
-            published.older_replicas_until = now + SILENCE_MAX;
-        }
-        let (book, are_apart) =
-            (&active.customers.book, is_upgraded && now >= published.older_replicas_until);
-        if are_apart != published.customers.is_some() {
-            (published.customers, published.active) =
-                (are_apart.then(|| Writer::new(published.session, book)), None);
-        }
-        if let Some(customers) = &mut published.customers {
-            customers.step(&self.store, book).await;
-        }
+        let (session, book) = (published.session, &active.customers.book);
+        published.customers.get_or_insert_with(|| Writer::new(session, book)).step(&self.store, book).await;
         Ok(())
     }
 
@@ -300,15 +262,10 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         if !self.may_publish(&active, published) || !lasts.is_positive() {
             return Err(StoreError::Unavailable);
         }
-        let later = published.changes_to(&active, now);
-        let is_new = later.is_none();
-        let later = later.unwrap_or_default();
+        let is_new = !published.active.as_ref().is_some_and(|last| last.has_policies_of(&active));
         let recent = published.customers.as_ref().map(|customers| customers.recent(&active.customers.book));
-        let active = published.active.clone().filter(|_| !is_new && recent.is_none()).unwrap_or(active);
-        let has_changes = match &recent {
-            Some(recent) => recent.is_news(published.bulletin.recent_customers.as_ref()),
-            None => later.changes.len() != published.bulletin.customers.changes.len(),
-        };
+        let told_recent = published.bulletin.recent_customers.as_ref();
+        let has_changes = recent.as_ref().is_some_and(|recent| recent.is_news(told_recent));
         let debt_changes = self.core.pool().debts().changes();
         let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
         let (faults, told) = (self.core.faults(), &published.bulletin.faults);
@@ -327,22 +284,14 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         if is_new {
             // The clock keeps numbers growing across sessions, and the id keeps those of two datasets apart.
             let by_clock = session.dataset_id / 2 + shared.now().0.unsigned_abs();
-            (published.newest, published.edition_at) = (by_clock.max(published.newest + 1), now);
+            published.newest = by_clock.max(published.newest + 1);
         }
         let newest = published.newest;
         let oldest = matured.map(|(_, number, _)| number).or(published.oldest).unwrap_or(newest);
-        let edition = is_new.then(|| Edition::of(newest, &active, &self.core, shared));
-        let edition =
-            edition.map(
-                |edition| {
-                    if recent.is_some() { edition.encode_without_customers() } else { encode(&edition) }
-                },
-            );
+        let edition = is_new.then(|| Edition::of(newest, &active, &self.core, shared).encode());
         self.core.time().set_published(published.bulletin.time.as_ref(), shared.ahead_of_daemon.0);
         let bulletin = Bulletin {
-            customers: later,
             recent_customers: recent,
-            has_older_replicas: now < published.older_replicas_until,
             ..self.bulletin(active.version, shared, &published.bulletin)
         };
         (published.oldest, published.active) = (Some(oldest), None);
@@ -400,7 +349,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             unused: Vec::new(),
             customers: LaterChanges::default(),
             recent_customers: None,
-            has_older_replicas: false,
+            second_unused_flag: false,
             unused_flag: false,
             is_slow: self.config.progress.borrow().is_slow,
             lacks_memory: core.faults().lacks_memory(),

@@ -213,7 +213,7 @@ impl Roll {
         listed.is_ok_and(|listed| listed.iter().all(|entry| ended.contains(entry)))
     }
 
-    /// Whether all these replicas tell of their usage. Those of 0.5.0 do not.
+    /// Whether all these replicas have told of their usage.
     pub(super) fn knows_all(&self, ids: &[u64]) -> bool {
         let all = self.heard();
         ids.iter().all(|id| all.contains_key(id))

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A replica that is silent for this long is no longer listed.
-pub(super) const SILENCE_MAX: Micros = Micros::seconds(5);
+const SILENCE_MAX: Micros = Micros::seconds(5);
 /// The most listed replicas. Further ones serve all the same.
 const REPLICAS_MAX: usize = 10_000;
 /// A second's traffic enters the member's meter in this many parts, one per [`Roster::tick`]. All at once, it
@@ -60,11 +60,6 @@ impl Roster {
 
     pub(super) fn ids(&self) -> Vec<u64> {
         self.state().replicas.keys().copied().collect()
-    }
-
-    /// Whether one runs the previous release.
-    pub(super) fn has_older(&self) -> bool {
-        self.state().replicas.values().any(|replica| replica.version.starts_with("0.5."))
     }
 
     /// How many new buckets the replicas' callers bring in a second.

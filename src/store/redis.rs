@@ -73,4 +73,4 @@ mod writes;
 pub use config::{RedisConfig, RedisConfigError, STANDALONE_REGION, UrlSource};
 pub use handle::RedisStore;
 pub use owner::{OwnerWatch, Sighting};
-pub use placement::{Placement, PlacementRule, UpgradeSource};
+pub use placement::{Placement, PlacementRule};

@@ -79,6 +79,9 @@ class Region:
     def versions(self) -> set[str]:
         return {self.quorate("--version", pod) for pod in self.pods("daemon,replica,standby")}
 
+    def is_upgraded(self) -> bool:
+        return self.versions() == {self.machine.run("/opt/releases/new/quorate --version")}
+
     def await_rollout(self) -> None:
         """Waits as *Upgrade* says, and until the former pods have gone."""
         self.run(section("Upgrade").code("kubectl -n quorate rollout status") + " --timeout 5m")

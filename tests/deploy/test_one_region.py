@@ -44,7 +44,7 @@ def region(installed: Region) -> Iterator[Region]:
 @pytest.fixture
 def upgraded(region: Region) -> Region:
     """For a test that runs alone."""
-    if "quorate-redis" not in region.kubectl("get services"):
+    if not region.is_upgraded():
         region.run(UPGRADE)
         region.await_health()
         region.quorate("upgrade finish")
@@ -76,7 +76,7 @@ def test_the_last_release_is_upgraded_under_requests(region: Region) -> None:
         region.run(f"helm upgrade quorate {CHART} -n quorate --reuse-values")
         region.await_health()
         region.quorate("upgrade finish")
-    assert region.versions() == {region.machine.run("/opt/releases/new/quorate --version")}
+    assert region.is_upgraded()
     assert region.pods("redis") == redis, "a restart would lose its buckets"
     region.run(section("Kubernetes").commands()[2])
 

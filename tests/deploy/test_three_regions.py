@@ -57,7 +57,7 @@ def regions(installed: Regions) -> Iterator[Regions]:
 @pytest.fixture
 def upgraded(regions: Regions) -> Regions:
     """For a test that runs alone."""
-    if "quorate-redis" not in regions[0].kubectl("get services"):
+    if not regions[0].is_upgraded():
         for step in (upgrade, Region.await_health):
             for region in regions:
                 step(region)
@@ -74,7 +74,7 @@ def test_the_last_release_is_upgraded_region_by_region_and_keeps_its_counts(regi
             upgrade(region)
             region.await_health()
         us.quorate("upgrade finish")
-    assert us.versions() == eu.versions() == {machine.run("/opt/releases/new/quorate --version")}
+    assert us.is_upgraded() and eu.is_upgraded()
     assert ask(machine, counted(eu), "before", 600_000).startswith("429")
     await_status(machine, counted(eu), "before", 300_000)
 

@@ -1,7 +1,6 @@
 //! Where a Redis Cluster keeps a customer's request, beside daemons of the last release and after a switch.
 
 use crate::customers::fixture::{DEADLINE, usage};
-use crate::replicas::fixture::not_ready;
 use crate::support::client::Answer;
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings, released_binary};
@@ -28,15 +27,10 @@ fn settings(masters: &Masters) -> Settings {
     Settings { env: Plan::patient(), ..Settings::alone(&masters.url(), POLICIES) }
 }
 
-fn spawn_release(settings: Settings) -> Daemon {
+async fn release(settings: Settings) -> Daemon {
     let mut daemon = Daemon::down(settings);
     daemon.binary = released_binary();
     daemon.spawn();
-    daemon
-}
-
-async fn release(settings: Settings) -> Daemon {
-    let mut daemon = spawn_release(settings);
     daemon.ready().await;
     daemon
 }
@@ -99,14 +93,6 @@ async fn placed_by(member: &Daemon, placement: &str, unlike_session: &Value) -> 
     session
 }
 
-async fn finish_upgrade(member: &Daemon) {
-    eventually("the upgrade is finished", DEADLINE, || async {
-        let (code, told) = command(member, &["upgrade", "finish"]).await;
-        hold(code == Some(0), || told)
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_customer_s_request_is_one_script_on_one_master() {
     let masters = Masters::start(3).await;
@@ -156,43 +142,36 @@ async fn a_customer_s_request_is_one_script_on_one_master() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_release_shares_old_data_and_is_refused_by_new_data() {
+async fn the_last_release_shares_old_data_and_new_data() {
     let masters = Masters::start(3).await;
     let mut member = release(settings(&masters)).await;
-    let mut old = release(member.replica_settings()).await;
+    let old = release(member.replica_settings()).await;
     for customer in 0..CUSTOMERS {
         buy_once([&member, &old], customer, "before").await;
     }
     member.upgrade().await;
-    let mut new = Daemon::start(member.replica_settings()).await;
+    let new = Daemon::start(member.replica_settings()).await;
     for customer in 0..CUSTOMERS {
         buy_once([&member, &old], customer, "new first").await;
         buy_once([&old, &new], customer, "old first").await;
     }
-    finish_upgrade(&member).await;
-    member.upgrade().await;
-    let session = placed_by(&member, "bucket", &Value::Null).await;
+    let session = placed_by(&member, "customer", &Value::Null).await;
     for daemon in [&member, &new, &old] {
         assert_paid(daemon, 3).await;
     }
 
+    // Both replicas follow, also through the loss of the master that has the first shard.
     masters.0[1].cli(&["FLUSHALL"]).await;
     let session = placed_by(&member, "customer", &session).await;
-    not_ready(&old, "store: ").await;
-    old.kill();
-    old.spawn();
-    not_ready(&old, "WRONGTYPE").await;
-    assert_eq!(old.api().check("plan", &[("customer", "7")], 1).await.status, 503);
-    // The replica of this build follows, also through the loss of the master that has the first shard.
     masters.0[0].cli(&["FLUSHALL"]).await;
     placed_by(&member, "customer", &session).await;
-    new.ready().await;
-    eventually("the replica decides on the new data", DEADLINE, || async {
-        let answer = new.api().check("plan", &[("customer", "7")], 0).await;
-        hold(answer.status != 503, || answer.text)
-    })
-    .await;
-    not_ready(&old, "WRONGTYPE").await;
+    for replica in [&new, &old] {
+        eventually("the replica decides on the new data", DEADLINE, || async {
+            let answer = replica.api().check("plan", &[("customer", "7")], 0).await;
+            hold(answer.status != 503, || answer.text)
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,9 +179,9 @@ async fn data_that_is_lost_during_the_upgrade_still_allows_a_roll_back() {
     let masters = Masters::start(3).await;
     let mut member = release(settings(&masters)).await;
     member.upgrade().await;
-    let session = placed_by(&member, "bucket", &Value::Null).await;
+    let session = placed_by(&member, "customer", &Value::Null).await;
     masters.0[2].cli(&["FLUSHALL"]).await;
-    placed_by(&member, "bucket", &session).await;
+    placed_by(&member, "customer", &session).await;
     assert!(member.stop().await.success());
     member.binary = released_binary();
     member.spawn();
@@ -211,27 +190,23 @@ async fn data_that_is_lost_during_the_upgrade_still_allows_a_roll_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_switch_waits_for_the_end_of_the_upgrade_and_loses_no_usage() {
+async fn data_by_bucket_stays_until_a_switch_which_loses_no_usage() {
     let masters = Masters::start(3).await;
-    let mut member = release(settings(&masters)).await;
-    let spend = async |daemon: &Daemon, id| ask(daemon, "pooled", json!({ "customer": "7" }), id).await;
-    spend(&member, "released").await;
-    assert!(member.stop().await.success());
-    let file = std::fs::read_to_string(member.config_file()).unwrap();
-    std::fs::write(member.config_file(), file.replace("  redis:\n", "  redis:\n    placement: customer\n"))
-        .unwrap();
-    member.binary = crate::support::daemon::binary();
+    let mut member = Daemon::down(settings(&masters));
+    let (path, file) = (member.config_file(), std::fs::read_to_string(member.config_file()).unwrap());
+    let choose = |line: &str| std::fs::write(&path, file.replace("  redis:\n", &format!("  redis:\n{line}")));
+    choose("    placement: bucket\n").unwrap();
+    member.binary = released_binary();
     member.spawn();
     member.ready().await;
+    let spend = async |daemon: &Daemon, id| ask(daemon, "pooled", json!({ "customer": "7" }), id).await;
+    spend(&member, "released").await;
+    choose("").unwrap();
+    member.upgrade().await;
     placed_by(&member, "bucket", &Value::Null).await;
-    assert!(
-        member.log().contains("run `quorate upgrade finish`, and restart the member"),
-        "{}",
-        member.log()
-    );
 
-    finish_upgrade(&member).await;
     spend(&member, "before").await;
+    choose("    placement: customer\n").unwrap();
     member.upgrade().await;
     placed_by(&member, "customer", &Value::Null).await;
     eventually("the quota gets back what the switch has cost", 3 * DEADLINE, || async {
@@ -242,13 +217,8 @@ async fn a_switch_waits_for_the_end_of_the_upgrade_and_loses_no_usage() {
     .await;
     let admitted = spend(&member, "after").await;
 
-    // The setting does nothing more. A member of the last release that lacks its folder changes nothing.
-    assert!(member.stop().await.success());
-    let stranger = spawn_release(settings(&masters));
-    not_ready(&stranger, "WRONGTYPE").await;
-    drop(stranger);
-    member.spawn();
-    member.ready().await;
+    // The setting does nothing more.
+    member.upgrade().await;
     settle(&member, &admitted).await;
     let rows = usage(&member.admin(), ("pooled", "7"), &[260]).await;
     assert_eq!(rows[0]["lost"], json!([]), "{rows:?}");

@@ -5,4 +5,4 @@ mod clients;
 mod facts;
 mod sales;
 mod script;
-mod stored;
+pub mod stored;

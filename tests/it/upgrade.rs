@@ -43,15 +43,19 @@ policies:
       limit: { quota: 0, per: never }, usage: { keep: 40d } }
   - { name: served, domain: served, match: [{ key: k }], limit: { quota: 600, per: year }, mode: approximate,
       on_fault: serve }
+  - { name: paid, domain: paid, match: [{ key: k }], customer_key: k, mode: strict, wait: 5s,
+      limit: { quota: 100, per: year }, then: bought }
+  - { name: bought, domain: paid, match: [{ key: k }], customer_key: k, mode: strict, wait: 5s,
+      limit: { quota: 500, per: never } }
 ";
 /// Applied to the old cluster, so that only its log has it.
 const ADDED: &str = "  - { name: added, domain: added, match: [{ key: k }], unlimited: true }\n";
 /// Applied while the versions are mixed.
 const MIXED: &str = "  - { name: mixed, domain: mixed, match: [{ key: k }], exempt: true }\n";
-/// Applied once the upgrade is finished.
+/// Applied once every daemon is upgraded.
 const LATER: &str =
     "  - { name: later, domain: later, match: [{ key: k }], limit: { rate: 20/s }, mode: strict }\n";
-const RELEASE: &str = "0.5.0";
+const RELEASE: &str = "0.6.0";
 const THIS_BUILD: &str = env!("CARGO_PKG_VERSION");
 /// Each region has 30 tokens of each of these.
 const SPLIT: [&str; 3] = ["slow", "split", "log"];
@@ -89,8 +93,7 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
             every_region_admits(&history).await;
             apply(&admin, &[ADDED, MIXED]).await;
             status_shows(&admin, leader, [RELEASE, RELEASE]).await;
-            let (code, told) = command(&cluster.daemons[first], &["upgrade", "finish"]).await;
-            assert!(code == Some(1) && told.contains(REGIONS[leader]), "{told}");
+            has_nothing_to_finish(&cluster.daemons[first]).await;
         }
         cluster.daemons[region].upgrade().await;
         every_region_admits(&history).await;
@@ -100,7 +103,7 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
         assert_remembered(&apis[region], &permits[region]).await;
         status_shows(&admin, region, [THIS_BUILD, THIS_BUILD]).await;
     }
-    goes_back_until_it_is_finished(&mut cluster.daemons[leader], &history).await;
+    goes_back_and_forth(&mut cluster.daemons[leader], &history).await;
     apply(&admin, &[ADDED, MIXED, LATER]).await;
     every_region_admits(&history).await;
     drop(loads);
@@ -124,9 +127,9 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
     assert_accounts_remain(&cluster).await;
 }
 
-/// The peer is this build's Raft, which announces the feature level of 0.4.0.
+/// The peer is this build's Raft, which announces the feature level of 0.5.0.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beside_a_member_of_0_4_0_a_daemon_stays_out_and_says_what_to_do() {
+async fn beside_a_member_of_0_5_0_a_daemon_stays_out_and_says_what_to_do() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
     let (mut settings, old_address) = (Settings::alone(&redis.url(), POLICIES), free_address());
     settings.regions.push(("old".into(), format!("http://{old_address}")));
@@ -141,7 +144,7 @@ async fn beside_a_member_of_0_4_0_a_daemon_stays_out_and_says_what_to_do() {
         tls: None,
         rtt_max: RTT_MAX_DEFAULT,
         redaction: None,
-        feature_level: 7,
+        feature_level: 8,
     };
     let listener = tokio::net::TcpListener::bind(old_address).await.unwrap();
     let old = Raft::start(config, Vec::new()).await.unwrap();
@@ -150,9 +153,9 @@ async fn beside_a_member_of_0_4_0_a_daemon_stays_out_and_says_what_to_do() {
     let mut daemon = Daemon::down(settings);
     daemon.spawn();
 
-    let headline = degraded(&daemon, "upgrade", "0.4.0 or older runs in old").await;
+    let headline = degraded(&daemon, "upgrade", "0.5.0 or older runs in old").await;
     assert!(headline.contains("NOT READY"), "{headline}");
-    assert!(headline.contains("upgrade every region to 0.5.0 first"), "{headline}");
+    assert!(headline.contains("upgrade every region to 0.6.0 first"), "{headline}");
     eventually("it logs an error with the advice", DEADLINE, || async {
         let log = daemon.log();
         hold(log.lines().any(|line| line.contains(" ERROR ") && line.contains(UPGRADE_ADVICE)), || log)
@@ -163,22 +166,23 @@ async fn beside_a_member_of_0_4_0_a_daemon_stays_out_and_says_what_to_do() {
     old.shutdown().await;
 }
 
+/// This build has the release's feature level, so the command succeeds and shuts nobody out.
+async fn has_nothing_to_finish(member: &Daemon) {
+    let status = command(member, &["status"]).await.1;
+    assert!(!status.contains("quorate upgrade finish"), "{status}");
+    let (code, told) = command(member, &["upgrade", "finish"]).await;
+    assert_eq!(code, Some(0), "{told}");
+}
+
 /// Every daemon is upgraded. This member goes back to the release and forth again.
-async fn goes_back_until_it_is_finished(member: &mut Daemon, history: &History) {
-    const REMINDER: &str = "run `quorate upgrade finish`";
-    assert!(command(member, &["status"]).await.1.contains(REMINDER));
+async fn goes_back_and_forth(member: &mut Daemon, history: &History) {
+    has_nothing_to_finish(member).await;
     assert!(member.stop().await.success());
     member.binary = released_binary();
     member.spawn();
     member.ready().await;
     every_region_admits(history).await;
     member.upgrade().await;
-    eventually("the upgrade is finished", DEADLINE, || async {
-        let (code, told) = command(member, &["upgrade", "finish"]).await;
-        hold(code == Some(0), || told)
-    })
-    .await;
-    assert!(!command(member, &["status"]).await.1.contains(REMINDER));
 }
 
 async fn released_replicas(cluster: &Cluster) -> Vec<Daemon> {
@@ -207,6 +211,9 @@ async fn use_the_release(cluster: &Cluster, apis: &[Api]) -> Vec<Value> {
     spend(&apis[5], "spent", 250).await;
     spend(&apis[2], "served", 250).await;
     spend(&apis[3], "served", 250).await;
+    let (code, told) = command(&cluster.daemons[0], &["customers", "set", "7"]).await;
+    assert_eq!(code, Some(0), "{told}");
+    spend(&apis[4], "paid", 500).await;
     let report = apis[3].post("/v1/report", &check_body("owed", KEY, 900)).await.expect("an answer");
     assert_eq!(report.status, 200, "{}", report.text);
     apply(&cluster.daemons[0].admin(), &[ADDED]).await;
@@ -227,6 +234,7 @@ async fn assert_limits_held(apis: &[Api], history: &History) {
     assert_eq!(exhaust(apis, "spent", &[10]).await, 100, "the release had admitted 500 of 600");
     let served = exhaust(apis, "served", &[10]).await;
     assert!((100..=130).contains(&served), "{served} more after 500 of 600, with an overshoot of 30");
+    assert_eq!(exhaust(apis, "paid", &[10]).await, 100, "the release had admitted 500 of 100 and 500");
     assert_eq!(exhaust(apis, "owed", &[]).await, 0, "the release was told of 900 of 600");
 }
 

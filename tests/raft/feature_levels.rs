@@ -7,9 +7,12 @@ use quorate::raft::ProposeError;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+/// The level of a release that adds an operation to those of the previous one.
+const NEXT_LEVEL: u32 = PEER_LEVEL_MIN + 1;
+
 /// Region `i` asks for the newest feature level.
 async fn propose_newest(cluster: &Cluster, i: usize) -> Result<Applied, ProposeError> {
-    cluster.propose(i, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], TIMEOUT).await
+    cluster.propose(i, vec![Op::RaiseFeatureLevel(NEXT_LEVEL)], TIMEOUT).await
 }
 
 async fn is_cut_off(cluster: &Cluster, i: usize) {
@@ -20,6 +23,7 @@ async fn is_cut_off(cluster: &Cluster, i: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_support() {
     let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT).await;
+    cluster.feature_levels.fill(NEXT_LEVEL);
     cluster.feature_levels[1] = PEER_LEVEL_MIN;
     // It is part of the majority that founds the cluster.
     cluster.start(0).await.unwrap();
@@ -47,7 +51,7 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
     assert_eq!(propose_newest(&cluster, 0).await, Err(ProposeError::TooNew { node: 2 }));
 
     // Upgrade the old member.
-    cluster.feature_levels[1] = FEATURE_LEVEL;
+    cluster.feature_levels[1] = NEXT_LEVEL;
     cluster.start(1).await.unwrap();
     cluster.settled().await;
     let op = Op::RequestTokens(RateRequest::default(), Box::default());
@@ -60,7 +64,7 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
         sleep(Duration::from_millis(50)).await;
     }
     let known =
-        || (0..NAMES.len()).all(|i| cluster.raft(i).pool().read().cluster().feature_level() == FEATURE_LEVEL);
+        || (0..NAMES.len()).all(|i| cluster.raft(i).pool().read().cluster().feature_level() == NEXT_LEVEL);
     until("all members to reach the feature level", || known().then_some(())).await;
 
     // A downgraded member is refused.
@@ -82,7 +86,7 @@ async fn a_member_from_before_the_previous_release_makes_no_majority() {
     is_cut_off(&cluster, old).await;
     until("the leader to say why", || {
         let mut reasons = cluster.status(leader).peers.into_iter().filter_map(|peer| peer.why);
-        reasons.find(|why| why.contains("it runs 0.4.0 or older"))
+        reasons.find(|why| why.contains("it runs 0.5.0 or older"))
     })
     .await;
 

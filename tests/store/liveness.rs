@@ -14,7 +14,7 @@ use std::process::Command;
 const HOUR: Micros = Micros::seconds(3_600);
 const KEPT: Part = Part { burst: Tokens::whole(7), ..Part::NONE };
 /// The commit of the last release.
-const RELEASE: &str = "1d64ce4c";
+const RELEASE: &str = "84aefbff";
 
 fn live(incarnation: u64, until: Micros) -> Option<Liveness> {
     Some(Liveness::new(Incarnation::numbered(incarnation), until))
@@ -203,7 +203,7 @@ async fn take_as_released(admin: &Client, script: &str, b: TestBucket, at: Micro
     let args = vec![
         Bytes::from([&doubles(&[-1])[..], &meta[8..16]].concat()),
         doubles(&[at.0, at.0]),
-        doubles(&[b.shape.rate().0, b.shape.cap.0, -1, 0]),
+        doubles(&[b.shape.rate().0, b.shape.cap.0, 0, 0, -1, 0, 0]),
         // One bucket and no other keys, and then one request with one charge on it: see its `take.lua`.
         doubles(&[1, 0, 0, 0, 1, 1, 1, 2, Tokens::whole(1).0]),
     ];

@@ -12,10 +12,9 @@ use quorate::store::redis::{Placement, PlacementRule, RedisConfig, RedisStore};
 use quorate::store::{
     Listing, Mark, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store, Take, UsageCharge, UsageRefund,
 };
-use std::sync::Arc;
 
-fn upgraded(cluster: &Cluster, chosen: Option<Placement>) -> RedisConfig {
-    let placement = PlacementRule { chosen, is_upgraded: Some(Arc::new(|| Some(true))) };
+fn of_member(cluster: &Cluster, chosen: Option<Placement>) -> RedisConfig {
+    let placement = PlacementRule { chosen, otherwise: Placement::ByCustomer };
     RedisConfig { placement, ..cluster.config() }
 }
 
@@ -31,7 +30,7 @@ fn bucket_of(shard: u8, number: u8) -> TestBucket {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_customer_gets_the_room_that_others_leave_and_no_more() {
     let cluster = Cluster::start(0).await;
-    let (store, _) = full_store(&upgraded(&cluster, None)).await;
+    let (store, _) = full_store(&of_member(&cluster, None)).await;
     let issue = async |shard: u8, number: u8| {
         let step = step(0, Issue);
         let (id, home) = (ReceiptId([number; 16]), ReceiptHome::Alone(customer(shard)));
@@ -55,7 +54,7 @@ async fn a_busy_customer_gets_the_room_that_others_leave_and_no_more() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_settlement_that_broke_off_is_completed_by_a_part_of_it() {
     let cluster = Cluster::start(0).await;
-    let (store, _) = full_store(&upgraded(&cluster, None)).await;
+    let (store, _) = full_store(&of_member(&cluster, None)).await;
     let (rate, quota, elsewhere) = (bucket_of(1, 1), bucket_of(1, 2), bucket_of(11, 3));
     let on = |action| ReceiptStep { home: ReceiptHome::Shared(customer(1)), ..step(1, action) };
     send(&store, on(Issue), &[rate, quota, elsewhere].map(|bucket| bucket.charge(10))).await;
@@ -88,7 +87,7 @@ async fn data_keeps_its_placement_until_it_is_lost_or_a_safe_switch_replaces_it(
     old.take(Take { usage: vec![usage].into(), ..spent.take(7) }).await.unwrap();
     old.close().await;
     let start = async |chosen| {
-        let store = RedisStore::connect(&upgraded(&cluster, chosen)).unwrap();
+        let store = RedisStore::connect(&of_member(&cluster, chosen)).unwrap();
         let session = session(&store, None).await;
         (store.health().placement.unwrap(), session, store)
     };
@@ -107,8 +106,10 @@ async fn data_keeps_its_placement_until_it_is_lost_or_a_safe_switch_replaces_it(
     assert_eq!((placement, first.kept), (Placement::ByCustomer, false));
     assert_eq!(spend(&store, spent, 0).await, Ok((true, 0)), "nothing counts as full");
 
-    // Without a barrier, a daemon of 0.5.0 could have started data of its own.
-    let _: () = command(&cluster.masters[0].admin().await, "DEL", &["q2:prod:us-east:{117}:meta"]).await;
+    // A daemon of 0.5.0 fails when it reads the barrier. Without one, it could have started data of its own.
+    let (admin, barrier) = (cluster.masters[0].admin().await, "q2:prod:us-east:{117}:meta");
+    assert_eq!(command::<String>(&admin, "TYPE", &[barrier]).await, "zset");
+    let _: () = command(&admin, "DEL", &[barrier]).await;
     assert!(!session(&store, Some(first)).await.kept);
     store.close().await;
     for (chosen, expected) in

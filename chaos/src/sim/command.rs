@@ -91,8 +91,8 @@ pub struct SimArgs {
     /// Give every region two replicas and the first a standby, with faults of their own.
     #[arg(long)]
     replicas: bool,
-    /// Begin at the feature level of the last release, and upgrade during the faults; by default every fifth
-    /// seed does.
+    /// Begin one feature level below the newest, and upgrade during the faults; by default every fifth seed
+    /// does.
     #[arg(long, conflicts_with_all = ["everyday", "steady"])]
     upgrade: bool,
     /// Use typical limits, spikes and rare faults, and check that no request is denied while enough is left.

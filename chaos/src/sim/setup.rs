@@ -120,8 +120,9 @@ impl Setup {
             log_max: rng.pick(&[20_usize, 100, 1_000]),
             replay_percent: profile.replay_percent(),
             stale_stamp_percent: profile.stale_stamp_percent(),
+            // Regions get no leases until then, so most of the faults come later.
             upgraded_at: (options.upgrade && log == LogKind::Small)
-                .then(|| rng.time(FAULTS_END.percent(30), FAULTS_END.percent(95))),
+                .then(|| rng.time(FAULTS_END.percent(2), FAULTS_END.percent(30))),
         };
         Self { names, founders, profile, drift_ppm, wall_start, policies, targets, delay, log, raft: config }
     }

@@ -31,7 +31,7 @@ use super::store::server::{OnFill, OnSpent, StoreServer};
 use super::violation::Violation;
 use crate::oracle;
 use crate::oracle::FaultSpan;
-use quorate::pool::{Entry, FEATURE_LEVEL, MemberPhase, Op, PEER_LEVEL_MIN, Pool, Stamp};
+use quorate::pool::{Entry, FEATURE_LEVEL, MemberPhase, Op, Pool, Stamp};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::policy::{Policy, RegionName};
 use quorate::raft::LogLimits;
@@ -106,7 +106,7 @@ impl World {
         let time = TrueTime::begin();
         let (names, targets, delay) = (&setup.names, setup.targets.clone(), setup.delay);
         let (founders, regions_max) = (setup.founders, names.len());
-        let level = if setup.raft.upgraded_at.is_some() { PEER_LEVEL_MIN } else { FEATURE_LEVEL };
+        let level = if setup.raft.upgraded_at.is_some() { FEATURE_LEVEL - 1 } else { FEATURE_LEVEL };
         let pool = founded_pool(&names[..founders], setup.policies.clone(), level);
         let others = [quotas::NAME, permits::NAME, everyday::SLIDING, sliding::NAME];
         let token_buckets = || targets.iter().filter(|target| !others.contains(&target.policy.as_str()));

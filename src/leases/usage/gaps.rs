@@ -8,7 +8,7 @@ use crate::clock;
 use crate::leases::pace::Last;
 use crate::leases::region::Region;
 use crate::leases::request::PROPOSE_WITHIN;
-use crate::pool::{COUNTS_EXACTLY, GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
+use crate::pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::raft::Log;
@@ -34,17 +34,10 @@ pub(in crate::leases) struct GapReports {
 }
 
 struct Sent {
-    carrier: Carrier,
+    id: ReportId,
     at: Micros,
     fates: Vec<(u64, ReplicaFate)>,
     recovered: Option<u64>,
-}
-
-#[derive(Clone, Copy)]
-enum Carrier {
-    Report(ReportId),
-    /// Below feature level 9: the number of one of the daemon's own gaps.
-    OwnGap(u64),
 }
 
 impl GapReports {
@@ -74,26 +67,18 @@ impl GapReports {
         if self.shown.retry(now) {
             self.show(region);
         }
-        let is_awaited = |sent: &Sent| {
-            matches!(sent.carrier, Carrier::OwnGap(_))
-                || now < sent.at + Micros::from_duration(PROPOSE_WITHIN)
-        };
+        let is_awaited = |sent: &Sent| now < sent.at + Micros::from_duration(PROPOSE_WITHIN);
         let (me, epoch) = region.joined().filter(|_| !self.sent.as_ref().is_some_and(is_awaited))?;
         let mut fates = self.replicas.untold();
         fates.truncate(FATES_MAX);
         let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_data(1).is_none());
-        if fates.is_empty() && recovered.is_none() {
-            return None;
-        }
-        if region.pool().cluster().feature_level() < COUNTS_EXACTLY {
-            let is_lost = fates.iter().any(|(_, fate)| *fate != ReplicaFate::Delivered);
-            let carrier = Carrier::OwnGap(if is_lost { region.core().gaps().add() } else { 0 });
-            self.sent = Some(Sent { carrier, at: now, fates, recovered: None });
+        // The log of an older release cannot take the report yet. The roll keeps the fates until then.
+        if fates.is_empty() && recovered.is_none() || !region.pool().cluster().can_lease() {
             return None;
         }
         self.seq += 1;
-        let (carrier, data) = (Carrier::Report((epoch, self.seq)), recovered.as_ref().map(|(data, _)| *data));
-        self.sent = Some(Sent { carrier, at: now, fates: fates.clone(), recovered: data });
+        let (id, data) = ((epoch, self.seq), recovered.as_ref().map(|(data, _)| *data));
+        self.sent = Some(Sent { id, at: now, fates: fates.clone(), recovered: data });
         Some(Op::ReportGaps(Box::new(GapReport {
             region: me,
             epoch,
@@ -104,11 +89,8 @@ impl GapReports {
     }
 
     fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>) {
-        let is_applied = |sent: &mut Sent| match sent.carrier {
-            Carrier::Report(id) => {
-                region.id().is_some_and(|me| region.pool().usage_gaps().last_report(me) == id)
-            }
-            Carrier::OwnGap(number) => region.core().gaps().is_logged(number),
+        let is_applied = |sent: &mut Sent| {
+            region.id().is_some_and(|me| region.pool().usage_gaps().last_report(me) == sent.id)
         };
         if let Some(sent) = self.sent.take_if(is_applied) {
             self.recovered.take_if(|(data, _)| Some(*data) == sent.recovered);

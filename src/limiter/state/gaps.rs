@@ -27,7 +27,7 @@ impl FoundGaps {
     }
 
     #[must_use]
-    pub fn is_logged(&self, number: u64) -> bool {
+    fn is_logged(&self, number: u64) -> bool {
         number <= self.logged.load(SeqCst)
     }
 

@@ -1,6 +1,7 @@
 //! Gives back what quotas withhold, and finishes an upgrade, at an operator's request.
 
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
+use crate::clock;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::policy_id;
 use crate::node::status::withheld::withheld_with_plans;
@@ -40,14 +41,15 @@ pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Resul
 pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<UpgradeStep, ApplyError> {
     let (raft, done) = (daemon.raft(), UpgradeStep { done: true, waits_for: None });
     let waits_for = {
-        let pool = raft.pool();
+        let (pool, applied_at) = (raft.pool(), raft.applied_at());
         let pool = pool.read();
         if pool.cluster().feature_level() >= FEATURE_LEVEL {
             return Ok(done);
         }
+        let raft_time = applied_at.raft_time(&pool, clock::now());
         match pool.version() {
             0 => Some("the cluster to be founded"),
-            _ if !pool.cluster().can_lease() => Some("the log to reach the features of 0.5.0"),
+            _ if pool.has_loans(raft_time) => Some("an older release's loans of reserve to end"),
             _ => None,
         }
     };

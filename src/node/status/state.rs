@@ -99,7 +99,7 @@ pub fn describe(daemon: &MemberDaemon) -> State {
 }
 
 fn unfinished_upgrade(pool: &Pool) -> Option<String> {
-    let note = "the cluster can still go back to the previous release, and so lacks this one's features; \
+    let note = "the cluster can still go back to an earlier release, and so lacks this one's features; \
                 once every daemon is upgraded, run `quorate upgrade finish`";
     pool.is_upgrading().then(|| note.to_owned())
 }

@@ -46,7 +46,7 @@ impl ReplicaLink for GateStore {
         unreachable!()
     }
     async fn write_book(&self, _: Session, _: BookPart, _: Bytes) -> Answer<()> {
-        unreachable!()
+        Ok(())
     }
     async fn read_book(&self, _: BookPart) -> Answer<Bytes> {
         unreachable!()

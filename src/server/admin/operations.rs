@@ -362,7 +362,7 @@ fn recovery(api: &mut Section<'_>) {
     api.change("POST /v1/fail-open/end", "endFailOpen", "End this region's orders to fail open")
         .takes::<EndFailOpen>(json!({ "reason": "ticket 7" }))
         .answers::<FailOpenState>(200, "The orders that remain.");
-    api.change("POST /v1/upgrade/finish", "finishUpgrade", "End the way back to the previous release")
+    api.change("POST /v1/upgrade/finish", "finishUpgrade", "Turn this release's features on")
         .answers::<UpgradeStep>(200, STEP);
     api.read("GET /v1/snapshot", "saveSnapshot", "Get a copy of the pool")
         .answers_as(200, "A file for `quorate snapshot restore`.", ("application/octet-stream", json!({})))

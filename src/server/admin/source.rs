@@ -116,7 +116,7 @@ pub trait AdminSource: Send + Sync + 'static {
     /// Ends a region's gaps in usage that have no end.
     fn end_gaps(&self, request: EndGapsRequest) -> BoxFuture<'_, Result<GapsEnded, ApplyError>>;
 
-    /// Ends the way back to the previous release, for the requester `by`. The client repeats the call until
+    /// Turns this release's features on, for the requester `by`. The client repeats the call until
     /// the step reports `done`.
     fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>>;
 }

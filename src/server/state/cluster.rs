@@ -316,7 +316,7 @@ pub enum StatusQuery {
         policy: String,
         /// The bucket's id, in hex.
         bucket: String,
-        /// The revision of the customers that the answer must go by. Releases up to 0.5.0 ignore it.
+        /// The revision of the customers that the answer must go by.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },

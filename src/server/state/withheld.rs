@@ -123,7 +123,7 @@ pub struct GivenBack {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct UpgradeStep {
-    /// The cluster uses this release's features, and refuses earlier daemons.
+    /// The cluster uses this release's features, and refuses members that lack them.
     pub done: bool,
     /// Otherwise, why the request must be repeated.
     pub waits_for: Option<String>,

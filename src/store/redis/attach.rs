@@ -86,7 +86,7 @@ pub(super) async fn attach(
     if let Some(check) = &state.installation {
         installation::await_permission(state, check, &connections).await?;
     }
-    let new_placement = switch::for_new_data(state).await?;
+    let new_placement = switch::for_new_data(state);
     let run_ids: Vec<String> = connections.iter().map(|c| c.info.run_id.clone()).collect();
     let is_in_doubt = history.session.is_some() && is_unverifiable(history, &connections);
     let has_ended = history.ousted || is_in_doubt || state.lost.load(Ordering::SeqCst);

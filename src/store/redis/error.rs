@@ -15,8 +15,6 @@ pub(super) enum CallError {
     Fenced,
     /// A replica cannot use the data until its member has attached to it.
     AwaitsMember(&'static str),
-    /// A new member does not know yet which placement new data gets.
-    AwaitsLog,
     /// The server's clock was outside the call's time range: the call was late, or the clock stepped.
     Clock,
     /// The connection broke, or the answer was late or malformed. The call may have taken effect.
@@ -34,11 +32,9 @@ impl CallError {
 
     pub(super) fn to_store_error(&self) -> StoreError {
         match self {
-            Self::Refused(_)
-            | Self::NotPrimary(_)
-            | Self::AwaitsMember(_)
-            | Self::AwaitsLog
-            | Self::Clock => StoreError::Unavailable,
+            Self::Refused(_) | Self::NotPrimary(_) | Self::AwaitsMember(_) | Self::Clock => {
+                StoreError::Unavailable
+            }
             Self::Fenced => StoreError::Fenced,
             Self::Unknown(_) => StoreError::Unknown,
         }
@@ -63,7 +59,6 @@ impl std::fmt::Display for CallError {
             Self::NotPrimary(why) => write!(f, "this Redis is not a usable primary: {why}"),
             Self::Fenced => f.write_str("the data is gone, or another daemon has taken over (in a cluster, all but one daemon of a region need `role: replica`)"),
             Self::AwaitsMember(why) => write!(f, "waiting for the region's member: {why}"),
-            Self::AwaitsLog => f.write_str("Redis answers, and is used once this region is in the cluster's log; is there a leader?"),
             Self::Clock => f.write_str("the call reached Redis too late, or Redis' clock has stepped"),
             Self::Unknown(why) => write!(f, "the connection to Redis failed: {why}"),
         }

@@ -118,7 +118,7 @@ impl RedisStore {
         let tag = |shard| tagged.then(|| slots::tag(shard));
         let prefix = |shard| KeyPrefix::new(&config.cluster, &config.region, tag(shard));
         let mut state = RedisState::new(config.timeout, deployment, prefix);
-        state.placement_rule = config.placement.clone();
+        state.placement_rule = config.placement;
         Ok(state)
     }
 

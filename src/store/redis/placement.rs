@@ -2,13 +2,12 @@
 //!
 //! A bucket that is looked up in the wrong shard is absent, and therefore full. So a dataset keeps its
 //! placement for life, every daemon reads that from Redis, and a call runs only under the placement by which
-//! it was routed. `placement.lua` keeps daemons of 0.5.0 off data that they would misread.
+//! it was routed. `placement.lua` keeps releases up to 0.5.0 off data that they would misread.
 
 use super::slots::SHARDS;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::CustomerId;
 use crate::store::ReceiptStep;
-use std::sync::Arc;
 
 /// What selects a bucket's shard. Both ways are part of the stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,24 +52,13 @@ impl Placement {
     }
 }
 
-/// Says whether the upgrade from 0.5.0 is finished, or `None` while that is unknown.
-pub type UpgradeSource = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
-
 /// Chooses the placement of new data. The default always chooses [`Placement::ByBucket`].
-#[derive(Clone, Default)]
+#[derive(Clone, Copy, Default)]
 pub struct PlacementRule {
     /// What the operator has asked for. A member that starts on other data replaces it.
     pub chosen: Option<Placement>,
-    /// `None` for daemons without a log, which never learn that no older one is beside them.
-    pub is_upgraded: Option<UpgradeSource>,
-}
-
-impl PlacementRule {
-    /// `None` while the log does not tell.
-    pub(super) fn for_new_data(&self) -> Option<Placement> {
-        let is_upgraded = self.is_upgraded.as_ref().map_or(Some(false), |source| source())?;
-        Some(if is_upgraded { self.chosen.unwrap_or(Placement::ByCustomer) } else { Placement::ByBucket })
-    }
+    /// Applies if the operator has not chosen.
+    pub otherwise: Placement,
 }
 
 #[cfg(test)]

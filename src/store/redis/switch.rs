@@ -5,30 +5,15 @@
 
 use super::connection::{Connection, ask};
 use super::error::CallError;
-use super::placement::Placement;
+use super::placement::{Placement, PlacementRule};
 use super::state::RedisState;
 use super::wire::{AttachAnswer, KEPT, SessionKeys};
 use fred::types::Value;
 use futures::future::try_join_all;
-use std::time::Duration;
-use tokio::time::sleep;
 
-/// How often, and how many times, a new member looks at its log before it connects anew.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-const POLLS_MAX: usize = 50;
-
-/// Waits briefly for a new member's log.
-pub(super) async fn for_new_data(state: &RedisState) -> Result<Placement, CallError> {
-    if state.shards.len() == 1 {
-        return Ok(Placement::ByBucket);
-    }
-    for _ in 0..POLLS_MAX {
-        if let Some(placement) = state.placement_rule.for_new_data() {
-            return Ok(placement);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    Err(CallError::AwaitsLog)
+pub(super) fn for_new_data(state: &RedisState) -> Placement {
+    let PlacementRule { chosen, otherwise } = state.placement_rule;
+    if state.shards.len() == 1 { Placement::ByBucket } else { chosen.unwrap_or(otherwise) }
 }
 
 /// Whether a member that has just started replaces the data that it has `found` with data placed as `new`.
@@ -55,13 +40,10 @@ pub(super) async fn is_due(
 /// Why the data that is `in_use` lacks the placement that the operator has asked for. New data would be
 /// placed as `new`.
 pub(super) fn limitation(state: &RedisState, in_use: Placement, new: Placement) -> Option<String> {
-    let chosen = state.placement_rule.chosen.filter(|chosen| *chosen != in_use)?;
-    let (why, first) = match chosen == new {
-        true => ("Redis had usage that the log lacked", "stop all replicas"),
-        false => ("the upgrade was not finished", "run `quorate upgrade finish`"),
-    };
-    Some(format!(
-        "its data is still placed by {}, because {why} when the member started; {first}, and restart the member",
-        in_use.name()
-    ))
+    (state.placement_rule.chosen == Some(new) && new != in_use).then(|| {
+        format!(
+            "its data is still placed by {}, because Redis had usage that the log lacked when the member started; stop all replicas, and restart the member",
+            in_use.name()
+        )
+    })
 }

@@ -102,7 +102,7 @@ table! {
     GATEWAY_FAILING: "quorate_gateway_failing", "1: the gateway cannot be reached, or its configuration cannot be applied";
     GATEWAY_DIFFERENCES: "quorate_gateway_differences", "Policies in which this region's gateway differs from those in force";
     POLICIES_SETTLED: "quorate_policies_settled", "1: no change of policies or regions is under way";
-    UPGRADE_UNFINISHED: "quorate_upgrade_unfinished", "1: the cluster can still go back to the previous release";
+    UPGRADE_UNFINISHED: "quorate_upgrade_unfinished", "1: the cluster can still go back to an earlier release";
     WITHHELD: "quorate_withheld_ratio", "The part of a quota that its running windows withhold, by policy (the 100 largest)";
     WITHHELD_UNTIL: "quorate_withheld_until_timestamp", "When that part is available again, since the Unix epoch";
     CERTIFICATE_EXPIRY: "quorate_certificate_expiry_timestamp", "When a certificate in use ends, since the Unix epoch, by its key in the region file";

@@ -142,7 +142,7 @@ async fn an_empty_folder_is_unconfirmed_without_redis_and_what_it_admits_is_mark
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_release_is_noticed_without_a_record_and_can_be_upgraded_and_rolled_back() {
+async fn the_last_release_is_noticed_even_without_a_record_and_can_be_upgraded_and_rolled_back() {
     let redis = Redis::start().await;
     let mut released = Daemon::down(patient(&redis.url()));
     released.binary = released_binary();
@@ -152,6 +152,9 @@ async fn the_last_release_is_noticed_without_a_record_and_can_be_upgraded_and_ro
     let mut empty = Daemon::down(patient(&redis.url()));
     is_refused(&mut empty, &["which is running"]).await;
     shop.stop().await;
+    is_refused(&mut empty, &EMPTY).await;
+    // Releases up to 0.5.0 leave none.
+    assert_eq!(redis.cli(&["DEL", "q2:test:solo:installation"]).await, "1");
     is_refused(&mut empty, &EMPTY).await;
     for binary in [binary(), released_binary(), binary()] {
         shop.daemon.binary = binary;

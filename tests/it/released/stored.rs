@@ -3,7 +3,7 @@
 use super::sales::{self, Estimate};
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::Plan;
-use crate::support::daemon::{Daemon, Settings};
+use crate::support::daemon::{Daemon, Settings, released_binary};
 use crate::support::redis::Redis;
 use crate::support::tools::{root, run};
 use crate::support::{eventually, hold};
@@ -31,7 +31,7 @@ const BOOT_ID_AT: usize = 113;
 
 /// `about.json` of a recording.
 #[derive(Deserialize)]
-struct About {
+pub struct About {
     /// Seconds since the Unix epoch.
     stopped_at: i64,
     peers: BTreeMap<String, SocketAddr>,
@@ -42,6 +42,9 @@ struct About {
     /// The customers of the policy `served`, which has admitted them without Redis.
     #[serde(default)]
     served: Vec<String>,
+    /// The customers of the domain `paid`, which has a quota, its credit and a meter.
+    #[serde(default)]
+    credited: Vec<String>,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,8 +73,22 @@ async fn data_of_0_5_0_gives_the_same_levels_usage_gaps_and_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_0_6_0_gives_the_same_levels_credit_meters_and_denials() {
+    reopen("0.6.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn usage_that_0_5_0_has_left_on_disk_outlives_the_data_in_redis() {
-    let (folder, about, _turn) = unpack("0.5.0");
+    usage_on_disk_outlives_the_data_in_redis("0.5.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn usage_that_0_6_0_has_left_on_disk_outlives_the_data_in_redis() {
+    usage_on_disk_outlives_the_data_in_redis("0.6.0").await;
+}
+
+async fn usage_on_disk_outlives_the_data_in_redis(version: &str) {
+    let (folder, about, _turn) = unpack(version);
     let (mut daemons, redis) = prepare(folder.path(), &about).await;
     redis[1].cli(&["FLUSHALL"]).await;
     start(&mut daemons).await;
@@ -95,6 +112,11 @@ async fn data_of_0_4_0_is_leased_once_every_member_has_started() {
     is_leased_once_every_member_has_started("0.4.0").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_0_5_0_is_leased_once_every_member_has_started() {
+    is_leased_once_every_member_has_started("0.5.0").await;
+}
+
 async fn is_leased_once_every_member_has_started(version: &str) {
     let (folder, about, _turn) = unpack(version);
     let (mut daemons, _redis) = prepare(folder.path(), &about).await;
@@ -103,6 +125,8 @@ async fn is_leased_once_every_member_has_started(version: &str) {
     second.spawn();
     tokio::join!(first.ready(), second.ready());
     degraded(first, "upgrade", &format!("until this release answers in {WITNESS};")).await;
+    let (code, told) = command(first, &["upgrade", "finish"]).await;
+    assert!(code == Some(1) && told.contains(&format!("has not answered in {WITNESS};")), "{told}");
     // A region's reserve is 6 tokens.
     let api = first.api();
     let passes = async |policy, cost| {
@@ -120,11 +144,38 @@ async fn is_leased_once_every_member_has_started(version: &str) {
     witness.spawn();
     passes("rate", 10).await;
     passes("quota", 10).await;
-    // The data of 0.4.0 has an order to fail open.
+    // From 0.4.0 on, the data has an order to fail open.
     eventually("nothing else is degraded", DEADLINE, || async {
         let answer = first.admin().get("/readyz").await?;
         let causes = answer.json()["degraded"].as_array().cloned().unwrap_or_default();
         hold(causes.iter().all(|one| one["cause"] == "fail_open"), || answer.text)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn beside_an_unfinished_upgrade_to_0_6_0_a_member_says_what_to_do() {
+    let (folder, about, _turn) = unpack("0.5.0");
+    let (mut daemons, _redis) = prepare(folder.path(), &about).await;
+    for daemon in &mut daemons {
+        daemon.binary = released_binary();
+    }
+    start(&mut daemons).await;
+    // Such a member has its customers in the edition, as one of 0.5.0 leaves it in Redis.
+    let replica = Daemon::start(daemons[0].replica_settings()).await;
+    assert_eq!(replica.api().check("plan-split", &[("k", "pro")], 0).await.limit()["limit"], 1_000);
+
+    // A leader that stops hands over, so one of the release leads afterwards.
+    let member = &mut daemons[1];
+    member.upgrade().await;
+    degraded(member, "upgrade", "run `quorate upgrade finish`").await;
+    let api = member.api();
+    assert_ne!(api.check("quota", &[("k", "new")], 10).await.status, 200, "its reserve is 6 tokens");
+    let (code, told) = command(member, &["upgrade", "finish"]).await;
+    assert_eq!(code, Some(0), "{told}");
+    eventually("the region leases", DEADLINE, || async {
+        let answer = api.check("quota", &[("k", "new")], 10).await;
+        hold(answer.status == 200, || answer.text)
     })
     .await;
 }
@@ -151,7 +202,7 @@ async fn a_file_that_0_1_0_has_applied_does_not_differ_for_its_default_wait() {
 }
 
 /// A release's recording, and the lock on its ports.
-fn unpack(version: &str) -> (TempDir, About, File) {
+pub fn unpack(version: &str) -> (TempDir, About, File) {
     let (release, folder) = (root().join("tests/released").join(version), tempfile::tempdir().unwrap());
     run(Command::new("tar").arg("-xJf").arg(release.join("stopped.tar.xz")).arg("-C").arg(folder.path()));
     let about = serde_json::from_slice(&fs::read(folder.path().join("about.json")).unwrap()).unwrap();
@@ -170,6 +221,7 @@ async fn reopen(version: &str) {
         about.buckets.into_iter().partition(|(p, _)| p.starts_with("split") || p.starts_with("slots"));
     pooled.extend(sales::buckets(&about.estimates).into_iter().filter(|(p, _)| !p.ends_with("split")));
     pooled.extend(about.served.iter().map(|customer| ("served".to_owned(), customer.clone())));
+    pooled.extend(about.credited.iter().map(|customer| ("paid-credit".to_owned(), customer.clone())));
     let (admin, apis) = (daemons[0].admin(), [daemons[0].api(), daemons[1].api()]);
     let admitted = join_all(spent.iter().map(|(policy, key)| admits(&apis, policy, key))).await.concat();
     sales::settle(&apis, &about.estimates).await;
@@ -180,6 +232,7 @@ async fn reopen(version: &str) {
                 &eventually("both regions show a bucket", DEADLINE, || has_left(&admin, policy, key)).await;
         }
         lines += &sales::describe(&admin, &about.estimates).await;
+        lines += &sales::credited(&admin, &about.credited).await;
         lines + &sales::served(&admin, &about.served).await + &orders(&admin).await
     };
 
@@ -202,7 +255,7 @@ async fn reopen(version: &str) {
 }
 
 /// The last entries are in one log only. The witness starts late, so that no election can drop them.
-async fn start(daemons: &mut [Daemon]) {
+pub async fn start(daemons: &mut [Daemon]) {
     for group in daemons.chunks_mut(2) {
         group.iter_mut().for_each(Daemon::spawn);
         join_all(group.iter_mut().map(Daemon::ready)).await;
@@ -210,7 +263,7 @@ async fn start(daemons: &mut [Daemon]) {
 }
 
 /// The recorded regions, not yet started, with every wall clock set back to the time of the recording.
-async fn prepare(folder: &Path, about: &About) -> (Vec<Daemon>, Vec<Redis>) {
+pub async fn prepare(folder: &Path, about: &About) -> (Vec<Daemon>, Vec<Redis>) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let clock = about.stopped_at + DOWN_S - i64::try_from(now).unwrap();
     let (mut daemons, mut stores) = (Vec::new(), Vec::new());

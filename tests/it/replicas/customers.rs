@@ -38,10 +38,10 @@ async fn pieces(redis: &Redis) -> Vec<String> {
     redis.keys().await.into_iter().filter(|key| key.contains(":customers")).collect()
 }
 
-async fn edition_has_customers(redis: &Redis, has_them: bool) {
-    eventually("the edition has the size", DEADLINE, || async {
+async fn edition_lacks_customers(redis: &Redis) {
+    eventually("the edition is small", DEADLINE, || async {
         let bytes: usize = redis.cli(&["STRLEN", EDITION]).await.parse().unwrap();
-        hold(bytes > 0 && (bytes > POLICIES_BYTES) == has_them, || bytes.to_string())
+        hold((1..=POLICIES_BYTES).contains(&bytes), || bytes.to_string())
     })
     .await;
 }
@@ -69,7 +69,7 @@ async fn an_edit_of_a_policy_or_a_customer_sends_only_that() {
     answers(&[replica.api()], ("rate", "c1"), "remaining", 31).await;
     has_import(&replica, 10_000).await;
     assert_eq!(pieces(&redis).await, [""; 0]);
-    edition_has_customers(&redis, false).await;
+    edition_lacks_customers(&redis).await;
 
     // A new member writes them again. An import is more than bulletins can tell.
     member.upgrade().await;
@@ -83,26 +83,20 @@ async fn an_edit_of_a_policy_or_a_customer_sends_only_that() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_of_the_last_release_gets_the_customers_with_the_policies() {
+async fn a_replica_of_the_last_release_reads_the_pieces_and_the_changes() {
     let (redis, mut member) = alone().await;
     import(&member, 10_000).await;
-    let new = replica_of(&member).await;
     let mut old = Daemon::down(member.replica_settings());
     old.binary = released_binary();
     old.spawn();
     old.ready().await;
     let first = old.api().check("split", &[("customer", "c7")], 0).await;
-    assert_eq!(first.limit()["limit"], 10_007, "it never takes an edition for one without customers");
+    assert_eq!(first.limit()["limit"], 10_007, "it is ready only with all customers");
 
     member.upgrade().await;
     put(&member.admin(), "c1", json!({ "limits": { "split": 77 } })).await;
-    for replica in [&old, &new] {
-        has_quota(replica, "c1", 77).await;
-    }
-    edition_has_customers(&redis, true).await;
-    assert!(old.stop().await.success());
-    edition_has_customers(&redis, false).await;
-    put(&member.admin(), "c1", json!({ "limits": { "split": 78 } })).await;
-    has_quota(&new, "c1", 78).await;
-    has_import(&new, 10_000).await;
+    has_quota(&old, "c1", 77).await;
+    edition_lacks_customers(&redis).await;
+    import(&member, 20_000).await;
+    has_import(&old, 20_000).await;
 }

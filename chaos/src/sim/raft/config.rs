@@ -21,7 +21,7 @@ pub struct SmallRaftConfig {
     /// Entries that a re-elected leader stamps with an earlier term's clock, like a task that missed the
     /// election.
     pub stale_stamp_percent: i64,
-    /// The true time until which some member supports only the feature level of the last release. `None` if
-    /// the cluster is founded at the newest.
+    /// The true time until which some member is not known to support the newest feature level. `None` if the
+    /// cluster is founded at that level.
     pub upgraded_at: Option<Micros>,
 }

@@ -1,4 +1,4 @@
-//! Anchors in a member's folder and in its bulletin, in the layout that 0.5.0 reads.
+//! Anchors in a member's folder and in its bulletin, in the layout that releases read and have stored.
 
 use super::{Agreed, Anchor, FormerAnchor};
 use crate::quota::amount::Micros;
