@@ -8,8 +8,8 @@ use crate::quota::amount::Micros;
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-#[cfg(sim)]
-pub use simulated::{ClockReading, is_simulated, simulate};
+#[cfg(feature = "sim")]
+pub use simulated::{ClockReading, simulate};
 pub use steady::{SteadyClock, SteadyState};
 
 /// Reads the monotonic clock, whose origin is arbitrary.
@@ -18,7 +18,7 @@ pub use steady::{SteadyClock, SteadyState};
 /// Linux, and `CLOCK_MONOTONIC` on macOS.
 #[must_use]
 pub fn now() -> Micros {
-    #[cfg(sim)]
+    #[cfg(feature = "sim")]
     if let Some(reading) = simulated::reading() {
         return reading.monotonic;
     }
@@ -36,7 +36,7 @@ pub fn now() -> Micros {
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "tests skew this clock in libc, which rustix would bypass")]
 pub fn wall() -> Micros {
-    #[cfg(sim)]
+    #[cfg(feature = "sim")]
     if let Some(reading) = simulated::reading() {
         return reading.wall;
     }
@@ -54,13 +54,22 @@ pub(crate) fn boot_id() -> Option<u128> {
     *BOOT
 }
 
+/// Whether the simulation overrides the clocks on this thread.
+#[must_use]
+pub fn is_simulated() -> bool {
+    #[cfg(feature = "sim")]
+    return simulated::reading().is_some();
+    #[cfg(not(feature = "sim"))]
+    false
+}
+
 fn read(id: rustix::time::ClockId) -> Micros {
     let time = rustix::time::clock_gettime(id);
     Micros::seconds(time.tv_sec) + Micros(time.tv_nsec.div_euclid(1_000))
 }
 
 /// Clocks that `quorate-chaos` sets.
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 mod simulated {
     use crate::quota::amount::Micros;
     use std::cell::Cell;
@@ -82,12 +91,6 @@ mod simulated {
     /// override.
     pub fn simulate(reading: Option<ClockReading>) -> Option<ClockReading> {
         READING.replace(reading)
-    }
-
-    /// Whether the simulation overrides the clocks on this thread.
-    #[must_use]
-    pub fn is_simulated() -> bool {
-        reading().is_some()
     }
 
     pub(super) fn reading() -> Option<ClockReading> {

@@ -35,7 +35,6 @@
     )
 )]
 
-pub mod bugs;
 pub mod cli;
 pub mod clock;
 pub mod config;

@@ -8,6 +8,9 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOC: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+// A second guard beside the feature `daemon`.
+const _: () = assert!(!quorate_bugs::CAN_PLANT || cfg!(debug_assertions), "the daemon has deliberate bugs");
+
 fn main() -> ExitCode {
     #[cfg(target_os = "linux")]
     avoid_huge_pages();

@@ -40,7 +40,7 @@ mod replicated_log;
 mod routes;
 mod save;
 mod shared_pool;
-#[cfg(any(sim, test))]
+#[cfg(any(feature = "sim", test))]
 pub mod sim;
 mod slow_leader;
 mod snapshot;

@@ -2,7 +2,7 @@
 //!
 //! Fresh seeds start at `FIRST_SEED`, which `./tests/run` prints.
 
-use quorate::bugs::Bug;
+use quorate_bugs::Bug;
 use quorate_chaos::sim::campaign::{campaign, first_catching_seed};
 use quorate_chaos::sim::{Counts, LogKind, Options, run};
 use std::collections::BTreeSet;

@@ -6,7 +6,6 @@ use super::borrower::LeaseUpdate;
 use super::pace::{BATCH, RETRY_STORE, ROUND_MAX};
 use super::region::Region;
 use super::spec::Specs;
-use crate::bugs::{Bug, planted};
 use crate::limiter::demand::RequestState;
 use crate::pool::LeaseRecord;
 use crate::quota::amount::{Micros, Tokens};
@@ -16,6 +15,7 @@ use crate::store::RegionStore;
 use crate::telemetry::trace;
 use crate::telemetry::trace::CAUSES_MAX;
 use crate::{clock, trace_span};
+use quorate_bugs::{Bug, planted};
 use std::collections::BTreeSet;
 use tracing::Span;
 

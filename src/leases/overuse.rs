@@ -7,13 +7,13 @@ use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::memory;
 use super::region::Region;
-use crate::bugs::{Bug, planted};
 use crate::pool::{Pool, UsageRow};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::{Change, CustomerId, Keeper};
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_bugs::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The rows that one step reads, and the least time between two steps.

@@ -4,7 +4,6 @@ use super::absent::{AbsentLevels, IN_FLIGHT_MAX};
 use super::pace::Last;
 use super::region::Region;
 use super::sweep::Sweep;
-use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
@@ -16,6 +15,7 @@ use crate::quota::counted::CountKind;
 use crate::quota::policy::{Layouts, Share};
 use crate::raft::Log;
 use crate::store::{RegionStore, Session};
+use quorate_bugs::{Bug, planted};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

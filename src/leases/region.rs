@@ -1,7 +1,6 @@
 //! The region that the lease loop works for: its log, store and limiter, and who it is to each of them.
 
 use super::standby::Takeover;
-use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::Core;
 use crate::pool::{Failovers, Pool, RegionId};
@@ -9,6 +8,7 @@ use crate::quota::amount::Micros;
 use crate::quota::policy::RegionName;
 use crate::raft::{Log, PoolGuard, SharedPool};
 use crate::store::{RegionStore, Session};
+use quorate_bugs::{Bug, planted};
 use std::sync::Arc;
 
 /// Only the loop changes this. Its parts read it.

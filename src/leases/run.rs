@@ -24,7 +24,6 @@ use super::session::{self, Joining};
 use super::standby::Takeover;
 use super::sweep::Sweep;
 use super::usage::{AnswerLog, GapReports, RecordFound, ReplicaUsage, UsageReports};
-use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::{Core, alone};
 use crate::pool::{Gaps, Op, RegionId};
@@ -36,6 +35,7 @@ use crate::raft::{Changes, Log};
 use crate::store::link::UNATTENDED_MAX;
 use crate::store::{RegionStore, Session};
 use crate::telemetry::metrics::InvariantCheck;
+use quorate_bugs::{Bug, planted};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -194,14 +194,14 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     }
 
     /// Says whether the region has a standby that the pool does not know.
-    #[cfg(sim)]
+    #[cfg(feature = "sim")]
     #[must_use]
     pub fn presuming_standby(self, has_standby: bool) -> Self {
         Self { offer: Offer::presuming_standby(has_standby), ..self }
     }
 
     /// Keeps the note of an orderly stop there, in place of a data folder.
-    #[cfg(sim)]
+    #[cfg(feature = "sim")]
     #[must_use]
     pub fn with_stop_note(mut self, note: Arc<std::sync::Mutex<Option<u64>>>) -> Self {
         self.usage.keep_stop_note_in(note);

@@ -18,7 +18,6 @@ use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::memory::{self, LedgerMemory};
 use super::region::Region;
-use crate::bugs::{Bug, planted};
 use crate::pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
@@ -27,6 +26,7 @@ use crate::quota::lease_times::IDLE_LEASE_MAX;
 use crate::quota::policy::SHORT_WINDOW_MAX;
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_bugs::{Bug, planted};
 
 /// The ledgers that one step reads.
 const PAGE: usize = 512;

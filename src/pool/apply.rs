@@ -23,7 +23,7 @@ use super::entry::{
 };
 use super::members::MemberPhase;
 use super::usage::USAGE_ROWS_MAX;
-use crate::bugs::{Bug, planted};
+use quorate_bugs::{Bug, planted};
 
 /// The most operations applied from one entry. The pool ignores the rest, and their proposers retry.
 pub const APPLIED_OPS_MAX: usize = 16_384;

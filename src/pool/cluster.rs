@@ -7,10 +7,10 @@ use super::ledger::Ledger;
 use super::liveness::{Fate, Lives};
 use super::members::{Member, MemberPhase, Members};
 use super::record::{LeaseRecord, REQUEST_AGE_MAX};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::{Liveness, Part};
 use crate::quota::policy::{Division, Policy, RegionName};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
 /// Who takes part, and what time it is.

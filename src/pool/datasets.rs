@@ -1,7 +1,7 @@
 //! Tracks data loss in the regions' stores, which decides whether leases and allotments survive a new epoch.
 
 use super::entry::{Gaps, NameDataset, RegionId};
-use crate::bugs::{Bug, planted};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -12,10 +12,10 @@ pub use customers::{
 pub use gaps::{GapReport, ReplicaFate};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
 
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::{BucketId, Forecast, Incarnation, Part};
 use crate::quota::policy::{Policy, RegionName};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -9,10 +9,10 @@
 //! an hour.
 
 use super::entry::{RegionId, RenewLiveness};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{DRIFT_PPM, Micros};
 use crate::quota::bucket::{Incarnation, Liveness};
 use crate::quota::lease_times::{KEPT_IN_POOL, LEASE_MAX};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -13,7 +13,6 @@ mod kept;
 
 use super::entry::{AckKept, RegionId, StandingAsk};
 use super::ledger_map::LedgerMap;
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
@@ -21,6 +20,7 @@ use crate::quota::lease_times::IDLE_LEASE_MAX;
 use crate::quota::policy::SHORT_WINDOW_MAX;
 use holders::{Holders, Resizing};
 use kept::{KeptParts, kept_cover};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -8,13 +8,13 @@ mod set_back;
 
 pub(super) use self::room::{Owner, Room};
 use super::entry::{RegionId, UsageCount, UsageReport};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::customers::{CustomerId, SharedMap};
 use crate::quota::policy::RegionName;
 use crate::quota::usage::{UsagePeriod, Values};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};

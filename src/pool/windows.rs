@@ -6,10 +6,10 @@
 
 use super::capacity::PoolCapacity;
 use super::ledger::Ledger;
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::calendar::Window;
 use crate::quota::policy::Policy;
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
 /// A region may start a window this long before the pool does.

@@ -4,7 +4,7 @@
 //! results in Lua. Amounts are therefore integers below 2^53, which a double holds exactly. Rounding always
 //! errs towards admitting less.
 
-use crate::bugs::{Bug, planted};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::iter::Sum;
 use std::ops::{Add, AddAssign, Neg, Sub, SubAssign};

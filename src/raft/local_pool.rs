@@ -3,10 +3,10 @@
 use super::changes::{ChangeFeed, Feeds};
 use super::replay::Replay;
 use super::shared_pool::SharedPool;
-use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::pool::{Applied, Entry, Pool, PoolReader, RaftClock, Stamp};
 use crate::quota::amount::{DRIFT_PPM, Micros};
+use quorate_bugs::{Bug, planted};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;

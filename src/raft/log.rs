@@ -10,7 +10,7 @@ mod wal;
 
 #[cfg(any(test, fuzzing))]
 pub(super) use record::decode_any;
-#[cfg(any(sim, test))]
+#[cfg(any(feature = "sim", test))]
 pub(super) use record::payload_bytes;
 
 use super::disk::Disk;

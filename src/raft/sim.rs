@@ -9,23 +9,26 @@
 //! [`SimTransport`] replaces sockets, HTTP/2 and TLS. [`SimDisk`] replaces the log's files and can lose
 //! unsynced writes.
 
-#![cfg_attr(not(sim), allow(dead_code, reason = "compiled only for the unit tests of `disk` and `watch`"))]
+#![cfg_attr(
+    not(feature = "sim"),
+    allow(dead_code, reason = "compiled only for the unit tests of `disk` and `watch`")
+)]
 
 mod disk;
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 mod environment;
 pub(super) mod host;
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 pub(super) mod runtime;
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 mod transport;
 mod watch;
 
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 pub use disk::SimDisk;
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 pub use environment::{SimEnvironment, digest};
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 pub use host::SimHost;
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 pub use transport::{NetworkModel, SimTransport};

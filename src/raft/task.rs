@@ -1,10 +1,11 @@
-//! Spawns a node's tasks: on tokio or, with `cfg(sim)`, on the region's simulated host.
+//! Spawns a node's tasks: on tokio or, in the simulation, on the region's simulated host.
 
-#[cfg(not(sim))]
+#[cfg(feature = "sim")]
+use super::sim::host::{current_host, is_simulated_outside_raft, run_on};
 use std::io;
 
 /// At this niceness, background work gets about a tenth of a contended core.
-#[cfg(all(target_os = "linux", not(sim)))]
+#[cfg(target_os = "linux")]
 const NICENESS: i32 = 10;
 
 /// Spawns a detached task.
@@ -12,26 +13,35 @@ pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(on_current_host(task));
 }
 
-/// Prepares a task for a `JoinSet`. Outside the simulation it is only boxed, so that tokio's code for a task
-/// is compiled once for all.
-#[cfg(not(sim))]
+/// Prepares a task for a `JoinSet`, by binding it to the caller's simulated host, if any. It is boxed, so that
+/// tokio's code for a task is compiled once for all.
 pub(super) fn on_current_host(
     task: impl Future<Output = ()> + Send + 'static,
 ) -> futures::future::BoxFuture<'static, ()> {
+    #[cfg(feature = "sim")]
+    if let Some(host) = current_host() {
+        return run_on(&host, task);
+    }
     Box::pin(task)
 }
 
 /// Runs blocking work off the runtime. Fails if the work panics or is cancelled.
-#[cfg(not(sim))]
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    #[cfg(feature = "sim")]
+    if has_waited_for_simulated_disk().await {
+        return Ok(work());
+    }
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
 /// Runs long work on its own low-priority thread, so that requests come first when all cores are busy.
-#[cfg(not(sim))]
 pub(super) async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
+    #[cfg(feature = "sim")]
+    if has_waited_for_simulated_disk().await {
+        return Ok(work());
+    }
     let (done, result) = tokio::sync::oneshot::channel();
     let work = move || {
         // On Linux this affects only the calling thread. Elsewhere it would affect the whole process.
@@ -44,39 +54,18 @@ pub(super) async fn in_background<T: Send + 'static>(
     result.await.map_err(io::Error::other)
 }
 
-#[cfg(sim)]
-pub(super) use simulated::{blocking, blocking as in_background, on_current_host};
-
-#[cfg(sim)]
-mod simulated {
-    use crate::raft::sim::host::{current_host, is_simulated_outside_raft, run_on};
-    use futures::future::Either;
-    use std::io;
-
-    /// Prepares a task for a `JoinSet` by binding it to the caller's host.
-    pub fn on_current_host(
-        task: impl Future<Output = ()> + Send + 'static,
-    ) -> impl Future<Output = ()> + Send + 'static {
-        match current_host() {
-            Some(host) => Either::Left(run_on(&host, task)),
-            None => Either::Right(task),
-        }
+/// Waits for the simulated disk, after which the work runs inline. Returns `false` outside the simulation.
+#[cfg(feature = "sim")]
+async fn has_waited_for_simulated_disk() -> bool {
+    if is_simulated_outside_raft() {
+        return true;
     }
-
-    /// Runs blocking work inline, after a simulated disk delay.
-    pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-        if is_simulated_outside_raft() {
-            return Ok(work());
-        }
-        let Some(host) = current_host() else {
-            return tokio::task::spawn_blocking(work).await.map_err(io::Error::other);
-        };
-        tokio::time::sleep(host.sync_latency()).await;
-        Ok(work())
-    }
+    let Some(host) = current_host() else { return false };
+    tokio::time::sleep(host.sync_latency()).await;
+    true
 }
 
-#[cfg(all(test, target_os = "linux", not(sim)))]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
     use rustix::process::getpriority_process;

@@ -12,10 +12,10 @@ pub const OPS_MAX: usize = 4_096;
 /// The largest encoded size of one log entry's operations.
 pub const ENTRY_BYTES_MAX: usize = 1_024 * 1_024;
 
-#[cfg(not(sim))]
+#[cfg(not(feature = "sim"))]
 #[allow(deprecated)] // openraft deprecates this name but still uses it in its own macro.
 type Runtime = openraft::impls::TokioRuntime;
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 type Runtime = super::sim::runtime::SimRuntime;
 
 openraft::declare_raft_types!(

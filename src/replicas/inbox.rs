@@ -3,7 +3,6 @@
 
 use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
 use super::roster::{self, Roster};
-use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::leases::Progress;
 use crate::limiter::Core;
@@ -20,6 +19,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use quorate_bugs::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -51,7 +51,7 @@ pub(super) fn have_one_place(id: u64, other: u64) -> bool {
 
 /// The zero byte makes the name abstract.
 fn address(id: u64) -> io::Result<String> {
-    match cfg!(all(target_os = "linux", not(sim))) {
+    match cfg!(target_os = "linux") && !clock::is_simulated() {
         true => Ok(format!("\0quorate-replica-{:010x}", id >> RANDOM_BITS)),
         false => Err(io::ErrorKind::Unsupported.into()),
     }
@@ -212,7 +212,7 @@ impl Watcher {
     }
 }
 
-#[cfg(all(test, target_os = "linux", not(sim)))]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
 

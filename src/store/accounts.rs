@@ -36,5 +36,5 @@ pub use account::{Dataset, OpenRequest, Opened};
 pub use remote::RemoteAccounts;
 pub use request::{AccountedStore, take};
 pub use table::Accounts;
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 pub use table::Saved;

@@ -6,10 +6,10 @@
 //! `usage.lua` and `report.lua` are the twins of [`UsageCounts`].
 
 use super::take::{Take, TakeCharge, Taken, TakenCharge};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use bytes::Bytes;
+use quorate_bugs::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The label of a *local* count, which is never reported. Any label of one byte means the same.

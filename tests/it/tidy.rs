@@ -113,14 +113,6 @@ fn the_core_has_no_io_clock_or_floats() {
     assert_none("pass time and data in as arguments", &wrong);
 }
 
-/// Tests are built with the whole workspace, the simulation included. The constant compiles only if this
-/// package's `planted` is still the `const fn` that has no bug to plant.
-#[test]
-fn the_daemon_is_built_without_deliberate_bugs() {
-    const { assert!(!quorate::bugs::planted(quorate::bugs::Bug::NoEpoch)) };
-    assert!(!file("Cargo.toml").contains("[features]"), "another package could turn a feature on");
-}
-
 #[test]
 fn comments_are_as_narrow_as_code() {
     let wide = lines_where(|line| {

@@ -8,7 +8,7 @@ use super::verdict::{self, EXIT_HELD, EXIT_NO_VERDICT};
 use super::{attach, disk, netns, scenario};
 use crate::judge::command::ShowArgs;
 use anyhow::Context as _;
-use quorate::bugs::Bug;
+use quorate_bugs::Bug;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
@@ -68,7 +68,7 @@ pub struct Planted {
 
 /// Runs a daemon with a deliberate bug.
 pub fn planted(args: &Planted) -> anyhow::Result<ExitCode> {
-    quorate::bugs::plant_everywhere(args.bug).map_err(anyhow::Error::msg)?;
+    quorate_bugs::plant_everywhere(args.bug).map_err(anyhow::Error::msg)?;
     serve(&quorate::cli::serve::Args { config: args.config.clone() })
 }
 
@@ -128,6 +128,7 @@ async fn command(args: &Args) -> anyhow::Result<u8> {
 }
 
 fn options(args: &Args) -> anyhow::Result<Options> {
+    args.plant.map(quorate_bugs::check_hooks).transpose().map_err(anyhow::Error::msg)?;
     Ok(Options {
         binary: if args.plant.is_some() {
             std::env::current_exe()?

@@ -4,7 +4,7 @@ use super::addresses::Endpoint;
 use super::clock::WrongClock;
 use super::process::Process;
 use anyhow::{Context as _, bail};
-use quorate::bugs::Bug;
+use quorate_bugs::Bug;
 use rustix::process::Signal;
 use std::fmt::Write as _;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
 //! The settings of a run that come from the command line.
 
-use quorate::bugs::Bug;
+use quorate_bugs::Bug;
 use std::path::PathBuf;
 
 /// How to run a scenario.

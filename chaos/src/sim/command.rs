@@ -11,7 +11,7 @@ use crate::judge::command::ShowArgs;
 use crate::{invariants, report};
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use quorate::bugs::Bug;
+use quorate_bugs::Bug;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

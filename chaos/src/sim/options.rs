@@ -2,7 +2,7 @@
 
 use super::consensus::LogKind;
 use super::profile::FaultProfile;
-use quorate::bugs::Bug;
+use quorate_bugs::Bug;
 
 /// Seeds that are multiples of this run on openraft.
 const OPENRAFT_EVERY: u64 = 10;

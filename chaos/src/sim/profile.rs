@@ -2,10 +2,10 @@
 //! frequent, because some rules matter only there.
 
 use super::rng::SimRng;
-use quorate::bugs::Bug;
 use quorate::quota::amount::Micros;
 use quorate::quota::limit::Unit;
 use quorate::quota::policy::{Fraction, Reserve};
+use quorate_bugs::Bug;
 
 /// The kind of history that a run favours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -33,9 +33,9 @@ use super::world::{World, spendable};
 use crate::invariants::{ApproximateBound, Invariant, SplitBound, StrictBound, Verdict};
 use crate::oracle;
 use crate::oracle::WatchedLimit;
-use quorate::bugs::{self, Bug};
 use quorate::pool::Pool;
 use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate_bugs::{self as bugs, Bug};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -49,7 +49,7 @@ pub const CLIENT_INVARIANTS: [&dyn Invariant; 3] = [&StrictBound, &ApproximateBo
 /// If the simulation cannot be set up.
 pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    bugs::plant(options.bug);
+    bugs::plant(options.bug).map_err(anyhow::Error::msg)?;
     let outcome = runtime.block_on(async {
         if options.answers {
             let (world, history) = super::answers::run(seed, options).await?;
@@ -67,7 +67,7 @@ pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
         let violation = drive(Arc::clone(&world)).await;
         Ok(collect_outcome(&world, violation))
     });
-    bugs::plant(None);
+    bugs::plant(None).map_err(anyhow::Error::msg)?;
     runtime.shutdown_background();
     outcome
 }

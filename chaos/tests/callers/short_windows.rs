@@ -1,11 +1,11 @@
 //! Standing allotments of customers, and with `on_partition: keep`.
 
 use crate::support::*;
-use quorate::bugs::{Bug, plant};
 use quorate::quota::customers::Terms;
 use quorate::quota::limit::{Algorithm, Amount, Limit, Period, Quota};
 use quorate::quota::policy::{Mode, OnPartition, Plans};
 use quorate::quota::verdict::Reason;
+use quorate_bugs::{Bug, plant};
 use std::sync::Arc;
 
 const WINDOW: Micros = s(5);
@@ -155,9 +155,9 @@ fn replicas_get_the_kept_part_even_after_their_member_restarts() {
 #[track_caller]
 fn assert_caught(bug: Bug, limit: usize, history: fn() -> usize) {
     assert_eq!(history(), limit);
-    plant(Some(bug));
+    plant(Some(bug)).unwrap();
     let outcome = std::panic::catch_unwind(history);
-    plant(None);
+    plant(None).unwrap();
     match outcome {
         Ok(admitted) => assert!(admitted > limit, "{bug}: {admitted}"),
         Err(panic) => assert!(panic.downcast_ref::<String>().is_some_and(|text| text.starts_with("Q1"))),

@@ -4,13 +4,13 @@
 //! counts from later than the request that earned it.
 
 use super::types::{Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
-use crate::bugs::{Bug, planted};
 use crate::pool::{
     LeaseRecord, LeaseRequest, Op, RateRequest, RateTerms, SlotRequest, Tenure, WindowLeaseRequest,
 };
 use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use crate::quota::bucket::{Lease, LeaseEnd, Liveness, Part};
 use crate::quota::lease_times::LEASE_MAX;
+use quorate_bugs::{Bug, planted};
 
 /// The least time between two lease requests, unless callers wait for the second.
 const GAP_MIN: Micros = Micros::millis(200);

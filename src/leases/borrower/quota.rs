@@ -12,10 +12,10 @@ use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::report::Report;
 use super::types::{Holding, LeasePlan};
 use super::{debts, prepaid};
-use crate::bugs::{Bug, planted};
 use crate::pool::{Known, QuotaView};
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::guarantee::ALLOTMENT_MAX_PERCENT;
+use quorate_bugs::{Bug, planted};
 
 /// A region holds tokens for this much demand.
 const STOCK: Micros = Micros::seconds(5);

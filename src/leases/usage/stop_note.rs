@@ -32,11 +32,11 @@ pub(super) struct StopNote {
     /// The epoch at whose end the last daemon had reported everything.
     epoch: Option<u64>,
     /// Stands in for the file.
-    #[cfg(sim)]
+    #[cfg(feature = "sim")]
     simulated: Option<Simulated>,
 }
 
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 pub type Simulated = std::sync::Arc<std::sync::Mutex<Option<u64>>>;
 
 impl StopNote {
@@ -52,12 +52,12 @@ impl StopNote {
         Self {
             epoch: fs::remove_file(&path).ok().and(epoch),
             path: Some(path),
-            #[cfg(sim)]
+            #[cfg(feature = "sim")]
             simulated: None,
         }
     }
 
-    #[cfg(sim)]
+    #[cfg(feature = "sim")]
     pub(super) fn take_simulated(note: Simulated) -> Self {
         let epoch = note.lock().ok().and_then(|mut epoch| epoch.take());
         Self { path: None, epoch, simulated: Some(note) }
@@ -73,7 +73,7 @@ impl StopNote {
 
     /// Notes that the log has all usage up to the end of `epoch`. A note that is lost only costs a gap.
     pub(super) async fn leave(&self, epoch: u64) {
-        #[cfg(sim)]
+        #[cfg(feature = "sim")]
         if let Some(Ok(mut note)) = self.simulated.as_ref().map(|note| note.lock()) {
             *note = Some(epoch);
         }

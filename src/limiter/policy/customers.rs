@@ -2,12 +2,12 @@
 
 use super::change_times::PlanChanges;
 use super::one::ActivePolicy;
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::customers::Book;
 use crate::quota::limit::Limit;
 use crate::quota::policy::{Layouts, Policy, Schedule, Share};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Deref;

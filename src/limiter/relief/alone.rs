@@ -18,7 +18,6 @@ pub(in crate::limiter) mod permits;
 pub use bucket::refill;
 pub use hand_back::hand_back;
 
-use crate::bugs::{Bug, planted};
 use crate::limiter::charge::Kind;
 use crate::limiter::judge::{self, Sight};
 use crate::limiter::line::{Line, Relief, Source, Terms};
@@ -30,6 +29,7 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{Initial, WindowStart};
 use crate::quota::lease_times::CATCH_UP_MAX;
 use crate::store::{Store, StoreError};
+use quorate_bugs::{Bug, planted};
 
 /// Whether any request may be concerned. Almost always false.
 pub(in crate::limiter) fn may_apply(core: &Core) -> bool {

@@ -12,7 +12,6 @@
 //! - Permits still in use when the store returns are acquired there, under the same id.
 
 use super::last_use::LastUse;
-use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::lock;
 use crate::quota::amount::{Micros, Tokens};
@@ -21,6 +20,7 @@ use crate::quota::counted::{Allowance, CountAction, CountKind};
 use crate::quota::matching::{CHARGES_MAX, MatchedCharge};
 use crate::store::memory::MemoryStore;
 use crate::store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
+use quorate_bugs::{Bug, planted};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};

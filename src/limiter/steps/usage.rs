@@ -1,6 +1,5 @@
 //! Counts what requests use of the policies that keep usage.
 
-use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::limiter::charge::{Kind, LineCharge};
 use crate::limiter::line::Line;
@@ -13,6 +12,7 @@ use crate::quota::matching::{MatchedCharge, Request, bucket_id};
 use crate::quota::usage::{Label, UsagePeriod, Values};
 use crate::store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
 use bytes::Bytes;
+use quorate_bugs::{Bug, planted};
 use std::sync::Arc;
 
 const OTHER: &str = "(other)";

@@ -17,12 +17,12 @@
 //! callers wait elsewhere, and return them. The same entry allots them to the waiting regions.
 
 use super::offer::{Answer, max_min, note_demand};
-use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
 use crate::pool::ledger::{Ledger, Sender};
 use crate::pool::record::{CountedReserve, Extra, LeaseFlags, LeaseRecord, Need, Tenure};
 use crate::quota::amount::{Micros, Scale, Tokens};
+use quorate_bugs::{Bug, planted};
 
 /// Only regions that sent a lease request this recently count for fair shares. An active region requests a
 /// few seconds' worth of tokens at a time.

@@ -4,7 +4,6 @@
 //! lease. So the pool takes what it can hold, and grants the rest to the leases, as tokens without burst. A
 //! store drops what exceeds its capacity, so a wrong guess at its room cannot break the bound.
 
-use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{
     LeaseRequest, ORDERS_CORRECTIONS, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS,
@@ -13,6 +12,7 @@ use crate::pool::ledger::{Ledger, PendingCorrection, Released, Sender};
 use crate::pool::query::views;
 use crate::pool::record::LeaseRecord;
 use crate::quota::amount::{Micros, Tokens};
+use quorate_bugs::{Bug, planted};
 
 /// A store installs nothing a minute after its lease request. This leaves time for the way there.
 const INSTALLS_WITHIN: Micros = Micros::seconds(55);

@@ -10,7 +10,6 @@
 //! - **A `split` quota** has no pool. Its regions count the window as if it began now.
 //! - **A token bucket whose shares have moved** gets what its pool lacks, and its absent reserves are full.
 
-use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{
@@ -22,6 +21,7 @@ use crate::pool::members::{Member, MemberPhase};
 use crate::pool::policies::slot::PolicySlot;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
+use quorate_bugs::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Pool {

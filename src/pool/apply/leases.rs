@@ -1,6 +1,5 @@
 //! Validates lease requests, finds their ledger, and hands them to the allocator of their kind.
 
-use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::allocate::allotments::WindowFacts;
 use crate::pool::allocate::offer::Answer;
@@ -18,6 +17,7 @@ use crate::quota::amount::Micros;
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::lease_times::LEASE_MAX;
+use quorate_bugs::{Bug, planted};
 
 impl Pool {
     pub(super) fn renew_liveness(&mut self, renewal: &RenewLiveness) {

@@ -1,6 +1,5 @@
 //! Opens the windows of short quotas, and sizes their [standing allotments](crate::pool::standing).
 
-use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::allocate::allotments;
 use crate::pool::entry::{
@@ -13,6 +12,7 @@ use crate::pool::standing::Sizing;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::WALL_MAX;
+use quorate_bugs::{Bug, planted};
 
 impl Pool {
     pub(super) fn open_short_window(&mut self, op: &OpenWindow) {

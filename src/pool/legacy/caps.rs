@@ -5,7 +5,6 @@
 //! Where it has no record, each holder keeps its smallest share. A quota gets its
 //! [schedule](crate::pool::schedules) once it has no caps.
 
-use crate::bugs::{Bug, planted};
 use crate::pool::cluster::Cluster;
 use crate::pool::entry::RegionId;
 use crate::pool::legacy::peaks::{Peaks, RECORDS_PEAKS};
@@ -17,6 +16,7 @@ use crate::pool::windows::Until;
 use crate::pool::windows::last_start;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::policy::{Division, Holdings, Lack, Layout, Policy, Share};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! What the pool has allotted of a quota's window.
 
-use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::entry::RegionId;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
+use quorate_bugs::{Bug, planted};
 
 /// A region's standing allotment in one window, until it sends a lease request there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,7 +3,6 @@
 use super::slots::{SlotSight, SlotView};
 use super::turns::Turn;
 use super::views;
-use crate::bugs::{Bug, planted};
 use crate::pool::Pool;
 use crate::pool::allocate::{rate, refunds};
 use crate::pool::capacity::{Known, PoolCapacity};
@@ -13,6 +12,7 @@ use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX, Shortage};
 use crate::pool::resets::Reset;
 use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::quota::bucket::BucketId;
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 

@@ -5,11 +5,11 @@
 //! ends unreturned may be fully occupied, so it counts for one more window.
 
 use super::LeaseRecord;
-use crate::bugs::{Bug, planted};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::liveness::Fate;
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{Forecast, Part};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
 /// A region reports sooner than this what became of the slots that requests waited for.

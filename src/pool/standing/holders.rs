@@ -2,13 +2,13 @@
 
 use super::Covers;
 use super::kept::KeptParts;
-use crate::bugs::{Bug, planted};
 use crate::pool::allocate::offer::max_min;
 use crate::pool::entry::{RegionId, StandingAsk};
 use crate::quota::amount::{Micros, Scale, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::calendar::Window;
 use crate::quota::policy::SHORT_WINDOW_MAX;
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 

@@ -3,7 +3,6 @@
 //! So a reduced one would count at its former size for an hour. The region shortens that with an
 //! [acknowledgement](AckKept).
 
-use crate::bugs::{Bug, planted};
 use crate::pool::entry::{AckKept, RegionId};
 use crate::pool::ledger_map::LedgerMap;
 use crate::pool::windows::last_start;
@@ -11,6 +10,7 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::quota::lease_times::KEPT_IN_STORE;
 use crate::quota::policy::SHORT_WINDOW_MAX;
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};

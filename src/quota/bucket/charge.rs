@@ -9,8 +9,8 @@
 
 use super::shape::EXACT_MAX;
 use super::state::Bucket;
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Tokens};
+use quorate_bugs::{Bug, planted};
 
 /// How a charge accounts for debt. The default assumes no debt and allows none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,9 +5,9 @@ use super::absent::DatasetOrigin;
 use super::forecast::Forecast;
 use super::shape::{EXACT_MAX, ReserveShape};
 use super::state::{Bucket, Moment, cap_sum};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::quota::limit::{Algorithm, Quota};
+use quorate_bugs::{Bug, planted};
 use thin_vec::ThinVec;
 
 /// The most that a log counts: far above any limit, and exact in Lua's sums.

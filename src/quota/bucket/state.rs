@@ -5,9 +5,9 @@ use super::lease::{Hold, InstalledLease, Lease, LeaseEnd, Liveness, Shrunk};
 use super::part::Part;
 use super::shape::{EXACT_MAX, KEEP_MARGIN, KEEP_MAX, Refill, ReserveShape, clamp_exact};
 use super::slots::SlotLog;
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Level, Micros, Rate, Tokens};
 use crate::quota::lease_times::{KEPT_IN_STORE, LEASE_MAX, STORED_LEASE_MAX};
+use quorate_bugs::{Bug, planted};
 
 /// One reading of the store's clock, as an interval that contains the true time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! How much of a counted limit a region may use at a given time.
 
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::{Bucket, DatasetOrigin, Moment};
+use quorate_bugs::{Bug, planted};
 
 /// A new permit lasts at least its full lifetime divided by this.
 const NEW_LIFETIME_DIVISOR: i64 = 4;

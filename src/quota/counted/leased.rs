@@ -57,9 +57,9 @@
 use super::allowance::Allowance;
 use super::allowance::LeasedPermits;
 use super::state::CountState;
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{Bucket, Hold};
+use quorate_bugs::{Bug, planted};
 
 /// The result of [`shrink`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,9 +6,9 @@ use super::action::PermitId;
 
 use super::action::CountAction;
 use super::allowance::Allowance;
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use crate::quota::bucket::Moment;
+use quorate_bugs::{Bug, planted};
 use std::collections::{BTreeMap, HashMap};
 
 /// One bucket's permits that are in use.

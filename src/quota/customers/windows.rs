@@ -1,12 +1,12 @@
 //! A customer's windows: those of its anchor, and the bridge from one anchor to the next.
 
 use super::{Customer, Terms};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::Micros;
 use crate::quota::calendar::Window;
 use crate::quota::limit::Period;
 use crate::quota::policy::Policy;
 use crate::quota::zone::NOTICE;
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

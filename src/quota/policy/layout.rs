@@ -7,9 +7,9 @@
 
 use super::division::shares_of;
 use super::{Division, Fraction, Mode, Reserve, SHORT_WINDOW_MAX, Share};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Rate, Scale, Tokens};
 use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket};
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
 /// The most former layouts. One more leaves nothing until the change has settled, or the window ends.

@@ -4,9 +4,9 @@
 //! it. Sizes and the overshoot change at once: under one layout no part shrinks when they grow.
 
 use super::{Division, Holdings, Lack, Layout, Mode, Reserve, Share};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Scale};
 use crate::quota::limit::Limit;
+use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

@@ -37,7 +37,7 @@ thread_local! {
 /// The host of the running task.
 pub(in crate::raft) fn current_host() -> Option<Arc<dyn SimHost>> {
     let host = CURRENT_HOST.with_borrow(Option::clone);
-    #[cfg(sim)]
+    #[cfg(feature = "sim")]
     assert!(
         host.is_some() || !crate::clock::is_simulated(),
         "a task of a simulated region would leave its machine"
@@ -46,7 +46,7 @@ pub(in crate::raft) fn current_host() -> Option<Arc<dyn SimHost>> {
 }
 
 /// Whether the running task is simulated but not one of Raft's own, as the lease loop is.
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 pub(in crate::raft) fn is_simulated_outside_raft() -> bool {
     crate::clock::is_simulated() && CURRENT_HOST.with_borrow(Option::is_none)
 }

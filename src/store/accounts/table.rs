@@ -6,11 +6,11 @@ mod supplement;
 
 use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, still_needed};
 use super::journal::{self, Journal, JournalRecord, Recovered};
-use crate::bugs::{Bug, planted};
 use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
 use crate::store::{ChargeWindow, TakeCharge, TakenCharge};
+use quorate_bugs::{Bug, planted};
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -421,14 +421,14 @@ impl std::fmt::Debug for Accounts {
 }
 
 /// The journal's content, for the simulation, which has its own disks.
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 #[derive(Clone, Debug, Default)]
 pub struct Saved {
     accounts: Vec<(BucketId, Account)>,
     complete_since: Option<Micros>,
 }
 
-#[cfg(sim)]
+#[cfg(feature = "sim")]
 impl Accounts {
     #[must_use]
     pub fn saved(&self) -> Saved {

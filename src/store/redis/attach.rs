@@ -13,7 +13,6 @@ use super::wire::{
     AttachAnswer, AttachCall, CONTINUED, HELD, KEPT, LOST, NOT_STARTED, SessionKeys, decode_attach,
 };
 use super::{installation, switch};
-use crate::bugs::{Bug, planted};
 use crate::clock;
 use crate::quota::amount::Micros;
 use crate::quota::bucket::DatasetOrigin;
@@ -21,6 +20,7 @@ use crate::store::link::FAILOVER_GRACE;
 use crate::store::session::new_nonce;
 use crate::store::{Contender, Session, StoreHealth, TAKEOVER_AFTER};
 use futures::future::{join_all, try_join_all};
+use quorate_bugs::{Bug, planted};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::timeout;

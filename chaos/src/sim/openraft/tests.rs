@@ -5,10 +5,10 @@ use super::cluster::{OpenraftCluster, OpenraftConfig};
 use crate::sim::machine::{Clock, Clocks, Machine, TrueTime, sleep};
 use crate::sim::network::{Link, SimNetwork};
 use crate::sim::rng::SimRng;
-use quorate::bugs::{self, Bug};
 use quorate::pool::{Entry, Pool, Stamp};
 use quorate::quota::amount::Micros;
 use quorate::raft::LogLimits;
+use quorate_bugs::{self as bugs, Bug};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -234,7 +234,7 @@ fn a_node_that_lost_its_disk_refuses_to_start() {
 #[test]
 fn a_fast_raft_clock_is_detected() {
     for bug in [Bug::NoDriftDiscount, Bug::LeaderWallClock] {
-        bugs::plant(Some(bug));
+        bugs::plant(Some(bug)).unwrap();
         let (violation, _) = simulate(6, 3, |fixture| async move {
             fixture.start_all().await;
             let now = fixture.time.now();
@@ -248,7 +248,7 @@ fn a_fast_raft_clock_is_detected() {
             sleep(Micros::seconds(5)).await;
             fixture.cluster.violation()
         });
-        bugs::plant(None);
+        bugs::plant(None).unwrap();
         assert!(
             violation.as_ref().is_some_and(|violation| violation.starts_with("R2")),
             "{bug}: {violation:?}"

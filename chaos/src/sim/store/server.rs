@@ -6,7 +6,6 @@ use super::state::{StoreState, StoredData};
 use crate::sim::lock::lock;
 use crate::sim::machine::{Clock, TrueTime, sleep};
 use crate::sim::rng::SimRng;
-use quorate::bugs::{Bug, planted};
 use quorate::pool::{Pool, Tenure};
 use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate::quota::bucket::{
@@ -17,6 +16,7 @@ use quorate::quota::policy::RegionName;
 use quorate::store::Take;
 use quorate::store::link::{FAILOVER_GRACE, Mailbox};
 use quorate::store::{Owner, Session, StoreError};
+use quorate_bugs::{Bug, planted};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;

@@ -1,7 +1,6 @@
 //! A store's data, and the commands that mirror the Redis scripts.
 
 use crate::sim::machine::Clock;
-use quorate::bugs::{Bug, planted};
 use quorate::quota::amount::{Micros, Tokens};
 use quorate::quota::bucket::{
     self, Bucket, BucketId, DatasetOrigin, Initial, InitialLevel, Liveness, Moment, ReserveShape,
@@ -14,6 +13,7 @@ use quorate::store::{
     ChargedBucket, ChargedCount, Install, Prepare, Prepared, Receipts, Session, Take, Taken, TakenCharge,
     UsageCounts,
 };
+use quorate_bugs::{Bug, planted};
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 

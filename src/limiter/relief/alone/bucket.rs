@@ -4,7 +4,6 @@
 //! takes over is first lowered to the level of the other. That never adds a token, and a second daemon finds
 //! nothing left to lower.
 
-use crate::bugs::{Bug, planted};
 use crate::limiter::line::{Line, Stored};
 use crate::limiter::policy::active::ActivePolicy;
 use crate::limiter::state::Core;
@@ -14,6 +13,7 @@ use crate::quota::amount::{Micros, Tokens};
 use crate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
 use crate::quota::calendar::Window;
 use crate::store::{Charge, ChargeOutcome, Store, StoreError, Take, TakeCharge, TakenCharge};
+use quorate_bugs::{Bug, planted};
 
 /// How often a bucket is read again if requests lower it at the same time.
 const ATTEMPTS: usize = 3;

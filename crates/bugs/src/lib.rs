@@ -1,10 +1,17 @@
 //! Deliberate bugs, which prove that the checks of `quorate-chaos` can fail.
 //!
-//! Bugs can be planted only under `cfg(sim)`, which the package `quorate-sim` sets. In every other build
-//! [`planted`] is the constant `false` and the compiler removes the hooks.
-//!
 //! Each hook sits where the rule that it breaks is enforced, or in the simulated store or log.
 //! `chaos/tests/bugs.md` names a seed that catches each bug.
+//!
+//! Cargo builds this crate once for all packages of a command, with all the features that they ask for. So
+//! the daemon's binary asks for the feature `daemon`, which overrules the simulation's `planting`. Then
+//! [`planted`] is the constant `false`, and the compiler removes the hooks.
+//!
+//! The one exception is a debug build of all tests, which would otherwise compile every crate twice. The
+//! daemon under test has the hooks there, but no code that plants a bug.
+
+use std::cell::Cell;
+use std::sync::OnceLock;
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
@@ -217,47 +224,51 @@ impl std::str::FromStr for Bug {
     }
 }
 
-/// Always `false`: this build has no deliberate bugs.
-#[cfg(not(sim))]
-#[inline(always)]
+/// Whether this build has the hooks.
+pub const CAN_PLANT: bool =
+    cfg!(all(feature = "planting", any(not(feature = "daemon"), all(feature = "tests", debug_assertions))));
+
+thread_local! {
+    static HERE: Cell<Option<Bug>> = const { Cell::new(None) };
+}
+static EVERYWHERE: OnceLock<Bug> = OnceLock::new();
+
+/// Whether `bug` is planted on this thread or in the whole process.
+#[inline]
 #[must_use]
-pub const fn planted(_: Bug) -> bool {
-    false
+pub fn planted(bug: Bug) -> bool {
+    CAN_PLANT && (HERE.get() == Some(bug) || EVERYWHERE.get() == Some(&bug))
 }
 
-#[cfg(sim)]
-pub use planting::{plant, plant_everywhere, planted};
+/// Replaces the bug planted on this thread.
+///
+/// # Errors
+/// This build has no hooks.
+pub fn plant(bug: Option<Bug>) -> Result<(), String> {
+    bug.map(check_hooks).transpose()?;
+    HERE.set(bug);
+    Ok(())
+}
 
-#[cfg(sim)]
-mod planting {
-    use super::Bug;
-    use std::cell::Cell;
-    use std::sync::OnceLock;
+/// Plants a bug on all threads until the process exits.
+///
+/// # Errors
+/// This build has no hooks, or another bug is planted already.
+pub fn plant_everywhere(bug: Bug) -> Result<(), String> {
+    check_hooks(bug)?;
+    let planted = *EVERYWHERE.get_or_init(|| bug);
+    if planted == bug { Ok(()) } else { Err(format!("{planted} is planted already")) }
+}
 
-    thread_local! {
-        static HERE: Cell<Option<Bug>> = const { Cell::new(None) };
-    }
-    static EVERYWHERE: OnceLock<Bug> = OnceLock::new();
-
-    /// Whether `bug` is planted on this thread or in the whole process.
-    #[inline]
-    #[must_use]
-    pub fn planted(bug: Bug) -> bool {
-        HERE.get() == Some(bug) || EVERYWHERE.get() == Some(&bug)
-    }
-
-    /// Replaces the bug planted on this thread.
-    pub fn plant(bug: Option<Bug>) {
-        HERE.set(bug);
-    }
-
-    /// Plants a bug on all threads until the process exits.
-    ///
-    /// # Errors
-    /// If another bug is planted already.
-    pub fn plant_everywhere(bug: Bug) -> Result<(), String> {
-        let planted = *EVERYWHERE.get_or_init(|| bug);
-        if planted == bug { Ok(()) } else { Err(format!("{planted} is planted already")) }
+/// # Errors
+/// This build has no hooks, so planting `bug` would change nothing.
+pub fn check_hooks(bug: Bug) -> Result<(), String> {
+    match CAN_PLANT {
+        true => Ok(()),
+        false => Err(format!(
+            "cannot plant {bug}: a build that includes the daemon has no deliberate bugs; \
+             build this program alone, with `cargo build --release -p quorate-chaos`"
+        )),
     }
 }
 
