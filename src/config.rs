@@ -15,7 +15,6 @@ mod file;
 pub mod former_wait;
 mod gateway;
 mod limits;
-pub mod log_filter;
 mod plans;
 pub mod policies;
 mod policy_set;

@@ -166,12 +166,15 @@ impl Node {
     ///    [`Config::drain_within`].
     /// 4. Stops the background tasks, leaves the cluster or its member, and closes the store.
     pub async fn drain(mut self) {
-        tracing::info!("draining");
+        quorate_logging::info!("draining");
         let config = self.role.parts().config();
         self.role.parts().begin_drain();
         self.role.parts().installation().inspect(|guard| guard.begin_stop());
         if let Some(why) = self.role.unsaved_usage() {
-            tracing::warn!(why, "usage will be lost, unless Redis is back before this daemon has stopped");
+            quorate_logging::warn!(
+                why,
+                "usage will be lost, unless Redis is back before this daemon has stopped"
+            );
         }
         if !config.drain_wait.is_zero() {
             self.server.iter().for_each(Server::stop_keep_alive);
@@ -180,11 +183,11 @@ impl Node {
         if let Some(server) = self.server
             && !server.drain().await
         {
-            tracing::warn!("closed connections that did not finish in time");
+            quorate_logging::warn!("closed connections that did not finish in time");
         }
         self.role.parts().await_deferred().await;
         if !self.leasing.finish(config.drain_within + LEASE_LOOP_GRACE).await {
-            tracing::warn!("leases were not returned in time; they will expire");
+            quorate_logging::warn!("leases were not returned in time; they will expire");
         }
         self.tasks.stop(TASKS_GRACE).await;
         self.role.leave().await;
@@ -193,7 +196,7 @@ impl Node {
         }
         self.role.parts().store().close().await;
         self.tasks.finish(TASKS_GRACE).await;
-        tracing::info!("stopped");
+        quorate_logging::info!("stopped");
     }
 }
 
@@ -225,7 +228,7 @@ fn spawn_common_tasks(role: &Role, admin: Option<TcpListener>, tasks: &mut Tasks
 /// Logs what this daemon is and where it listens.
 fn log_start(config: &Config, kind: Kind) {
     let (has_callers, is_member) = (!config.is_witness(), kind == Kind::Member);
-    tracing::info!(
+    quorate_logging::info!(
         version = env!("CARGO_PKG_VERSION"),
         cluster = %config.cluster.name,
         region = %config.region,

@@ -5,17 +5,16 @@
 mod export;
 pub mod metrics;
 pub mod repeats;
-pub mod text;
 pub mod trace;
 
 pub use metrics::{Metrics, PolicyMetrics};
 
-use crate::config::log_filter::normalize;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_otlp::WithExportConfig as _;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider};
+use quorate_logging::filter::normalize;
 use repeats::{Repeats, RepeatsFilter};
 use std::io::IsTerminal as _;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
@@ -191,7 +190,7 @@ impl Telemetry {
         if let Some(tracer) = self.tracer.take()
             && let Err(error) = tracer.shutdown_with_timeout(FLUSH_TIMEOUT)
         {
-            tracing::warn!(%error, "the last spans were not sent");
+            quorate_logging::warn!(%error, "the last spans were not sent");
         }
         if let Some(export_runtime) = self.export_runtime.take() {
             export_runtime.shutdown_background();
@@ -241,7 +240,7 @@ fn filter_text(configured: Option<&str>) -> String {
 
 fn parse_filter(filter: &str) -> Result<EnvFilter, TelemetryError> {
     let invalid = |why| TelemetryError::Filter { filter: filter.into(), why };
-    let directives = expand_aliases(&normalize(filter).map_err(invalid)?, env!("CARGO_CRATE_NAME"));
+    let directives = expand_aliases(&normalize(filter).map_err(invalid)?);
     // Of two directives for the same target, the later one wins. A filter that names only modules thus keeps
     // the warnings of all others.
     EnvFilter::builder()
@@ -249,23 +248,14 @@ fn parse_filter(filter: &str) -> Result<EnvFilter, TelemetryError> {
         .map_err(|e| invalid(e.to_string()))
 }
 
-/// Follows each directive with a copy for the real module path, where that differs from the documented one.
-///
-/// `quorate::reconcile` is an alias of `quorate::leases`, and the simulation's crate is named `quorate_sim`.
-/// The original directive stays, because some targets are literals that start with `quorate::` in every
-/// build.
-fn expand_aliases(filter: &str, crate_name: &str) -> String {
+/// Follows each directive for `quorate::reconcile` with one for `quorate::leases`, of which it is an alias.
+fn expand_aliases(filter: &str) -> String {
     let mut directives = Vec::new();
     for directive in filter.split(',') {
         directives.push(directive.to_owned());
-        if let Some(path) = directive.trim_start().strip_prefix("quorate::") {
-            directives.push(match path.strip_prefix("reconcile") {
-                Some(rest) => format!("{crate_name}::leases{rest}"),
-                None => format!("{crate_name}::{path}"),
-            });
-        }
+        let rest = directive.trim_start().strip_prefix("quorate::reconcile");
+        directives.extend(rest.map(|rest| format!("quorate::leases{rest}")));
     }
-    directives.dedup();
     directives.join(",")
 }
 
@@ -312,21 +302,12 @@ mod tests {
 
     #[test]
     fn reconcile_is_an_alias_of_leases() {
-        let filter = |text| EnvFilter::new(expand_aliases(text, "quorate"));
+        let filter = |text| EnvFilter::new(expand_aliases(text));
         assert!(logs_debug!(filter("info,quorate::reconcile=debug"), "quorate::leases::drain"));
         assert!(logs_debug!(filter("quorate::reconcile::drain"), "quorate::leases::drain"));
         assert!(!logs_debug!(filter("info,quorate::reconcile=debug"), "quorate::raft"));
         assert!(!logs_debug!(filter("debug,quorate::reconcile=off"), "quorate::leases"));
         assert!(parse_filter("quorate::reconcile=debug").unwrap().to_string().contains("::leases=debug"));
-    }
-
-    #[test]
-    fn filters_also_match_the_simulation_crate() {
-        let filter = |text| EnvFilter::new(expand_aliases(text, "quorate_sim"));
-        assert!(logs_debug!(filter("quorate=debug"), "quorate_sim::raft"));
-        assert!(logs_debug!(filter("quorate::raft=debug"), "quorate_sim::raft"));
-        assert!(logs_debug!(filter("quorate::reconcile=debug"), "quorate_sim::leases"));
-        assert!(!logs_debug!(filter("debug,quorate::repeats=off"), "quorate::repeats"));
     }
 
     #[test]

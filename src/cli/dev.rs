@@ -490,7 +490,7 @@ impl Drop for TempDir {
 
 fn remove(dir: &Path) {
     if let Err(error) = std::fs::remove_dir_all(dir) {
-        tracing::warn!(dir = %dir.display(), %error, "could not remove the temporary folder");
+        quorate_logging::warn!(dir = %dir.display(), %error, "could not remove the temporary folder");
     }
 }
 

@@ -113,7 +113,7 @@ impl ServiceManager {
     fn send(&self, text: &str) {
         let Some(link) = &self.link else { return };
         if let Err(error) = link.socket.send_to_addr(text.as_bytes(), &link.to) {
-            tracing::warn!(%error, "systemd does not take notifications");
+            quorate_logging::warn!(%error, "systemd does not take notifications");
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A reader may close the pipe early, as in `quorate status | head -1`. `println!` then panics; these
 //! functions ignore it and leave the exit code unchanged.
 
-use crate::telemetry::text::misleads;
+use quorate_logging::text::misleads;
 use std::fmt::Arguments;
 use std::io::{self, ErrorKind, IsTerminal as _, Write};
 

@@ -58,18 +58,18 @@ pub(super) fn start(
     };
     let telemetry = telemetry::init(&telemetry_options(&config))?;
     for file in config.policies.iter().chain(&file) {
-        config::warnings::of_file(file).to_string().lines().for_each(|line| tracing::warn!("{line}"));
+        config::warnings::of_file(file).to_string().lines().for_each(|line| quorate_logging::warn!("{line}"));
     }
-    if let Some(Err(why)) = config.telemetry.log_filter.as_deref().map(config::log_filter::normalize) {
-        tracing::warn!(why, "`telemetry.log_filter` is ignored");
+    if let Some(Err(why)) = config.telemetry.log_filter.as_deref().map(quorate_logging::filter::normalize) {
+        quorate_logging::warn!(why, "`telemetry.log_filter` is ignored");
     }
-    notes.iter().for_each(|note| tracing::warn!("{note}"));
+    notes.iter().for_each(|note| quorate_logging::warn!("{note}"));
     let runtime = control_runtime()?;
     let done = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
         let mut hang_up = signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?;
         let mut manager = ServiceManager::from_env().unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot notify systemd");
+            quorate_logging::warn!(%error, "cannot notify systemd");
             ServiceManager::default()
         });
         let drain_time = config.drain_wait + config.drain_within;
@@ -84,7 +84,7 @@ pub(super) fn start(
         tokio::select! {
             () = node.drain() => Ok(ExitCode::SUCCESS),
             Ok(()) = stop_signal(&mut terminate) => {
-                tracing::warn!("second signal: stopping at once; leases will expire");
+                quorate_logging::warn!("second signal: stopping at once; leases will expire");
                 Ok(ExitCode::from(EXIT_ERROR))
             }
         }
@@ -160,8 +160,8 @@ async fn until_stopped(
                 let filter = reload_filter(Arc::clone(reload), telemetry).await;
                 let tls = node.reload().map_err(|error| error.to_string());
                 match filter.and(tls) {
-                    Ok(()) => tracing::info!("reloaded the log filter, certificates and tokens"),
-                    Err(why) => tracing::warn!(why, "SIGHUP: a setting could not be reloaded and keeps its previous value"),
+                    Ok(()) => quorate_logging::info!("reloaded the log filter, certificates and tokens"),
+                    Err(why) => quorate_logging::warn!(why, "SIGHUP: a setting could not be reloaded and keeps its previous value"),
                 }
                 manager.reloaded();
             }

@@ -8,7 +8,7 @@ use crate::raft::VOTERS_MAX;
 use crate::server::state::{
     AMBIGUOUS_VERSION, CapState, PolicyState, RegionView, State, TrafficState, release_after_first,
 };
-use crate::telemetry::text::printable;
+use quorate_logging::text::printable;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::iter::repeat;

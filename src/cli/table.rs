@@ -1,6 +1,6 @@
 //! Aligned columns for a terminal.
 
-use crate::telemetry::text::misleads;
+use quorate_logging::text::misleads;
 
 /// Pads each column to its widest cell. A caller's text cannot move the cursor or reverse the line.
 pub fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {

@@ -3,7 +3,7 @@
 use super::client;
 use super::screen::{self, Polling, rate};
 use crate::server::state::{HotBucket, RegionView, State};
-use crate::telemetry::text::printable;
+use quorate_logging::text::printable;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -84,11 +84,14 @@ impl SteadyState {
             None => shown,
         };
         if next != shown && known.is_none() {
-            tracing::warn!(seconds, "the wall clock has stepped; windows do not follow for `clock_hold`");
+            quorate_logging::warn!(
+                seconds,
+                "the wall clock has stepped; windows do not follow for `clock_hold`"
+            );
         } else if next == shown && !is_near(shown, self.offset) {
-            tracing::warn!(seconds, "a step of the wall clock is followed");
+            quorate_logging::warn!(seconds, "a step of the wall clock is followed");
         } else if next == shown && self.held.is_some() {
-            tracing::info!("the wall clock agrees with the time of the windows again");
+            quorate_logging::info!("the wall clock agrees with the time of the windows again");
         }
         self.is_borrowed &= next != shown;
         (self.offset, self.at) = (next, now);

@@ -1,5 +1,6 @@
 //! Configuration errors, each with a location and a hint.
 
+pub use quorate_logging::text::excerpt;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -147,22 +148,6 @@ impl fmt::Display for Diagnostics {
 }
 
 impl std::error::Error for Diagnostics {}
-
-/// Quotes a value for a message, truncated and escaped to one line. Hides a URL that may have a password.
-#[must_use]
-pub fn excerpt(value: &str) -> String {
-    const CHARS_MAX: usize = 40;
-    if let Some((scheme, rest)) = value.split_once("://")
-        && (rest.contains('@') || rest.contains("Password="))
-    {
-        return excerpt(&format!("{scheme}://…"));
-    }
-    let mut short: String = value.chars().take(CHARS_MAX).flat_map(char::escape_debug).collect();
-    if value.chars().nth(CHARS_MAX).is_some() {
-        short.push('…');
-    }
-    format!("`{short}`")
-}
 
 /// Formats names as `` `a`, `b` or `c` ``.
 #[must_use]

@@ -51,7 +51,8 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
     items(root, "redact").iter().for_each(|key| check(Some(key), pasted));
     check(root.get("telemetry").and_then(|section| section.get("log_filter")), |text| {
         let hint = "write levels like `info` or `info,quorate::raft=debug`";
-        super::log_filter::is_ignored(text).then_some(("names no level or module, and is ignored", hint))
+        quorate_logging::filter::is_ignored(text)
+            .then_some(("names no level or module, and is ignored", hint))
     });
     check(root.get("forward_auth").and_then(|section| section.get("domain")), pasted);
     warn_of_similar_plans(root, &mut warnings);

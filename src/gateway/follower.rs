@@ -86,7 +86,7 @@ impl Follower {
         match Defaults::load(file, self.regions.as_deref()) {
             Ok(defaults) => (self.defaults, self.defaults_problem) = (Some(defaults), None),
             Err(error) => {
-                tracing::warn!(%error, "cannot use the defaults file; the previous defaults stay in use");
+                quorate_logging::warn!(%error, "cannot use the defaults file; the previous defaults stay in use");
                 self.defaults_problem = Some(error.to_string());
             }
         }

@@ -43,8 +43,13 @@ impl Source {
         self.state.send_modify(|state| {
             let origin = &*state.origin;
             if state.problem.take().is_some() || state.policies.as_deref() != Some(&policies[..]) {
-                tracing::info!(origin, version, limits = policies.len(), "read the gateway's configuration");
-                warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                quorate_logging::info!(
+                    origin,
+                    version,
+                    limits = policies.len(),
+                    "read the gateway's configuration"
+                );
+                warnings.iter().for_each(|warning| quorate_logging::warn!("{warning}"));
             }
             (state.policies, state.version) = (Some(policies.into()), version.to_owned());
         });
@@ -56,7 +61,11 @@ impl Source {
             let is_new = state.problem.as_ref() != Some(&problem);
             if is_new {
                 let origin = &*state.origin;
-                tracing::warn!(origin, problem, "cannot follow the gateway; the limits stay as they are");
+                quorate_logging::warn!(
+                    origin,
+                    problem,
+                    "cannot follow the gateway; the limits stay as they are"
+                );
             }
             state.problem = Some(problem);
             is_new

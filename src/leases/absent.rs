@@ -143,7 +143,7 @@ impl AbsentLevels {
                 let noted = self.noted.insert(Note::decode(&bytes).unwrap_or_default());
                 self.upgraded_at = noted.upgraded_at.unwrap_or_else(|| upgraded_at(store));
             }
-            Err(error) => tracing::debug!(%error, "what an earlier daemon noted cannot be read yet"),
+            Err(error) => quorate_logging::debug!(%error, "what an earlier daemon noted cannot be read yet"),
         }
         self.is_note_read()
     }
@@ -167,7 +167,7 @@ impl AbsentLevels {
         let Ok(bytes) = postcard::to_stdvec(to_note) else { return };
         match store.write_note(bytes).await {
             Ok(()) => self.noted.clone_from(&self.to_note),
-            Err(error) => tracing::debug!(%error, "nothing can be noted for later daemons yet"),
+            Err(error) => quorate_logging::debug!(%error, "nothing can be noted for later daemons yet"),
         }
     }
 }

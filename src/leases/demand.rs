@@ -215,7 +215,7 @@ impl<'a> Planner<'a> {
             saves_ledgers: self.memory.is_short(),
         };
         let decision = tracked.borrower.consider(&situation);
-        tracing::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
+        quorate_logging::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
         let Decision { plan, low_water, least_claim, keeps_waiting, has_refilled, again_at } = decision;
         tracked.demand.set_marks(low_water + spec.overdraft, least_claim);
         tracked.publish_pool_level(pool, raft_time, me);

@@ -75,7 +75,7 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
     pub(super) async fn run(mut self, kept: &BTreeSet<BucketId>, earlier: &mut Proposals) {
         if self.region.core().link().is_pool_stale() {
             // A return would not arrive, and the next daemon would lack the tokens.
-            return tracing::info!("there is no quorum, so the leases stay in the store");
+            return quorate_logging::info!("there is no quorum, so the leases stay in the store");
         }
         let mut leased = self.plans_by_loss();
         leased.retain(|(bucket, _)| !kept.contains(bucket));
@@ -172,14 +172,14 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
         let after_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
         let (given_back, kept) = (self.returned, leased.saturating_sub(self.returned));
         if kept > 0 {
-            tracing::warn!(
+            quorate_logging::warn!(
                 given_back,
                 kept,
                 after_ms,
                 "not all leases were given back: what was left in the others counts as spent"
             );
         } else if leased > 0 {
-            tracing::info!(given_back, kept, after_ms, "gave leases back");
+            quorate_logging::info!(given_back, kept, after_ms, "gave leases back");
         }
     }
 }

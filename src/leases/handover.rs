@@ -48,7 +48,7 @@ impl Resumption {
             leases += 1;
         }
         if leases > 0 {
-            tracing::info!(leases, "resuming the leases of the previous daemon");
+            quorate_logging::info!(leases, "resuming the leases of the previous daemon");
         }
     }
 }
@@ -112,7 +112,7 @@ impl LastRenewals {
         let is_over = is_done || now >= self.until.min(self.progress_at + STALL_TIMEOUT);
         if is_over && !self.kept.is_empty() {
             let (leases, unconfirmed) = (self.kept.len(), self.pending.len());
-            tracing::info!(leases, unconfirmed, "renewed leases for the replicas");
+            quorate_logging::info!(leases, unconfirmed, "renewed leases for the replicas");
         }
         is_over
     }

@@ -53,7 +53,7 @@ impl Installer {
             tracked.publish_pool_level(&pool, pool.raft_time(), me);
             let is_own = |record: &&LeaseRecord| record.epoch == epoch || planted(Bug::NoEpoch);
             let Some(record) = pool.record(bucket, me).filter(is_own) else { continue };
-            tracing::trace!(%bucket, ?record, "read");
+            quorate_logging::trace!(%bucket, ?record, "read");
             let (_, held) = tracked.borrower.lease(now);
             let Some(update) = tracked.borrower.on_record(record, liveness, now) else {
                 if tracked.borrower.has_asked() && tracked.borrower.unanswered().is_none() {
@@ -104,9 +104,9 @@ pub(super) async fn write_queued(region: &Region<impl Log, impl RegionStore>, bo
         drop(spans);
         // Even a failed call may have installed the leases.
         updates.iter().for_each(|(bucket, _)| core.denials().invalidate(bucket));
-        let Ok(levels) = installed
-            .inspect_err(|error| tracing::debug!(%error, "leases could not be installed; trying again"))
-        else {
+        let Ok(levels) = installed.inspect_err(
+            |error| quorate_logging::debug!(%error, "leases could not be installed; trying again"),
+        ) else {
             for (bucket, update) in updates {
                 borrowed.queue_install(bucket, update, now + RETRY_STORE);
             }

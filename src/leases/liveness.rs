@@ -81,7 +81,7 @@ impl Renewals {
         self.unanswered.get_or_insert(store.now());
         let written = store.renew(session, None).await;
         let sent = written
-            .inspect_err(|error| tracing::debug!(%error, "the region cannot renew its liveness"))
+            .inspect_err(|error| quorate_logging::debug!(%error, "the region cannot renew its liveness"))
             .ok()?;
         let distrusts_leases = session.kept && store.hides_failovers();
         let (nonce, length) = (session.nonce, self.length);
@@ -103,7 +103,7 @@ impl Renewals {
         let written_at = match store.renew(session, Some(Liveness { until, ..granted })).await {
             Ok(written_at) => written_at,
             Err(error) => {
-                tracing::debug!(%error, "the region's deadline cannot be stored yet");
+                quorate_logging::debug!(%error, "the region's deadline cannot be stored yet");
                 self.write_at = now + RETRY_INTERVAL;
                 return false;
             }

@@ -108,7 +108,7 @@ impl LedgerMemory {
         let (len, capacity) = (region.core().demand().len(), region.core().demand().capacity());
         if region.core().demand().take_refusal() || len >= capacity || self.is_full() {
             self.lacked.set(now);
-            tracing::warn!(
+            quorate_logging::warn!(
                 full = if self.is_full() { "ledgers" } else { "tracked buckets" },
                 "the memory for leases is full, so unregistered names get no more leases; raise caller_limits.lease_memory_mib"
             );

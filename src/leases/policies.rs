@@ -113,7 +113,7 @@ impl Policies {
                 if before.customers.book.adjusted() < OVERRIDES_MAX
                     && pool.customers().adjusted() >= OVERRIDES_MAX
                 {
-                    tracing::error!(
+                    quorate_logging::error!(
                         "{OVERRIDES_MAX} buckets have an override or a top-up; further ones keep their policy's quota"
                     );
                 }
@@ -167,7 +167,7 @@ impl Policies {
         if before.version != version {
             // The pool may apply a version before the loop is told so.
             self.activated.set(clock::now());
-            tracing::info!(version, "policies are in use");
+            quorate_logging::info!(version, "policies are in use");
         }
         true
     }
@@ -207,7 +207,7 @@ impl Policies {
             return None;
         }
         if let Err(error) = region.raft().acknowledge(version).await {
-            tracing::warn!(%error, version, "policies cannot be acknowledged until data_dir is writable");
+            quorate_logging::warn!(%error, version, "policies cannot be acknowledged until data_dir is writable");
             return None;
         }
         let (ack, reached) = (Ack { region: me, version }, region.core().time().reached());

@@ -143,7 +143,7 @@ impl<L: Log, S: RegionStore> Region<L, S> {
             return false;
         }
         if id.is_none() {
-            tracing::warn!(region = %self.name, "the region has left the cluster and now denies all requests");
+            quorate_logging::warn!(region = %self.name, "the region has left the cluster and now denies all requests");
         }
         self.read_epoch();
         true

@@ -106,7 +106,7 @@ impl Round {
             Err(error) => error,
         };
         // Nothing was sent. Tokens that the store may have removed are never returned, which is safe.
-        tracing::debug!(%error, "buckets could not be prepared; trying again");
+        quorate_logging::debug!(%error, "buckets could not be prepared; trying again");
         let now = clock::now();
         let later = if error == StoreError::Fenced { now + RETRY_INTERVAL } else { now + RETRY_STORE };
         for Preparing { bucket, last, .. } in preparing {
@@ -333,7 +333,7 @@ impl Proposed {
         let (now, outcome) = (clock::now(), outcome(&self.result));
         core.metrics().proposed(outcome);
         let Err(error) = &self.result else { return };
-        tracing::debug!(outcome, buckets = self.requests.len(), "a proposal had no effect");
+        quorate_logging::debug!(outcome, buckets = self.requests.len(), "a proposal had no effect");
         for &(bucket, seq) in &self.requests {
             let Some(tracked) = borrowed.get_mut(&bucket).filter(|t| !t.borrower.is_answered(seq)) else {
                 continue;

@@ -483,16 +483,16 @@ impl DueReset {
     fn log(&self, policy: &ActivePolicy, error: Option<StoreError>) {
         let (name, Self { bucket, number, by, reason, .. }) = (&policy.policy.name, self);
         match (error, self.correction.as_ref().and_then(|correction| correction.left)) {
-            (Some(error), _) => tracing::warn!(
+            (Some(error), _) => quorate_logging::warn!(
                 policy = %name, %bucket, number, by, reason, %error,
                 "an operator has reset a bucket, and this region's part of it may be lost"
             ),
-            (None, Some(left)) => tracing::info!(
+            (None, Some(left)) => quorate_logging::info!(
                 policy = %name, %bucket, number, by, reason, left = policy.policy.scale.count(left),
                 "an operator has set what is left of a bucket"
             ),
             (None, None) => {
-                tracing::info!(policy = %name, %bucket, number, by, reason, "an operator has reset a bucket")
+                quorate_logging::info!(policy = %name, %bucket, number, by, reason, "an operator has reset a bucket")
             }
         }
     }

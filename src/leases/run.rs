@@ -271,7 +271,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             }
             let current = sessions.borrow().session();
             if let Some(why) = self.region.takeover_end(current) {
-                tracing::info!(why, "the standby is no longer in charge");
+                quorate_logging::info!(why, "the standby is no longer in charge");
                 return;
             }
             self.keep_up().await;
@@ -358,7 +358,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let is_slow = self.proposals.contact().is_slow(now);
         if self.progress.borrow().is_slow != is_slow {
             if is_slow {
-                tracing::info!("{LATE_LINE}");
+                quorate_logging::info!("{LATE_LINE}");
             }
             self.publish();
         }
@@ -399,7 +399,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let (region, borrowed) = (&self.region, &mut self.borrowed);
         self.resumption.run(region, borrowed);
         if self.liveness.store(region, now).await {
-            tracing::info!(
+            quorate_logging::info!(
                 "the region could not renew its liveness in time, so its buckets ask for new leases"
             );
             borrowed.lapse(now);
@@ -445,7 +445,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             self.publish();
         }
         for bucket in &changes.breached {
-            tracing::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
+            quorate_logging::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
             self.region.core().metrics().breached(InvariantCheck::Ledger);
         }
         for (_, policy, bucket, tokens) in changes.refunds.iter().filter(|r| Some(r.0) != self.region.id()) {
@@ -468,7 +468,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let Some(session) = session.filter(|new| before.is_none_or(|old| old.nonce != new.nonce)) else {
             return;
         };
-        tracing::info!(kept = session.kept, "a new session with the store");
+        quorate_logging::info!(kept = session.kept, "a new session with the store");
         self.region.core().metrics().store_sessions.inc();
         self.region.core().denials().invalidate_all();
         self.region.set_session(session);

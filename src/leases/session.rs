@@ -18,7 +18,7 @@ pub(super) async fn remember_session(raft: &impl Log) {
     if !may_have_had_session(raft)
         && let Err(error) = raft.acknowledge(1).await
     {
-        tracing::debug!(%error, "the first session with the store cannot be noted yet");
+        quorate_logging::debug!(%error, "the first session with the store cannot be noted yet");
     }
 }
 
@@ -139,7 +139,7 @@ impl Joining {
         region.core().denials().invalidate_all();
         match marked {
             Ok(()) => self.marked_full = true,
-            Err(error) => tracing::debug!(%error, "buckets cannot be marked as full yet"),
+            Err(error) => quorate_logging::debug!(%error, "buckets cannot be marked as full yet"),
         }
     }
 }

@@ -206,7 +206,8 @@ impl UsageReports {
     }
 
     fn keep_result(&mut self, called: Result<Called, StoreError>) {
-        self.called = called.inspect_err(|error| tracing::debug!(%error, "a call for usage has failed")).ok();
+        self.called =
+            called.inspect_err(|error| quorate_logging::debug!(%error, "a call for usage has failed")).ok();
     }
 
     /// When a backlog needs the next step.
@@ -476,7 +477,7 @@ impl UsageReports {
         self.dropped = region.epoch().map(|_| usage.dropped());
         if dropped > 0 {
             metrics.usage_dropped.inc_by(dropped);
-            tracing::error!(
+            quorate_logging::error!(
                 dropped,
                 "usage is lost: its table is full, or a count came after its window was final"
             );

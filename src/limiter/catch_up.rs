@@ -164,7 +164,7 @@ async fn round_without(
 
 fn drop_reports(core: &Core, reports: &[Report]) {
     if reports.iter().flat_map(|report| &report.costs).any(|cost| cost.counter.is_some()) {
-        tracing::warn!(
+        quorate_logging::warn!(
             "deferred charges are dropped, because Redis no longer knows whether the last daemon sent them"
         );
         core.gaps().add();

@@ -78,14 +78,16 @@ impl AdminSource for MemberDaemon {
         async move {
             let step = step_region(self, &region, action.clone()).await;
             match &step {
-                Ok(step) => tracing::info!(
+                Ok(step) => quorate_logging::info!(
                     region,
                     ?action,
                     done = step.done,
                     waits_for = step.waits_for,
                     "a region is changed through the admin listener"
                 ),
-                Err(error) => tracing::info!(region, ?action, %error, "a change of a region was not made"),
+                Err(error) => {
+                    quorate_logging::info!(region, ?action, %error, "a change of a region was not made")
+                }
             }
             step
         }

@@ -121,7 +121,7 @@ impl Credentials {
                 self.expiries
                     .warnings()
                     .iter()
-                    .for_each(|why| tracing::warn!(why, "a certificate ends soon"));
+                    .for_each(|why| quorate_logging::warn!(why, "a certificate ends soon"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             // Every connection to Redis reads its files.
@@ -134,13 +134,16 @@ impl Credentials {
                 }
                 match self.reload_one(followed.credential, raft.as_ref()) {
                     Ok(()) => {
-                        tracing::info!(what = followed.credential.key(), "a file has changed and is in use");
+                        quorate_logging::info!(
+                            what = followed.credential.key(),
+                            "a file has changed and is in use"
+                        );
                         followed.failed = None;
                     }
                     Err(error) => {
                         let why = Some(error.why);
                         if followed.failed != why {
-                            tracing::warn!(
+                            quorate_logging::warn!(
                                 what = error.what,
                                 why,
                                 "a file has changed and cannot be used; the previous version stays in use"

@@ -68,7 +68,7 @@ pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>
             () = too_late => return,
         };
         if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
-            tracing::warn!(%error, "cannot save denials in `data_dir`; they stay in memory until it works");
+            quorate_logging::warn!(%error, "cannot save denials in `data_dir`; they stay in memory until it works");
         }
         is_failing = failure.is_some();
         if is_last {

@@ -75,7 +75,7 @@ impl Orders {
         let read = std::fs::read(data_dir.join(FILE)).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         let book = read.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(%error, "{FILE} in data_dir is ignored; repeat `quorate fail-open` if it is needed");
+                quorate_logging::warn!(%error, "{FILE} in data_dir is ignored; repeat `quorate fail-open` if it is needed");
             }
             OrderBook::default()
         });
@@ -135,7 +135,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
         if inherit(&daemon)
             && let Err(error) = daemon.orders().save().await
         {
-            tracing::debug!(%error, "the next start finds the inherited orders only in Redis");
+            quorate_logging::debug!(%error, "the next start finds the inherited orders only in Redis");
         }
         enforce(&daemon);
         tell_trail(&daemon).await;
@@ -152,7 +152,7 @@ async fn tell_trail(daemon: &MemberDaemon) {
     if raft.propose(ops, Instant::now() + TIMEOUT).await.is_ok() {
         daemon.orders().book().untold.retain(|note| !notes.contains(note));
         if let Err(error) = daemon.orders().save().await {
-            tracing::debug!(%error, "the next start tells the audit trail of the same orders again");
+            quorate_logging::debug!(%error, "the next start tells the audit trail of the same orders again");
         }
     }
 }

@@ -47,7 +47,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
         let is_serving = regions.contains(&config.region);
         if let Some(next) = follower.poll(is_serving.then_some(regions)) {
             if config.ratelimit.is_none() && has_value_stats(&next) && !has_value_stats(&followed) {
-                tracing::warn!(
+                quorate_logging::warn!(
                     "`detailed_metric` and `value_to_metric` apply only in pods that run as /bin/ratelimit; \
                      this daemon's metrics are per limit"
                 );
@@ -69,9 +69,9 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
             None => None,
         };
         if outcome != failure {
-            outcome
-                .iter()
-                .for_each(|why| tracing::warn!(why, "the gateway's configuration is not in force yet"));
+            outcome.iter().for_each(|why| {
+                quorate_logging::warn!(why, "the gateway's configuration is not in force yet")
+            });
             failure = outcome;
             publish(&daemon, &recorded, &followed, failure.as_ref());
         }

@@ -53,7 +53,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
                 daemon.core().metrics().raft_leader_changes.inc();
             }
             if let Some(leader) = &now {
-                tracing::info!(%leader, "a leader is known");
+                quorate_logging::info!(%leader, "a leader is known");
             }
             leader = now;
         }
@@ -171,7 +171,7 @@ impl PoolWalk {
             if over && !balance.is_own && change_is_over(policy) {
                 daemon.core().metrics().breached(InvariantCheck::Committed);
                 let policy = active.policy(policy).map_or("", |policy| &*policy.policy.name);
-                tracing::error!(policy, %bucket, "regions may hold more of a bucket than its limit");
+                quorate_logging::error!(policy, %bucket, "regions may hold more of a bucket than its limit");
             }
         }
         let ended = scanned < BUCKETS_PER_LOCK;

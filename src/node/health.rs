@@ -60,7 +60,7 @@ impl Episode {
     pub fn update(&mut self, cause: &str, after: Duration, found: Option<String>) -> Option<Degradation> {
         let Some(detail) = found else {
             if std::mem::take(self).logged.is_some() {
-                tracing::info!(cause, "recovered");
+                quorate_logging::info!(cause, "recovered");
             }
             return None;
         };
@@ -71,7 +71,7 @@ impl Episode {
             at.elapsed() >= if *logged == detail { REMIND_INTERVAL } else { REMIND_INTERVAL / 10 }
         };
         if self.logged.as_ref().is_none_or(is_due) {
-            tracing::warn!(cause, why = detail, "degraded");
+            quorate_logging::warn!(cause, why = detail, "degraded");
             self.logged = Some((Instant::now(), detail.clone()));
         }
         Some(Degradation { cause: cause.into(), detail })

@@ -70,7 +70,7 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
             saved.iter().for_each(|saved| core.time().inherit_set_backs(&saved.agreed));
         }
         Some(None) => {
-            tracing::warn!(path = %path.display(), "the saved cluster time is damaged, and is ignored")
+            quorate_logging::warn!(path = %path.display(), "the saved cluster time is damaged, and is ignored")
         }
         None => {}
     }
@@ -85,7 +85,7 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
                 let (path, saved) = (path.clone(), Saved { horizon, agreed, at: Clocks::read() });
                 let write = move || save(&path, &saved);
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-                    tracing::debug!(%error, "the cluster time cannot be saved");
+                    quorate_logging::debug!(%error, "the cluster time cannot be saved");
                 }
             }
             tokio::time::sleep(SAVE_INTERVAL.to_duration()).await;

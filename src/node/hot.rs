@@ -78,7 +78,7 @@ impl HotBuckets {
                 metrics.breached(InvariantCheck::Admitted);
                 let (policy, bucket) =
                     (active.policy(key.0).map_or("", |policy| &*policy.policy.name), key.1);
-                tracing::error!(policy, %bucket, "this region has admitted more of a bucket than the whole limit allows");
+                quorate_logging::error!(policy, %bucket, "this region has admitted more of a bucket than the whole limit allows");
             }
         }
         ranking.choose();

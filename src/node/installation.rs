@@ -214,19 +214,19 @@ impl InstallationGuard {
         match grounds {
             Grounds::Own | Grounds::Unrecorded => {}
             Grounds::Successor => {
-                tracing::info!(owner, "this installation continues its predecessor's data in Redis")
+                quorate_logging::info!(owner, "this installation continues its predecessor's data in Redis")
             }
-            Grounds::NothingToLose => tracing::warn!(
+            Grounds::NothingToLose => quorate_logging::warn!(
                 owner,
                 "this Redis belonged to another installation, which had no customers or usage; if this data_dir should have been that one's, stop the daemon and mount it"
             ),
-            Grounds::Allowed => tracing::warn!(
+            Grounds::Allowed => quorate_logging::warn!(
                 owner,
                 "`store.redis.replace_installation` lets this installation start without the customers and usage of another"
             ),
             Grounds::Reclaimed => {
                 parts.core().metrics().redis_contested.set(clock::wall().ceil_seconds());
-                tracing::warn!(owner, "this installation takes its Redis back from another")
+                quorate_logging::warn!(owner, "this installation takes its Redis back from another")
             }
         }
         let former = former.map(|record| record.condition).unwrap_or_default();
@@ -234,13 +234,13 @@ impl InstallationGuard {
             self.start.origin == Origin::Restored && former.last_gap > self.raft.pool().read().last_gap_at();
         let is_successor = grounds == Grounds::Successor;
         if is_successor && former.phase != Phase::Stopped {
-            tracing::warn!(
+            quorate_logging::warn!(
                 "the last daemon did not stop in order, so charges that waited for Redis in its data_dir may be missing"
             );
         } else if is_successor && is_forgotten
             || former.has_unlogged_gap && (is_successor || grounds == Grounds::Own)
         {
-            tracing::warn!("Redis knows of missing usage, which the rows will now name");
+            quorate_logging::warn!("Redis knows of missing usage, which the rows will now name");
         } else {
             return;
         }

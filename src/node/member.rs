@@ -95,7 +95,7 @@ impl MemberDaemon {
             standby.use_clock(core.time().steady_clock());
             leasing.spawn_graceful(|stop| standby.run(owner, raft.clone(), Arc::clone(core.metrics()), stop));
         } else if config.is_witness() {
-            tracing::info!("this is a witness: it votes, and serves nobody");
+            quorate_logging::info!("this is a witness: it votes, and serves nobody");
         }
         tasks.spawn(count_keys(store.clone(), Arc::clone(core)));
         let caps = Arc::clone(&daemon.caps);

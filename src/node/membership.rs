@@ -29,7 +29,7 @@ pub async fn await_admission(
     credentials: &Credentials,
 ) -> Result<RaftConfig, NodeError> {
     if config.redact_key.is_none() && !config.redact.is_empty() {
-        tracing::warn!(
+        quorate_logging::warn!(
             "`redact` has no `redact_key_file`: anyone who sees bucket ids can recover the values by guessing"
         );
     }
@@ -121,7 +121,7 @@ async fn step_down(raft: &Raft) {
     let Some(next) = voters.max_by_key(|peer| (peer.matched, Reverse(peer.rtt))) else { return };
     let (to, within) = (&next.region, next.rtt.unwrap_or_default() * 2 + HANDOVER_SLACK);
     match tokio::time::timeout(within, raft.transfer_leader(to)).await {
-        Ok(Ok(())) => tracing::info!(%to, "handed leadership over"),
-        _ => tracing::info!(%to, "the handover of leadership is unconfirmed; an election may follow"),
+        Ok(Ok(())) => quorate_logging::info!(%to, "handed leadership over"),
+        _ => quorate_logging::info!(%to, "the handover of leadership is unconfirmed; an election may follow"),
     }
 }

@@ -16,7 +16,7 @@ pub fn connections_max(listeners: u64) -> usize {
     let in_force = match setrlimit(Resource::Nofile, raised) {
         Ok(()) => raised,
         Err(error) => {
-            tracing::warn!(%error, "cannot raise the limit of open files");
+            quorate_logging::warn!(%error, "cannot raise the limit of open files");
             limit
         }
     };

@@ -45,15 +45,15 @@ impl Readiness {
         let usual_start = if role.member().is_some() { USUAL_MEMBER_START } else { USUAL_START };
         let (mut why, mut is_starting, mut logged) = (role.not_ready(), true, None);
         if !why.is_empty() {
-            tracing::info!(waits_for = why.join("; "), "starting");
+            quorate_logging::info!(waits_for = why.join("; "), "starting");
         }
         loop {
             let is_ready = why.is_empty();
             is_starting &= !is_ready && began.elapsed() < usual_start;
             if !is_starting && logged.replace(subjects(&why)) != logged {
                 match is_ready {
-                    true => tracing::info!(after_ms = parts.uptime_ms(), "ready"),
-                    false => tracing::warn!(why = why.join("; "), "not ready"),
+                    true => quorate_logging::info!(after_ms = parts.uptime_ms(), "ready"),
+                    false => quorate_logging::warn!(why = why.join("; "), "not ready"),
                 }
             }
             parts.update_gauges();

@@ -23,14 +23,14 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
         }
         match daemon.raft().replace_slow_leader().await {
             Ok(Some((from, to))) => {
-                tracing::warn!(%from, %to, "the leader stayed slow, and has handed over");
+                quorate_logging::warn!(%from, %to, "the leader stayed slow, and has handed over");
                 let is_repeated =
                     handed_over.replace(Instant::now()).is_some_and(|at| at.elapsed() < PAUSE_MAX * 2);
                 pause = if is_repeated { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
                 sleep(pause).await;
             }
             Ok(None) => {}
-            Err(error) => tracing::info!(%error, "the slow leader has not confirmed a handover"),
+            Err(error) => quorate_logging::info!(%error, "the slow leader has not confirmed a handover"),
         }
     }
 }

@@ -162,7 +162,7 @@ impl Standby {
                 _ = stop.wait_for(|stop| *stop) => return,
                 due = self.watch(&mut owner, &raft) => due,
             };
-            tracing::warn!(region = %self.region(), "the member is silent: the standby takes over");
+            quorate_logging::warn!(region = %self.region(), "the member is silent: the standby takes over");
             match RedisStore::take_over(&placed_by_log(self.redis.clone(), &raft), due.node, seen) {
                 Ok(store) => {
                     self.stand_in(&store, due, &raft, &metrics, stop.clone()).await;
@@ -172,7 +172,7 @@ impl Standby {
                     }
                     store.close().await;
                 }
-                Err(error) => tracing::error!(%error, "the standby cannot take over"),
+                Err(error) => quorate_logging::error!(%error, "the standby cannot take over"),
             }
             *self.state() = State::Watching;
         }
@@ -241,7 +241,7 @@ impl Standby {
         if let State::AwaitsOperator(why) = &next
             && *state != next
         {
-            tracing::error!(%region, why, "the standby needs an operator");
+            quorate_logging::error!(%region, why, "the standby needs an operator");
         }
         *state = next;
         None
@@ -287,7 +287,7 @@ impl Standby {
         if let Some(session) = session
             && let Err(error) = store.publish(session, None).await
         {
-            tracing::warn!(%error, "the region was removed, but its replicas cannot be fenced off; stop them");
+            quorate_logging::warn!(%error, "the region was removed, but its replicas cannot be fenced off; stop them");
         }
     }
 

@@ -42,7 +42,7 @@ fn check_policies(daemon: &MemberDaemon) {
         .collect();
     if config::policies::load(file, None).ok() != Some(own) {
         let file = file.display();
-        tracing::warn!(
+        quorate_logging::warn!(
             "{file} differs from the policies in force, and is read only to found a cluster; compare with `quorate policies diff {file}`, and use it with `quorate policies apply {file}`"
         );
     }
@@ -55,7 +55,7 @@ fn check_regions(daemon: &MemberDaemon) {
         if !pool.members().any(|member| member.name == *name && member.phase != MemberPhase::Removed) {
             let command =
                 add_command(name, &url.to_string(), daemon.config().cluster.witnesses.contains(name));
-            tracing::warn!(
+            quorate_logging::warn!(
                 "`{name}` is in `cluster.regions` but not in the cluster; run `{command}`, or delete it from the file"
             );
         }

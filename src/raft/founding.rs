@@ -33,14 +33,14 @@ pub(super) async fn found_cluster(node: Arc<RaftNode>, policies: Vec<Policy>, ma
         let deadline = Instant::now() + node.client.timing.append_timeout();
         match propose(&node, ops, deadline).await {
             Ok(_) => {
-                tracing::info!("founded the cluster");
+                quorate_logging::info!("founded the cluster");
                 return;
             }
             Err(ProposeError::TooLarge) => {
                 node.fail("the first policies are too large for one entry; remove some".into());
                 return;
             }
-            Err(error) => tracing::warn!(fault = %error, "cannot found the cluster yet"),
+            Err(error) => quorate_logging::warn!(fault = %error, "cannot found the cluster yet"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -86,7 +86,7 @@ async fn initialize(node: &RaftNode) {
             // The cluster exists, and its leader will send the log.
             Ok(HelloReply { initialized: true, .. }) => return,
             Ok(HelloReply { voters_digest, .. }) if voters_digest != node.voters_digest => {
-                tracing::error!(region = %peer.region, "cluster.regions differs between this region and another; make them equal");
+                quorate_logging::error!(region = %peer.region, "cluster.regions differs between this region and another; make them equal");
                 return;
             }
             Ok(_) => {
@@ -98,9 +98,9 @@ async fn initialize(node: &RaftNode) {
     }
     if is_first && reachable > node.voters.len() / 2 {
         match node.raft.initialize(node.voters.clone()).await {
-            Ok(()) => tracing::info!(regions = node.voters.len(), "initialised the cluster"),
+            Ok(()) => quorate_logging::info!(regions = node.voters.len(), "initialised the cluster"),
             // Another region was faster.
-            Err(error) => tracing::info!(fault = %error, "did not initialise the cluster"),
+            Err(error) => quorate_logging::info!(fault = %error, "did not initialise the cluster"),
         }
     }
 }

@@ -59,7 +59,7 @@ pub(super) async fn serve(node: Arc<RaftNode>, listener: TcpListener) {
         open.retain(|connection| !connection.task.is_finished());
         if open.len() >= CONNECTIONS_MAX {
             let Some(oldest) = open.iter().position(OpenConnection::is_silent) else {
-                tracing::warn!(name: REFUSAL_EVENT, %peer, "refused a peer: too many connections are open");
+                quorate_logging::warn!(name: REFUSAL_EVENT, %peer, "refused a peer: too many connections are open");
                 continue;
             };
             open.remove(oldest).task.abort();
@@ -84,17 +84,17 @@ async fn connection(node: Arc<RaftNode>, stream: TcpStream, peer: SocketAddr, ha
                     http2(node, stream, certificate, has_called).await;
                 }
                 Ok(Err(error)) if is_refusal(&error) => {
-                    tracing::error!(name: REFUSAL_EVENT, %peer, fault = %error, "a peer's TLS handshake failed");
+                    quorate_logging::error!(name: REFUSAL_EVENT, %peer, fault = %error, "a peer's TLS handshake failed");
                 }
                 Ok(Err(error)) => {
-                    tracing::debug!(%peer, fault = %error, "a peer disconnected during the TLS handshake")
+                    quorate_logging::debug!(%peer, fault = %error, "a peer disconnected during the TLS handshake")
                 }
-                Err(_) => tracing::debug!(%peer, "a peer's TLS handshake took too long"),
+                Err(_) => quorate_logging::debug!(%peer, "a peer's TLS handshake took too long"),
             }
         }
         None if peer.ip().to_canonical().is_loopback() => http2(node, stream, None, has_called).await,
         None => {
-            tracing::error!(name: REFUSAL_EVENT, %peer, "refused a peer: without peer_tls only loopback peers are let in");
+            quorate_logging::error!(name: REFUSAL_EVENT, %peer, "refused a peer: without peer_tls only loopback peers are let in");
         }
     }
 }
@@ -131,7 +131,7 @@ async fn http2(
     tokio::select! {
         ended = connection.as_mut() => {
             if let Err(error) = ended {
-                tracing::debug!(fault = %error, "a peer's connection ended");
+                quorate_logging::debug!(fault = %error, "a peer's connection ended");
             }
             return;
         }

@@ -148,7 +148,7 @@ async fn ping(node: &RaftNode, peer: &Peer) {
     if let Some(other) = peer.at_fallback_url()
         && node.client.hello(&other, node.voters_digest).await.is_ok()
     {
-        tracing::info!(region = %other.region, url = other.url, "a peer answers at its other URL");
+        quorate_logging::info!(region = %other.region, url = other.url, "a peer answers at its other URL");
         node.client.peers.replace(peer, other);
     }
 }
@@ -164,7 +164,7 @@ async fn refresh_membership(node: &RaftNode, peer: &Peer) {
         if !node.initialized() && reply.node_id.is_some_and(|id| id > me.node_id) {
             node_id::reset_data_dir(&node.client, &node.data_dir);
             if let Err(error) = data_dir::mark_unassigned(&node.data_dir) {
-                tracing::warn!(%error, "empty data_dir before the next start");
+                quorate_logging::warn!(%error, "empty data_dir before the next start");
             }
             node.fail("the cluster was out of reach when this region started, and knows it as another node; start it again".into());
         }

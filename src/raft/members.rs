@@ -74,7 +74,7 @@ pub(super) async fn change_as_leader(node: &RaftNode, change: MemberChange) -> M
     if is_changing_voters(&metrics) {
         return Err(change_in_progress());
     }
-    tracing::info!(?change, "changing the members");
+    quorate_logging::info!(?change, "changing the members");
     let change = match change {
         MemberChange::Learn { node: node_id, region, url } => {
             return admit_learner(node, &metrics, node_id, region, url).await;
@@ -378,9 +378,9 @@ fn await_and_log<T, C: Future<Output = ChangeResult<T>>>(
             error => MemberError::Unknown(error.to_string()),
         });
         match &reply {
-            Ok(()) => tracing::info!("the members have changed"),
+            Ok(()) => quorate_logging::info!("the members have changed"),
             Err(error) => {
-                tracing::warn!(fault = ?error, "a change of members did not complete on this node")
+                quorate_logging::warn!(fault = ?error, "a change of members did not complete on this node")
             }
         }
         reply
@@ -431,7 +431,7 @@ async fn finish_change(node: &RaftNode) {
     let departing: Vec<u64> = members.voter_ids().filter(|id| !remaining.contains(id)).collect();
     // Departing voters remain as learners, unless their region has left the cluster.
     let retain = !departing.iter().all(|node_id| has_left(node, *node_id));
-    tracing::warn!(voters = ?remaining, "a change of the members was left half done; finishing it");
+    quorate_logging::warn!(voters = ?remaining, "a change of the members was left half done; finishing it");
     let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
     let unless_done = [Precondition::LastMembershipLogId { last_membership_log_id: first_step }];
     let second_step = node.raft.change_membership_if(no_change, retain, unless_done);

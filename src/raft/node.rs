@@ -132,7 +132,7 @@ impl RaftNode {
 
     /// Records an error that keeps this node from taking part in the cluster.
     pub fn fail(&self, why: String) {
-        tracing::error!(why, "the region cannot take part");
+        quorate_logging::error!(why, "the region cannot take part");
         *self.fatal_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
     }
 

@@ -100,7 +100,7 @@ pub(super) async fn find_in(
 
 fn wait(wait_reason: &watch::Sender<Option<String>>, why: String) {
     if wait_reason.send_if_modified(|reason| reason.replace(why.clone()).as_ref() != Some(&why)) {
-        tracing::warn!("{why}");
+        quorate_logging::warn!("{why}");
     }
 }
 
@@ -148,6 +148,6 @@ pub(super) fn reset_data_dir(client: &Client, dir: &Path) {
         .and_then(|()| std::fs::remove_dir_all(dir.join("snapshots")))
         .and_then(|()| data_dir::remove_identity(dir));
     if let Err(error) = undo {
-        tracing::warn!(fault = %error, dir = %dir.display(), "cannot clean up an empty data directory");
+        quorate_logging::warn!(fault = %error, dir = %dir.display(), "cannot clean up an empty data directory");
     }
 }

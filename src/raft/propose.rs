@@ -122,7 +122,7 @@ fn raise_feature_level(node: &RaftNode, ops: &Arc<Vec<Op>>) -> Result<Arc<Vec<Op
     }
     let mut raised = vec![Op::RaiseFeatureLevel(level)];
     raised.extend(ops.iter().cloned());
-    tracing::info!(
+    quorate_logging::info!(
         raft_level = level,
         "all regions support this feature level, so the cluster now refuses older versions"
     );

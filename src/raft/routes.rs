@@ -141,7 +141,7 @@ fn rejection<B>(peers: &Peers, level: u32, request: &http::Request<B>) -> Option
         peer.record_call();
     }
     if !peers.count_call(from) {
-        tracing::warn!(name: REFUSAL_EVENT, region = from, "a peer calls too often; some of its calls are refused");
+        quorate_logging::warn!(name: REFUSAL_EVENT, region = from, "a peer calls too often; some of its calls are refused");
         return Some(RouteError::Busy.into_response());
     }
     None
@@ -154,13 +154,13 @@ fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
 fn log_refusal(headers: &HeaderMap, refusal: Refusal, why: Option<&str>) {
     let header_text = |name| header_text(headers, name);
     if refusal == Refusal::Removed {
-        tracing::warn!(
+        quorate_logging::warn!(
             region = header_text(header::REGION),
             "a region that was removed still runs: stop its daemon"
         );
         return;
     }
-    tracing::error!(
+    quorate_logging::error!(
         name: REFUSAL_EVENT,
         refusal = refusal.name(),
         region = header_text(header::REGION),
@@ -278,11 +278,11 @@ where
         match frames.next().await?.and_then(|body| wire::decode(&body)) {
             Ok(batch) => Some((batch, frames)),
             Err(WireError::Broken(error)) => {
-                tracing::debug!(fault = error, "a stream of entries broke");
+                quorate_logging::debug!(fault = error, "a stream of entries broke");
                 None
             }
             Err(error) => {
-                tracing::error!(fault = %error, "a peer sent invalid log entries; the stream is closed");
+                quorate_logging::error!(fault = %error, "a peer sent invalid log entries; the stream is closed");
                 None
             }
         }
@@ -387,7 +387,7 @@ enum RouteError {
 
 impl RouteError {
     fn disk(error: std::io::Error) -> Self {
-        tracing::error!(fault = %error, "cannot take a snapshot from a peer");
+        quorate_logging::error!(fault = %error, "cannot take a snapshot from a peer");
         Self::Disk(error)
     }
 }

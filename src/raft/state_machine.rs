@@ -93,7 +93,7 @@ pub(super) fn load_newest_snapshot(
             Err(error) => error,
         };
         let error = io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-        tracing::error!(fault = %error, "cannot use a snapshot; trying the one before it");
+        quorate_logging::error!(fault = %error, "cannot use a snapshot; trying the one before it");
         first_error.get_or_insert(error);
     }
     match (first_error, purged) {
@@ -200,7 +200,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 match snapshot.decode() {
                     Ok((meta, _)) => return Ok(Some(Snapshot { meta, snapshot })),
                     Err(error) => {
-                        tracing::error!(fault = %error, path = %path.display(), "cannot read a snapshot")
+                        quorate_logging::error!(fault = %error, path = %path.display(), "cannot read a snapshot")
                     }
                 }
             }

@@ -35,9 +35,9 @@ pub(super) async fn resolve_changes(node: Arc<RaftNode>) {
             let age = first_seen.entry(member.node).or_insert_with(Instant::now).elapsed();
             if member.phase == MemberPhase::Removed && age >= FINISH_REMOVAL_AFTER {
                 match change_as_leader(&node, MemberChange::Forget { node: member.node }).await {
-                    Ok(()) => tracing::info!(region = %member.name, "finished removing a region"),
+                    Ok(()) => quorate_logging::info!(region = %member.name, "finished removing a region"),
                     Err(error) => {
-                        tracing::debug!(region = %member.name, %error, "cannot finish a removal yet")
+                        quorate_logging::debug!(region = %member.name, %error, "cannot finish a removal yet")
                     }
                 }
             } else if age >= UNDO_ADDITION_AFTER && node.local.feature_level() >= WAITS_FOR_OWN_ENTRY {
@@ -70,7 +70,7 @@ async fn undo_addition(node: &RaftNode, member: &Member) {
     let remove = Op::RemoveRegion(RemoveRegion { region: member.id, node: member.node, presume_dead: true });
     let deadline = Instant::now() + node.client.timing.append_timeout();
     if node.proposals.propose(&Arc::new(vec![remove]), deadline).await.is_ok() {
-        tracing::warn!(
+        quorate_logging::warn!(
             region = %member.name,
             "undid an interrupted `quorate region add`; empty that region's data_dir and run the command again"
         );

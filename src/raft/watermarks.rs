@@ -71,7 +71,7 @@ impl Watermarks {
         if !self.is_old_copy() {
             self.record(self.instance, self.disk.commit_held().saturating_add(1));
             self.save();
-            tracing::error!(dir = %self.dir.display(), "data_dir is an old copy; see docs/operating/recover.md");
+            quorate_logging::error!(dir = %self.dir.display(), "data_dir is an old copy; see docs/operating/recover.md");
             self.is_old_copy.store(true, Ordering::SeqCst);
         }
     }
@@ -99,7 +99,9 @@ impl Watermarks {
         if known != *saved {
             match write_durably(&self.dir.join(FILE), &known) {
                 Ok(()) => *saved = known,
-                Err(error) => tracing::warn!(%error, dir = %self.dir.display(), "cannot write {FILE}"),
+                Err(error) => {
+                    quorate_logging::warn!(%error, dir = %self.dir.display(), "cannot write {FILE}")
+                }
             }
         }
     }

@@ -177,7 +177,7 @@ impl Edition {
         core.activate(active);
         metrics.policies_version.set(i64::try_from(self.version).unwrap_or(i64::MAX));
         if before.version != self.version {
-            tracing::info!(version = self.version, "policies are in use");
+            quorate_logging::info!(version = self.version, "policies are in use");
         }
     }
 }

@@ -184,7 +184,7 @@ impl<S: ReplicaLink> Follower<S> {
         loop {
             let read = self.read(&mut customers).await;
             if let Err(error) = read {
-                tracing::debug!(%error, "the member's publication cannot be read");
+                quorate_logging::debug!(%error, "the member's publication cannot be read");
             }
             let silence = self.member_silence().unwrap_or(UNATTENDED_MAX);
             let is_away = silence > AWAY_AFTER;
@@ -267,7 +267,7 @@ impl<S: ReplicaLink> Follower<S> {
             Ok(true) => self.wake(),
             Ok(false) => {}
             // The gate closes on the old edition, so a new one must not wait for the customers.
-            Err(error) => tracing::debug!(%error, "the customers cannot be read"),
+            Err(error) => quorate_logging::debug!(%error, "the customers cannot be read"),
         }
     }
 

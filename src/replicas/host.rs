@@ -51,7 +51,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
                         answer_stop(&mut publisher, *asked_at.get_or_insert_with(clock::now)).await;
                     }
                     if let Err(error) = publisher.step().await {
-                        tracing::debug!(%error, "the terms for replicas cannot be published yet");
+                        quorate_logging::debug!(%error, "the terms for replicas cannot be published yet");
                     }
                     tokio::time::sleep(tick).await;
                     roster.tick(&core);

@@ -110,7 +110,7 @@ pub(super) async fn run<S: ReplicaLink>(
 impl<'a, S: ReplicaLink> Inbox<'a, S> {
     fn on_message(&mut self, message: &[u8]) {
         let Some(report) = decode::<Report>(message) else {
-            tracing::warn!(
+            quorate_logging::warn!(
                 "a replica's report cannot be read; run the same version on all daemons of a region"
             );
             return;

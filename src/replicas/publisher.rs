@@ -157,13 +157,15 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
                 self.apply(History::Present);
                 match self.history.write(History::Present).await {
                     Ok(()) => {
-                        tracing::info!(
+                        quorate_logging::info!(
                             "this region has replicas, so `on_store_failure: local` now means `deny`"
                         );
                         is_recorded = true;
                         continue;
                     }
-                    Err(error) => tracing::warn!(%error, "replicas cannot start until data_dir is writable"),
+                    Err(error) => {
+                        quorate_logging::warn!(%error, "replicas cannot start until data_dir is writable")
+                    }
                 }
             }
             tokio::select! {
@@ -204,7 +206,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             self.alone_since = None;
             self.store.publish(session, None).await?;
             if self.history.write(History::Past).await.is_ok() {
-                tracing::info!("this region no longer has replicas");
+                quorate_logging::info!("this region no longer has replicas");
             }
             self.apply(History::Past);
             self.core.time().set_published(None, Micros::ZERO);

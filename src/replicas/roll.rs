@@ -233,9 +233,9 @@ impl Heard {
 fn log(fate: ReplicaFate) {
     match fate {
         ReplicaFate::Silent => {
-            tracing::warn!("a replica is silent or behind, and may hold usage that Redis lacks")
+            quorate_logging::warn!("a replica is silent or behind, and may hold usage that Redis lacks")
         }
-        ReplicaFate::Ended => tracing::warn!("a replica has ended, and usage may have gone with it"),
-        ReplicaFate::Delivered => tracing::info!("a replica that was silent has lost no usage"),
+        ReplicaFate::Ended => quorate_logging::warn!("a replica has ended, and usage may have gone with it"),
+        ReplicaFate::Delivered => quorate_logging::info!("a replica that was silent has lost no usage"),
     }
 }

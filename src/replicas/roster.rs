@@ -84,10 +84,10 @@ impl Roster {
         }
         let is_new = state.replicas.remove(&id).is_none();
         if status.has_stopped {
-            tracing::info!(replica = name, "a replica has stopped");
+            quorate_logging::info!(replica = name, "a replica has stopped");
         } else if state.replicas.len() < REPLICAS_MAX {
             if is_new {
-                tracing::info!(replica = name, version, "a replica is running");
+                quorate_logging::info!(replica = name, version, "a replica is running");
             }
             let span = status.span.0.unsigned_abs().max(1);
             let rounded =
@@ -114,7 +114,7 @@ impl Roster {
         state.replicas.retain(|_, replica| {
             let is_alive = now < replica.heard_at + SILENCE_MAX;
             if !is_alive {
-                tracing::info!(replica = replica.name, "a replica is no longer heard");
+                quorate_logging::info!(replica = replica.name, "a replica is no longer heard");
             }
             is_alive
         });

@@ -155,7 +155,10 @@ pub async fn serve(
     }
     let all = async { while open.join_next().await.is_some() {} };
     if tokio::time::timeout(DRAIN_TIMEOUT, all).await.is_err() {
-        tracing::debug!(connections = open.len(), "closing the admin listener's remaining connections");
+        quorate_logging::debug!(
+            connections = open.len(),
+            "closing the admin listener's remaining connections"
+        );
     }
     Ok(())
 }

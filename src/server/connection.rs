@@ -92,7 +92,7 @@ pub async fn serve<S, B>(
     let stream = match stream.register() {
         Ok(stream) => stream,
         Err(error) => {
-            tracing::warn!(%error, %peer, "cannot take a connection over");
+            quorate_logging::warn!(%error, %peer, "cannot take a connection over");
             return;
         }
     };
@@ -110,8 +110,10 @@ pub async fn serve<S, B>(
             let service = service(ConnectionIdentity::new(peer.ip(), certificate.map(AsRef::as_ref), tokens));
             serve_stream((protocol, peer), stream, service, limits, stopping).await;
         }
-        Ok(Err(error)) => tracing::debug!(%error, %peer, ?protocol, "a caller's TLS handshake failed"),
-        Err(_) => tracing::debug!(%peer, ?protocol, "a caller's TLS handshake took too long"),
+        Ok(Err(error)) => {
+            quorate_logging::debug!(%error, %peer, ?protocol, "a caller's TLS handshake failed")
+        }
+        Err(_) => quorate_logging::debug!(%peer, ?protocol, "a caller's TLS handshake took too long"),
     }
 }
 
@@ -153,7 +155,7 @@ async fn serve_stream<S, B>(
         tokio::select! {
             result = connection.as_mut() => {
                 if let Err(error) = result {
-                    tracing::debug!(%error, %peer, ?protocol, "a connection broke");
+                    quorate_logging::debug!(%error, %peer, ?protocol, "a connection broke");
                 }
                 break;
             }
@@ -179,7 +181,7 @@ async fn serve_stream<S, B>(
                     (seen, quiet) = (started, Duration::ZERO);
                     wait = if is_stopping { STOP_GRACE } else { limits.idle_timeout / IDLE_CHECKS };
                 } else if closing {
-                    tracing::debug!(%peer, ?protocol, "cutting an idle connection");
+                    quorate_logging::debug!(%peer, ?protocol, "cutting an idle connection");
                     break;
                 } else if started == 0 || quiet >= limits.idle_timeout {
                     (closing, wait) = (true, limits.head_timeout);

@@ -288,7 +288,7 @@ impl<D: Decide> Decisions<D> {
     #[cold]
     fn deny_oversized(&self, descriptors: usize, why: &str) -> Verdict {
         self.metrics.bad_request(Protocol::Grpc);
-        tracing::warn!(why, "denied a request that is too large to decide");
+        quorate_logging::warn!(why, "denied a request that is too large to decide");
         Verdict { allowed: false, ..Verdict::new(Vec::new(), descriptors, false) }
     }
 

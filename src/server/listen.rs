@@ -154,7 +154,7 @@ impl Acceptor {
                                 None => {
                                     refused.inc();
                                     if is_due(warned_at) {
-                                        tracing::warn!(address = %peer.ip(), ?protocol, "closing a connection: its address has reached caller_limits.connections_per_address");
+                                        quorate_logging::warn!(address = %peer.ip(), ?protocol, "closing a connection: its address has reached caller_limits.connections_per_address");
                                     }
                                     continue;
                                 }
@@ -163,7 +163,7 @@ impl Acceptor {
                         return Some(Accepted { protocol: *protocol, peer, stream, permit, slot });
                     }
                     Err(error) => {
-                        tracing::warn!(%error, ?protocol, "cannot accept connections; raise the limit of open files?");
+                        quorate_logging::warn!(%error, ?protocol, "cannot accept connections; raise the limit of open files?");
                         tokio::time::sleep(ACCEPT_PAUSE).await;
                     }
                 }
@@ -181,7 +181,7 @@ async fn hand_over(accepted: Accepted, queue: Option<&mpsc::Sender<Accepted>>) {
     if let Some(queue) = queue
         && queue.send(accepted).await.is_err()
     {
-        tracing::error!("a worker thread is gone: its connections are refused");
+        quorate_logging::error!("a worker thread is gone: its connections are refused");
     }
 }
 

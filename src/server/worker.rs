@@ -91,7 +91,7 @@ where
     };
     let in_time = tokio::time::timeout(drain_timeout, all).await.is_ok();
     if !in_time {
-        tracing::warn!(
+        quorate_logging::warn!(
             connections = open.len(),
             "the drain timeout has passed: closing the remaining connections"
         );
@@ -101,6 +101,6 @@ where
 
 fn log_task_failure(ended: Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended {
-        tracing::error!(%error, "a connection's task died: please report this");
+        quorate_logging::error!(%error, "a connection's task died: please report this");
     }
 }

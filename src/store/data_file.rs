@@ -69,7 +69,7 @@ impl DataFile {
             Err(_) => None,
         };
         value.map(Content::Value).unwrap_or_else(|| {
-            tracing::warn!(path = %self.0.path.display(), "this file cannot be read, so its usage is lost");
+            quorate_logging::warn!(path = %self.0.path.display(), "this file cannot be read, so its usage is lost");
             Content::Empty
         })
     }
@@ -104,7 +104,7 @@ impl Shared {
         let written = written.and_then(|()| durable::sync_folder_of(&self.path));
         if let (false, Err(error)) = (self.is_failing.swap(written.is_err(), Relaxed), &written) {
             let path = self.path.display();
-            tracing::warn!(%path, %error, "usage cannot be kept on disk, so a restart may lose it; check data_dir");
+            quorate_logging::warn!(%path, %error, "usage cannot be kept on disk, so a restart may lose it; check data_dir");
         }
         if written.is_ok() { Written::Durably } else { if_unsynced }
     }

@@ -102,14 +102,14 @@ impl<E: SpanExporter> SpanExporter for CountingExporter<E> {
                 EXPORTED.fetch_add(spans, Ordering::Relaxed);
                 if self.failing.swap(false, Ordering::Relaxed) {
                     let lost = self.lost.swap(0, Ordering::Relaxed);
-                    tracing::info!(endpoint, lost, "traces are sent again");
+                    quorate_logging::info!(endpoint, lost, "traces are sent again");
                 }
             }
             Err(error) => {
                 LOST.fetch_add(spans, Ordering::Relaxed);
                 self.lost.fetch_add(spans, Ordering::Relaxed);
                 if !self.failing.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(endpoint, %error, "traces cannot be sent; they are lost until they can be");
+                    quorate_logging::warn!(endpoint, %error, "traces cannot be sent; they are lost until they can be");
                 }
             }
         }

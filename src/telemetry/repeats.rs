@@ -28,7 +28,7 @@ const TEXT_CHARS_MAX: usize = 400;
 /// The log target of summaries. It is a literal, so it does not depend on the crate's name.
 const TARGET: &str = "quorate::repeats";
 
-/// The event name for a refused connection or call: `tracing::error!(name: REFUSAL_EVENT, ...)`.
+/// The event name for a refused connection or call: `quorate_logging::error!(name: REFUSAL_EVENT, ...)`.
 ///
 /// The remote side controls the fields of such a line, like its port or headers, and could defeat the
 /// throttle by varying them. Only the call site and the `refusal` field therefore distinguish these lines.
@@ -283,9 +283,9 @@ mod tests {
     fn a_repeated_warning_is_written_once_and_then_summarised() {
         let lines = logged(|repeats| {
             for attempt in 0..1_000 {
-                tracing::warn!(peer = "eu-west", attempt, "cannot reach it");
+                quorate_logging::warn!(peer = "eu-west", attempt, "cannot reach it");
             }
-            tracing::warn!(peer = "ap-south", attempt = 0, "cannot reach it");
+            quorate_logging::warn!(peer = "ap-south", attempt = 0, "cannot reach it");
             repeats.write_summaries(true);
             repeats.write_summaries(true);
         });
@@ -302,7 +302,7 @@ mod tests {
             for refusal in ["cluster", "certificate"] {
                 for port in 0..1_000 {
                     let peer = format!("127.0.0.1:{port}");
-                    tracing::error!(name: REFUSAL_EVENT, refusal, %peer, "refused a peer");
+                    quorate_logging::error!(name: REFUSAL_EVENT, refusal, %peer, "refused a peer");
                 }
             }
         });
@@ -313,8 +313,8 @@ mod tests {
     fn a_state_that_flaps_is_written_a_few_times() {
         let lines = logged(|_| {
             for _ in 0..100 {
-                tracing::warn!("not ready");
-                tracing::info!("ready");
+                quorate_logging::warn!("not ready");
+                quorate_logging::info!("ready");
             }
         });
         assert_eq!(lines.len(), 10, "{lines:#?}");
@@ -325,8 +325,8 @@ mod tests {
     fn numbers_distinguish_info_lines_and_debug_is_not_throttled() {
         let lines = logged(|_| {
             for version in 1..=3 {
-                tracing::info!(version, "policies are in use");
-                tracing::debug!("detail");
+                quorate_logging::info!(version, "policies are in use");
+                quorate_logging::debug!("detail");
             }
         });
         assert_eq!(lines.iter().filter(|line| line.contains("in use")).count(), 3, "{lines:#?}");

@@ -3,8 +3,8 @@
 use super::change::names;
 use crate::cli::client;
 use crate::server::state::{HistoryEntry, PolicyHistory, PolicyVersion};
-use crate::telemetry::text::printable;
 use anyhow::{Context as _, bail};
+use quorate_logging::text::printable;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 

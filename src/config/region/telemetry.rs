@@ -37,10 +37,10 @@ fn sampling_ppm(text: &str) -> Result<u32, ValueError> {
 
 fn log_filter(text: &str) -> Result<Arc<str>, ValueError> {
     let hint = "write levels like `info` or `info,quorate::raft=debug`";
-    match crate::config::log_filter::normalize(text) {
+    match quorate_logging::filter::normalize(text) {
         Ok(_) if !text.trim().is_empty() => Ok(text.into()),
         Ok(_) => Err(ValueError::new("is empty", hint)),
-        Err(_) if crate::config::log_filter::is_ignored(text) => Ok(text.into()),
+        Err(_) if quorate_logging::filter::is_ignored(text) => Ok(text.into()),
         Err(error) => Err(ValueError::new(format!("is {}: {error}", excerpt(text)), hint)),
     }
 }

@@ -65,7 +65,10 @@ impl GapReports {
     ) -> Option<Op> {
         if let Some(Recovered { data, counts, doubted }) = self.totals.step(region, &self.replicas, now).await
         {
-            tracing::info!(counts = counts.len(), "the daemons remember the usage that Redis has lost");
+            quorate_logging::info!(
+                counts = counts.len(),
+                "the daemons remember the usage that Redis has lost"
+            );
             usage.copies.add_lost(data, &counts);
             self.recovered = (doubted.len() <= GAP_BUCKETS_MAX).then_some((data, doubted));
         }

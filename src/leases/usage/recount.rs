@@ -83,9 +83,10 @@ async fn search(
         && clock::now() < until
     {
         let page = store.find_counts(cursor).await;
-        let page = page.inspect_err(|error| tracing::debug!(%error, "usage cannot be searched yet")).ok()?;
+        let page =
+            page.inspect_err(|error| quorate_logging::debug!(%error, "usage cannot be searched yet")).ok()?;
         let CountPage::Found { counts, next, dropped_until } = page else {
-            tracing::warn!(
+            quorate_logging::warn!(
                 "Redis refuses SCAN, so usage since the snapshot is reported again only for buckets that are used again"
             );
             return Some((lacking, Place::End { is_whole: false }));

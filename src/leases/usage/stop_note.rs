@@ -85,7 +85,7 @@ impl StopNote {
             file.sync_all()
         };
         if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-            tracing::warn!(%error, "cannot note that all usage is reported, so a restart of Redis will mark its rows");
+            quorate_logging::warn!(%error, "cannot note that all usage is reported, so a restart of Redis will mark its rows");
         }
     }
 }

@@ -75,12 +75,14 @@ impl BacklogFile {
                 inherited =
                     saved.witness.map(|witness| Inherited { witness, reports: saved.report_ids().collect() });
                 core.backlog().update(|backlog| backlog.restore(saved, core.receipt_limits()));
-                tracing::info!("the last daemon has left charges that Redis did not take; they follow now");
+                quorate_logging::info!(
+                    "the last daemon has left charges that Redis did not take; they follow now"
+                );
                 (OnDisk::Costs(None), is_whole)
             }
         };
         if !is_whole {
-            tracing::warn!(
+            quorate_logging::warn!(
                 "the last daemon ended with charges that Redis had not taken; those that were not in data_dir yet are missing"
             );
             core.gaps().add();
@@ -175,9 +177,9 @@ impl BacklogFile {
             self.remove(core).await;
         } else if matches!(self.on_disk, OnDisk::Sending { requests: saved, .. } if saved == requests) {
             // The file also has the reports of a round that the stop has cut short.
-            tracing::info!(charges, "the next daemon sends the rest of the deferred charges");
+            quorate_logging::info!(charges, "the next daemon sends the rest of the deferred charges");
         } else if self.write_unsent(core, core.gaps().unlogged().is_none()).await != Written::Durably {
-            tracing::error!(charges, "Redis is still away, so deferred charges are lost");
+            quorate_logging::error!(charges, "Redis is still away, so deferred charges are lost");
         }
     }
 

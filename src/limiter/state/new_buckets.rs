@@ -274,14 +274,14 @@ impl NewBucketLimit {
             due && self.warned_at.compare_exchange(last, now.0, Ordering::Relaxed, Ordering::Relaxed).is_ok();
         if won && self.is_full() {
             let (stored, max) = (self.stored(), self.stored_max.load(Ordering::Relaxed));
-            tracing::warn!(
+            quorate_logging::warn!(
                 stored,
                 max,
                 "requests for new buckets are denied: the store has reached caller_limits.buckets"
             );
         } else if won {
             let a_second = lock(&self.budget).rate;
-            tracing::warn!(
+            quorate_logging::warn!(
                 a_second,
                 "requests for new buckets are denied: a caller exceeds its share of caller_limits.new_buckets_per_second"
             );

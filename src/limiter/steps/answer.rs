@@ -20,7 +20,7 @@ pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerd
         limits.push(match sights.get(index) {
             Some(sight) => {
                 let (bucket, stored, waited) = (line.bucket(), line.stored(), line.waited);
-                tracing::trace!(%bucket, ?stored, ?waited, ?line.terms, ?line.owed, ?sight, "judged");
+                quorate_logging::trace!(%bucket, ?stored, ?waited, ?line.terms, ?line.owed, ?sight, "judged");
                 rule(sight)
             }
             None => rule(&look::glance(core, line, order.now)),

@@ -263,7 +263,7 @@ async fn edit(
         let set = SetCustomers { changes, note: note(daemon, by.clone(), reason.clone()) };
         match commit(daemon, Op::SetCustomers(Box::new(set)), deadline).await.map_err(CustomerError::Apply)? {
             Ok(()) => {
-                tracing::info!(
+                quorate_logging::info!(
                     counts.added,
                     counts.changed,
                     by,

@@ -57,7 +57,7 @@ fn record(daemon: &MemberDaemon, request: FailOpenRequest) -> Result<(), ApplyEr
     } else {
         return Ok(());
     };
-    tracing::warn!(by = order.by, reason = order.reason, "audit: {what}");
+    quorate_logging::warn!(by = order.by, reason = order.reason, "audit: {what}");
     book.note(ResetNote::of_order(what, note(daemon, order.by, order.reason)));
     Ok(())
 }

@@ -37,7 +37,7 @@ pub async fn apply_policies(
     let regions = region_names(daemon);
     let own = requested(&in_force, &change, &regions)?;
     if let Some(expected) = change.expected.filter(|expected| *expected != in_force.version) {
-        tracing::debug!(expected, version = in_force.version, "a change of policies came too late");
+        quorate_logging::debug!(expected, version = in_force.version, "a change of policies came too late");
         return Err(ApplyError::Conflict(in_force.version));
     }
     let policies = with_followed(&in_force, own).map_err(ApplyError::Refused)?;
@@ -80,7 +80,7 @@ pub async fn apply_policies(
     match daemon.raft().propose(vec![op], Instant::now() + APPLY_TIMEOUT).await.map_err(apply_error)?.policies
     {
         Some(PolicyOutcome::Set(version)) => {
-            tracing::info!(version, by, reason, "policies were changed through the admin listener");
+            quorate_logging::info!(version, by, reason, "policies were changed through the admin listener");
             // The client's next request should see its own change.
             reach(daemon, version).await;
             Ok(answer)

@@ -66,7 +66,10 @@ pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<Upgrade
     }
     match raft.propose(vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], Instant::now() + COMMIT_TIMEOUT).await {
         Ok(_) => {
-            tracing::info!(by, "audit: the upgrade is finished, and the cluster refuses earlier releases");
+            quorate_logging::info!(
+                by,
+                "audit: the upgrade is finished, and the cluster refuses earlier releases"
+            );
             catch_up(|| daemon.raft().pool().read().cluster().feature_level() >= FEATURE_LEVEL).await;
             Ok(done)
         }

@@ -45,7 +45,7 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
             return Err(ApplyError::Unavailable(message.into()).into());
         }
     };
-    tracing::info!(policy, %bucket, number, left, by, reason, "a bucket's reset was decided here");
+    quorate_logging::info!(policy, %bucket, number, left, by, reason, "a bucket's reset was decided here");
     // Acknowledging takes a few round trips. The answer lists the regions that take longer.
     catch_up(|| unacknowledged(daemon, bucket, number).is_empty()).await;
     let waits_for = unacknowledged(daemon, bucket, number);

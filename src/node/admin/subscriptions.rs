@@ -42,7 +42,7 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
     let op = if amount < 0 { Op::TakeBack(top_up) } else { Op::TopUp(top_up) };
     commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
     let (bucket, window) = find_bucket(daemon, &name, &values)?;
-    tracing::info!(policy = name, %bucket, amount, id, by, reason, "a bucket was topped up through the admin listener");
+    quorate_logging::info!(policy = name, %bucket, amount, id, by, reason, "a bucket was topped up through the admin listener");
     let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
     let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
     let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
@@ -80,7 +80,12 @@ pub(super) async fn restart(
             _ => return Err(refused(refusal)),
         }
     }
-    tracing::info!(id = restart.id, by, reason, "a customer was restarted through the admin listener");
+    quorate_logging::info!(
+        id = restart.id,
+        by,
+        reason,
+        "a customer was restarted through the admin listener"
+    );
     let anchor = daemon
         .core()
         .active()

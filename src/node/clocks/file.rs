@@ -51,7 +51,7 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
             let path = path.clone();
             let write = move || durable::replace(&path, &serde_json::to_vec(&Saved { boot, clock: state })?);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-                tracing::debug!(%error, "the wall clock's offset cannot be saved");
+                quorate_logging::debug!(%error, "the wall clock's offset cannot be saved");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             } else {
                 saved = Some(state);

@@ -22,7 +22,7 @@ pub fn load(folder: &Path) -> History {
     let mut history = History::default();
     let entries = fs::read_dir(folder).inspect_err(|error| {
         if error.kind() != ErrorKind::NotFound {
-            tracing::warn!(folder = %folder.display(), %error, "cannot read earlier denials; starting without them");
+            quorate_logging::warn!(folder = %folder.display(), %error, "cannot read earlier denials; starting without them");
         }
     });
     for path in entries.into_iter().flatten().flatten().map(|entry| entry.path()) {
@@ -50,7 +50,7 @@ fn read(path: &Path) -> (Hour, bool) {
     hour.sort();
     let is_sound = is_read && rest.is_empty() && frames > 0;
     if !is_sound {
-        tracing::warn!(file = %path.display(), "a file of denials is damaged; that hour is marked as incomplete");
+        quorate_logging::warn!(file = %path.display(), "a file of denials is damaged; that hour is marked as incomplete");
         hour.parts.iter_mut().for_each(|part| part.lose(u64::MAX));
     }
     (hour, is_sound && frames == 1)

@@ -34,7 +34,7 @@ impl Memo {
         let read = std::fs::read(&path).and_then(|content| Ok(serde_json::from_slice(&content)?));
         read.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %path.display(), %error, "this file cannot be read, and is ignored");
+                quorate_logging::warn!(path = %path.display(), %error, "this file cannot be read, and is ignored");
             }
             Self::default()
         })

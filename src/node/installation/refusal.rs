@@ -3,7 +3,7 @@
 use crate::config::Config;
 use crate::raft::RaftError;
 use crate::store::installation::{Installation, Objection, Origin, Refusal};
-use crate::telemetry::text::printable;
+use quorate_logging::text::printable;
 
 const SEE: &str = "see docs/operating/recover.md#a-daemon-refuses-its-redis";
 /// The most characters of a host or a path from Redis.

@@ -17,7 +17,7 @@ pub fn load(data_dir: &Path) -> EventLog {
         .and_then(|file| Ok(serde_json::from_reader(io::BufReader::new(file.take(BYTES_MAX)))?));
     read.unwrap_or_else(|error| {
         if error.kind() != ErrorKind::NotFound {
-            tracing::warn!(file = %path.display(), %error, "cannot read earlier events; starting without them");
+            quorate_logging::warn!(file = %path.display(), %error, "cannot read earlier events; starting without them");
         }
         EventLog::default()
     })

@@ -82,7 +82,7 @@ impl EventLog {
         }
         if self.redaction.replace(now.redaction).is_some_and(|before| before != now.redaction) {
             let text = "`redact` or `redact_key` has changed: buckets and customers with such values start anew, so their callers get a second quota; restore the settings to keep the counts";
-            tracing::warn!("{text}");
+            quorate_logging::warn!("{text}");
             drafts.push(draft("policies", "warn", None, text.into()));
         }
         drafts.extend(now.changes.values().map(|text| draft("policies", "info", None, text.clone())));

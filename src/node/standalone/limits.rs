@@ -167,5 +167,5 @@ fn activate(config: &Config, core: &Core, (policies, upgraded_at): &(Vec<Policy>
         core.metrics().remove_policy(&gone.policy.name);
     }
     core.metrics().policies_version.set(version.try_into().unwrap_or(i64::MAX));
-    tracing::info!(version, policies = policies.len(), "policies are in use");
+    quorate_logging::info!(version, policies = policies.len(), "policies are in use");
 }

@@ -43,7 +43,7 @@ impl EventSaver {
             Ok(newest) => (self.saved, self.is_failing) = (newest, false),
             Err(_) if self.is_failing => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot save events in `data_dir`; they stay in memory until it works");
+                quorate_logging::warn!(%error, "cannot save events in `data_dir`; they stay in memory until it works");
                 self.is_failing = true;
             }
         }

@@ -159,13 +159,13 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
 fn update_journal(daemon: &MemberDaemon) {
     let observed = observe(daemon);
     for (version, what) in &observed.changes {
-        tracing::info!(version, what, "audit: policy change");
+        quorate_logging::info!(version, what, "audit: policy change");
     }
     for (number, what) in &observed.resets {
-        tracing::info!(number, what, "audit: bucket reset");
+        quorate_logging::info!(number, what, "audit: bucket reset");
     }
     for (revision, what) in &observed.customers {
-        tracing::info!(revision, what, "audit: customer change");
+        quorate_logging::info!(revision, what, "audit: customer change");
     }
     let new = daemon.overview().data().journal.record(observed, now_ms());
     if !new.is_empty() {

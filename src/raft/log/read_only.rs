@@ -91,7 +91,7 @@ pub(super) fn cut_zeroed_tail(dir: &Path) -> io::Result<bool> {
     if !is_short || written == content.len() {
         return Ok(false);
     }
-    tracing::warn!(file = %path.display(), "the log ends in a record that was not completely written; it is dropped");
+    quorate_logging::warn!(file = %path.display(), "the log ends in a record that was not completely written; it is dropped");
     let file = File::options().write(true).open(path)?;
     file.set_len(u64::try_from(whole).map_err(io::Error::other)?)?;
     file.sync_all().map(|()| true)

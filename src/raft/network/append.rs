@@ -76,7 +76,7 @@ where
             Ok(frame) => frame,
             Err(error) => {
                 // Ending the stream makes openraft report the failure and retry.
-                tracing::error!(fault = %error, "cannot encode entries for a peer");
+                quorate_logging::error!(fault = %error, "cannot encode entries for a peer");
                 return;
             }
         };

@@ -281,7 +281,7 @@ impl Client {
             // These are rustls' messages when this side or the other rejects a certificate.
             let tls = message.contains("certificate") || message.contains("received fatal alert");
             if error.is_connect() && tls {
-                tracing::error!(name: REFUSAL_EVENT, region = %peer.region, url = %peer.url, fault = message, "TLS with a peer failed: one side rejects the other's certificate");
+                quorate_logging::error!(name: REFUSAL_EVENT, region = %peer.region, url = %peer.url, fault = message, "TLS with a peer failed: one side rejects the other's certificate");
             }
             error.into()
         })
@@ -293,7 +293,7 @@ impl Client {
         let Some(leaf) = tls.and_then(|tls| tls.peer_certificate()) else { return Ok(()) };
         let certificate = PeerCertificate::new(leaf.to_vec().into());
         certificate.verify_region(&self.peers.me.cluster, &peer.region, None).map_err(|why| {
-            tracing::error!(name: REFUSAL_EVENT, region = %peer.region, url = %peer.url, why, "refused a peer's answer");
+            quorate_logging::error!(name: REFUSAL_EVENT, region = %peer.region, url = %peer.url, why, "refused a peer's answer");
             PeerCallError::Lost(why)
         })
     }
@@ -319,7 +319,7 @@ impl Client {
         if let Some(refusal) = get(header::REFUSED).and_then(Refusal::from_name) {
             self.peers.refused_by(&peer.region, refusal);
             if refusal != Refusal::Removed {
-                tracing::error!(region = %peer.region, url = %peer.url, refusal = refusal.name(), why = refusal.explanation(), "a peer refuses this node");
+                quorate_logging::error!(region = %peer.region, url = %peer.url, refusal = refusal.name(), why = refusal.explanation(), "a peer refuses this node");
             }
             return Err(PeerCallError::Refused(refusal));
         }
@@ -334,11 +334,11 @@ impl Client {
         }
         if !self.peers.has_same_redaction(reply.headers()) {
             let refusal = Refusal::Redaction;
-            tracing::error!(region = %peer.region, url = %peer.url, refusal = refusal.name(), why = refusal.explanation(), "refused a peer's answer");
+            quorate_logging::error!(region = %peer.region, url = %peer.url, refusal = refusal.name(), why = refusal.explanation(), "refused a peer's answer");
             return Err(PeerCallError::Refused(refusal));
         }
         if !self.peers.verify_or_record(&peer.region, node, instance) {
-            tracing::error!(region = %peer.region, url = %peer.url, "ignoring a peer whose data_dir has been replaced");
+            quorate_logging::error!(region = %peer.region, url = %peer.url, "ignoring a peer whose data_dir has been replaced");
             return Err(PeerCallError::Refused(Refusal::TargetInstance));
         }
         peer.record_feature_level(reply.headers());

@@ -248,7 +248,7 @@ impl Peers {
             return false;
         }
         self.known.verify_or_record(region, node, instance).unwrap_or_else(|error| {
-            tracing::error!(fault = %error, "cannot record a peer in data_dir; its calls are refused until that works");
+            quorate_logging::error!(fault = %error, "cannot record a peer in data_dir; its calls are refused until that works");
             false
         })
     }
@@ -261,7 +261,7 @@ impl Peers {
     /// Records that `region` refused this node.
     pub fn refused_by(&self, region: &RegionName, refusal: Refusal) {
         if refusal == Refusal::Removed && self.removed_by_mut().insert(region.clone()) {
-            tracing::warn!(by = %region, "a peer reports that this region has been removed from the cluster");
+            quorate_logging::warn!(by = %region, "a peer reports that this region has been removed from the cluster");
         }
     }
 

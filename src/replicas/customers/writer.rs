@@ -85,7 +85,7 @@ impl Writer {
             self.begin_pass(book, now);
         }
         if let Err(error) = self.write(store, now + STEP_MAX).await {
-            tracing::debug!(%error, "the customers cannot be written for replicas yet");
+            quorate_logging::debug!(%error, "the customers cannot be written for replicas yet");
             // By then the store refuses the failed call as late, so it cannot overwrite a later one.
             self.pauses_until = clock::now() + PERIOD;
         }

@@ -27,7 +27,7 @@ pub(super) async fn put(
         return Err(Problem::new(StatusCode::BAD_REQUEST, detail));
     }
     telemetry::set_log_filter(filter).map_err(|error| problem(&error))?;
-    tracing::info!(filter, "the log filter was changed through the admin listener");
+    quorate_logging::info!(filter, "the log filter was changed through the admin listener");
     Ok(line(filter.to_owned()))
 }
 

@@ -45,7 +45,7 @@ pub fn start(
         let serve = admin::serve(bind(address)?, None, routes.with_state(stats.clone()), stopping.clone());
         tasks.push(tokio::spawn(async move {
             if let Err(error) = serve.await {
-                tracing::error!(%address, %error, "the listener has failed");
+                quorate_logging::error!(%address, %error, "the listener has failed");
             }
         }));
     }

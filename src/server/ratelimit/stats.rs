@@ -125,7 +125,7 @@ pub(super) async fn push(
         let flush = async { TcpStream::connect(&server).await?.write_all(lines.as_bytes()).await };
         let flushed = timeout(FLUSH_TIMEOUT, flush).await.unwrap_or_else(|late| Err(late.into()));
         if let (Err(error), false) = (&flushed, is_failing) {
-            tracing::warn!(server, %error, "cannot send to statsd; check STATSD_HOST, or set USE_STATSD=false");
+            quorate_logging::warn!(server, %error, "cannot send to statsd; check STATSD_HOST, or set USE_STATSD=false");
         }
         is_failing = flushed.is_err();
     }

@@ -91,7 +91,7 @@ impl ValueStats {
         let fits = name.len() <= NAME_BYTES_MAX && (table.len() < NAMES_MAX || table.contains_key(&*name));
         let entry = table.entry(if fits { name } else { limit_name() }.into()).or_insert_with_key(|limit| {
             if !fits {
-                tracing::warn!(%limit, "some values count under their limit's name: they are too many or too long");
+                quorate_logging::warn!(%limit, "some values count under their limit's name: they are too many or too long");
             }
             (Hits::default(), now)
         });

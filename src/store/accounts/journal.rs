@@ -126,7 +126,7 @@ pub(super) fn read(path: &Path) -> io::Result<Recovered> {
         }
     }
     if damaged {
-        tracing::warn!(path = %path.display(), "the accounts of quotas are damaged: if Redis loses its data, a quota without an account counts as spent");
+        quorate_logging::warn!(path = %path.display(), "the accounts of quotas are damaged: if Redis loses its data, a quota without an account counts as spent");
     }
     let is_complete = !damaged && (ended || boot != 0 && Some(boot) == clock::boot_id());
     if !is_complete {
@@ -246,9 +246,9 @@ impl Journal {
         state.is_stuck = removed.is_err_and(|error| error.kind() != io::ErrorKind::NotFound);
         let path = self.path.display();
         if state.is_stuck {
-            tracing::error!(%path, %error, "the accounts of quotas can be neither written nor removed: `split` quotas admit only what is on record");
+            quorate_logging::error!(%path, %error, "the accounts of quotas can be neither written nor removed: `split` quotas admit only what is on record");
         } else {
-            tracing::warn!(%path, %error, "the accounts of quotas cannot be written: a restart would lose them; check data_dir");
+            quorate_logging::warn!(%path, %error, "the accounts of quotas cannot be written: a restart would lose them; check data_dir");
         }
     }
 

@@ -95,7 +95,7 @@ impl Accounts {
             .name("accounts".to_owned())
             .spawn(move || maintain_until_closed(&weak));
         if let Err(error) = spawned {
-            tracing::warn!(%error, "cannot start compacting the accounts of quotas, so their file will keep growing");
+            quorate_logging::warn!(%error, "cannot start compacting the accounts of quotas, so their file will keep growing");
         }
         accounts
     }
@@ -354,10 +354,10 @@ impl Accounts {
             return true;
         }
         match self.compact() {
-            Ok(()) if records.is_none() => tracing::info!("the accounts of quotas are written again"),
+            Ok(()) if records.is_none() => quorate_logging::info!("the accounts of quotas are written again"),
             Ok(()) => {}
             Err(error) => {
-                tracing::debug!(%error, "the accounts of quotas cannot be written anew yet");
+                quorate_logging::debug!(%error, "the accounts of quotas cannot be written anew yet");
                 return false;
             }
         }

@@ -328,6 +328,6 @@ fn awaits_consent() -> CallError {
 }
 
 pub(super) fn clock_stepped(by: Micros) -> CallError {
-    tracing::warn!(ms = by.0 / 1_000, "Redis' clock has stepped: treating its data as lost");
+    quorate_logging::warn!(ms = by.0 / 1_000, "Redis' clock has stepped: treating its data as lost");
     CallError::Clock
 }

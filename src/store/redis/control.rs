@@ -132,13 +132,16 @@ fn publish(
     }
     if let Some((_, attached)) = shards.first() {
         if state.session.borrow().session().is_none() {
-            tracing::info!(kept = attached.session.kept, server = %attached.address, "attached to Redis");
+            quorate_logging::info!(kept = attached.session.kept, server = %attached.address, "attached to Redis");
             for limitation in state.health().limitations {
-                tracing::warn!(limitation, "this Redis has a limitation");
+                quorate_logging::warn!(limitation, "this Redis has a limitation");
             }
             let pause_ms = shards.iter().map(|(connection, _)| connection.info.pause_ms).max();
             if let Some(pause_ms) = pause_ms.filter(|ms| *ms > LONG_PAUSE_MS) {
-                tracing::info!(pause_ms, "expiring keys can block Redis for `pause_ms`; set `hz 100` there");
+                quorate_logging::info!(
+                    pause_ms,
+                    "expiring keys can block Redis for `pause_ms`; set `hz 100` there"
+                );
             }
         }
         state.session.send_replace(SessionState::Attached(attached.session));
@@ -163,7 +166,7 @@ fn detach(state: &RedisState, error: &CallError) {
         }
     }
     if before.session().is_some() {
-        tracing::warn!(fault = %error, "detached from Redis");
+        quorate_logging::warn!(fault = %error, "detached from Redis");
     }
 }
 
@@ -199,7 +202,7 @@ async fn survey(state: &RedisState, addresses: &[Address], connections: &[Arc<Li
                 sample::update_metrics(&client_per_server(connections), &shard.prefix, metrics).await
         {
             // The next heartbeat detects any effect on the session.
-            tracing::debug!(fault = %error, "Redis' keys cannot be sampled");
+            quorate_logging::debug!(fault = %error, "Redis' keys cannot be sampled");
         }
         if std::mem::take(&mut first) || !state.deployment.primary_may_move() {
             continue;
@@ -207,7 +210,7 @@ async fn survey(state: &RedisState, addresses: &[Address], connections: &[Arc<Li
         match state.primary.locate(&state.deployment).await {
             Ok(now) if now != addresses => return replaced(),
             Ok(_) => {}
-            Err(error) => tracing::debug!(fault = %error, "cannot look up the Redis primary"),
+            Err(error) => quorate_logging::debug!(fault = %error, "cannot look up the Redis primary"),
         }
     }
 }
@@ -337,7 +340,7 @@ async fn heartbeat(
         Err(error) if error.is_migration() => {
             if !std::mem::replace(&mut trail.migrating, true) {
                 let limitation = format!("a slot is migrating, and its buckets are unavailable ({error})");
-                tracing::warn!(limitation, "this Redis has a limitation");
+                quorate_logging::warn!(limitation, "this Redis has a limitation");
                 shard.health().limitations.push(limitation);
             }
             return Ok(false);
@@ -381,7 +384,10 @@ fn follow_clock(
         return Err(clock_stepped(by));
     }
     if clock.lag() > lag + TOLERANCE {
-        tracing::info!(ms = clock.lag().0 / 1_000, "Redis' clock has stepped back; its data stays in use");
+        quorate_logging::info!(
+            ms = clock.lag().0 / 1_000,
+            "Redis' clock has stepped back; its data stays in use"
+        );
     }
     Ok(())
 }

@@ -93,7 +93,7 @@ pub(super) async fn take(
     }
     let answer = answer.unwrap_or_else(|_| Err(CallError::no_answer(ABANDON_AFTER)));
     if answer.as_deref().is_ok_and(lacks_setrange) && !live.lacks_setrange.swap(true, Relaxed) {
-        tracing::info!(
+        quorate_logging::info!(
             "Redis refuses SETRANGE, so decisions cost it more; add +setrange to the user's rights"
         );
     }

@@ -71,7 +71,7 @@ async fn leave_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
     if let Err(error) =
         call(client, shard.prefix.replace_record(found, &record)).await.and_then(decode_recorded)
     {
-        tracing::warn!(fault = %error, "the usage that this daemon has admitted is lost, and no row will say so");
+        quorate_logging::warn!(fault = %error, "the usage that this daemon has admitted is lost, and no row will say so");
     }
 }
 
@@ -102,7 +102,9 @@ async fn judge(
     let mut found = read().await?;
     let mut silent_at = clock::now() + folder.silence_needed(&found.traces, found.time);
     if clock::now() < silent_at {
-        tracing::info!("another daemon may be using this Redis; waiting to see whether it has stopped");
+        quorate_logging::info!(
+            "another daemon may be using this Redis; waiting to see whether it has stopped"
+        );
         on_wait();
     }
     while clock::now() < silent_at {

@@ -20,7 +20,7 @@ pub(super) async fn refund(lane: SessionLane, takes: Vec<Take>, answer: MissedAn
         refund_all(&lane, &takes.into_iter().zip(taken).collect::<Vec<_>>(), sent_at).await
     };
     if let Err(error) = refunded.await {
-        tracing::debug!(fault = %error, "late charges cannot be refunded");
+        quorate_logging::debug!(fault = %error, "late charges cannot be refunded");
     }
 }
 

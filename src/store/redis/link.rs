@@ -210,11 +210,13 @@ async fn within<T>(
     timeout(limit, call).await.map_err(|_| StoreError::Unknown)?.map_err(|error| {
         match &error {
             // Inside a script, Redis reports a missing right as `ERR`.
-            CallError::Refused(why) if why.starts_with("NOPERM") || why.starts_with("ERR") => tracing::warn!(
-                why,
-                "Redis refuses a command that replicas need; give its user +rpush +ltrim +lpop +blpop"
-            ),
-            _ => tracing::debug!(fault = %error, "a call between member and replica failed"),
+            CallError::Refused(why) if why.starts_with("NOPERM") || why.starts_with("ERR") => {
+                quorate_logging::warn!(
+                    why,
+                    "Redis refuses a command that replicas need; give its user +rpush +ltrim +lpop +blpop"
+                )
+            }
+            _ => quorate_logging::debug!(fault = %error, "a call between member and replica failed"),
         }
         // A refusal would make a replica unready, although the other slots keep deciding.
         if error.is_migration() { StoreError::Unknown } else { error.to_store_error() }

@@ -39,11 +39,14 @@ impl LastLogins {
         let (last, fault) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match &read {
             Ok(logins) if logins != last => {
-                tracing::info!("store.redis.url_file has a new login, which new connections use");
+                quorate_logging::info!("store.redis.url_file has a new login, which new connections use");
                 last.clone_from(logins);
             }
             Err(why) if fault.as_ref() != Some(why) => {
-                tracing::warn!(why, "store.redis.url_file is ignored, and its last login stays in use");
+                quorate_logging::warn!(
+                    why,
+                    "store.redis.url_file is ignored, and its last login stays in use"
+                );
             }
             Ok(_) | Err(_) => {}
         }

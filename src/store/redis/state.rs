@@ -388,13 +388,13 @@ impl ShardState {
             metrics.inspect(|m| m.breaker_opened());
             if others == 0 {
                 self.check_now.notify_one();
-                tracing::warn!(timeout = ?self.timeout, "Redis does not answer in time: `on_store_failure` decides requests");
+                quorate_logging::warn!(timeout = ?self.timeout, "Redis does not answer in time: `on_store_failure` decides requests");
             }
         } else {
             let open = self.overdue.fetch_sub(1, Ordering::Relaxed);
             metrics.inspect(|m| m.breaker_closed());
             if open == 1 {
-                tracing::info!("Redis answers again, or its connection was closed");
+                quorate_logging::info!("Redis answers again, or its connection was closed");
             }
         }
     }

@@ -47,7 +47,7 @@ pub(super) async fn is_due(
     });
     let is_due = try_join_all(unreported).await?.iter().all(|counts| *counts == 0);
     if is_due {
-        tracing::warn!(placement = new.name(), "`store.redis.placement` replaces Redis' data");
+        quorate_logging::warn!(placement = new.name(), "`store.redis.placement` replaces Redis' data");
     }
     Ok(is_due)
 }

@@ -49,7 +49,7 @@ async fn stay_connected(
                 cell.live.store(None);
             }
             Err(error) => {
-                tracing::debug!(fault = %error, "a worker has no connection to Redis");
+                quorate_logging::debug!(fault = %error, "a worker has no connection to Redis");
                 if error == CallError::Fenced {
                     shard.check_now.notify_one();
                 }

@@ -54,7 +54,7 @@ impl UnmatchedRequests {
         let kind = UnmatchedKind { id, domain, keys: keys_text(request), version, count: 1 };
         if kinds.logged < KINDS_MAX {
             kinds.logged += 1;
-            tracing::warn!(
+            quorate_logging::warn!(
                 domain = %excerpt(&kind.domain),
                 keys = %kind.keys,
                 "a request matches no policy, so no limit applies; check its domain and keys"

@@ -252,7 +252,7 @@ impl Across {
         match exchange::take(&lane.shard, &live, batch).await {
             Ok(taken) => taken.into_iter().next(),
             Err(failure) => {
-                tracing::debug!(fault = %failure.error, "cannot refund a denied request's charges on another shard");
+                quorate_logging::debug!(fault = %failure.error, "cannot refund a denied request's charges on another shard");
                 None
             }
         }

@@ -13,6 +13,22 @@ pub fn misleads(c: char) -> bool {
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
+/// Quotes a value for a message, truncated and escaped to one line. Hides a URL that may have a password.
+#[must_use]
+pub fn excerpt(value: &str) -> String {
+    const CHARS_MAX: usize = 40;
+    if let Some((scheme, rest)) = value.split_once("://")
+        && (rest.contains('@') || rest.contains("Password="))
+    {
+        return excerpt(&format!("{scheme}://…"));
+    }
+    let mut short: String = value.chars().take(CHARS_MAX).flat_map(char::escape_debug).collect();
+    if value.chars().nth(CHARS_MAX).is_some() {
+        short.push('…');
+    }
+    format!("`{short}`")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,7 +2,7 @@
 //!
 //! The filter syntax reads any word that is not a level as a module's name, and then logs only that module.
 
-use super::error::excerpt;
+use crate::text::excerpt;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
