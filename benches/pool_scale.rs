@@ -7,11 +7,11 @@
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
 use quorate::pool::*;
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::lease_times::LEASE_MAX;
-use quorate::quota::limit::{Limit, TokenBucket, Unit};
-use quorate::quota::policy::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::lease_times::LEASE_MAX;
+use quorate_quota::limit::{Limit, TokenBucket, Unit};
+use quorate_quota::policy::*;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@
 
 mod steady;
 
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -71,7 +71,7 @@ fn read(id: rustix::time::ClockId) -> Micros {
 /// Clocks that `quorate-chaos` sets.
 #[cfg(feature = "sim")]
 mod simulated {
-    use crate::quota::amount::Micros;
+    use quorate_quota::amount::Micros;
     use std::cell::Cell;
 
     /// The readings of a simulated machine's clocks.

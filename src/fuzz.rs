@@ -8,12 +8,12 @@ use crate::config;
 use crate::limiter::Decide;
 use crate::limiter::Funds;
 use crate::limiter::calls::{Answer, Call, CallError};
-use crate::quota::amount::{Rate, Tokens};
-use crate::quota::customers::{Catalogue, Terms};
-use crate::quota::matching::{Matcher, Request};
-use crate::quota::policy::{Policy, RegionName};
-use crate::quota::verdict::Verdict;
 use crate::server::{grpc, http};
+use quorate_quota::amount::{Rate, Tokens};
+use quorate_quota::customers::{Catalogue, Terms};
+use quorate_quota::matching::{Matcher, Request};
+use quorate_quota::policy::{Policy, RegionName};
+use quorate_quota::verdict::Verdict;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -119,7 +119,7 @@ impl Decide for StubLimiter {
     async fn call(&self, request: &Request<'_>, _: Call<'_>) -> Result<Answer, CallError> {
         let (policies, matcher) = &*EXAMPLES;
         let matched = matcher.charges(request)?;
-        let judge = |charge: &crate::quota::matching::MatchedCharge| {
+        let judge = |charge: &quorate_quota::matching::MatchedCharge| {
             let policy = policies.get(usize::try_from(charge.policy()?).ok()?)?;
             let fits = charge.bucket.0[0] < 200;
             let funds = Funds::of_bucket(Tokens::whole(41), Rate::per_second(1), Tokens::whole(50));

@@ -47,7 +47,6 @@ pub mod leases;
 pub mod limiter;
 pub mod node;
 pub mod pool;
-pub mod quota;
 pub mod raft;
 pub mod replicas;
 pub mod server;

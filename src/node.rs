@@ -42,7 +42,6 @@ pub use membership::raft_config;
 pub use wiring::{PoolAccess, Wiring};
 
 use crate::config::Config;
-use crate::quota::policy::Policy;
 use crate::server::admin::HealthSource as _;
 use crate::server::listen::{bind, bind_for_callers};
 use crate::server::{self, Listeners, Server};
@@ -50,6 +49,7 @@ use credentials::Credentials;
 use installation::InstallationGuard;
 use member::MemberDaemon;
 use parts::{Kind, Parts};
+use quorate_quota::policy::Policy;
 use replica::Replica;
 use role::Role;
 use standby::Standby;

@@ -116,9 +116,9 @@ pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
 pub use usage::{Loss, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use windows::Until;
 
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::Tenant;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Tenant;
 use restore::Restore;
 use serde::{Deserialize, Serialize};
 

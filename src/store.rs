@@ -25,13 +25,13 @@ mod session;
 mod take;
 mod usage;
 
-pub use crate::quota::matching::CHARGES_MAX;
 pub use any::AnyStore;
 pub use consent::{Consent, Ticket};
 pub use contender::{Contender, Owner, TAKEOVER_AFTER};
 pub use data_file::{Content, DataFile, Written};
 pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
+pub use quorate_quota::matching::CHARGES_MAX;
 pub use receipt::{
     FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts,
 };

@@ -136,7 +136,7 @@ pub fn overall(history: &History, judged: &[Judgement]) -> Overall {
 mod tests {
     use super::*;
     use crate::oracle::LateWakeups;
-    use quorate::quota::amount::Micros;
+    use quorate_quota::amount::Micros;
 
     #[test]
     fn a_busy_machine_excuses_only_timing_sensitive_invariants() {

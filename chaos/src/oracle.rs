@@ -11,9 +11,9 @@ mod accounts;
 
 pub use accounts::{Account, EarlierCharge, Objection, Usage};
 
-use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate::quota::lease_times::{LEASE_MAX, LEASE_MIN};
-use quorate::quota::policy::{self, Division, OnPartition, OnStoreFailure};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::lease_times::{LEASE_MAX, LEASE_MIN};
+use quorate_quota::policy::{self, Division, OnPartition, OnStoreFailure};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

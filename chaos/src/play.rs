@@ -24,7 +24,7 @@ pub use policies::Policies;
 use crate::judge::history::{History, Trouble};
 use crate::rng::SimRng;
 use futures::future::join_all;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use recorder::Recorder;
 use tenant::Tenant;
 

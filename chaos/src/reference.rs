@@ -3,7 +3,7 @@
 //! A token bucket refills at its rate. Under every other limit a charge comes back at a time of its own: when
 //! its window ends, it slides out, or its permits end.
 
-use quorate::quota::amount::{Level, Micros, Rate, Tokens};
+use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use std::collections::VecDeque;
 
 /// A charge that still counts.

@@ -1,6 +1,6 @@
 //! The only source of randomness in a run. Adding or reordering a draw changes the history of every seed.
 
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use std::sync::{Arc, Mutex, PoisonError};

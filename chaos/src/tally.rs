@@ -9,8 +9,8 @@ pub use series::{Series, Trend};
 use crate::invariants::figures::count;
 use crate::invariants::{self, BREACHES_MAX, Breach, Judgement, Overall, Verdict};
 use crate::oracle::{History, RunInfo};
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::RegionName;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::RegionName;
 use std::collections::BTreeMap;
 
 /// More would hide a chart.

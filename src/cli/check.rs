@@ -3,8 +3,8 @@
 use super::client;
 use super::out::EXIT_NO;
 use super::spoken;
-use crate::quota::policy::EXEMPT;
 use anyhow::{Context as _, bail};
+use quorate_quota::policy::EXEMPT;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;

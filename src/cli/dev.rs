@@ -9,10 +9,10 @@ use crate::config::{
     self, Cluster, Config, Listen, Peer, PeerUrl, RedisConfig, RedisUrl, StoreConfig, Unmatched,
 };
 use crate::node::Node;
-use crate::quota::policy::{KeyMatch, Policy, RegionName, ValueMatch};
 use crate::telemetry;
 use anyhow::{Context as _, bail};
 use network::DevNetwork;
+use quorate_quota::policy::{KeyMatch, Policy, RegionName, ValueMatch};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};
@@ -396,7 +396,7 @@ fn config(args: &Args, me: u16, regions: Vec<Peer>, store: StoreConfig, data_dir
         },
         drain_wait: Duration::ZERO,
         drain_within: config::region::DRAIN_WITHIN_DEFAULT,
-        liveness: crate::quota::lease_times::LIVENESS_DEFAULT.to_duration(),
+        liveness: quorate_quota::lease_times::LIVENESS_DEFAULT.to_duration(),
         clock_hold: config::region::CLOCK_HOLD_DEFAULT,
         policies: None,
         gateway: None,

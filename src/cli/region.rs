@@ -3,10 +3,10 @@
 use super::client;
 use super::out::EXIT_NO;
 use crate::config;
-use crate::quota::policy::STANDBY_SUFFIX;
 use crate::raft::VOTERS_MAX;
 use crate::server::state::{RegionState, RegionStep, RegionsState, State};
 use anyhow::{Context as _, bail};
+use quorate_quota::policy::STANDBY_SUFFIX;
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::path::Path;

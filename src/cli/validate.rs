@@ -18,11 +18,11 @@ use crate::config::yaml::{self, Value, YamlNode};
 use crate::config::{
     Config, ConfigError, Diagnostic, Diagnostics, Mark, env, policies, read, region, unchosen, warnings,
 };
-use crate::quota::amount::Micros;
-use crate::quota::guarantee::counted::CountedGuarantee;
-use crate::quota::guarantee::{Guarantee, QuotaGuarantee, RTT_ASSUMED};
-use crate::quota::policy::{Policy, RegionName};
 use partition::Partition;
+use quorate_quota::amount::Micros;
+use quorate_quota::guarantee::counted::CountedGuarantee;
+use quorate_quota::guarantee::{Guarantee, QuotaGuarantee, RTT_ASSUMED};
+use quorate_quota::policy::{Policy, RegionName};
 use serde_json::{Value as Json, json};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};

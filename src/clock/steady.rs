@@ -9,8 +9,8 @@
 //! | is then behind cluster time | runs 1% slow until they meet, since a pause would stop windows |
 //! | is [far](FAR_OFF) behind cluster time | stays with cluster time, until an operator sets that back |
 
-use crate::quota::amount::{DRIFT_PPM, MICROS_PER_SECOND, Micros};
-use crate::quota::calendar::FAR_OFF;
+use quorate_quota::amount::{DRIFT_PPM, MICROS_PER_SECOND, Micros};
+use quorate_quota::calendar::FAR_OFF;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -2,7 +2,7 @@
 
 use super::error::{Diagnostics, did_you_mean, excerpt};
 use super::yaml::YamlNode;
-use crate::quota::policy::{Mode, Policy};
+use quorate_quota::policy::{Mode, Policy};
 use std::collections::HashMap;
 
 /// A problem, and its fix.

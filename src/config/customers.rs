@@ -3,13 +3,13 @@
 use super::decode::{self, ValueError};
 use super::error::{did_you_mean, excerpt};
 use super::print;
-use crate::quota::amount::Micros;
-use crate::quota::calendar::WALL_MAX;
-use crate::quota::customers::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
-use crate::quota::limit::{Amount, Limit, TokenBucket};
-use crate::quota::policy::Mode;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use quorate_quota::amount::Micros;
+use quorate_quota::calendar::WALL_MAX;
+use quorate_quota::customers::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
+use quorate_quota::limit::{Amount, Limit, TokenBucket};
+use quorate_quota::policy::Mode;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;

@@ -5,9 +5,9 @@
 
 use super::error::{Diagnostics, Mark, did_you_mean, excerpt, nearest, one_of};
 use super::yaml::{Key, Value, YamlNode};
-use crate::quota::amount::TOKENS_MAX;
-use crate::quota::limit::Unit;
-use crate::quota::policy::Fraction;
+use quorate_quota::amount::TOKENS_MAX;
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::Fraction;
 use std::collections::HashMap;
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 use super::decode::{Mapping, ValueError, choice};
 use super::error::Diagnostics;
 use super::limits;
-use crate::quota::limit::{Algorithm, Limit, Quota};
-use crate::quota::policy::{Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX};
+use quorate_quota::limit::{Algorithm, Limit, Quota};
+use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX};
 
 /// What `on_fault: serve` stands for.
 const SERVE: [(&str, &str); 2] = [("on_partition", "local"), ("on_store_failure", "allow_and_count")];

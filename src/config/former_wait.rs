@@ -1,8 +1,8 @@
 //! Keeps a file that names no `wait` equal to the policies that 0.1.0 made of it, with another default.
 
 use super::yaml;
-use crate::quota::amount::Micros;
-use crate::quota::policy::{Mode, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Mode, Policy};
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
 

@@ -4,14 +4,14 @@ use super::decode::{self, Mapping, ValueError, choice};
 use super::error::{Diagnostics, Mark, excerpt, one_of};
 use super::yaml::YamlNode;
 use super::zones;
-use crate::quota::amount::{Micros, QUOTA_MAX, TOKENS_MAX};
-use crate::quota::lease_times::LEASED_TTL_MAX;
-use crate::quota::limit::{
+use quorate_quota::amount::{Micros, QUOTA_MAX, TOKENS_MAX};
+use quorate_quota::lease_times::LEASED_TTL_MAX;
+use quorate_quota::limit::{
     Algorithm, Concurrent, LENGTH_MAX_S, Limit, PERMITS_MAX, Period, Quota, TTL_DEFAULT, TTL_MAX, TTL_MIN,
     TokenBucket, Unit,
 };
-use crate::quota::policy::Mode;
-use crate::quota::zone::Calendar;
+use quorate_quota::policy::Mode;
+use quorate_quota::zone::Calendar;
 use std::sync::Arc;
 
 /// The keys of `limit`, grouped by kind of limit.

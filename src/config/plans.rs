@@ -5,11 +5,11 @@ use super::error::{Diagnostics, did_you_mean, excerpt};
 use super::policies::policy_name;
 use super::yaml::YamlNode;
 use super::{limits, zones};
-use crate::quota::amount::Micros;
-use crate::quota::limit::{Amount, Limit, Period};
-use crate::quota::policy::{Mode, Plans, Policy, Reserve};
-use crate::quota::usage::WINDOW_MIN;
-use crate::quota::zone::Calendar;
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Amount, Limit, Period};
+use quorate_quota::policy::{Mode, Plans, Policy, Reserve};
+use quorate_quota::usage::WINDOW_MIN;
+use quorate_quota::zone::Calendar;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

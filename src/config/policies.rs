@@ -5,10 +5,10 @@ use super::error::{ConfigError, Diagnostics, Mark, did_you_mean, excerpt};
 use super::settings::REGIONS_MAX;
 use super::yaml::{self, Value, YamlNode};
 use super::{faults, file, limits, plans};
-use crate::quota::amount::Micros;
-use crate::quota::limit::Limit;
-use crate::quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
-use crate::quota::policy::{
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::Limit;
+use quorate_quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
+use quorate_quota::policy::{
     Charging, Fraction, KeyMatch, Mode, NetworkError, OVERSHOOT_MAX, OnStoreFailure, Policy, RegionName,
     Reserve, ValueMatch,
 };

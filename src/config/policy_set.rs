@@ -2,8 +2,8 @@
 
 use super::error::{Diagnostics, excerpt};
 use super::yaml::YamlNode;
-use crate::quota::matching::CHARGES_MAX;
-use crate::quota::policy::{Policy, ValueMatch};
+use quorate_quota::matching::CHARGES_MAX;
+use quorate_quota::policy::{Policy, ValueMatch};
 use std::collections::HashMap;
 
 /// The most bytes of encoded policies. One log entry of 1 MiB holds them, with the regions or the reason.

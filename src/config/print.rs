@@ -6,9 +6,9 @@
 
 use super::decode::{format_duration, format_percent};
 use super::policies::WAIT_DEFAULT;
-use crate::quota::amount::Micros;
-use crate::quota::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::policy::{Charging, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, ValueMatch};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{Charging, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, ValueMatch};
 use std::fmt::{self, Display, Formatter, Write};
 
 /// The comment that separates an operator's policies from those of gateways.

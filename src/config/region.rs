@@ -22,9 +22,9 @@ use super::settings::{
 use super::url::RedisUrl;
 use super::yaml::{self, Value, YamlNode};
 use super::{env, file};
-use crate::quota::lease_times::{LEASE_MAX, LIVENESS_DEFAULT, LIVENESS_MIN};
-use crate::quota::policy::RegionName;
 use paths::path;
+use quorate_quota::lease_times::{LEASE_MAX, LIVENESS_DEFAULT, LIVENESS_MIN};
+use quorate_quota::policy::RegionName;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

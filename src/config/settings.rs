@@ -3,8 +3,8 @@
 use super::gateway::{Gateway, RatelimitOptions};
 use super::secrets::Secret;
 use super::url::{PeerUrl, RedisUrl};
-use crate::quota::policy::{RegionName, STANDBY_SUFFIX};
-use crate::quota::verdict::{HeaderChoice, HeaderFamilies};
+use quorate_quota::policy::{RegionName, STANDBY_SUFFIX};
+use quorate_quota::verdict::{HeaderChoice, HeaderFamilies};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;

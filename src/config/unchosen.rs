@@ -3,7 +3,7 @@
 
 use super::error::Diagnostics;
 use super::yaml::YamlNode;
-use crate::quota::policy::{Fraction, Mode, Policy, Reserve};
+use quorate_quota::policy::{Fraction, Mode, Policy, Reserve};
 use std::collections::BTreeMap;
 
 /// The most policies that one warning names.

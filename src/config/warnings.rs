@@ -4,7 +4,7 @@ use super::env;
 use super::error::{Diagnostics, Mark, excerpt};
 use super::settings::{AdminTls, CallerTls, Config, PeerTls, RedisConfig, RedisTls, StoreConfig};
 use super::yaml::{self, Key, Value, YamlNode};
-use crate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};

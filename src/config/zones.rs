@@ -2,9 +2,9 @@
 
 use super::decode::ValueError;
 use super::error::excerpt;
-use crate::quota::zone::{SHIFTS_UNTIL_S, Shift, Zone};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use quorate_quota::zone::{SHIFTS_UNTIL_S, Shift, Zone};
 
 /// The start of 2024. No running window began earlier, so earlier shifts are left out.
 const SHIFTS_FROM: Timestamp = Timestamp::constant(1_704_067_200, 0);
@@ -52,8 +52,8 @@ fn unknown(text: &str) -> ValueError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::amount::Micros;
-    use crate::quota::limit::{Period, Unit};
+    use quorate_quota::amount::Micros;
+    use quorate_quota::limit::{Period, Unit};
 
     fn named(name: &str) -> Zone {
         zone(name).ok().unwrap().unwrap()

@@ -6,7 +6,7 @@
 
 use super::source::SourceState;
 use crate::pool::GatewayConfig;
-use crate::quota::policy::{Policy, RegionName};
+use quorate_quota::policy::{Policy, RegionName};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

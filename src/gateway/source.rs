@@ -1,7 +1,7 @@
 //! The state of one source of configuration, and its log messages.
 
 use crate::config::envoy_ratelimit::GatewayPolicies;
-use crate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use std::sync::Arc;
 use tokio::sync::watch;
 

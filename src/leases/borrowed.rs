@@ -10,11 +10,11 @@ use crate::limiter::Core;
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::{BucketDemand, DemandSample, DemandTable};
 use crate::pool::{Known, Op, OpenWindow, Pool, RegionId, Standing, StandingAsk};
-use crate::quota::amount::{DRIFT_PPM, Level, Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, Lease};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use crate::telemetry::trace::Cause;
+use quorate_quota::amount::{DRIFT_PPM, Level, Micros, Rate, Tokens};
+use quorate_quota::bucket::{BucketId, Lease};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 

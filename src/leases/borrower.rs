@@ -37,12 +37,12 @@ mod tests;
 mod types;
 
 use crate::pool::{LastRequest, LeaseRecord, Op};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{Liveness, Part};
 use denials::{Denials, Retry};
 use estimate::DemandEstimate;
 use exchange::Exchange;
 use outlook::{Advice, Outlook};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{Liveness, Part};
 
 pub(super) use prepaid::is_overstocked;
 use refunds::Refunds;

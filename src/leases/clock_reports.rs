@@ -5,9 +5,9 @@ use super::region::Region;
 use crate::clock;
 use crate::limiter::cluster_time::Anchor;
 use crate::pool::{COUNTS_EXACTLY, ClockReport, Op};
-use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_quota::amount::Micros;
 use std::collections::VecDeque;
 
 /// The pool's estimate of the region's wall clock may be off by this plus a round trip.

@@ -8,8 +8,8 @@
 //! Both go by the region's own proposals. No caller's deadline counts, and no ping.
 
 use super::pace::Last;
-use crate::quota::amount::Micros;
-use crate::quota::lease_times::REJOIN_WITHIN;
+use quorate_quota::amount::Micros;
+use quorate_quota::lease_times::REJOIN_WITHIN;
 
 /// The least silence that cuts a region off. It ends within the default `wait`.
 const SILENCE_MIN: Micros = Micros::millis(750);

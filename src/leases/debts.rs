@@ -4,10 +4,10 @@ use super::pace::ROUND_MAX;
 use super::region::Region;
 use crate::clock;
 use crate::pool::Pool;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 use crate::raft::{Changes, Log};
 use crate::store::RegionStore;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use std::collections::{BTreeSet, HashMap};
 
 /// The limiter follows a debt that refill pays. One of slots falls in steps, so it is read again at each.

@@ -12,10 +12,10 @@ use super::spec::{BucketSpec, Specs};
 use crate::limiter::demand::{DemandSample, RequestState};
 use crate::limiter::{Core, Link};
 use crate::pool::{Pool, RegionId};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 
 /// How soon a bucket is considered again while the pool does not answer the region yet.
 const RETRY_JOINING: Micros = Micros::millis(50);

@@ -8,9 +8,9 @@ use super::losses::Withheld;
 use super::pace::Last;
 use super::region::Region;
 use crate::pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
-use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_quota::amount::Micros;
 use std::collections::BTreeSet;
 
 /// The least time between two proposals.

@@ -8,14 +8,14 @@ use super::region::Region;
 use super::spec::Specs;
 use crate::limiter::demand::RequestState;
 use crate::pool::LeaseRecord;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use crate::raft::Log;
 use crate::store::RegionStore;
 use crate::telemetry::trace;
 use crate::telemetry::trace::CAUSES_MAX;
 use crate::{clock, trace_span};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::collections::BTreeSet;
 use tracing::Span;
 

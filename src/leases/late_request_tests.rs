@@ -3,10 +3,10 @@
 
 use crate::pool::tests::fixtures::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
 use crate::pool::{FEATURE_LEVEL, LeaseRequest, NAMES_INCARNATIONS, Op, Pool, RegionId, RenewLiveness};
-use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::{DebtRule, Hold, Initial, Lease, LeaseEnd, ReserveShape};
 use crate::store::memory::MemoryStore;
 use crate::store::{Charge, Install, Keep, Prepare, SessionState, Store as _, Take, TakeCharge};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::{DebtRule, Hold, Initial, Lease, LeaseEnd, ReserveShape};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 

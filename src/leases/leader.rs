@@ -3,9 +3,9 @@
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
 use crate::pool::{FEATURE_LEVEL, Op, PEER_LEVEL_MIN};
-use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_quota::amount::Micros;
 
 #[derive(Debug, Default)]
 pub(super) struct Leader {

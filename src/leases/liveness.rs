@@ -6,11 +6,11 @@
 use super::pace::RETRY_INTERVAL;
 use super::region::Region;
 use crate::pool::{Op, RenewLiveness};
-use crate::quota::amount::{DRIFT_PPM, Micros};
-use crate::quota::bucket::Liveness;
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros};
+use quorate_quota::bucket::Liveness;
 
 /// A region renews this many times within one length of its liveness.
 const RENEWALS: i64 = 6;

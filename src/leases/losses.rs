@@ -5,11 +5,11 @@ use super::region::Region;
 use crate::limiter::Core;
 use crate::limiter::faults::Losses;
 use crate::pool::{Pool, RegionId, WithheldBy, Withholding};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::policy::Fraction;
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::Fraction;
 use std::collections::BTreeMap;
 
 /// The most policies in the list, which replicas read every second.

@@ -15,10 +15,10 @@ use crate::limiter::demand::DemandTable;
 use crate::limiter::faults::LACK_LASTS;
 use crate::limiter::room::Room;
 use crate::pool::Pool;
-use crate::quota::amount::Micros;
-use crate::quota::customers::Tenant;
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::Tenant;
 
 /// The time between checks. Under pressure, each one reads all tracked buckets.
 const CHECK_INTERVAL: Micros = Micros::millis(200);

@@ -5,10 +5,10 @@ use super::pace::Last;
 use super::region::Region;
 use crate::clock;
 use crate::pool::{Join, MemberPhase, OfferDataset, Op};
-use crate::quota::amount::Micros;
-use crate::quota::policy::STANDBY_SUFFIX;
 use crate::raft::Log;
 use crate::store::{RegionStore, Session, Ticket};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::STANDBY_SUFFIX;
 
 #[derive(Debug, Default)]
 pub(super) struct Offer {

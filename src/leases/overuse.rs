@@ -8,12 +8,12 @@ use super::borrower::Chore;
 use super::memory;
 use super::region::Region;
 use crate::pool::{Pool, UsageRow};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::{Change, CustomerId, Keeper};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Change, CustomerId, Keeper};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The rows that one step reads, and the least time between two steps.

@@ -1,7 +1,7 @@
 //! How much the lease loop does at a time, and how soon it tries again.
 
-use crate::quota::amount::Micros;
-use crate::quota::lease_times::LOOP_PAUSE_MAX;
+use quorate_quota::amount::Micros;
+use quorate_quota::lease_times::LOOP_PAUSE_MAX;
 
 /// The least time between rounds, so that concurrent demand shares a proposal.
 pub(super) const ROUND_GAP: Micros = Micros::millis(10);

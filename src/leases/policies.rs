@@ -9,13 +9,13 @@ use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
 use crate::limiter::customers::ActiveCustomers;
 use crate::pool::{Ack, AckKept, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, Until};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::InitialLevel;
-use crate::quota::counted::CountKind;
-use crate::quota::policy::{Layouts, Share};
 use crate::raft::Log;
 use crate::store::{RegionStore, Session};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::InitialLevel;
+use quorate_quota::counted::CountKind;
+use quorate_quota::policy::{Layouts, Share};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

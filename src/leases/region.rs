@@ -4,11 +4,11 @@ use super::standby::Takeover;
 use crate::clock;
 use crate::limiter::Core;
 use crate::pool::{Failovers, Pool, RegionId};
-use crate::quota::amount::Micros;
-use crate::quota::policy::RegionName;
 use crate::raft::{Log, PoolGuard, SharedPool};
 use crate::store::{RegionStore, Session};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::RegionName;
 use std::sync::Arc;
 
 /// Only the loop changes this. Its parts read it.

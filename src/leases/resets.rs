@@ -13,12 +13,12 @@ use crate::clock;
 use crate::limiter::active::ActivePolicy;
 use crate::limiter::{Core, alone};
 use crate::pool::{Correction, Known, Op, Pool, RegionId, Reset, TakeReset};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, EXACT_MAX};
-use crate::quota::calendar::Window;
-use crate::quota::counted::{CountAction, CountKind};
 use crate::raft::Log;
 use crate::store::{Charge, ChargeOutcome, RegionStore, StoreError, Take, Taken};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, EXACT_MAX};
+use quorate_quota::calendar::Window;
+use quorate_quota::counted::{CountAction, CountKind};
 use std::collections::BTreeMap;
 
 /// How soon a region that holds too much of a corrected quota considers the bucket again.

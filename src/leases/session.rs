@@ -3,10 +3,10 @@
 use super::pace::Last;
 use super::region::Region;
 use crate::pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
-use crate::quota::amount::Micros;
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
 
 /// Whether an earlier daemon of the region may have had a session.
 pub(super) fn may_have_had_session(raft: &impl Log) -> bool {

@@ -19,14 +19,14 @@ use super::borrower::Chore;
 use super::memory::{self, LedgerMemory};
 use super::region::Region;
 use crate::pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::Tenant;
-use crate::quota::lease_times::IDLE_LEASE_MAX;
-use crate::quota::policy::SHORT_WINDOW_MAX;
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Tenant;
+use quorate_quota::lease_times::IDLE_LEASE_MAX;
+use quorate_quota::policy::SHORT_WINDOW_MAX;
 
 /// The ledgers that one step reads.
 const PAGE: usize = 512;

@@ -5,14 +5,14 @@ use super::policy::customers::PolicyRef;
 use super::state::counter::Counter;
 use super::state::meter::MatchedEntry;
 use super::state::resolved::Resolved;
-use crate::quota::amount::{Micros, Scale, Tokens};
-use crate::quota::bucket::{BucketId, ReserveShape};
-use crate::quota::calendar::Window;
-use crate::quota::counted::{CountAction, CountKind};
-use crate::quota::matching::{ChargeLimit, MatchedCharge, Request, Subject, bucket_of};
-use crate::quota::policy::{GatewayRule, OnStoreFailure, Share};
-use crate::quota::redaction::Redaction;
-use crate::quota::verdict::ReportedLimit;
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::bucket::{BucketId, ReserveShape};
+use quorate_quota::calendar::Window;
+use quorate_quota::counted::{CountAction, CountKind};
+use quorate_quota::matching::{ChargeLimit, MatchedCharge, Request, Subject, bucket_of};
+use quorate_quota::policy::{GatewayRule, OnStoreFailure, Share};
+use quorate_quota::redaction::Redaction;
+use quorate_quota::verdict::ReportedLimit;
 use std::sync::Arc;
 
 #[derive(Clone)]

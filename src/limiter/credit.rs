@@ -21,10 +21,10 @@ use super::state::Core;
 use super::state::resolved::UsedUp;
 use super::steps::sources;
 use super::{attempt, look};
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::BucketId;
-use crate::quota::verdict::Reason;
 use crate::store::{Store, StoreError};
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::verdict::Reason;
 use std::time::Duration;
 use tokio::time::Instant;
 

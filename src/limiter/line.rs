@@ -2,10 +2,10 @@
 
 use super::charge::{ChargeRule, Kind, LineCharge};
 use super::state::demand::BucketDemand;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{EXACT_MAX, Overdraw};
-use crate::quota::counted::{COUNT_MAX, CountAction};
 use crate::store::ChargeOutcome;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{EXACT_MAX, Overdraw};
+use quorate_quota::counted::{COUNT_MAX, CountAction};
 use std::ops::Deref;
 use std::sync::Arc;
 

@@ -12,8 +12,8 @@ use super::state::demand::{BucketDemand, PoolCopy};
 use super::state::last_use;
 use crate::clock;
 use crate::pool::{Known, News, Reach};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Initial};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Initial};
 use tokio::time::Instant;
 
 /// A copy of a bucket's level serves for this long.
@@ -136,7 +136,7 @@ fn add_news(core: &Core, line: &Line<'_>, sight: &mut Sight) {
     });
 }
 
-/// Whether the daemon knows of a later [move](crate::quota::bucket::Moves) than the line does. A replica's
+/// Whether the daemon knows of a later [move](quorate_quota::bucket::Moves) than the line does. A replica's
 /// news follows its policies.
 fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
     let (id, pool) = (line.policy.id, core.pool());

@@ -3,11 +3,11 @@
 //! The token needs no signature. Its id is 128 random bits, and an id that the store does not hold gets
 //! no more than an acquisition would.
 
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::BucketId;
-use crate::quota::counted::PermitId;
-use crate::quota::matching::CHARGES_MAX;
-use crate::quota::policy::RegionName;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::PermitId;
+use quorate_quota::matching::CHARGES_MAX;
+use quorate_quota::policy::RegionName;
 use std::fmt::Write as _;
 
 /// The longest token has one entry for every charge that a request can have.

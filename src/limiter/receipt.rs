@@ -6,15 +6,15 @@
 use super::calls::Costs;
 use super::policy::active::ActivePolicies;
 use super::state::Core;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::CustomerId;
-use crate::quota::matching::{CHARGES_MAX, Subject};
-use crate::quota::policy::RegionName;
-use crate::quota::verdict::Verdict;
 use crate::store::{ReceiptHome, ReceiptId};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::matching::{CHARGES_MAX, Subject};
+use quorate_quota::policy::RegionName;
+use quorate_quota::verdict::Verdict;
 use serde::{Deserialize, Serialize};
 
 /// The first byte of an encoded receipt.

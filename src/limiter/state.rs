@@ -65,15 +65,15 @@ use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
 use crate::clock;
 use crate::pool::{PoolReader, USAGE_ROWS_MAX};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::policy::RegionName;
-use crate::quota::redaction::Redaction;
 use crate::store::memory::MemoryStore;
 use crate::store::{ReceiptLimits, ReceiptStep, Store, StoreError, TakenCharge};
 use crate::telemetry::Metrics;
 use arc_swap::ArcSwap;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::RegionName;
+use quorate_quota::redaction::Redaction;
 use std::sync::Arc;
 
 /// The memory of a bucket's demand entry and borrower, with their maps and queues.
@@ -287,7 +287,7 @@ impl Core {
     }
 
     /// Call this with what the store has `found` at its time `now`, for a reading that is no request. That
-    /// may have made a token bucket follow a [move](crate::quota::bucket::Moves), which drops its lease. It
+    /// may have made a token bucket follow a [move](quorate_quota::bucket::Moves), which drops its lease. It
     /// would refill at the reserve's rate until its tenant calls again.
     pub fn note_reading(&self, policy: u32, bucket: BucketId, found: &TakenCharge, now: Micros) {
         let active = self.active();

@@ -7,17 +7,17 @@ use super::decide::Limiter;
 use super::state::Core;
 use crate::clock;
 use crate::limiter::calls::Call;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::limit::{Limit, TokenBucket, Unit};
-use crate::quota::matching::{Request, Subject};
-use crate::quota::policy::{
-    Charging, KeyMatch, Mode, OnStoreFailure, Policy, RegionName, Reserve, ValueMatch,
-};
-use crate::quota::verdict::Verdict;
 use crate::store::memory::MemoryStore;
 use crate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use crate::telemetry::Metrics;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::{Limit, TokenBucket, Unit};
+use quorate_quota::matching::{Request, Subject};
+use quorate_quota::policy::{
+    Charging, KeyMatch, Mode, OnStoreFailure, Policy, RegionName, Reserve, ValueMatch,
+};
+use quorate_quota::verdict::Verdict;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -6,5 +6,6 @@ mod deferred;
 mod numbers;
 mod reasons;
 mod shadow;
+mod verdicts;
 mod wait;
 mod zero_limit;

@@ -10,9 +10,9 @@ use super::member::MemberDaemon;
 use super::overview::STALE_AFTER;
 use crate::clock;
 use crate::pool::MemberPhase;
-use crate::quota::amount::Micros;
-use crate::quota::calendar::FAR_OFF;
 use crate::server::state::{ClockState, offset_text, span_text};
+use quorate_quota::amount::Micros;
+use quorate_quota::calendar::FAR_OFF;
 use std::collections::BTreeMap;
 
 /// This region's wall clock. `None` while it does not know cluster time.

@@ -6,10 +6,10 @@
 use super::clocks::{self, WallClocks};
 use super::member::MemberDaemon;
 use crate::pool::{FEATURE_LEVEL, MemberPhase, PEER_LEVEL_MIN, WithheldBy};
-use crate::quota::policy::OnStoreFailure;
 use crate::raft::{PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
 use crate::server::state::Degradation;
 use crate::telemetry::metrics::CauseLabel;
+use quorate_quota::policy::OnStoreFailure;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

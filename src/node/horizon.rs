@@ -4,9 +4,9 @@
 use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
-use crate::quota::amount::Micros;
 use crate::store::AnyStore;
 use crate::store::link::ReplicaLink as _;
+use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};

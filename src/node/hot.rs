@@ -7,11 +7,11 @@ mod bound;
 
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::meter::{BucketReading, MeterReading};
-use crate::quota::amount::{Level, Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use crate::telemetry::Metrics;
 use crate::telemetry::metrics::{BucketLabel, BucketResult, InvariantCheck};
 use bound::MinuteBound;
+use quorate_quota::amount::{Level, Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -180,8 +180,8 @@ mod tests {
     use super::*;
     use crate::limiter::active::ActivePolicy;
     use crate::limiter::meter::{Decisions, Meter, MeteredCharge};
-    use crate::quota::limit::{Limit, TokenBucket, Unit};
-    use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Share};
+    use quorate_quota::limit::{Limit, TokenBucket, Unit};
+    use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Share};
     use std::collections::BTreeMap;
     use std::sync::Arc;
 

@@ -11,8 +11,6 @@ use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
 use crate::leases::{AnswerLog, LoggedStore};
 use crate::limiter::{BacklogFile, Core, Limiter};
 use crate::pool::FEATURE_LEVEL;
-use crate::quota::amount::Micros;
-use crate::quota::policy::Mode;
 use crate::raft::Raft;
 use crate::replicas::{HistoryFile as _, HistoryOnDisk, Pulse};
 use crate::server::listen::Listener;
@@ -24,6 +22,8 @@ use crate::store::redis::{Placement, PlacementRule, RedisConfig, RedisStore, STA
 use crate::store::{AnyStore, RegionStore as _, Store};
 use crate::telemetry::Metrics;
 use crate::tls::ClientFiles;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Mode;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -5,11 +5,11 @@ use super::health::{Episode, QUORUM_AFTER};
 use super::parts::Parts;
 use super::tasks::Tasks;
 use super::wiring::host_name;
-use crate::quota::amount::Micros;
 use crate::replicas::{Follower, Identity, ReplicaStore};
 use crate::server::state::Degradation;
 use crate::store::AnyStore;
 use crate::store::redis::{RedisConfigError, RedisStore};
+use quorate_quota::amount::Micros;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -10,7 +10,6 @@ use crate::clock;
 use crate::clock::SteadyClock;
 use crate::config::{Config, Role, StoreConfig};
 use crate::limiter::Core;
-use crate::quota::policy::RegionName;
 use crate::raft::{LocalPool, Raft};
 use crate::replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
 use crate::store::link::ReplicaLink as _;
@@ -18,6 +17,7 @@ use crate::store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
 use crate::store::{AnyStore, Owner};
 use crate::telemetry::Metrics;
 use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_quota::policy::RegionName;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -311,9 +311,9 @@ mod tests {
         Entry, FEATURE_LEVEL, Join, LeaseRequest, NameDataset, Op, Pool, RateRequest, RegionId,
         RenewLiveness, Stamp,
     };
-    use crate::quota::amount::{Micros, Rate, Tokens};
-    use crate::quota::bucket::BucketId;
-    use crate::quota::lease_times::LEASE_MAX;
+    use quorate_quota::amount::{Micros, Rate, Tokens};
+    use quorate_quota::bucket::BucketId;
+    use quorate_quota::lease_times::LEASE_MAX;
     use std::path::Path;
 
     const REGION_FILE: &str = "

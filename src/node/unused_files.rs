@@ -3,8 +3,8 @@
 use super::member::MemberDaemon;
 use crate::config;
 use crate::pool::MemberPhase;
-use crate::quota::policy::Policy;
 use crate::raft::add_command;
+use quorate_quota::policy::Policy;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -12,10 +12,10 @@ use super::query::balance::LedgerView;
 use super::record::LeaseRecord;
 use super::resets::Reset;
 use super::trail::Trail;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::{BucketId, Incarnation, InitialLevel};
-use crate::quota::counted::CountKind;
-use crate::quota::policy::{Division, RegionName, Share};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{BucketId, Incarnation, InitialLevel};
+use quorate_quota::counted::CountKind;
+use quorate_quota::policy::{Division, RegionName, Share};
 
 impl Pool {
     #[must_use]
@@ -193,7 +193,7 @@ impl Pool {
         self.limits.policies.policy(policy).is_some_and(|policy| policy.leases_permits())
     }
 
-    /// See [`Policy::holds_permits_alone`](crate::quota::policy::Policy::holds_permits_alone).
+    /// See [`Policy::holds_permits_alone`](quorate_quota::policy::Policy::holds_permits_alone).
     #[must_use]
     pub fn ends_permits_with_liveness(&self, policy: u32) -> bool {
         self.limits.policies.policy(policy).is_some_and(|policy| policy.holds_permits_alone())

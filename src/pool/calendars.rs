@@ -7,10 +7,10 @@
 
 use super::entry::{Ack, RegionId};
 use super::policies::Policies;
-use crate::quota::amount::Micros;
-use crate::quota::limit::Unit;
-use crate::quota::policy::Policy;
-use crate::quota::zone::{Calendar, OFFSET_MAX_S, ZoneChange};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::Policy;
+use quorate_quota::zone::{Calendar, OFFSET_MAX_S, ZoneChange};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;

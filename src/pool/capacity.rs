@@ -6,9 +6,9 @@ use super::legacy::loans::BucketLoans;
 use super::liveness::Lives;
 use super::members::Members;
 use super::policies::slot::PolicySlot;
-use crate::quota::amount::{Level, Micros, Rate, Scale, Tokens};
-use crate::quota::calendar::Window;
-use crate::quota::policy::{Division, Pooling, Share};
+use quorate_quota::amount::{Level, Micros, Rate, Scale, Tokens};
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::{Division, Pooling, Share};
 use std::borrow::Cow;
 
 /// The rate and burst that one bucket's pool can lease, and the rules that apply to it.
@@ -60,7 +60,7 @@ impl Known<'_> {
 pub(super) enum Divided {
     /// Parts shrink at once, and grow when the [version](super::policies) has settled.
     ByVersions,
-    /// A [layout](crate::quota::policy::Layout) divides any size, so sizes change at once.
+    /// A [layout](quorate_quota::policy::Layout) divides any size, so sizes change at once.
     ByLayout,
 }
 
@@ -74,7 +74,7 @@ impl PoolCapacity<'_> {
         self.permits || self.slides_over.is_some()
     }
 
-    /// See [`Policy::holds_permits_alone`](crate::quota::policy::Policy::holds_permits_alone).
+    /// See [`Policy::holds_permits_alone`](quorate_quota::policy::Policy::holds_permits_alone).
     pub(super) fn ends_permits_with_liveness(&self) -> bool {
         self.permits && self.slot.policy().is_some_and(|policy| policy.holds_permits_alone())
     }

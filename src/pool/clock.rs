@@ -5,7 +5,7 @@
 //! never gains any.
 
 use super::entry::Stamp;
-use crate::quota::amount::{DRIFT_PPM, Micros};
+use quorate_quota::amount::{DRIFT_PPM, Micros};
 
 /// The Raft clock of one term: `base + (1 - drift) * (the leader's monotonic time since the term began)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,10 +7,10 @@ use super::ledger::Ledger;
 use super::liveness::{Fate, Lives};
 use super::members::{Member, MemberPhase, Members};
 use super::record::{LeaseRecord, REQUEST_AGE_MAX};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::{Liveness, Part};
-use crate::quota::policy::{Division, Policy, RegionName};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{Liveness, Part};
+use quorate_quota::policy::{Division, Policy, RegionName};
 use serde::{Deserialize, Serialize};
 
 /// Who takes part, and what time it is.

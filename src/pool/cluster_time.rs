@@ -13,9 +13,9 @@
 
 use super::entry::RegionId;
 use super::members::{MemberPhase, Members};
-use crate::quota::amount::{DRIFT_PPM, Micros};
-use crate::quota::calendar::WALL_MAX;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros};
+use quorate_quota::calendar::WALL_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! The state that corrections leave behind. `apply/corrections.rs` explains and applies them.
 
 use super::resets::{Reset, Resets};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -2,12 +2,12 @@
 
 use super::entry::{ChangeNote, CustomerRefusal, Restart, TopUp};
 use super::trail;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::customers::{Adjustment, Book, Change, Customer, CustomerId, Keeper, SharedMap, Terms};
-use crate::quota::matching::bucket_id;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{Adjustment, Book, Change, Customer, CustomerId, Keeper, SharedMap, Terms};
+use quorate_quota::matching::bucket_id;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -12,10 +12,10 @@ pub use customers::{
 pub use gaps::{GapReport, ReplicaFate};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
 
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, Forecast, Incarnation, Part};
-use crate::quota::policy::{Policy, RegionName};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{BucketId, Forecast, Incarnation, Part};
+use quorate_quota::policy::{Policy, RegionName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -713,6 +713,6 @@ pub enum PolicyOutcome {
     /// The bucket was reset, or an operator has given back or set back, under this reset number.
     Reset(u64),
     NotReset(ResetRefusal),
-    /// The customers' new [revision](crate::quota::customers::Book::revision), or why nothing changed.
+    /// The customers' new [revision](quorate_quota::customers::Book::revision), or why nothing changed.
     Customers(Result<u64, CustomerRefusal>),
 }

@@ -4,9 +4,9 @@
 //! then is the plan stored, so customers that never change cost nothing here.
 
 use super::usage::{Usage, UsageRow};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::{Book, CustomerId, Plan, SharedMap, Terms};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Book, CustomerId, Plan, SharedMap, Terms};
 use serde::{Deserialize, Serialize};
 
 /// The most changes that are kept. They serve the rows that are first reported after their window.

@@ -6,9 +6,9 @@
 //! older policy's.
 
 use super::policies::Cleanup;
-use crate::quota::amount::Micros;
-use crate::quota::lease_times::stored_ttl;
-use crate::quota::limit::TTL_MAX;
+use quorate_quota::amount::Micros;
+use quorate_quota::lease_times::stored_ttl;
+use quorate_quota::limit::TTL_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -5,12 +5,12 @@
 
 use super::entry::{GapReport, RegionId};
 use super::usage::UsageRow;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::customers::{CustomerId, SharedMap};
-use crate::quota::limit::Period;
-use crate::quota::policy::RegionName;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{CustomerId, SharedMap};
+use quorate_quota::limit::Period;
+use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,9 +4,9 @@ use super::entry::{REFILLS_MOVED_SHARES, RegionId};
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
 use super::windows::last_end;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::policy::{Policy, Share};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::{Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

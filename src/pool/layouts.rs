@@ -7,8 +7,8 @@ use super::members::Members;
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
 use super::windows::{WINDOW_MAX_PERCENT, last_start};
-use crate::quota::amount::Micros;
-use crate::quota::policy::{Layouts, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Layouts, Policy};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

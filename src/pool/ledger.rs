@@ -6,9 +6,9 @@
 use super::capacity::PoolCapacity;
 use super::entry::{EXPLAINS_LACKS, LeaseRequest, RegionId};
 use super::record::{LeaseRecord, Need, OrphanedLease, Tenure};
-use crate::quota::amount::{Level, Micros, Rate, Tokens};
-use crate::quota::bucket::Part;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Level, Micros, Rate, Tokens};
+use quorate_quota::bucket::Part;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 

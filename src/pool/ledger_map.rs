@@ -5,7 +5,7 @@
 //! its sixteen pointers and one leaf: about fifteen ledgers out of a million.
 
 use super::ledger::Ledger;
-use crate::quota::bucket::BucketId;
+use quorate_quota::bucket::BucketId;
 use serde::de::{MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -195,7 +195,7 @@ impl<'de, T: Clone + Default + Deserialize<'de>> Visitor<'de> for LedgerMapVisit
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::amount::Micros;
+    use quorate_quota::amount::Micros;
 
     fn bucket(n: u16) -> BucketId {
         let mut id = [0; 16];

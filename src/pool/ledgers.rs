@@ -14,9 +14,9 @@ use super::policies::slot::KEEPS_UNSPENT;
 use super::resets::Resets;
 use super::standing::StandingAllotments;
 use super::windows::LedgerWindow;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -20,8 +20,8 @@ use self::loans::{LOAN_LENGTH, ReserveLoan};
 use super::Pool;
 use super::entry::LendReserve;
 use super::members::MemberPhase;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 
 impl Pool {
     /// Whether a loan may back a lease after `raft_time`. Such a lease must not come to stay.

@@ -6,7 +6,7 @@ use super::entry::{
     SERVES_THROUGH_FAULTS, SUBSCRIPTIONS, TAKES_TURNS,
 };
 use super::legacy::declared::released_level_of;
-use crate::quota::policy::{Mode, OnStoreFailure, Policy};
+use quorate_quota::policy::{Mode, OnStoreFailure, Policy};
 
 impl Op {
     /// The feature level that every member needs to apply this operation, with all policies in it.

@@ -9,10 +9,10 @@
 //! an hour.
 
 use super::entry::{RegionId, RenewLiveness};
-use crate::quota::amount::{DRIFT_PPM, Micros};
-use crate::quota::bucket::{Incarnation, Liveness};
-use crate::quota::lease_times::{KEPT_IN_POOL, LEASE_MAX};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros};
+use quorate_quota::bucket::{Incarnation, Liveness};
+use quorate_quota::lease_times::{KEPT_IN_POOL, LEASE_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

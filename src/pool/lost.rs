@@ -10,8 +10,8 @@ use super::ledger_map::LedgerMap;
 use super::ledgers::Ledgers;
 use super::limits::Limits;
 use super::record::{LeaseRecord, OrphanedLease};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,7 +5,7 @@
 //! not vote under its old identity.
 
 use super::entry::RegionId;
-use crate::quota::policy::{Layout, Policy, RegionName};
+use quorate_quota::policy::{Layout, Policy, RegionName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

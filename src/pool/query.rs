@@ -19,8 +19,8 @@ pub(super) mod withheld_of_plans;
 use super::Pool;
 use super::capacity::{Known, PoolCapacity};
 use super::ledger::Ledger;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 
 impl Pool {
     /// A bucket's capacity. A quota's bucket without a ledger is in the window that runs at `raft_time`.

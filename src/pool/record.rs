@@ -15,10 +15,10 @@ pub use reserve::CountedReserve;
 use super::capacity::PoolCapacity;
 use super::entry::{RegionId, SERVES_THROUGH_FAULTS};
 use super::liveness::Fate;
-use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::{Incarnation, Lease, LeaseEnd, Part};
-use crate::quota::lease_times::CATCH_UP_MAX;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::{Incarnation, Lease, LeaseEnd, Part};
+use quorate_quota::lease_times::CATCH_UP_MAX;
 use serde::{Deserialize, Serialize};
 
 /// The pool drops lease requests older than this, in Raft time. It keeps a record at least this long to

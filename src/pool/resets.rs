@@ -6,8 +6,8 @@
 use super::entry::{RegionId, ResetBucket, TakeReset};
 use super::policies::Policies;
 use super::record::REQUEST_AGE_MAX;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -26,11 +26,11 @@ use super::limits::Limits;
 use super::members::{Member, MemberPhase, REGIONS_MAX};
 use super::policies::Returning;
 use super::standing::StandingAllotments;
-use crate::quota::amount::Micros;
-use crate::quota::lease_times::LEASE_MIN;
-use crate::quota::limit::Limit;
-use crate::quota::policy::{Mode, Policy, RegionName};
-use crate::quota::usage::REPORT_WITHIN;
+use quorate_quota::amount::Micros;
+use quorate_quota::lease_times::LEASE_MIN;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{Mode, Policy, RegionName};
+use quorate_quota::usage::REPORT_WITHIN;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

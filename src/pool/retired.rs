@@ -3,7 +3,7 @@
 
 use super::policies::{POLICIES_MAX, Policies};
 use super::windows::last_end;
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -3,9 +3,9 @@
 //! The pool cannot tell a wrong clock from an outage of all regions. So every jump is in doubt for a week.
 
 use super::entry::RegionId;
-use crate::quota::amount::Micros;
-use crate::quota::calendar::{FAR_OFF, Window};
-use crate::quota::policy::RegionName;
+use quorate_quota::amount::Micros;
+use quorate_quota::calendar::{FAR_OFF, Window};
+use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

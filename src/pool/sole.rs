@@ -4,7 +4,7 @@
 //! *sole* region leases all of the rate and all empty burst, and its store refills like one plain bucket. The
 //! pool is left with full burst, which is what survives the store's data.
 //!
-//! The store thus knows all that a bucket lacks. When capacity [moves](crate::quota::bucket::Moves) between
+//! The store thus knows all that a bucket lacks. When capacity [moves](quorate_quota::bucket::Moves) between
 //! reserve and pool, the store keeps that lack, and the pool starts anew.
 
 use super::Pool;
@@ -15,11 +15,11 @@ use super::ledger::Ledger;
 use super::members::Members;
 use super::query::views;
 use super::record::LeaseRecord;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::counted::CountKind;
-use crate::quota::limit::Limit;
-use crate::quota::policy::{Division, Mode, Policy, Pooling};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::CountKind;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{Division, Mode, Policy, Pooling};
 use std::collections::BTreeMap;
 
 /// Data loss destroys a lease's tokens. So of a slow bucket the region stocks only this part, or

@@ -15,9 +15,9 @@ use super::entry::COUNTS_EXACTLY;
 use super::limits::Limits;
 use super::members::MemberPhase;
 use super::policies::slot::PolicySlot;
-use crate::quota::amount::Micros;
-use crate::quota::lease_times::LEASE_MAX;
-use crate::quota::policy::Layouts;
+use quorate_quota::amount::Micros;
+use quorate_quota::lease_times::LEASE_MAX;
+use quorate_quota::policy::Layouts;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 

@@ -13,14 +13,14 @@ mod kept;
 
 use super::entry::{AckKept, RegionId, StandingAsk};
 use super::ledger_map::LedgerMap;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::lease_times::IDLE_LEASE_MAX;
-use crate::quota::policy::SHORT_WINDOW_MAX;
 use holders::{Holders, Resizing};
 use kept::{KeptParts, kept_cover};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::lease_times::IDLE_LEASE_MAX;
+use quorate_quota::policy::SHORT_WINDOW_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

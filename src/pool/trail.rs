@@ -4,7 +4,7 @@
 
 use super::entry::{ChangeNote, ResetNote};
 use super::resets::RESET_TEXT_MAX;
-use crate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

@@ -12,10 +12,10 @@
 use super::Pool;
 use super::entry::{Applied, CustomerChange, SetPolicies};
 use super::policies::Returning;
-use crate::quota::amount::Micros;
-use crate::quota::customers::Terms;
-use crate::quota::limit::{Amount, TokenBucket};
-use crate::quota::policy::{Mode, Policy, Pooling, Reserve};
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::Terms;
+use quorate_quota::limit::{Amount, TokenBucket};
+use quorate_quota::policy::{Mode, Policy, Pooling, Reserve};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A bucket that fills within this time is quick.

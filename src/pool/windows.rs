@@ -1,15 +1,15 @@
 //! Quota windows: which window a ledger belongs to.
 //!
-//! A bucket's id includes its window (see [`window_bucket`](crate::quota::matching::window_bucket)), so each
+//! A bucket's id includes its window (see [`window_bucket`](quorate_quota::matching::window_bucket)), so each
 //! window has its own ledger. The pool refuses requests for a window that is not open, whatever the region's
 //! clock says. It evicts the ledgers of ended windows.
 
 use super::capacity::PoolCapacity;
 use super::ledger::Ledger;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::calendar::Window;
-use crate::quota::policy::Policy;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::Policy;
 use serde::{Deserialize, Serialize};
 
 /// A region may start a window this long before the pool does.

@@ -1,8 +1,8 @@
 //! Notifications about applied entries, coalesced so that readers may be slow.
 
 use crate::pool::{Applied, Entry, Op, PolicyOutcome, RateRequest, RegionId};
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::Notify;

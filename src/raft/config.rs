@@ -3,8 +3,8 @@
 use super::error::RaftError;
 use super::types::{NODE_IDS, PeerNode};
 use crate::pool::REGIONS_MAX;
-use crate::quota::policy::RegionName;
 use crate::tls::TlsFiles;
+use quorate_quota::policy::RegionName;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -42,7 +42,7 @@ pub struct RaftConfig {
     pub tls: Option<PeerTls>,
     /// The longest round trip between two regions. Raft's timeouts derive from it.
     pub rtt_max: Duration,
-    /// A digest of the [redaction](crate::quota::redaction) settings. Peers with another digest are refused,
+    /// A digest of the [redaction](quorate_quota::redaction) settings. Peers with another digest are refused,
     /// because their bucket ids differ.
     pub redaction: Option<u64>,
     /// The feature level that this node announces: [`FEATURE_LEVEL`](crate::pool::FEATURE_LEVEL), unless a

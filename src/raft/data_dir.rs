@@ -12,7 +12,7 @@
 
 use super::error::RaftError;
 use crate::durable;
-use crate::quota::policy::RegionName;
+use quorate_quota::policy::RegionName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
 //! The errors of startup, proposals and membership changes.
 
 use super::types::{ENTRY_BYTES_MAX, OPS_MAX};
-use crate::quota::policy::RegionName;
 use crate::tls::TlsError;
+use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 

@@ -3,7 +3,7 @@
 //! One entry may renew a lease or import a thousand customers, so their number says little. The time that
 //! applying them took does.
 
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;

@@ -9,9 +9,9 @@ use super::error::MemberError;
 use super::members::change_members;
 use super::network::wire::MemberChange;
 use super::node::RaftNode;
-use crate::quota::policy::RegionName;
 use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
+use quorate_quota::policy::RegionName;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

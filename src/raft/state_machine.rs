@@ -239,13 +239,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 mod tests {
     use super::*;
     use crate::pool::{ChangeNote, Entry, Op, SetCustomers, Stamp};
-    use crate::quota::amount::Micros;
     use crate::raft::log::LogStore;
     use crate::raft::observer::NoObserver;
     use crate::raft::types::LeaderId;
     use crate::raft::types::{Command, LogEntry};
     use openraft::testing::log::{StoreBuilder, Suite};
     use openraft::{StorageError, entry::RaftEntry};
+    use quorate_quota::amount::Micros;
     use tempfile::TempDir;
 
     struct Stores;

@@ -3,9 +3,9 @@
 use super::members;
 use super::network::peers::Peer;
 use super::node::RaftNode;
-use crate::quota::policy::RegionName;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
+use quorate_quota::policy::RegionName;
 use std::sync::Arc;
 use std::time::Duration;
 

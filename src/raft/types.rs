@@ -2,7 +2,7 @@
 
 pub(super) use crate::pool::NODE_IDS;
 use crate::pool::{Applied, Entry};
-use crate::quota::policy::RegionName;
+use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::sync::Arc;

@@ -10,7 +10,7 @@ mod writer;
 pub(super) use reader::Reader;
 pub(super) use writer::Writer;
 
-use crate::quota::customers::{Change, Outline};
+use quorate_quota::customers::{Change, Outline};
 use serde::{Deserialize, Serialize};
 
 type Digest = [u8; 16];

@@ -7,9 +7,9 @@ use super::publisher::{HostConfig, Publisher};
 use super::roster::{Roster, TICKS_PER_PERIOD};
 use crate::clock;
 use crate::limiter::Core;
-use crate::quota::amount::Micros;
 use crate::store::accounts::Accounts;
 use crate::store::link::ReplicaLink;
+use quorate_quota::amount::Micros;
 use std::convert::Infallible;
 use std::sync::Arc;
 

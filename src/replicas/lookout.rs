@@ -5,9 +5,9 @@
 
 use super::history::{History, HistoryFile};
 use crate::pool::{MemberPhase, Pool};
-use crate::quota::amount::Micros;
 use crate::store::link::FAILOVER_GRACE;
 use crate::store::{Owner, TAKEOVER_AFTER};
+use quorate_quota::amount::Micros;
 
 /// After a longer gap between two looks, the store may have been down for the member too.
 const LOOK_GAP_MAX: Micros = Micros::seconds(2);

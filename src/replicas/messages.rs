@@ -13,14 +13,14 @@ use crate::limiter::denial_log::Handover;
 use crate::limiter::faults::{Losses, Openings};
 use crate::limiter::meter::{Decisions, MeterReading};
 use crate::pool::{Details, Reach, Resize, SlotProspect, Turn};
-use crate::quota::amount::{Micros, Rate, Scale, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::lease_times::PUBLISH_EVERY;
 use crate::store::WindowPast;
 use crate::store::accounts::OpenRequest;
 use crate::telemetry::metrics::{Outcomes, UnmatchedKind};
 use bytes::Bytes;
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::lease_times::PUBLISH_EVERY;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -220,7 +220,7 @@ pub(super) struct NewsBatch {
     /// The [`Details::unseen_reserves`] of each.
     #[serde(deserialize_with = "if_present")]
     pub unseen_reserves: Vec<Tokens>,
-    /// The [`Policy::moves`](crate::quota::policy::Policy::moves) of each, as the pool has them.
+    /// The [`Policy::moves`](quorate_quota::policy::Policy::moves) of each, as the pool has them.
     #[serde(deserialize_with = "if_present")]
     pub moves: Vec<Option<u32>>,
 }

@@ -13,7 +13,7 @@
 //! | 24 | nothing |
 
 use crate::clock;
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::convert::Infallible;
 use std::io::{self, Read as _, Write as _};

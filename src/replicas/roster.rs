@@ -6,8 +6,8 @@ use crate::clock;
 use crate::leases::ReplicaUsage;
 use crate::limiter::Core;
 use crate::limiter::meter::MeterReading;
-use crate::quota::amount::{MICROS_PER_SECOND, Micros};
 use crate::telemetry::metrics::Outcomes;
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -22,11 +22,6 @@ use super::span::record_verdict;
 use crate::limiter::Decide;
 use crate::limiter::calls::{Call, CallError};
 use crate::limiter::new_buckets::Caller;
-use crate::quota::limit::{TokenBucket, Unit};
-use crate::quota::matching::{
-    COST_MAX, DESCRIPTORS_MAX, Descriptor, ENTRIES_MAX, Request, RequestError, Subject,
-};
-use crate::quota::verdict::{HeaderChoice, Verdict};
 use crate::telemetry::metrics::{Protocol, RequestOutcome};
 use crate::telemetry::{Metrics, trace};
 use crate::trace_span;
@@ -40,6 +35,11 @@ use futures::future::BoxFuture;
 use http::HeaderMap;
 use http_body_util::Either;
 use hyper::body::Incoming;
+use quorate_quota::limit::{TokenBucket, Unit};
+use quorate_quota::matching::{
+    COST_MAX, DESCRIPTORS_MAX, Descriptor, ENTRIES_MAX, Request, RequestError, Subject,
+};
+use quorate_quota::verdict::{HeaderChoice, Verdict};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;

@@ -22,8 +22,6 @@ use crate::limiter::Decide;
 use crate::limiter::calls::{Call, Operation};
 use crate::limiter::new_buckets::Caller;
 use crate::limiter::permits::PermitError;
-use crate::quota::matching::{Request, Subject};
-use crate::quota::verdict::{HeaderChoice, Verdict};
 use crate::telemetry::metrics::{Protocol, RequestOutcome};
 use crate::telemetry::{Metrics, trace};
 use crate::trace_span;
@@ -33,6 +31,8 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
+use quorate_quota::matching::{Request, Subject};
+use quorate_quota::verdict::{HeaderChoice, Verdict};
 use request::{DecisionBody, PermitBody, SettleBody, parse, receipt_wanted};
 use response::{
     answer_response, json, permit_json, permit_problem, released_json, report_response, settlement_response,

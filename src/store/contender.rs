@@ -1,7 +1,7 @@
 //! Who may open a session with a region's store, and what a standby can see of the current owner.
 
-use crate::quota::amount::Micros;
-use crate::quota::bucket::SESSIONS_PER_NODE;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::SESSIONS_PER_NODE;
 
 /// A standby takes over from a daemon that has missed three heartbeats. A lease has at least 5 s left when
 /// its daemon dies. Safety does not depend on this time, because the store fences the previous daemon.

@@ -10,7 +10,7 @@ mod check;
 pub use check::InstallationCheck;
 
 use super::contender::{Contender, TAKEOVER_AFTER};
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
 /// A daemon that has missed one heartbeat has stopped, if it was most likely this folder's own.

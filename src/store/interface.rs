@@ -5,8 +5,8 @@ use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
 use super::usage::{CountCursor, CountPage, Listing, Mark, StoredCount, Unreported};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DatasetOrigin, Liveness};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use tokio::sync::watch;
 
 /// Operations on a region's buckets. A handle is cheap to clone; each worker thread has its own.

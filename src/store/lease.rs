@@ -1,10 +1,10 @@
 //! The two operations with which the lease loop changes a bucket's lease.
 
-use crate::quota::amount::{Rate, Tokens};
-use crate::quota::bucket::{Bucket, BucketId, Forecast, Hold, Initial, Lease, Moment, ReserveShape, Shrunk};
-use crate::quota::counted::leased::{self, ShrunkPermits};
-use crate::quota::counted::{Allowance, CountState};
-use crate::quota::lease_times::PERMIT_LEASE_MAX;
+use quorate_quota::amount::{Rate, Tokens};
+use quorate_quota::bucket::{Bucket, BucketId, Forecast, Hold, Initial, Lease, Moment, ReserveShape, Shrunk};
+use quorate_quota::counted::leased::{self, ShrunkPermits};
+use quorate_quota::counted::{Allowance, CountState};
+use quorate_quota::lease_times::PERMIT_LEASE_MAX;
 
 /// Reads a bucket and shrinks its lease, before the region sends a lease request. Idempotent.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,7 @@
 //! Estimates from a few random keys when a full store will have room.
 
-use crate::quota::amount::Micros;
-use crate::quota::usage::REPORT_WITHIN;
+use quorate_quota::amount::Micros;
+use quorate_quota::usage::REPORT_WITHIN;
 
 /// The keys in one sample.
 pub(super) const SAMPLE_KEYS: usize = 64;

@@ -3,9 +3,9 @@
 use super::accounts::AccountedStore;
 use super::interface::{Store, StoreError};
 use super::session::Session;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 pub use bytes::Bytes;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 
 /// How long after a publication a store that can fail over admits replicas, on its own clock.
 pub const UNATTENDED_MAX: Micros = Micros::seconds(30);
@@ -89,7 +89,7 @@ pub enum Company {
     Standby,
 }
 
-/// A part of the customers' [`Book`](crate::quota::customers::Book).
+/// A part of the customers' [`Book`](quorate_quota::customers::Book).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BookPart {
     Index,

@@ -4,7 +4,7 @@
 //! hash with a secret key. ahash is much cheaper than the standard SipHash, and a decision hashes a dozen
 //! times.
 
-use crate::quota::bucket::BucketId;
+use quorate_quota::bucket::BucketId;
 use std::collections::HashMap;
 use std::hash::BuildHasher;
 use std::sync::LazyLock;

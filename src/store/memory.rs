@@ -12,15 +12,15 @@ use super::session::{Session, SessionState, new_nonce};
 use super::take::{ChargedCount, Take, Taken, TakenCharge};
 use super::usage::{Mark, StoredCount, UsageCounts};
 use crate::clock;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{
+use arc_swap::ArcSwapOption;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{
     self, Bucket, BucketCharge, BucketId, DatasetOrigin, Initial, Liveness, Moment, ReserveShape,
     take_unconditional, write_off,
 };
-use crate::quota::counted::leased;
-use crate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
-use crate::quota::matching::CHARGES_MAX;
-use arc_swap::ArcSwapOption;
+use quorate_quota::counted::leased;
+use quorate_quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
+use quorate_quota::matching::CHARGES_MAX;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

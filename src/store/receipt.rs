@@ -5,8 +5,8 @@
 //! every charge as fitting. `receipts.lua` is the twin of [`Receipts`].
 
 use super::take::{Take, Taken};
-use crate::quota::amount::Micros;
-use crate::quota::customers::CustomerId;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::CustomerId;
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroU32;
 

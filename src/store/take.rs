@@ -2,12 +2,12 @@
 
 use super::receipt::{ReceiptOutcome, ReceiptStep};
 use super::usage::UsageCharge;
-use crate::quota::amount::{Micros, Rate, Scale, Tokens};
-use crate::quota::bucket::{
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::bucket::{
     Bucket, BucketCharge, BucketId, DebtRule, Initial, Moment, ReserveShape, SlotOutcome,
 };
-use crate::quota::calendar::Window;
-use crate::quota::counted::{self, Allowance, CountAction, CountKind, CountOutcome};
+use quorate_quota::calendar::Window;
+use quorate_quota::counted::{self, Allowance, CountAction, CountKind, CountOutcome};
 use thin_vec::ThinVec;
 use tokio::time::Instant;
 
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 #[derive(Clone, Debug, Default)]
 pub struct Take {
     /// One for each limit that the request matched, in request order. At most
-    /// [`CHARGES_MAX`](crate::quota::matching::CHARGES_MAX).
+    /// [`CHARGES_MAX`](quorate_quota::matching::CHARGES_MAX).
     pub charges: Vec<Charge>,
     /// The charges on quotas for which the region keeps accounts.
     pub accounts: AccountedCharges,
@@ -53,7 +53,7 @@ impl Take {
     }
 
     /// Lists each token bucket once, with charges that refer to it by index: the input of
-    /// [`take`](crate::quota::bucket::take).
+    /// [`take`](quorate_quota::bucket::take).
     #[must_use]
     pub fn indexed(&self) -> (Vec<ChargedBucket>, Vec<BucketCharge>) {
         let mut buckets: Vec<ChargedBucket> = Vec::with_capacity(self.charges.len());
@@ -376,7 +376,7 @@ pub struct TakenCharge {
 }
 
 impl TakenCharge {
-    /// Completes the `charges` that [`take`](crate::quota::bucket::take) has checked, once their request is
+    /// Completes the `charges` that [`take`](quorate_quota::bucket::take) has checked, once their request is
     /// decided, and answers each.
     pub fn commit(
         buckets: &mut [Bucket],

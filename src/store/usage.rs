@@ -6,10 +6,10 @@
 //! `usage.lua` and `report.lua` are the twins of [`UsageCounts`].
 
 use super::take::{Take, TakeCharge, Taken, TakenCharge};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 use bytes::Bytes;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The label of a *local* count, which is never reported. Any label of one byte means the same.
@@ -26,7 +26,7 @@ pub struct UsageCharge {
     pub refund: UsageRefund,
     /// How long the store must keep the count from now on.
     pub ttl: Micros,
-    /// An encoded [`Label`](crate::quota::usage::Label). Without one, an absent count stays absent.
+    /// An encoded [`Label`](quorate_quota::usage::Label). Without one, an absent count stays absent.
     pub label: Bytes,
 }
 

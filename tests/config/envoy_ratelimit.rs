@@ -4,10 +4,10 @@
 use proptest::prelude::*;
 use quorate::cli::import::{As, EnvoyRatelimit, Mode, Outcome, import};
 use quorate::config::policies;
-use quorate::quota::bucket::BucketId;
-use quorate::quota::limit::{Limit, TokenBucket};
-use quorate::quota::matching::{Descriptor, Matcher, Request, Subject};
-use quorate::quota::policy::Policy;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::{Limit, TokenBucket};
+use quorate_quota::matching::{Descriptor, Matcher, Request, Subject};
+use quorate_quota::policy::Policy;
 use std::path::{Path, PathBuf};
 
 /// A node of an envoyproxy/ratelimit descriptor tree.

@@ -1,9 +1,9 @@
 //! Tests that the example files load, and that invalid files yield the expected locations and hints.
 
 use quorate::config::{self, AttributeSource, LogFormat, StoreConfig, Unmatched, policies, region};
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Limit, TokenBucket, Unit};
-use quorate::quota::policy::{Fraction, KeyMatch, Mode, OnStoreFailure, RegionName, Reserve, ValueMatch};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Limit, TokenBucket, Unit};
+use quorate_quota::policy::{Fraction, KeyMatch, Mode, OnStoreFailure, RegionName, Reserve, ValueMatch};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;

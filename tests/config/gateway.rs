@@ -2,7 +2,7 @@
 
 use quorate::config::envoy_ratelimit::{Defaults, from_files};
 use quorate::config::{Config, StoreConfig, ratelimit_env};
-use quorate::quota::policy::{OnStoreFailure, Policy};
+use quorate_quota::policy::{OnStoreFailure, Policy};
 use std::path::Path;
 
 const REGION: &str = "region: a\ncluster: { name: c, regions: { a: 'http://127.0.0.1:1' } }\n";

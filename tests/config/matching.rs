@@ -2,15 +2,15 @@
 
 use proptest::prelude::*;
 use quorate::config::policies;
-use quorate::quota::amount::Tokens;
-use quorate::quota::bucket::BucketId;
-use quorate::quota::limit::{Limit, TokenBucket, Unit};
-use quorate::quota::matching::{
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::{Limit, TokenBucket, Unit};
+use quorate_quota::matching::{
     ATTRIBUTES_MAX, CHARGES_MAX, COST_MAX, ChargeLimit, DESCRIPTORS_MAX, Descriptor, ENTRIES_MAX, Matched,
     MatchedCharge, Matcher, Request, RequestError, RequestPart, Subject, bucket_id, bucket_of,
 };
-use quorate::quota::policy::{KeyMatch, Policy, ValueMatch};
-use quorate::quota::redaction::Redaction;
+use quorate_quota::policy::{KeyMatch, Policy, ValueMatch};
+use quorate_quota::redaction::Redaction;
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::LazyLock;

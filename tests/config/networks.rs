@@ -1,9 +1,9 @@
 //! Policies that match addresses by their network.
 
 use quorate::config::{policies, print};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::matching::{Descriptor, Matcher, Request, Subject};
-use quorate::quota::policy::Policy;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::matching::{Descriptor, Matcher, Request, Subject};
+use quorate_quota::policy::Policy;
 use std::path::Path;
 
 const POLICIES: &str = r#"

@@ -2,9 +2,9 @@
 
 use proptest::prelude::*;
 use quorate::config::{policies, print, region};
-use quorate::quota::amount::{Micros, TOKENS_MAX};
-use quorate::quota::limit::{Algorithm, LENGTH_MAX_S, Limit, Period, Quota, TokenBucket, Unit};
-use quorate::quota::policy::{
+use quorate_quota::amount::{Micros, TOKENS_MAX};
+use quorate_quota::limit::{Algorithm, LENGTH_MAX_S, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{
     Charging, Fraction, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, ValueMatch,
 };
 use std::collections::{BTreeMap, HashSet};

@@ -2,8 +2,8 @@
 
 use crate::cluster::*;
 use quorate::pool::Op;
-use quorate::quota::policy::RegionName;
 use quorate::raft::{LogLimits, ProposeError, RaftError, Role};
+use quorate_quota::policy::RegionName;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -2,10 +2,10 @@
 
 use crate::limiter::{Limiter, policy};
 use crate::{Fixture, TEST_TIMEOUT};
-use quorate::quota::limit::Unit;
-use quorate::quota::policy::Policy;
 use quorate::server::connection::ConnectionLimits;
 use quorate::server::{FIRST_ACCEPT_DELAY_MAX, Options};
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::Policy;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

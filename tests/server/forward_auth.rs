@@ -3,9 +3,9 @@
 use crate::limiter::{Limiter, policy};
 use crate::{Answer, Fixture};
 use quorate::config::{AttributeSource, ForwardAuth, IPV6_PREFIX};
-use quorate::quota::limit::{Limit, Unit};
-use quorate::quota::policy::{KeyMatch, OnStoreFailure, Policy, ValueMatch};
 use quorate::server::Options;
+use quorate_quota::limit::{Limit, Unit};
+use quorate_quota::policy::{KeyMatch, OnStoreFailure, Policy, ValueMatch};
 use reqwest::Method;
 use std::time::Duration;
 

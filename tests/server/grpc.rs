@@ -12,9 +12,9 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::R
 use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
 use envoy_types::pb::google::protobuf::UInt64Value;
 use proptest::prelude::*;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Limit, Unit};
-use quorate::quota::policy::Policy;
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Limit, Unit};
+use quorate_quota::policy::Policy;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code as Grpc, Status};

@@ -4,11 +4,11 @@ use crate::limiter::{Limiter, policy};
 use crate::{Answer, Fixture, client};
 use proptest::prelude::*;
 use quorate::config::LimitHeaders;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Limit, Unit};
-use quorate::quota::policy::{OnStoreFailure, Policy};
-use quorate::quota::verdict::HeaderFamilies;
 use quorate::server::Options;
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Limit, Unit};
+use quorate_quota::policy::{OnStoreFailure, Policy};
+use quorate_quota::verdict::HeaderFamilies;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -3,9 +3,9 @@
 use crate::Answer;
 use crate::limiter::policy;
 use crate::permits::{Region, permits};
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::Unit;
-use quorate::quota::policy::{OnStoreFailure, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::{OnStoreFailure, Policy};
 use serde_json::{Value, json};
 
 /// Ten requests, 10,000 `tokens` and 500 `usd`, which hardly refill.

@@ -1,12 +1,12 @@
 //! Quotas with accounts, on a Redis that loses its data.
 
 use crate::support::*;
-use quorate::quota::amount::Micros;
-use quorate::quota::bucket::{Initial, ReserveShape, StoreWindow};
-use quorate::quota::calendar::Window;
 use quorate::store::accounts::Accounts;
 use quorate::store::redis::RedisStore;
 use quorate::store::{AccountedCharges, Charge, ChargeWindow, Store, StoreError, Take, TakeCharge, Taken};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{Initial, ReserveShape, StoreWindow};
+use quorate_quota::calendar::Window;
 use std::path::Path;
 
 const TODAY: Window =

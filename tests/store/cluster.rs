@@ -5,15 +5,15 @@ use crate::receipts;
 use crate::suite::suite;
 use crate::support::*;
 use fred::prelude::*;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, Hold, Initial, Lease, LeaseEnd};
-use quorate::quota::counted::{Allowance, CountAction, CountKind, LeasedPermits, PermitId};
 use quorate::store::accounts::Accounts;
 use quorate::store::redis::{RedisConfig, RedisStore};
 use quorate::store::{
     AnyStore, Charge, CountCharge, Install, Keep, Prepare, ReceiptAction, ReceiptOutcome, Session, Store,
     StoreError, Take,
 };
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Hold, Initial, Lease, LeaseEnd};
+use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits, PermitId};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -2,13 +2,13 @@
 
 use crate::support::*;
 use fred::interfaces::KeysInterface;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, Initial, KEEP_MARGIN, Lease, LeaseEnd, ReserveShape};
-use quorate::quota::counted::{Allowance, CountAction, CountKind, CountOutcome, LeasedPermits, PermitId};
 use quorate::store::{
     AnyStore, Charge, ChargeOutcome, CountCharge, Install, Keep, Prepare, Store, StoreError, Take,
     TakeCharge, Taken,
 };
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Initial, KEEP_MARGIN, Lease, LeaseEnd, ReserveShape};
+use quorate_quota::counted::{Allowance, CountAction, CountKind, CountOutcome, LeasedPermits, PermitId};
 
 /// A bucket of a counted limit.
 #[derive(Clone, Copy)]

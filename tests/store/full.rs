@@ -1,11 +1,11 @@
 //! A Redis at `maxmemory`.
 
 use crate::support::*;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::counted::{Allowance, CountAction, CountKind, PermitId};
 use quorate::store::redis::RedisStore;
 use quorate::store::{Charge, CountCharge, Store, StoreError, Take};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::{Allowance, CountAction, CountKind, PermitId};
 
 #[tokio::test]
 async fn a_full_redis_releases_permits() {

@@ -4,11 +4,11 @@ use crate::managed::{NO_REPLICATION_ID, hiding};
 use crate::suite::prepare;
 use crate::support::*;
 use fred::prelude::*;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part};
 use quorate::store::link::{Bytes, Company, Publication, ReplicaLink, UNATTENDED_MAX};
 use quorate::store::redis::RedisStore;
 use quorate::store::{AnyStore, Install, RegionStore, Session, Store, StoreError};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part};
 use std::process::Command;
 
 const HOUR: Micros = Micros::seconds(3_600);

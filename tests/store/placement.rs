@@ -3,15 +3,15 @@
 use crate::cluster::Cluster;
 use crate::receipts::{reported, send, step, take};
 use crate::support::*;
-use quorate::quota::amount::Micros;
-use quorate::quota::bucket::BucketId;
-use quorate::quota::customers::CustomerId;
 use quorate::store::ReceiptAction::{Issue, Settle};
 use quorate::store::ReceiptOutcome::{Applied, NoRoom};
 use quorate::store::redis::{Placement, PlacementRule, RedisConfig, RedisStore};
 use quorate::store::{
     Listing, Mark, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store, Take, UsageCharge, UsageRefund,
 };
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
 use std::sync::Arc;
 
 fn upgraded(cluster: &Cluster, chosen: Option<Placement>) -> RedisConfig {

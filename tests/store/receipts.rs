@@ -3,14 +3,14 @@
 use crate::cluster::on_shard;
 use crate::support::*;
 use futures::future::join_all;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::DebtRule;
 use quorate::store::ReceiptAction::{Issue, Read, Settle};
 use quorate::store::ReceiptOutcome::{Absent, Applied, Found, NoRoom};
 use quorate::store::{
     AnyStore, Charge, FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome,
     ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
 };
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::DebtRule;
 use std::num::NonZeroU32;
 
 const LIMITS: ReceiptLimits =

@@ -2,11 +2,11 @@
 
 use crate::support::*;
 use fred::prelude::*;
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::{Initial, Lease, LeaseEnd};
 use quorate::store::redis::{RedisConfig, RedisConfigError, RedisStore};
 use quorate::store::{AnyStore, Install, Store, StoreError};
 use quorate::telemetry::Metrics;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{Initial, Lease, LeaseEnd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -5,9 +5,9 @@ use crate::support::*;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fred::prelude::*;
-use quorate::quota::amount::{Rate, Tokens};
 use quorate::store::redis::{RedisConfig, RedisStore};
 use quorate::store::{AnyStore, Session, Store, StoreError};
+use quorate_quota::amount::{Rate, Tokens};
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 

@@ -2,15 +2,15 @@
 
 use crate::support::*;
 use crate::{counted, liveness, receipts};
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::{
-    BucketId, Hold, Initial, InitialLevel, Lease, LeaseEnd, ReserveShape, StoreWindow,
-};
-use quorate::quota::calendar::Window;
 use quorate::store::memory::MemoryStore;
 use quorate::store::{
     AnyStore, Charge, Install, Keep, Prepare, RegionStore, Session, Store, StoreError, Take,
 };
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{
+    BucketId, Hold, Initial, InitialLevel, Lease, LeaseEnd, ReserveShape, StoreWindow,
+};
+use quorate_quota::calendar::Window;
 
 #[tokio::test]
 async fn memory() {

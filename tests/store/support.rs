@@ -2,12 +2,12 @@
 
 use fred::prelude::*;
 use fred::types::CustomCommand;
-use quorate::quota::amount::{Rate, Tokens};
-use quorate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
 use quorate::store::redis::{PlacementRule, RedisConfig, RedisStore};
 use quorate::store::{
     Charge, ChargeOutcome, Session, SessionState, Store, StoreError, Take, TakeCharge, Taken,
 };
+use quorate_quota::amount::{Rate, Tokens};
+use quorate_quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

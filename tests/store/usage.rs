@@ -4,11 +4,11 @@ use crate::cluster::on_shard;
 use crate::receipts::step;
 use crate::support::*;
 use bytes::Bytes;
-use quorate::quota::amount::{Micros, QUOTA_MAX, Tokens};
 use quorate::store::{
     AnyStore, Charge, CountCursor, CountPage, Listing, Mark, ReceiptAction, RegionStore, Store, StoredCount,
     Take, TakeCharge, UsageCharge, UsageRefund,
 };
+use quorate_quota::amount::{Micros, QUOTA_MAX, Tokens};
 use std::collections::BTreeSet;
 
 const REPORTED: Mark = Mark::Reported { ago: Micros::ZERO };

@@ -2,11 +2,11 @@
 
 use crate::suite::suite;
 use crate::support::*;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::counted::{Allowance, CountAction, CountKind, PermitId};
 use quorate::store::redis::RedisStore;
 use quorate::store::{AnyStore, Charge, CountCharge, Store, StoreError, Take};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::{Allowance, CountAction, CountKind, PermitId};
 
 #[tokio::test]
 async fn redis_6() {

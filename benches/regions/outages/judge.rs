@@ -7,7 +7,7 @@ use super::traces::Traffic;
 use crate::reference::Reference;
 use crate::support::meter::{Admitted, Bound};
 use jiff::Timestamp;
-use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

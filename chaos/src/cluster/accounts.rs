@@ -3,10 +3,10 @@
 use super::versions::ConfigChange;
 use crate::oracle::Account;
 use crate::workload::Load;
-use quorate::quota::amount::Micros;
-use quorate::quota::customers::limit_of;
-use quorate::quota::matching::{Descriptor, Matcher, Request, Subject};
-use quorate::quota::policy::Policy;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::limit_of;
+use quorate_quota::matching::{Descriptor, Matcher, Request, Subject};
+use quorate_quota::policy::Policy;
 
 /// The rates and quotas that a request with these keys and values is charged to.
 pub fn charged<'p>(policies: &'p [Policy], domain: &str, bucket: &[(String, String)]) -> Vec<&'p Policy> {

@@ -13,7 +13,7 @@ use super::testbed::Testbed;
 use crate::workload::Recorder;
 use anyhow::{Context as _, bail};
 use journal::FaultJournal;
-use quorate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use reconfigure::Reconfigurer;

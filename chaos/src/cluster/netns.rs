@@ -9,7 +9,7 @@ use super::partitions::Partitions;
 use super::scenario::PartitionKind;
 use super::sync::lock;
 use anyhow::{Context as _, bail};
-use quorate::quota::policy::RegionName;
+use quorate_quota::policy::RegionName;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, SanType};
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -14,7 +14,7 @@ use super::usage::{self, Export};
 use super::versions::ClusterConfig;
 use crate::invariants::late_without_fault;
 use crate::oracle::{History, Params, RunInfo};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -26,7 +26,7 @@ use alone::{Accident, Findings, Plan};
 use anyhow::ensure;
 use clap::ValueEnum as _;
 use quorate::config::{self, REGIONS_MAX, decode, policies};
-use quorate::quota::policy::{Policy, RegionName};
+use quorate_quota::policy::{Policy, RegionName};
 use rounds::Soak;
 use schedule::{Kind, RECOVERY, SPARED, Schedule, WATCHED};
 use std::collections::BTreeSet;

@@ -2,11 +2,11 @@
 
 use crate::oracle::{LimitVersion, Renewal};
 use crate::workload::Load;
-use quorate::quota::amount::Micros;
-use quorate::quota::bucket::BucketId;
-use quorate::quota::customers::{Book, Customer, CustomerId, limit_of};
-use quorate::quota::limit::{Algorithm, Limit};
-use quorate::quota::policy::{Policy, RegionName};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Book, Customer, CustomerId, limit_of};
+use quorate_quota::limit::{Algorithm, Limit};
+use quorate_quota::policy::{Policy, RegionName};
 
 /// An answer this close to a window's end may belong to either window.
 const BOUNDARY: Micros = Micros::seconds(1);
@@ -108,7 +108,7 @@ pub fn renewal(policies: &[Policy], load: &Load, began: Micros, end: Micros) -> 
 mod tests {
     use super::*;
     use crate::workload::Transport;
-    use quorate::quota::amount::Rate;
+    use quorate_quota::amount::Rate;
     use std::path::Path;
     use std::time::Duration;
 

@@ -3,7 +3,7 @@
 
 use super::sync::lock;
 use crate::oracle::LateWakeups;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;

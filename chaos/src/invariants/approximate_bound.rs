@@ -32,9 +32,9 @@ mod tests {
     use super::super::synthetic::*;
     use super::*;
     use crate::oracle::{Outcome, Renewal};
-    use quorate::quota::policy::OnPartition;
-    use quorate::quota::policy::OnStoreFailure;
-    use quorate::quota::verdict::Reason;
+    use quorate_quota::policy::OnPartition;
+    use quorate_quota::policy::OnStoreFailure;
+    use quorate_quota::verdict::Reason;
 
     /// 100/s with a burst of 50 and an overshoot of 5.
     fn approximate() -> LimitVersion {

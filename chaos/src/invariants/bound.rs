@@ -5,10 +5,10 @@ use super::spans::{Spans, after_loss, cut_off};
 use super::verdict::{Breach, Verdict};
 use super::windows::{Admitted, Bound, Step, Window};
 use crate::oracle::{History, LimitVersion, Mode, Outcome, Renewal, Request, WatchedLimit};
-use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
-use quorate::quota::lease_times::LEASE_MAX;
-use quorate::quota::policy::OnStoreFailure;
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate_quota::lease_times::LEASE_MAX;
+use quorate_quota::policy::OnStoreFailure;
+use quorate_quota::verdict::Reason;
 use std::collections::BTreeSet;
 
 /// Checks the global bound of each limit that `covers` accepts. `none` is the reason given if there is no

@@ -1,7 +1,7 @@
 //! When requests may have been charged, and what they cost in total.
 
 use crate::oracle::{Outcome, Request};
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 /// An undecided request may still be charged this long after its caller stopped waiting.
 const LATE_CHARGE: Micros = Micros::seconds(1);

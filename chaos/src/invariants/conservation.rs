@@ -4,7 +4,7 @@ use super::figures::{count, decimal, tokens};
 use super::spans::{Spans, isolated};
 use super::verdict::{Breach, Invariant, Verdict};
 use crate::oracle::{History, PoolSample, WatchedLimit};
-use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// Every replica's ledger balances: free + leased + reserved = whole, in rate and in burst.
 ///

@@ -1,6 +1,6 @@
 //! Formats numbers for verdicts and reports.
 
-use quorate::quota::amount::{MICROS_PER_TOKEN, Micros, Tokens};
+use quorate_quota::amount::{MICROS_PER_TOKEN, Micros, Tokens};
 
 /// `1,234.5`, rounded to three decimals.
 #[must_use]

@@ -1,6 +1,6 @@
 //! A lower bound on a bucket's level, derived from what callers saw.
 
-use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 
 /// The lowest level possible for a bucket with at least this rate and capacity.
 ///

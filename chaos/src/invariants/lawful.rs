@@ -4,7 +4,7 @@
 use super::figures::count;
 use crate::oracle::{History, LimitVersion, Outcome, Renewal, Request};
 use crate::reference::Reference;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::fmt;
 
 /// The requests of one limit.

@@ -48,7 +48,7 @@ mod tests {
     use super::super::synthetic::*;
     use super::*;
     use crate::oracle::Mode;
-    use quorate::quota::policy::OnPartition;
+    use quorate_quota::policy::OnPartition;
 
     fn history(on_partition: OnPartition, denied: i64) -> History {
         let limit = LimitVersion { on_partition: Some(on_partition), ..version(0, Mode::Approximate, 0, 5) };

@@ -6,7 +6,7 @@ use super::floor::LevelFloor;
 use super::spans::{Spans, disturbed, join};
 use super::verdict::{Breach, Invariant, Verdict};
 use crate::oracle::{History, LimitVersion, Mode, Outcome, Request, WatchedLimit};
-use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use std::ops::Range;
 
 /// A healthy cluster with ample tokens does not deny steady demand for longer than

@@ -4,8 +4,8 @@ use super::figures::tokens;
 use super::recovery::pool;
 use super::verdict::{Breach, Invariant, Verdict};
 use crate::oracle::{FaultSpan, History, LimitVersion, Outcome, Request};
-use quorate::quota::amount::{Level, Micros, Rate, Tokens};
-use quorate::quota::policy::OnPartition;
+use quorate_quota::amount::{Level, Micros, Rate, Tokens};
+use quorate_quota::policy::OnPartition;
 
 /// By this time after a cut, ordinary leases have ended and gone to the majority.
 const LAPSED: Micros = Micros::seconds(18);

@@ -4,7 +4,7 @@
 
 use super::verdict::{Breach, Invariant, Verdict};
 use crate::oracle::{History, LogLevel};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QuietLogs;

@@ -4,9 +4,9 @@ use super::figures::{decimal, seconds, tokens};
 use super::spans::disturbed;
 use super::verdict::{Breach, Invariant, Verdict};
 use crate::oracle::{History, LimitVersion, Mode, Outcome, Request};
-use quorate::quota::amount::{Level, MICROS_PER_SECOND, Micros, Rate, Tokens};
-use quorate::quota::guarantee::{LEASE_REQUEST_GAP, RTT_ASSUMED};
-use quorate::quota::lease_times::LEASE_MAX;
+use quorate_quota::amount::{Level, MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate_quota::guarantee::{LEASE_REQUEST_GAP, RTT_ASSUMED};
+use quorate_quota::lease_times::LEASE_MAX;
 
 /// The run must continue at least this long after recovery to be judged.
 const JUDGED_MIN: Micros = Micros::seconds(3);

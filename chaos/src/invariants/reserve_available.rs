@@ -6,7 +6,7 @@ use super::floor::LevelFloor;
 use super::spans::{Joined, Spans, disabled, isolated, join};
 use super::verdict::{Breach, Invariant, Verdict};
 use crate::oracle::{History, Outcome, Request, WatchedLimit};
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 /// A region that is not disabled never refuses a request that its reserve alone must be able to cover.
 ///

@@ -5,7 +5,7 @@ use super::bound::admitted;
 use super::figures::{span, tokens};
 use super::verdict::{Breach, Verdict};
 use crate::oracle::{History, LimitVersion, Mode, Renewal, WatchedLimit};
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 #[derive(Clone, Copy, Debug)]
 pub struct SlidingBound;

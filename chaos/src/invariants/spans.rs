@@ -1,7 +1,7 @@
 //! Sets of time spans, such as when a region was disabled or partitioned.
 
 use crate::oracle::{FaultSpan, History};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 /// Failures that are at most this far apart are reported as one breach.
 const BREACH_GAP: Micros = Micros::seconds(1);

@@ -2,8 +2,8 @@
 
 pub(crate) use crate::oracle::LimitVersion;
 use crate::oracle::{Account, FaultSpan, History, Mode, Objection, Outcome, Request, WatchedLimit};
-pub(crate) use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::verdict::Reason;
+pub(crate) use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::verdict::Reason;
 
 pub(crate) fn ms(ms: i64) -> Micros {
     Micros::millis(ms)

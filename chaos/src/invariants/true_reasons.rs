@@ -6,7 +6,7 @@ use super::figures::count;
 use super::verdict::{Breach, Invariant, Verdict};
 use crate::judge::{self, Rule};
 use crate::oracle::{Account, History};
-use quorate::quota::verdict::Reason;
+use quorate_quota::verdict::Reason;
 use std::collections::BTreeMap;
 
 /// Judging a denial reads all calls of its bucket. So many are read for one bucket, at most.

@@ -4,9 +4,9 @@ use super::figures::{count, tokens};
 use super::spans::{Spans, disabled};
 use super::verdict::{Breach, Invariant, Verdict};
 use crate::oracle::{Account, History, Outcome, Request, Usage};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::policy::{Charging, OnStoreFailure};
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::policy::{Charging, OnStoreFailure};
+use quorate_quota::verdict::Reason;
 
 /// Usage is never more than was admitted, and less only if its row is marked. A request whose outcome the
 /// caller cannot know may count or not.

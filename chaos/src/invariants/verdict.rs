@@ -2,7 +2,7 @@
 
 use super::figures;
 use crate::oracle::History;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

@@ -8,7 +8,7 @@
 //! A changing limit is a list of steps. A window's refill is the integral of the rate, and its cap is the
 //! largest among the steps it overlaps.
 
-use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// One admitted request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

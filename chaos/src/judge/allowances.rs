@@ -4,13 +4,13 @@
 use super::books::{Books, Side};
 use super::bucket::{Bucket, Kind, Lean, size_of};
 use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::lease_times::{LIVENESS_DEFAULT, UNEVEN_PERCENT};
-use quorate::quota::limit::{Algorithm, Limit, Quota};
-use quorate::quota::policy::{
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::lease_times::{LIVENESS_DEFAULT, UNEVEN_PERCENT};
+use quorate_quota::limit::{Algorithm, Limit, Quota};
+use quorate_quota::policy::{
     Division, KEPT_PERCENT, Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share,
 };
-use quorate::quota::verdict::Reason;
+use quorate_quota::verdict::Reason;
 
 /// "Five seconds after the last call, every region has the `remaining` and `used` that a single counter would
 /// have." That is the time for two reports in a row, with their round trips. A fault explains nothing this

@@ -7,10 +7,10 @@
 use super::bucket::{Bucket, Kind, Lean};
 use super::history::{Action, Call, Change, Request, Span, Trouble};
 use crate::reference::{Held, Reference};
-use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate::quota::lease_times::UNEVEN_FOR;
-use quorate::quota::policy::{OnPartition, OnStoreFailure, Share};
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::lease_times::UNEVEN_FOR;
+use quorate_quota::policy::{OnPartition, OnStoreFailure, Share};
+use quorate_quota::verdict::Reason;
 use std::collections::BTreeMap;
 
 /// What rounding can take from a rate when it is divided.

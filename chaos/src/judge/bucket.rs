@@ -1,9 +1,9 @@
 //! One tenant's part of a history under one policy, and its limit at any time.
 
 use super::history::{Action, Call, Change, History};
-use quorate::quota::amount::{Micros, Rate, Scale, Tokens};
-use quorate::quota::limit::{Algorithm, Limit, Period, Unit};
-use quorate::quota::policy::{Division, Mode, OnPartition, OnStoreFailure, Policy};
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::limit::{Algorithm, Limit, Period, Unit};
+use quorate_quota::policy::{Division, Mode, OnPartition, OnStoreFailure, Policy};
 
 /// "An answer within a second of a boundary may belong to either window."
 pub const BOUNDARY: Micros = Micros::seconds(1);

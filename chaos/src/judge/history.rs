@@ -3,10 +3,10 @@
 //! Times are true time since the run began. Amounts are whole tokens. Regions, tenants and policies go by
 //! their numbers, and a tenant has one bucket under each policy.
 
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::Limit;
-use quorate::quota::policy::{Policy, RegionName};
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{Policy, RegionName};
+use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 
 /// Each list is in the order in which its events began.

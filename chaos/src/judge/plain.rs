@@ -12,8 +12,8 @@ use super::history::{Call, Change, Request, Said};
 use super::rules::{Rule, Untrue, bills};
 use counter::Outcome;
 use counters::Counters;
-use quorate::quota::amount::Micros;
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::Micros;
+use quorate_quota::verdict::Reason;
 
 /// The first breach of each rule.
 pub fn check(bucket: &Bucket<'_>) -> Vec<Untrue> {

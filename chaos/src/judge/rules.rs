@@ -8,8 +8,8 @@ use super::bucket::{Bucket, Kind, Lean};
 use super::history::{Bill, Call, Request, Said, Span};
 use super::story;
 use crate::reference::Reference;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::verdict::Reason;
 
 /// `Retry-After` is at most this after `no_lease` and `withheld`.
 const FAULT_RETRY_MAX: Micros = Micros::seconds(60);

@@ -3,8 +3,8 @@
 use super::bucket::Bucket;
 use super::history::{Call, Change, History, Request, Span};
 use super::rules::Untrue;
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::{Mode, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Mode, Policy};
 use std::fmt::Write as _;
 
 /// Everything that has happened to the bucket up to an untrue answer, which comes last.

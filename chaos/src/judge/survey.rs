@@ -2,7 +2,7 @@
 
 use super::history::History;
 use super::{Finding, Kind, Rule, findings};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 

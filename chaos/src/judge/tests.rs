@@ -6,9 +6,9 @@ mod one_region;
 use super::history::*;
 use super::{Rule, findings, resized};
 use quorate::config::policies;
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::Policy;
-use quorate::quota::verdict::Reason::{self, NoLease, OverLimit, Withheld};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Policy;
+use quorate_quota::verdict::Reason::{self, NoLease, OverLimit, Withheld};
 use std::path::Path;
 
 const DAILY: &str = "limit: { quota: 100, per: day }, usage: { keep: 1d }, mode: strict";

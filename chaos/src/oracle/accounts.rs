@@ -2,9 +2,9 @@
 //!
 //! A load names one policy, but its requests also charge every other with the same `match`.
 
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::policy::Policy;
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::policy::Policy;
+use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 
 /// One bucket of one policy.

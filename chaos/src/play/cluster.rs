@@ -2,7 +2,7 @@
 
 use crate::judge::history::{Action, Answer, Bill, Trouble};
 use quorate::limiter::calls::Operation;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 /// Simulated or real daemons, as their callers and operators reach them.
 pub trait Cluster {

@@ -2,7 +2,7 @@
 
 use crate::judge::{resized, size_of};
 use crate::rng::SimRng;
-use quorate::quota::limit::{Algorithm, LOG_QUOTA_MAX, Limit, PERMITS_MAX};
+use quorate_quota::limit::{Algorithm, LOG_QUOTA_MAX, Limit, PERMITS_MAX};
 use serde_json::{Value, json};
 
 /// In percent, what a change makes of a size or a rate.

@@ -5,8 +5,8 @@ use super::limits;
 use crate::judge::Kind;
 use crate::rng::SimRng;
 use quorate::config::policies;
-use quorate::quota::limit::Limit;
-use quorate::quota::policy::{Mode, Policy};
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{Mode, Policy};
 use serde_json::{Value, json};
 use std::path::Path;
 

@@ -6,7 +6,7 @@ use super::sleep;
 use crate::judge::history::{Action, Bill, Call, Change, Fault, History, Request, Span, Trouble};
 use crate::rng::SimRng;
 use quorate::limiter::calls::Operation;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::cell::{Ref, RefCell};
 
 const TRY_AGAIN_AFTER: Micros = Micros::millis(250);

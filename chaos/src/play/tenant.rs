@@ -7,8 +7,8 @@ use crate::judge::history::{Call, Change, Request, Span};
 use crate::judge::{Kind, size_of};
 use crate::rng::SimRng;
 use futures::future::join_all;
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::Policy;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Policy;
 
 /// No caller waits for a retry after this time.
 const LAST_RETRY: Micros = Micros::seconds(100);

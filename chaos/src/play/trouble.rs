@@ -6,7 +6,7 @@ use super::recorder::Recorder;
 use super::{BEGIN_WITHIN, LAST_STEP, gap, sleep};
 use crate::judge::history::{Change, Trouble};
 use crate::rng::SimRng;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 /// A longer outage would only keep the run from ending.
 const FAULT_MAX: Micros = Micros::seconds(35);

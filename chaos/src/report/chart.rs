@@ -3,7 +3,7 @@
 use super::escape::escape;
 use super::series::Bins;
 use crate::invariants::figures::decimal;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::fmt::Write;
 
 /// The width of the SVG view box.

@@ -5,7 +5,7 @@ use super::escape::escape;
 use crate::invariants::Judgement;
 use crate::invariants::figures::span;
 use crate::oracle::{FaultSpan, History};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::fmt::Write;
 
 /// The most lanes of labelled faults.

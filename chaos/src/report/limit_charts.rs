@@ -6,7 +6,7 @@ use super::series::{Bins, PoolSeries, Traffic, Usage, levels, rate_and_cap_at};
 use crate::invariants::Breach;
 use crate::invariants::figures::decimal;
 use crate::oracle::History;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 /// The number of region colours in `report.css`.
 pub(super) const COLOURS: usize = 9;

@@ -9,7 +9,7 @@ use super::text::woke_late;
 use crate::invariants::figures::{count, seconds, span, tokens};
 use crate::invariants::{self, Breach, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
 use crate::oracle::{History, LimitVersion, LogLevel, Mode};
-use quorate::quota::amount::{Rate, Tokens};
+use quorate_quota::amount::{Rate, Tokens};
 use std::fmt::Write;
 
 /// Further limits start collapsed, unless they have a breach.

@@ -2,7 +2,7 @@
 
 use crate::invariants::{admitted, global_bound};
 use crate::oracle::{History, Outcome, PoolSample};
-use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 
 const BINS_MAX: i64 = 240;
 /// The bin widths to choose from.

@@ -2,7 +2,7 @@
 
 use crate::invariants::{self, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
 use crate::oracle::{History, LateWakeups};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::fmt::Write;
 
 /// The most breaches printed per invariant.

@@ -6,13 +6,13 @@ use super::store::client::SimStore;
 use quorate::leases::{AnswerLog, LeaseLoop, LoggedStore};
 use quorate::limiter::{Core, Limiter};
 use quorate::node::{PoolAccess, Wiring};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::policy::RegionName;
 use quorate::replicas::{HostConfig, ReplicaStore};
 use quorate::store::accounts::AccountedStore as _;
 use quorate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate::telemetry::Metrics;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::RegionName;
 use std::sync::Arc;
 
 #[derive(Clone)]

@@ -11,9 +11,9 @@ use super::region::Region;
 use super::violation::Violation;
 use super::world::World;
 use quorate::pool::{Failovers, MemberPhase, Pool};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::Part;
-use quorate::quota::lease_times::KEPT_IN_POOL;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::Part;
+use quorate_quota::lease_times::KEPT_IN_POOL;
 use std::sync::atomic::Ordering;
 
 /// Callers exceed the limits for this long, which is beyond the liveness, and then pause as long.

@@ -11,10 +11,10 @@ use super::policies::base::{Target, request_cost};
 use super::violation::Violation;
 use super::world::{World, spendable};
 use quorate::pool::{Entry, LeaseRecord, LedgerView, Pool, RegionId, Stamp};
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::guarantee::Guarantee;
-use quorate::quota::lease_times::{LEASE_MAX, LIVENESS_DEFAULT};
-use quorate::quota::policy::{RESERVE_BURST_DEFAULT, RESERVE_RATE_DEFAULT, Reserve};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::guarantee::Guarantee;
+use quorate_quota::lease_times::{LEASE_MAX, LIVENESS_DEFAULT};
+use quorate_quota::policy::{RESERVE_BURST_DEFAULT, RESERVE_RATE_DEFAULT, Reserve};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 

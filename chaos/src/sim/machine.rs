@@ -3,7 +3,7 @@
 use super::lock::lock;
 use super::rng::SimRng;
 use quorate::clock::{ClockReading, SteadyClock, simulate};
-use quorate::quota::amount::{MICROS_PER_SECOND, Micros};
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -2,7 +2,7 @@
 
 use super::lock::lock;
 use super::rng::SimRng;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::{Mutex, MutexGuard};
 
 /// Longer than any timeout in the protocol.

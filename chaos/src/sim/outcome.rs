@@ -4,7 +4,7 @@ use super::openraft::checker::RaftCounts;
 use super::violation::Violation;
 use crate::invariants::PROVES_NOTHING;
 use crate::{judge, oracle};
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 use std::process::ExitCode;
 
 /// The result of one run.

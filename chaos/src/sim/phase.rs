@@ -1,6 +1,6 @@
 //! The phases of a run.
 
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 /// The true time at which the fault phase ends.
 pub const FAULTS_END: Micros = Micros::seconds(120);

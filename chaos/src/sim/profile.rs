@@ -2,10 +2,10 @@
 //! frequent, because some rules matter only there.
 
 use super::rng::SimRng;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::Unit;
-use quorate::quota::policy::{Fraction, Reserve};
 use quorate_bugs::Bug;
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::{Fraction, Reserve};
 
 /// The kind of history that a run favours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -34,8 +34,8 @@ use crate::invariants::{ApproximateBound, Invariant, SplitBound, StrictBound, Ve
 use crate::oracle;
 use crate::oracle::WatchedLimit;
 use quorate::pool::Pool;
-use quorate::quota::amount::{Micros, Rate, Tokens};
 use quorate_bugs::{self as bugs, Bug};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

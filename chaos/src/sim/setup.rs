@@ -9,9 +9,9 @@ use super::policies::{accidents, buckets, customers, everyday, local, permits, q
 use super::profile::FaultProfile;
 use super::raft::config::SmallRaftConfig;
 use super::rng::SimRng;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Limit, Period};
-use quorate::quota::policy::{Mode, OnStoreFailure, Policy, RegionName};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Limit, Period};
+use quorate_quota::policy::{Mode, OnStoreFailure, Policy, RegionName};
 
 /// 2027-01-31T00:00:00Z.
 const MIDNIGHT_S: i64 = 1_801_353_600;

@@ -19,9 +19,9 @@ use super::policies::sliding::{self, NAME, TENANT};
 use super::violation::Violation;
 use super::world::World;
 use quorate::pool::Pool;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::BucketId;
 use quorate::store::link::FAILOVER_GRACE;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::sync::Arc;
 
 /// The tenant's bucket under the committed policy.

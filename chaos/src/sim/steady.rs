@@ -5,8 +5,8 @@
 use super::machine::sleep;
 use super::violation::Violation;
 use super::world::World;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::limit::Limit;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::limit::Limit;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

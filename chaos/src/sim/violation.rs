@@ -1,8 +1,8 @@
 //! Failed checks and their descriptions.
 
 use crate::invariants::{Breach, Judgement, Verdict};
-use quorate::quota::amount::Micros;
 use quorate_bugs::Bug;
+use quorate_quota::amount::Micros;
 
 /// A failed check.
 #[derive(Clone, Debug)]

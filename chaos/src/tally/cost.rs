@@ -4,7 +4,7 @@ use crate::invariants::lawful::{self, Lawful};
 use crate::invariants::true_reasons::Denials;
 use crate::invariants::{Invariant as _, Judgement, TrueReasons, above_plain_bound, usage_exact};
 use crate::oracle::History;
-use quorate::quota::amount::Tokens;
+use quorate_quota::amount::Tokens;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The sum over some rounds.

@@ -1,6 +1,6 @@
 //! Values over any length of time, in a bounded number of bins.
 
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 const BINS_MAX: i64 = 400;
 const FIRST_WIDTH: Micros = Micros::seconds(2);

@@ -1,7 +1,7 @@
 //! The description of a stream of requests.
 
-use quorate::quota::customers::Terms;
-use quorate::quota::policy::Policy;
+use quorate_quota::customers::Terms;
+use quorate_quota::policy::Policy;
 use std::time::Duration;
 
 /// A stream of requests for one bucket.

@@ -2,7 +2,7 @@
 
 use crate::oracle::{History, LimitVersion, Objection, Outcome, Request};
 use quorate::clock;
-use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

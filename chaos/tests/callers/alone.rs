@@ -1,7 +1,7 @@
 //! A token bucket with `on_partition: local`.
 
 use super::support::*;
-use quorate::quota::policy::OnPartition;
+use quorate_quota::policy::OnPartition;
 
 /// The most that was admitted in any time, beyond the refill at this rate `per_second`.
 fn largest_burst(calls: &[Call], per_second: i64) -> i64 {

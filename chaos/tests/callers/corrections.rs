@@ -1,7 +1,7 @@
 //! After a correction, regions admit the stated amount and never more.
 
 use crate::support::*;
-use quorate::quota::verdict::Reason;
+use quorate_quota::verdict::Reason;
 
 fn set_left(sim: &mut Script, left: usize) {
     sim.set_left(Tokens::whole(left as i64)).expect("a quota");

@@ -1,9 +1,9 @@
 //! `on_partition: keep`.
 
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::{Mode, OnPartition};
-use quorate::quota::verdict::Reason;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::policy::{Mode, OnPartition};
+use quorate_quota::verdict::Reason;
 
 fn keeping(policy: Policy) -> Policy {
     Policy { on_partition: Some(OnPartition::Keep), ..reserving(0, policy) }

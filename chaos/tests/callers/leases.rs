@@ -1,7 +1,7 @@
 //! A region takes a lease when it needs one, keeps it while idle, and loses no tokens on the way.
 
 use crate::support::*;
-use quorate::quota::policy::Mode;
+use quorate_quota::policy::Mode;
 
 #[test]
 fn demand_within_the_reserve_sends_no_lease_request() {

@@ -1,9 +1,9 @@
 //! What a busy tenant gets right after its region's store has lost its data.
 
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::{Mode, OnStoreFailure};
-use quorate::quota::verdict::Reason;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::policy::{Mode, OnStoreFailure};
+use quorate_quota::verdict::Reason;
 
 /// A strict quota of 100 per minute, without reserves.
 fn per_minute() -> Policy {

@@ -1,8 +1,8 @@
 //! What an unused token bucket lacks after its shares have moved is listed, and can be given back.
 
 use crate::support::*;
-use quorate::quota::policy::Mode;
-use quorate::quota::verdict::Reason;
+use quorate_quota::policy::Mode;
+use quorate_quota::verdict::Reason;
 
 fn split(policy: Policy) -> Policy {
     Policy { mode: Mode::Split, ..policy }

@@ -1,9 +1,9 @@
 //! Permits under `on_fault: serve`, and through changes in one region.
 
 use crate::support::*;
-use quorate::quota::limit::{Concurrent, Limit};
-use quorate::quota::policy::{Mode, OnPartition, OnStoreFailure, Plans};
-use quorate::quota::verdict::Reason;
+use quorate_quota::limit::{Concurrent, Limit};
+use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, Plans};
+use quorate_quota::verdict::Reason;
 use std::sync::Arc;
 
 const TTL: Micros = s(60);

@@ -1,8 +1,8 @@
 //! Prepaid credit is decided in the caller's region, and all of it can be spent.
 
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::{Mode, Plans};
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::policy::{Mode, Plans};
 
 const LARGE: u64 = 100_000_000;
 

@@ -1,8 +1,8 @@
 //! A quota denies no caller while tokens remain.
 
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::Mode;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::policy::Mode;
 
 #[test]
 fn a_first_spike_is_admitted_in_any_region() {

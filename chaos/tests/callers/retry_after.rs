@@ -1,7 +1,7 @@
 //! A sole caller that waits for `Retry-After` is admitted.
 
 use crate::support::*;
-use quorate::quota::policy::Mode;
+use quorate_quota::policy::Mode;
 
 /// How long each caller goes on. An unoptimised build has time only for the beginning.
 const LENGTH: Micros = s(if cfg!(debug_assertions) { 30 } else { 300 });

@@ -1,11 +1,11 @@
 //! Standing allotments of customers, and with `on_partition: keep`.
 
 use crate::support::*;
-use quorate::quota::customers::Terms;
-use quorate::quota::limit::{Algorithm, Amount, Limit, Period, Quota};
-use quorate::quota::policy::{Mode, OnPartition, Plans};
-use quorate::quota::verdict::Reason;
 use quorate_bugs::{Bug, plant};
+use quorate_quota::customers::Terms;
+use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
+use quorate_quota::policy::{Mode, OnPartition, Plans};
+use quorate_quota::verdict::Reason;
 use std::sync::Arc;
 
 const WINDOW: Micros = s(5);

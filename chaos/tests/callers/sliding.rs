@@ -6,9 +6,9 @@ mod passing;
 mod sharing;
 
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::Mode;
-use quorate::quota::verdict::Reason;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::policy::Mode;
+use quorate_quota::verdict::Reason;
 
 fn sliding(algorithm: Algorithm, quota: u64, seconds: u32) -> Policy {
     Script::policy(Limit::Quota(Quota { quota, per: Period::Length { seconds }, algorithm })).as_written()

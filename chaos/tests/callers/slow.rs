@@ -1,7 +1,7 @@
 //! A limit of a few requests a minute loses none of them to the division among regions.
 
 use crate::support::*;
-use quorate::quota::limit::TokenBucket;
+use quorate_quota::limit::TokenBucket;
 
 /// The second region gets the remainder within its wait, even if the first learns of the demand late.
 #[test]

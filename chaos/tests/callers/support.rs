@@ -1,13 +1,13 @@
 //! Policies, clusters, callers and counts.
 
-pub use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-pub use quorate::quota::limit::Unit::{Day, Hour, Minute, Second};
-pub use quorate::quota::policy::{Fraction, Policy, Reserve};
 pub use quorate_chaos::sim::{Call, Script, SimRng};
+pub use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+pub use quorate_quota::limit::Unit::{Day, Hour, Minute, Second};
+pub use quorate_quota::policy::{Fraction, Policy, Reserve};
 
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use quorate::quota::policy::Mode;
-use quorate::quota::verdict::LimitVerdict;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::Mode;
+use quorate_quota::verdict::LimitVerdict;
 
 pub const fn s(seconds: i64) -> Micros {
     Micros::seconds(seconds)

@@ -1,8 +1,8 @@
 //! The overshoot of `approximate` covers only what a region cannot know.
 
 use super::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use quorate::quota::policy::{Mode, OnPartition, OnStoreFailure};
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure};
 
 /// More than the overshoot of any of these limits.
 const REQUESTS_BEYOND: usize = 12;

@@ -1,9 +1,9 @@
 //! A denial's reason, numbers and retry are true, for every kind of limit.
 
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota};
-use quorate::quota::policy::{Mode, OnStoreFailure};
-use quorate::quota::verdict::Reason;
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota};
+use quorate_quota::policy::{Mode, OnStoreFailure};
+use quorate_quota::verdict::Reason;
 
 /// With the default `wait`.
 fn bucket(per_minute: u64, burst: u64) -> Policy {

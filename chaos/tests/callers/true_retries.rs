@@ -1,10 +1,10 @@
 //! A retry passes at its time, whatever other regions owe or keep.
 
 use crate::support::*;
-use quorate::quota::customers::Terms;
-use quorate::quota::limit::{Algorithm, Amount, Limit, Period, Quota};
-use quorate::quota::policy::{Mode, OnPartition, OnStoreFailure, Plans};
-use quorate::quota::verdict::Reason;
+use quorate_quota::customers::Terms;
+use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
+use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, Plans};
+use quorate_quota::verdict::Reason;
 
 /// Asks for a cost that is denied, and again after the whole seconds of `Retry-After`.
 fn retry(cases: &mut Cases, sim: &mut Script, region: usize, cost: i64) {

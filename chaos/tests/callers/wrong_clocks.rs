@@ -1,7 +1,7 @@
 //! Drawn steps of the wall clocks: short ones change nothing, and long ones end with a set-back.
 
 use crate::support::*;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
 
 const HOLD: Micros = s(60);
 const SEEDS: std::ops::Range<u64> = 0..8;

@@ -1,8 +1,8 @@
 //! The policy settings that weaken a bound, for every kind of limit.
 
 use crate::pool::Withholding;
-use crate::quota::amount::Tokens;
-use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy};
+use quorate_quota::amount::Tokens;
+use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy};
 use std::fmt::Write as _;
 
 /// The policy's `charge` setting, as spelled in JSON.

@@ -3,9 +3,9 @@
 use super::caveats::{charge_name, describe_failure, holds_without_store};
 use super::topology::Topology;
 use super::waits;
-use crate::quota::counted::CountKind;
-use crate::quota::guarantee::counted::CountedGuarantee;
-use crate::quota::policy::Policy;
+use quorate_quota::counted::CountKind;
+use quorate_quota::guarantee::counted::CountedGuarantee;
+use quorate_quota::policy::Policy;
 use serde_json::{Value as Json, json};
 use std::fmt::Write as _;
 

@@ -1,9 +1,9 @@
 //! What a policy offers its customers, and the memory that their usage needs.
 
 use crate::pool::USAGE_ROWS_MAX;
-use crate::quota::amount::Micros;
-use crate::quota::limit::Period;
-use crate::quota::policy::Policy;
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::Period;
+use quorate_quota::policy::Policy;
 use std::fmt::Write as _;
 
 /// A member's memory for a million rows of usage with short values, as `benches/regions/customers.rs`

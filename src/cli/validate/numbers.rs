@@ -1,6 +1,6 @@
 //! Formats amounts in millionths as decimals.
 
-use crate::quota::amount::{MICROS_PER_TOKEN, Rate, Tokens};
+use quorate_quota::amount::{MICROS_PER_TOKEN, Rate, Tokens};
 
 pub fn per_second(rate: Rate) -> String {
     format!("{}/s", number(rate.0))

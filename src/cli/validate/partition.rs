@@ -2,9 +2,9 @@
 
 use super::numbers::{per_second, tokens};
 use super::topology::Topology;
-use crate::quota::amount::DRIFT_PPM;
-use crate::quota::lease_times::LIVENESS_DEFAULT;
-use crate::quota::policy::{Division, Mode, OnPartition, Policy, Share};
+use quorate_quota::amount::DRIFT_PPM;
+use quorate_quota::lease_times::LIVENESS_DEFAULT;
+use quorate_quota::policy::{Division, Mode, OnPartition, Policy, Share};
 use serde_json::{Value as Json, json};
 
 /// A policy in a region that reaches no majority.

@@ -3,10 +3,10 @@
 use super::caveats::{charge_name, describe_overshoot, holds_without_store, without_store};
 use super::topology::Topology;
 use super::waits;
-use crate::quota::guarantee::{QuotaGuarantee, QuotaPool};
-use crate::quota::lease_times::LIVENESS_DEFAULT;
-use crate::quota::limit::Period;
-use crate::quota::policy::Policy;
+use quorate_quota::guarantee::{QuotaGuarantee, QuotaPool};
+use quorate_quota::lease_times::LIVENESS_DEFAULT;
+use quorate_quota::limit::Period;
+use quorate_quota::policy::Policy;
 use serde_json::{Value as Json, json};
 use std::fmt::{Result, Write};
 

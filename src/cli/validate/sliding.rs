@@ -3,10 +3,10 @@
 use super::caveats::{charge_name, describe_failure, describe_overshoot, holds_without_store};
 use super::topology::Topology;
 use super::waits;
-use crate::quota::bucket::Slide;
-use crate::quota::lease_times::LIVENESS_DEFAULT;
-use crate::quota::limit::{Limit, Quota};
-use crate::quota::policy::{Division, Policy, RegionName};
+use quorate_quota::bucket::Slide;
+use quorate_quota::lease_times::LIVENESS_DEFAULT;
+use quorate_quota::limit::{Limit, Quota};
+use quorate_quota::policy::{Division, Policy, RegionName};
 use serde_json::{Value as Json, json};
 use std::fmt::{Result, Write as _};
 

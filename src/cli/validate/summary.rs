@@ -4,11 +4,11 @@ use super::numbers::{exact, tokens};
 use super::partition::Partition;
 use super::topology::Topology;
 use super::waits::Waits;
-use crate::quota::amount::Tokens;
-use crate::quota::counted::CountKind;
-use crate::quota::guarantee::counted::CountedGuarantee;
-use crate::quota::limit::{Limit, Period};
-use crate::quota::policy::{
+use quorate_quota::amount::Tokens;
+use quorate_quota::counted::CountKind;
+use quorate_quota::guarantee::counted::CountedGuarantee;
+use quorate_quota::limit::{Limit, Period};
+use quorate_quota::policy::{
     Charging, Division, Mode, OnPartition, OnStoreFailure, Policy, RegionName, Share,
 };
 use std::fmt::Write as _;

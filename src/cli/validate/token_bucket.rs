@@ -4,9 +4,9 @@ use super::caveats::{charge_name, describe_overshoot, holds_without_store, witho
 use super::numbers::{number, per_second, tokens};
 use super::topology::Topology;
 use super::waits;
-use crate::quota::amount::{DRIFT_PPM, Tokens};
-use crate::quota::guarantee::{Guarantee, PoolThroughput};
-use crate::quota::policy::{Policy, Share};
+use quorate_quota::amount::{DRIFT_PPM, Tokens};
+use quorate_quota::guarantee::{Guarantee, PoolThroughput};
+use quorate_quota::policy::{Policy, Share};
 use serde_json::{Value as Json, json};
 use std::fmt::Write as _;
 

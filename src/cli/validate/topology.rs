@@ -1,7 +1,7 @@
 //! The regions and round trip that guarantees are computed for.
 
-use crate::quota::amount::Micros;
-use crate::quota::policy::{Policy, RegionName};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Policy, RegionName};
 
 /// The cluster that guarantees are computed for.
 pub struct Topology {

@@ -1,8 +1,8 @@
 //! Which requests of a policy wait for another region, and what would prevent that, as text and as JSON.
 
 use super::topology::Topology;
-use crate::quota::amount::Tokens;
-use crate::quota::policy::{Division, Mode, Policy, Share};
+use quorate_quota::amount::Tokens;
+use quorate_quota::policy::{Division, Mode, Policy, Share};
 use serde_json::{Value as Json, json};
 use std::fmt::{Result, Write as _};
 
@@ -122,8 +122,8 @@ pub(super) fn describe(text: &mut String, policy: &Policy, topology: &Topology) 
 mod tests {
     use super::*;
     use crate::config::policies;
-    use crate::quota::amount::Micros;
-    use crate::quota::policy::Fraction;
+    use quorate_quota::amount::Micros;
+    use quorate_quota::policy::Fraction;
     use std::path::Path;
 
     #[test]

@@ -9,9 +9,9 @@ use super::location::{LocationKey, SourceLocation};
 use super::read::{RateLimit, UpstreamDescriptor, UpstreamDomain};
 use crate::config::decode::KEY_BYTES_MAX;
 use crate::config::policies::{POLICIES_MAX, VALUE_BYTES_MAX};
-use crate::quota::limit::Unit;
-use crate::quota::matching::ENTRIES_MAX;
-use crate::quota::policy::{KeyMatch, ValueMatch};
+use quorate_quota::limit::Unit;
+use quorate_quota::matching::ENTRIES_MAX;
+use quorate_quota::policy::{KeyMatch, ValueMatch};
 use std::collections::{BTreeSet, HashSet};
 
 /// The hint for a setting that works when the files are followed.

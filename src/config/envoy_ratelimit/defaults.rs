@@ -5,10 +5,10 @@ use crate::config::error::{ConfigError, Diagnostics};
 use crate::config::faults;
 use crate::config::policies::{self, WAIT_DEFAULT};
 use crate::config::{file, yaml};
-use crate::quota::amount::Micros;
-use crate::quota::limit::Limit;
-use crate::quota::matching::wildcard_matches;
-use crate::quota::policy::{Mode, OnStoreFailure, Policy, RegionName};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::Limit;
+use quorate_quota::matching::wildcard_matches;
+use quorate_quota::policy::{Mode, OnStoreFailure, Policy, RegionName};
 use std::path::Path;
 use std::sync::Arc;
 

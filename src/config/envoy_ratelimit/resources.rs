@@ -3,11 +3,11 @@
 use super::follow::{GatewayPolicies, from_trees};
 use crate::config::error::{Mark, excerpt};
 use crate::config::yaml::{Key, Value, YamlNode};
-use crate::quota::matching::ENTRIES_MAX;
 use bytes::Bytes;
 use envoy_types::pb::google::protobuf::{self, Any, value::Kind};
 use envoy_types::pb::ratelimit::config::ratelimit::v3::{RateLimitConfig, RateLimitPolicy, RateLimitUnit};
 use prost::{Message as _, Name as _};
+use quorate_quota::matching::ENTRIES_MAX;
 use serde_json::json;
 use std::path::PathBuf;
 

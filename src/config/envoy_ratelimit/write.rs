@@ -2,7 +2,7 @@
 
 use super::convert::{Converted, ConvertedLimit, RuleKind};
 use crate::config::print::{Quoted, key_match};
-use crate::quota::limit::{Period, Unit};
+use quorate_quota::limit::{Period, Unit};
 use std::fmt::Write as _;
 use std::path::Path;
 

@@ -5,7 +5,7 @@ use crate::config::error::Diagnostics;
 use crate::config::policies::policy_name;
 use crate::config::settings::{CallerLimits, LimitHeaders, Receipts};
 use crate::config::yaml::YamlNode;
-use crate::quota::verdict::HeaderFamilies;
+use quorate_quota::verdict::HeaderFamilies;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use crate::config::error::{Diagnostics, excerpt};
 use crate::config::settings::{CLUSTER_DEFAULT, Cluster, Peer, REGIONS_MAX, Role};
 use crate::config::url::{PeerUrl, is_loopback_host};
 use crate::config::yaml::YamlNode;
-use crate::quota::policy::RegionName;
+use quorate_quota::policy::RegionName;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::str::FromStr;

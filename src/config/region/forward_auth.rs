@@ -4,7 +4,7 @@ use crate::config::decode::{self, KEY_BYTES_MAX, Mapping, ValueError};
 use crate::config::error::{Diagnostics, excerpt};
 use crate::config::settings::{AttributeSource, ForwardAuth, IPV6_PREFIX};
 use crate::config::yaml::YamlNode;
-use crate::quota::matching::{ATTRIBUTES_MAX, DOMAIN_BYTES_MAX};
+use quorate_quota::matching::{ATTRIBUTES_MAX, DOMAIN_BYTES_MAX};
 use std::str::FromStr;
 use std::sync::Arc;
 

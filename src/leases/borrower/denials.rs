@@ -1,6 +1,6 @@
 //! What a bucket's recent denials say about its callers.
 
-use crate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 /// Callers insist once they have come back after this many denials in a row, and for this long.
 const INSISTING_DENIALS: u8 = 3;

@@ -3,7 +3,7 @@
 //! The estimate is the average over the last few dozen requests, so its error is the same at any rate. It
 //! starts over after a silence in which many requests were due, and after many where none was.
 
-use crate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 
 /// The average covers this many requests, but no less than [`SPAN_MIN`] and no more than [`SPAN_MAX`].
 const REQUESTS: i64 = 40;

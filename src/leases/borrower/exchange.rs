@@ -7,10 +7,10 @@ use super::types::{Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, Reques
 use crate::pool::{
     LeaseRecord, LeaseRequest, Op, RateRequest, RateTerms, SlotRequest, Tenure, WindowLeaseRequest,
 };
-use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::{Lease, LeaseEnd, Liveness, Part};
-use crate::quota::lease_times::LEASE_MAX;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::{Lease, LeaseEnd, Liveness, Part};
+use quorate_quota::lease_times::LEASE_MAX;
 
 /// The least time between two lease requests, unless callers wait for the second.
 const GAP_MIN: Micros = Micros::millis(200);

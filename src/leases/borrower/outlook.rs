@@ -4,8 +4,8 @@ use super::denials::Retry;
 use super::exchange::Exchange;
 use super::types::{Chore, Holding, LeasePlan, Situation};
 use crate::pool::QuotaView;
-use crate::quota::amount::{Micros, Rate, Tokens};
-pub(super) use crate::quota::lease_times::IDLE_AFTER;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+pub(super) use quorate_quota::lease_times::IDLE_AFTER;
 
 /// A lease request takes this part of the usual round trip, to be safe.
 const ROUND_TRIP_PERCENT: i64 = 150;

@@ -10,7 +10,7 @@
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
 use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::PermitsView;
-use crate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A region holds spare permits for this much demand.
 const HORIZON: Micros = Micros::seconds(1);

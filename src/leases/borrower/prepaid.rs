@@ -14,7 +14,7 @@ use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::report::Report;
 use super::types::{Holding, LeasePlan};
 use crate::pool::QuotaView;
-use crate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// The most of a balance that one region holds beyond what waits.
 const CREDIT_HELD_PERCENT: i64 = 2;

@@ -13,9 +13,9 @@ use super::report::Report;
 use super::types::{Holding, LeasePlan};
 use super::{debts, prepaid};
 use crate::pool::{Known, QuotaView};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::guarantee::ALLOTMENT_MAX_PERCENT;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::guarantee::ALLOTMENT_MAX_PERCENT;
 
 /// A region holds tokens for this much demand.
 const STOCK: Micros = Micros::seconds(5);

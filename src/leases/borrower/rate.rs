@@ -26,10 +26,10 @@ use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
 use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::{RateView, Stock, TurnsView};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::Hold;
-use crate::quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
-use crate::quota::policy::empty_burst_max;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::Hold;
+use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
+use quorate_quota::policy::empty_burst_max;
 
 /// A bucket that takes longer than this to fill is slow.
 const FILL_MAX: Micros = Micros::seconds(60);

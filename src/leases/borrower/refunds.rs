@@ -4,7 +4,7 @@
 //! region sends that same request again, ahead of its next one. The pool ignores a repeat.
 
 use crate::pool::{LeaseRecord, Op, REQUEST_AGE_MAX, RateRequest};
-use crate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 /// While this many requests are unconfirmed, further refunds wait.
 const UNCONFIRMED_MAX: usize = 4;

@@ -2,7 +2,7 @@
 
 use super::debts;
 use super::outlook::{Outlook, REPORT_WITHIN};
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 pub(super) struct Report<'a> {
     o: &'a Outlook<'a>,

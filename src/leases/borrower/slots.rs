@@ -17,9 +17,9 @@
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN, SERVED_WITHIN, fitted};
 use super::types::{Chore, Holding, LeasePlan};
 use crate::pool::SlotView;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::Hold;
-use crate::quota::policy::SHORT_WINDOW_MAX;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::Hold;
+use quorate_quota::policy::SHORT_WINDOW_MAX;
 
 /// The stock of a long window is at most this part of the pool, unless requests are larger.
 const STOCK_PERCENT: i64 = 10;

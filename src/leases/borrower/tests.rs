@@ -3,10 +3,10 @@
 use super::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
 use crate::pool::tests::fixtures::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
 use crate::pool::{FEATURE_LEVEL, Keeping, LeaseRequest, Op, Pool, ResetBucket, SetBucket, Stamp};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{Hold, Part};
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::policy::{Policy, Share};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{Hold, Part};
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{Policy, Share};
 
 struct Region {
     pool: Pool,

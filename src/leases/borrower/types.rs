@@ -1,10 +1,10 @@
 //! The borrower's inputs and outputs, in the order of the protocol.
 
 use crate::pool::{Booking, Keeping, Pool, RegionId, Stamp};
-use crate::quota::amount::{Micros, Rate, Scale, Tokens};
-use crate::quota::bucket::{BucketId, Forecast, Hold, Incarnation, Lease};
-use crate::quota::calendar::Window;
-use crate::quota::policy::Share;
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::bucket::{BucketId, Forecast, Hold, Incarnation, Lease};
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::Share;
 
 /// What a region leases of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

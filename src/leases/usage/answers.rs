@@ -4,12 +4,12 @@
 //! reported when it lost its data.
 
 use crate::clock;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use crate::store::accounts::Dataset;
 use crate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken, UsageCharge};
 use ahash::RandomState;
 use bytes::Bytes;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

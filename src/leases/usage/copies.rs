@@ -8,10 +8,10 @@ mod files;
 
 use self::files::Files;
 use super::ReportId;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::SharedMap;
 use crate::store::{Session, StoredCount};
 use bytes::Bytes;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::SharedMap;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const COUNT_BYTES: usize = 80;
 /// No report about lost data can follow its copy.
 const FINAL: ReportId = (u64::MAX, u64::MAX);
 
-/// A total with its encoded [`Label`](crate::quota::usage::Label).
+/// A total with its encoded [`Label`](quorate_quota::usage::Label).
 type Count = (i64, Arc<[u8]>);
 
 /// Unreported counts of one dataset. Clones are cheap.

@@ -4,11 +4,11 @@
 //! while the store is short of room.
 
 use crate::pool::{RegionId, Usage};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::usage::REPORT_WITHIN;
 use crate::store::{Mark, StoredCount};
 use bytes::Bytes;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::usage::REPORT_WITHIN;
 
 /// The rows that one step looks at, and the time between steps.
 const ROWS_PER_STEP: usize = 4_096;

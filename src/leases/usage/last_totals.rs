@@ -8,10 +8,10 @@ use super::of_replicas::ReplicaUsage;
 use crate::leases::pace::Last;
 use crate::leases::region::Region;
 use crate::pool::COUNTS_EXACTLY;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 use crate::raft::Log;
 use crate::store::{Listing, RegionStore, Session, StoredCount};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 
 use super::answers::Answers;
 use crate::pool::ReplicaFate;
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;

@@ -3,8 +3,8 @@
 //! A count waits for a second, so that a busy bucket is reported only that often. Reports follow each other
 //! as fast as counts reach that age, up to [`COUNTS_PER_SECOND`].
 
-use crate::quota::amount::Micros;
 use crate::store::StoredCount;
+use quorate_quota::amount::Micros;
 
 /// How long a count waits for its report.
 pub(super) const REPORT_GAP: Micros = Micros::seconds(1);
@@ -93,7 +93,7 @@ pub(super) fn keep_within_budget(counts: &mut Vec<StoredCount>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::bucket::BucketId;
+    use quorate_quota::bucket::BucketId;
 
     /// The counts reported in ten seconds of an endless backlog, if the log `takes` this long for a report.
     /// Also returns how many reports had to leave counts out.

@@ -8,10 +8,10 @@ use crate::clock;
 use crate::leases::region::Region;
 use crate::leases::request::PROPOSE_WITHIN;
 use crate::pool::{Op, Recounted, UsageReport};
-use crate::quota::amount::Micros;
-use crate::quota::usage::Label;
 use crate::raft::Log;
 use crate::store::{CountCursor, CountPage, RegionStore, StoredCount};
+use quorate_quota::amount::Micros;
+use quorate_quota::usage::Label;
 
 /// How long one search may hold up the lease loop.
 const SEARCH_MAX: Micros = Micros::millis(100);

@@ -14,8 +14,8 @@
 use crate::clock;
 use crate::limiter::state::Core;
 use crate::limiter::state::backlog::Saved;
-use crate::quota::amount::Micros;
 use crate::store::{Content, DataFile, ReceiptId, Written};
+use quorate_quota::amount::Micros;
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::atomic::Ordering;

@@ -5,9 +5,9 @@ use super::growth::{Growth, IdleBucket, Turns};
 use super::sight::{BucketLosses, Sight};
 use crate::limiter::line::{Line, Stored};
 use crate::pool::{News, Reach, Turn, UncoveredDebt};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
-use crate::quota::policy::{KEPT_PERCENT, OnPartition};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
+use quorate_quota::policy::{KEPT_PERCENT, OnPartition};
 
 pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let policy = &*line.policy;

@@ -1,8 +1,8 @@
 //! Where a tenant's tokens are, and the ladder that turns them into a verdict.
 
 use super::growth::{Growth, IdleBucket};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::verdict::{LimitVerdict, Reason, ReportedLimit};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::verdict::{LimitVerdict, Reason, ReportedLimit};
 
 /// The latest retry after a denial that a fault has caused.
 const FAULT_RETRY_MAX: Micros = Micros::seconds(60);

@@ -1,8 +1,8 @@
 //! How time brings tokens.
 
 use crate::pool::Turn;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::Forecast;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::Forecast;
 
 /// A retry that is due this shortly before a turn ends would arrive after it.
 const TURN_MARGIN: Micros = Micros::millis(20);

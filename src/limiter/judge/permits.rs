@@ -3,8 +3,8 @@
 use super::funds::{ExpectedLease, Funds};
 use super::sight::Sight;
 use crate::limiter::line::{Line, Stored};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::verdict::RETRY_HINT;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::verdict::RETRY_HINT;
 
 /// `span` is the time for which the store keeps a permit.
 pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> Funds {

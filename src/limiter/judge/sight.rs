@@ -4,9 +4,9 @@ use super::funds::ExpectedLease;
 use crate::limiter::charge::Kind;
 use crate::limiter::line::{Line, Waited};
 use crate::pool::{Details, LastRequest, News, Reach, SlotProspect, UncoveredDebt};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::lease_times::LEASE_MAX;
-use crate::quota::policy::Fraction;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::lease_times::LEASE_MAX;
+use quorate_quota::policy::Fraction;
 
 /// News denies a request without a wait up to this age. Resets and refunds elsewhere go unseen meanwhile.
 const NEWS_AGE_MAX: Micros = Micros::millis(250);

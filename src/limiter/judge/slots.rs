@@ -6,10 +6,10 @@ use super::growth::{Freeing, Growth};
 use super::sight::Sight;
 use crate::limiter::line::{Line, Source, Stored};
 use crate::pool::SlotProspect;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::Forecast;
-use crate::quota::lease_times::{LOOP_PAUSE_MAX, PUBLISH_EVERY};
-use crate::quota::policy::Share;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::Forecast;
+use quorate_quota::lease_times::{LOOP_PAUSE_MAX, PUBLISH_EVERY};
+use quorate_quota::policy::Share;
 
 /// The lease loop must read that a debt has shrunk, and tell the replicas. The rest is for the store's calls.
 const DEBT_SEEN_WITHIN: Micros = Micros(LOOP_PAUSE_MAX.0 + PUBLISH_EVERY.0 + Micros::millis(150).0);

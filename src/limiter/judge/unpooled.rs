@@ -6,8 +6,8 @@ use super::growth::{Growth, IdleBucket};
 use super::sight::{BucketLosses, Sight};
 use crate::limiter::charge::Kind;
 use crate::limiter::line::{Line, Source, Stored};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::lease_times::LEASE_MAX;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::lease_times::LEASE_MAX;
 
 pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let funds = Funds::of_bucket(stored.level - line.owed, stored.rate, stored.cap);

@@ -6,9 +6,9 @@ use super::{bucket, permits, quota, slots, unpooled};
 use crate::limiter::charge::{ChargeRule, Duty, Kind};
 use crate::limiter::line::{Line, Relief, Stored, Waited};
 use crate::limiter::order::{Order, Outcome};
-use crate::quota::amount::Tokens;
-use crate::quota::policy::OnStoreFailure;
-use crate::quota::verdict::{LimitVerdict, Reason};
+use quorate_quota::amount::Tokens;
+use quorate_quota::policy::OnStoreFailure;
+use quorate_quota::verdict::{LimitVerdict, Reason};
 
 /// The funds of a line. A line without an answer has none.
 pub fn funds_of(line: &Line<'_>, sight: &Sight) -> Funds {

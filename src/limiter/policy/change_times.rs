@@ -1,12 +1,12 @@
 //! When token buckets' limits have changed, as this daemon has seen it.
 //!
 //! The store learns of a change only at a bucket's next use. Where one region serves, it is told the time
-//! too, and refills at the former rate until then: see [`Initial::Changed`](crate::quota::bucket::Initial).
+//! too, and refills at the former rate until then: see [`Initial::Changed`](quorate_quota::bucket::Initial).
 
 use super::one::ActivePolicy;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::{Book, Change, CustomerId, SharedMap};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Book, Change, CustomerId, SharedMap};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

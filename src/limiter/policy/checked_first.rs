@@ -1,6 +1,6 @@
 //! Remembers which limits a gateway asks without a cost, as it does before it reports usage.
 
-use crate::quota::matching::Descriptor;
+use quorate_quota::matching::Descriptor;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -50,10 +50,10 @@ mod tests {
     use crate::limiter::Decide as _;
     use crate::limiter::calls::Call;
     use crate::limiter::testing::{Region, policy};
-    use crate::quota::amount::Micros;
-    use crate::quota::limit::{TokenBucket, Unit};
-    use crate::quota::matching::{Descriptor, Request, Subject};
-    use crate::quota::policy::{GatewayLevel, GatewayRule, Mode, Policy};
+    use quorate_quota::amount::Micros;
+    use quorate_quota::limit::{TokenBucket, Unit};
+    use quorate_quota::matching::{Descriptor, Request, Subject};
+    use quorate_quota::policy::{GatewayLevel, GatewayRule, Mode, Policy};
     use std::sync::Arc;
 
     #[tokio::test]

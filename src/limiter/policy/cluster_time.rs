@@ -26,11 +26,11 @@
 mod stored;
 
 use crate::clock::{self, SteadyClock};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::{StoreWindow, WindowStart};
-use crate::quota::calendar::{FAR_OFF, Window};
-use crate::quota::limit::Period;
 use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{StoreWindow, WindowStart};
+use quorate_quota::calendar::{FAR_OFF, Window};
+use quorate_quota::limit::Period;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -612,7 +612,7 @@ mod tests {
     fn small_drift_does_not_move_the_window() {
         let time = ClusterTime::default();
         time.set_anchor(at(clock::wall()));
-        let period = Period::Calendar(crate::quota::limit::Unit::Year);
+        let period = Period::Calendar(quorate_quota::limit::Unit::Year);
         let first = current_window(&time, period).unwrap();
         let (start, end) = (start_of(first.for_store), first.for_store.end);
         let kept = first.window.length().mul_div(1, 32);

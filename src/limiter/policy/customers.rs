@@ -2,12 +2,12 @@
 
 use super::change_times::PlanChanges;
 use super::one::ActivePolicy;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::Book;
-use crate::quota::limit::Limit;
-use crate::quota::policy::{Layouts, Policy, Schedule, Share};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Book;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{Layouts, Policy, Schedule, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Deref;

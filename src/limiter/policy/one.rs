@@ -3,15 +3,15 @@
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
 use crate::pool::{Known, Until};
-use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, Moves, ReserveShape, StoreWindow};
-use crate::quota::calendar::Window;
-use crate::quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
-use crate::quota::lease_times::CATCH_UP_MAX;
-use crate::quota::limit::{Limit, Period};
-use crate::quota::policy::{Division, Policy, Share, unleased_lack_max};
 use crate::store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowPast};
 use crate::telemetry::{Metrics, PolicyMetrics};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, Moves, ReserveShape, StoreWindow};
+use quorate_quota::calendar::Window;
+use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
+use quorate_quota::lease_times::CATCH_UP_MAX;
+use quorate_quota::limit::{Limit, Period};
+use quorate_quota::policy::{Division, Policy, Share, unleased_lack_max};
 use std::sync::Arc;
 
 /// See [`ActivePolicy::local_wait`].

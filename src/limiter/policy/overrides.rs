@@ -7,11 +7,11 @@ use super::active::{ActivePolicies, ActivePolicy};
 use super::cluster_time::ClusterTime;
 use super::customers::{PolicyRef, with_limit};
 use crate::clock;
-use crate::quota::amount::{Micros, Scale};
-use crate::quota::bucket::{BucketId, ReserveShape};
-use crate::quota::limit::{Limit, TokenBucket};
-use crate::quota::policy::{Mode, Policy, Pooling};
 use crate::store::RegionStore;
+use quorate_quota::amount::{Micros, Scale};
+use quorate_quota::bucket::{BucketId, ReserveShape};
+use quorate_quota::limit::{Limit, TokenBucket};
+use quorate_quota::policy::{Mode, Policy, Pooling};
 use std::sync::Arc;
 
 /// Younger data comes from a daemon that started together with this one.

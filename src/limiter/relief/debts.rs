@@ -19,7 +19,7 @@ use crate::limiter::line::{Line, Relief, Source, Terms};
 use crate::limiter::look;
 use crate::limiter::order::{Order, Outcome};
 use crate::limiter::state::Core;
-use crate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -11,9 +11,9 @@ use crate::limiter::order::Order;
 use crate::limiter::state::Core;
 use crate::limiter::state::backlog::Deferral;
 use crate::limiter::state::deferred_cost::{DeferredCost, LimitRefill};
-use crate::quota::amount::Micros;
-use crate::quota::matching::MatchedCharge;
 use crate::store::{ReceiptOutcome, ReceiptStep, Store};
+use quorate_quota::amount::Micros;
+use quorate_quota::matching::MatchedCharge;
 
 /// Counts a decided request. `step` is its receipt's, if it is to have one.
 pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<ReceiptStep>) -> Deferral {

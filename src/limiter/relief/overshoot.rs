@@ -7,7 +7,7 @@
 use crate::limiter::judge::{self, Sight};
 use crate::limiter::line::{Line, Source, Terms};
 use crate::limiter::order::{Order, Outcome};
-use crate::quota::bucket::Overdraw;
+use quorate_quota::bucket::Overdraw;
 
 /// Whether [`terms`] may have any.
 pub fn applies(order: &Order<'_>) -> bool {

@@ -9,10 +9,10 @@ use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
 use crate::limiter::state::unsent_permits::{Key, Note};
 use crate::limiter::steps::store_call;
-use crate::quota::bucket::BucketId;
-use crate::quota::counted::{Allowance, COUNT_MAX, CountAction, CountKind};
 use crate::store::{Charge, CountCharge, Store, StoreError, Take};
 use futures::future::join_all;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::{Allowance, COUNT_MAX, CountAction, CountKind};
 use std::convert::Infallible;
 use std::time::Duration;
 

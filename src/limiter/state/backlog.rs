@@ -10,12 +10,12 @@ pub use saved::Saved;
 
 use super::deferred_cost::DeferredCost;
 use crate::limiter::lock;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 use crate::store::{
     FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
 };
 use crate::telemetry::Metrics;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};

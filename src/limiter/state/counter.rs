@@ -1,10 +1,10 @@
 //! The count of usage that a charge goes to.
 
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::usage::REPORT_WITHIN;
 use bytes::Bytes;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::usage::REPORT_WITHIN;
 
 #[derive(Clone, Debug)]
 pub struct Counter {

@@ -3,9 +3,9 @@
 use crate::clock;
 use crate::limiter::lock;
 use crate::pool::UncoveredDebt;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 

@@ -2,9 +2,9 @@
 
 use super::counter::Counter;
 use crate::limiter::policy::active::ActivePolicy;
-use crate::quota::amount::{Micros, Rate, Scale, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::matching::MatchedCharge;
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::matching::MatchedCharge;
 
 /// The memory of a cost without its label, with its place in the backlog.
 const COST_BYTES: usize = 320;

@@ -7,9 +7,9 @@
 //! freely, so those that are not registered get half of it.
 
 use crate::clock;
-use crate::quota::amount::Micros;
-use crate::quota::customers::{Book, CustomerId};
-use crate::quota::verdict::Reason;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::{Book, CustomerId};
+use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -159,7 +159,7 @@ impl Counts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::customers::Customer;
+    use quorate_quota::customers::Customer;
 
     #[test]
     fn a_flood_of_names_is_bounded_spares_customers_and_is_forgotten_after_an_hour() {

@@ -14,13 +14,13 @@
 use super::last_use::LastUse;
 use crate::clock;
 use crate::limiter::lock;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape};
-use crate::quota::counted::{Allowance, CountAction, CountKind};
-use crate::quota::matching::{CHARGES_MAX, MatchedCharge};
 use crate::store::memory::MemoryStore;
 use crate::store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape};
+use quorate_quota::counted::{Allowance, CountAction, CountKind};
+use quorate_quota::matching::{CHARGES_MAX, MatchedCharge};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
@@ -411,8 +411,8 @@ impl std::fmt::Debug for Fallback {
 mod tests {
     use super::*;
     use crate::limiter::testing::Region;
-    use crate::quota::amount::Rate;
-    use crate::quota::bucket::ReserveShape;
+    use quorate_quota::amount::Rate;
+    use quorate_quota::bucket::ReserveShape;
 
     #[tokio::test]
     async fn local_buckets_start_empty_and_refill_at_the_reserves_rate() {

@@ -5,11 +5,11 @@
 
 use crate::limiter::lock;
 use crate::limiter::policy::active::ActivePolicies;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::limit::{Algorithm, Limit};
-use crate::quota::policy::{OnStoreFailure, Policy};
 use crate::store::memory::MemoryStore;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::{Algorithm, Limit};
+use quorate_quota::policy::{OnStoreFailure, Policy};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 

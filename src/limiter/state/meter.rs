@@ -9,10 +9,10 @@
 //! buckets are therefore sampled: one in eight counts for eight.
 
 use crate::limiter::lock;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::redaction::Redaction;
 use crate::store::maps::{BucketMap, PolicyMap};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::redaction::Redaction;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -374,7 +374,7 @@ impl PolicyReading {
 /// Converts an amount over `time` to an amount per second.
 #[must_use]
 pub fn per_second(amount: Tokens, time: Micros) -> Tokens {
-    amount.mul_div(crate::quota::amount::MICROS_PER_SECOND, time.0.max(1))
+    amount.mul_div(quorate_quota::amount::MICROS_PER_SECOND, time.0.max(1))
 }
 
 fn push_truncated(label: &mut String, value: &str, max: usize) {

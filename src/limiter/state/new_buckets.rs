@@ -11,13 +11,13 @@
 //! A registered customer's own buckets need no voucher, because the number of customers has its own limit.
 //! Their further keys have a [`Room`] beyond each cap.
 //!
-//! [`Reason::TooManyBuckets`]: crate::quota::verdict::Reason::TooManyBuckets
+//! [`Reason::TooManyBuckets`]: quorate_quota::verdict::Reason::TooManyBuckets
 
 use super::room::{Room, Taker};
 use crate::clock;
 use crate::limiter::lock;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};

@@ -7,10 +7,10 @@ use super::link::Link;
 use super::remote_pool::RemotePool;
 use crate::limiter::policy::active::ActivePolicy;
 use crate::pool::{self, Known, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
 use arc_swap::ArcSwap;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
@@ -97,7 +97,7 @@ impl PoolView {
         self.read(|pool, _, _| pool.version())
     }
 
-    /// On a member: the pool's count of a policy's [moves](crate::quota::policy::Policy::moves). `None` while
+    /// On a member: the pool's count of a policy's [moves](quorate_quota::policy::Policy::moves). `None` while
     /// the pool is busy.
     pub fn moves(&self, policy: u32) -> Option<u32> {
         self.read(|pool, _, _| pool.moves(policy))?

@@ -4,10 +4,10 @@ use super::deferred_cost::LimitRefill;
 use crate::clock;
 use crate::limiter::lock;
 use crate::limiter::policy::active::ActivePolicy;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use crate::store::Store;
 use crate::store::maps::BucketMap;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 

@@ -3,9 +3,9 @@
 use crate::clock;
 use crate::limiter::lock;
 use crate::pool::{News, Reach, SlotProspect};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -3,8 +3,8 @@
 use crate::clock;
 use crate::limiter::lock;
 use crate::pool::Resize;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 

@@ -4,11 +4,11 @@
 //! [`Revision`] of those, so nothing needs to invalidate it.
 
 use crate::limiter::policy::active::{ActivePolicy, Revision};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
 use crate::store::maps::ProcessKeyed;
 use bytes::Bytes;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -136,7 +136,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::amount::Micros;
+    use quorate_quota::amount::Micros;
 
     /// Asks for the bucket `number` in this second. Returns whether it was worked out.
     fn misses(all: &ResolvedCache, revision: &Revision, number: u32, second: i64) -> bool {

@@ -4,8 +4,8 @@
 //! its buffer (Choudhury and Hahne, 1998). So it gets a fifth at most, and each newcomer finds some.
 
 use crate::limiter::lock;
-use crate::quota::amount::Micros;
-use crate::quota::customers::CustomerId;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::CustomerId;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 

@@ -1,8 +1,8 @@
 //! The buckets that this daemon has decided alone, and has yet to hand back to the pool.
 
 use crate::limiter::lock;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Mutex;

@@ -3,9 +3,9 @@
 //! Each has one note, of the last thing that its holder did. A note ends when the permit would have expired.
 
 use crate::limiter::lock;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::counted::PermitId;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::PermitId;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Mutex;

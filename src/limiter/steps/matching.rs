@@ -12,11 +12,11 @@ use crate::limiter::state::Core;
 use crate::limiter::state::counter::Counter;
 use crate::limiter::state::resolved::Resolved;
 use crate::limiter::tab::Tab;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::calendar::Window;
-use crate::quota::counted::{CountAction, PermitId};
-use crate::quota::matching::{ChargeLimit, Matched, MatchedCharge, Request, RequestError, Subject};
-use crate::quota::policy::Charging;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::calendar::Window;
+use quorate_quota::counted::{CountAction, PermitId};
+use quorate_quota::matching::{ChargeLimit, Matched, MatchedCharge, Request, RequestError, Subject};
+use quorate_quota::policy::Charging;
 use smallvec::SmallVec;
 use std::cell::LazyCell;
 

@@ -6,10 +6,10 @@ use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
 use crate::limiter::state::denial_log::Minute;
 use crate::limiter::state::meter::{Decisions, MeteredCharge};
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::CustomerId;
-use crate::quota::matching::Request;
-use crate::quota::verdict::{Reason, Verdict};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::matching::Request;
+use quorate_quota::verdict::{Reason, Verdict};
 
 /// `waited` names the buckets whose leases the request waited for.
 pub fn verdict(

@@ -3,7 +3,7 @@
 use crate::limiter::line::Line;
 use crate::limiter::state::Core;
 use crate::pool::{OVERRIDES_MAX, Resize};
-use crate::quota::matching::ChargeLimit;
+use quorate_quota::matching::ChargeLimit;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -14,7 +14,7 @@ use crate::limiter::order::{Order, Outcome};
 use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
 use crate::pool::Reach;
-use crate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -5,11 +5,11 @@ use crate::limiter::charge::{ChargeRule, Duty, LineCharge, Portion};
 use crate::limiter::line::Line;
 use crate::limiter::order::Order;
 use crate::limiter::policy::active::ActivePolicies;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::CustomerId;
-use crate::quota::verdict::{LimitVerdict, Payment};
 use crate::store::{ReceiptStep, StoreError, UsageCharge, UsageRefund};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::verdict::{LimitVerdict, Payment};
 
 /// A local count outlasts its use by this much.
 const COUNT_MARGIN: Micros = Micros::seconds(15);

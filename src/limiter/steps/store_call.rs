@@ -4,15 +4,15 @@ use super::{sources, usage};
 use crate::limiter::charge::{ChargeRule, Kind};
 use crate::limiter::line::{Line, Source};
 use crate::limiter::policy::active::ActivePolicy;
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
-use crate::quota::counted::CountAction;
-use crate::quota::policy::OnStoreFailure;
 use crate::store::{
     CHARGES_MAX, Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
 };
 use crate::telemetry::trace;
 use crate::trace_span;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
+use quorate_quota::counted::CountAction;
+use quorate_quota::policy::OnStoreFailure;
 use tracing::Instrument as _;
 
 /// Takes all lines or none, in one traced call.

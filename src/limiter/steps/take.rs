@@ -10,9 +10,9 @@ use crate::limiter::state::Core;
 use crate::limiter::state::denials::Lookup;
 use crate::limiter::state::last_use;
 use crate::limiter::state::recovery::SetAside;
-use crate::quota::amount::Tokens;
-use crate::quota::counted::CountAction;
 use crate::store::{Store, StoreError, Taken};
+use quorate_quota::amount::Tokens;
+use quorate_quota::counted::CountAction;
 
 /// A further attempt at an order that the store has answered.
 pub enum Retake<'c> {

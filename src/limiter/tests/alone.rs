@@ -6,13 +6,13 @@ use crate::limiter::calls::Call;
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::faults::{Losses, Opening, Openings};
 use crate::limiter::testing::{Region, policy};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::DatasetOrigin;
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
-use crate::quota::matching::{Request, Subject};
-use crate::quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy};
-use crate::quota::verdict::Reason;
 use crate::store::ReceiptLimits;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::DatasetOrigin;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use quorate_quota::matching::{Request, Subject};
+use quorate_quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy};
+use quorate_quota::verdict::Reason;
 
 const YEARLY: Limit =
     Limit::Quota(Quota { quota: 400, per: Period::Calendar(Unit::Year), algorithm: Algorithm::FixedWindow });

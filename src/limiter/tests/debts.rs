@@ -2,12 +2,12 @@
 
 use crate::limiter::testing::{self, Region};
 use crate::pool::UncoveredDebt;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::counted::CountKind;
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
-use crate::quota::matching::bucket_id;
-use crate::quota::policy::{Charging, Fraction, Mode, OnStoreFailure, Policy, Reserve};
-use crate::quota::verdict::Verdict;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::counted::CountKind;
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
+use quorate_quota::matching::bucket_id;
+use quorate_quota::policy::{Charging, Fraction, Mode, OnStoreFailure, Policy, Reserve};
+use quorate_quota::verdict::Verdict;
 
 fn new_region(policies: &[Policy]) -> Region {
     Region::at(policies, Micros::seconds(1_700_000_000))

@@ -7,12 +7,12 @@ use crate::limiter::cluster_time::Anchor;
 use crate::limiter::steps::matching::{self, Intent};
 use crate::limiter::testing::{Region, policy};
 use crate::pool::tests::customers::usage_of;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape};
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::matching::{Request, Subject, bucket_id, window_bucket};
-use crate::quota::policy::{Fraction, Mode, Policy};
 use crate::store::{Install, Store as _};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape};
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::matching::{Request, Subject, bucket_id, window_bucket};
+use quorate_quota::policy::{Fraction, Mode, Policy};
 
 fn bucket(name: &str, mode: Mode, burst: u64) -> Policy {
     let limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Day, burst });

@@ -3,11 +3,11 @@
 use crate::limiter::Decide as _;
 use crate::limiter::calls::Call;
 use crate::limiter::testing::{self, Region};
-use crate::quota::amount::Micros;
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::matching::{Request, Subject};
-use crate::quota::policy::{Charging, Fraction, Mode, Policy, Reserve};
-use crate::quota::verdict::Reason;
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::matching::{Request, Subject};
+use quorate_quota::policy::{Charging, Fraction, Mode, Policy, Reserve};
+use quorate_quota::verdict::Reason;
 use std::time::Duration;
 
 const RATE: Limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Day, burst: 18 });

@@ -3,11 +3,11 @@
 use crate::limiter::Decide as _;
 use crate::limiter::calls::Call;
 use crate::limiter::testing::{self, Region};
-use crate::quota::amount::Micros;
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::matching::{Descriptor, Request, Subject};
-use crate::quota::policy::{Charging, Fraction, Mode, OnStoreFailure, Policy};
-use crate::quota::verdict::{Reason, Verdict};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::matching::{Descriptor, Request, Subject};
+use quorate_quota::policy::{Charging, Fraction, Mode, OnStoreFailure, Policy};
+use quorate_quota::verdict::{Reason, Verdict};
 use std::sync::atomic::Ordering;
 
 const APPROXIMATE: Mode = Mode::Approximate { max_overshoot: Fraction::percent(50) };

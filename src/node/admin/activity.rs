@@ -5,15 +5,15 @@ use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{bucket_view, size};
 use crate::node::status::denials;
 use crate::pool::{Pool, UsageRow};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::CustomerId;
-use crate::quota::matching::bucket_of;
-use crate::quota::policy::{Policy, ValueMatch};
-use crate::quota::redaction::Redaction;
 use crate::server::admin::TimeRange;
 use crate::server::state::{Balance, CustomerActivity};
 use futures::future::join_all;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::matching::bucket_of;
+use quorate_quota::policy::{Policy, ValueMatch};
+use quorate_quota::redaction::Redaction;
 use std::collections::BTreeMap;
 
 /// The most buckets of one policy in an answer.

@@ -13,11 +13,6 @@ use crate::pool::{
     CUSTOMERS_MAX, CustomerChange, CustomerEvent, CustomerEventKind, CustomerRefusal, Op, PolicyOutcome,
     SetCustomers,
 };
-use crate::quota::amount::Micros;
-use crate::quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Terms};
-use crate::quota::limit::Period;
-use crate::quota::policy::Policy;
-use crate::quota::redaction::Redaction;
 use crate::server::admin::{
     ApplyError, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, Expected, ResetError,
     SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
@@ -27,6 +22,11 @@ use crate::server::state::{
 };
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Terms};
+use quorate_quota::limit::Period;
+use quorate_quota::policy::Policy;
+use quorate_quota::redaction::Redaction;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use tokio::time::Instant;

@@ -4,10 +4,10 @@ use crate::config;
 use crate::node::status::layouts;
 use crate::node::status::text::guarantee_text;
 use crate::pool::{LayoutChange, Withholding};
-use crate::quota::amount::{Scale, TOKENS_MAX};
-use crate::quota::limit::Limit;
-use crate::quota::policy::{KeyMatch, Policy};
 use crate::server::state::{LayoutChangeState, PolicyChangeState, WithheldState};
+use quorate_quota::amount::{Scale, TOKENS_MAX};
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{KeyMatch, Policy};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 

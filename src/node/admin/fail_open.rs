@@ -8,11 +8,11 @@ use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
 use crate::pool::ResetNote;
-use crate::quota::policy::{Mode, Policy};
 use crate::server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
 use crate::server::state::{FailOpenOrder, FailOpenState, rfc3339};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use quorate_quota::policy::{Mode, Policy};
 
 /// The most orders at a time. Replicas read them every second.
 const ORDERS_MAX: usize = 64;

@@ -4,9 +4,9 @@ use super::differences::Differences;
 use crate::config::{self, former_wait};
 use crate::node::member::MemberDaemon;
 use crate::pool::{GatewayConfig, Trail};
-use crate::quota::policy::Policy;
 use crate::server::admin::ApplyError;
 use crate::server::state::{HistoryEntry, PolicyHistory, PolicyVersion, rfc3339};
+use quorate_quota::policy::Policy;
 use std::collections::HashMap;
 use std::sync::Arc;
 

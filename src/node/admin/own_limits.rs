@@ -1,8 +1,8 @@
 //! Warns of the customers' own limits that a changed policy cannot hold.
 
-use crate::quota::customers::Book;
-use crate::quota::limit::Amount;
-use crate::quota::policy::Policy;
+use quorate_quota::customers::Book;
+use quorate_quota::limit::Amount;
+use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ fn holds(policy: &Policy, amount: Amount) -> bool {
 mod tests {
     use super::*;
     use crate::fuzz::examples;
-    use crate::quota::customers::{Customer, Terms};
+    use quorate_quota::customers::{Customer, Terms};
 
     fn sold(keys: &str) -> Vec<Arc<Policy>> {
         let yaml =

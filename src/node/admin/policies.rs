@@ -12,11 +12,11 @@ use crate::pool::{
     ChangeNote, ChangePreview, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies,
     Withholding, compress,
 };
-use crate::quota::limit::Limit;
-use crate::quota::policy::{Policy, RegionName};
 use crate::raft::ENTRY_BYTES_MAX;
 use crate::server::admin::{ApplyError, PolicyChange};
 use crate::server::state::AppliedPolicies;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{Policy, RegionName};
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;

@@ -8,11 +8,11 @@ use crate::config;
 use crate::node::member::MemberDaemon;
 use crate::node::status::text::standing;
 use crate::pool::{AddRegion, Member, MemberPhase, NAMES_MAX, Op, PolicyOutcome, REGIONS_MAX, RemoveRegion};
-use crate::quota::amount::Micros;
-use crate::quota::policy::RegionName;
 use crate::raft::{MemberError, MemberStatus, RaftStatus};
 use crate::server::admin::{ApplyError, RegionAction};
 use crate::server::state::{RegionState, RegionStep, RegionsState};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::RegionName;
 use tokio::time::Instant;
 
 /// The members, with the progress of any pending change.

@@ -6,10 +6,10 @@ use crate::clock;
 use crate::node::clocks::WallClocks;
 use crate::node::member::MemberDaemon;
 use crate::pool::{Op, PolicyOutcome, Pool, SetBack, WrongTime};
-use crate::quota::limit::Period;
-use crate::quota::policy::Policy;
 use crate::server::admin::{ApplyError, SetBackRequest};
 use crate::server::state::TimeSetBack;
+use quorate_quota::limit::Period;
+use quorate_quota::policy::Policy;
 use tokio::time::Instant;
 
 pub async fn set_back(daemon: &MemberDaemon, request: SetBackRequest) -> Result<TimeSetBack, ApplyError> {

@@ -6,8 +6,8 @@
 
 use super::hour::{Count, Group, Hour, MINUTE_COUNTS_MAX, MINUTES, minutes};
 use crate::limiter::denial_log::{Minute, Refused, Tally};
-use crate::quota::customers::{Book, CustomerId};
-use crate::quota::verdict::Reason;
+use quorate_quota::customers::{Book, CustomerId};
+use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;

@@ -1,8 +1,8 @@
 //! One hour's denials. Callers choose names freely, so strangers have their own room, apart from registered
 //! customers.
 
-use crate::quota::customers::CustomerId;
-use crate::quota::verdict::Reason;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 

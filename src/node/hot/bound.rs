@@ -1,10 +1,10 @@
 //! The most that all regions together may admit of one bucket in a minute, net of refunds.
 
 use crate::limiter::active::ActivePolicy;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::Book;
-use crate::quota::limit::{Algorithm, Limit};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Book;
+use quorate_quota::limit::{Algorithm, Limit};
 
 const MINUTE_S: i64 = 60;
 

@@ -1,7 +1,7 @@
 //! Each policy's decisions in the last minute. Waits are rare, so a shorter average would mostly show none.
 
 use crate::limiter::meter::Decisions;
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::collections::{HashMap, VecDeque};
 
 const SPAN: Micros = Micros::seconds(60);

@@ -3,12 +3,12 @@
 use super::decisions::RecentDecisions;
 use super::outcomes::RecentOutcomes;
 use crate::limiter::meter::{MeterReading, per_second};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use crate::server::state::{
     PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RequestRates,
 };
 use crate::telemetry::metrics::Outcomes;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::collections::{BTreeMap, HashMap};
 
 /// The most buckets in a report.

@@ -5,7 +5,7 @@
 use crate::clock::{self, SteadyClock};
 use crate::limiter::Core;
 use crate::limiter::cluster_time::Anchor;
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::time::Duration;
 
 /// Windows wait for a step back up to this size, since Redis still has their counts.

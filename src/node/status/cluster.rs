@@ -6,13 +6,13 @@ use super::text::standing;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::{OverviewData, STALE_AFTER};
 use crate::pool::{Member, MemberPhase, PolicyView, Pool, RegionId};
-use crate::quota::bucket::BucketId;
-use crate::quota::policy::Share;
 use crate::raft::RaftStatus;
 use crate::server::state::{
     HotBucket, HotRegion, LeasedState, LedgerState, OwnLimit, PeerHotBucket, PeerReport, RegionReport,
     RegionView, ShareState, State, TrafficState, release_after_first,
 };
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::Share;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// This many of the busiest buckets are always listed.

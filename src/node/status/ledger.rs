@@ -1,11 +1,11 @@
 //! Converts the pool's ledgers and lease records into admin types.
 
 use crate::pool::{LeaseRecord, LedgerBalance, Pool, RegionId};
-use crate::quota::amount::{Micros, Scale, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::policy::RegionName;
 use crate::server::state::{LeaseState, LeasedState, LedgerState, WindowState};
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::RegionName;
 
 /// The pool at an estimated Raft time.
 pub struct PoolAtTime<'a> {

@@ -9,10 +9,10 @@ use crate::clock;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
 use crate::pool::{MemberPhase, Pool};
-use crate::quota::amount::Tokens;
-use crate::quota::limit::Limit;
-use crate::quota::policy::Policy;
 use crate::server::state::{BucketState, PeerState, PolicyState, RaftState, State};
+use quorate_quota::amount::Tokens;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 
 /// The most buckets in `/v1/state`.

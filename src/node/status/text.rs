@@ -1,11 +1,11 @@
 //! Names and descriptions in admin responses.
 
 use crate::pool::MemberPhase;
-use crate::quota::amount::Tokens;
-use crate::quota::counted::CountKind;
-use crate::quota::guarantee::counted::CountedGuarantee;
-use crate::quota::limit::{Limit, Period, Quota};
-use crate::quota::policy::{Mode, OnPartition, OnStoreFailure, Policy};
+use quorate_quota::amount::Tokens;
+use quorate_quota::counted::CountKind;
+use quorate_quota::guarantee::counted::CountedGuarantee;
+use quorate_quota::limit::{Limit, Period, Quota};
+use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, Policy};
 
 /// The most that all regions admit in a window of T seconds, as text.
 pub fn guarantee_text(policy: &Policy) -> String {

@@ -4,8 +4,8 @@ use crate::config::Unmatched;
 use crate::config::error::{excerpt, nearest};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
-use crate::quota::policy::Policy;
 use crate::telemetry::metrics::UnmatchedKind;
+use quorate_quota::policy::Policy;
 use std::collections::BTreeSet;
 
 /// The most kinds that get a line.

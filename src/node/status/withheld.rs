@@ -2,9 +2,9 @@
 
 use crate::node::member::MemberDaemon;
 use crate::pool::{PlanWithholding, Pool, WithheldBy, Withholding};
-use crate::quota::amount::Micros;
 use crate::server::state::{WithheldOfPlan, WithholdingCause, WithholdingState};
 use crate::telemetry::metrics::PolicyLabel;
+use quorate_quota::amount::Micros;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most policies that have the metrics.

@@ -21,8 +21,8 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{KEEPS_BALANCES, LEASES_STAY, LeaseRequest, RegionId};
 use crate::pool::ledger::{Ledger, Sender};
 use crate::pool::record::{CountedReserve, Extra, LeaseFlags, LeaseRecord, Need, Tenure};
-use crate::quota::amount::{Micros, Scale, Tokens};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Scale, Tokens};
 
 /// Only regions that sent a lease request this recently count for fair shares. An active region requests a
 /// few seconds' worth of tokens at a time.

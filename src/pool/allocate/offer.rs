@@ -4,7 +4,7 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Breach;
 use crate::pool::record::{LeaseRecord, Need, Tenure};
-use crate::quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
+use quorate_quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
 
 /// The pool's offer to one region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,14 +3,14 @@
 //! Every unleased permit is available, so the pool's level equals its free burst. The pool offers a region
 //! less than it holds only after the limit shrinks. A region with idle permits sees in its local pool that
 //! another region waits, and returns them. The pool then pushes them to the waiting region.
-//! [`crate::quota::counted`] enforces the limit in the stores.
+//! [`quorate_quota::counted`] enforces the limit in the stores.
 
 use super::offer::{Allocation, Answer, max_min, note_demand, write};
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{EXPLAINS_LACKS, LeaseRequest, RegionId};
 use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// Callers that got nothing are presumed to keep retrying for this long.
 const RETRY_WINDOW: Micros = Micros::seconds(3);

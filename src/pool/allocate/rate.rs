@@ -16,8 +16,8 @@ use crate::pool::entry::{
 };
 use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Shortage, Tenure};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{Incarnation, Part};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{Incarnation, Part};
 
 /// A claim counts for this long. A region that is silent for longer may be partitioned, and would keep what
 /// it gets until its liveness lapses.

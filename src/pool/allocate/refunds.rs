@@ -11,8 +11,8 @@ use crate::pool::entry::{
 use crate::pool::ledger::{Ledger, PendingCorrection, Released, Sender};
 use crate::pool::query::views;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Tokens};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
 
 /// A store installs nothing a minute after its lease request. This leaves time for the way there.
 const INSTALLS_WITHIN: Micros = Micros::seconds(55);

@@ -10,9 +10,9 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::{COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
 use crate::pool::ledger::{Breach, Ledger, PendingCorrection, Sender};
 use crate::pool::record::{LeaseRecord, Need, Occupancy, Tenure};
-use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
-use crate::quota::bucket::{Forecast, Incarnation};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
+use quorate_quota::bucket::{Forecast, Incarnation};
 
 /// Takes back what the region gives up, serves the claims in their order, and then adds to its stock.
 pub(in crate::pool) fn answer(

@@ -7,7 +7,7 @@ use crate::pool::entry::{BOOKS_ONCE, Booking, RegionId};
 use crate::pool::ledger::Ledger;
 use crate::pool::liveness::Fate;
 use crate::pool::record::{LeaseRecord, Shortage};
-use crate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 /// The longest turn that a region can book.
 const TURN_MAX: Micros = Micros::seconds(8);

@@ -14,9 +14,9 @@ use crate::pool::members::{MemberPhase, Members, REGIONS_MAX};
 use crate::pool::policies::slot::KEEPS_UNSPENT;
 use crate::pool::policies::{Policies, Returning};
 use crate::pool::{calendars, unpooled};
-use crate::quota::amount::Micros;
-use crate::quota::counted::CountKind;
-use crate::quota::policy::{Policy, RegionName};
+use quorate_quota::amount::Micros;
+use quorate_quota::counted::CountKind;
+use quorate_quota::policy::{Policy, RegionName};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Pool {

@@ -28,10 +28,10 @@ use crate::pool::entry::{
 use crate::pool::ledger::Ledger;
 use crate::pool::members::MemberPhase;
 use crate::pool::resets::RESET_TEXT_MAX;
-use crate::quota::amount::{Level, Micros, Scale, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::policy::{Division, SHORT_WINDOW_MAX, Share};
+use quorate_quota::amount::{Level, Micros, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::{Division, SHORT_WINDOW_MAX, Share};
 
 impl Pool {
     /// Whether the region's record answers a lease request that came after the bucket's last correction.

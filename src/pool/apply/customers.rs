@@ -8,11 +8,11 @@ use crate::pool::entry::{
 use crate::pool::gaps::{End, GapCause};
 use crate::pool::resets::RESET_TEXT_MAX;
 use crate::pool::usage::{NO_LIMIT, Owner, Room};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::{Adjustment, Book, Catalogue, Customer, CustomerId, is_unpaid, limit_of};
-use crate::quota::limit::{Limit, Period};
-use crate::quota::policy::Policy;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Adjustment, Book, Catalogue, Customer, CustomerId, is_unpaid, limit_of};
+use quorate_quota::limit::{Limit, Period};
+use quorate_quota::policy::Policy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

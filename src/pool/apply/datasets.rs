@@ -3,9 +3,9 @@
 use crate::pool::Pool;
 use crate::pool::entry::{DescribeDataset, EXPLAINS_LACKS, KEEPS_BALANCES, NameDataset, RegionId};
 use crate::pool::gaps::{End, GapCause};
-use crate::quota::amount::Micros;
-use crate::quota::lease_times::stored_ttl;
-use crate::quota::policy::Policy;
+use quorate_quota::amount::Micros;
+use quorate_quota::lease_times::stored_ttl;
+use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 
 impl Pool {

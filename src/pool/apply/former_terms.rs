@@ -3,11 +3,11 @@
 use super::customers::quota_in;
 use crate::pool::Pool;
 use crate::pool::former_terms::Former;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::{CustomerId, Terms};
-use crate::quota::limit::Period;
-use crate::quota::policy::Policy;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::limit::Period;
+use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
 impl Pool {

@@ -3,9 +3,9 @@
 use crate::pool::Pool;
 use crate::pool::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, UsageReport};
 use crate::pool::gaps::{End, GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, Place};
-use crate::quota::amount::Micros;
-use crate::quota::calendar::WALL_MAX;
-use crate::quota::policy::{OnStoreFailure, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::calendar::WALL_MAX;
+use quorate_quota::policy::{OnStoreFailure, Policy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

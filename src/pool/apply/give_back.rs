@@ -19,9 +19,9 @@ use crate::pool::given_back::Gift;
 use crate::pool::ledger::Ledger;
 use crate::pool::members::{Member, MemberPhase};
 use crate::pool::policies::slot::PolicySlot;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Pool {

@@ -13,11 +13,11 @@ use crate::pool::ledger::{Ledger, PendingCorrection, Sender};
 use crate::pool::legacy::timed;
 use crate::pool::members::MemberPhase;
 use crate::pool::policies::slot::PolicySlot;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::lease_times::LEASE_MAX;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::lease_times::LEASE_MAX;
 
 impl Pool {
     pub(super) fn renew_liveness(&mut self, renewal: &RenewLiveness) {

@@ -10,9 +10,9 @@ use crate::pool::entry::{
 use crate::pool::members::MemberPhase;
 use crate::pool::set_backs::{SetBacks, WrongTime};
 use crate::pool::standing::StandingAllotments;
-use crate::quota::amount::Micros;
-use crate::quota::calendar::{FAR_OFF, Window};
-use crate::quota::policy::SHORT_WINDOW_MAX;
+use quorate_quota::amount::Micros;
+use quorate_quota::calendar::{FAR_OFF, Window};
+use quorate_quota::policy::SHORT_WINDOW_MAX;
 
 impl Pool {
     #[must_use]

@@ -2,8 +2,8 @@
 
 use crate::pool::Pool;
 use crate::pool::entry::{COUNTS_CORRECTED_SLOTS, RegionId, ResetBucket, ResetRefusal};
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::Forecast;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::Forecast;
 
 impl Pool {
     /// Returns how many slots each of the `regions` shall have occupied, so that `used` are in all. Reserves

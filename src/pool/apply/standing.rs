@@ -9,10 +9,10 @@ use crate::pool::ledgers::BUCKETS_MAX;
 use crate::pool::members::MemberPhase;
 use crate::pool::query::keeping::Failovers;
 use crate::pool::standing::Sizing;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::WALL_MAX;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::WALL_MAX;
 
 impl Pool {
     pub(super) fn open_short_window(&mut self, op: &OpenWindow) {

@@ -1,10 +1,10 @@
 //! The operations on customers and their usage.
 
 use super::{ChangeNote, RegionId};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::Terms;
-use crate::quota::usage::{UsagePeriod, Values};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Terms;
+use quorate_quota::usage::{UsagePeriod, Values};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ pub enum CustomerRefusal {
     NotRegistered,
     #[error("this id was used with another amount; give each top-up an id of its own")]
     OtherAmount,
-    #[error("the quota would exceed {}; add less", crate::quota::amount::QUOTA_MAX)]
+    #[error("the quota would exceed {}; add less", quorate_quota::amount::QUOTA_MAX)]
     TooLarge,
     #[error(
         "the running window has top-ups of {0}; take back at most that, or give the customer a lower limit"

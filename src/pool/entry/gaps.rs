@@ -1,7 +1,7 @@
 //! The operation by which a member tells what it has learnt about usage that may be missing.
 
 use super::RegionId;
-use crate::quota::bucket::BucketId;
+use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 //! quotas withhold, and sets cluster time back.
 
 use super::{ChangeNote, Join, RegionId};
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
 /// Says what the data in a region's store knows nothing about. Advisory, apart from [`Self::starts_in`].

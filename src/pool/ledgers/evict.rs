@@ -9,9 +9,9 @@ use crate::pool::legacy::loans::BucketLoans;
 use crate::pool::limits::Limits;
 use crate::pool::policies::slot::KEEPS_UNSPENT;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Level, Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
+use quorate_quota::amount::{Level, Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
 
 /// From this feature level on, the scan of a large pool also advances with time. Operations alone do not keep
 /// up with a stream of new buckets, and would free nothing after it.

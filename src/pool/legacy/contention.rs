@@ -5,8 +5,8 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::policy::Division;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::policy::Division;
 
 /// Offer free capacity only to regions that sent a request this recently: a partitioned region would hold it
 /// until its lease expires. Other regions see the free capacity and request it.

@@ -3,8 +3,8 @@
 use crate::pool::Pool;
 use crate::pool::entry::{Applied, ChangeNote, LEASES_STAY, LendReserve, NameDataset, Op, SetPolicies};
 use crate::pool::levels::{feature_level_of, later_level};
-use crate::quota::limit::{Limit, Period, Quota, Unit};
-use crate::quota::policy::{Charging, Policy};
+use quorate_quota::limit::{Limit, Period, Quota, Unit};
+use quorate_quota::policy::{Charging, Policy};
 
 /// From this feature level on, there are named costs, customers and counted usage.
 const METERS: u32 = 6;

@@ -5,7 +5,7 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A region gets this much of its demand as rate, so that small fluctuations need no lease request.
 const HEADROOM_PERCENT: i64 = 125;

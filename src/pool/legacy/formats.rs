@@ -45,9 +45,9 @@ use crate::pool::standing::StandingV10;
 use crate::pool::trail::Trail;
 use crate::pool::usage::Usage;
 use crate::pool::windows::LedgerWindow;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::policy::RegionName;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

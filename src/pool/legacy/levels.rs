@@ -7,7 +7,7 @@ use crate::pool::legacy::peaks::RECORDS_PEAKS;
 use crate::pool::policies::Policies;
 use crate::pool::policies::revision::PolicyRevision;
 use crate::pool::policies::slot::PolicySlot;
-use crate::quota::policy::{Division, Mode, Policy, Share};
+use quorate_quota::policy::{Division, Mode, Policy, Share};
 use std::sync::Arc;
 
 impl Cluster {

@@ -6,8 +6,8 @@
 //! a store that has lost its data must not refill before.
 
 use crate::pool::entry::{LeaseRequest, RegionId};
-use crate::quota::amount::{Micros, Rate};
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::{Micros, Rate};
+use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -7,8 +7,8 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::lease_times::LEASE_MIN;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::lease_times::LEASE_MIN;
 
 /// Do not shorten a lease to gain less than this part of the fair share.
 const LEASE_GAIN_PPM: i64 = 2_000;

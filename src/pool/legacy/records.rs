@@ -2,7 +2,7 @@
 
 use crate::pool::entry::LeaseRequest;
 use crate::pool::record::{LeaseFlags, LeaseRecord, Need, Shortage};
-use crate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 /// Below feature level 7 a debt takes the place of a claim, as a negative number.
 impl Need {

@@ -8,7 +8,7 @@ use crate::pool::ledgers::BUCKETS_MAX;
 use crate::pool::legacy::loans::BucketLoans;
 use crate::pool::members::{Member, MemberPhase};
 use crate::pool::resets::RESET_TEXT_MAX;
-use crate::quota::amount::{Level, Tokens};
+use quorate_quota::amount::{Level, Tokens};
 
 impl Pool {
     pub(in crate::pool) fn reset_bucket(

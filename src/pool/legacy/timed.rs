@@ -7,7 +7,7 @@ use crate::pool::ledger::{Breach, Ledger, Sender};
 use crate::pool::legacy::{contention, rate, window};
 use crate::pool::record::Need;
 use crate::pool::resets::Reset;
-use crate::quota::amount::{Rate, Tokens};
+use quorate_quota::amount::{Rate, Tokens};
 
 /// From this feature level on, the pool tracks debts and accepts refunds. Below it, only the region's store
 /// knows a debt.

@@ -5,7 +5,7 @@ use crate::pool::allocate::offer::Allocation;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Rate, Tokens};
+use quorate_quota::amount::{Rate, Tokens};
 
 /// Grants only the tokens that a region is about to spend, because a quota does not refill.
 ///

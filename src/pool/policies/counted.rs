@@ -6,9 +6,9 @@
 
 use super::revision::PolicyRevision;
 use super::slot::PolicySlot;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::InitialLevel;
-use crate::quota::counted::CountKind;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::InitialLevel;
+use quorate_quota::counted::CountKind;
 
 /// Whether the newest revision starts counting, or counts in a different way.
 pub(super) fn restarts_counting(slot: &PolicySlot) -> bool {

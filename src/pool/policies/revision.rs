@@ -1,10 +1,10 @@
 //! One policy as of one version, and the bounds on reserves across several revisions.
 
 use crate::pool::cluster::Cluster;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::counted::CountKind;
-use crate::quota::policy::{Division, Policy, Share};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::counted::CountKind;
+use quorate_quota::policy::{Division, Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

@@ -5,9 +5,9 @@ use crate::pool::cluster::Cluster;
 use crate::pool::entry::{COUNTS_EXACTLY, LEASES_STAY, RegionId};
 use crate::pool::ledger::Ledger;
 use crate::pool::legacy::loans::LOAN_LENGTH;
-use crate::quota::amount::{Level, Micros, Rate, Tokens};
-use crate::quota::bucket::InitialLevel;
-use crate::quota::policy::{Division, Policy, Share};
+use quorate_quota::amount::{Level, Micros, Rate, Tokens};
+use quorate_quota::bucket::InitialLevel;
+use quorate_quota::policy::{Division, Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -385,7 +385,7 @@ pub(super) fn reserved(live: &[PolicyRevision], acked: &[u64]) -> (Rate, Tokens)
 /// The reserves' part of a raised `rate`, under the revisions that some region may still use.
 ///
 /// Such a region's expired buckets may count as refilled at its part of an earlier, higher rate: see
-/// [`AbsentLevel`](crate::quota::bucket::AbsentLevel). So the pool's part grows only once all have
+/// [`AbsentLevel`](quorate_quota::bucket::AbsentLevel). So the pool's part grows only once all have
 /// acknowledged.
 fn parts_of(rate: Rate, live: &[PolicyRevision], acked: &[u64]) -> Rate {
     let acked_by_all = acked.iter().copied().min().unwrap_or_default();

@@ -2,10 +2,10 @@
 
 use crate::pool::Pool;
 use crate::pool::entry::RegionId;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
 
 /// A region's standing allotment in one window, until it sends a lease request there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

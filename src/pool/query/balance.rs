@@ -3,10 +3,10 @@
 use crate::pool::Pool;
 use crate::pool::ledger::Breach;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::policy::Share;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::Share;
 
 /// One bucket's pool, for status pages.
 #[derive(Clone, Debug)]

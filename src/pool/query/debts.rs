@@ -18,8 +18,8 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
 
 /// The debt of other regions that the pool's level does not cover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,9 +5,9 @@ mod shares;
 use crate::pool::Pool;
 use crate::pool::entry::{Keeping, RegionId};
 use crate::pool::members::MemberPhase;
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::{BucketId, Part};
-use crate::quota::policy::{KEPT_PERCENT, OnPartition, Policy};
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::{BucketId, Part};
+use quorate_quota::policy::{KEPT_PERCENT, OnPartition, Policy};
 use shares::Share;
 
 /// What a failover of a region's store does to kept parts.

@@ -5,8 +5,8 @@ use crate::pool::Pool;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::policies::slot::PolicySlot;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
 
 /// A lease of a token bucket, as a walk over the ledgers finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

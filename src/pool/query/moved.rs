@@ -8,9 +8,9 @@ use crate::pool::Pool;
 use crate::pool::entry::{REFILLS_MOVED_SHARES, RegionId};
 use crate::pool::policies::PolicyView;
 use crate::pool::policies::slot::PolicySlot;
-use crate::quota::amount::{Level, Micros, Rate, Tokens};
-use crate::quota::lease_times::LEASE_MAX;
-use crate::quota::policy::{Division, Mode, Policy};
+use quorate_quota::amount::{Level, Micros, Rate, Tokens};
+use quorate_quota::lease_times::LEASE_MAX;
+use quorate_quota::policy::{Division, Mode, Policy};
 use std::collections::BTreeMap;
 
 /// A change has usually settled this long after it was proposed.

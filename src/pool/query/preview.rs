@@ -6,8 +6,8 @@ use crate::pool::entry::{Ack, Applied, ChangeNote, PolicyOutcome, SetPolicies};
 use crate::pool::policies::{Returning, VERSIONS_MAX};
 use crate::pool::query::schedules::LayoutChange;
 use crate::pool::query::withheld::Withholding;
-use crate::quota::amount::Micros;
-use crate::quota::policy::{Policy, SHORT_WINDOW_MAX};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Policy, SHORT_WINDOW_MAX};
 
 /// A copy of the state that policy changes read, so that a prediction needs no lock.
 #[derive(Debug)]

@@ -10,9 +10,9 @@ use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::{LeaseRecord, REQUEST_AGE_MAX, Shortage};
 use crate::pool::resets::Reset;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 

@@ -3,8 +3,8 @@
 use crate::pool::Pool;
 use crate::pool::limits::Limits;
 use crate::pool::policies::slot::PolicySlot;
-use crate::quota::amount::Micros;
-use crate::quota::policy::{Mode, RegionName, Schedule};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Mode, RegionName, Schedule};
 use std::sync::Arc;
 
 /// A quota whose running window has another mode, reserve or weights than its policy.

@@ -7,8 +7,8 @@ use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::record::{LeaseRecord, SAVED_FOR};
-use crate::quota::amount::{DRIFT_PPM, Micros, Tokens};
-use crate::quota::bucket::{BucketId, Forecast};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Forecast};
 use serde::{Deserialize, Serialize};
 
 /// Requests that wait have their slots this long after their claim.

@@ -5,8 +5,8 @@ use crate::pool::allocate::turns;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
-use crate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 
 /// A region's turn. Its times count from now.

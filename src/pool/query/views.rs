@@ -7,8 +7,8 @@ use crate::pool::entry::RegionId;
 use crate::pool::ledger::Ledger;
 use crate::pool::members::Member;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
 
 /// A token bucket as one region sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

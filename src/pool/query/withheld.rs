@@ -4,10 +4,10 @@ use crate::pool::Pool;
 use crate::pool::entry::{Gaps, RECOVERS_LOSSES, RegionId};
 use crate::pool::members::Member;
 use crate::pool::windows::{Until, last_end};
-use crate::quota::amount::{Micros, Scale, Tokens};
-use crate::quota::counted::CountKind;
-use crate::quota::limit::{Amount, Limit};
-use crate::quota::policy::{
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::counted::CountKind;
+use quorate_quota::limit::{Amount, Limit};
+use quorate_quota::policy::{
     Division, Holdings, Lack, OnStoreFailure, Policy, RegionName, SHORT_WINDOW_MAX, Share, advance,
 };
 use std::sync::Arc;

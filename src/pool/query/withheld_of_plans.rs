@@ -2,8 +2,8 @@
 
 use super::withheld::{Running, Withholding};
 use crate::pool::Pool;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::limit::Amount;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::limit::Amount;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -7,9 +7,9 @@
 use super::LeaseRecord;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::liveness::Fate;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{Forecast, Part};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{Forecast, Part};
 use serde::{Deserialize, Serialize};
 
 /// A region reports sooner than this what became of the slots that requests waited for.

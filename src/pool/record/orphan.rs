@@ -1,8 +1,8 @@
 //! What a store may still use of a lease that its region can no longer return.
 
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::Part;
-use crate::quota::lease_times::CATCH_UP_MAX;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::Part;
+use quorate_quota::lease_times::CATCH_UP_MAX;
 use serde::{Deserialize, Serialize};
 
 /// A lease in data that the store may have lost, or of an incarnation that has ended. The pool presumes it in

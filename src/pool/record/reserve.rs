@@ -1,7 +1,7 @@
 //! The reserve that an allotment's balance includes.
 
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::EXACT_MAX;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::EXACT_MAX;
 
 /// Seven bytes hold any amount that a store counts, and fit beside the tag of a [`Tenure`](super::Tenure).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
 
 use super::{CountedReserve, Extra, LeaseRecord, Occupancy, OrphanedLease, Tenure};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{EXACT_MAX, Incarnation, Part};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{EXACT_MAX, Incarnation, Part};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The length of an allotment.

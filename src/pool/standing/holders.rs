@@ -4,11 +4,11 @@ use super::Covers;
 use super::kept::KeptParts;
 use crate::pool::allocate::offer::max_min;
 use crate::pool::entry::{RegionId, StandingAsk};
-use crate::quota::amount::{Micros, Scale, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::policy::SHORT_WINDOW_MAX;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::SHORT_WINDOW_MAX;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 

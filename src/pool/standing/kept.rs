@@ -6,11 +6,11 @@
 use crate::pool::entry::{AckKept, RegionId};
 use crate::pool::ledger_map::LedgerMap;
 use crate::pool::windows::last_start;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::lease_times::KEPT_IN_STORE;
-use crate::quota::policy::SHORT_WINDOW_MAX;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::lease_times::KEPT_IN_STORE;
+use quorate_quota::policy::SHORT_WINDOW_MAX;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 use super::fixtures::{A, B, BUCKET, apply, cluster_at, limit, renewal, request};
 use super::recovery::{NOON, at_noon, daily, give_back, lose_data};
 use crate::pool::*;
-use crate::quota::amount::{Rate, Tokens};
+use quorate_quota::amount::{Rate, Tokens};
 
 /// The region has this `level` after a total allotment of `held`, and lacks `shortfall`.
 fn asking(pool: &Pool, (region, seq): (RegionId, u64), amounts: [i64; 3]) -> LeaseRequest {

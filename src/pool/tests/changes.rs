@@ -3,10 +3,10 @@
 use super::fixtures::*;
 use super::support::*;
 use crate::pool::*;
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::BucketId;
-use crate::quota::limit::Unit;
-use crate::quota::policy::*;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::*;
 
 /// A token bucket with 60% of the limit in the pool.
 fn per(unit: Unit, amount: u64, burst: u64) -> Policy {

@@ -3,9 +3,9 @@
 use super::fixtures::{A, B, BUCKET, ack, apply, cluster, limit, request, request_ops};
 use super::quotas::{NOON, QuotaCluster, quota, without_reserve};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::*;
 
 pub(super) fn correction(bucket: BucketId, start: Option<Micros>, left: Option<i64>) -> SetBucket {
     let (by, reason) = ("127.0.0.1".into(), "a test".into());

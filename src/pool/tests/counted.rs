@@ -3,10 +3,10 @@
 use super::fixtures::{A, B, ack, apply, cluster, set};
 use super::support::*;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::lease_times::stored_ttl;
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::lease_times::stored_ttl;
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
+use quorate_quota::policy::*;
 
 fn log(quota: u64, seconds: u32, weights: [u32; 2]) -> Policy {
     let quota = Quota { quota, per: Period::Length { seconds }, algorithm: Algorithm::SlidingLog };

@@ -3,13 +3,13 @@
 use super::fixtures::*;
 use crate::config::customers::time;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::customers::{CustomerId, Terms};
-use crate::quota::limit::{Algorithm, Amount, Limit, Period, Quota};
-use crate::quota::policy::{Policy, Reserve};
-use crate::quota::usage::{UsagePeriod, Values};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
+use quorate_quota::policy::{Policy, Reserve};
+use quorate_quota::usage::{UsagePeriod, Values};
 
 fn sold(plans: &str) -> Policy {
     let yaml = format!(

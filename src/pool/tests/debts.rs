@@ -3,9 +3,9 @@
 use super::fixtures::{A, B, BUCKET, apply, request};
 use super::support::*;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::*;
 
 const HOUR: Micros = Micros::seconds(3_600);
 

@@ -2,10 +2,10 @@
 
 use super::support::{policy, regions};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::limit::Unit;
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::*;
 
 pub(crate) const BUCKET: BucketId = BucketId([9; 16]);
 pub(crate) const A: RegionId = RegionId(0);

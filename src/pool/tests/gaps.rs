@@ -3,11 +3,11 @@
 use super::fixtures::*;
 use crate::config::customers::time;
 use crate::pool::*;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::{CustomerId, Terms};
-use crate::quota::policy::Policy;
-use crate::quota::usage::{UsagePeriod, Values};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::policy::Policy;
+use quorate_quota::usage::{UsagePeriod, Values};
 
 const POLICIES: &str = "
 x-sold: &sold { domain: d, match: [{ key: c }], customer_key: c, usage: { keep: 2d } }
@@ -40,7 +40,7 @@ fn shop(level: u32) -> Pool {
 
 fn bucket(policy: &Policy, customer: &str, hours: i64) -> BucketId {
     let name =
-        CustomerId::of(customer).mark(crate::quota::matching::bucket_id(&policy.name, [("c", customer)]));
+        CustomerId::of(customer).mark(quorate_quota::matching::bucket_id(&policy.name, [("c", customer)]));
     policy.window_bucket(name, policy.period().unwrap().window_at(hour(hours)).start).unwrap()
 }
 

@@ -3,9 +3,9 @@
 use super::fixtures::*;
 use super::staying::{keeping, live};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::lease_times::KEPT_IN_POOL;
-use crate::quota::policy::{OnPartition, Policy};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::lease_times::KEPT_IN_POOL;
+use quorate_quota::policy::{OnPartition, Policy};
 
 pub(crate) fn keeps(size: u64) -> Policy {
     Policy { on_partition: Some(OnPartition::Keep), ..limit(size, size, 0) }

@@ -3,8 +3,8 @@
 use super::fixtures::{A, B, ack, apply, set};
 use super::standing::{ask, live, live_cluster, obtains, quota, usable_in, window};
 use crate::pool::*;
-use crate::quota::amount::Micros;
-use crate::quota::policy::{Mode, OnPartition, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Mode, OnPartition, Policy};
 
 fn keeping(size: u64) -> Policy {
     Policy { on_partition: Some(OnPartition::Keep), ..quota(size, Mode::Strict) }

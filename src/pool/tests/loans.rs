@@ -3,8 +3,8 @@
 use super::fixtures::{A, B, BUCKET, ack, apply, cluster, limit, request, request_ops, set};
 use crate::pool::legacy::loans::LOAN_LENGTH;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Rate};
-use crate::quota::policy::{Mode, Policy};
+use quorate_quota::amount::{Micros, Rate};
+use quorate_quota::policy::{Mode, Policy};
 
 /// The reserves are 10 each, of a limit of 100.
 fn pool() -> Pool {

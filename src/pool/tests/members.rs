@@ -2,8 +2,8 @@
 
 use super::fixtures::{A, B, BUCKET, ack, apply, cluster, limit, request, request_ops, set, usable};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::policy::*;
 
 const C: RegionId = RegionId(2);
 

@@ -5,11 +5,11 @@ use super::standing::{live, live_cluster};
 use super::support::*;
 use crate::leases::borrower::{Borrower, Holding, Kind, PreparedBucket, RequestContext, Situation};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::lease_times::{permit_lease_length, stored_ttl};
-use crate::quota::limit::{Concurrent, Limit, Unit};
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::lease_times::{permit_lease_length, stored_ttl};
+use quorate_quota::limit::{Concurrent, Limit, Unit};
+use quorate_quota::policy::*;
 
 const ID: BucketId = BucketId([3; 16]);
 const TTL: Micros = Micros::seconds(10);

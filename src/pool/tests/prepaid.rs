@@ -3,9 +3,9 @@
 use super::fixtures::*;
 use super::recovery::{NOON, at, give_back, lose_data};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::customers::{CustomerId, Terms};
-use crate::quota::policy::Policy;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::policy::Policy;
 
 fn credit(keys: &str) -> Result<Policy, String> {
     let yaml = format!(

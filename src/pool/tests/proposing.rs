@@ -3,8 +3,8 @@
 use super::support::policy;
 use crate::pool::entry::{OVERSHOOTS_BY_DEFAULT, SERVES_THROUGH_FAULTS};
 use crate::pool::{ChangeNote, FollowGateway, Op, SetPolicies, compress};
-use crate::quota::limit::Unit;
-use crate::quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
 
 #[test]
 fn a_change_needs_the_level_of_its_policies_in_every_form() {

@@ -4,9 +4,9 @@ use super::fixtures::{A, B, BUCKET};
 use super::support::*;
 use crate::pool::entry::RECOVERS_LOSSES;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use quorate_quota::policy::*;
 
 pub(super) fn quota(quota: u64) -> Policy {
     let per = Period::Calendar(Unit::Hour);

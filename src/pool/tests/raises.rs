@@ -3,10 +3,10 @@
 use super::fixtures::{A, B, BUCKET, ack, apply, set};
 use super::support::{policy, regions};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
-use crate::quota::policy::*;
 use proptest::prelude::*;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use quorate_quota::policy::*;
 
 const REGIONS: [RegionId; 3] = [A, B, RegionId(2)];
 /// 2024-02-29T12:00:00Z

@@ -3,10 +3,10 @@
 use super::corrections::correction;
 use super::fixtures::{A, B, BUCKET, ack, apply, cluster_at, limit, set};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
-use crate::quota::policy::Policy;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use quorate_quota::policy::Policy;
 
 /// 2024-02-29T12:00:00Z
 pub(super) const NOON: Micros = Micros::seconds(1_709_208_000);

@@ -23,10 +23,10 @@
 
 use super::support::*;
 use crate::pool::*;
-use crate::quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::limit::Unit;
-use crate::quota::policy::*;
+use quorate_quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::*;
 
 const BUCKET: BucketId = BucketId([3; 16]);
 

@@ -3,10 +3,10 @@
 use super::fixtures::{A, B, BUCKET, apply, cluster, limit, request, request_ops, set};
 use super::support::policy;
 use crate::pool::*;
-use crate::quota::amount::{Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::limit::{Limit, Unit};
-use crate::quota::policy::*;
+use quorate_quota::amount::{Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::{Limit, Unit};
+use quorate_quota::policy::*;
 
 fn reset(pool: &mut Pool) -> Result<u64, ResetRefusal> {
     let op = ResetBucket { policy: 0, bucket: BUCKET, by: "127.0.0.1".into(), reason: "a test".into() };

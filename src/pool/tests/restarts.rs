@@ -2,7 +2,7 @@
 
 use super::fixtures::*;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A pool in which region A holds a lease in dataset 1, and has then joined again.
 fn rejoined(feature_level: u32) -> (Pool, LeaseRecord) {

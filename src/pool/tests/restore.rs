@@ -5,11 +5,11 @@ use super::fixtures::{
 };
 use super::support::*;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::lease_times;
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::lease_times;
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
+use quorate_quota::policy::*;
 
 const C: RegionId = RegionId(2);
 const NOON: Micros = Micros::seconds(1_709_208_000);

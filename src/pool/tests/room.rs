@@ -2,11 +2,11 @@
 
 use super::fixtures::*;
 use crate::pool::*;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::customers::{CustomerId, Terms};
-use crate::quota::usage::{UsagePeriod, Values};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::usage::{UsagePeriod, Values};
 
 const ROWS_MAX: usize = 100;
 const POLICIES: &str = "

@@ -5,10 +5,10 @@ use super::support::*;
 use crate::leases::borrower::Borrower;
 use crate::pool::ledger::Ledger;
 use crate::pool::*;
-use crate::quota::amount::{Level, Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::limit::Limit;
-use crate::quota::policy::*;
+use quorate_quota::amount::{Level, Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::*;
 
 #[test]
 fn a_cluster_is_founded_once() {

@@ -4,8 +4,8 @@ use super::fixtures::{A, B, ack, apply, set};
 use super::raises::{MIDNIGHT, any_quota, clocks, cluster, quota, settle, split, weighed};
 use super::recovery::give_back;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
 use proptest::prelude::*;
+use quorate_quota::amount::{Micros, Tokens};
 
 /// The start of a day. The cluster is founded on day 0.
 fn day(number: i64) -> Micros {

@@ -3,13 +3,13 @@
 use super::fixtures::*;
 use crate::config::customers::time;
 use crate::pool::*;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::customers::{CustomerId, Terms};
-use crate::quota::limit::Amount;
-use crate::quota::policy::{Mode, Policy};
-use crate::quota::usage::{UsagePeriod, Values};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::limit::Amount;
+use quorate_quota::policy::{Mode, Policy};
+use quorate_quota::usage::{UsagePeriod, Values};
 
 fn daily() -> Policy {
     let yaml = "policies: [{ name: p, domain: d, match: [{ key: c }], customer_key: c, mode: strict,

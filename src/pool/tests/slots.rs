@@ -5,10 +5,10 @@ use super::kept::lose_data;
 use super::staying::live;
 use crate::leases::borrower::{Borrower, Kind, LeasePlan, Situation};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::Forecast;
-use crate::quota::limit::{Algorithm, Limit, Period, Quota};
-use crate::quota::policy::{Mode, Policy};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::Forecast;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::policy::{Mode, Policy};
 
 /// This many in any 100 s.
 fn sliding(quota: u64) -> Policy {

@@ -3,12 +3,12 @@
 use super::fixtures::{A, B, BUCKET, ack, apply, live_cluster_of, renewal, request, set};
 use super::support::policy;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Scale, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
-use crate::quota::matching::window_bucket;
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use quorate_quota::matching::window_bucket;
+use quorate_quota::policy::*;
 
 /// 2024-02-29T12:00:00Z
 const NOON: Micros = Micros::seconds(1_709_208_000);

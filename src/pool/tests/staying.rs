@@ -3,9 +3,9 @@
 use super::fixtures::*;
 use super::support::{policy, regions};
 use crate::pool::*;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::limit::Unit;
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::*;
 
 const WHOLE: Tokens = Tokens::whole(100);
 

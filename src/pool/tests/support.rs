@@ -1,8 +1,8 @@
 //! A random generator, and builders of policies and regions.
 
-use crate::quota::amount::Micros;
-use crate::quota::limit::{Limit, TokenBucket, Unit};
-use crate::quota::policy::*;
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Limit, TokenBucket, Unit};
+use quorate_quota::policy::*;
 use std::collections::BTreeMap;
 
 /// A seeded generator (splitmix64).

@@ -2,7 +2,7 @@
 
 use super::fixtures::*;
 use crate::pool::*;
-use crate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
 fn named(name: usize, amount: u64) -> Policy {

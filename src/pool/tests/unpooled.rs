@@ -3,10 +3,10 @@
 use super::fixtures::*;
 use super::support::regions;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::customers::Terms;
-use crate::quota::limit::{Amount, TokenBucket, Unit};
-use crate::quota::policy::{Mode, Policy};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::customers::Terms;
+use quorate_quota::limit::{Amount, TokenBucket, Unit};
+use quorate_quota::policy::{Mode, Policy};
 
 const POLICIES: &str = "
 x-any: &any { domain: d, match: [{ key: c }], mode: strict, limit: { rate: 10/s, burst: 1200 } }

@@ -3,11 +3,11 @@
 use super::fixtures::{A, B, BUCKET, ack, apply, request, set};
 use super::support::*;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
-use crate::quota::policy::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use quorate_quota::policy::*;
 
 const C: RegionId = RegionId(2);
 /// 2024-02-29T12:00:00Z

@@ -3,7 +3,7 @@
 use super::fixtures::{A, B, BUCKET, ack, apply, cluster, limit, set, usable};
 use super::support::regions;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 const C: RegionId = RegionId(2);
 

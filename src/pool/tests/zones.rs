@@ -2,11 +2,11 @@
 
 use super::fixtures::*;
 use crate::pool::*;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::calendar::Window;
-use crate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
-use crate::quota::policy::{Policy, Share};
-use crate::quota::zone::{Calendar, Zone};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::calendar::Window;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use quorate_quota::policy::{Policy, Share};
+use quorate_quota::zone::{Calendar, Zone};
 use std::sync::Arc;
 
 /// So many hours after a midnight in UTC.

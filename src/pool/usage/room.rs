@@ -14,10 +14,10 @@
 //! customer, whose size is what that customer has taken of the room.
 
 use super::{RowKey, SWEEP_STEP, USAGE_ROWS_MAX, Usage};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::Tenant;
-use crate::quota::usage::UsagePeriod;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Tenant;
+use quorate_quota::usage::UsagePeriod;
 use std::sync::Arc;
 
 const STRANGERS: &str = "";

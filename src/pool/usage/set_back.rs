@@ -1,8 +1,8 @@
 //! The table of usage when cluster time is set back.
 
 use super::Usage;
-use crate::quota::amount::Micros;
-use crate::quota::calendar::WALL_MAX;
+use quorate_quota::amount::Micros;
+use quorate_quota::calendar::WALL_MAX;
 use std::sync::Arc;
 
 impl Usage {

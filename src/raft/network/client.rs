@@ -4,7 +4,6 @@
 use super::certificate::PeerCertificate;
 use super::peers::{Peer, Peers};
 use super::wire::{self, Hello, HelloReply, Refusal, WireError, header, path};
-use crate::quota::policy::RegionName;
 use crate::raft::config::PeerTls;
 use crate::raft::disk::Disk;
 use crate::raft::error::RaftError;
@@ -16,6 +15,7 @@ use crate::telemetry::trace;
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
+use quorate_quota::policy::RegionName;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -6,10 +6,10 @@ pub(crate) use peer::{Peer, announced_feature_level};
 
 use super::wire::{Refusal, header};
 use crate::pool::{FEATURE_LEVEL, REGIONS_MAX};
-use crate::quota::policy::RegionName;
 use crate::raft::data_dir::{Identity, KnownPeers};
 use http::HeaderMap;
 use peer::CallLimit;
+use quorate_quota::policy::RegionName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;

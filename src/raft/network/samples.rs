@@ -17,13 +17,6 @@ use crate::pool::{
     RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest,
     Stamp, StandingAsk, TakeOver, TakeReset, WindowLeaseRequest,
 };
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{BucketId, Forecast, Part};
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::policy::{
-    Charging, Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Pooling, Reserve,
-    ValueMatch,
-};
 use crate::raft::error::{MemberError, ProposeError};
 use crate::raft::types::{
     AppendReply, AppendRequest, Command, LeaderId, LogId, PeerNode, SnapshotMeta, TypeConfig, Vote,
@@ -31,6 +24,13 @@ use crate::raft::types::{
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse};
 use openraft::{EntryPayload, Membership};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{BucketId, Forecast, Part};
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{
+    Charging, Fraction, GatewayLevel, GatewayRule, KeyMatch, Mode, OnStoreFailure, Policy, Pooling, Reserve,
+    ValueMatch,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -333,7 +333,7 @@ fn turns() -> Vec<Op> {
 
 fn tokens() -> Vec<Op> {
     let request = RateRequest { request: lease_request(), ..RateRequest::default() };
-    let held_in = Some(crate::quota::bucket::Incarnation::numbered(7));
+    let held_in = Some(quorate_quota::bucket::Incarnation::numbered(7));
     let terms = crate::pool::RateTerms { held_in, keeping: Keeping::default(), booking: Some(Booking::Same) };
     vec![Op::RequestTokens(request, Box::new(terms))]
 }

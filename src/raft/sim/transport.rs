@@ -7,7 +7,6 @@
 //! that exits resets its connections.
 
 use super::host::{SimHost, run_on};
-use crate::quota::policy::RegionName;
 use crate::raft::network::client::{PeerCallError, PeerLane, Transport};
 use crate::raft::network::wire::path;
 use crate::raft::timing::Timing;
@@ -16,6 +15,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use http_body_util::BodyExt;
+use quorate_quota::policy::RegionName;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -5,13 +5,13 @@ use crate::pool::{
     Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LendReserve, NameDataset, Op, RateRequest,
     RegionId, RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp,
 };
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::lease_times::stored_ttl;
-use crate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use crate::quota::policy::{Mode, Policy};
-use crate::quota::zone::{Calendar, Shift, Zone};
 use crate::raft::types::{LeaderId, LogId};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::lease_times::stored_ttl;
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{Mode, Policy};
+use quorate_quota::zone::{Calendar, Shift, Zone};
 
 fn meta(index: u64) -> SnapshotMeta {
     let last_log_id = Some(LogId { leader_id: LeaderId { term: 2, node_id: 1 }, index });

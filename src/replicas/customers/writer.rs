@@ -2,11 +2,11 @@
 
 use super::{Digest, Index, Recent, digest};
 use crate::clock;
-use crate::quota::amount::Micros;
-use crate::quota::customers::{Book, Cut};
 use crate::replicas::messages::{PERIOD, encode};
 use crate::store::link::{BookPart, Bytes, ReplicaLink};
 use crate::store::{Session, StoreError};
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::{Book, Cut};
 
 /// Fewer changes than this only travel in the bulletins.
 const CHANGES_PER_PASS: u64 = 128;

@@ -4,16 +4,16 @@
 //! map for every decision.
 
 use super::unary::PREFIX;
-use crate::quota::amount::Micros;
-use crate::quota::verdict::{
-    DescriptorVerdict, HeaderChoice, HeaderFields, LimitVerdict, Status as Kind, Verdict,
-};
 use crate::server::ratelimit::{self, wire_unit};
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::rate_limit::Unit as WireUnit;
 use prost::Message as _;
 use prost::encoding::encode_varint;
+use quorate_quota::amount::Micros;
+use quorate_quota::verdict::{
+    DescriptorVerdict, HeaderChoice, HeaderFields, LimitVerdict, Status as Kind, Verdict,
+};
 
 /// Names the cause of a denial that is not due to the limit.
 const REASON_HEADER: &str = "x-ratelimit-reason";
@@ -224,11 +224,11 @@ fn message(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
 mod tests {
     use super::*;
     use crate::limiter::Funds;
-    use crate::quota::amount::{Rate, Scale, Tokens};
-    use crate::quota::limit::{TokenBucket, Unit};
-    use crate::quota::policy::Mode;
-    use crate::quota::verdict::{HeaderFamilies, ReportedLimit, ReportedQuota};
     use envoy_types::pb::google::protobuf::value::Kind::{BoolValue, NumberValue, StringValue};
+    use quorate_quota::amount::{Rate, Scale, Tokens};
+    use quorate_quota::limit::{TokenBucket, Unit};
+    use quorate_quota::policy::Mode;
+    use quorate_quota::verdict::{HeaderFamilies, ReportedLimit, ReportedQuota};
     use std::sync::Arc;
 
     fn reported_limit(policy: &Arc<str>, limit: Option<ReportedQuota>) -> ReportedLimit<'_> {

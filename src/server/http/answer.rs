@@ -1,8 +1,8 @@
 //! The JSON body of a decision. It is written by hand, because serde would check each byte of each name for
 //! escapes, at a twentieth of a request's cost. A test holds it to what serde writes.
 
-use crate::quota::amount::Micros;
-use crate::quota::verdict::{LimitVerdict, Verdict};
+use quorate_quota::amount::Micros;
+use quorate_quota::verdict::{LimitVerdict, Verdict};
 use schemars::JsonSchema;
 
 /// A decision.

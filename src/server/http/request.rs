@@ -4,14 +4,14 @@ use super::response::permit_problem;
 use crate::limiter::Decide;
 use crate::limiter::calls::{Answer, Call, CallError, Operation, ReceiptWanted};
 use crate::limiter::receipt::{ActualCosts, SettleError, Settlement};
-use crate::quota::amount::QUOTA_MAX;
-use crate::quota::matching::{
-    ATTRIBUTES_MAX, CHARGES_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX, Request,
-    RequestError, RequestPart, Subject,
-};
 use crate::server::json::{Object, Whole};
 use crate::server::problem::{Problem, child, push_escaped};
 use http::StatusCode;
+use quorate_quota::amount::QUOTA_MAX;
+use quorate_quota::matching::{
+    ATTRIBUTES_MAX, CHARGES_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX, Request,
+    RequestError, RequestPart, Subject,
+};
 use schemars::JsonSchema;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
 use serde_path_to_error::{Path, Segment};

@@ -4,14 +4,14 @@ use super::answer::AnswerJson;
 use crate::limiter::calls::Answer;
 use crate::limiter::permits::PermitError;
 use crate::limiter::receipt::Settlement;
-use crate::quota::amount::Micros;
-use crate::quota::verdict::{HeaderChoice, HeaderFields, LimitVerdict, Reason, Verdict};
 use crate::server::body_limits::BODY_MAX;
 use crate::server::problem::Problem;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use itoa::Integer as _;
+use quorate_quota::amount::Micros;
+use quorate_quota::verdict::{HeaderChoice, HeaderFields, LimitVerdict, Reason, Verdict};
 use schemars::JsonSchema;
 use serde::Serialize;
 

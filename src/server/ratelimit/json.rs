@@ -7,14 +7,14 @@ use super::metadata;
 use crate::limiter::Decide;
 use crate::limiter::calls::Call;
 
-use crate::quota::limit::{TokenBucket, Unit};
-use crate::quota::matching::{COST_MAX, Descriptor, Request, Subject};
-use crate::quota::verdict::Verdict;
 use crate::server::problem::Problem;
 use crate::server::span::record_verdict;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, DescriptorStatus};
 use http::StatusCode;
+use quorate_quota::limit::{TokenBucket, Unit};
+use quorate_quota::matching::{COST_MAX, Descriptor, Request, Subject};
+use quorate_quota::verdict::Verdict;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 

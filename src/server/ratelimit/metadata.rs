@@ -1,8 +1,8 @@
 //! The dynamic metadata that envoyproxy/ratelimit adds to an answer.
 
-use crate::quota::matching::Descriptor;
-use crate::quota::verdict::Verdict;
 use envoy_types::pb::google::protobuf::{ListValue, Struct, Value, value::Kind};
+use quorate_quota::matching::Descriptor;
+use quorate_quota::verdict::Verdict;
 use serde_json::{Map, Value as Json, json};
 
 /// A request's domain, descriptors and `hits_addend`, as they were sent.

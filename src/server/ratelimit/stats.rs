@@ -2,7 +2,7 @@
 
 use super::value_stats::{Hits, ValueStats};
 use crate::limiter::Core;
-use crate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Counts hits by descriptor value, for limits with `detailed_metric` or `value_to_metric`.
 
 use super::metadata::Asked;
-use crate::quota::policy::GatewayRule;
-use crate::quota::redaction::Redaction;
-use crate::quota::verdict::{Reason, Verdict};
+use quorate_quota::policy::GatewayRule;
+use quorate_quota::redaction::Redaction;
+use quorate_quota::verdict::{Reason, Verdict};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -117,7 +117,7 @@ impl ValueStats {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::policy::GatewayLevel;
+    use quorate_quota::policy::GatewayLevel;
 
     #[tokio::test(start_paused = true)]
     async fn a_full_table_loses_no_hits_and_forgets_idle_names() {

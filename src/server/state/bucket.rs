@@ -1,6 +1,6 @@
 //! The admin types that describe one bucket.
 
-use crate::quota::amount::Tokens;
+use quorate_quota::amount::Tokens;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

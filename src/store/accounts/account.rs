@@ -1,10 +1,10 @@
 //! One bucket's account, and the dataset that it refers to.
 
-use crate::quota::amount::{Micros, Scale, Tokens};
-use crate::quota::bucket::{BucketId, DatasetOrigin, Initial, WindowStart};
-use crate::quota::calendar::Window;
-use crate::quota::policy;
 use crate::store::{ChargeWindow, TakeCharge, WindowPast};
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::bucket::{BucketId, DatasetOrigin, Initial, WindowStart};
+use quorate_quota::calendar::Window;
+use quorate_quota::policy;
 use serde::{Deserialize, Serialize};
 
 /// How much of its share the region opens beyond current demand.

@@ -6,8 +6,8 @@
 
 use super::account::Account;
 use crate::clock;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

@@ -7,10 +7,10 @@ use super::account::{Dataset, OpenRequest, Opened, advance, is_overdue, still_ne
 use super::request::{AccountBook, AccountedStore, accounted, take_with};
 use super::table::Opening;
 use crate::clock;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
 use crate::store::{ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -5,11 +5,11 @@
 
 use super::account::{Dataset, still_needed};
 use super::table::{Accounts, Opening};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{Initial, ReserveShape, WindowStart};
 use crate::store::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge,
 };
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{Initial, ReserveShape, WindowStart};
 use tokio::time::Instant;
 
 /// A spike on one bucket may need several attempts.

@@ -6,11 +6,11 @@ mod supplement;
 
 use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, still_needed};
 use super::journal::{self, Journal, JournalRecord, Recovered};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
 use crate::store::{ChargeWindow, TakeCharge, TakenCharge};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};

@@ -1,7 +1,7 @@
 //! Carries the check's findings to the member, and the member's condition to Redis.
 
 use super::{Condition, Finding, Folder, Grounds, Origin, Record, Refusal};
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 

@@ -1,8 +1,8 @@
 use super::*;
-use crate::quota::amount::Rate;
-use crate::quota::bucket::{DebtRule, Initial};
-use crate::quota::counted::CountAction;
 use crate::store::{Charge, CountCharge, TakeCharge};
+use quorate_quota::amount::Rate;
+use quorate_quota::bucket::{DebtRule, Initial};
+use quorate_quota::counted::CountAction;
 use std::sync::atomic::AtomicI64;
 
 fn take(id: u8) -> Take {

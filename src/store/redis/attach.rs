@@ -14,13 +14,13 @@ use super::wire::{
 };
 use super::{installation, switch};
 use crate::clock;
-use crate::quota::amount::Micros;
-use crate::quota::bucket::DatasetOrigin;
 use crate::store::link::FAILOVER_GRACE;
 use crate::store::session::new_nonce;
 use crate::store::{Contender, Session, StoreHealth, TAKEOVER_AFTER};
 use futures::future::{join_all, try_join_all};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::DatasetOrigin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::timeout;

@@ -10,7 +10,7 @@
 
 use super::clock::{ClockBounds, ClockReading, TOLERANCE};
 use crate::clock;
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 /// The largest difference between wall clocks that NTP keeps in sync.
 const WALL_SKEW_MAX: Micros = Micros::millis(500);

@@ -7,7 +7,7 @@
 //! Scripts clamp `TIME` to the bounds. So after a step back, store time goes on by the daemon's clock, 1%
 //! slow until Redis' has caught up. Refill and deadlines thus see no step.
 
-use crate::quota::amount::{DRIFT_PPM, Micros};
+use quorate_quota::amount::{DRIFT_PPM, Micros};
 
 /// The bounds follow a step up to this size at the speed of drift. A larger step ahead counts as data loss,
 /// because it expires keys. `core.lua` has the same constant.

@@ -10,14 +10,14 @@ use super::timeouts::{BACKGROUND_TIMEOUT, BUSY_MAX, META_TTL};
 use super::wire::{self, DatasetMark};
 use super::writes::MetaWrite;
 use super::{patience, pump};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, Liveness};
 use crate::store::{
     Install, Listing, Mark, Prepare, Prepared, Session, StoreError, StoredCount, Take, Taken, Unreported,
 };
 use crate::telemetry::metrics::StoreCall;
 use fred::types::scripts::Script;
 use futures::future::try_join_all;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Liveness};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -5,9 +5,9 @@ use super::error::CallError;
 use super::exchange::{self, Failure, MissedAnswer, SessionLane};
 use super::split::{frees, undo};
 use super::wire::TakeBatch;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::counted::CountAction;
 use crate::store::{Charge, ChargeOutcome, IfLate, ReceiptAction, ReceiptOutcome, ReceiptStep, Take, Taken};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::counted::CountAction;
 use tokio::time::Instant;
 
 /// Refunds the `takes` of a call that has failed for its waiters, under their own session.
@@ -135,10 +135,10 @@ fn reversal(take: &Take, taken: &Taken) -> Take {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::amount::Rate;
-    use crate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, Slide};
-    use crate::quota::counted::{Allowance, CountKind, CountOutcome};
     use crate::store::{CountCharge, TakeCharge, TakenCharge};
+    use quorate_quota::amount::Rate;
+    use quorate_quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, Slide};
+    use quorate_quota::counted::{Allowance, CountKind, CountOutcome};
 
     /// The refund of 10 tokens that left a bucket of 100 at `level`, which has refilled 4 since.
     fn refunded(if_late: IfLate, debt_max: Option<Tokens>, allowed: bool, level: i64) -> Option<i64> {

@@ -4,11 +4,11 @@ use super::connection::send_command;
 use super::handle::RedisStore;
 use super::lane::Lane;
 use super::timeouts::BACKGROUND_TIMEOUT;
-use crate::quota::amount::Micros;
 use crate::store::lifetimes::{Lifetime, SAMPLE_KEYS};
 use bytes::Bytes;
 use fred::types::Value;
 use futures::future::join_all;
+use quorate_quota::amount::Micros;
 use tokio::time::timeout;
 
 /// The length of a bucket's id in its key.

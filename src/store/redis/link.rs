@@ -7,8 +7,6 @@ use super::lane::Lane;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{AnswerReader, decode_board};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 use crate::store::Consent;
 use crate::store::link::{
     ABSENT_MAX, Board, BookPart, Company, Mailbox, Publication, ReplicaLink, SharedClock,
@@ -18,6 +16,8 @@ use bytes::Bytes;
 use fred::clients::Client;
 use fred::types::{Key, Value};
 use futures::future::try_join_all;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

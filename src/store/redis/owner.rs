@@ -8,9 +8,9 @@ use super::state::{RedisState, ShardState};
 use super::timeouts::ABANDON_AFTER;
 use super::wire::decode_meta;
 use crate::clock;
-use crate::quota::amount::Micros;
 use crate::store::{Owner, TAKEOVER_AFTER};
 use futures::future::try_join_all;
+use quorate_quota::amount::Micros;
 use tokio::time::timeout;
 
 /// A standby's connections to the primaries.

@@ -5,9 +5,9 @@
 //! it was routed. `placement.lua` keeps daemons of 0.5.0 off data that they would misread.
 
 use super::slots::SHARDS;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::CustomerId;
 use crate::store::ReceiptStep;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
 use std::sync::Arc;
 
 /// What selects a bucket's shard. Both ways are part of the stored format.
@@ -76,9 +76,9 @@ impl PlacementRule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quota::amount::Micros;
-    use crate::quota::counted::CountKind;
-    use crate::quota::matching::bucket_id;
+    use quorate_quota::amount::Micros;
+    use quorate_quota::counted::CountKind;
+    use quorate_quota::matching::bucket_id;
 
     #[test]
     fn buckets_spread_evenly_and_stay_on_their_shards() {

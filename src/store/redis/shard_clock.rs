@@ -3,10 +3,10 @@
 //! Only bounds on the offset are known, so each conversion uses the bound that admits less.
 
 use super::state::{RedisState, ShardState};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::{Initial, InitialLevel};
-use crate::quota::counted::Allowance;
 use crate::store::{Charge, Take};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{Initial, InitialLevel};
+use quorate_quota::counted::Allowance;
 
 /// Start times on a shard's clock are rounded up to this, so that consecutive requests agree and can share a
 /// batch.

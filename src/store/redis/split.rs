@@ -1,10 +1,10 @@
 //! Splits a request by shard, derives its dry runs and rollbacks, and merges the answers.
 
 use super::placement::Placement;
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
-use crate::quota::counted::CountAction;
 use crate::store::{Charge, CountCharge, IfLate, Take, TakeCharge, Taken};
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial, ReserveShape};
+use quorate_quota::counted::CountAction;
 use std::collections::BTreeMap;
 
 /// The charges of a request that fall on one shard.

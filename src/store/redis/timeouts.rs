@@ -1,6 +1,6 @@
 //! Time limits that several modules of the Redis store rely on.
 
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::time::Duration;
 
 /// How long a request may wait to be sent. It still runs before the lease loop acknowledges a policy change.

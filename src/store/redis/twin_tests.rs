@@ -12,15 +12,15 @@ mod trace;
 use super::error::CallError;
 use super::scripts::Scripts;
 use super::wire::{self, CallOptions, DatasetMark, SessionKeys, TakeBatch};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{
-    self, BucketId, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, ReserveShape, StoreWindow,
-};
-use crate::quota::calendar::Window;
-use crate::quota::lease_times::STORED_LEASE_MAX;
 use crate::store::{Charge, Install, Take, TakeCharge, TakenCharge};
 use coverage::Coverage;
 use fred::prelude::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{
+    self, BucketId, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, ReserveShape, StoreWindow,
+};
+use quorate_quota::calendar::Window;
+use quorate_quota::lease_times::STORED_LEASE_MAX;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tokio::time::Instant;

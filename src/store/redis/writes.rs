@@ -3,8 +3,8 @@
 //! Heartbeats, renewals and prepares raise `written_at` in the meta key: see `meta.lua`.
 
 use super::error::CallError;
-use crate::quota::amount::Micros;
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
 use std::sync::{Mutex, PoisonError};
 
 /// The meta key's `written_at` before and after one call. They are equal if the call only read.

@@ -1,6 +1,6 @@
 //! Tells the denials that a tenant has earned from those that a fault has caused.
 
-use crate::quota::verdict::Reason;
+use quorate_quota::verdict::Reason;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

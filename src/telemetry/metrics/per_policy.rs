@@ -3,10 +3,10 @@
 use super::labels::*;
 use super::policy::PolicyMetrics;
 use super::table::{COST, DECISIONS, FALLBACKS, WAIT, WAITED, add, add_seconds};
-use crate::quota::verdict::Reason;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use quorate_quota::verdict::Reason;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

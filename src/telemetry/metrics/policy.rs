@@ -3,10 +3,10 @@
 use super::kinds::{Histogram, TokenCounter};
 use super::labels::{ACTIONS, WAIT_OUTCOMES, WaitOutcome};
 use super::outcomes::Outcomes;
-use crate::quota::amount::Tokens;
-use crate::quota::policy::{Mode, OnStoreFailure, UNLIMITED};
-use crate::quota::verdict::{LimitVerdict, Reason};
 use prometheus_client::metrics::counter::Counter;
+use quorate_quota::amount::Tokens;
+use quorate_quota::policy::{Mode, OnStoreFailure, UNLIMITED};
+use quorate_quota::verdict::{LimitVerdict, Reason};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 

@@ -8,7 +8,6 @@ use super::policy::PolicyMetrics;
 use super::process;
 use super::table::*;
 use super::unmatched::UnmatchedRequests;
-use crate::quota::amount::Tokens;
 use crate::telemetry::{export, repeats};
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::metrics::counter::Counter;
@@ -16,6 +15,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use quorate_logging::text::printable;
+use quorate_quota::amount::Tokens;
 use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, PoisonError};
@@ -275,7 +275,7 @@ impl Metrics {
 
     /// Looks up the counters of a policy. Call this when policies change, not for each request.
     ///
-    /// `mode` is the policy's [mode name](crate::quota::policy::Policy::mode_name).
+    /// `mode` is the policy's [mode name](quorate_quota::policy::Policy::mode_name).
     #[must_use]
     pub fn policy(&self, name: &str, mode: &'static str) -> PolicyMetrics {
         self.policies.get_or_create(name, mode)

@@ -1,9 +1,9 @@
 use super::registry::DOMAINS_MAX;
 use super::table::*;
 use super::*;
-use crate::quota::amount::Tokens;
-use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve};
-use crate::quota::verdict::{LimitVerdict, Reason};
+use quorate_quota::amount::Tokens;
+use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve};
+use quorate_quota::verdict::{LimitVerdict, Reason};
 use std::time::Duration;
 
 const REPORTED: [&str; 30] = [
@@ -62,12 +62,12 @@ fn decisions_are_counted_by_reason() {
         name: "p".into(),
         domain: "d".into(),
         matches: Vec::new(),
-        limit: crate::quota::limit::Limit::Unlimited,
+        limit: quorate_quota::limit::Limit::Unlimited,
         mode: Mode::Split,
         reserve: Reserve::default(),
         weights: std::collections::BTreeMap::new(),
         charge: Charging::Fitting,
-        wait: crate::quota::amount::Micros::ZERO,
+        wait: quorate_quota::amount::Micros::ZERO,
         on_store_failure: OnStoreFailure::Deny,
         shadow: false,
         calendar: None,

@@ -4,7 +4,7 @@
 //! Callers choose domains and keys, so everything here is bounded. Values may be secret, and are never kept.
 
 use crate::config::error::excerpt;
-use crate::quota::matching::{Request, Subject};
+use quorate_quota::matching::{Request, Subject};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

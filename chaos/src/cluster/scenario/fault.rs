@@ -1,6 +1,6 @@
 //! The faults that a timeline can inject.
 
-use quorate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use std::num::NonZeroU64;
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use super::fault::Fault;
 use crate::workload::Load;
-use quorate::quota::policy::{Policy, RegionName};
+use quorate_quota::policy::{Policy, RegionName};
 use std::num::NonZeroU64;
 use std::time::Duration;
 

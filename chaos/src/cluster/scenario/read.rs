@@ -13,7 +13,7 @@ use quorate::config::decode::{self, Mapping};
 use quorate::config::error::{did_you_mean, excerpt};
 use quorate::config::yaml::{self, Value, YamlNode};
 use quorate::config::{Diagnostics, ValueError};
-use quorate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use std::path::Path;
 use std::time::Duration;
 use values::{ScenarioContext, choice, read_policies, time};

@@ -2,9 +2,9 @@
 
 use crate::judge::size_of;
 use crate::oracle::{EarlierCharge, FaultSpan, History, Outcome};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::limit::Limit;
-use quorate::quota::policy::Charging;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::Charging;
 use std::collections::BTreeMap;
 
 /// A bucket with more charges has them merged in pairs.

@@ -6,7 +6,7 @@ use crate::cluster::sync::lock;
 use crate::cluster::testbed::{Site, Testbed};
 use crate::tally::{Resource, Tally};
 use futures::future::join_all;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};

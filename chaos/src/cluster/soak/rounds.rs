@@ -18,7 +18,7 @@ use crate::oracle::History;
 use crate::report;
 use crate::tally::{Cost, Tally};
 use anyhow::Context as _;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};

@@ -8,7 +8,7 @@ use crate::cluster::scenario::{
 use crate::judge::AGREE_WITHIN;
 use crate::rng::SimRng;
 use clap::ValueEnum;
-use quorate::quota::policy::RegionName;
+use quorate_quota::policy::RegionName;
 use std::fmt::Write as _;
 use std::time::Duration;
 

@@ -2,9 +2,9 @@
 
 use crate::judge::history::{self as told, Answer, Call, Fault, Said, Span, Trouble};
 use crate::oracle::{Account, History, Objection, Outcome, Request};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::policy::{Charging, Mode};
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::policy::{Charging, Mode};
+use quorate_quota::verdict::Reason;
 use std::collections::BTreeMap;
 
 pub(super) struct Calls {

@@ -3,10 +3,10 @@
 use crate::judge::bucket::{Bucket, Kind, size_of};
 use crate::judge::history::{Action, Call, Change, Request, Span};
 use crate::reference::{Held, Reference};
-use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate::quota::limit::{Algorithm, Limit, Quota};
-use quorate::quota::policy::{Mode, Policy};
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::limit::{Algorithm, Limit, Quota};
+use quorate_quota::policy::{Mode, Policy};
+use quorate_quota::verdict::Reason;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 

@@ -3,7 +3,7 @@
 use super::counter::{Choice, Counter, Outcome, Side};
 use crate::judge::bucket::{BOUNDARY, Bucket};
 use crate::judge::history::{Action, Call};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::collections::{BTreeMap, VecDeque};
 
 /// A change has applied this long after it was confirmed.

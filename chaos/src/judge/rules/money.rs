@@ -4,8 +4,8 @@ use super::{Breach, Case, ONE, Rule, breach};
 use crate::judge::books::{Books, Side};
 use crate::judge::bucket::Kind;
 use crate::judge::history::Request;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::verdict::Reason;
 
 impl Case<'_> {
     /// In a calm, a region knows all but what other regions have spent of their reserves.

@@ -3,7 +3,7 @@
 use crate::invariants::figures::decimal;
 use crate::report::escape::escape;
 use crate::tally::{Cost, ShortRows, Tally};
-use quorate::quota::amount::Tokens;
+use quorate_quota::amount::Tokens;
 use std::fmt::Write as _;
 
 const COLUMNS: [&str; 6] = [

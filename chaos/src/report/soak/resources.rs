@@ -5,7 +5,7 @@ use crate::report::chart::{Band, Chart, Row};
 use crate::report::limit_charts::COLOURS;
 use crate::report::series::Bins;
 use crate::tally::{Resource, Series, Tally, Trend};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 const HEIGHT: u32 = 110;
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::invariants::judge;
 use crate::invariants::synthetic::*;
 use crate::oracle::{Account, History, Mode, Outcome, RunInfo, Usage, WatchedLimit};
-use quorate::quota::verdict::Reason;
+use quorate_quota::verdict::Reason;
 
 /// A tenant within its limit is admitted twice and billed once, and is then told `over_limit`. A greedy one
 /// gets 3 too many.

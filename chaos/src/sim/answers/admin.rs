@@ -10,12 +10,12 @@ use quorate::pool::{
     ChangeNote, GiveBack, Op, OpenWindow, PolicyOutcome, Pool, ResetBucket, Restart, SetBucket, SetPolicies,
     TopUp,
 };
-use quorate::quota::amount::Micros;
-use quorate::quota::bucket::BucketId;
-use quorate::quota::customers::{CustomerId, Terms};
-use quorate::quota::matching::bucket_id;
-use quorate::quota::policy::{Mode, Policy};
 use quorate::raft::Log as _;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::matching::bucket_id;
+use quorate_quota::policy::{Mode, Policy};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -2,8 +2,8 @@
 
 use super::history::History;
 use super::shape::Kind;
-use quorate::quota::amount::Tokens;
-use quorate::quota::limit::Unit;
+use quorate_quota::amount::Tokens;
+use quorate_quota::limit::Unit;
 use std::ops::RangeInclusive;
 
 impl History<'_> {

@@ -4,8 +4,8 @@ use super::history::{Checked, Estimate, History};
 use super::shape::{CUSTOMER, Kind, NAME};
 use crate::judge::AGREE_WITHIN;
 use crate::sim::machine::sleep;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::verdict::LimitVerdict;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::verdict::LimitVerdict;
 
 impl History<'_> {
     pub async fn ask(&self, region: usize, cost: i64) -> Checked<LimitVerdict> {

@@ -2,7 +2,7 @@
 
 use super::history::{Checked, History};
 use crate::sim::machine::sleep;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 

@@ -1,7 +1,7 @@
 //! The reference limiter of a history, in whole tokens and by region.
 
 use crate::reference::{Held, Reference};
-use quorate::quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 use std::collections::BTreeMap;
 
 /// One window of a quota, a sliding limit, or a token bucket without its refill.

@@ -7,13 +7,13 @@ use crate::sim::customers::operator::set_surely;
 use crate::sim::machine::sleep;
 use crate::sim::rng::SimRng;
 use crate::sim::world::{Effect, World};
-use quorate::quota::amount::Micros;
-use quorate::quota::bucket::BucketId;
-use quorate::quota::calendar::Window;
-use quorate::quota::customers::{CustomerId, Terms};
-use quorate::quota::limit::Unit;
-use quorate::quota::matching::bucket_id;
-use quorate::quota::policy::Mode;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::limit::Unit;
+use quorate_quota::matching::bucket_id;
+use quorate_quota::policy::Mode;
 
 /// The cluster forms in this time.
 const START: Micros = Micros::seconds(4);

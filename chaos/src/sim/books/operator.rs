@@ -8,11 +8,11 @@ use crate::sim::faults::inject::propose_in_background;
 use crate::sim::machine::sleep;
 use crate::sim::policies::base::unsigned;
 use quorate::pool::{ChangeNote, Op, OpenWindow, ResetBucket, Restart, SetBucket, SetPolicies, TopUp};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::calendar::Window;
-use quorate::quota::customers::{CustomerId, Terms};
-use quorate::quota::limit::Amount;
-use quorate::quota::policy::Mode;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::limit::Amount;
+use quorate_quota::policy::Mode;
 
 /// The id of the only policy.
 const POLICY: u32 = 0;

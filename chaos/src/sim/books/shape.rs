@@ -5,9 +5,9 @@ use crate::sim::policies::base::{base_policy, unsigned};
 use crate::sim::rng::SimRng;
 use crate::sim::setup::Setup;
 use quorate::config::policies::WAIT_DEFAULT;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use quorate::quota::policy::{Fraction, Mode, Plans, Policy, RegionName, Reserve};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{Fraction, Mode, Plans, Policy, RegionName, Reserve};
 
 /// The name of the policy and of its key.
 pub const NAME: &str = "books";

@@ -4,7 +4,7 @@ use super::history::{History, STEP_MAX};
 use crate::judge::AGREE_WITHIN;
 use crate::reference::Held;
 use crate::sim::machine::sleep;
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 impl History<'_> {
     /// A refund frees the newest slots of its region.

@@ -7,9 +7,9 @@ use crate::sim::policies::base::request_cost;
 use crate::sim::profile::FaultProfile;
 use crate::sim::region::CALLER_TIMEOUT;
 use crate::sim::world::{World, spendable};
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::limit::Limit;
-use quorate::quota::verdict::{Reason, Verdict};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::limit::Limit;
+use quorate_quota::verdict::{Reason, Verdict};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

@@ -9,7 +9,7 @@ use crate::sim::phase::Phase;
 use crate::sim::policies::permits::NAME;
 use crate::sim::rng::SimRng;
 use crate::sim::world::World;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::{Arc, Mutex};
 
 /// Holders per region.

@@ -5,8 +5,8 @@ use crate::sim::phase::Phase;
 use crate::sim::policies::quotas;
 use crate::sim::rng::SimRng;
 use crate::sim::world::World;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::limit::{Limit, Period};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::limit::{Limit, Period};
 use std::sync::Arc;
 
 /// How a region's callers behave for a while.

@@ -18,9 +18,9 @@ use crate::sim::lock::lock;
 use crate::sim::outcome::Counts;
 use crate::sim::violation::Violation;
 use quorate::pool::{Entry, LeaseRecord, Op, Pool, Stamp};
-use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::policy::Share;
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::Share;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 

@@ -12,9 +12,9 @@ use crate::sim::lock::lock;
 use crate::sim::store::spent::Fill;
 use crate::sim::violation::Violation;
 use quorate::pool::{Pool, SetBucket};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::policy::RegionName;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::RegionName;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
@@ -96,8 +96,8 @@ mod tests {
     use super::*;
     use crate::sim::policies::base::base_policy;
     use quorate::pool::{Entry, FEATURE_LEVEL, Op, ResetBucket, Stamp};
-    use quorate::quota::limit::{Limit, TokenBucket, Unit};
-    use quorate::quota::policy::Mode;
+    use quorate_quota::limit::{Limit, TokenBucket, Unit};
+    use quorate_quota::policy::Mode;
 
     /// A pool in which a `split` bucket of two regions has been set to 10.
     fn corrected() -> (SetBucket, Pool) {

@@ -12,13 +12,13 @@ use crate::sim::policies::customers::{CUSTOMERS, PERMITS, POLICIES, QUOTA, RATE}
 use crate::sim::store::spent::Spent;
 use crate::sim::violation::Violation;
 use quorate::pool::{CustomerEventKind, Entry, MemberPhase, Op, Pool};
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::customers::{Book, CustomerId};
-use quorate::quota::limit::{Amount, Period};
-use quorate::quota::policy::{Mode, Policy, RegionName};
-use quorate::quota::usage::Label;
 use quorate::store::Take;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Book, CustomerId};
+use quorate_quota::limit::{Amount, Period};
+use quorate_quota::policy::{Mode, Policy, RegionName};
+use quorate_quota::usage::Label;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{LazyLock, Mutex, MutexGuard};
 

@@ -1,7 +1,7 @@
 //! The view of a region that the checkers compare with the pool.
 
-use quorate::quota::amount::{Rate, Tokens};
-use quorate::quota::policy::RegionName;
+use quorate_quota::amount::{Rate, Tokens};
+use quorate_quota::policy::RegionName;
 
 /// One region's state of a bucket at one instant.
 #[derive(Clone, Debug)]

@@ -1,6 +1,6 @@
 //! Measures spending against a rate over all time windows at once.
 
-use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 
 /// A leaky bucket that spends fill and the limit's rate drains. It exceeds the burst exactly when some time
 /// window exceeds the bound.

@@ -9,8 +9,8 @@ use crate::sim::policies::base::unsigned;
 use crate::sim::policies::permits::NAME;
 use crate::sim::violation::Violation;
 use quorate::pool::Pool;
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::{Policy, RegionName};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Policy, RegionName};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 

@@ -14,11 +14,11 @@ use crate::sim::policies::quotas::NAME;
 use crate::sim::store::spent::{Fill, Spent};
 use crate::sim::violation::Violation;
 use quorate::pool::{Entry, MemberPhase, Op, Pool, SetBucket};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::limit::Period;
-use quorate::quota::matching::window_bucket;
-use quorate::quota::policy::{RegionName, SHORT_WINDOW_MAX};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::Period;
+use quorate_quota::matching::window_bucket;
+use quorate_quota::policy::{RegionName, SHORT_WINDOW_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 

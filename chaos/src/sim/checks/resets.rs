@@ -9,9 +9,9 @@
 use super::holding::Holding;
 use super::meter::show;
 use quorate::pool::{Entry, Op, Pool, ResetBucket, SetBucket};
-use quorate::quota::amount::Tokens;
-use quorate::quota::bucket::BucketId;
-use quorate::quota::policy::RegionName;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::RegionName;
 use std::collections::BTreeMap;
 
 /// The tokens that one reset creates.

@@ -4,8 +4,8 @@
 
 use super::meter::show;
 use quorate::pool::{Entry, Op, Pool, RegionId};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{BucketId, Incarnation};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Incarnation};
 use std::collections::BTreeMap;
 
 /// Follows the committed log.

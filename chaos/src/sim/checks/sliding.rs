@@ -18,11 +18,11 @@ use crate::sim::policies::sliding::{self, NAME, TENANT};
 use crate::sim::store::spent::Spent;
 use crate::sim::violation::Violation;
 use quorate::pool::{Op, Pool, RegionId};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::customers::CustomerId;
-use quorate::quota::limit::Amount;
-use quorate::quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::limit::Amount;
+use quorate_quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Mutex;
 

@@ -8,8 +8,8 @@
 //! - X6: a check that fits both together is not `over_limit`, and without a fault it is not denied twice.
 //! - X7: the rows of usage have what each source has paid, and the meter has their sum.
 
-use quorate::quota::amount::Micros;
-use quorate::quota::verdict::Reason;
+use quorate_quota::amount::Micros;
+use quorate_quota::verdict::Reason;
 
 /// Indices of the sources.
 const QUOTA: usize = 0;

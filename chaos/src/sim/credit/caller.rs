@@ -6,8 +6,8 @@ use crate::sim::machine::sleep;
 use crate::sim::region::Region;
 use crate::sim::rng::SimRng;
 use quorate::limiter::calls::{Answer, Call};
-use quorate::quota::amount::Micros;
-use quorate::quota::verdict::{Reason, Status, Verdict};
+use quorate_quota::amount::Micros;
+use quorate_quota::verdict::{Reason, Status, Verdict};
 
 const STEPS: usize = 16;
 /// In milliseconds.

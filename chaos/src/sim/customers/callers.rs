@@ -6,9 +6,9 @@ use crate::sim::phase::Phase;
 use crate::sim::policies::customers::{CUSTOMERS, PERMITS, QUOTA, RATE};
 use crate::sim::region::Region;
 use crate::sim::world::World;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::limit::Amount;
-use quorate::quota::verdict::Status;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::limit::Amount;
+use quorate_quota::verdict::Status;
 use std::sync::{Arc, Mutex};
 use tokio::task::JoinSet;
 

@@ -6,10 +6,10 @@ use crate::sim::phase::Phase;
 use crate::sim::policies::customers::{self, CUSTOMERS, POLICIES, QUOTA};
 use crate::sim::world::{Effect, World};
 use quorate::pool::{ChangeNote, CustomerChange, Op, Restart, SetCustomers, TopUp};
-use quorate::quota::amount::Micros;
-use quorate::quota::customers::{CustomerId, Terms};
-use quorate::quota::limit::Amount;
-use quorate::quota::matching::bucket_id;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::limit::Amount;
+use quorate_quota::matching::bucket_id;
 use std::sync::Arc;
 
 const HOUR: Micros = Micros::seconds(3_600);

@@ -8,10 +8,10 @@ use crate::sim::policies::everyday::BUCKET;
 use crate::sim::policies::quotas;
 use crate::sim::violation::Violation;
 use crate::sim::world::World;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::lease_times::LEASE_MAX;
-use quorate::quota::limit::Limit;
-use quorate::quota::policy::Share;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::lease_times::LEASE_MAX;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::Share;
 use std::sync::Arc;
 
 /// Time for regions to reconnect after a fault or a change.

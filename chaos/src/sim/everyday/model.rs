@@ -8,8 +8,8 @@ use crate::sim::policies::base::Target;
 use crate::sim::policies::everyday::BUCKET;
 use crate::sim::policies::quotas;
 use crate::sim::world::{Effect, World};
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::policy::{Division, Policy, Share};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::policy::{Division, Policy, Share};
 use std::collections::BTreeMap;
 
 /// This close to a window boundary, regions may be in different windows.

@@ -10,8 +10,8 @@ use crate::sim::policies::everyday::{BUCKET, VALUES};
 use crate::sim::policies::{permits, quotas};
 use crate::sim::violation::Violation;
 use crate::sim::world::World;
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::lease_times::LEASE_MAX;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::lease_times::LEASE_MAX;
 use std::sync::Arc;
 
 /// Every region learns of a debt within this time.

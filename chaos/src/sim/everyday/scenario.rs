@@ -11,8 +11,8 @@ use super::pooled;
 use super::split::Shares;
 use crate::sim::violation::Violation;
 use crate::sim::world::World;
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::Mode;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Mode;
 use std::sync::Arc;
 
 const RUN_LENGTH: Micros = Micros::seconds(300);

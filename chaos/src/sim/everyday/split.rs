@@ -7,8 +7,8 @@ use crate::sim::policies::everyday::VALUES;
 use crate::sim::policies::permits;
 use crate::sim::violation::Violation;
 use crate::sim::world::World;
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -6,10 +6,10 @@ use crate::sim::phase::Phase;
 use crate::sim::policies::base::Target;
 use crate::sim::world::{Effect, World};
 use quorate::pool::{Op, OpenWindow, RegionId, ResetBucket, SetBucket};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::calendar::Window;
-use quorate::quota::matching::window_bucket;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::matching::window_bucket;
 use std::sync::Arc;
 
 /// The tokens of a correction stay in a token bucket's checked bound, so a run attempts only a few.

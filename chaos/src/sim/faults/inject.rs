@@ -7,8 +7,8 @@ use crate::sim::policies::base::Target;
 use crate::sim::policies::{buckets, sliding};
 use crate::sim::world::{Effect, World};
 use quorate::pool::{Op, ResetBucket, SetBucket, SetPolicies};
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::Policy;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
 /// How long the report marks a region as impaired after a data loss, while its empty buckets refill.

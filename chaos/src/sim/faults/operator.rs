@@ -5,8 +5,8 @@ use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::world::{Effect, World};
 use quorate::pool::{ChangeNote, FEATURE_LEVEL, GiveBack, Op};
-use quorate::quota::amount::Micros;
 use quorate::raft::Log as _;
+use quorate_quota::amount::Micros;
 use std::sync::Arc;
 
 /// Asks one region after another, as `quorate upgrade finish` would, until the cluster has the newest level.

@@ -6,7 +6,7 @@ use crate::sim::machine::sleep;
 use crate::sim::phase::{FAULTS_END, Phase};
 use crate::sim::profile::FaultProfile;
 use crate::sim::world::{Effect, World};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

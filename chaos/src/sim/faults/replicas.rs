@@ -7,7 +7,7 @@ use crate::sim::profile::FaultProfile;
 use crate::sim::standby::Standby;
 use crate::sim::store::route::Route;
 use crate::sim::world::{Effect, World};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

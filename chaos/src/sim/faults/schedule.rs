@@ -11,7 +11,7 @@ use crate::sim::phase::Phase;
 use crate::sim::policies::base::Churn;
 use crate::sim::policies::quotas;
 use crate::sim::world::{Effect, World};
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

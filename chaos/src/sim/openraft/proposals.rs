@@ -110,7 +110,7 @@ impl Proposal {
 mod tests {
     use super::*;
     use quorate::pool::Stamp;
-    use quorate::quota::amount::Micros;
+    use quorate_quota::amount::Micros;
 
     fn entry(term: u64, op: Op) -> Entry {
         Entry { stamp: Stamp { term, raft_time: Micros::ZERO }, ops: vec![op] }

@@ -1,9 +1,9 @@
 //! Two hourly quotas with usage, of which one is served without the store.
 
 use super::base::base_policy;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota, Unit};
-use quorate::quota::policy::{Mode, OnStoreFailure, Plans, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
+use quorate_quota::policy::{Mode, OnStoreFailure, Plans, Policy};
 use std::sync::Arc;
 
 /// Each is the name of a policy and of its key, whose value names the customer.

@@ -1,11 +1,11 @@
 //! Building blocks for policies of every kind.
 
 use crate::sim::rng::SimRng;
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::bucket::BucketId;
-use quorate::quota::limit::Limit;
-use quorate::quota::matching::bucket_id;
-use quorate::quota::policy::{RegionName, *};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::Limit;
+use quorate_quota::matching::bucket_id;
+use quorate_quota::policy::{RegionName, *};
 
 /// The domain of all simulated policies.
 pub const DOMAIN: &str = "sim";

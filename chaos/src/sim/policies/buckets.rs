@@ -3,9 +3,9 @@
 use super::base::{base_policy, unsigned};
 use crate::sim::profile::FaultProfile;
 use crate::sim::rng::SimRng;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Limit, TokenBucket};
-use quorate::quota::policy::{
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Limit, TokenBucket};
+use quorate_quota::policy::{
     Fraction, Mode, OnPartition, Policy, RESERVE_BURST_DEFAULT, RESERVE_RATE_DEFAULT, RegionName, Reserve,
 };
 

@@ -2,10 +2,10 @@
 
 use super::base::{base_policy, unsigned};
 use crate::sim::rng::SimRng;
-use quorate::quota::amount::Micros;
-use quorate::quota::customers::Terms;
-use quorate::quota::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use quorate::quota::policy::{Fraction, Mode, Plans, Policy, RegionName, Reserve};
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::Terms;
+use quorate_quota::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{Fraction, Mode, Plans, Policy, RegionName, Reserve};
 use std::sync::Arc;
 
 /// Each is the name of a policy and of its key, whose value names the customer.

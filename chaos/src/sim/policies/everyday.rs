@@ -3,10 +3,10 @@
 use super::base::{Target, base_policy};
 use super::{permits, quotas};
 use crate::sim::rng::SimRng;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
-use quorate::quota::matching::bucket_id;
-use quorate::quota::policy::{Fraction, Mode, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::matching::bucket_id;
+use quorate_quota::policy::{Fraction, Mode, Policy};
 
 /// The name of the token bucket policy.
 pub const BUCKET: &str = "bucket";

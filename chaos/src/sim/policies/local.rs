@@ -3,9 +3,9 @@
 use super::base::base_policy;
 use crate::sim::rng::SimRng;
 use quorate::config::policies::WAIT_DEFAULT;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use quorate::quota::policy::{Fraction, Mode, OnPartition, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{Fraction, Mode, OnPartition, Policy};
 
 pub const NAME: &str = "local";
 /// The burst or the quota of every limit.

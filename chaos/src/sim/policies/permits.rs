@@ -2,9 +2,9 @@
 
 use super::base::{Churn, base_policy, unsigned};
 use crate::sim::rng::SimRng;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Concurrent, Limit};
-use quorate::quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy, RegionName, Reserve};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Concurrent, Limit};
+use quorate_quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy, RegionName, Reserve};
 use std::collections::BTreeMap;
 
 /// The name of the concurrency policy and of its key.

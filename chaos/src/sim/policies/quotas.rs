@@ -2,9 +2,9 @@
 
 use super::base::{Churn, base_policy, unsigned};
 use crate::sim::rng::SimRng;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::policy::{Charging, Fraction, Mode, Policy, RegionName, Reserve};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::policy::{Charging, Fraction, Mode, Policy, RegionName, Reserve};
 use std::collections::BTreeMap;
 
 /// The name of the quota policy and of its key.

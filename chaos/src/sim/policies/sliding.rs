@@ -4,12 +4,12 @@ use super::base::base_policy;
 use super::customers;
 use crate::sim::rng::SimRng;
 use quorate::config::policies::WAIT_DEFAULT;
-use quorate::quota::amount::Micros;
-use quorate::quota::bucket::BucketId;
-use quorate::quota::customers::CustomerId;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate::quota::matching::bucket_id;
-use quorate::quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy, RegionName, Reserve};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::matching::bucket_id;
+use quorate_quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy, RegionName, Reserve};
 
 /// The name of the policy and of its key.
 pub const NAME: &str = "slots";

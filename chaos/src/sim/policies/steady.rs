@@ -5,9 +5,9 @@ use super::everyday::BUCKET;
 use super::quotas;
 use crate::sim::rng::SimRng;
 use quorate::config::policies::WAIT_DEFAULT;
-use quorate::quota::amount::Micros;
-use quorate::quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use quorate::quota::policy::{Fraction, Mode, Policy};
+use quorate_quota::amount::Micros;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{Fraction, Mode, Policy};
 
 /// One token bucket or quota, with the default `wait`.
 pub fn policy(rng: &SimRng) -> Policy {

@@ -1,6 +1,6 @@
 //! The timing and the injected misbehaviour of the small Raft.
 
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 
 #[derive(Clone, Copy, Debug)]
 pub struct SmallRaftConfig {

@@ -1,8 +1,8 @@
 //! The entries of the small Raft's log.
 
 use quorate::pool::{Applied, Entry};
-use quorate::quota::amount::Micros;
 use quorate::raft::ProposeError;
+use quorate_quota::amount::Micros;
 use std::sync::Arc;
 
 pub type ProposeResult = Result<Applied, ProposeError>;

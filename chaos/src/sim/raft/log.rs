@@ -6,9 +6,9 @@ use super::node::{Message, Reply};
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
 use quorate::pool::{Applied, FEATURE_LEVEL, Op};
-use quorate::quota::amount::Micros;
 use quorate::raft::{AppliedAt, ChangeFeed, LocalPool, Log, ProposeError, SharedPool};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 

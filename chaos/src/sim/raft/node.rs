@@ -2,8 +2,8 @@
 
 use super::entry::{LogEntry, Payload, ProposeResult};
 use quorate::pool::{Op, Pool, RaftClock};
-use quorate::quota::amount::Micros;
 use quorate::raft::LocalPool;
+use quorate_quota::amount::Micros;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

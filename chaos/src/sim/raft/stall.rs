@@ -7,7 +7,7 @@ use super::cluster::SmallRaft;
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
 use quorate::pool::Op;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 

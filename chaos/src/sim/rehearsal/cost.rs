@@ -5,10 +5,10 @@ use super::traffic::{Kind, Traffic};
 use crate::sim::replay::answer::Answer;
 use crate::sim::replay::figures::Ratio;
 use crate::sim::replay::ideal::Ideal;
-use quorate::quota::amount::Tokens;
-use quorate::quota::customers::limit_of;
-use quorate::quota::limit::{Algorithm, Limit};
-use quorate::quota::policy::{Mode, OnPartition, OnStoreFailure, Policy};
+use quorate_quota::amount::Tokens;
+use quorate_quota::customers::limit_of;
+use quorate_quota::limit::{Algorithm, Limit};
+use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, Policy};
 
 /// From the fault until a minute after it. Field names are keys of `--json`.
 #[derive(Clone, Debug, Default, serde::Serialize)]

@@ -1,9 +1,9 @@
 //! Gives the tenants of a rehearsal the terms of customers.
 
 use crate::sim::rng::SimRng;
-use quorate::quota::customers::{Terms, limit_of};
-use quorate::quota::limit::Amount;
-use quorate::quota::policy::Policy;
+use quorate_quota::customers::{Terms, limit_of};
+use quorate_quota::limit::Amount;
+use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 
 pub struct Customers {

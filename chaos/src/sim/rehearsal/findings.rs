@@ -7,7 +7,7 @@ use super::traffic::Traffic;
 use super::variants::Variant;
 use anyhow::{Context as _, anyhow};
 use quorate::config::print;
-use quorate::quota::policy::{OnStoreFailure, Policy};
+use quorate_quota::policy::{OnStoreFailure, Policy};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

@@ -2,8 +2,8 @@
 
 use crate::sim::replay::ideal::hold_time;
 use crate::sim::rng::SimRng;
-use quorate::quota::amount::{Micros, TOKENS_MAX, Tokens};
-use quorate::quota::limit::{Limit, Period, Unit};
+use quorate_quota::amount::{Micros, TOKENS_MAX, Tokens};
+use quorate_quota::limit::{Limit, Period, Unit};
 
 /// Each tenant repeats its requests after this time.
 pub const PERIOD: Micros = Micros::seconds(90);

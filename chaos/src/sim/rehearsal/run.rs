@@ -17,10 +17,10 @@ use crate::sim::rng::SimRng;
 use crate::sim::setup::Setup;
 use crate::sim::world::World;
 use quorate::pool::{ChangeNote, CustomerChange, Op, SetCustomers};
-use quorate::quota::amount::Micros;
-use quorate::quota::bucket::BucketId;
-use quorate::quota::customers::{Book, CustomerId, Terms};
-use quorate::quota::policy::{KeyMatch, Plans, Policy, ValueMatch};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Book, CustomerId, Terms};
+use quorate_quota::policy::{KeyMatch, Plans, Policy, ValueMatch};
 use std::sync::Arc;
 
 /// 2027-03-17T12:10:00Z: a fault of five minutes stays within its hour, and one of an hour does not.

@@ -9,7 +9,7 @@ use crate::sim::replay::figures::Ratio;
 use crate::sim::replay::long_tail::LongTail::{Chat, Web};
 use crate::sim::replay::trace::Trace;
 use quorate::config::policies;
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 use std::path::Path;
 
 const WEB: &str = "limit: { rate: 10/s, burst: 20 }";

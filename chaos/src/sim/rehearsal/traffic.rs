@@ -5,9 +5,9 @@ use super::generated::{self, Habit, Requests, size};
 use crate::sim::replay::trace::{Arrival, Trace};
 use crate::sim::rng::SimRng;
 use anyhow::ensure;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::customers::{Terms, limit_of};
-use quorate::quota::policy::{Policy, RegionName, ValueMatch};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::customers::{Terms, limit_of};
+use quorate_quota::policy::{Policy, RegionName, ValueMatch};
 use std::cmp::Reverse;
 use std::ops::Range;
 

@@ -1,7 +1,7 @@
 //! A policy in other modes and with other settings, as far as the daemon's reader accepts them.
 
 use quorate::config::{policies, print};
-use quorate::quota::policy::{Mode, OnPartition, Policy};
+use quorate_quota::policy::{Mode, OnPartition, Policy};
 use std::path::Path;
 
 /// Names the policy of the file.

@@ -1,6 +1,6 @@
 //! What a caller saw of one request.
 
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Answer {

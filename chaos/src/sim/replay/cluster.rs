@@ -6,7 +6,7 @@ use crate::sim::options::Options;
 use crate::sim::rng::SimRng;
 use crate::sim::setup::Setup;
 use crate::sim::world::World;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::sync::Arc;
 use tokio::runtime::{Builder, Runtime};
 

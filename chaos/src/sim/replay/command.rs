@@ -7,7 +7,7 @@ use super::passes::Replay;
 use super::trace::Trace;
 use crate::sim::outcome::{exit_code, unbroken};
 use anyhow::ensure;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::answer::Answer;
 use super::ideal::Ideal;
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 use std::collections::BTreeSet;
 
 /// Envoy's default timeout for a rate limit service.

@@ -4,9 +4,9 @@ use super::answer::{Answer, Moment};
 use crate::reference::Reference;
 use crate::sim::checks::meter::slack;
 use anyhow::bail;
-use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Scale, Tokens};
-use quorate::quota::limit::{Concurrent, Limit};
-use quorate::quota::policy::{Charging, Policy};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Scale, Tokens};
+use quorate_quota::limit::{Concurrent, Limit};
+use quorate_quota::policy::{Charging, Policy};
 use std::collections::BTreeMap;
 
 /// How long callers hold a permit: well within its lifetime.
@@ -139,8 +139,8 @@ impl Ideal {
 mod tests {
     use super::*;
     use crate::sim::policies::base::base_policy;
-    use quorate::quota::limit::{Algorithm, Period, Quota, TokenBucket, Unit};
-    use quorate::quota::policy::{Fraction, Mode};
+    use quorate_quota::limit::{Algorithm, Period, Quota, TokenBucket, Unit};
+    use quorate_quota::policy::{Fraction, Mode};
 
     const BUCKET: Limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Second, burst: 10 });
     const QUOTA: Limit = Limit::Quota(Quota {

@@ -3,7 +3,7 @@
 use crate::sim::policies::base::DOMAIN;
 use anyhow::{Context as _, anyhow};
 use quorate::config::policies;
-use quorate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use serde_json::{Map, Value, json};
 use std::path::Path;
 

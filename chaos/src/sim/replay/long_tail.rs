@@ -4,7 +4,7 @@ mod shapes;
 
 use super::trace::{Arrival, Trace};
 use crate::sim::rng::SimRng;
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 use shapes::{BUSY, CHAT, Quantiles, Shape, WEB};
 
 const LENGTH: Micros = Micros::seconds(90);

@@ -13,8 +13,8 @@ use crate::sim::setup::Setup;
 use crate::sim::violation::Violation;
 use crate::sim::world::World;
 use anyhow::Context as _;
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::Policy;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
 /// By this time the cluster has formed, and its first policies have settled.

@@ -18,12 +18,12 @@ use quorate::config::policies::WAIT_DEFAULT;
 use quorate::pool::{
     ChangeNote, GiveBack, Op, Pool, ResetBucket, SetBack, SetBucket, SetPolicies, Withholding,
 };
-use quorate::quota::amount::{Micros, Rate, Tokens};
-use quorate::quota::customers::Terms;
-use quorate::quota::limit::{Algorithm, Limit};
-use quorate::quota::matching::{bucket_id, window_bucket};
-use quorate::quota::policy::{Mode, OnPartition, Policy, RegionName};
-use quorate::quota::verdict::{LimitVerdict, Reason, Verdict};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::customers::Terms;
+use quorate_quota::limit::{Algorithm, Limit};
+use quorate_quota::matching::{bucket_id, window_bucket};
+use quorate_quota::policy::{Mode, OnPartition, Policy, RegionName};
+use quorate_quota::verdict::{LimitVerdict, Reason, Verdict};
 use std::sync::{Arc, mpsc};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;

@@ -6,7 +6,7 @@ mod time;
 use anyhow::{Context as _, anyhow, ensure};
 use csv::ByteRecord;
 use header::Header;
-use quorate::quota::amount::{Micros, TOKENS_MAX, Tokens};
+use quorate_quota::amount::{Micros, TOKENS_MAX, Tokens};
 use std::collections::HashMap;
 use std::io::Read as _;
 use std::path::Path;

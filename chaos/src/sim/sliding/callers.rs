@@ -5,7 +5,7 @@ use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::policies::sliding::{NAME, TENANT};
 use crate::sim::world::World;
-use quorate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 use std::sync::Arc;
 
 /// Sends one region's requests: spikes, runs and pauses.

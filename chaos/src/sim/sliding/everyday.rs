@@ -12,9 +12,9 @@ use crate::sim::policies::sliding::{NAME, TENANT};
 use crate::sim::violation::Violation;
 use crate::sim::world::{Effect, World};
 use futures::future::join_all;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::policy::{RESERVE_BURST_DEFAULT, SHORT_WINDOW_MAX};
-use quorate::quota::verdict::LimitVerdict;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::policy::{RESERVE_BURST_DEFAULT, SHORT_WINDOW_MAX};
+use quorate_quota::verdict::LimitVerdict;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

@@ -9,8 +9,8 @@ use crate::sim::policies::customers;
 use crate::sim::policies::sliding::TENANT;
 use crate::sim::world::{Effect, World};
 use quorate::pool::{Op, ResetBucket, SetBucket};
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::customers::Terms;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::customers::Terms;
 use std::sync::Arc;
 
 pub async fn change_customer(world: Arc<World>) {

@@ -4,9 +4,9 @@ use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
 use quorate::limiter::Core;
 use quorate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
-use quorate::quota::amount::Micros;
 use quorate::replicas::{History, HistoryFile};
 use quorate::store::accounts::{Accounts, Saved};
+use quorate_quota::amount::Micros;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The interval between syncs.

@@ -7,16 +7,16 @@ use crate::sim::lock::lock;
 use crate::sim::machine::{Clock, TrueTime, sleep};
 use crate::sim::rng::SimRng;
 use quorate::pool::{Pool, Tenure};
-use quorate::quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate::quota::bucket::{
-    self, BucketCharge, BucketId, DatasetOrigin, DebtRule, Initial, LeaseEnd, Liveness, Moment, ReserveShape,
-};
-use quorate::quota::lease_times::LEASE_MAX;
-use quorate::quota::policy::RegionName;
 use quorate::store::Take;
 use quorate::store::link::{FAILOVER_GRACE, Mailbox};
 use quorate::store::{Owner, Session, StoreError};
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::{
+    self, BucketCharge, BucketId, DatasetOrigin, DebtRule, Initial, LeaseEnd, Liveness, Moment, ReserveShape,
+};
+use quorate_quota::lease_times::LEASE_MAX;
+use quorate_quota::policy::RegionName;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;

@@ -1,19 +1,19 @@
 //! A store's data, and the commands that mirror the Redis scripts.
 
 use crate::sim::machine::Clock;
-use quorate::quota::amount::{Micros, Tokens};
-use quorate::quota::bucket::{
-    self, Bucket, BucketId, DatasetOrigin, Initial, InitialLevel, Liveness, Moment, ReserveShape,
-    take_unconditional, write_off,
-};
-use quorate::quota::counted::leased;
-use quorate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
 use quorate::store::link::{BookPart, Bytes, Mailbox, ReplicaGate};
 use quorate::store::{
     ChargedBucket, ChargedCount, Install, Prepare, Prepared, Receipts, Session, Take, Taken, TakenCharge,
     UsageCounts,
 };
 use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{
+    self, Bucket, BucketId, DatasetOrigin, Initial, InitialLevel, Liveness, Moment, ReserveShape,
+    take_unconditional, write_off,
+};
+use quorate_quota::counted::leased;
+use quorate_quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 

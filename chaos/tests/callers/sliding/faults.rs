@@ -1,7 +1,7 @@
 //! What partitions and data loss cost.
 
 use super::*;
-use quorate::quota::policy::OnPartition;
+use quorate_quota::policy::OnPartition;
 
 #[test]
 fn a_short_cut_does_not_lock_slots_for_a_long_window() {

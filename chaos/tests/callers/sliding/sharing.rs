@@ -1,7 +1,7 @@
 //! Busy buckets in several regions.
 
 use super::*;
-use quorate::quota::policy::OnPartition;
+use quorate_quota::policy::OnPartition;
 
 #[test]
 fn a_steady_tenant_below_its_limit_is_not_denied() {

@@ -5,8 +5,8 @@
 
 use super::{Planner, RECORD_ERROR_MAX};
 use crate::leases::borrower::types::LeasePlan;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::lease_times::{UNEVEN_FOR, UNEVEN_PERCENT};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::lease_times::{UNEVEN_FOR, UNEVEN_PERCENT};
 
 /// A lease that its own refill would even out within this time stays as it is.
 const LATE_MAX: Micros = Micros::seconds(1);

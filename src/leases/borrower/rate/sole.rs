@@ -10,9 +10,9 @@ use super::{FILL_MAX, Planner, REST_PERCENT};
 use crate::leases::borrower::outlook::IDLE_AFTER;
 use crate::leases::borrower::types::{Chore, Holding, LeasePlan};
 use crate::pool::Stock;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::Hold;
-use crate::quota::policy::unleased_lack_max;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::Hold;
+use quorate_quota::policy::unleased_lack_max;
 
 /// A busy region takes what its demand spends in this time.
 const STOCK_FOR: Micros = Micros::seconds(2);

@@ -1,7 +1,7 @@
 //! Anchors in a member's folder and in its bulletin, in the layout that 0.5.0 reads.
 
 use super::{Agreed, Anchor, FormerAnchor};
-use crate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
 /// A last former anchor that is ahead by this has the count of set-backs. It concerns no window.

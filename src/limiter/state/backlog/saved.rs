@@ -4,11 +4,11 @@ use super::{Backlog, CALL_BYTES, Report, bytes_of, key_of};
 use crate::clock;
 use crate::limiter::state::counter::Counter;
 use crate::limiter::state::deferred_cost::{DeferredCost, LimitRefill};
-use crate::quota::amount::{Micros, Rate, Scale, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::matching::MatchedCharge;
 use crate::store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep};
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::matching::MatchedCharge;
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// Times are ages, since the next daemon may have another monotonic clock.

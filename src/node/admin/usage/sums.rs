@@ -1,8 +1,8 @@
 //! Adds rows of usage up, by policy and by chosen keys.
 
 use crate::pool::UsageRow;
-use crate::quota::bucket::BucketId;
 use crate::server::state::UsageState;
+use quorate_quota::bucket::BucketId;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 

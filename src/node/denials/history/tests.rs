@@ -1,6 +1,6 @@
 use super::super::files;
 use super::*;
-use crate::quota::customers::Customer;
+use quorate_quota::customers::Customer;
 use std::fs;
 use std::path::Path;
 

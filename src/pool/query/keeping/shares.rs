@@ -4,7 +4,7 @@ use crate::pool::allocate::offer::max_min;
 use crate::pool::allocate::rate::burst_for;
 use crate::pool::capacity::PoolCapacity;
 use crate::pool::record::LeaseRecord;
-use crate::quota::amount::{Micros, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 use std::cmp::Reverse;
 
 /// A reported demand counts for this long. A busy region repeats it twice as often.

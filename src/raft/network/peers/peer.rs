@@ -1,9 +1,9 @@
 //! One other region: its URL, its health and its call rate.
 
 use crate::pool::PEER_LEVEL_MIN;
-use crate::quota::policy::RegionName;
 use crate::raft::network::wire::header;
 use http::HeaderMap;
+use quorate_quota::policy::RegionName;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Opens accounts at a replica's request.
 
 use super::{Accounts, CLOCK_SLACK, Opening};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{DebtRule, Initial, ReserveShape, StoreWindow};
 use crate::store::accounts::account::{Account, Dataset, OpenRequest, Opened, is_overdue};
 use crate::store::{ChargeWindow, TakeCharge};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{DebtRule, Initial, ReserveShape, StoreWindow};
 
 /// How long replicas remember that a bucket is closed. The region's first join opens it.
 const CLOSED_LIFETIME: Micros = Micros::seconds(1);

@@ -1,8 +1,8 @@
 //! The accounts when cluster time is set back.
 
 use super::{Accounts, CLOCK_SLACK, UNKNOWN_TIME};
-use crate::quota::amount::Micros;
 use crate::store::accounts::account::RETENTION;
+use quorate_quota::amount::Micros;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 

@@ -4,10 +4,10 @@
 //! or that a capped share withholds, need a supplement.
 
 use super::{Accounts, Opening};
-use crate::quota::amount::Tokens;
 use crate::store::accounts::account::{Account, Dataset, OpenRequest};
 use crate::store::accounts::journal::JournalRecord;
 use crate::store::{ChargeWindow, TakeCharge};
+use quorate_quota::amount::Tokens;
 use std::sync::{MutexGuard, PoisonError};
 
 /// The most supplemented buckets that wait for publication. Without replicas, nothing publishes them.

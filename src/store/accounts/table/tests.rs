@@ -1,13 +1,13 @@
 use super::Accounts;
 use crate::clock;
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, StoreWindow, WindowStart};
-use crate::quota::calendar::Window;
 use crate::store::accounts;
 use crate::store::accounts::journal::{self, JournalRecord};
 use crate::store::accounts::request::AccountedStore;
 use crate::store::memory::MemoryStore;
 use crate::store::{AccountedCharges, Charge, ChargeWindow, Store, Take, TakeCharge};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, StoreWindow, WindowStart};
+use quorate_quota::calendar::Window;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

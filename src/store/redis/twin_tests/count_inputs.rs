@@ -1,9 +1,9 @@
 //! Generates random allowances and charges for counted limits.
 
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::counted::{self, Allowance, CountAction, CountKind, LeasedPermits, PermitId};
 use crate::store::{Charge, CountCharge, Take};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::{self, Allowance, CountAction, CountKind, LeasedPermits, PermitId};
 use rand::Rng;
 use rand::rngs::StdRng;
 

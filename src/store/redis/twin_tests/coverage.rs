@@ -1,7 +1,7 @@
 //! Counts the cases that the traces reach, because traces that never or always deny prove nothing.
 
-use crate::quota::counted::CountAction;
 use crate::store::{Charge, ChargeOutcome, Take, Taken, TakenCharge};
+use quorate_quota::counted::CountAction;
 
 #[derive(Debug, Default)]
 pub(super) struct Coverage {

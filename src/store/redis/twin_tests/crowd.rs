@@ -6,12 +6,6 @@
 use super::trace::Trace;
 use super::{Scripts, Server, TEST_CLOCK, seeds};
 use crate::clock;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{
-    BucketId, DebtRule, Hold, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part, ReserveShape, Slide,
-    StoreWindow,
-};
-use crate::quota::counted::{Allowance, CountAction, CountKind, PermitId};
 use crate::store::memory::MemoryStore;
 use crate::store::redis::checkpoint::{ClockCheckpoint, MachineClocks};
 use crate::store::redis::wire::{self, CallOptions, TakeBatch};
@@ -19,6 +13,12 @@ use crate::store::{
     Charge, CountCharge, Install, Keep, Prepare, Session, SessionState, Store, Take, TakeCharge,
 };
 use fred::prelude::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{
+    BucketId, DebtRule, Hold, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part, ReserveShape, Slide,
+    StoreWindow,
+};
+use quorate_quota::counted::{Allowance, CountAction, CountKind, PermitId};
 use rand::Rng;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

@@ -1,15 +1,15 @@
 //! The steps of a trace that renew the region's liveness, or store what only 0.2.0 wrote.
 
 use super::trace::Trace;
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::{Incarnation, Liveness, Moment, Part};
-use crate::quota::lease_times::KEPT_IN_STORE;
 use crate::store::redis::checkpoint::{ClockCheckpoint, MachineClocks};
 use crate::store::redis::error::CallError;
 use crate::store::redis::wire;
 use crate::store::{Charge, Take};
 use bytes::Bytes;
 use fred::prelude::*;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{Incarnation, Liveness, Moment, Part};
+use quorate_quota::lease_times::KEPT_IN_STORE;
 use rand::Rng;
 
 impl Trace<'_> {

@@ -1,12 +1,12 @@
 //! The expected behaviour of the scripts, computed by their Rust twins.
 
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{
+use crate::store::{Charge, Install, Prepare, Prepared, Take, Taken, TakenCharge};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{
     self, Bucket, BucketCharge, BucketId, DatasetOrigin, Initial, Liveness, Moment, ReserveShape,
     take_unconditional, write_off,
 };
-use crate::quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
-use crate::store::{Charge, Install, Prepare, Prepared, Take, Taken, TakenCharge};
+use quorate_quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
 use std::collections::HashMap;
 
 /// The scripts' behaviour on token buckets, built on `quota::bucket`. Keys never expire here.

@@ -2,7 +2,6 @@
 
 use super::trace::Trace;
 use super::{Scripts, Server, TEST_CLOCK, calls_of};
-use crate::quota::amount::Micros;
 use crate::store::ReceiptAction::{Issue, Read, Retire, Revoke, Settle};
 use crate::store::ReceiptOutcome::{Applied, Found, NoRoom};
 use crate::store::redis::server_info::info_field;
@@ -10,6 +9,7 @@ use crate::store::redis::wire::{self, CallOptions, TakeBatch};
 use crate::store::{ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts, Take};
 use fred::prelude::*;
 use fred::types::InfoKind;
+use quorate_quota::amount::Micros;
 use rand::Rng;
 use std::num::NonZeroU32;
 

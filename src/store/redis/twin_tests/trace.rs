@@ -3,12 +3,6 @@
 use super::count_inputs::{CountInputs, is_counted};
 use super::coverage::Coverage;
 use super::model::{BucketModel, CountModel};
-use crate::quota::amount::{Micros, QUOTA_MAX, Rate, Tokens};
-use crate::quota::bucket::{
-    BucketId, DatasetOrigin, DebtRule, EXACT_MAX, Hold, Initial, InitialLevel, Lease, LeaseEnd, Liveness,
-    Moment, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, Slide, StoreWindow, WindowStart,
-};
-use crate::quota::counted::leased;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::{ScriptCall, Scripts, run};
 use crate::store::redis::wire::{
@@ -20,6 +14,12 @@ use crate::store::{
 };
 use bytes::Bytes;
 use fred::prelude::*;
+use quorate_quota::amount::{Micros, QUOTA_MAX, Rate, Tokens};
+use quorate_quota::bucket::{
+    BucketId, DatasetOrigin, DebtRule, EXACT_MAX, Hold, Initial, InitialLevel, Lease, LeaseEnd, Liveness,
+    Moment, Moves, Overdraw, ReserveShape, SESSIONS_PER_NODE, Slide, StoreWindow, WindowStart,
+};
+use quorate_quota::counted::leased;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::HashMap;

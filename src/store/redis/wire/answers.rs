@@ -1,13 +1,13 @@
 //! Decodes the answers to the calls in `calls`.
 
 use super::encoding::AnswerReader;
-use crate::quota::amount::{Micros, Rate, Tokens};
 use crate::store::Prepared;
 use crate::store::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::store::redis::error::CallError;
 use crate::store::redis::placement::Placement;
 use crate::store::redis::writes::MetaWrite;
 use bytes::Bytes;
+use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// The keys of one server.
 #[derive(Clone, Copy, Debug, Default)]

@@ -5,15 +5,15 @@ use super::encoding::{SHAPE_BYTES, exact, put, put_allowance, put_shape};
 use super::receipts::ReceiptSteps;
 use super::taken::{BatchLayout, RequestLayout};
 use super::usage::{AnswerCopy, BatchUsage, usage_rule};
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{BucketId, EXACT_MAX, Initial, Overdraw, ReserveShape};
-use crate::quota::counted::{self, Allowance, CountKind};
 use crate::store::maps::BucketMap;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::scripts::ScriptCall;
 use crate::store::{CHARGES_MAX, Charge, CountCharge, IfLate, Take, TakeCharge, UsageCharge};
 use bytes::{BufMut, Bytes};
 use fred::types::Key;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, EXACT_MAX, Initial, Overdraw, ReserveShape};
+use quorate_quota::counted::{self, Allowance, CountKind};
 use std::collections::hash_map::Entry;
 
 /// The most requests in one call.

@@ -1,9 +1,6 @@
 //! The names of a shard's keys, and the calls on them. Takes have their own module, `batch`.
 
 use super::encoding::{doubles, exact, exact_u64, put, put_allowance, put_shape};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::{BucketId, Hold, Initial, LeaseEnd, Liveness, ReserveShape};
-use crate::quota::counted::{Allowance, CountKind};
 use crate::store::link::BookPart;
 use crate::store::redis::checkpoint::ClockCheckpoint;
 use crate::store::redis::clock::TimeRange;
@@ -15,6 +12,9 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use fred::types::Key;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{BucketId, Hold, Initial, LeaseEnd, Liveness, ReserveShape};
+use quorate_quota::counted::{Allowance, CountKind};
 
 /// The length of the dataset's part of a key.
 const DATASET_CHARS: usize = 6;
@@ -93,7 +93,7 @@ impl KeyPrefix {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store::redis) enum DatasetMark {
     Unchanged,
-    /// See [`DatasetOrigin::full`](crate::quota::bucket::DatasetOrigin::full).
+    /// See [`DatasetOrigin::full`](quorate_quota::bucket::DatasetOrigin::full).
     Full,
 }
 

@@ -1,12 +1,12 @@
 //! Writes and reads the packed values that all scripts use.
 
-use crate::quota::amount::{Micros, Tokens};
-use crate::quota::bucket::{EXACT_MAX, Forecast, Initial, Refill, ReserveShape, WindowStart};
-use crate::quota::counted::{Allowance, CountKind};
 use crate::store::redis::error::CallError;
 use crate::store::redis::placement::Placement;
 use crate::store::redis::writes::MetaWrite;
 use bytes::{Buf, BufMut, Bytes};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{EXACT_MAX, Forecast, Initial, Refill, ReserveShape, WindowStart};
+use quorate_quota::counted::{Allowance, CountKind};
 
 /// A cursor over a script's answer, after its status letter.
 pub(in crate::store::redis) struct AnswerReader(pub(super) Bytes);

@@ -2,12 +2,12 @@
 
 use super::calls::KeyPrefix;
 use super::encoding::{AnswerReader, doubles, exact_u64};
-use crate::quota::amount::Micros;
 use crate::store::installation::{LastSession, Record, Traces};
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
 use crate::store::redis::timeouts::META_TTL;
 use bytes::Bytes;
+use quorate_quota::amount::Micros;
 
 /// What one read has found.
 pub(in crate::store::redis) struct FoundTraces {

@@ -2,8 +2,6 @@
 
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
 use crate::store::redis::scripts::ScriptCall;
@@ -11,6 +9,8 @@ use crate::store::{FoundReceipt, ReceiptId, ReceiptLimits, ReceiptOutcome, Recei
 use bytes::{BufMut as _, Bytes, BytesMut};
 use fred::types::Key;
 use itoa::Integer as _;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use std::num::NonZeroU32;
 
 /// Added to the action of a step that [is brief](ReceiptStep::is_brief).

@@ -2,8 +2,6 @@
 
 use super::calls::{KeyPrefix, SessionKeys};
 use super::encoding::{AnswerReader, doubles, exact_u64, malformed};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::{BucketId, DatasetOrigin};
 use crate::store::link::{Board, Mailbox, Publication, ReplicaGate};
 use crate::store::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
 use crate::store::redis::clock::TimeRange;
@@ -13,6 +11,8 @@ use crate::store::redis::scripts::ScriptCall;
 use crate::store::redis::timeouts::META_TTL;
 use bytes::Bytes;
 use fred::types::Key;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{BucketId, DatasetOrigin};
 
 /// The length of a run id or a replication id.
 const ID_BYTES: usize = 40;

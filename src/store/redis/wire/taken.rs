@@ -1,12 +1,12 @@
 //! Decodes the answer of `take.lua`.
 
 use super::encoding::{AnswerReader, malformed};
-use crate::quota::amount::{Micros, Rate, Tokens};
-use crate::quota::bucket::SlotOutcome;
-use crate::quota::counted::CountOutcome;
 use crate::store::redis::error::CallError;
 use crate::store::{CHARGES_MAX, Charge, ChargeOutcome, Take, Taken, TakenCharge};
 use bytes::{Buf as _, Bytes};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::SlotOutcome;
+use quorate_quota::counted::CountOutcome;
 
 /// The verdicts. After the second, no flags follow for the request's charges.
 const DENIED: u8 = 0;

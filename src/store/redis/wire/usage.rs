@@ -2,8 +2,6 @@
 
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, malformed, put};
-use crate::quota::amount::Micros;
-use crate::quota::bucket::BucketId;
 use crate::store::maps::BucketMap;
 use crate::store::redis::clock::TimeRange;
 use crate::store::redis::error::CallError;
@@ -13,6 +11,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use fred::types::Key;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 
 /// The steps of `report.lua`.
 const LIST: u8 = 0;

@@ -6,9 +6,9 @@ use quorate::config::decode::{self, Mapping};
 use quorate::config::error::excerpt;
 use quorate::config::yaml::{Value, YamlNode};
 use quorate::config::{Diagnostics, Mark};
-use quorate::quota::customers::{Catalogue, Terms, limit_of};
-use quorate::quota::limit::Amount;
-use quorate::quota::policy::{KeyMatch, Policy};
+use quorate_quota::customers::{Catalogue, Terms, limit_of};
+use quorate_quota::limit::Amount;
+use quorate_quota::policy::{KeyMatch, Policy};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 
 use crate::workload::{Load, Pace};
 use quorate::config::{Diagnostics, Mark};
-use quorate::quota::policy::{Policy, ValueMatch};
+use quorate_quota::policy::{Policy, ValueMatch};
 
 /// Each region's pace in `load` is its number of tenants. They ask once, evenly spread over the load's time.
 pub(super) fn spread(

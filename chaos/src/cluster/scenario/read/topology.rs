@@ -6,7 +6,7 @@ use quorate::config::decode::{self, Mapping};
 use quorate::config::error::{did_you_mean, excerpt};
 use quorate::config::yaml::{Value, YamlNode};
 use quorate::config::{Diagnostics, REGIONS_MAX, ValueError};
-use quorate::quota::policy::RegionName;
+use quorate_quota::policy::RegionName;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use crate::cluster::scenario::model::Topology;
 use quorate::config::error::{did_you_mean, excerpt};
 use quorate::config::yaml::{Key, Value, YamlNode};
 use quorate::config::{Diagnostics, ValueError, decode, policies};
-use quorate::quota::policy::{Policy, RegionName};
+use quorate_quota::policy::{Policy, RegionName};
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::time::Duration;

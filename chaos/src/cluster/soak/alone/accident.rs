@@ -4,7 +4,7 @@ use super::site::Site;
 use crate::cluster::scenario::RestartWith;
 use crate::rng::SimRng;
 use clap::ValueEnum;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use rustix::process::Signal;
 use tokio::time::sleep;
 

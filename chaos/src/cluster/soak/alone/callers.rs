@@ -4,7 +4,7 @@ use super::site::{SERVED, STRICT};
 use crate::cluster::sync::lock;
 use crate::rng::SimRng;
 use crate::workload::client;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,8 +1,8 @@
 use super::*;
 use crate::sim::policies::base::base_policy;
 use quorate::pool::SetPolicies;
-use quorate::quota::limit::{Limit, TokenBucket, Unit};
-use quorate::quota::policy::{Mode, Policy, RegionName};
+use quorate_quota::limit::{Limit, TokenBucket, Unit};
+use quorate_quota::policy::{Mode, Policy, RegionName};
 
 fn policy_with_burst(burst: u64) -> Policy {
     base_policy("p", Limit::TokenBucket(TokenBucket { amount: 30, per: Unit::Second, burst }), Mode::Strict)

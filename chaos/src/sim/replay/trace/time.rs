@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, bail};
 use jiff::Timestamp;
-use quorate::quota::amount::Micros;
+use quorate_quota::amount::Micros;
 use std::ops::Range;
 
 /// Nanoseconds.

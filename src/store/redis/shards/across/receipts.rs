@@ -10,8 +10,6 @@
 //! busy tenant's all fall on one shard, and they are retired as soon as the request is complete.
 
 use super::Across;
-use crate::quota::bucket::BucketId;
-use crate::quota::customers::CustomerId;
 use crate::store::redis::split::frees;
 use crate::store::redis::timeouts::QUEUE_WAIT_MAX;
 use crate::store::{
@@ -19,6 +17,8 @@ use crate::store::{
     Taken,
 };
 use futures::future::join_all;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
 use tokio::time::Instant;
 
 impl Across {

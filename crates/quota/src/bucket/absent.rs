@@ -1,0 +1,221 @@
+//! The level of a bucket that the store does not hold.
+//!
+//! An absent bucket is normally full, because stores evict only full buckets. After a data loss or a policy
+//! change that assumption would create tokens, so absent buckets start lower.
+
+use super::shape::{KEEP_MAX, ReserveShape};
+use crate::amount::{Level, Micros, Tokens};
+use serde::{Deserialize, Serialize};
+
+/// How a store's dataset began, which determines the level of absent buckets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DatasetOrigin {
+    /// The store time at which the dataset began.
+    pub start: Micros,
+    /// True if nothing was spent before `start`, so absent buckets are full. Otherwise they are empty at
+    /// `start` and refill from then on.
+    pub full: bool,
+}
+
+impl DatasetOrigin {
+    /// Combines a policy's `initial` level with the effect of a data loss. `None` means that absent buckets
+    /// are full.
+    #[must_use]
+    pub fn initial_level(
+        self,
+        shape: ReserveShape,
+        initial: Option<InitialLevel>,
+        now: Micros,
+    ) -> Option<InitialLevel> {
+        if self.full {
+            return initial;
+        }
+        let from = self.start;
+        match initial {
+            Some(initial) if initial.at > from => {
+                let refilled = shape.rate().during(initial.at.min(now) - from).or_zero();
+                Some(InitialLevel { level: initial.level.min(refilled), at: initial.at })
+            }
+            _ => Some(InitialLevel { level: Tokens::ZERO, at: from }),
+        }
+    }
+
+    /// From when stored buckets have their present reserve. A larger one counts from the time at which absent
+    /// buckets begin to refill to it.
+    #[must_use]
+    pub fn since(self, initial: Initial) -> Since {
+        Since {
+            raised: initial.level().map_or(self.start, |initial| initial.at.max(self.start)),
+            changed: if let Initial::Changed(at) = initial { at.is_positive().then_some(at) } else { None },
+        }
+    }
+
+    /// The store time from which absent buckets are full, or zero if they always or never are.
+    ///
+    /// Leases and refunds can fill a stored bucket sooner. Evicting it before this time would lose tokens.
+    #[must_use]
+    pub fn absent_full_at(self, shape: ReserveShape, initial: Option<InitialLevel>) -> Micros {
+        if !shape.rate().is_positive() || self.full && initial.is_none() {
+            return Micros::ZERO;
+        }
+        let after_loss = (!self.full).then_some(InitialLevel { level: Tokens::ZERO, at: self.start });
+        let full_at = |from: Option<InitialLevel>| {
+            let from = from?;
+            Some(from.at + shape.rate().time_for(shape.cap - from.level)?.min(KEEP_MAX))
+        };
+        full_at(after_loss).max(full_at(initial)).unwrap_or_default()
+    }
+}
+
+/// From when a stored token bucket has a reserve that differs from that of its last use, in store time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Since {
+    /// For a larger capacity, and its rate.
+    pub raised: Micros,
+    /// For any other rate, if the time is known.
+    pub changed: Option<Micros>,
+}
+
+/// What a store assumes of a bucket that it does not hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Initial {
+    /// A token bucket that only data loss can have lowered.
+    #[default]
+    Full,
+    /// The same where one region serves, and its limit has changed at this time. Like a [`StoreWindow`]'s,
+    /// that is on the daemon's monotonic clock until a call is sent.
+    Changed(Micros),
+    /// A token bucket after a policy change.
+    Level(InitialLevel),
+    /// A quota's bucket.
+    Window(StoreWindow),
+}
+
+impl From<Option<InitialLevel>> for Initial {
+    fn from(level: Option<InitialLevel>) -> Self {
+        level.map_or(Self::Full, Self::Level)
+    }
+}
+
+impl Initial {
+    #[must_use]
+    pub fn level(self) -> Option<InitialLevel> {
+        if let Self::Level(level) = self { Some(level) } else { None }
+    }
+
+    #[must_use]
+    pub fn window(self) -> Option<StoreWindow> {
+        if let Self::Window(window) = self { Some(window) } else { None }
+    }
+
+    /// Converts its times to the store's clock, which is `ahead` of the daemon's monotonic clock.
+    #[must_use]
+    pub fn on_store_clock(self, ahead: Micros) -> Self {
+        match self {
+            Self::Window(StoreWindow { start, end }) => {
+                let start = if let WindowStart::At(at) = start { WindowStart::At(at + ahead) } else { start };
+                Self::Window(StoreWindow { start, end: end + ahead })
+            }
+            Self::Changed(at) => Self::Changed(at + ahead),
+            Self::Full | Self::Level(_) => self,
+        }
+    }
+}
+
+/// A quota's window as a store must know it. The times are on the daemon's monotonic clock until a call is
+/// sent, because a window can outlive a session, and the next store may have another clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreWindow {
+    pub start: WindowStart,
+    /// The store may evict the window's buckets after this.
+    pub end: Micros,
+}
+
+/// Tells whether an absent bucket of a window is unused, and so full. Otherwise it is empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WindowStart {
+    /// No earlier than this. It is unused if the store's dataset has recorded everything since.
+    At(Micros),
+    /// The window has lasted so long that the store may have evicted a used bucket.
+    LongAgo,
+    /// The region's account of the bucket knows what was spent in other datasets.
+    Accounted,
+    /// Prepaid credit. It has no reserve, and its overshoot is a debt, which ends with the store's data.
+    Endless,
+}
+
+impl StoreWindow {
+    #[must_use]
+    pub const fn between(start: Micros, end: Micros) -> Self {
+        Self { start: WindowStart::At(start), end }
+    }
+
+    pub(super) fn is_endless(self) -> bool {
+        self.start == WindowStart::Endless
+    }
+
+    /// Whether a bucket that this dataset does not hold is unused. Takes times on the store's clock.
+    pub(super) fn is_recorded_by(self, dataset: DatasetOrigin) -> bool {
+        match self.start {
+            WindowStart::At(start) => start > Micros::ZERO && (dataset.full || start > dataset.start),
+            WindowStart::LongAgo => false,
+            WindowStart::Accounted | WindowStart::Endless => true,
+        }
+    }
+}
+
+/// The state of an absent token bucket that is not full.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InitialLevel {
+    pub level: Tokens,
+    /// The store time from which `level` refills. If it lies in the future, a bucket that is stored before
+    /// then refills at once, unless it is empty.
+    pub at: Micros,
+}
+
+impl InitialLevel {
+    /// The pool's estimate of the initial level after a policy change at `now`. `None` means full. A region
+    /// that sees the change knows better: see [`AbsentLevel`](super::AbsentLevel).
+    ///
+    /// A bucket expires once it would be full at the rate of its last use. With a lower rate or a higher
+    /// capacity, it expires too early. This function assumes the worst case for a change from rate `r0` and
+    /// capacity `c0` to `r1` and `c1`. That bucket is empty at the change and expires `c0/r0` later. It then
+    /// holds `c0 * r1/r0` if the rate fell, and at least `c0` otherwise: a raise adds capacity, not tokens.
+    ///
+    /// The refill may start up to `delay` later. `before` is the result for the previous change.
+    #[must_use]
+    pub fn after_change(
+        old: ReserveShape,
+        new: ReserveShape,
+        delay: Micros,
+        before: Option<Self>,
+        now: Micros,
+    ) -> Option<Self> {
+        if old == new {
+            return before;
+        }
+        // At rate 0 a bucket that is not full does not expire.
+        let fill = old.rate().time_for(old.cap).map_or(Micros::ZERO, |t| t.min(KEEP_MAX));
+        let fill = if old.rate().is_positive() { fill + delay } else { fill };
+        let scaled = |level: Tokens| {
+            if new.rate() < old.rate() { level.mul_div(new.rate().0, old.rate().0) } else { level }
+        };
+        let (level, from) = match before {
+            None => (scaled(old.cap), now),
+            // Every bucket that could expire early after the previous change has expired.
+            Some(initial) if initial.at <= now => {
+                let mut level = Level::new(initial.level.min(old.cap));
+                level.accrue(old.rate(), now - initial.at, old.cap);
+                (level.tokens.min(scaled(old.cap)), now)
+            }
+            Some(initial) => (scaled(initial.level.min(old.cap)), initial.at),
+        };
+        (level < new.cap).then_some(Self { level, at: from + fill })
+    }
+
+    /// Converts to another clock, which reads `to` when the current clock reads `from`.
+    #[must_use]
+    pub fn on_clock(self, from: Micros, to: Micros) -> Self {
+        Self { level: self.level, at: to + (self.at - from) }
+    }
+}

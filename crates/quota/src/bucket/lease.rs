@@ -1,0 +1,230 @@
+//! Leases and allotments as a bucket holds them.
+//!
+//! A lease of a token bucket *stays*: whenever the store reads the bucket, it moves the lease's deadline to
+//! that of the region's [`Liveness`]. So one write renews all leases. At that deadline a lease shrinks to its
+//! *kept part*, which lasts until the region has been silent for an hour.
+//!
+//! An allotment is a region's tokens of a quota window. Each token exists once per window, so the region may
+//! spend them until the window ends, unless it returns them. Unlike a lease, an allotment does not expire.
+//!
+//! The bucket tracks its net allotment: all tokens allotted minus all returned. The region and the pool
+//! exchange only that total, so a lost message loses no tokens.
+
+use super::part::Part;
+use crate::amount::{Micros, Rate, Tokens};
+use serde::{Deserialize, Serialize};
+use std::num::NonZeroU32;
+
+/// A session's number divided by this is the Raft node id of its region, or 0 if it has none. A restored
+/// cluster has new node ids, so it never inherits a lease that its pool does not count.
+pub const SESSIONS_PER_NODE: u64 = 1 << 32;
+
+/// One unbroken stretch of a region's liveness. The leases of an incarnation all end with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Incarnation(NonZeroU32);
+
+impl Incarnation {
+    /// The largest number. A store keeps it in the 21 bits of a double that [`Lease::push`] leaves.
+    pub const MAX: u32 = (1 << 21) - 1;
+
+    /// Numbers wrap after [`Self::MAX`]. Incarnations that far apart are months apart, and no lease is
+    /// stored for that long.
+    #[must_use]
+    pub fn numbered(number: u64) -> Self {
+        let wrapped = number.wrapping_sub(1).checked_rem(Self::MAX.into()).unwrap_or(0);
+        Self(NonZeroU32::MIN.saturating_add(u32::try_from(wrapped).unwrap_or(0)))
+    }
+
+    /// From 1 to [`Self::MAX`].
+    #[must_use]
+    pub fn number(self) -> u32 {
+        self.0.get()
+    }
+
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self::numbered(u64::from(self.number()).saturating_add(1))
+    }
+
+    /// Whether it is `first`, `last` or one in between.
+    #[must_use]
+    pub fn is_between(self, first: Self, last: Self) -> bool {
+        let after_first = |other: Self| other.number().wrapping_sub(first.number());
+        after_first(self) <= after_first(last)
+    }
+}
+
+/// The one deadline of all leases that a region holds in this incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Liveness {
+    pub incarnation: Incarnation,
+    /// In store time.
+    pub until: Micros,
+    /// The first incarnation whose leases still have their kept parts.
+    pub keeps_since: Option<Incarnation>,
+}
+
+impl Liveness {
+    /// A liveness that keeps nothing.
+    #[must_use]
+    pub const fn new(incarnation: Incarnation, until: Micros) -> Self {
+        Self { incarnation, until, keeps_since: None }
+    }
+}
+
+/// When a lease ends, in store time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseEnd {
+    At(Micros),
+    /// The lease stays: it lasts until this deadline, or a later one of the same incarnation.
+    WithLiveness(Liveness),
+    /// An allotment lasts as long as its bucket, which expires with the window.
+    WithWindow,
+}
+
+impl Default for LeaseEnd {
+    fn default() -> Self {
+        Self::At(Micros::ZERO)
+    }
+}
+
+impl LeaseEnd {
+    /// The end as far as it is known.
+    #[must_use]
+    pub fn deadline(self) -> Micros {
+        match self {
+            Self::At(until) | Self::WithLiveness(Liveness { until, .. }) => until,
+            Self::WithWindow => Micros::MAX,
+        }
+    }
+
+    #[must_use]
+    pub fn stays(self) -> bool {
+        matches!(self, Self::WithLiveness(_))
+    }
+
+    /// Converts the deadline to another clock.
+    #[must_use]
+    pub fn converted(self, convert: impl FnOnce(Micros) -> Micros) -> Self {
+        match self {
+            Self::At(until) => Self::At(convert(until)),
+            Self::WithLiveness(live) => Self::WithLiveness(Liveness { until: convert(live.until), ..live }),
+            Self::WithWindow => self,
+        }
+    }
+}
+
+/// A lease from the pool, in the form that a store installs in a bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lease {
+    /// The sequence number of the lease request that this lease answers.
+    pub seq: u64,
+    /// Orders the pool's successive updates under one `seq`.
+    pub push: u32,
+    /// The cumulative tokens granted under `seq`.
+    pub granted: Tokens,
+    pub burst: Tokens,
+    pub rate: Rate,
+    pub end: LeaseEnd,
+    /// What outlasts the liveness of a lease that stays.
+    pub kept: Part,
+}
+
+impl Lease {
+    /// A standing allotment of `tokens`, which answers no lease request. Installing it only stores the
+    /// bucket, whose [shape](super::ReserveShape::with_standing) brings the tokens.
+    #[must_use]
+    pub fn standing(tokens: Tokens) -> Self {
+        Self { push: 1, granted: tokens, end: LeaseEnd::WithWindow, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn is_standing(&self) -> bool {
+        *self == Self::standing(self.granted)
+    }
+}
+
+/// The lease installed last, with the burst and rate that the bucket still holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct InstalledLease {
+    pub(super) session: u64,
+    pub(super) seq: u64,
+    pub(super) push: u32,
+    pub(super) granted: Tokens,
+    pub(super) burst: Tokens,
+    pub(super) rate: Rate,
+    pub(super) end: LeaseEnd,
+    /// At most `burst` and `rate`. It grows only by an install.
+    pub(super) kept: Part,
+    /// When the kept part ends. It follows from the region's liveness, each time that the bucket is read.
+    pub(super) kept_until: Micros,
+    /// The latest deadline that any lease of this session has or can get. After it no stale lease can be
+    /// installed, so the bucket may forget `seq` and `push`.
+    pub(super) fenced_until: Micros,
+}
+
+impl InstalledLease {
+    pub(super) fn empty(session: u64, end: LeaseEnd, fenced_until: Micros) -> Self {
+        let (granted, burst, rate, kept, kept_until) = Default::default();
+        Self { session, seq: 0, push: 0, granted, burst, rate, end, kept, kept_until, fenced_until }
+    }
+
+    pub(super) fn held(&self) -> Part {
+        Part { rate: self.rate, burst: self.burst }
+    }
+
+    pub(super) fn is_allotment(&self) -> bool {
+        self.end == LeaseEnd::WithWindow
+    }
+
+    /// The lease as `session` sees it. A session inherits any allotment, and the leases of its own node.
+    pub(super) fn in_session(self, session: u64) -> Option<Self> {
+        if self.session == session {
+            return Some(self);
+        }
+        let node = session.div_euclid(SESSIONS_PER_NODE);
+        let same_node = node > 0 && node == self.session.div_euclid(SESSIONS_PER_NODE);
+        // The new daemon numbers its lease requests afresh.
+        (same_node || self.is_allotment()).then_some(Self { session, seq: 0, push: 0, ..self })
+    }
+}
+
+/// The result of shrinking a bucket's lease or allotment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Shrunk {
+    /// The tokens removed from the bucket, which the region returns to the pool.
+    pub returned: Tokens,
+    /// The lease's burst afterwards.
+    pub burst: Tokens,
+    /// The lease's rate afterwards.
+    pub rate: Rate,
+}
+
+/// What a token bucket keeps when it shrinks its lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Hold {
+    /// The most leased burst.
+    pub burst: Tokens,
+    /// The most leased rate.
+    pub rate: Rate,
+    /// The bucket returns tokens above this level, as far as the burst that it gives up can carry them.
+    pub tokens: Tokens,
+    /// The bucket gives up only burst that is full of such tokens, and so may keep more than `burst`.
+    pub keeps_empty_burst: bool,
+    /// The largest kept part.
+    pub kept: Part,
+}
+
+impl Hold {
+    /// Gives up nothing.
+    pub const ALL: Self = Self {
+        burst: Tokens::MAX,
+        rate: Rate::MAX,
+        tokens: Tokens::MAX,
+        keeps_empty_burst: false,
+        kept: Part::ALL,
+    };
+    /// Gives up the whole lease, and keeps what the reserve holds.
+    pub const RESERVE: Self = Self { burst: Tokens::ZERO, rate: Rate::ZERO, ..Self::ALL };
+}

@@ -1,0 +1,53 @@
+//! A part of a token bucket.
+
+use super::shape::clamp_exact;
+use crate::amount::{DRIFT_PPM, Rate, Tokens};
+use serde::{Deserialize, Serialize};
+
+/// Some of a token bucket's rate and burst. Each operation treats the two separately.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
+    pub rate: Rate,
+    pub burst: Tokens,
+}
+
+impl Part {
+    pub const NONE: Self = Self { rate: Rate::ZERO, burst: Tokens::ZERO };
+    pub const ALL: Self = Self { rate: Rate::MAX, burst: Tokens::MAX };
+
+    #[must_use]
+    pub fn is_any(self) -> bool {
+        self != Self::NONE
+    }
+
+    #[must_use]
+    pub fn at_most(self, other: Self) -> Self {
+        Self { rate: self.rate.min(other.rate.or_zero()), burst: self.burst.min(other.burst.or_zero()) }
+    }
+
+    #[must_use]
+    pub fn at_least(self, other: Self) -> Self {
+        Self { rate: self.rate.max(other.rate), burst: self.burst.max(other.burst) }
+    }
+
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self { rate: self.rate + other.rate, burst: self.burst + other.burst }
+    }
+
+    /// What `other` leaves of it.
+    #[must_use]
+    pub fn less(self, other: Self) -> Self {
+        Self { rate: (self.rate - other.rate).or_zero(), burst: (self.burst - other.burst).or_zero() }
+    }
+
+    /// As a store uses it, whose clock may be fast.
+    #[must_use]
+    pub fn discounted(self) -> Self {
+        Self { rate: self.rate.discount(DRIFT_PPM), ..self }
+    }
+
+    pub(super) fn clamped(self) -> Self {
+        Self { rate: Rate(clamp_exact(self.rate.0)), burst: Tokens(clamp_exact(self.burst.0)) }
+    }
+}

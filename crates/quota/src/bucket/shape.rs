@@ -1,0 +1,157 @@
+//! The rate and capacity of a region's reserve, and the bounds on a bucket's amounts and lifetime.
+
+use super::slots::Slide;
+use crate::amount::{Micros, Rate, Tokens};
+
+/// The largest amount in a bucket, 2^53 - 1: Lua's doubles hold it exactly.
+pub const EXACT_MAX: i64 = 9_007_199_254_740_991;
+/// The longest time for which a store keeps an unused bucket, so that every key has an expiry. Only a bucket
+/// that takes longer to fill, or has rate 0, expires before it is full. A shorter limit would hand out spent
+/// tokens a second time.
+pub const KEEP_MAX: Micros = Micros::seconds(100 * 365 * 86_400);
+/// Extra time for which a store keeps every bucket. It exceeds all clock tolerances.
+pub const KEEP_MARGIN: Micros = Micros::seconds(10);
+
+/// A region's bucket without a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReserveShape {
+    pub refill: Refill,
+    /// The capacity, including the overdraft.
+    pub cap: Tokens,
+    /// The bottom of the capacity, which a charge spends only by an [`Overdraw`](super::Overdraw).
+    pub overdraft: Tokens,
+    pub moves: Moves,
+}
+
+/// Tells a stored token bucket or sliding limit that capacity has moved between its reserve and the pool,
+/// where one region serves. The bucket then keeps what it lacks, and drops its lease: the pool starts full.
+///
+/// All amounts are zero if several regions serve and nothing has ever moved.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Moves {
+    /// See [`Policy::moves`](crate::policy::Policy::moves).
+    pub count: u32,
+    /// The pool's burst. A bucket keeps it, to tell at a move whether its limit has shrunk too.
+    pub pool: Tokens,
+    /// The pool's rate. With the reserve's, a bucket has had it since its limit last changed.
+    pub rate: Rate,
+}
+
+/// How a reserve gets tokens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refill {
+    /// A token bucket's rate, discounted for clock drift.
+    At(Rate),
+    /// A quota's window does not refill. The store adds the `standing` allotment to its bucket once.
+    Never { standing: Tokens },
+    /// A sliding limit gets each token back one span after its use.
+    After(Slide),
+}
+
+impl Default for ReserveShape {
+    fn default() -> Self {
+        Self::refilling(Rate::ZERO, Tokens::ZERO)
+    }
+}
+
+impl ReserveShape {
+    const fn new(refill: Refill, cap: Tokens) -> Self {
+        Self {
+            refill,
+            cap,
+            overdraft: Tokens::ZERO,
+            moves: Moves { count: 0, pool: Tokens::ZERO, rate: Rate::ZERO },
+        }
+    }
+
+    /// The shape of a token bucket.
+    #[must_use]
+    pub const fn refilling(rate: Rate, cap: Tokens) -> Self {
+        Self::new(Refill::At(rate), cap)
+    }
+
+    /// The shape of a quota window's bucket.
+    #[must_use]
+    pub const fn windowed(cap: Tokens) -> Self {
+        Self::new(Refill::Never { standing: Tokens::ZERO }, cap)
+    }
+
+    /// The shape of a pooled sliding limit.
+    #[must_use]
+    pub const fn sliding(slide: Slide, cap: Tokens) -> Self {
+        Self::new(Refill::After(slide), cap)
+    }
+
+    /// This shape, if its capacity includes this `overdraft`.
+    #[must_use]
+    pub const fn with_overdraft(self, overdraft: Tokens) -> Self {
+        Self { overdraft, ..self }
+    }
+
+    /// This shape, after these `moves`.
+    #[must_use]
+    pub const fn after(self, moves: Moves) -> Self {
+        Self { moves, ..self }
+    }
+
+    /// The shape under which a store keeps the lease of a sliding limit, apart from its log.
+    #[must_use]
+    pub fn of_lease_alone(&self) -> Self {
+        Self::default().after(Moves { count: self.moves.count, ..Moves::default() })
+    }
+
+    /// Whether it is a token bucket's.
+    #[must_use]
+    pub fn refills(&self) -> bool {
+        matches!(self.refill, Refill::At(_))
+    }
+
+    #[must_use]
+    pub fn slide(&self) -> Option<Slide> {
+        if let Refill::After(slide) = self.refill { Some(slide) } else { None }
+    }
+
+    /// This shape of a window's bucket, with a standing allotment.
+    #[must_use]
+    pub fn with_standing(self, tokens: Tokens) -> Self {
+        Self { refill: Refill::Never { standing: tokens.or_zero() }, ..self }
+    }
+
+    /// The inverse of [`Self::with_standing`].
+    #[must_use]
+    pub fn without_standing(self) -> (Self, Tokens) {
+        match self.clamped().refill {
+            Refill::At(_) | Refill::After(_) => (self, Tokens::ZERO),
+            Refill::Never { standing } => (self.with_standing(Tokens::ZERO), standing),
+        }
+    }
+
+    #[must_use]
+    pub fn rate(&self) -> Rate {
+        if let Refill::At(rate) = self.refill { rate } else { Rate::ZERO }
+    }
+
+    #[must_use]
+    pub fn is_windowed(&self) -> bool {
+        matches!(self.refill, Refill::Never { .. })
+    }
+
+    /// Clamps the amounts to what the scripts hold exactly.
+    #[must_use]
+    pub fn clamped(self) -> Self {
+        let refill = match self.refill {
+            Refill::At(rate) => Refill::At(Rate(clamp_exact(rate.0))),
+            Refill::After(slide) => Refill::After(slide),
+            // The scripts get one more than this.
+            Refill::Never { standing } => Refill::Never { standing: standing.min(Tokens(EXACT_MAX - 1)) },
+        };
+        let cap = Tokens(clamp_exact(self.cap.0));
+        let (pool, rate) = (Tokens(clamp_exact(self.moves.pool.0)), Rate(clamp_exact(self.moves.rate.0)));
+        let moves = Moves { pool, rate, ..self.moves };
+        Self { refill, cap, overdraft: self.overdraft.min(cap).or_zero(), moves }
+    }
+}
+
+pub(super) fn clamp_exact(x: i64) -> i64 {
+    x.clamp(0, EXACT_MAX)
+}

@@ -1,0 +1,190 @@
+//! The log of a pooled sliding limit. Each admitted token occupies a *slot* for one span, so a bucket's level
+//! is its capacity less its log. `slots.lua` is the twin of this file.
+
+use super::absent::DatasetOrigin;
+use super::forecast::Forecast;
+use super::shape::{EXACT_MAX, ReserveShape};
+use super::state::{Bucket, Moment, cap_sum};
+use crate::amount::{DRIFT_PPM, Micros, Tokens};
+use crate::limit::{Algorithm, Quota};
+use quorate_bugs::{Bug, planted};
+use thin_vec::ThinVec;
+
+/// The most that a log counts: far above any limit, and exact in Lua's sums.
+const USED_MAX: Tokens = Tokens(EXACT_MAX / 2);
+
+/// How a store frees the slots of one limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slide {
+    /// The window, lengthened so that a fast clock frees no slot early.
+    pub span: Micros,
+    /// The admissions within one grain share an entry, and free with the last of them.
+    pub grain: Micros,
+}
+
+impl Slide {
+    /// `None` for a fixed window.
+    #[must_use]
+    pub fn of(quota: &Quota) -> Option<Self> {
+        let grains = match quota.algorithm {
+            Algorithm::FixedWindow => return None,
+            Algorithm::SlidingWindow => 60,
+            Algorithm::SlidingLog => 1_000,
+        };
+        let window = Micros::seconds(quota.per.seconds());
+        Some(Self { span: window + window.mul_div(DRIFT_PPM, 1_000_000), grain: window.mul_div(1, grains) })
+    }
+}
+
+/// What a store tells of a log after a charge.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SlotOutcome {
+    /// The time until the next slot frees. Zero if none is occupied.
+    pub next_free: Micros,
+    /// For a charge that did not fit, the time until it does. Zero if the log has too few slots for that.
+    pub until_fits: Micros,
+    /// If it has too few, the time until all of them have freed.
+    pub until_empty: Micros,
+    /// The part of a refund that found no slot to free.
+    pub not_refunded: Tokens,
+}
+
+impl SlotOutcome {
+    /// From two times to free slots: the next one, and those that a charge lacks.
+    #[must_use]
+    pub fn new(next_free: Micros, lacking: Micros, not_refunded: Tokens) -> Self {
+        Self { next_free, until_fits: lacking.or_zero(), until_empty: (-lacking).or_zero(), not_refunded }
+    }
+}
+
+/// One bucket's occupied slots, with at most one entry for each grain of a span.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct SlotLog {
+    /// When slots free in store time, and how many. The times ascend, and the amounts are positive.
+    entries: ThinVec<(Micros, Tokens)>,
+}
+
+impl SlotLog {
+    fn used(&self) -> Tokens {
+        self.entries.iter().map(|(_, tokens)| *tokens).sum()
+    }
+
+    /// When all slots have freed.
+    pub(super) fn end(&self) -> Micros {
+        self.entries.last().map_or(Micros::ZERO, |(at, _)| *at)
+    }
+
+    fn free_due(&mut self, now: Micros) {
+        self.entries.retain(|(at, _)| *at > now);
+    }
+
+    fn occupy(&mut self, tokens: Tokens, Slide { span, grain }: Slide, when: Moment) {
+        let (tokens, frees_at) = (tokens.min(USED_MAX - self.used()), when.late + span);
+        let grain_start = frees_at - Micros(frees_at.0.checked_rem(grain.0).unwrap_or(0));
+        match self.entries.last_mut() {
+            _ if !tokens.is_positive() => {}
+            Some((at, last)) if *at >= grain_start && planted(Bug::SlotsFreeWithTheFirst) => *last += tokens,
+            Some((at, last)) if *at >= grain_start => (*at, *last) = (frees_at.max(*at), *last + tokens),
+            _ => self.entries.push((frees_at, tokens)),
+        }
+    }
+
+    /// Frees the slots that are due `from` this time on, earliest first, and then those before it, latest
+    /// first. Returns the tokens that found none.
+    fn refund(&mut self, mut tokens: Tokens, from: Micros) -> Tokens {
+        let first = self.entries.partition_point(|(at, _)| *at < from);
+        let (before, after) = self.entries.split_at_mut(first);
+        for (_, occupied) in after.iter_mut().chain(before.iter_mut().rev()) {
+            let freed = tokens.min(*occupied);
+            *occupied -= freed;
+            tokens -= freed;
+        }
+        self.entries.retain(|(_, occupied)| occupied.is_positive());
+        tokens
+    }
+
+    /// The time until this many `tokens` have freed, and at least one. If the log has fewer, the time until
+    /// all have, negated.
+    fn time_to_free(&self, mut tokens: Tokens, now: Micros) -> Micros {
+        for (at, occupied) in &self.entries {
+            tokens -= *occupied;
+            if !tokens.is_positive() {
+                return *at - now;
+            }
+        }
+        (now - self.end()).min(Micros::ZERO)
+    }
+}
+
+/// A sliding limit's bucket is a lease without level or reserve, and a log. For other buckets these do
+/// nothing.
+impl Bucket {
+    /// Leaves only the lease.
+    pub(super) fn take_log(&mut self) -> SlotLog {
+        if self.shape.slide().is_some() {
+            (self.shape, self.level) = (self.shape.of_lease_alone(), Default::default());
+        }
+        std::mem::take(&mut self.log)
+    }
+
+    pub(super) fn with_log(
+        mut self,
+        log: SlotLog,
+        shape: ReserveShape,
+        data: DatasetOrigin,
+        now: Micros,
+    ) -> Self {
+        let follows_loss = |slide: Slide| !data.full && now < data.start + slide.span;
+        self.is_reserve_lost =
+            shape.slide().is_some_and(follows_loss) && !planted(Bug::SlidingReserveAfterLoss);
+        (self.shape, self.log) = (shape.clamped(), log);
+        self.log.free_due(now);
+        self.follow_log();
+        self
+    }
+
+    /// Call this after the lease or the log has changed.
+    pub(super) fn follow_log(&mut self) {
+        if self.shape.slide().is_some() {
+            let reserve = if self.is_reserve_lost { Tokens::ZERO } else { self.shape.cap };
+            self.level.tokens = cap_sum(reserve, self.leased().1) - self.log.used();
+        }
+    }
+
+    /// Writes a `cost` that was taken to the log. Returns the part of a refund that found no slot.
+    pub fn log(&mut self, cost: Tokens, refund_age: Micros, when: Moment) -> Tokens {
+        let Some(slide) = self.shape.slide() else { return Tokens::ZERO };
+        let mut not_refunded = Tokens::ZERO;
+        if cost < Tokens::ZERO {
+            not_refunded =
+                self.log.refund((-cost).min(Tokens(EXACT_MAX)), when.late + slide.span - refund_age);
+        } else {
+            self.log.occupy(cost, slide, when);
+        }
+        self.follow_log();
+        not_refunded
+    }
+
+    /// When the next slot frees, and when the bucket has the level that a charge has `wanted` in vain.
+    #[must_use]
+    pub fn slot_times(&self, wanted: Option<Tokens>, now: Micros) -> SlotOutcome {
+        if self.shape.slide().is_none() {
+            return SlotOutcome::default();
+        }
+        let lacking = wanted.map_or(Micros::ZERO, |level| self.log.time_to_free(level - self.level(), now));
+        SlotOutcome::new(self.log.time_to_free(Tokens(1), now), lacking, Tokens::ZERO)
+    }
+
+    /// When the occupied slots free, counted from `now`.
+    #[must_use]
+    pub fn forecast(&self, now: Micros) -> Forecast {
+        let entries = if self.shape.slide().is_some() { &self.log.entries[..] } else { &[] };
+        Forecast::of(entries.iter().map(|(at, tokens)| (*at - now, *tokens)))
+    }
+
+    /// The length of the log.
+    #[must_use]
+    pub fn entries(&self) -> usize {
+        self.log.entries.len()
+    }
+}

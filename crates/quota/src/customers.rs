@@ -1,0 +1,309 @@
+//! Customers, and the limit and windows that each has under a policy.
+//!
+//! The buckets of a policy with a `customer_key` end in their customer's id. So whoever has a bucket, in the
+//! limiter, the lease loop or the pool, finds its terms in the [`Book`] without further messages.
+
+mod credits;
+mod pieces;
+mod tenant;
+mod terms;
+mod windows;
+
+pub use credits::{Keeper, KeptCredits, Plan, starting_credit};
+pub use pieces::{Cut, Outline, Piece};
+pub use tenant::Tenant;
+pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
+
+use super::amount::Micros;
+use super::bucket::BucketId;
+use super::calendar::Window;
+use super::limit::{Amount, Limit};
+use super::policy::Policy;
+use serde::{Deserialize, Serialize};
+use std::ops::Bound;
+use std::sync::Arc;
+use windows::Bridge;
+
+/// An ordered map whose copies share their memory, so that readers of a large table need no lock.
+pub type SharedMap<K, V> = immutable_chunkmap::map::Map<K, V, 32>;
+
+/// The most changes that [`Book::changes_since`] can tell.
+const JOURNAL_MAX: u64 = 1_024;
+
+/// A hash of a customer's name. It must be the same in every region and every version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CustomerId(#[serde(with = "postcard::fixint::le")] pub u64);
+
+impl CustomerId {
+    #[must_use]
+    pub fn of(name: &str) -> Self {
+        let mut id = [0; 8];
+        blake3::Hasher::new().update(b"customer").update(name.as_bytes()).finalize_xof().fill(&mut id);
+        Self(u64::from_be_bytes(id))
+    }
+
+    /// The customer of a bucket whose policy has a `customer_key`.
+    #[must_use]
+    pub fn in_bucket(bucket: BucketId) -> Self {
+        Self(u64::from_be_bytes(bucket.0.last_chunk().copied().unwrap_or_default()))
+    }
+
+    /// Makes `bucket` this customer's. Its first half stays, which tells it from the customer's others.
+    #[must_use]
+    pub fn mark(self, mut bucket: BucketId) -> BucketId {
+        if let Some(end) = bucket.0.last_chunk_mut() {
+            *end = self.0.to_be_bytes();
+        }
+        bucket
+    }
+}
+
+/// One entry of the [`Book`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Customer {
+    pub name: Box<str>,
+    /// The book's revision at the customer's last change.
+    pub revision: u64,
+    /// `None` once it is removed. The entry then stays until its windows are on the calendar again.
+    pub terms: Option<Terms>,
+    bridges: Vec<Bridge>,
+}
+
+/// How one window's bucket differs from its customer's others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Adjustment {
+    /// The quota of the last limit override.
+    pub quota: Option<u64>,
+    /// The sum of its top-ups.
+    pub added: u64,
+}
+
+/// All customers, and the buckets with an adjustment. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Book {
+    customers: SharedMap<CustomerId, Arc<Customer>>,
+    /// The key begins with the customer, so that [`Self::knows`] needs no scan.
+    adjustments: SharedMap<(CustomerId, BucketId), Adjustment>,
+    revision: u64,
+    /// The last changes, by their revision.
+    journal: SharedMap<u64, Change>,
+    /// Empty below feature level 7. Whoever stores a book appends them, since the books of 0.3.0 lack them.
+    #[serde(skip)]
+    credits: KeptCredits,
+}
+
+/// The new state of one entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    Customer(CustomerId, Option<Arc<Customer>>),
+    Bucket(BucketId, Option<Adjustment>),
+    /// A starting credit of this policy stays.
+    Credit(Arc<str>, Keeper, u64),
+}
+
+impl Book {
+    /// Grows with every change.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    #[must_use]
+    pub fn credits(&self) -> &KeptCredits {
+        &self.credits
+    }
+
+    /// Completes a book that was read, with the [credits](Self::credits) that were stored behind it.
+    #[must_use]
+    pub fn with_credits(self, credits: KeptCredits) -> Self {
+        Self { credits, ..self }
+    }
+
+    /// The number of entries.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.customers.len()
+    }
+
+    #[must_use]
+    pub fn get(&self, id: CustomerId) -> Option<&Customer> {
+        self.customers.get(&id).map(|customer| &**customer)
+    }
+
+    /// The entries in the order of their ids.
+    pub fn after(&self, after: Option<CustomerId>) -> impl Iterator<Item = (CustomerId, &Customer)> {
+        let rest = self.customers.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        rest.map(|(id, customer)| (*id, &**customer))
+    }
+
+    /// Adds or replaces an entry, under the next revision.
+    pub fn put(&mut self, customer: Customer) {
+        let customer = Customer { revision: self.revision.saturating_add(1), ..customer };
+        self.change(Change::Customer(CustomerId::of(&customer.name), Some(Arc::new(customer))));
+    }
+
+    /// Makes the next revision.
+    pub fn change(&mut self, change: Change) {
+        match &change {
+            Change::Customer(id, next) => {
+                let former = match next {
+                    Some(customer) => self.customers.insert_cow(*id, Arc::clone(customer)),
+                    None => self.customers.remove_cow(id),
+                };
+                former.inspect(|former| self.credits.carry_over(*id, former));
+            }
+            Change::Credit(policy, keeper, credit) => {
+                self.credits.keep(policy, keeper, *credit, self.revision)
+            }
+            Change::Bucket(id, Some(adjustment)) => {
+                _ = self.adjustments.insert_cow(by_customer(*id), *adjustment);
+            }
+            Change::Bucket(id, None) => drop(self.adjustments.remove_cow(&by_customer(*id))),
+        }
+        self.revision = self.revision.saturating_add(1);
+        self.journal.insert_cow(self.revision, change);
+        self.journal.remove_cow(&self.revision.saturating_sub(JOURNAL_MAX));
+    }
+
+    /// The changes that lead from an earlier `revision` to this one, unless they are too many.
+    #[must_use]
+    pub fn changes_since(&self, revision: u64) -> Option<Vec<Change>> {
+        let later = || self.journal.range((Bound::Excluded(revision), Bound::Unbounded));
+        (self.revision.checked_sub(revision)? <= JOURNAL_MAX)
+            .then(|| later().map(|(_, change)| change.clone()).collect())
+    }
+
+    #[must_use]
+    pub fn adjustment(&self, bucket: BucketId) -> Adjustment {
+        self.adjustments.get(&by_customer(bucket)).copied().unwrap_or_default()
+    }
+
+    /// Whether the book has the customer, or an adjustment of one of its buckets.
+    #[must_use]
+    pub fn knows(&self, id: CustomerId) -> bool {
+        let buckets = (id, BucketId([0; 16]))..=(id, BucketId([u8::MAX; 16]));
+        self.get(id).is_some() || self.adjustments.range(buckets).next().is_some()
+    }
+
+    /// The number of buckets with an adjustment.
+    #[must_use]
+    pub fn adjusted(&self) -> usize {
+        self.adjustments.len()
+    }
+
+    #[must_use]
+    pub fn is_suspended(&self, policy: &Policy, bucket: BucketId) -> bool {
+        policy.meter.is_none() && self.terms_of(policy, bucket).is_some_and(|terms| terms.is_suspended)
+    }
+
+    /// A customer's limit without top-ups. Unlike [`limit_of`], it has the starting credit that it keeps.
+    #[must_use]
+    pub fn base_limit(&self, policy: &Policy, id: CustomerId) -> Limit {
+        self.base_limit_of(policy, id, self.get(id))
+    }
+
+    fn base_limit_of(&self, policy: &Policy, id: CustomerId, customer: Option<&Customer>) -> Limit {
+        let terms = customer.and_then(|customer| customer.terms.as_ref());
+        let mut limit = limit_of(terms, policy);
+        if let (Limit::Quota(offered), Some(customer), Some(terms)) = (&mut limit, customer, terms)
+            && policy.is_prepaid()
+            && terms.limits.iter().all(|(name, _)| *name != policy.name)
+        {
+            offered.quota = offered.quota.max(self.credits.of(&policy.name, id, customer));
+        }
+        limit
+    }
+
+    /// The limit of a bucket, with its top-ups. `None` unless the policy [is sized](Policy::is_sized).
+    #[must_use]
+    pub fn limit(&self, policy: &Policy, bucket: BucketId) -> Option<Limit> {
+        self.limit_with(policy, bucket, self.adjustment(bucket).quota)
+    }
+
+    /// Like [`Self::limit`], if the last limit override were this one.
+    #[must_use]
+    pub fn limit_with(&self, policy: &Policy, bucket: BucketId, overridden: Option<u64>) -> Option<Limit> {
+        self.limit_of_customer(policy, bucket, self.customer_of(policy, bucket), overridden)
+    }
+
+    /// Like [`Self::limit`] for a window that ends, if its customer had these `terms`.
+    #[must_use]
+    pub fn limit_under(&self, policy: &Policy, bucket: BucketId, terms: Option<&Terms>) -> Option<Limit> {
+        let customer = Customer { terms: terms.cloned(), ..Customer::default() };
+        self.limit_of_customer(policy, bucket, Some(&customer), self.adjustment(bucket).quota)
+    }
+
+    fn limit_of_customer(
+        &self,
+        policy: &Policy,
+        bucket: BucketId,
+        customer: Option<&Customer>,
+        overridden: Option<u64>,
+    ) -> Option<Limit> {
+        let id = CustomerId::in_bucket(bucket);
+        let terms = customer.and_then(|customer| customer.terms.as_ref());
+        let mut limit = policy.is_sized().then(|| self.base_limit_of(policy, id, customer))?;
+        let most = limit.size_max(policy.mode);
+        if let Limit::Quota(own) = &mut limit
+            && !is_unpaid(terms, policy)
+        {
+            let quota = overridden.filter(|_| policy.takes_overrides).unwrap_or(own.quota);
+            own.quota = quota.saturating_add(self.adjustment(bucket).added).min(most);
+        }
+        Some(limit)
+    }
+
+    /// Like [`Policy::window_at`], for a bucket with or without its window.
+    #[must_use]
+    pub fn window_at(&self, policy: &Policy, bucket: BucketId, wall: Micros) -> Option<Window> {
+        match self.customer_of(policy, bucket) {
+            Some(customer) => customer.window_at(policy, wall),
+            None => policy.window_at(wall),
+        }
+    }
+
+    /// The bucket's window that begins exactly at `start`, if there is one.
+    #[must_use]
+    pub fn window_starting_at(&self, policy: &Policy, bucket: BucketId, start: Micros) -> Option<Window> {
+        self.window_at(policy, bucket, start).filter(|window| window.start == start)
+    }
+
+    /// Like [`Self::window_starting_at`], but only among those that a restart or a new anchor has shaped.
+    #[must_use]
+    pub fn bridged_window(&self, policy: &Policy, bucket: BucketId, start: Micros) -> Option<Window> {
+        self.customer_of(policy, bucket)?.bridged(policy).find(|window| window.start == start)
+    }
+
+    fn customer_of(&self, policy: &Policy, bucket: BucketId) -> Option<&Customer> {
+        policy.plans.as_ref().and_then(|_| self.get(CustomerId::in_bucket(bucket)))
+    }
+
+    fn terms_of(&self, policy: &Policy, bucket: BucketId) -> Option<&Terms> {
+        self.customer_of(policy, bucket)?.terms.as_ref()
+    }
+}
+
+fn by_customer(bucket: BucketId) -> (CustomerId, BucketId) {
+    (CustomerId::in_bucket(bucket), bucket)
+}
+
+/// Only registered customers have prepaid credit.
+#[must_use]
+pub fn is_unpaid(terms: Option<&Terms>, policy: &Policy) -> bool {
+    terms.is_none() && policy.is_prepaid()
+}
+
+/// The limit of a customer with these `terms`: its own, else its plan's, else the policy's.
+#[must_use]
+pub fn limit_of(terms: Option<&Terms>, policy: &Policy) -> Limit {
+    let Some(terms) = terms else {
+        let unpaid = policy.limit.resized(Amount::Quota(0), policy.mode).filter(|_| policy.is_prepaid());
+        return unpaid.unwrap_or_else(|| policy.limit.clone());
+    };
+    let own = terms.limits.iter().find(|(name, _)| *name == policy.name).map(|(_, amount)| amount);
+    let of_plan =
+        policy.plans.as_ref().zip(terms.plan.as_ref()).and_then(|(plans, plan)| plans.amounts.get(plan));
+    let fitting =
+        own.into_iter().chain(of_plan).find_map(|amount| policy.limit.resized(*amount, policy.mode));
+    fitting.unwrap_or_else(|| policy.limit.clone())
+}

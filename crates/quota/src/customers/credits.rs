@@ -1,0 +1,141 @@
+//! Starting credits that customers keep, although their policy or plan now offers less.
+//!
+//! Lowering one must not visit every customer. So the former offer is noted once, with the book's revision,
+//! and holds for the entries of that time. A customer gets a note of its own only when its entry changes.
+
+use super::{Customer, CustomerId, SharedMap, pieces};
+use crate::limit::Amount;
+use crate::policy::Policy;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+/// The most former offers of one plan. Beyond that the oldest two become one, in the customers' favour.
+const OFFERS_MAX: usize = 64;
+
+/// A plan's name, or `None` for the customers without one.
+pub type Plan = Option<Arc<str>>;
+
+/// Some customers' own notes, by the name of their policy.
+pub(super) type OwnCredits = BTreeMap<Arc<str>, Vec<(CustomerId, u64)>>;
+
+/// Who keeps a starting credit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Keeper {
+    /// All who have this plan at present.
+    Subscribers(Plan),
+    Customer(CustomerId),
+}
+
+/// By the name of a prepaid policy. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptCredits(Arc<BTreeMap<Arc<str>, OfPolicy>>);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct OfPolicy {
+    /// Oldest first, and each smaller than the one before.
+    offers: SharedMap<Plan, Vec<FormerOffer>>,
+    customers: SharedMap<CustomerId, u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct FormerOffer {
+    /// It holds for the entries of this revision and earlier ones.
+    until: u64,
+    credit: u64,
+}
+
+impl KeptCredits {
+    /// What a customer keeps under a policy.
+    pub(super) fn of(&self, policy: &str, id: CustomerId, customer: &Customer) -> u64 {
+        self.0.get(policy).map_or(0, |kept| kept.own(id).max(kept.offered_to(customer)))
+    }
+
+    /// Lets `keeper` keep at least `credit`, from the book's `revision` on.
+    pub(super) fn keep(&mut self, policy: &Arc<str>, keeper: &Keeper, credit: u64, revision: u64) {
+        let kept = Arc::make_mut(&mut self.0).entry(Arc::clone(policy)).or_default();
+        match keeper {
+            Keeper::Customer(id) => kept.raise(*id, credit),
+            Keeper::Subscribers(plan) => {
+                let offers = kept.offers.get_or_insert_cow(plan.clone(), Vec::new);
+                offers.retain(|offer| offer.credit > credit);
+                offers.push(FormerOffer { until: revision, credit });
+                if offers.len() > OFFERS_MAX
+                    && let [oldest, next, ..] = &mut offers[..]
+                {
+                    next.credit = oldest.credit;
+                    offers.remove(0);
+                }
+            }
+        }
+    }
+
+    /// Call this with an entry that has been replaced or dropped, since former offers hang on its revision.
+    pub(super) fn carry_over(&mut self, id: CustomerId, former: &Customer) {
+        if self.0.values().any(|kept| kept.offered_to(former) > kept.own(id)) {
+            Arc::make_mut(&mut self.0).values_mut().for_each(|kept| kept.raise(id, kept.offered_to(former)));
+        }
+    }
+
+    pub(super) fn own_within(&self, ids: &RangeInclusive<CustomerId>) -> OwnCredits {
+        let each = self
+            .0
+            .iter()
+            .map(|(policy, kept)| (Arc::clone(policy), pieces::entries(&kept.customers, ids.clone())));
+        each.filter(|(_, own)| !own.is_empty()).collect()
+    }
+
+    /// Call [`Self::set_offers`] first, which adds the policies.
+    pub(super) fn replace_own(&mut self, ids: &RangeInclusive<CustomerId>, mut own: OwnCredits) {
+        for (policy, kept) in Arc::make_mut(&mut self.0) {
+            pieces::replace(&mut kept.customers, ids.clone(), own.remove(policy).unwrap_or_default());
+        }
+    }
+
+    pub(super) fn without_own(&self) -> Self {
+        let mut offers = Self::default();
+        offers.set_offers(self);
+        offers
+    }
+
+    /// Takes the policies and former offers of `other`, and keeps the customers' own notes.
+    pub(super) fn set_offers(&mut self, other: &Self) {
+        let merged = other.0.iter().map(|(policy, kept)| {
+            let customers = self.0.get(policy).map(|own| own.customers.clone()).unwrap_or_default();
+            (Arc::clone(policy), OfPolicy { offers: kept.offers.clone(), customers })
+        });
+        self.0 = Arc::new(merged.collect());
+    }
+}
+
+impl OfPolicy {
+    fn own(&self, id: CustomerId) -> u64 {
+        self.customers.get(&id).copied().unwrap_or(0)
+    }
+
+    fn offered_to(&self, customer: &Customer) -> u64 {
+        let offers = customer.terms.as_ref().and_then(|terms| self.offers.get(&terms.plan));
+        offers
+            .into_iter()
+            .flatten()
+            .find(|offer| customer.revision <= offer.until)
+            .map_or(0, |offer| offer.credit)
+    }
+
+    fn raise(&mut self, id: CustomerId, credit: u64) {
+        if credit > self.own(id) {
+            self.customers.insert_cow(id, credit);
+        }
+    }
+}
+
+/// What a policy gives a new customer with this plan. It is 0 unless the policy is prepaid.
+#[must_use]
+pub fn starting_credit(policy: &Policy, plan: &Plan) -> u64 {
+    let of_plan = policy.plans.as_ref().zip(plan.as_ref()).and_then(|(plans, plan)| plans.amounts.get(plan));
+    match of_plan.copied().or(policy.limit.amount()) {
+        Some(Amount::Quota(credit)) if policy.is_prepaid() => credit,
+        _ => 0,
+    }
+}

@@ -1,0 +1,178 @@
+//! Cuts a [`Book`] into pieces, and brings a copy of it up to date piece by piece.
+
+use super::credits::OwnCredits;
+use super::{Adjustment, Book, Change, Customer, CustomerId, KeptCredits, SharedMap};
+use crate::bucket::BucketId;
+use serde::{Deserialize, Serialize};
+use std::ops::{Bound, RangeInclusive};
+use std::sync::Arc;
+
+/// The most entries that a piece has on average, which is about 36 kB.
+const ENTRIES_PER_PIECE: usize = 1_024;
+
+/// Divides the customers' ids into equal ranges. Ids are hashes, so the pieces are about equally large.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Cut(u128);
+
+impl Cut {
+    #[must_use]
+    pub fn new(pieces: usize) -> Self {
+        Self(u128::try_from(pieces).unwrap_or(1).max(1))
+    }
+
+    /// It changes only when the book has doubled.
+    #[must_use]
+    pub fn of(book: &Book) -> Self {
+        Self::new(book.size().saturating_add(book.adjusted()).div_ceil(ENTRIES_PER_PIECE).next_power_of_two())
+    }
+
+    #[must_use]
+    pub fn pieces(self) -> usize {
+        usize::try_from(self.0).unwrap_or(1)
+    }
+
+    /// The piece that a change is in. `None` if it changes only the [`Outline`].
+    #[must_use]
+    pub fn piece_of(self, change: &Change) -> Option<usize> {
+        let id = match change {
+            Change::Customer(id, _) | Change::Credit(_, super::Keeper::Customer(id), _) => *id,
+            Change::Bucket(bucket, _) => CustomerId::in_bucket(*bucket),
+            Change::Credit(..) => return None,
+        };
+        usize::try_from(u128::from(id.0).saturating_mul(self.0) >> 64).ok()
+    }
+
+    fn ids(self, piece: usize) -> RangeInclusive<CustomerId> {
+        let start = |piece: usize| (u128::try_from(piece).unwrap_or(0) << 64).div_ceil(self.0);
+        let id = |id: u128| CustomerId(u64::try_from(id).unwrap_or(u64::MAX));
+        id(start(piece))..=id(start(piece.saturating_add(1)).saturating_sub(1))
+    }
+}
+
+/// All that a book has of some customers, in the order of their ids.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Piece {
+    customers: Vec<(CustomerId, Arc<Customer>)>,
+    adjustments: Vec<((CustomerId, BucketId), Adjustment)>,
+    credits: OwnCredits,
+}
+
+/// What a book has beside its pieces.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Outline {
+    revision: u64,
+    offers: KeptCredits,
+}
+
+impl Book {
+    #[must_use]
+    pub fn piece(&self, cut: Cut, piece: usize) -> Piece {
+        let ids = cut.ids(piece);
+        Piece {
+            customers: entries(&self.customers, ids.clone()),
+            adjustments: entries(&self.adjustments, buckets(&ids)),
+            credits: self.credits.own_within(&ids),
+        }
+    }
+
+    #[must_use]
+    pub fn outline(&self) -> Outline {
+        Outline { revision: self.revision, offers: self.credits.without_own() }
+    }
+
+    /// Begins to make this a copy of another book. It is one once it has all pieces that differ.
+    pub fn set_outline(&mut self, outline: &Outline) {
+        (self.revision, self.journal) = (outline.revision, SharedMap::default());
+        self.credits.set_offers(&outline.offers);
+    }
+
+    /// Entries that stay the same keep their memory, which other copies of the book share.
+    pub fn set_piece(&mut self, cut: Cut, piece: usize, content: Piece) {
+        let ids = cut.ids(piece);
+        replace(&mut self.customers, ids.clone(), content.customers);
+        replace(&mut self.adjustments, buckets(&ids), content.adjustments);
+        self.credits.replace_own(&ids, content.credits);
+    }
+
+    /// Like [`Self::changes_since`], but only the last ones if they are too many.
+    #[must_use]
+    pub fn last_changes_since(&self, revision: u64) -> Vec<Change> {
+        let later = self.journal.range((Bound::Excluded(revision), Bound::Unbounded));
+        later.map(|(_, change)| change.clone()).collect()
+    }
+}
+
+fn buckets(ids: &RangeInclusive<CustomerId>) -> RangeInclusive<(CustomerId, BucketId)> {
+    (*ids.start(), BucketId([0; 16]))..=(*ids.end(), BucketId([u8::MAX; 16]))
+}
+
+pub(super) fn entries<K: Ord + Copy, V: Clone>(
+    map: &SharedMap<K, V>,
+    keys: RangeInclusive<K>,
+) -> Vec<(K, V)> {
+    map.range::<K, _>(keys).map(|(key, value)| (*key, value.clone())).collect()
+}
+
+/// Makes `sorted` the only entries with these `keys`.
+pub(super) fn replace<K: Ord + Copy, V: Clone + PartialEq>(
+    map: &mut SharedMap<K, V>,
+    keys: RangeInclusive<K>,
+    sorted: Vec<(K, V)>,
+) {
+    let is_gone = |key: &K| sorted.binary_search_by_key(key, |(key, _)| *key).is_err();
+    let gone: Vec<K> = map.range::<K, _>(keys).map(|(key, _)| *key).filter(is_gone).collect();
+    for key in &gone {
+        map.remove_cow(key);
+    }
+    for (key, value) in sorted {
+        if map.get(&key) != Some(&value) {
+            map.insert_cow(key, value);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::customers::{Keeper, Terms};
+    use rand::rngs::StdRng;
+    use rand::{Rng as _, SeedableRng as _};
+
+    fn random_change(rng: &mut StdRng, book: &Book) -> Change {
+        let name = rng.random_range(0..300).to_string();
+        let (id, policy) = (CustomerId::of(&name), Arc::from(["p", "q"][rng.random_range(0..2_usize)]));
+        let bucket = id.mark(BucketId([rng.random_range(0..2); 16]));
+        let (terms, revision) = (Some(Terms::default()), book.revision() + 1);
+        match rng.random_range(0..20) {
+            0 => Change::Credit(policy, Keeper::Subscribers(None), rng.random_range(1..99)),
+            1 => Change::Credit(policy, Keeper::Customer(id), rng.random_range(1..99)),
+            2..5 => Change::Bucket(bucket, Some(Adjustment { quota: None, added: rng.random() })),
+            5..7 => Change::Bucket(bucket, None),
+            7..10 => Change::Customer(id, None),
+            _ => {
+                Change::Customer(id, Some(Arc::new(Customer { terms, revision, ..Customer::unknown(&name) })))
+            }
+        }
+    }
+
+    #[test]
+    fn the_pieces_that_changes_name_turn_one_book_into_the_next_or_any_other() {
+        for (seed, pieces) in (0..40).zip([1, 3, 64, 1_000].into_iter().cycle()) {
+            let (mut rng, cut) = (StdRng::seed_from_u64(seed), Cut::new(pieces));
+            let [mut book, stranger] = [(); 2].map(|()| {
+                let mut book = Book::default();
+                (0..rng.random_range(0..500)).for_each(|_| book.change(random_change(&mut rng, &book)));
+                book
+            });
+            let earlier = book.clone();
+            (0..20).for_each(|_| book.change(random_change(&mut rng, &book)));
+            let changes = book.last_changes_since(earlier.revision());
+            let named: Vec<usize> = changes.iter().filter_map(|change| cut.piece_of(change)).collect();
+            for (mut copy, differing) in [(earlier, named), (stranger, (0..pieces).collect())] {
+                copy.set_outline(&book.outline());
+                differing.into_iter().for_each(|piece| copy.set_piece(cut, piece, book.piece(cut, piece)));
+                assert_eq!(copy, Book { journal: SharedMap::default(), ..book.clone() }, "seed {seed}");
+            }
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Whose bucket it is, which decides whether a cap on memory falls on it.
+
+use super::{Book, CustomerId};
+use crate::bucket::BucketId;
+use crate::policy::{KeyMatch, Policy, ValueMatch};
+
+/// Caps exist because callers can invent names. Customers cannot be invented, but their further keys can.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tenant {
+    /// The name is not registered, or the policy has no `customer_key`.
+    Stranger,
+    /// A registered customer, who has only this bucket in the policy's window.
+    Customer,
+    /// A registered customer, who has a bucket for each value of a further key.
+    FurtherKey(CustomerId),
+}
+
+impl Book {
+    #[must_use]
+    pub fn tenant(&self, policy: &Policy, bucket: BucketId) -> Tenant {
+        let is_further = |m: &KeyMatch| {
+            let is_open = matches!(m.value, ValueMatch::Any | ValueMatch::Prefix(_) | ValueMatch::Network(_));
+            is_open && Some(&*m.key) != policy.customer_key()
+        };
+        match self.terms_of(policy, bucket) {
+            None => Tenant::Stranger,
+            Some(_) if policy.matches.iter().any(is_further) => {
+                Tenant::FurtherKey(CustomerId::in_bucket(bucket))
+            }
+            Some(_) => Tenant::Customer,
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! What an operator sets for one customer, and whether the policies allow it.
+
+use crate::amount::Micros;
+use crate::calendar::WALL_MAX;
+use crate::limit::{Amount, Limit};
+use crate::policy::{Mode, Policy};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The longest name of a customer.
+pub const NAME_BYTES_MAX: usize = 256;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    pub plan: Option<Arc<str>>,
+    /// Calendar windows begin on this Unix time's day and at its hour.
+    pub anchor: Option<Micros>,
+    pub is_suspended: bool,
+    /// Its own limits, sorted by their policy's name.
+    pub limits: Box<[(Arc<str>, Amount)]>,
+}
+
+/// Why a customer cannot have these terms.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TermsError {
+    /// It is empty or too long, has a control character, or cannot be part of a URL.
+    Name,
+    UnknownPlan,
+    /// The anchor is before 1970 or after 9999.
+    Anchor,
+    /// No policy of this name has a `customer_key`.
+    UnknownPolicy(Arc<str>),
+    /// The amount for this policy is too large, or of another kind than its limit.
+    Unfit(Arc<str>),
+}
+
+/// What the policies in force offer.
+#[derive(Clone, Debug, Default)]
+pub struct Catalogue {
+    pub plans: BTreeSet<Arc<str>>,
+    /// The limits of the policies with a `customer_key`.
+    pub limits: BTreeMap<Arc<str>, (Limit, Mode)>,
+}
+
+impl Catalogue {
+    #[must_use]
+    pub fn of<'a>(policies: impl IntoIterator<Item = &'a Policy>) -> Self {
+        let mut all = Self::default();
+        for policy in policies.into_iter().filter(|policy| policy.plans.is_some() && policy.meter.is_none()) {
+            all.limits.insert(Arc::clone(&policy.name), (policy.limit.clone(), policy.mode));
+            all.plans.extend(policy.plans.iter().flat_map(|plans| plans.amounts.keys()).cloned());
+        }
+        all
+    }
+
+    /// The plan that an operator means by this name. `free` is the lack of one, unless a plan has that name.
+    #[must_use]
+    pub fn plan_named(&self, name: &str) -> Option<Arc<str>> {
+        self.plans.get(name).cloned().or_else(|| (name != "free").then(|| name.into()))
+    }
+
+    /// Checks a customer's new `terms`. A limit that it had `before` may outlive its policy.
+    ///
+    /// # Errors
+    /// The first fault.
+    pub fn check(&self, name: &str, terms: &Terms, before: Option<&Terms>) -> Result<(), TermsError> {
+        if !(1..=NAME_BYTES_MAX).contains(&name.len())
+            || name.contains(char::is_control)
+            || [".", ".."].contains(&name)
+        {
+            return Err(TermsError::Name);
+        }
+        if terms.plan.as_ref().is_some_and(|plan| !self.plans.contains(plan)) {
+            return Err(TermsError::UnknownPlan);
+        }
+        if terms.anchor.is_some_and(|anchor| !(Micros::ZERO..=WALL_MAX).contains(&anchor)) {
+            return Err(TermsError::Anchor);
+        }
+        let mut new = terms.limits.iter().filter(|own| before.is_none_or(|had| !had.limits.contains(own)));
+        new.try_for_each(|(policy, amount)| match self.limits.get(policy) {
+            None => Err(TermsError::UnknownPolicy(Arc::clone(policy))),
+            Some((limit, mode)) => {
+                limit.resized(*amount, *mode).map(drop).ok_or_else(|| TermsError::Unfit(Arc::clone(policy)))
+            }
+        })
+    }
+}

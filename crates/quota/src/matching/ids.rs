@@ -1,0 +1,227 @@
+//! Derives bucket ids from policies and a request's values.
+//!
+//! Stores and the Raft log contain these ids, so they must be the same in every region and every version.
+
+use crate::amount::{Micros, Scale};
+use crate::bucket::BucketId;
+use crate::customers::CustomerId;
+use crate::limit::{Period, TokenBucket, Unit};
+use crate::policy::{KeyMatch, Policy, ValueMatch};
+use crate::redaction::Redaction;
+
+/// The id of a policy's bucket for `entries`, which follow the order of the policy's `match`.
+///
+/// The id is a 128-bit prefix of BLAKE3 over the policy's name and each key and value. Every part is
+/// length-prefixed, so different inputs never hash the same bytes.
+#[must_use]
+pub fn bucket_id<'a>(policy: &str, entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> BucketId {
+    Redaction::default().bucket_id(policy, entries)
+}
+
+impl Redaction {
+    /// Like [`bucket_id`], but replaces redacted values with their keyed hashes.
+    #[must_use]
+    pub fn bucket_id<'a>(
+        &self,
+        policy: &str,
+        entries: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> BucketId {
+        let mut hash = FramedHasher::new(b"policy");
+        hash.text(policy);
+        for (key, value) in entries {
+            hash.text(key).value(self, key, value);
+        }
+        hash.finish()
+    }
+
+    /// The id of a limit override's bucket, which is the same for all amounts. It differs from that of every
+    /// policy, and of every other domain, descriptor or unit.
+    #[must_use]
+    pub fn override_bucket_id(&self, domain: &str, entries: &[(&str, &str)], unit: Unit) -> BucketId {
+        self.former_override_bucket_id(
+            domain,
+            entries,
+            &TokenBucket { amount: u64::MAX, per: unit, burst: 0 },
+        )
+    }
+
+    /// The id that releases before 0.3.0 gave it, which depends on the amount.
+    #[must_use]
+    pub fn former_override_bucket_id(
+        &self,
+        domain: &str,
+        entries: &[(&str, &str)],
+        limit: &TokenBucket,
+    ) -> BucketId {
+        let mut hash = FramedHasher::new(b"override");
+        hash.text(domain);
+        hash.number(limit.amount).number(limit.per.seconds().unsigned_abs()).number(limit.burst);
+        for (key, value) in entries {
+            hash.text(key).value(self, key, value);
+        }
+        hash.finish()
+    }
+}
+
+/// The policy's bucket for `values` in any order, or `None` if the policy does not match them. A repeated key
+/// takes its values in order.
+#[must_use]
+pub fn bucket_of(redaction: &Redaction, policy: &Policy, values: &[(&str, &str)]) -> Option<BucketId> {
+    let mut unused = values.to_vec();
+    let entries: Option<Vec<(&str, &str)>> = policy
+        .matches
+        .iter()
+        .map(|m| {
+            let at = unused.iter().position(|(key, _)| *key == &*m.key)?;
+            let entry = unused.remove(at);
+            value_matches(&m.value, entry.1).then_some(entry)
+        })
+        .collect();
+    Some(policy_bucket_id(
+        redaction,
+        (&policy.bucket_name(), policy.customer_key()),
+        &policy.matches,
+        entries?.into_iter(),
+    ))
+}
+
+/// Hashes a shared value as its prefix or network. This is unambiguous, because all of a policy's buckets
+/// share at the same keys.
+pub(super) fn policy_bucket_id<'a>(
+    redaction: &Redaction,
+    (policy, customer_key): (&str, Option<&str>),
+    matches: &'a [KeyMatch],
+    entries: impl Iterator<Item = (&'a str, &'a str)>,
+) -> BucketId {
+    let named =
+        matches.iter().zip(entries).map(|(m, (key, value))| (key, m.value.shared_as().unwrap_or(value)));
+    let Some(customer_key) = customer_key else { return redaction.bucket_id(policy, named) };
+    let mut customer = "";
+    let named = named.inspect(|(key, value)| customer = if *key == customer_key { value } else { customer });
+    let bucket = redaction.bucket_id(policy, named);
+    CustomerId::of(&redaction.display(customer_key, customer)).mark(bucket)
+}
+
+impl Policy {
+    /// The id of the bucket `name` in the window that begins at `start`. It stays its customer's.
+    #[must_use]
+    pub fn window_bucket(&self, name: BucketId, start: Micros) -> Option<BucketId> {
+        let mut bucket = window_bucket(name, self.window_period()?, start);
+        if let (Scale::Whole, [first, ..]) = (self.scale, &mut bucket.0) {
+            // No bucket is read in two scales.
+            *first ^= 1;
+        }
+        Some(if self.plans.is_some() { CustomerId::in_bucket(name).mark(bucket) } else { bucket })
+    }
+}
+
+/// Derives the id of one quota window's bucket from its [`bucket_id`]. Different periods get different
+/// buckets, even if their windows start together.
+#[must_use]
+pub fn window_bucket(bucket: BucketId, period: Period, start: Micros) -> BucketId {
+    let mut hash = FramedHasher::new(b"window");
+    hash.bytes(&bucket.0).text(&period.to_string()).number(start.0.unsigned_abs());
+    hash.finish()
+}
+
+pub(super) fn value_matches(rule: &ValueMatch, value: &str) -> bool {
+    match rule {
+        ValueMatch::Exact(text) => **text == *value,
+        ValueMatch::Prefix(text) | ValueMatch::Shared(text) => value.starts_with(&**text),
+        ValueMatch::Any => true,
+        ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => network.contains(value),
+    }
+}
+
+/// A hasher that length-prefixes its inputs, so their boundaries are unambiguous. It gathers them first,
+/// because BLAKE3 takes twice as long for small pieces.
+struct FramedHasher {
+    short: [u8; 128],
+    length: usize,
+    /// Has all input instead, once that is too long.
+    long: Vec<u8>,
+}
+
+impl FramedHasher {
+    fn new(kind: &[u8]) -> Self {
+        let mut hasher = Self { short: [0; 128], length: 0, long: Vec::new() };
+        hasher.bytes(kind);
+        hasher
+    }
+
+    #[inline]
+    fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
+        let (from, to) = (self.length, self.length.saturating_add(bytes.len()));
+        match self.short.get_mut(from..to) {
+            Some(place) => place.copy_from_slice(bytes),
+            None if self.long.is_empty() => {
+                self.long = [self.short.get(..from).unwrap_or_default(), bytes].concat()
+            }
+            None => self.long.extend_from_slice(bytes),
+        }
+        self.length = to;
+        self
+    }
+
+    fn text(&mut self, text: &str) -> &mut Self {
+        self.number(u64::try_from(text.len()).unwrap_or(u64::MAX)).bytes(text.as_bytes())
+    }
+
+    /// Writes a redacted value as its keyed hash, after a length that no string can have.
+    fn value(&mut self, redaction: &Redaction, key: &str, value: &str) -> &mut Self {
+        match redaction.hash(key, value) {
+            None => self.text(value),
+            Some(hash) => self.number(u64::MAX).bytes(&hash),
+        }
+    }
+
+    fn number(&mut self, number: u64) -> &mut Self {
+        self.bytes(&number.to_le_bytes())
+    }
+
+    fn finish(&self) -> BucketId {
+        let input = self.short.get(..self.length).unwrap_or(&self.long);
+        BucketId(blake3::hash(input).as_bytes().first_chunk().copied().unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+
+    fn redaction(keys: &[&str], secret: &str) -> Redaction {
+        Redaction::new(keys.iter().map(|key| Arc::from(*key)).collect(), secret)
+    }
+
+    #[test]
+    fn an_id_is_the_digest_of_its_framed_parts_at_any_length() {
+        let framed =
+            |text: &str| [&u64::try_from(text.len()).unwrap().to_le_bytes()[..], text.as_bytes()].concat();
+        for value in (0..200).map(|length| "v".repeat(length)) {
+            let parts =
+                [b"policy".to_vec(), framed("p"), framed("a"), framed(&value), framed("b"), framed("")];
+            let id = bucket_id("p", [("a", value.as_str()), ("b", "")]);
+            assert_eq!(id.0, blake3::hash(&parts.concat()).as_bytes()[..16]);
+        }
+    }
+
+    #[test]
+    fn ids_of_redacted_values_depend_on_the_secret() {
+        let one = redaction(&["api_key"], "one");
+        let id = |redaction: &Redaction, entries: &[(&str, &str)]| {
+            redaction.bucket_id("p", entries.iter().copied())
+        };
+        let secret = [("tenant", "7"), ("api_key", "sk-1")];
+        assert_eq!(id(&one, &secret), id(&redaction(&["api_key"], "one"), &secret));
+        assert_ne!(id(&one, &secret), id(&redaction(&["api_key"], "two"), &secret));
+        assert_ne!(id(&one, &secret), bucket_id("p", secret));
+        assert_ne!(id(&one, &secret), id(&one, &[("tenant", "7"), ("api_key", "sk-2")]));
+        let plain = [("tenant", "7"), ("op", "x")];
+        assert_eq!(id(&one, &plain), bucket_id("p", plain), "ids without redacted values are unchanged");
+        // A caller who sends the displayed hash does not reach the value's bucket.
+        let hash = one.display("api_key", "sk-1").into_owned();
+        assert_ne!(id(&one, &[("tenant", "7"), ("api_key", &hash)]), id(&one, &secret));
+        assert_ne!(id(&one, &[("tenant", "7"), ("key", &hash)]), id(&one, &secret));
+    }
+}

@@ -1,0 +1,120 @@
+//! A caller's request, its size limits, and the charges that matching derives from it.
+
+use crate::amount::{QUOTA_MAX, Tokens};
+use crate::bucket::BucketId;
+use crate::limit::TokenBucket;
+use serde::{Deserialize, Serialize};
+
+/// The most descriptors in one request. Envoy sends one for each of a route's rules that the client meets.
+pub const DESCRIPTORS_MAX: usize = 1_024;
+/// The most entries in one descriptor, and the most keys in one policy's `match`.
+pub const ENTRIES_MAX: usize = 160;
+/// The most attributes in one request.
+pub const ATTRIBUTES_MAX: usize = 64;
+/// The longest domain name.
+pub const DOMAIN_BYTES_MAX: usize = 1_024;
+/// The most limits that one request may be charged against.
+pub const CHARGES_MAX: usize = 64;
+/// The largest cost or refund of one request. It exceeds every limit, including its overshoot.
+pub const COST_MAX: i64 = 2 * QUOTA_MAX + 1;
+
+/// A caller's request for a decision.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'a> {
+    /// The namespace of the descriptors or attributes.
+    pub domain: &'a str,
+    pub subject: Subject<'a>,
+    /// The whole tokens at each limit, unless a descriptor overrides it. Zero checks without spending, and a
+    /// negative cost is a refund.
+    pub cost: i64,
+}
+
+impl Request<'_> {
+    /// The number of descriptors. Attributes count as one.
+    #[must_use]
+    pub fn descriptors(&self) -> usize {
+        match self.subject {
+            Subject::Descriptors(descriptors) => descriptors.len(),
+            Subject::Attributes(_) | Subject::Readings(_) => 1,
+        }
+    }
+}
+
+/// The part of a request that policies match.
+#[derive(Clone, Copy, Debug)]
+pub enum Subject<'a> {
+    /// Envoy-style descriptors. Each matches one policy, or several with the same `match`.
+    Descriptors(&'a [Descriptor<'a>]),
+    /// A flat map with unique keys. Every matching policy applies, and an empty map matches none.
+    Attributes(&'a [(&'a str, &'a str)]),
+    /// The possible attributes of an ambiguous request. Every bucket that one of them matches is charged
+    /// once, and the request is exempt only if all of them are.
+    Readings(&'a [Vec<(&'a str, &'a str)>]),
+}
+
+/// An ordered list of keys and values.
+#[derive(Clone, Copy, Debug)]
+pub struct Descriptor<'a> {
+    pub entries: &'a [(&'a str, &'a str)],
+    /// Overrides the request's cost.
+    pub cost: Option<i64>,
+    /// Envoy's limit override, which replaces the policy's limit.
+    pub limit: Option<TokenBucket>,
+}
+
+/// The result of matching a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Matched {
+    /// In descriptor order, or in policy order for attributes. If two descriptors name the same bucket, both
+    /// charges count. An exempt request has a single charge, for the exempting policy.
+    pub charges: Vec<MatchedCharge>,
+    /// The indices of descriptors that matched no policy, in order. Attributes count as descriptor 0.
+    pub unmatched: Vec<usize>,
+    /// True if any policy belongs to the request's domain.
+    pub domain_known: bool,
+}
+
+/// One charge against one bucket. A member may keep it on disk, so its layout is a stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MatchedCharge {
+    pub limit: ChargeLimit,
+    pub bucket: BucketId,
+    /// In the bucket's [scale](crate::amount::Scale).
+    pub cost: Tokens,
+    /// The index of the descriptor that caused the charge, or 0 for attributes.
+    pub descriptor: usize,
+}
+
+impl MatchedCharge {
+    /// The quota that the descriptor brings for its policy's bucket.
+    #[must_use]
+    pub const fn quota(&self) -> Option<u64> {
+        if let ChargeLimit::Resized { quota, .. } = self.limit { Some(quota) } else { None }
+    }
+
+    /// The id of the matching policy. An override may have none.
+    #[must_use]
+    pub const fn policy(&self) -> Option<u32> {
+        match self.limit {
+            ChargeLimit::Policy(id) | ChargeLimit::Resized { policy: id, .. } => Some(id),
+            ChargeLimit::Override { policy, .. } => policy,
+        }
+    }
+}
+
+/// The limit that a charge is checked against.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChargeLimit {
+    /// The policy with this id.
+    Policy(u32),
+    /// A policy that [takes overrides](crate::policy::Policy::takes_overrides), with the descriptor's.
+    Resized { policy: u32, quota: u64 },
+    /// The descriptor's limit override, which applies in this region only.
+    Override {
+        limit: TokenBucket,
+        /// The policy whose limit it replaces, if one matched.
+        policy: Option<u32>,
+        /// The token bucket that releases before 0.3.0 kept for it.
+        former: BucketId,
+    },
+}

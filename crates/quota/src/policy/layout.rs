@@ -1,0 +1,262 @@
+//! Divides a limit that each bucket may have in a size of its own.
+//!
+//! Under one layout no holder's part shrinks when the limit grows. So whichever of a bucket's sizes the pool
+//! and each region use, together they stay within the largest. A change of size therefore needs no
+//! acknowledgement. While several layouts concern a bucket, each holder has its smallest part of them all.
+//! A quota's window has only one: see [`Schedule`](super::Schedule).
+
+use super::division::shares_of;
+use super::{Division, Fraction, Mode, Reserve, SHORT_WINDOW_MAX, Share};
+use crate::amount::{Micros, Rate, Scale, Tokens};
+use crate::limit::{Algorithm, Limit, Period, Quota, TokenBucket};
+use quorate_bugs::{Bug, planted};
+use serde::{Deserialize, Serialize};
+
+/// The most former layouts. One more leaves nothing until the change has settled, or the window ends.
+const FORMER_MAX: usize = 64;
+
+/// How a policy divides a limit of any size.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    pub mode: Mode,
+    pub reserve: Reserve,
+    /// Of all members, with 0 for those that serve no callers.
+    pub weights: Vec<u32>,
+}
+
+/// A policy's layout, and the former ones that still concern its buckets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layouts {
+    current: Layout,
+    former: Vec<Former>,
+}
+
+/// Both times are `Micros::MAX` until all regions have given the layout up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Former {
+    layout: Layout,
+    /// It concerns the windows that start before this cluster time.
+    windows_before: Option<Micros>,
+    /// It concerns the buckets without a window until the pool reaches this Raft time.
+    until: Option<Micros>,
+}
+
+/// What the holders of one bucket may use, and why not more.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holdings {
+    /// With the shares that the regions may use now.
+    pub division: Division,
+    pub pool: (Rate, Tokens),
+    /// `None` if together they have the whole limit.
+    pub lack: Option<Lack>,
+    /// One of its layouts has a pool.
+    pub has_had_pool: bool,
+}
+
+/// Why the holders of a bucket may have less than its limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lack {
+    /// The region has not heard which of two layouts the window got.
+    Undecided,
+    /// A share has moved, and its former holder may have spent it.
+    Moved,
+    /// The cluster was restored while the window ran.
+    Restored,
+}
+
+impl Holdings {
+    #[must_use]
+    pub fn share(&self, member: usize) -> Share {
+        self.division.share(member)
+    }
+
+    /// Leaves each holder no more than it has under another `division`, with this `pool`.
+    pub(super) fn cap_by(&mut self, division: &Division, pool: (Rate, Tokens), lack: Lack) {
+        for (region, share) in self.division.shares.iter_mut().enumerate() {
+            *share = share.capped_by(&division.share(region));
+        }
+        self.pool = (self.pool.0.min(pool.0), self.pool.1.min(pool.1));
+        self.lack.get_or_insert(lack);
+        self.has_had_pool |= division.pooled;
+    }
+}
+
+impl Layout {
+    /// `None` if the `limit` limits nothing.
+    #[must_use]
+    pub fn divide(&self, limit: &Limit, scale: Scale) -> Option<Division> {
+        let mut division = limit.divide(self.mode, self.reserve, &self.weights, scale)?;
+        let is_brief = match limit {
+            Limit::TokenBucket(bucket) => {
+                division = self.divide_rate(bucket, &division)?;
+                true
+            }
+            // No other region can use a sliding reserve, so a floor would leave 8 of 10 logins.
+            Limit::Quota(quota) => {
+                quota.algorithm == Algorithm::FixedWindow && quota.per.shortest() <= SHORT_WINDOW_MAX
+            }
+            _ => false,
+        };
+        if is_brief && division.pooled && self.reserve == Reserve::default() {
+            division.floor_quota(&self.weights, scale);
+        }
+        Some(division)
+    }
+
+    /// Unlike the `usual` division, this has whole tokens, and rates that do not depend on the burst.
+    fn divide_rate(&self, bucket: &TokenBucket, usual: &Division) -> Option<Division> {
+        let burst = Limit::Quota(Quota {
+            quota: bucket.burst,
+            per: Period::Never,
+            algorithm: Algorithm::FixedWindow,
+        });
+        let mut shares = burst.divide(self.mode, self.reserve, &self.weights, Scale::Micro)?.shares;
+        let reserved = if usual.pooled { self.reserve.rate } else { Fraction::ALL };
+        for (share, rate) in shares.iter_mut().zip(shares_of(reserved.of_rate(usual.rate).0, &self.weights)) {
+            share.rate = Rate(rate);
+        }
+        // What rounding leaves of the reserves goes to nobody.
+        let rate = usual.rate - reserved.of_rate(usual.rate) + shares.iter().map(|share| share.rate).sum();
+        Some(Division { rate, shares, ..*usual })
+    }
+
+    /// Whether it differs from the layout `before` only by more overshoot.
+    fn widens(&self, before: &Self) -> bool {
+        let (Mode::Approximate { .. }, Mode::Approximate { .. } | Mode::Strict) = (self.mode, before.mode)
+        else {
+            return false;
+        };
+        let is_larger = before.mode.overshoot() <= self.mode.overshoot()
+            && before.mode.overdraft_min(Scale::Micro) <= self.mode.overdraft_min(Scale::Micro);
+        is_larger && before.divides_like(&Self { mode: before.mode, ..self.clone() })
+    }
+
+    /// A witness only lengthens the weights, and they divide nothing if the pool has it all.
+    fn divides_like(&self, other: &Self) -> bool {
+        if [self, other].iter().all(|layout| (layout.mode, layout.reserve) == (Mode::Strict, Reserve::NONE)) {
+            return true;
+        }
+        let serving = |layout: &Self| layout.weights.iter().rposition(|weight| *weight > 0);
+        (self.mode, self.reserve, serving(self)) == (other.mode, other.reserve, serving(other))
+            && self.weights.iter().zip(&other.weights).all(|(own, other)| own == other)
+    }
+}
+
+impl Former {
+    fn new(layout: Layout) -> Self {
+        Self { layout, windows_before: Some(Micros::MAX), until: Some(Micros::MAX) }
+    }
+
+    fn concerns(&self, start: Option<Micros>) -> bool {
+        start.map_or(self.until.is_some(), |start| self.windows_before.is_some_and(|before| start < before))
+    }
+}
+
+impl Layouts {
+    #[must_use]
+    pub fn new(current: Layout) -> Self {
+        Self { current, former: Vec::new() }
+    }
+
+    #[must_use]
+    pub fn without_former(&self) -> Self {
+        Self::new(self.current.clone())
+    }
+
+    pub fn change_to(&mut self, next: Layout) {
+        let before = std::mem::replace(&mut self.current, next);
+        if !before.divides_like(&self.current) {
+            self.former.retain(|former| former.layout != before);
+            self.former.push(Former::new(before));
+        }
+        if self.former.len() > FORMER_MAX {
+            self.exhaust();
+        }
+    }
+
+    /// Like [`Self::change_to`], but more overshoot holds at once, since it takes nothing from any holder.
+    pub fn widen_or_change_to(&mut self, next: Layout) {
+        if next.widens(&self.current) {
+            self.current = next;
+        } else {
+            self.change_to(next);
+        }
+    }
+
+    /// Leaves nothing until the change has settled, nor of the windows that begin before.
+    pub fn exhaust(&mut self) {
+        self.former =
+            vec![Former::new(Layout { mode: Mode::Split, reserve: Reserve::default(), weights: Vec::new() })];
+    }
+
+    /// Notes that no region has used a former layout in windows that start at `before` or later.
+    pub fn settle_windows(&mut self, before: Micros) {
+        let open = self.former.iter_mut().filter(|former| former.windows_before == Some(Micros::MAX));
+        open.for_each(|former| former.windows_before = Some(before));
+    }
+
+    /// Notes that all regions have given the former layouts up. What they have admitted under them counts for
+    /// this `span` after the Raft time `now`.
+    pub fn settle(&mut self, now: Micros, span: Micros) {
+        for former in &mut self.former {
+            former.until = former.until.map(|until| until.min(now + span)).filter(|until| now < *until);
+        }
+        self.former.retain(|former| former.until.or(former.windows_before).is_some());
+    }
+
+    /// The Raft time until which former layouts concern the buckets without a window.
+    #[must_use]
+    pub fn capped_until(&self) -> Option<Micros> {
+        self.former.iter().filter_map(|former| former.until).max()
+    }
+
+    /// Forgets the layouts of the windows before `start`.
+    pub fn forget_before(&mut self, start: Micros) {
+        for former in &mut self.former {
+            former.windows_before = former.windows_before.filter(|before| start < *before);
+        }
+        self.former.retain(|former| former.until.or(former.windows_before).is_some());
+    }
+
+    /// Whether a former layout concerns the window that begins at `start`, or the buckets without a window.
+    #[must_use]
+    pub fn is_capped(&self, start: Option<Micros>) -> bool {
+        self.former.iter().any(|former| former.concerns(start))
+    }
+
+    /// Former layouts concern the windows that start before this cluster time.
+    #[must_use]
+    pub fn capped_before(&self) -> Option<Micros> {
+        self.former.iter().filter_map(|former| former.windows_before).max()
+    }
+
+    /// Whether time alone, or the regions' acknowledgements, will end a cap.
+    #[must_use]
+    pub fn is_changing(&self) -> bool {
+        self.is_capped(None) || self.is_capped(Some(Micros::MAX - Micros(1)))
+    }
+
+    /// How the `limit` is divided once no former layout concerns it.
+    #[must_use]
+    pub fn settled(&self, limit: &Limit, scale: Scale) -> Option<Division> {
+        self.current.divide(limit, scale)
+    }
+
+    /// Divides the `limit` of a bucket, whose window begins at `start` if it has one.
+    #[must_use]
+    pub fn holdings(&self, limit: &Limit, scale: Scale, start: Option<Micros>) -> Option<Holdings> {
+        let division = self.settled(limit, scale)?;
+        let (pool, has_had_pool) = (division.pool(), division.pooled);
+        let mut least = Holdings { division, pool, lack: None, has_had_pool };
+        for former in
+            self.former.iter().filter(|former| former.concerns(start) && !planted(Bug::LayoutAtOnce))
+        {
+            let former = former.layout.divide(limit, scale)?;
+            least.cap_by(&former, former.pool(), Lack::Moved);
+        }
+        Some(least)
+    }
+}
+
+#[cfg(test)]
+mod tests;

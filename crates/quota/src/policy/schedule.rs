@@ -1,0 +1,288 @@
+//! Which layout each window of a quota has.
+//!
+//! A window keeps the layout that it began with, so no share ever moves between holders who may have spent
+//! it. Sizes and the overshoot change at once: under one layout no part shrinks when they grow.
+
+use super::{Division, Holdings, Lack, Layout, Mode, Reserve, Share};
+use crate::amount::{Micros, Scale};
+use crate::limit::Limit;
+use quorate_bugs::{Bug, planted};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The layouts of one quota, by the cluster time at which a window starts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// Each is for the windows that start before its time. The times ascend.
+    earlier: Vec<(Micros, WindowLayout)>,
+    /// For all later windows, until `proposal` is decided.
+    last: WindowLayout,
+    proposal: Option<Proposal>,
+}
+
+/// A layout that waits for the regions' acknowledgements.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Proposal {
+    layout: WindowLayout,
+    /// The policy version to acknowledge.
+    version: u64,
+    /// No window that starts earlier gets it. This only grows, and is never below a time in `earlier`.
+    not_before: Micros,
+}
+
+/// How regions share a window.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WindowLayout {
+    layout: Layout,
+    /// A policy that has become `split` has no wait, and its pooled windows still need one.
+    wait: Micros,
+    /// The members that have not served throughout. Nobody gets their shares.
+    absent: BTreeSet<usize>,
+    /// Nobody knows what was spent, so nobody has anything.
+    is_exhausted: bool,
+}
+
+impl WindowLayout {
+    #[must_use]
+    pub fn new(layout: Layout, wait: Micros, absent: BTreeSet<usize>) -> Self {
+        let reserve = if layout.mode == Mode::Split { Reserve::default() } else { layout.reserve };
+        Self { layout: Layout { reserve, ..layout }, wait, absent, is_exhausted: false }
+    }
+
+    #[must_use]
+    pub fn mode(&self) -> Mode {
+        self.layout.mode
+    }
+
+    #[must_use]
+    pub fn wait(&self) -> Micros {
+        self.wait
+    }
+
+    #[must_use]
+    pub fn is_pooled(&self) -> bool {
+        self.mode() != Mode::Split
+    }
+
+    /// The members that have a weight.
+    fn weights(&self) -> impl Iterator<Item = (usize, u32)> {
+        self.layout.weights.iter().copied().enumerate().filter(|(_, weight)| *weight > 0)
+    }
+
+    fn is_absent(&self, member: usize) -> bool {
+        member >= self.layout.weights.len() || self.absent.contains(&member)
+    }
+
+    fn has_lost_share(&self) -> bool {
+        self.weights().any(|(member, _)| self.is_absent(member))
+    }
+
+    fn divides_like(&self, next: &Self) -> bool {
+        (self.mode(), self.layout.reserve) == (next.mode(), next.layout.reserve)
+            && self.weights().eq(next.weights())
+            && !self.has_lost_share()
+            && !self.is_exhausted
+    }
+
+    fn holdings(&self, limit: &Limit, scale: Scale) -> Option<Holdings> {
+        let mut division = self.layout.divide(limit, scale)?;
+        let pool = division.pool();
+        for member in &self.absent {
+            division.shares.get_mut(*member).into_iter().for_each(|share| *share = Share::default());
+        }
+        let mut holdings = Holdings { has_had_pool: division.pooled, division, pool, lack: None };
+        if self.is_exhausted {
+            holdings.division.shares.fill(Share::default());
+            (holdings.pool, holdings.lack) = (Default::default(), Some(Lack::Restored));
+        }
+        Some(holdings)
+    }
+
+    /// Whether a region has left with a share, or has joined those of `newest` and cannot lease.
+    fn has_other_regions(&self, newest: &Self) -> bool {
+        self.has_lost_share()
+            || !self.is_pooled() && newest.weights().any(|(member, _)| self.is_absent(member))
+    }
+
+    /// This layout with nothing withheld, among the regions of `newest`.
+    fn made_whole(&self, newest: &Self) -> Self {
+        let regions = if self.has_other_regions(newest) { newest } else { self };
+        let layout = Layout { weights: regions.layout.weights.clone(), ..self.layout };
+        Self::new(layout, self.wait, regions.absent.clone())
+    }
+}
+
+impl Schedule {
+    #[must_use]
+    pub fn new(layout: WindowLayout) -> Self {
+        Self { earlier: Vec::new(), last: layout, proposal: None }
+    }
+
+    /// The layout of the window that begins at `start`, unless a proposal takes its place.
+    #[must_use]
+    pub fn layout_at(&self, start: Micros) -> &WindowLayout {
+        if planted(Bug::QuotaMovedMidWindow) {
+            return self.newest();
+        }
+        self.earlier.iter().find(|(before, _)| start < *before).map_or(&self.last, |(_, layout)| layout)
+    }
+
+    /// What each holder may spend of a bucket with this `limit`, in the window that begins at `start`.
+    ///
+    /// A region that is cut off may enter a window without knowing whether it got the proposed layout. It
+    /// then has the smaller of its two shares, and keeps an account if either layout needs one.
+    #[must_use]
+    pub fn holdings(&self, limit: &Limit, scale: Scale, start: Micros) -> Option<Holdings> {
+        let layout = self.layout_at(start);
+        let mut holdings = layout.holdings(limit, scale)?;
+        if layout.has_other_regions(self.newest()) {
+            holdings.lack.get_or_insert(Lack::Moved);
+        }
+        if let Some(proposal) = self.proposal.as_ref().filter(|proposal| start >= proposal.not_before) {
+            let proposed = proposal.layout.holdings(limit, scale)?;
+            holdings.cap_by(&proposed.division, proposed.pool, Lack::Undecided);
+            holdings.division.pooled &= proposed.division.pooled;
+        }
+        Some(holdings)
+    }
+
+    /// The policy's own layout holds for no window that starts before this time. `None` if it holds for all.
+    #[must_use]
+    pub fn newest_from(&self) -> Option<Micros> {
+        let decided = || self.earlier.last().map(|(before, _)| *before);
+        self.proposal.as_ref().map(|proposal| proposal.not_before).or_else(decided)
+    }
+
+    /// Whether the window that begins at `start` certainly has the policy's own layout.
+    #[must_use]
+    pub fn is_newest(&self, start: Micros) -> bool {
+        self.proposal.is_none() && self.newest_from().is_none_or(|from| from <= start)
+    }
+
+    /// Whether it has that layout, or would but for a restore.
+    #[must_use]
+    pub fn is_like_newest(&self, start: Micros) -> bool {
+        WindowLayout { is_exhausted: false, ..self.layout_at(start).clone() }.divides_like(self.newest())
+    }
+
+    /// The policy version that all regions must acknowledge before the newest layout can begin.
+    #[must_use]
+    pub fn awaited_version(&self) -> Option<u64> {
+        self.proposal.as_ref().map(|proposal| proposal.version)
+    }
+
+    /// Oldest first.
+    pub fn layouts(&self) -> impl Iterator<Item = &WindowLayout> {
+        let proposed = self.proposal.iter().map(|proposal| &proposal.layout);
+        self.earlier.iter().map(|(_, layout)| layout).chain([&self.last]).chain(proposed)
+    }
+
+    /// A member's share under each layout.
+    pub fn shares(&self, limit: &Limit, scale: Scale, member: usize) -> impl Iterator<Item = Share> {
+        self.layouts().filter_map(move |layout| Some(layout.holdings(limit, scale)?.share(member)))
+    }
+
+    fn newest(&self) -> &WindowLayout {
+        self.proposal.as_ref().map_or(&self.last, |proposal| &proposal.layout)
+    }
+
+    fn decided_mut(&mut self) -> impl Iterator<Item = &mut WindowLayout> {
+        self.earlier.iter_mut().map(|(_, layout)| layout).chain([&mut self.last])
+    }
+
+    /// Takes the shares of these members away for good. One that returns has another store.
+    pub fn note_absent(&mut self, members: &BTreeSet<usize>) {
+        self.decided_mut().for_each(|layout| layout.absent.extend(members));
+    }
+
+    /// Proposes the layout of a policy `version`, for windows that start at `not_before` or later.
+    pub fn propose(&mut self, next: WindowLayout, version: u64, not_before: Micros) {
+        for pooled in self.decided_mut().filter(|layout| layout.is_pooled()) {
+            (pooled.layout.mode, pooled.wait) =
+                if next.is_pooled() { (next.mode(), next.wait) } else { (Mode::Strict, pooled.wait) };
+        }
+        if self.last.divides_like(&next) {
+            (self.last, self.proposal) = (next, None);
+        } else if *self.newest() != next {
+            let not_before = not_before.max(self.newest_from().unwrap_or_default());
+            self.proposal = Some(Proposal { layout: next, version, not_before });
+        }
+    }
+
+    pub fn withdraw(&mut self) {
+        self.proposal = None;
+    }
+
+    /// Leaves the windows that start before this time as they are.
+    pub fn postpone(&mut self, until: Micros) {
+        self.proposal.iter_mut().for_each(|proposal| proposal.not_before = proposal.not_before.max(until));
+    }
+
+    /// Puts the proposal in force. No region may have entered one of its windows without knowing of it.
+    pub fn decide(&mut self) {
+        let Some(Proposal { layout, not_before, .. }) = self.proposal.take() else { return };
+        let former = std::mem::replace(&mut self.last, layout);
+        if self.newest_from().is_none_or(|from| from < not_before) {
+            self.earlier.push((not_before, former));
+        }
+        // A change that is rolled back before it begins leaves no trace.
+        self.earlier.pop_if(|(_, layout)| layout.divides_like(&self.last));
+        debug_assert!(self.earlier.is_sorted_by(|(a, _), (b, _)| a < b));
+    }
+
+    /// Forgets the layouts of the windows before `start`.
+    pub fn forget_before(&mut self, start: Micros) {
+        self.earlier.retain(|(before, _)| start < *before);
+    }
+
+    /// Lets the windows that begin after cluster time `now` have the last layout. Running ones keep theirs.
+    pub fn set_back(&mut self, now: Micros) {
+        let until = now + Micros(1);
+        let ended = self.earlier.partition_point(|(before, _)| *before < until);
+        self.earlier.truncate(ended.saturating_add(1));
+        self.earlier.get_mut(ended).into_iter().for_each(|(before, _)| *before = until);
+        self.proposal.iter_mut().for_each(|proposal| proposal.not_before = proposal.not_before.min(until));
+    }
+
+    /// Leaves nothing of any window before the next proposal begins.
+    pub fn exhaust(&mut self) {
+        self.withdraw();
+        self.decided_mut().for_each(|layout| layout.is_exhausted = true);
+    }
+
+    /// Makes the windows from this time on whole, for a quota that gets no proposal because it is not in
+    /// force.
+    pub fn end_exhaustion(&mut self, from: Micros) {
+        if self.is_exhausted() {
+            self.propose(WindowLayout { is_exhausted: false, ..self.last.clone() }, 0, from);
+            self.decide();
+        }
+    }
+
+    /// Whether new windows have nothing until a proposal is decided.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        self.last.is_exhausted
+    }
+
+    /// How the window that begins at `start` is divided if nothing is withheld.
+    #[must_use]
+    pub fn entitled(&self, limit: &Limit, scale: Scale, start: Micros) -> Option<Division> {
+        Some(self.layout_at(start).made_whole(self.newest()).holdings(limit, scale)?.division)
+    }
+
+    /// Gives the windows that have begun by `now` what they are [entitled](Self::entitled) to.
+    pub fn give_back(&mut self, now: Micros) {
+        let (newest, until) = (self.newest().clone(), now + Micros(1));
+        let at = self.earlier.partition_point(|(before, _)| *before < until);
+        if let Some((before, running)) = self.earlier.get(at)
+            && *before > until
+            && running.made_whole(&newest) != *running
+        {
+            self.earlier.insert(at, (until, running.clone()));
+        }
+        for (_, layout) in self.earlier.iter_mut().filter(|(before, _)| *before <= until) {
+            *layout = layout.made_whole(&newest);
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! How a [`Policy`] is stored and sent. Each has the oldest encoding that can express it.
+
+use super::{
+    Charging, GatewayRule, KeyMatch, Mode, OnPartition, OnStoreFailure, Plans, Policy, Pooling, RegionName,
+    Reserve,
+};
+use crate::amount::{Micros, Scale};
+use crate::limit::{Limit, Period};
+use crate::zone::Calendar;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Fields are encoded by position, so new ones go into the [`Tail`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct WirePolicy {
+    name: Arc<str>,
+    domain: Arc<str>,
+    matches: Vec<KeyMatch>,
+    limit: Limit,
+    mode: Mode,
+    reserve: Reserve,
+    weights: BTreeMap<RegionName, u32>,
+    wait: Micros,
+    on_store_failure: OnStoreFailure,
+    tail: Tail,
+}
+
+/// The first two variants encode like the `shadow: bool` of released versions.
+#[derive(Serialize, Deserialize)]
+enum Tail {
+    Enforced,
+    Shadow,
+    Extended(bool, Extension),
+    Metered(bool, Extension, Metering),
+    Partitioned(bool, Extension, Metering, OnPartition),
+    Moved(bool, Extension, Metering, Option<OnPartition>, u32),
+    Sold(bool, Extension, Metering, Option<OnPartition>, u32, Selling),
+}
+
+/// The fields of feature level 5.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Extension {
+    charge: Charging,
+    calendar: Option<Arc<Calendar>>,
+    gateway: Option<Arc<GatewayRule>>,
+}
+
+/// The fields of feature level 6.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Metering {
+    cost: Option<Arc<str>>,
+    plans: Option<Arc<Plans>>,
+    keeps_usage: Option<Micros>,
+    scale: Scale,
+    takes_overrides: bool,
+    counted_as: Option<Arc<str>>,
+}
+
+/// The fields of feature level 9, apart from the count of moves.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Selling {
+    then: Option<Arc<str>>,
+    meter: Option<Period>,
+    pooling: Pooling,
+}
+
+impl From<Policy> for WirePolicy {
+    fn from(policy: Policy) -> Self {
+        let Policy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, .. } =
+            policy;
+        let Policy { shadow, charge, calendar, gateway, .. } = policy;
+        let Policy { cost, plans, keeps_usage, scale, takes_overrides, counted_as, .. } = policy;
+        let extension = Extension { charge, calendar, gateway };
+        let metering = Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as };
+        let selling = Selling { then: policy.then, meter: policy.meter, pooling: policy.pooling };
+        let tail = match policy.on_partition {
+            chosen if selling != Selling::default() => {
+                Tail::Sold(shadow, extension, metering, chosen, policy.moves, selling)
+            }
+            chosen if policy.moves > 0 => Tail::Moved(shadow, extension, metering, chosen, policy.moves),
+            Some(on_partition) => Tail::Partitioned(shadow, extension, metering, on_partition),
+            None if metering != Metering::default() => Tail::Metered(shadow, extension, metering),
+            None if extension != Extension::default() => Tail::Extended(shadow, extension),
+            None if shadow => Tail::Shadow,
+            None => Tail::Enforced,
+        };
+        Self { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail }
+    }
+}
+
+impl From<WirePolicy> for Policy {
+    fn from(wire: WirePolicy) -> Self {
+        let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
+            wire;
+        let (mut moves, mut selling) = Default::default();
+        let (shadow, extension, metering, on_partition) = match tail {
+            Tail::Enforced => (false, Extension::default(), Metering::default(), None),
+            Tail::Shadow => (true, Extension::default(), Metering::default(), None),
+            Tail::Extended(shadow, extension) => (shadow, extension, Metering::default(), None),
+            Tail::Metered(shadow, extension, metering) => (shadow, extension, metering, None),
+            Tail::Partitioned(shadow, extension, metering, on_partition) => {
+                (shadow, extension, metering, Some(on_partition))
+            }
+            Tail::Moved(shadow, extension, metering, chosen, count) => {
+                moves = count;
+                (shadow, extension, metering, chosen)
+            }
+            Tail::Sold(shadow, extension, metering, chosen, count, sold) => {
+                (moves, selling) = (count, sold);
+                (shadow, extension, metering, chosen)
+            }
+        };
+        let Selling { then, meter, pooling } = selling;
+        let Extension { charge, calendar, gateway } = extension;
+        let Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as } = metering;
+        Self {
+            name,
+            domain,
+            matches,
+            limit,
+            mode,
+            reserve,
+            weights,
+            charge,
+            wait,
+            on_store_failure,
+            shadow,
+            calendar,
+            gateway,
+            cost,
+            plans,
+            keeps_usage,
+            scale,
+            takes_overrides,
+            counted_as,
+            on_partition,
+            moves,
+            then,
+            meter,
+            pooling,
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The answer to a request: a verdict per limit, an overall verdict, and the header fields that report it.
+
+mod headers;
+mod per_limit;
+mod reported;
+
+pub use headers::{HeaderChoice, HeaderFamilies, HeaderFields};
+pub use per_limit::{LimitVerdict, Payment, RETRY_HINT, Reason};
+pub use reported::{ReportedLimit, ReportedQuota};
+
+use std::sync::Arc;
+
+/// The answer to a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verdict {
+    /// True if the request may proceed. A denied request pays only its unconditional charges.
+    pub allowed: bool,
+    /// One for each limit that matched.
+    pub limits: Vec<LimitVerdict>,
+    /// One for each descriptor of the request, in order (attributes count as one).
+    pub descriptors: Vec<DescriptorVerdict>,
+    /// True if the region has no policies yet, so it cannot even tell whether one matches.
+    pub undecided: bool,
+    /// True if the store gave no answer, but may have charged the request.
+    pub is_uncertain: bool,
+    /// The store has failed, and the daemon will charge it when it is back.
+    pub is_deferred: bool,
+}
+
+/// The verdict for one descriptor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DescriptorVerdict {
+    /// True if all of the descriptor's limits allow the request.
+    pub allowed: bool,
+    /// The index of the most restrictive limit in [`Verdict::limits`], or `None` if no policy matched.
+    pub limit: Option<usize>,
+}
+
+/// The class of a verdict, which maps to an HTTP status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Status {
+    Allowed,
+    OverLimit,
+    /// Every denial is due to an unavailable store or missing policies. Callers must not mistake an outage
+    /// for an exhausted quota.
+    Unavailable,
+}
+
+impl Status {
+    /// The HTTP status code.
+    #[must_use]
+    pub const fn code(self) -> u16 {
+        match self {
+            Self::Allowed => 200,
+            Self::OverLimit => 429,
+            Self::Unavailable => 503,
+        }
+    }
+}
+
+impl Verdict {
+    /// Combines the verdicts of all limits for a request with `descriptors` descriptors (attributes count as
+    /// one).
+    ///
+    /// `allow_unmatched` decides descriptors that no limit matched. A limit with an out-of-range descriptor
+    /// index still counts for the whole request. An exempting limit decides every descriptor.
+    #[must_use]
+    pub fn new(limits: Vec<LimitVerdict>, descriptors: usize, allow_unmatched: bool) -> Self {
+        let exempt = limits.iter().position(|limit| limit.exempt);
+        let allow_unmatched = allow_unmatched || exempt.is_some();
+        let mut per_descriptor =
+            vec![DescriptorVerdict { allowed: allow_unmatched, limit: exempt }; descriptors];
+        let mut allowed = true;
+        for (index, limit) in limits.iter().enumerate() {
+            allowed &= limit.allowed;
+            let Some(descriptor) = per_descriptor.get_mut(limit.descriptor) else { continue };
+            let binding = descriptor.limit.and_then(|i| limits.get(i));
+            descriptor.allowed = binding.is_none_or(|_| descriptor.allowed) && limit.allowed;
+            if binding.is_none_or(|binding| limit.binds_more_than(binding)) {
+                descriptor.limit = Some(index);
+            }
+        }
+        allowed &= per_descriptor.iter().all(|d| d.allowed);
+        Self {
+            allowed,
+            limits,
+            descriptors: per_descriptor,
+            undecided: false,
+            is_uncertain: false,
+            is_deferred: false,
+        }
+    }
+
+    /// The verdict of a region with no policies yet, because it just started or its cluster is not founded.
+    /// Allowing these requests would lift every limit on each restart.
+    #[must_use]
+    pub fn undecided(descriptors: usize) -> Self {
+        let descriptors = vec![DescriptorVerdict { allowed: false, limit: None }; descriptors];
+        Self {
+            allowed: false,
+            limits: Vec::new(),
+            descriptors,
+            undecided: true,
+            is_uncertain: false,
+            is_deferred: false,
+        }
+    }
+
+    #[must_use]
+    pub fn status(&self) -> Status {
+        if self.allowed {
+            return Status::Allowed;
+        }
+        if self.undecided {
+            return Status::Unavailable;
+        }
+        let mut denials = self.limits.iter().filter(|l| !l.allowed).peekable();
+        let unmatched = self.descriptors.iter().any(|d| d.limit.is_none() && !d.allowed);
+        if denials.peek().is_some() && denials.all(LimitVerdict::is_undecided) && !unmatched {
+            Status::Unavailable
+        } else {
+            Status::OverLimit
+        }
+    }
+
+    /// The most restrictive limit: the longest denial, or else the limit with the fewest tokens remaining.
+    #[must_use]
+    pub fn binding(&self) -> Option<&LimitVerdict> {
+        // With `quota_mode` a request may pass although one of its limits is exhausted.
+        let mut limits = self.limits.iter().filter(|limit| limit.allowed || !self.allowed);
+        let first = limits.next()?;
+        Some(limits.fold(first, |most, next| if next.binds_more_than(most) { next } else { most }))
+    }
+
+    /// The header fields for the response, or `None` if no policy with a limit matched.
+    #[must_use]
+    pub fn header_fields(&self) -> Option<HeaderFields> {
+        self.binding().filter(|l| !l.unlimited).map(HeaderFields::new)
+    }
+
+    /// The same, but `X-RateLimit-*` describe the first of these `policies` that limits the request.
+    #[must_use]
+    pub fn header_fields_of(&self, policies: &[Arc<str>]) -> Option<HeaderFields> {
+        // Several descriptors may match one policy.
+        let tightest_of = |name: &Arc<str>| {
+            let named = self.limits.iter().enumerate().filter(|(_, limit)| limit.policy == *name);
+            let limits = named.filter_map(|(at, _)| self.in_use_for(at)).filter(|limit| !limit.unlimited);
+            limits.reduce(|most, next| if next.binds_more_than(most) { next } else { most })
+        };
+        let mut fields = self.header_fields()?;
+        if let Some(chosen) = policies.iter().find_map(tightest_of) {
+            fields.describe_informally(chosen);
+        }
+        Some(fields)
+    }
+
+    /// The limit with this index, or the other of a quota and its credit if that is in use.
+    fn in_use_for(&self, at: usize) -> Option<&LimitVerdict> {
+        self.limits.get(match self.limits.get(at)?.payment {
+            Some(Payment { is_in_use: false, is_credit: true, .. }) => at.checked_sub(1)?,
+            Some(Payment { is_in_use: false, .. }) => at.checked_add(1)?,
+            _ => at,
+        })
+    }
+}

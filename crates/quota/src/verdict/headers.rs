@@ -1,0 +1,155 @@
+//! The names and formats of all rate limit header fields, in one place because their draft still changes.
+
+use super::per_limit::{LimitVerdict, Reason};
+use crate::amount::Micros;
+use crate::limit::Period;
+use std::sync::Arc;
+
+/// Selects the header fields that report a limit. [`HeaderFields::RETRY_AFTER`] accompanies every temporary
+/// denial regardless.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeaderFamilies {
+    /// [`HeaderFields::POLICY`] and [`HeaderFields::STATE`].
+    pub ratelimit: bool,
+    /// [`HeaderFields::X_LIMIT`], [`HeaderFields::X_REMAINING`] and [`HeaderFields::X_RESET`].
+    pub x_ratelimit: bool,
+}
+
+impl Default for HeaderFamilies {
+    fn default() -> Self {
+        Self { ratelimit: true, x_ratelimit: true }
+    }
+}
+
+/// What a listener's answers say in their header fields.
+#[derive(Clone, Debug, Default)]
+pub struct HeaderChoice {
+    pub families: HeaderFamilies,
+    /// See [`Verdict::header_fields_of`](super::Verdict::header_fields_of).
+    pub x_ratelimit_of: Arc<[Arc<str>]>,
+}
+
+/// The header fields that report the most restrictive limit.
+///
+/// `RateLimit-Policy` and `RateLimit` follow draft-ietf-httpapi-ratelimit-headers-10, an Internet-Draft. They
+/// carry one quota policy item with `q` and `w` (section 3), and one service limit item with `r` and `t`
+/// (section 4). A concurrency limit has `qu="concurrent-requests"` instead of `w`. Names are Structured Field
+/// strings (RFC 9651, section 3.3.3), and numbers are integers of at most 15 digits (section 3.3.1).
+///
+/// Draft 12 calls the same two numbers `a` and `w`. They follow, and a client of draft 10 takes them for
+/// comments.
+///
+/// `X-RateLimit-*` are the older, informal fields. `Retry-After` follows RFC 9110, section 10.2.3.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HeaderFields {
+    /// [`Self::POLICY`].
+    pub policy: String,
+    /// [`Self::STATE`]. `None` if the count is unknown.
+    pub state: Option<String>,
+    /// [`Self::X_LIMIT`].
+    pub limit: u64,
+    /// [`Self::X_REMAINING`], and [`Self::X_RESET`] in seconds, even if the cost can never fit. `None` if the
+    /// count is unknown.
+    pub remaining_and_reset: Option<(u64, u64)>,
+    /// [`Self::RETRY_AFTER`], in seconds. `None` omits the field.
+    pub retry_after: Option<u64>,
+}
+
+impl HeaderFields {
+    /// The quota policy.
+    pub const POLICY: &'static str = "ratelimit-policy";
+    /// The remaining quota and its reset time.
+    pub const STATE: &'static str = "ratelimit";
+    /// The quota policy's tokens.
+    pub const X_LIMIT: &'static str = "x-ratelimit-limit";
+    /// The remaining whole tokens.
+    pub const X_REMAINING: &'static str = "x-ratelimit-remaining";
+    /// Seconds until more tokens are available.
+    pub const X_RESET: &'static str = "x-ratelimit-reset";
+    /// Seconds until the same request can succeed.
+    pub const RETRY_AFTER: &'static str = "retry-after";
+
+    #[must_use]
+    pub fn new(limit: &LimitVerdict) -> Self {
+        let never = !limit.allowed && limit.retry_after.is_none();
+        let remaining_and_reset = remaining_and_reset(limit);
+        let name_length = limit.policy.len();
+        let mut policy = String::with_capacity(name_length.saturating_add(48));
+        let number = |out: &mut String, key: &str, n: u64| {
+            out.push_str(key);
+            out.push_str(itoa::Buffer::new().format(n));
+        };
+        quoted(&mut policy, &limit.policy);
+        number(&mut policy, ";q=", sf_integer(limit.limit));
+        match limit.per {
+            Some(Period::Never) => {}
+            Some(per) => {
+                let length = limit.window.map_or(per.seconds(), Micros::ceil_seconds);
+                number(&mut policy, ";w=", u64::try_from(length).unwrap_or(0));
+            }
+            None => policy.push_str(";qu=\"concurrent-requests\""),
+        }
+        let state = remaining_and_reset.map(|(remaining, reset)| {
+            let mut state = String::with_capacity(name_length.saturating_add(64));
+            quoted(&mut state, &limit.policy);
+            for (left, seconds) in [(";r=", ";t="), (";a=", ";w=")] {
+                number(&mut state, left, sf_integer(remaining));
+                if !never {
+                    number(&mut state, seconds, sf_integer(reset));
+                }
+            }
+            state
+        });
+        let retry_after = limit.retry_after.map(|t| whole_seconds(t).max(1));
+        Self { policy, state, limit: limit.limit, remaining_and_reset, retry_after }
+    }
+
+    /// Makes the `X-RateLimit-*` fields describe another `limit`.
+    pub(super) fn describe_informally(&mut self, limit: &LimitVerdict) {
+        (self.limit, self.remaining_and_reset) = (limit.limit, remaining_and_reset(limit));
+    }
+}
+
+fn remaining_and_reset(limit: &LimitVerdict) -> Option<(u64, u64)> {
+    let reset = match limit.retry_after {
+        // A large cost may fit only long after the next token has come.
+        Some(retry) if limit.reason == Reason::OverLimit && limit.reset.is_positive() => {
+            retry.min(limit.reset)
+        }
+        // `Retry-After` must not come before the reset, and a fault may end long before the window does.
+        Some(retry) => retry,
+        None => limit.reset,
+    };
+    // A denial with a reset of 0 seconds would invite an immediate retry.
+    (!limit.is_count_unknown).then(|| (limit.remaining, whole_seconds(reset).max(u64::from(!limit.allowed))))
+}
+
+fn whole_seconds(time: Micros) -> u64 {
+    u64::try_from(time.ceil_seconds()).unwrap_or(0)
+}
+
+/// RFC 9651, section 3.3.1.
+fn sf_integer(n: u64) -> u64 {
+    n.min(999_999_999_999_999)
+}
+
+/// RFC 9651, section 3.3.3: printable ASCII, with `"` and `\` escaped. Any other character becomes `_`.
+fn quoted(out: &mut String, name: &str) {
+    out.push('"');
+    if name.bytes().all(|b| matches!(b, b' '..=b'~') && b != b'"' && b != b'\\') {
+        out.push_str(name);
+        out.push('"');
+        return;
+    }
+    for c in name.chars() {
+        match c {
+            '"' | '\\' => {
+                out.push('\\');
+                out.push(c);
+            }
+            ' '..='~' => out.push(c),
+            _ => out.push('_'),
+        }
+    }
+    out.push('"');
+}
