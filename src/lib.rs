@@ -37,7 +37,6 @@
 
 pub mod cli;
 pub mod clock;
-pub mod config;
 pub mod dns;
 mod durable;
 #[cfg(any(test, fuzzing))]

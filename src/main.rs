@@ -2,7 +2,7 @@
 
 use clap::CommandFactory as _;
 use quorate::cli::{self, Cli, Command};
-use quorate::config::{ConfigError, Diagnostics};
+use quorate_config::{ConfigError, Diagnostics};
 use std::process::ExitCode;
 
 #[global_allocator]

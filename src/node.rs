@@ -41,7 +41,6 @@ pub use error::NodeError;
 pub use membership::raft_config;
 pub use wiring::{PoolAccess, Wiring};
 
-use crate::config::Config;
 use crate::server::admin::HealthSource as _;
 use crate::server::listen::{bind, bind_for_callers};
 use crate::server::{self, Listeners, Server};
@@ -49,6 +48,7 @@ use credentials::Credentials;
 use installation::InstallationGuard;
 use member::MemberDaemon;
 use parts::{Kind, Parts};
+use quorate_config::Config;
 use quorate_quota::policy::Policy;
 use replica::Replica;
 use role::Role;

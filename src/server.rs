@@ -28,7 +28,6 @@ mod worker;
 pub use crate::limiter::Decide;
 pub use error::ServerError;
 
-use crate::config::{ForwardAuth, LimitHeaders, RatelimitOptions};
 use crate::limiter::Core;
 use crate::telemetry::Metrics;
 use crate::telemetry::metrics::Protocol;
@@ -41,6 +40,7 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use listen::Acceptor;
+use quorate_config::{ForwardAuth, LimitHeaders, RatelimitOptions};
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;

@@ -132,7 +132,7 @@ fn in_one_line(error: &clap::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::env::NOT_SETTINGS;
+    use quorate_config::env::NOT_SETTINGS;
 
     fn error_line(arguments: &str) -> String {
         let error = parse(arguments.split(' ').map(OsString::from)).unwrap_err();

@@ -1,8 +1,8 @@
 //! The HTTP client and shared flags of commands that talk to a daemon.
 
-use crate::config::ConfigError;
 use crate::server::admin::OPERATOR_HEADER;
 use anyhow::{Context as _, bail};
+use quorate_config::ConfigError;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::fmt::Write as _;
@@ -141,7 +141,7 @@ impl AdminArgs {
     /// # Errors
     /// The flags are invalid.
     pub fn connect(&self) -> anyhow::Result<Admin> {
-        let token = self.token_file.as_deref().map(crate::config::read).transpose()?;
+        let token = self.token_file.as_deref().map(quorate_config::read).transpose()?;
         Ok(Admin { base: self.endpoint.base()?, http: self.endpoint.http()?, token })
     }
 }
@@ -238,7 +238,7 @@ pub fn with_token(
     file: Option<&Path>,
 ) -> anyhow::Result<reqwest::RequestBuilder> {
     let Some(file) = file else { return Ok(request) };
-    let token = crate::config::read(file)?;
+    let token = quorate_config::read(file)?;
     Ok(request.bearer_auth(token.trim()))
 }
 

@@ -5,13 +5,13 @@ mod ports;
 mod redis;
 
 use super::serve;
-use crate::config::{
-    self, Cluster, Config, Listen, Peer, PeerUrl, RedisConfig, RedisUrl, StoreConfig, Unmatched,
-};
 use crate::node::Node;
 use crate::telemetry;
 use anyhow::{Context as _, bail};
 use network::DevNetwork;
+use quorate_config::{
+    self as config, Cluster, Config, Listen, Peer, PeerUrl, RedisConfig, RedisUrl, StoreConfig, Unmatched,
+};
 use quorate_quota::policy::{KeyMatch, Policy, RegionName, ValueMatch};
 use serde_json::json;
 use std::collections::BTreeSet;

@@ -1,9 +1,9 @@
 //! `quorate fail-open`: lets one region decide alone while it is cut off.
 
 use super::client;
-use crate::config::decode::duration;
 use crate::server::admin::FAIL_OPEN_MAX;
 use crate::server::state::FailOpenState;
+use quorate_config::decode::duration;
 use reqwest::Method;
 use serde_json::json;
 use std::process::ExitCode;

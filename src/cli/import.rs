@@ -1,9 +1,9 @@
 //! `quorate import`: converts another rate limiter's configuration into a policy file.
 
 use super::out::{EXIT_ERROR, EXIT_NO, Stdout};
-use crate::config::envoy_ratelimit::{self, LimitStyle, Sharing, Style};
-use crate::config::{self, ConfigError};
 use anyhow::Context as _;
+use quorate_config::envoy_ratelimit::{self, LimitStyle, Sharing, Style};
+use quorate_config::{self as config, ConfigError};
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;

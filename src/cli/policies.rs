@@ -5,9 +5,9 @@ mod history;
 
 use super::client;
 use super::out::EXIT_NO;
-use crate::config;
 use anyhow::{Context as _, bail};
 use change::{ChangeArgs, Target};
+use quorate_config as config;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

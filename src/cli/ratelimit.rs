@@ -2,7 +2,7 @@
 
 use super::out::EXIT_NO;
 use super::{client, serve};
-use crate::config::{Config, ConfigError, ratelimit_env};
+use quorate_config::{Config, ConfigError, ratelimit_env};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -2,10 +2,10 @@
 
 use super::client;
 use super::out::EXIT_NO;
-use crate::config;
 use crate::raft::VOTERS_MAX;
 use crate::server::state::{RegionState, RegionStep, RegionsState, State};
 use anyhow::{Context as _, bail};
+use quorate_config as config;
 use quorate_quota::policy::STANDBY_SUFFIX;
 use serde_json::{Value, json};
 use std::cell::Cell;

@@ -30,8 +30,8 @@ impl File {
     #[must_use]
     pub const fn schema(self) -> &'static str {
         match self {
-            Self::Region => include_str!("../config/schema/region.json"),
-            Self::Policies => include_str!("../config/schema/policies.json"),
+            Self::Region => quorate_config::REGION_SCHEMA,
+            Self::Policies => quorate_config::POLICIES_SCHEMA,
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use super::notify::ServiceManager;
 use super::out::{EXIT_ERROR, EXIT_NO};
-use crate::config::{self, Config, ConfigError, LogFormat, Role};
 use crate::node::Node;
 use crate::telemetry::{self, Telemetry};
 use anyhow::Context as _;
+use quorate_config::{self as config, Config, ConfigError, LogFormat, Role};
 use quorate_quota::policy::STANDBY_SUFFIX;
 use std::path::PathBuf;
 use std::process::ExitCode;

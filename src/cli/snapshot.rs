@@ -5,13 +5,13 @@ mod folder;
 
 use super::client;
 use super::out::EXIT_NO;
-use crate::config::{self, ConfigError};
 use crate::node;
 use crate::pool::AssumeSpent;
 use crate::raft::{self, RaftError, SavedHeader, SavedPool};
 use crate::telemetry::wall_clock;
 use anyhow::{Context as _, bail};
 use files::Target;
+use quorate_config::{self as config, ConfigError};
 use quorate_quota::policy::STANDBY_SUFFIX;
 use serde_json::{Value, json};
 use std::io;

@@ -14,11 +14,11 @@ mod topology;
 mod waits;
 
 use super::out::Stdout;
-use crate::config::yaml::{self, Value, YamlNode};
-use crate::config::{
+use partition::Partition;
+use quorate_config::yaml::{self, Value, YamlNode};
+use quorate_config::{
     Config, ConfigError, Diagnostic, Diagnostics, Mark, env, policies, read, region, unchosen, warnings,
 };
-use partition::Partition;
 use quorate_quota::amount::Micros;
 use quorate_quota::guarantee::counted::CountedGuarantee;
 use quorate_quota::guarantee::{Guarantee, QuotaGuarantee, RTT_ASSUMED};
@@ -266,7 +266,7 @@ impl Checked {
         }
         match &self.result {
             Err(error) => writeln!(err, "{error}"),
-            Ok(Content::Region(config)) if config.role == crate::config::Role::Replica => {
+            Ok(Content::Region(config)) if config.role == quorate_config::Role::Replica => {
                 let (region, cluster) = (&config.region, &config.cluster.name);
                 writeln!(out, "{file}: a replica of region `{region}` of cluster `{cluster}`: valid")?;
                 writeln!(out, "  in a region with replicas, `on_store_failure: local` means `deny`")
@@ -280,7 +280,7 @@ impl Checked {
                 writeln!(
                     out,
                     "{file}: {}region `{}` of cluster `{}` ({}): valid",
-                    if config.role == crate::config::Role::Standby { "the standby of " } else { "" },
+                    if config.role == quorate_config::Role::Standby { "the standby of " } else { "" },
                     config.region,
                     config.cluster.name,
                     names.join(", ")

@@ -1,8 +1,8 @@
 //! Polls a folder of envoyproxy/ratelimit's files. Polling also sees swapped links and mounted ConfigMaps.
 
 use super::source::Source;
-use crate::config;
-use crate::config::envoy_ratelimit::{GatewayPolicies, from_files};
+use quorate_config as config;
+use quorate_config::envoy_ratelimit::{GatewayPolicies, from_files};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -123,8 +123,8 @@ pub fn differences(recorded: &Recorded) -> impl Iterator<Item = (&GatewayConfig,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::envoy_ratelimit::from_files;
     use proptest::prelude::*;
+    use quorate_config::envoy_ratelimit::from_files;
 
     /// A source with a limit per minute for each key `k0`, `k1`, … whose amount is not zero.
     fn source(amounts: &[u8]) -> SourceState {

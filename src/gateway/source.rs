@@ -1,6 +1,6 @@
 //! The state of one source of configuration, and its log messages.
 
-use crate::config::envoy_ratelimit::GatewayPolicies;
+use quorate_config::envoy_ratelimit::GatewayPolicies;
 use quorate_quota::policy::Policy;
 use std::sync::Arc;
 use tokio::sync::watch;

@@ -2,8 +2,6 @@
 
 use super::folder::blocking;
 use super::source::Source;
-use crate::config::Xds;
-use crate::config::envoy_ratelimit::from_resources;
 use crate::tls::{self, ClientFiles};
 use anyhow::Context as _;
 use envoy_types::pb::envoy::config::core::v3::Node;
@@ -16,6 +14,8 @@ use futures::SinkExt as _;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Name as _;
+use quorate_config::Xds;
+use quorate_config::envoy_ratelimit::from_resources;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;

@@ -21,7 +21,6 @@ use super::member::MemberDaemon;
 use super::status::bucket::{bucket_view, find_bucket, parse_bucket_id, policy_id};
 use super::status::state::describe;
 use super::status::withheld::withheld_with_plans;
-use crate::config::former_wait;
 use crate::server::admin::{
     AdminSource, ApplyError, BucketError, EndGapsRequest, Feed, GiveBackRequest, PolicyChange, RegionAction,
     ResetError, ResetRequest, SetBackRequest,
@@ -36,6 +35,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use history::InForce;
 use policies::apply_policies;
+use quorate_config::former_wait;
 use regions::{list_regions, step_region};
 use resets::commit_reset;
 use std::sync::Arc;

@@ -11,7 +11,6 @@ use super::error::NodeError;
 use super::parts::{Parts, redis_config};
 use super::wiring::host_name;
 use crate::clock;
-use crate::config::{Config, ReplaceInstallation, StoreConfig};
 use crate::pool::MemberPhase;
 use crate::raft::{self, Log as _, Raft, RaftConfig};
 use crate::store::installation::{
@@ -19,6 +18,7 @@ use crate::store::installation::{
     Phase, Record, Refusal, Traces,
 };
 use crate::store::redis::RedisStore;
+use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,11 +3,11 @@
 use super::credentials::Credentials;
 use super::error::NodeError;
 use super::wiring;
-use crate::config::Config;
 use crate::pool::FEATURE_LEVEL;
 use crate::raft::{self, Raft, RaftConfig, Role};
 use crate::server::listen::bind;
 use crate::server::{ServerError, admin};
+use quorate_config::Config;
 use quorate_quota::policy::Policy;
 use std::cmp::Reverse;
 use std::net::{SocketAddr, TcpListener};

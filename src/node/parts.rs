@@ -7,7 +7,6 @@ use super::open_files;
 use super::readiness::Readiness;
 use super::wiring::{PoolAccess, Wiring, host_name};
 use crate::clock;
-use crate::config::{self, Config, RedisTls, RedisUrl, StoreConfig};
 use crate::leases::{AnswerLog, LoggedStore};
 use crate::limiter::{BacklogFile, Core, Limiter};
 use crate::pool::FEATURE_LEVEL;
@@ -22,6 +21,7 @@ use crate::store::redis::{Placement, PlacementRule, RedisConfig, RedisStore, STA
 use crate::store::{AnyStore, RegionStore as _, Store};
 use crate::telemetry::Metrics;
 use crate::tls::ClientFiles;
+use quorate_config::{self as config, Config, RedisTls, RedisUrl, StoreConfig};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::Mode;
 use std::convert::Infallible;

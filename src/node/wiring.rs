@@ -1,8 +1,6 @@
 //! Builds the parts that decide and lease. The simulation builds its daemons with this too.
 
 use crate::clock::{self, SteadyClock};
-use crate::config::region::{CLOCK_HOLD_DEFAULT, DRAIN_WITHIN_DEFAULT};
-use crate::config::{CallerLimits, Config, Receipts, Secret, Unmatched};
 use crate::leases::LeaseLoop;
 use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
@@ -12,6 +10,8 @@ use crate::replicas::HostConfig;
 use crate::store::memory::MemoryStore;
 use crate::store::{ReceiptLimits, RegionStore, SessionState};
 use crate::telemetry::Metrics;
+use quorate_config::region::{CLOCK_HOLD_DEFAULT, DRAIN_WITHIN_DEFAULT};
+use quorate_config::{CallerLimits, Config, Receipts, Secret, Unmatched};
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::RegionName;

@@ -4,12 +4,12 @@
 //! both may be set. The limit on new buckets applies per [`Caller`]: the token's owner, else the certificate,
 //! else the address.
 
-use crate::config::Secret;
 use crate::limiter::new_buckets::Caller;
 use crate::telemetry::metrics::Protocol;
 use crate::tls::{TlsError, TlsFiles};
 use arc_swap::ArcSwap;
 use http::{HeaderMap, HeaderValue, header};
+use quorate_config::Secret;
 use rustls::ServerConfig;
 use std::collections::HashMap;
 use std::net::IpAddr;

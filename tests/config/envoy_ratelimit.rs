@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 use quorate::cli::import::{As, EnvoyRatelimit, Mode, Outcome, import};
-use quorate::config::policies;
+use quorate_config::policies;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Limit, TokenBucket};
 use quorate_quota::matching::{Descriptor, Matcher, Request, Subject};

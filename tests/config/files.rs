@@ -1,6 +1,6 @@
 //! Tests that the example files load, and that invalid files yield the expected locations and hints.
 
-use quorate::config::{self, AttributeSource, LogFormat, StoreConfig, Unmatched, policies, region};
+use quorate_config::{self as config, AttributeSource, LogFormat, StoreConfig, Unmatched, policies, region};
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};
 use quorate_quota::policy::{Fraction, KeyMatch, Mode, OnStoreFailure, RegionName, Reserve, ValueMatch};

@@ -1,7 +1,7 @@
 //! The short files that a new user writes, and what `validate` warns of in them.
 
 use quorate::cli::validate::{Args, Outcome, check};
-use quorate::config::{policies, print, region};
+use quorate_config::{policies, print, region};
 use std::path::Path;
 
 const ALONE: &str = "store: { redis: { url: 'redis://127.0.0.1:6379' } }\ndata_dir: data\npolicies: p.yaml\n";
@@ -119,5 +119,5 @@ fn a_missing_certificate_gets_a_warning_at_its_line() {
 #[test]
 fn the_example_policies_have_all_chosen() {
     let example = policies::parse(Path::new("p"), include_str!("../../config/policies.yaml"), None).unwrap();
-    assert_eq!(quorate::config::unchosen::of_policies(&example), [""; 0]);
+    assert_eq!(quorate_config::unchosen::of_policies(&example), [""; 0]);
 }

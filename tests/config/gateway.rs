@@ -1,7 +1,7 @@
 //! The environment of envoyproxy/ratelimit's container, `policies` as a mapping, and the defaults file.
 
-use quorate::config::envoy_ratelimit::{Defaults, from_files};
-use quorate::config::{Config, StoreConfig, ratelimit_env};
+use quorate_config::envoy_ratelimit::{Defaults, from_files};
+use quorate_config::{Config, StoreConfig, ratelimit_env};
 use quorate_quota::policy::{OnStoreFailure, Policy};
 use std::path::Path;
 
@@ -126,8 +126,8 @@ fn names_are_unique_and_independent_of_the_order() {
     let forward = policies(&descriptors.join(", "));
     descriptors.reverse();
     assert_eq!(policies(&descriptors.join(", ")), forward);
-    let text = quorate::config::print::policies(&forward);
-    assert_eq!(quorate::config::policies::parse(Path::new("p"), &text, None).unwrap().len(), 6);
+    let text = quorate_config::print::policies(&forward);
+    assert_eq!(quorate_config::policies::parse(Path::new("p"), &text, None).unwrap().len(), 6);
 }
 
 #[test]

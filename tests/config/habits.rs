@@ -182,7 +182,7 @@ fn a_tilde_is_the_home_directory_unless_the_path_exists() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!("{REGION}data_dir: ~/quorate\n");
     let data_dir =
-        || quorate::config::region::parse(&folder.path().join("r.yaml"), &text, &[]).unwrap().data_dir;
+        || quorate_config::region::parse(&folder.path().join("r.yaml"), &text, &[]).unwrap().data_dir;
     assert_eq!(data_dir(), std::env::home_dir().unwrap().join("quorate"));
     let literal = folder.path().join("~/quorate");
     std::fs::create_dir_all(&literal).unwrap();
@@ -195,7 +195,7 @@ fn ten_thousand_caller_tokens_fit_their_file() {
     let read = |count| {
         std::fs::write(&file, (0..count).map(|n| format!("caller-{n} {n:064}\n")).collect::<String>())
             .unwrap();
-        quorate::config::caller_tokens(file.path())
+        quorate_config::caller_tokens(file.path())
     };
     assert_eq!(read(10_000).unwrap().len(), 10_000);
     assert!(read(10_001).unwrap_err().to_string().contains("too many tokens"));

@@ -1,7 +1,7 @@
 //! Tests matching precedence against a naive oracle, the uniqueness of bucket ids, and request validation.
 
 use proptest::prelude::*;
-use quorate::config::policies;
+use quorate_config::policies;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};

@@ -1,6 +1,6 @@
 //! Policies that match addresses by their network.
 
-use quorate::config::{policies, print};
+use quorate_config::{policies, print};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::matching::{Descriptor, Matcher, Request, Subject};
 use quorate_quota::policy::Policy;

@@ -1,7 +1,7 @@
 //! Property tests: the parsers never panic, and printed policies parse back unchanged.
 
 use proptest::prelude::*;
-use quorate::config::{policies, print, region};
+use quorate_config::{policies, print, region};
 use quorate_quota::amount::{Micros, TOKENS_MAX};
 use quorate_quota::limit::{Algorithm, LENGTH_MAX_S, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{

@@ -2,7 +2,7 @@
 
 use boon::{Compiler, Schemas};
 use quorate::cli::schema::File;
-use quorate::config::{policies, region};
+use quorate_config::{policies, region};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 

@@ -8,7 +8,7 @@ use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescript
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::RateLimitOverride;
 use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use futures::StreamExt as _;
-use quorate::config::{policies, warnings};
+use quorate_config::{policies, warnings};
 use serde_json::json;
 use std::path::Path;
 use std::time::Duration;

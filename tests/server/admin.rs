@@ -175,7 +175,7 @@ impl Admin {
         let listener = listen::bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopping) = watch::channel(false);
-        let access = Access::new(token.map(quorate::config::Secret::new));
+        let access = Access::new(token.map(quorate_config::Secret::new));
         let routes =
             admin::router(source.clone(), admin::member_routes(source.clone(), access.clone()), access);
         let served = tokio::spawn(admin::serve(listener, None, routes, stopping));
@@ -300,7 +300,7 @@ async fn changes_need_the_token() {
     }
     assert_eq!(admin.put("", yaml, &[("authorization", "bearer s3cret")]).await.status, 200);
     assert_eq!(admin.get("/v1/policies").await.status, 200, "reading needs no token");
-    let shown = format!("{:?}", Access::new(Some(quorate::config::Secret::new("s3cret"))));
+    let shown = format!("{:?}", Access::new(Some(quorate_config::Secret::new("s3cret"))));
     assert!(!shown.contains("s3cret"), "{shown}");
 }
 

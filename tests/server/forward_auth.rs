@@ -2,8 +2,8 @@
 
 use crate::limiter::{Limiter, policy};
 use crate::{Answer, Fixture};
-use quorate::config::{AttributeSource, ForwardAuth, IPV6_PREFIX};
 use quorate::server::Options;
+use quorate_config::{AttributeSource, ForwardAuth, IPV6_PREFIX};
 use quorate_quota::limit::{Limit, Unit};
 use quorate_quota::policy::{KeyMatch, OnStoreFailure, Policy, ValueMatch};
 use reqwest::Method;

@@ -3,8 +3,8 @@
 use crate::limiter::{Limiter, policy};
 use crate::{Answer, Fixture, client};
 use proptest::prelude::*;
-use quorate::config::LimitHeaders;
 use quorate::server::Options;
+use quorate_config::LimitHeaders;
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::{Limit, Unit};
 use quorate_quota::policy::{OnStoreFailure, Policy};

@@ -14,7 +14,7 @@ use crate::judge::history::{Action, Bill, Change, History, Trouble};
 use crate::play::{self, Cluster, Place, Policies, Question, Response};
 use crate::rng::SimRng;
 use anyhow::{Context as _, bail};
-use quorate::config::print;
+use quorate_config::print;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::Policy;
 use serde_json::json;

@@ -25,7 +25,7 @@ use crate::tally::Tally;
 use alone::{Accident, Findings, Plan};
 use anyhow::ensure;
 use clap::ValueEnum as _;
-use quorate::config::{self, REGIONS_MAX, decode, policies};
+use quorate_config::{self as config, REGIONS_MAX, decode, policies};
 use quorate_quota::policy::{Policy, RegionName};
 use rounds::Soak;
 use schedule::{Kind, RECOVERY, SPARED, Schedule, WATCHED};

@@ -116,7 +116,7 @@ mod tests {
         let yaml = format!(
             "policies: [ {{ name: p, domain: d, match: [ {{ key: k }} ], limit: {{ rate: {rate}/s, burst: 900 }}, mode: strict }} ]"
         );
-        quorate::config::policies::parse(Path::new("p"), &yaml, None).expect("policies")
+        quorate_config::policies::parse(Path::new("p"), &yaml, None).expect("policies")
     }
 
     fn load() -> Load {

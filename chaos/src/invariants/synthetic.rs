@@ -33,7 +33,7 @@ pub(crate) fn history_of(regions: usize, editions: Vec<LimitVersion>) -> History
 /// The first limit's bucket `k=x` under a policy `p` with these keys.
 pub(crate) fn account(keys: &str) -> Account {
     let text = format!("policies: [{{ name: p, domain: d, match: [{{ key: k }}], {keys} }}]");
-    let policies = quorate::config::policies::parse(std::path::Path::new("test"), &text, None);
+    let policies = quorate_config::policies::parse(std::path::Path::new("test"), &text, None);
     Account {
         name: "p k=x".into(),
         policy: policies.unwrap_or_else(|error| panic!("{error}")).remove(0),

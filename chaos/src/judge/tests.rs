@@ -5,7 +5,7 @@ mod one_region;
 
 use super::history::*;
 use super::{Rule, findings, resized};
-use quorate::config::policies;
+use quorate_config::policies;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::Policy;
 use quorate_quota::verdict::Reason::{self, NoLease, OverLimit, Withheld};

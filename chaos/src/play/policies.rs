@@ -4,7 +4,7 @@ use super::cluster::key;
 use super::limits;
 use crate::judge::Kind;
 use crate::rng::SimRng;
-use quorate::config::policies;
+use quorate_config::policies;
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Mode, Policy};
 use serde_json::{Value, json};

@@ -9,9 +9,9 @@ mod size;
 pub use columns::Choice;
 pub(super) use size::check_size;
 
-use crate::config::error::excerpt;
-use crate::config::to_text;
 use columns::Column;
+use quorate_config::error::excerpt;
+use quorate_config::to_text;
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 

@@ -3,7 +3,7 @@
 use super::file::{self, Fault};
 use super::import::{self, FAULTS_MAX};
 use crate::cli::table::escaped;
-use crate::config::customers::{FieldError, patched};
+use quorate_config::customers::{FieldError, patched};
 use quorate_quota::customers::{Catalogue, Terms};
 use quorate_quota::policy::Policy;
 use serde_json::Value;

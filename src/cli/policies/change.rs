@@ -116,7 +116,7 @@ fn warn(change: &AppliedPolicies) {
     }
     // The command has told of similar plans already, with their lines.
     let untold =
-        change.warnings.iter().filter(|warning| !warning.ends_with(crate::config::warnings::PLANS_HINT));
+        change.warnings.iter().filter(|warning| !warning.ends_with(quorate_config::warnings::PLANS_HINT));
     untold.for_each(|warning| errln!("warning: {warning}"));
 }
 

@@ -121,7 +121,7 @@ pub(super) fn describe(text: &mut String, policy: &Policy, topology: &Topology) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::policies;
+    use quorate_config::policies;
     use quorate_quota::amount::Micros;
     use quorate_quota::policy::Fraction;
     use std::path::Path;

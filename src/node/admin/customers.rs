@@ -4,9 +4,6 @@ use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_err
 use super::search::Directory;
 use super::usage::Selection;
 use super::{activity, subscriptions};
-use crate::config::ValueError;
-use crate::config::customers::{FieldError, patched, to_json, to_text};
-use crate::config::error::excerpt;
 use crate::node::member::MemberDaemon;
 use crate::node::status::denials;
 use crate::pool::{
@@ -22,6 +19,9 @@ use crate::server::state::{
 };
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use quorate_config::ValueError;
+use quorate_config::customers::{FieldError, patched, to_json, to_text};
+use quorate_config::error::excerpt;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Terms};
 use quorate_quota::limit::Period;

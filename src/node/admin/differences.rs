@@ -1,10 +1,10 @@
 //! Compares two lists of policies, and warns of effects that an operator may not expect.
 
-use crate::config;
 use crate::node::status::layouts;
 use crate::node::status::text::guarantee_text;
 use crate::pool::{LayoutChange, Withholding};
 use crate::server::state::{LayoutChangeState, PolicyChangeState, WithheldState};
+use quorate_config as config;
 use quorate_quota::amount::{Scale, TOKENS_MAX};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{KeyMatch, Policy};

@@ -1,7 +1,6 @@
 //! Begins and ends a region's `fail-open` orders.
 
 use super::proposal::note;
-use crate::config::error::excerpt;
 use crate::limiter::Core;
 use crate::node::fail_open::{OrderBook, enforce, inherit};
 use crate::node::health::list;
@@ -12,6 +11,7 @@ use crate::server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
 use crate::server::state::{FailOpenOrder, FailOpenState, rfc3339};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use quorate_config::error::excerpt;
 use quorate_quota::policy::{Mode, Policy};
 
 /// The most orders at a time. Replicas read them every second.

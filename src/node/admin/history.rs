@@ -1,11 +1,11 @@
 //! Reads the policy history from this region's copy of the pool.
 
 use super::differences::Differences;
-use crate::config::{self, former_wait};
 use crate::node::member::MemberDaemon;
 use crate::pool::{GatewayConfig, Trail};
 use crate::server::admin::ApplyError;
 use crate::server::state::{HistoryEntry, PolicyHistory, PolicyVersion, rfc3339};
+use quorate_config::{self as config, former_wait};
 use quorate_quota::policy::Policy;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -5,7 +5,6 @@ use super::history::InForce;
 use super::own_limits;
 use super::proposal::{apply_error, catch_up, check_level, note};
 use crate::clock;
-use crate::config;
 use crate::gateway::blocking;
 use crate::node::member::MemberDaemon;
 use crate::pool::{
@@ -15,6 +14,7 @@ use crate::pool::{
 use crate::raft::ENTRY_BYTES_MAX;
 use crate::server::admin::{ApplyError, PolicyChange};
 use crate::server::state::AppliedPolicies;
+use quorate_config as config;
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Policy, RegionName};
 use std::collections::HashMap;
@@ -53,7 +53,7 @@ pub async fn apply_policies(
     let (withheld, layout_changes) = (differences.withheld(withheld), differences.layout_changes(layouts));
     let mut warnings = differences.warnings(&withheld, &layout_changes);
     warnings.extend(lost_own_limits(daemon, in_force.policies.clone(), policies.clone()).await?);
-    warnings.extend(crate::config::warnings::of_plans(&written));
+    warnings.extend(quorate_config::warnings::of_plans(&written));
     if regions.len() > 1 {
         warnings.extend(config::unchosen::of_policies(
             written.iter().filter(|policy| !in_force.is_followed(policy)),

@@ -4,13 +4,13 @@
 //! its request until the change is complete.
 
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up};
-use crate::config;
 use crate::node::member::MemberDaemon;
 use crate::node::status::text::standing;
 use crate::pool::{AddRegion, Member, MemberPhase, NAMES_MAX, Op, PolicyOutcome, REGIONS_MAX, RemoveRegion};
 use crate::raft::{MemberError, MemberStatus, RaftStatus};
 use crate::server::admin::{ApplyError, RegionAction};
 use crate::server::state::{RegionState, RegionStep, RegionsState};
+use quorate_config as config;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::RegionName;
 use tokio::time::Instant;

@@ -2,12 +2,12 @@
 
 use super::customers::{commit, refused, time_text, unknown};
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
-use crate::config::error::excerpt;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id};
 use crate::pool::{CustomerRefusal, Op, Restart, TopUp};
 use crate::server::admin::{ApplyError, ResetError, TopUpRequest, WriteOptions};
 use crate::server::state::ToppedUp;
+use quorate_config::error::excerpt;
 use quorate_quota::customers::{Customer, CustomerId};
 use quorate_quota::limit::Amount;
 use quorate_quota::matching::bucket_of;

@@ -4,13 +4,13 @@ mod gaps;
 mod sums;
 
 use super::customers::time_text;
-use crate::config::error::{did_you_mean, excerpt};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::parse_bucket_id;
 use crate::pool::{FormerTerms, NO_LIMIT, SetBacks, Usage, UsageGaps, UsageRow};
 use crate::server::admin::{ApplyError, UsageQuery, UsageScan};
 use crate::server::state::{UsageGap, UsagePage, UsageState};
 pub(super) use gaps::end_gaps;
+use quorate_config::error::{did_you_mean, excerpt};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Book, CustomerId};

@@ -1,8 +1,8 @@
 //! Tells the operator why a member must not use its Redis, and what to type.
 
-use crate::config::Config;
 use crate::raft::RaftError;
 use crate::store::installation::{Installation, Objection, Origin, Refusal};
+use quorate_config::Config;
 use quorate_logging::text::printable;
 
 const SEE: &str = "see docs/operating/recover.md#a-daemon-refuses-its-redis";

@@ -1,12 +1,12 @@
 //! Gives a standalone daemon's limiter its policies, as the lease loop does for a member.
 
 use super::time::RedisTime;
-use crate::config::{Config, GatewaySource, Unmatched};
 use crate::gateway::{Followed, Follower};
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::overrides::upgraded_at;
 use crate::store::{AnyStore, RegionStore as _, StoreError};
+use quorate_config::{Config, GatewaySource, Unmatched};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::{Mode, OnStoreFailure, Policy, share_counts};
 use serde::{Deserialize, Serialize};

@@ -1,10 +1,10 @@
 //! Warns of the requests that have matched no policy in this region, and guesses why.
 
-use crate::config::Unmatched;
-use crate::config::error::{excerpt, nearest};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 use crate::telemetry::metrics::UnmatchedKind;
+use quorate_config::Unmatched;
+use quorate_config::error::{excerpt, nearest};
 use quorate_quota::policy::Policy;
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! Customers, top-ups and usage in the pool.
 
 use super::fixtures::*;
-use crate::config::customers::time;
 use crate::pool::*;
+use quorate_config::customers::time;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -16,7 +16,7 @@ fn sold(plans: &str) -> Policy {
         "policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, mode: strict,
           limit: {{ quota: 1000, per: day }}, plans: {{ {plans} }}, usage: {{ keep: 2d }} }}]"
     );
-    crate::config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap().remove(0)
+    quorate_config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap().remove(0)
 }
 
 /// So many hours after the first day's midnight.
@@ -364,7 +364,7 @@ fn a_starting_credit_outlasts_changes_of_policies_and_customers_and_a_snapshot()
             "policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, mode: strict,
               limit: {{ quota: {free}, per: never }}, plans: {{ pro: {{ quota: {pro} }} }} }}]"
         );
-        crate::config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap()
+        quorate_config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap()
     };
     let (free, own) = (|| Some(Terms::default()), [("p".into(), Amount::Quota(7))].into());
     let history = [
@@ -487,7 +487,7 @@ fn a_customer_s_new_share_does_not_wait_for_a_later_change_of_another_policy() {
               limit: {{ rate: 10/s, burst: 100 }} }},
               {{ name: q, domain: d, match: [{{ key: k }}], mode: strict, limit: {{ quota: {quota}, per: day }} }}]"
         );
-        crate::config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap()
+        quorate_config::policies::parse("p.yaml".as_ref(), &yaml, None).unwrap()
     };
     let mut pool = live_cluster_of(policies("strict", 100), FEATURE_LEVEL, hour(12));
     apply(&mut pool, 0, [set(policies("split", 100)), vec![ack(A, 2), ack(B, 2)]].concat());

@@ -1,8 +1,8 @@
 //! Which rows a gap in usage marks.
 
 use super::fixtures::*;
-use crate::config::customers::time;
 use crate::pool::*;
+use quorate_config::customers::time;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, Terms};
@@ -18,7 +18,7 @@ policies:
 ";
 
 fn policies() -> Vec<Policy> {
-    crate::config::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap()
+    quorate_config::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap()
 }
 
 /// So many hours after the first day's midnight.

@@ -12,7 +12,7 @@ fn credit(keys: &str) -> Result<Policy, String> {
         "policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c,
           limit: {{ quota: 1000, per: never }}, {keys} }}]"
     );
-    let parsed = crate::config::policies::parse("p.yaml".as_ref(), &yaml, None);
+    let parsed = quorate_config::policies::parse("p.yaml".as_ref(), &yaml, None);
     parsed.map(|mut all| all.remove(0)).map_err(|errors| errors.to_string())
 }
 

@@ -30,7 +30,7 @@ fn midnight(day: i64) -> Micros {
 
 impl Shop {
     fn with(level: u32, customers: impl IntoIterator<Item = String>) -> Self {
-        let mut policies = crate::config::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap();
+        let mut policies = quorate_config::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap();
         // A meter would raise the level.
         policies.retain(|policy| policy.meter.is_none() || level >= KEEPS_ROOM);
         let pool = live_cluster_of(policies, level, midnight(0));

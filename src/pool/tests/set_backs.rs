@@ -1,8 +1,8 @@
 //! Cluster time jumps ahead, and is set back.
 
 use super::fixtures::*;
-use crate::config::customers::time;
 use crate::pool::*;
+use quorate_config::customers::time;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -14,7 +14,7 @@ use quorate_quota::usage::{UsagePeriod, Values};
 fn daily() -> Policy {
     let yaml = "policies: [{ name: p, domain: d, match: [{ key: c }], customer_key: c, mode: strict,
           limit: { quota: 1000, per: day }, usage: { keep: 2d } }]";
-    crate::config::policies::parse("p.yaml".as_ref(), yaml, None).unwrap().remove(0)
+    quorate_config::policies::parse("p.yaml".as_ref(), yaml, None).unwrap().remove(0)
 }
 
 /// So many hours after the first day's midnight.

@@ -19,7 +19,7 @@ policies:
 ";
 
 fn policies() -> Vec<Policy> {
-    crate::config::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap()
+    quorate_config::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap()
 }
 
 fn founded(level: u32, count: usize) -> Pool {

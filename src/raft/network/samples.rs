@@ -436,7 +436,7 @@ policies:
   - { <<: *sold, name: credit, limit: { quota: 0, per: never }, mode: strict }
   - { <<: *sold, name: meter, unlimited: true, usage: { per: day, keep: 40d } }
 ";
-    let mut all = crate::config::policies::parse("p.yaml".as_ref(), text, None).unwrap();
+    let mut all = quorate_config::policies::parse("p.yaml".as_ref(), text, None).unwrap();
     let states = [Pooling::Unneeded(Mode::Strict), Pooling::Since(Micros::seconds(7))];
     all.extend(states.map(|pooling| Policy { pooling, ..policies().remove(0) }));
     vec![Op::SetPolicies(SetPolicies { expected: None, policies: all })]

@@ -1,7 +1,6 @@
 //! Authorizes requests to the admin listener: changes by bearer token or else by a local origin, and reads by
 //! the host that they name, or by token too.
 
-use crate::config::{Config, Secret};
 use crate::server::browser;
 use crate::server::callers::bearer;
 use crate::server::problem::Problem;
@@ -10,6 +9,7 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
+use quorate_config::{Config, Secret};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

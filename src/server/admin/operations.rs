@@ -7,13 +7,13 @@ use super::recovery::{EndGaps, GiveBack, SetBack};
 
 use super::regions::{NewRegion, SetUrl};
 use super::subscriptions::{Restart, TopUp};
-use crate::config::customers::Fields;
 use crate::server::openapi::{Document, JSON, Operation};
 use crate::server::state::{
     AppliedPolicies, BucketReset, BucketView, CustomerActivity, CustomerMatches, CustomerPage, CustomerState,
     CustomersChanged, FailOpenState, GapsEnded, GivenBack, PolicyHistory, PolicyVersion, Readiness,
     RegionStep, RegionsState, State, TimeSetBack, ToppedUp, UpgradeStep, UsagePage, WithheldList,
 };
+use quorate_config::customers::Fields;
 use schemars::JsonSchema;
 use serde_json::{Value, json};
 use std::sync::LazyLock;

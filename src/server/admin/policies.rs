@@ -12,7 +12,7 @@ use http_body_util::BodyExt as _;
 use std::net::SocketAddr;
 
 /// The largest policy file, in bytes.
-pub const POLICIES_MAX: usize = crate::config::yaml::FILE_BYTES_MAX;
+pub const POLICIES_MAX: usize = quorate_config::yaml::FILE_BYTES_MAX;
 
 pub(super) async fn get(State(admin): State<AdminState>) -> Response {
     let (version, yaml) = admin.source.policies();

@@ -2,7 +2,6 @@
 
 use super::customers::{BackOffice, Parameters, TimeRange, page_size, parameter, query_problem};
 use super::handler::bad_request;
-use crate::config::spreadsheet::to_cell;
 use crate::server::problem::Problem;
 use crate::server::state::{UsagePage, UsageState};
 use axum::Json;
@@ -12,6 +11,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use futures::stream;
+use quorate_config::spreadsheet::to_cell;
 use quorate_quota::amount::Micros;
 use std::borrow::Cow;
 use std::net::SocketAddr;

@@ -8,9 +8,9 @@
 //! `?key=1&key=2`. Each combination of possible values is a *reading*, and all readings are charged.
 
 use super::path;
-use crate::config::{AttributeSource, ForwardAuth};
 use crate::server::problem::Problem;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
+use quorate_config::{AttributeSource, ForwardAuth};
 use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -2,7 +2,6 @@
 
 use super::metadata;
 use super::value_stats::ValueStats;
-use crate::config::RatelimitOptions;
 use envoy_types::pb::envoy::config::core::v3::HeaderValue;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::rate_limit::Unit as WireUnit;
@@ -10,6 +9,7 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{
     Code, DescriptorStatus, RateLimit,
 };
 use envoy_types::pb::google::protobuf::Duration;
+use quorate_config::RatelimitOptions;
 use quorate_quota::limit::{Period, Unit};
 use quorate_quota::verdict::{DescriptorVerdict, LimitVerdict, Reason, Status, Verdict};
 use std::sync::Arc;

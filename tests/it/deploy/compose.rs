@@ -191,7 +191,7 @@ fn assert_buckets_fit(region_file: &str, redis_arguments: &Value) {
 
 /// A member's memory limit is at least what the manual asks for the default `lease_memory_mib`.
 fn assert_leases_fit(limit_mib: u64) {
-    let needed = 256 + 4 * u64::from(quorate::config::CallerLimits::default().lease_memory_mib);
+    let needed = 256 + 4 * u64::from(quorate_config::CallerLimits::default().lease_memory_mib);
     assert!(needed <= limit_mib, "it needs {needed} MiB, not {limit_mib}");
 }
 

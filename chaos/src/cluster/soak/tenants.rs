@@ -286,7 +286,7 @@ mod tests {
     use std::path::Path;
 
     fn tenants(yaml: &str, chosen: &[&str]) -> anyhow::Result<Tenants> {
-        let policies = quorate::config::policies::parse(Path::new("p"), yaml, None)?;
+        let policies = quorate_config::policies::parse(Path::new("p"), yaml, None)?;
         let chosen = Vec::from_iter(chosen.iter().map(|&name| name.to_owned()));
         Tenants::new(&policies, &chosen, 3, Duration::from_secs(7_200))
     }

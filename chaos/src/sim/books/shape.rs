@@ -4,7 +4,7 @@ use crate::sim::options::Options;
 use crate::sim::policies::base::{base_policy, unsigned};
 use crate::sim::rng::SimRng;
 use crate::sim::setup::Setup;
-use quorate::config::policies::WAIT_DEFAULT;
+use quorate_config::policies::WAIT_DEFAULT;
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{Fraction, Mode, Plans, Policy, RegionName, Reserve};

@@ -3,7 +3,7 @@
 use super::base::base_policy;
 use super::customers;
 use crate::sim::rng::SimRng;
-use quorate::config::policies::WAIT_DEFAULT;
+use quorate_config::policies::WAIT_DEFAULT;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;

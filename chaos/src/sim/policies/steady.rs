@@ -4,7 +4,7 @@ use super::base::base_policy;
 use super::everyday::BUCKET;
 use super::quotas;
 use crate::sim::rng::SimRng;
-use quorate::config::policies::WAIT_DEFAULT;
+use quorate_config::policies::WAIT_DEFAULT;
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{Fraction, Mode, Policy};

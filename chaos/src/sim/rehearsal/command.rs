@@ -14,8 +14,8 @@ use clap::builder::PossibleValuesParser;
 use clap::value_parser;
 use quorate::cli::customers::offline;
 use quorate::cli::out;
-use quorate::config::error::{did_you_mean, excerpt};
-use quorate::config::{REGIONS_MAX, policies, print};
+use quorate_config::error::{did_you_mean, excerpt};
+use quorate_config::{REGIONS_MAX, policies, print};
 use quorate_quota::amount::{Micros, QUOTA_MAX};
 use quorate_quota::policy::{Policy, RegionName};
 use std::cmp::Reverse;
@@ -259,5 +259,5 @@ fn yaml(variant: &Variant) -> String {
 }
 
 fn parse_length(text: &str) -> Result<Duration, String> {
-    quorate::config::duration(text, Duration::from_secs(1), FAULT_MAX)
+    quorate_config::duration(text, Duration::from_secs(1), FAULT_MAX)
 }

@@ -6,7 +6,7 @@ use super::run::Run;
 use super::traffic::Traffic;
 use super::variants::Variant;
 use anyhow::{Context as _, anyhow};
-use quorate::config::print;
+use quorate_config::print;
 use quorate_quota::policy::{OnStoreFailure, Policy};
 use serde::Serialize;
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use super::traffic::{Conditions, Traffic};
 use crate::sim::replay::figures::Ratio;
 use crate::sim::replay::long_tail::LongTail::{Chat, Web};
 use crate::sim::replay::trace::Trace;
-use quorate::config::policies;
+use quorate_config::policies;
 use quorate_quota::amount::{Micros, Tokens};
 use std::path::Path;
 

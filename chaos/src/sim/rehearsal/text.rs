@@ -5,7 +5,7 @@ use super::findings::{Findings, Plan};
 use super::variants::PARTS;
 use crate::invariants::figures::count;
 use crate::sim::replay::figures::Ratio;
-use quorate::config::decode::format_duration;
+use quorate_config::decode::format_duration;
 use std::time::Duration;
 
 /// The cell of a fault that cost nothing.

@@ -1,6 +1,6 @@
 //! A policy in other modes and with other settings, as far as the daemon's reader accepts them.
 
-use quorate::config::{policies, print};
+use quorate_config::{policies, print};
 use quorate_quota::policy::{Mode, OnPartition, Policy};
 use std::path::Path;
 

@@ -87,5 +87,5 @@ pub fn parse_fraction(text: &str) -> Result<f64, String> {
 }
 
 fn parse_pause(text: &str) -> Result<Duration, String> {
-    quorate::config::duration(text, Duration::ZERO, PAUSE_MAX)
+    quorate_config::duration(text, Duration::ZERO, PAUSE_MAX)
 }

@@ -2,7 +2,7 @@
 
 use crate::sim::policies::base::DOMAIN;
 use anyhow::{Context as _, anyhow};
-use quorate::config::policies;
+use quorate_config::policies;
 use quorate_quota::policy::Policy;
 use serde_json::{Map, Value, json};
 use std::path::Path;

@@ -67,7 +67,7 @@ impl Trace {
 
     /// A column with the name of `named_cost` takes the place of `cost`.
     pub fn parse(text: &[u8], named_cost: Option<&str>) -> anyhow::Result<Self> {
-        let text = quorate::config::to_text(text.to_vec())
+        let text = quorate_config::to_text(text.to_vec())
             .map_or_else(|other| other.into_bytes(), String::into_bytes);
         let (header, records) = header::find(&text, named_cost)?;
         let mut rows = Rows::new(header);

@@ -1,7 +1,7 @@
 //! Reads one cell as its author meant it, or refuses what could mean two things.
 
-use crate::config::error::excerpt;
-use crate::config::spreadsheet::from_cell;
+use quorate_config::error::excerpt;
+use quorate_config::spreadsheet::from_cell;
 
 /// From this power of ten on, spreadsheets round a number without being asked.
 const ROUNDED_FROM_POWER: u8 = 11;

@@ -1,6 +1,6 @@
 //! What each column of a CSV file holds: by its title, or as the flags say.
 
-use crate::config::error::{did_you_mean, excerpt};
+use quorate_config::error::{did_you_mean, excerpt};
 
 const FIELDS: [&str; 4] = ["name", "plan", "anchor", "suspended"];
 

@@ -113,7 +113,7 @@ fn quotes_and_invisible_characters_are_no_part_of_a_name() {
 
 #[test]
 fn a_billing_system_s_times_are_read() {
-    use crate::config::customers::time;
+    use quorate_config::customers::time;
     for cell in [
         "1773740460",
         "1773740460000",

@@ -1,12 +1,12 @@
 //! Lists the gaps in usage, and ends those that only an operator can.
 
-use crate::config::error::excerpt;
 use crate::node::admin::customers::time_text;
 use crate::node::admin::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
 use crate::pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
 use crate::server::admin::{ApplyError, EndGapsRequest, UsageQuery};
 use crate::server::state::{GapsEnded, UsageGap};
+use quorate_config::error::excerpt;
 use quorate_quota::amount::Micros;
 use std::collections::BTreeSet;
 use tokio::time::Instant;

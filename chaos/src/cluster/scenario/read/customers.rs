@@ -1,11 +1,11 @@
 //! Parses a scenario's `customers` with the daemon's own reader.
 
 use crate::workload::Load;
-use quorate::config::customers::{FieldError, patched};
-use quorate::config::decode::{self, Mapping};
-use quorate::config::error::excerpt;
-use quorate::config::yaml::{Value, YamlNode};
-use quorate::config::{Diagnostics, Mark};
+use quorate_config::customers::{FieldError, patched};
+use quorate_config::decode::{self, Mapping};
+use quorate_config::error::excerpt;
+use quorate_config::yaml::{Value, YamlNode};
+use quorate_config::{Diagnostics, Mark};
 use quorate_quota::customers::{Catalogue, Terms, limit_of};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::{KeyMatch, Policy};

@@ -1,7 +1,7 @@
 //! Turns a load with `newcomers` into one load for each of them.
 
 use crate::workload::{Load, Pace};
-use quorate::config::{Diagnostics, Mark};
+use quorate_config::{Diagnostics, Mark};
 use quorate_quota::policy::{Policy, ValueMatch};
 
 /// Each region's pace in `load` is its number of tenants. They ask once, evenly spread over the load's time.

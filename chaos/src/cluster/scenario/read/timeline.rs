@@ -5,10 +5,10 @@ use crate::cluster::scenario::fault::{
     Clocks, Drill, Fault, LinkSpeed, Links, MemberChange, PartitionKind, RestartWith, Role, STARVED, Selector,
 };
 use crate::cluster::scenario::model::{Event, Persistence, Topology};
-use quorate::config::decode::{self, Mapping};
-use quorate::config::error::{did_you_mean, excerpt, one_of};
-use quorate::config::yaml::{Value, YamlNode};
-use quorate::config::{Diagnostics, ValueError};
+use quorate_config::decode::{self, Mapping};
+use quorate_config::error::{did_you_mean, excerpt, one_of};
+use quorate_config::yaml::{Value, YamlNode};
+use quorate_config::{Diagnostics, ValueError};
 use std::path::Path;
 use std::time::Duration;
 

@@ -2,10 +2,10 @@
 
 use super::values::{bandwidth, choice, rtt};
 use crate::cluster::scenario::model::{Persistence, RedisSetup, Topology};
-use quorate::config::decode::{self, Mapping};
-use quorate::config::error::{did_you_mean, excerpt};
-use quorate::config::yaml::{Value, YamlNode};
-use quorate::config::{Diagnostics, REGIONS_MAX, ValueError};
+use quorate_config::decode::{self, Mapping};
+use quorate_config::error::{did_you_mean, excerpt};
+use quorate_config::yaml::{Value, YamlNode};
+use quorate_config::{Diagnostics, REGIONS_MAX, ValueError};
 use quorate_quota::policy::RegionName;
 use std::collections::BTreeSet;
 use std::time::Duration;

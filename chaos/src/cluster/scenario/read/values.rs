@@ -1,9 +1,9 @@
 //! Parsers that several sections of a scenario share.
 
 use crate::cluster::scenario::model::Topology;
-use quorate::config::error::{did_you_mean, excerpt};
-use quorate::config::yaml::{Key, Value, YamlNode};
-use quorate::config::{Diagnostics, ValueError, decode, policies};
+use quorate_config::error::{did_you_mean, excerpt};
+use quorate_config::yaml::{Key, Value, YamlNode};
+use quorate_config::{Diagnostics, ValueError, decode, policies};
 use quorate_quota::policy::{Policy, RegionName};
 use std::num::NonZeroU64;
 use std::path::Path;

@@ -1,0 +1,64 @@
+//! Reads the keys that tell a region's daemons apart: `role`, `name`, `workers` and `admin_url`.
+
+use crate::decode::{self, Mapping, ValueError, choice};
+use crate::error::{Diagnostics, excerpt};
+use crate::settings::{Role, StoreConfig};
+
+const WORKERS_MAX: usize = 1_024;
+const TEXT_BYTES_MAX: usize = 253;
+
+pub(super) fn read(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Role> {
+    let roles = [("member", Role::Member), ("replica", Role::Replica), ("standby", Role::Standby)];
+    top.read_or("role", Role::Member, errors, |text| choice(text, &roles))
+}
+
+/// A replica has nothing but Redis.
+pub(super) fn check_store(top: &Mapping<'_>, store: Option<&StoreConfig>, errors: &mut Diagnostics) {
+    if store == Some(&StoreConfig::Embedded) {
+        let mark = top.key_mark("store").unwrap_or(top.mark());
+        let problem = "`store` is embedded, which a replica cannot share with its member";
+        errors.push(mark, problem, "give both the same `store.redis`");
+    }
+}
+
+/// A standby takes its member's Redis over.
+pub(super) fn check_standby(top: &Mapping<'_>, store: Option<&StoreConfig>, errors: &mut Diagnostics) {
+    if matches!(store, Some(StoreConfig::Embedded | StoreConfig::None)) {
+        let mark = top.key_mark("role").unwrap_or(top.mark());
+        errors.push(
+            mark,
+            "a standby has no Redis to take over",
+            "give it the member's `region` and `store.redis`",
+        );
+    }
+}
+
+pub(super) fn name(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Option<String>> {
+    top.read_or("name", None, errors, |text| {
+        decode::plain(text, TEXT_BYTES_MAX).map(|name| Some(name.into()))
+    })
+}
+
+pub(super) fn workers(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Option<usize>> {
+    top.read_or("workers", None, errors, |text| match text.parse() {
+        Ok(workers @ 1..=WORKERS_MAX) => Ok(Some(workers)),
+        _ => Err(ValueError::new(
+            format!("is {}", excerpt(text)),
+            format!("write a number from 1 to {WORKERS_MAX}"),
+        )),
+    })
+}
+
+pub(super) fn admin_url(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Option<String>> {
+    top.read_or("admin_url", None, errors, |text| {
+        let is_plain =
+            |url: url::Url| matches!(url.scheme(), "http" | "https") && !url.authority().contains('@');
+        if url::Url::parse(decode::plain(text, TEXT_BYTES_MAX)?).is_ok_and(is_plain) {
+            return Ok(Some(text.to_owned()));
+        }
+        Err(ValueError::new(
+            "is not an HTTP URL without credentials",
+            "write one like `https://quorate.example:8083`",
+        ))
+    })
+}
