@@ -6,7 +6,7 @@
 //! separately, because waiting for a core depends on the machine.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
-use quorate::pool::*;
+use quorate_pool::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::lease_times::LEASE_MAX;

@@ -9,7 +9,7 @@
 //! | request | `request.rs` | makes the store stop using what the plans give up, then sends one proposal |
 //! | install | `install.rs` | reads the lease from the local pool, stores it, and wakes waiting requests |
 //!
-//! Between request and install, every member applies the proposal to its [`crate::pool`].
+//! Between request and install, every member applies the proposal to its [`quorate_pool`].
 //!
 //! The steps do the I/O. The decisions are in [`borrower`], which has no I/O and no clock. The tracked
 //! buckets and their timers are in `borrowed.rs`, and what the store is told of each in `spec.rs`.

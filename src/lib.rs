@@ -45,7 +45,6 @@ pub mod gateway;
 pub mod leases;
 pub mod limiter;
 pub mod node;
-pub mod pool;
 pub mod raft;
 pub mod replicas;
 pub mod server;

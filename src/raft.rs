@@ -1,4 +1,4 @@
-//! Replicates the [`Pool`](crate::pool::Pool) between regions with openraft. [`Raft`] is the entry point.
+//! Replicates the [`Pool`](quorate_pool::Pool) between regions with openraft. [`Raft`] is the entry point.
 //!
 //! A proposal passes through these modules in order:
 //!

@@ -6,7 +6,7 @@ mod folder;
 use super::client;
 use super::out::EXIT_NO;
 use crate::node;
-use crate::pool::AssumeSpent;
+use quorate_pool::AssumeSpent;
 use crate::raft::{self, RaftError, SavedHeader, SavedPool};
 use crate::telemetry::wall_clock;
 use anyhow::{Context as _, bail};

@@ -5,7 +5,7 @@
 //! has. After either step some gateway has each policy in force, so regions that differ stay quiet.
 
 use super::source::SourceState;
-use crate::pool::GatewayConfig;
+use quorate_pool::GatewayConfig;
 use quorate_quota::policy::{Policy, RegionName};
 use std::collections::BTreeMap;
 use std::sync::Arc;

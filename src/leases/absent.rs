@@ -4,7 +4,7 @@
 //! has neither seen the change nor found a note of it.
 
 use crate::limiter::overrides::upgraded_at;
-use crate::pool::{MemberPhase, PolicyView, Pool, RegionId};
+use quorate_pool::{MemberPhase, PolicyView, Pool, RegionId};
 use crate::store::RegionStore;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{AbsentLevel, Change, InitialLevel, ReserveShape};
@@ -221,8 +221,8 @@ fn part_of_rate(pool: &Pool, view: PolicyView<'_>, me: RegionId) -> Fraction {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::tests::fixtures::{A, ack, apply, cluster, limit, set};
-    use crate::pool::{FEATURE_LEVEL, Op};
+    use quorate_fixtures::cluster::{A, ack, apply, cluster, limit, set};
+    use quorate_pool::{FEATURE_LEVEL, Op};
     use crate::store::AnyStore;
     use crate::store::memory::MemoryStore;
     use quorate_quota::policy::Policy;
@@ -297,7 +297,7 @@ mod tests {
 
     #[tokio::test]
     async fn in_an_older_log_only_a_note_makes_absent_buckets_full() {
-        let (pool, mut levels, store) = reduced(crate::pool::LEASES_STAY - 1).await;
+        let (pool, mut levels, store) = reduced(quorate_pool::LEASES_STAY - 1).await;
         assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
         let (_, key) = levels.to_note.unwrap().levels[0];
         let note = postcard::to_stdvec(&vec![(None::<InitialLevel>, key)]).unwrap();

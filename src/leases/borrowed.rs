@@ -9,7 +9,7 @@ use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::{BucketDemand, DemandSample, DemandTable};
-use crate::pool::{Known, Op, OpenWindow, Pool, RegionId, Standing, StandingAsk};
+use quorate_pool::{Known, Op, OpenWindow, Pool, RegionId, Standing, StandingAsk};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use crate::telemetry::trace::Cause;

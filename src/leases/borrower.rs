@@ -36,7 +36,7 @@ mod slots;
 mod tests;
 mod types;
 
-use crate::pool::{LastRequest, LeaseRecord, Op};
+use quorate_pool::{LastRequest, LeaseRecord, Op};
 use denials::{Denials, Retry};
 use estimate::DemandEstimate;
 use exchange::Exchange;

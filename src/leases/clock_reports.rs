@@ -4,7 +4,7 @@ use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
 use crate::clock;
 use crate::limiter::cluster_time::Anchor;
-use crate::pool::{COUNTS_EXACTLY, ClockReport, Op};
+use quorate_pool::{COUNTS_EXACTLY, ClockReport, Op};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_quota::amount::Micros;

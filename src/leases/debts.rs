@@ -3,7 +3,7 @@
 use super::pace::ROUND_MAX;
 use super::region::Region;
 use crate::clock;
-use crate::pool::Pool;
+use quorate_pool::Pool;
 use crate::raft::{Changes, Log};
 use crate::store::RegionStore;
 use quorate_quota::amount::Micros;

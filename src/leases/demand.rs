@@ -11,7 +11,7 @@ use super::resets::Resets;
 use super::spec::{BucketSpec, Specs};
 use crate::limiter::demand::{DemandSample, RequestState};
 use crate::limiter::{Core, Link};
-use crate::pool::{Pool, RegionId};
+use quorate_pool::{Pool, RegionId};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_quota::amount::Micros;

@@ -15,7 +15,7 @@ use super::resets::Resets;
 use super::spec::Specs;
 use crate::clock;
 use crate::limiter::Core;
-use crate::pool::{Op, RegionId};
+use quorate_pool::{Op, RegionId};
 use crate::raft::{Log, ProposeError};
 use crate::store::{RegionStore, StoreError};
 use quorate_quota::amount::{Micros, Tokens};

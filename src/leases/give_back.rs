@@ -7,7 +7,7 @@
 use super::losses::Withheld;
 use super::pace::Last;
 use super::region::Region;
-use crate::pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
+use quorate_pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_quota::amount::Micros;

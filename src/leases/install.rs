@@ -7,7 +7,7 @@ use super::pace::{BATCH, RETRY_STORE, ROUND_MAX};
 use super::region::Region;
 use super::spec::Specs;
 use crate::limiter::demand::RequestState;
-use crate::pool::LeaseRecord;
+use quorate_pool::LeaseRecord;
 use crate::raft::Log;
 use crate::store::RegionStore;
 use crate::telemetry::trace;

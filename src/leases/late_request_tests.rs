@@ -1,8 +1,8 @@
 //! The histories in which `tests/models/leases.m` breaks the bound unless requests name their incarnation,
 //! on a pool and two stores. The limit is 100/s with a burst of 100, and has no reserves.
 
-use crate::pool::tests::fixtures::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
-use crate::pool::{FEATURE_LEVEL, LeaseRequest, NAMES_INCARNATIONS, Op, Pool, RegionId, RenewLiveness};
+use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
+use quorate_pool::{FEATURE_LEVEL, LeaseRequest, NAMES_INCARNATIONS, Op, Pool, RegionId, RenewLiveness};
 use crate::store::memory::MemoryStore;
 use crate::store::{Charge, Install, Keep, Prepare, SessionState, Store as _, Take, TakeCharge};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};

@@ -2,7 +2,7 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use crate::pool::{FEATURE_LEVEL, Op, PEER_LEVEL_MIN};
+use quorate_pool::{FEATURE_LEVEL, Op, PEER_LEVEL_MIN};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_quota::amount::Micros;
@@ -15,7 +15,7 @@ pub(super) struct Leader {
 
 impl Leader {
     /// Whether to propose an entry, even an empty one: see
-    /// [`Pool::needs_ticks`](crate::pool::Pool::needs_ticks).
+    /// [`Pool::needs_ticks`](quorate_pool::Pool::needs_ticks).
     pub(super) fn ticks(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
         // An election loses the Raft time since the last entry. Regions notice that only from a new stamp.
         // Until they report their clocks again, the pool may refuse requests for the current window.

@@ -5,7 +5,7 @@
 
 use super::pace::RETRY_INTERVAL;
 use super::region::Region;
-use crate::pool::{Op, RenewLiveness};
+use quorate_pool::{Op, RenewLiveness};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};

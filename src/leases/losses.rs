@@ -4,7 +4,7 @@ use super::pace::RETRY_INTERVAL;
 use super::region::Region;
 use crate::limiter::Core;
 use crate::limiter::faults::Losses;
-use crate::pool::{Pool, RegionId, WithheldBy, Withholding};
+use quorate_pool::{Pool, RegionId, WithheldBy, Withholding};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_quota::amount::{Micros, Tokens};

@@ -14,7 +14,7 @@ use crate::clock;
 use crate::limiter::demand::DemandTable;
 use crate::limiter::faults::LACK_LASTS;
 use crate::limiter::room::Room;
-use crate::pool::Pool;
+use quorate_pool::Pool;
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_quota::amount::Micros;

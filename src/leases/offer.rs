@@ -4,7 +4,7 @@
 use super::pace::Last;
 use super::region::Region;
 use crate::clock;
-use crate::pool::{Join, MemberPhase, OfferDataset, Op};
+use quorate_pool::{Join, MemberPhase, OfferDataset, Op};
 use crate::raft::Log;
 use crate::store::{RegionStore, Session, Ticket};
 use quorate_quota::amount::Micros;

@@ -7,7 +7,7 @@ use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::memory;
 use super::region::Region;
-use crate::pool::{Pool, UsageRow};
+use quorate_pool::{Pool, UsageRow};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};

@@ -8,7 +8,7 @@ use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
 use crate::limiter::customers::ActiveCustomers;
-use crate::pool::{Ack, AckKept, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, Until};
+use quorate_pool::{Ack, AckKept, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, Until};
 use crate::raft::Log;
 use crate::store::{RegionStore, Session};
 use quorate_bugs::{Bug, planted};

@@ -3,7 +3,7 @@
 use super::standby::Takeover;
 use crate::clock;
 use crate::limiter::Core;
-use crate::pool::{Failovers, Pool, RegionId};
+use quorate_pool::{Failovers, Pool, RegionId};
 use crate::raft::{Log, PoolGuard, SharedPool};
 use crate::store::{RegionStore, Session};
 use quorate_bugs::{Bug, planted};

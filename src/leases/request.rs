@@ -12,7 +12,7 @@ use super::resets::Resets;
 use super::spec::{BucketSpec, Specs};
 use crate::limiter::Core;
 use crate::limiter::demand::RequestState;
-use crate::pool::{Applied, Keeping, LastRequest, Op, Pool};
+use quorate_pool::{Applied, Keeping, LastRequest, Op, Pool};
 use crate::raft::{Log, ProposeError};
 use crate::store::{Keep, Prepare, Prepared, RegionStore, StoreError};
 use crate::telemetry::trace;

@@ -12,7 +12,7 @@ use super::region::Region;
 use crate::clock;
 use crate::limiter::active::ActivePolicy;
 use crate::limiter::{Core, alone};
-use crate::pool::{Correction, Known, Op, Pool, RegionId, Reset, TakeReset};
+use quorate_pool::{Correction, Known, Op, Pool, RegionId, Reset, TakeReset};
 use crate::raft::Log;
 use crate::store::{Charge, ChargeOutcome, RegionStore, StoreError, Take, Taken};
 use quorate_quota::amount::{Micros, Tokens};
@@ -511,8 +511,8 @@ fn room_of(taken: &Taken) -> Option<Tokens> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::tests::fixtures::{A, BUCKET, apply, cluster, limit};
-    use crate::pool::{FEATURE_LEVEL, ResetBucket, SetBucket};
+    use quorate_fixtures::cluster::{A, BUCKET, apply, cluster, limit};
+    use quorate_pool::{FEATURE_LEVEL, ResetBucket, SetBucket};
 
     /// Tokens that stay pending for ever would keep the bucket's lease from shrinking.
     #[test]

@@ -26,7 +26,7 @@ use super::sweep::Sweep;
 use super::usage::{AnswerLog, GapReports, RecordFound, ReplicaUsage, UsageReports};
 use crate::clock;
 use crate::limiter::{Core, alone};
-use crate::pool::{Gaps, Op, RegionId};
+use quorate_pool::{Gaps, Op, RegionId};
 use crate::raft::{Changes, Log};
 use crate::store::link::UNATTENDED_MAX;
 use crate::store::{RegionStore, Session};
@@ -184,7 +184,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     }
 
     /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`. A
-    /// takeover `on_offer` lasts only as long as the member's [offer](crate::pool::OfferDataset).
+    /// takeover `on_offer` lasts only as long as the member's [offer](quorate_pool::OfferDataset).
     #[must_use]
     pub fn standing_in_for(mut self, node: u64, own_id: RegionId, on_offer: bool) -> Self {
         self.region.take_over(Takeover::new(node, own_id, on_offer, clock::now()));

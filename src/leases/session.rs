@@ -2,7 +2,7 @@
 
 use super::pace::Last;
 use super::region::Region;
-use crate::pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
+use quorate_pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};

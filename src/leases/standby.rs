@@ -5,7 +5,7 @@
 //! - It runs for one session, and ends without touching the leases once another daemon has the region.
 //! - On a store that can fail over, it keeps replicas spending only as long as the log renews its liveness.
 
-use crate::pool::{MemberPhase, Pool, RegionId};
+use quorate_pool::{MemberPhase, Pool, RegionId};
 use crate::store::Session;
 use quorate_quota::amount::Micros;
 
@@ -19,7 +19,7 @@ pub(super) struct Takeover {
     member: u64,
     /// The standby's own id, under which its wall clock counts.
     own_id: RegionId,
-    /// The takeover rests on the member's [offer](crate::pool::OfferDataset).
+    /// The takeover rests on the member's [offer](quorate_pool::OfferDataset).
     on_offer: bool,
     session: Option<Session>,
     attached_at: Micros,

@@ -18,7 +18,7 @@ use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::memory::{self, LedgerMemory};
 use super::region::Region;
-use crate::pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
+use quorate_pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use crate::raft::Log;
 use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};

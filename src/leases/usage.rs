@@ -27,7 +27,7 @@ use super::pace::{Last, RETRY_INTERVAL, ROUND_GAP};
 use super::region::Region;
 use super::request::PROPOSE_WITHIN;
 use crate::clock;
-use crate::pool::{KEEPS_ROOM, Op, RegionId, USAGE_ROWS_MAX, Usage, UsageCount, UsageReport};
+use quorate_pool::{KEEPS_ROOM, Op, RegionId, USAGE_ROWS_MAX, Usage, UsageCount, UsageReport};
 use crate::raft::Log;
 use crate::store::{Listing, Mark, RegionStore, Session, StoreError, StoredCount, Unreported};
 use quorate_quota::amount::Micros;

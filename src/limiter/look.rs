@@ -11,7 +11,7 @@ use super::state::Core;
 use super::state::demand::{BucketDemand, PoolCopy};
 use super::state::last_use;
 use crate::clock;
-use crate::pool::{Known, News, Reach};
+use quorate_pool::{Known, News, Reach};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Initial};
 use tokio::time::Instant;

@@ -64,7 +64,7 @@ use self::unsent_permits::UnsentPermits;
 use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
 use crate::clock;
-use crate::pool::{PoolReader, USAGE_ROWS_MAX};
+use quorate_pool::{PoolReader, USAGE_ROWS_MAX};
 use crate::store::memory::MemoryStore;
 use crate::store::{ReceiptLimits, ReceiptStep, Store, StoreError, TakenCharge};
 use crate::telemetry::Metrics;

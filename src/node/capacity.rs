@@ -1,7 +1,7 @@
 //! How full the caps are, for `quorate status` and the metrics.
 
 use crate::limiter::Core;
-use crate::pool::{CUSTOMERS_MAX, Pool};
+use quorate_pool::{CUSTOMERS_MAX, Pool};
 use crate::raft::SharedPool;
 use crate::server::state::CapState;
 use crate::telemetry::metrics::CapLabel;

@@ -9,7 +9,7 @@ use super::health::list;
 use super::member::MemberDaemon;
 use super::overview::STALE_AFTER;
 use crate::clock;
-use crate::pool::MemberPhase;
+use quorate_pool::MemberPhase;
 use crate::server::state::{ClockState, offset_text, span_text};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::FAR_OFF;

@@ -5,7 +5,7 @@ use super::overview::now_ms;
 use crate::clock;
 use crate::durable;
 use crate::limiter::faults::{Opening, Openings};
-use crate::pool::{Op, ResetNote};
+use quorate_pool::{Op, ResetNote};
 use crate::server::state::FailOpenOrder;
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};

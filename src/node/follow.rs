@@ -4,7 +4,7 @@ use super::member::MemberDaemon;
 use crate::clock;
 use crate::gateway::merge::{self, Proposal, Recorded};
 use crate::gateway::{Followed, Follower, SourceState, blocking};
-use crate::pool::{
+use quorate_pool::{
     ChangeNote, FollowGateway, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, Pool, SetPolicies, compress,
 };
 use crate::raft::{ENTRY_BYTES_MAX, ProposeError};

@@ -7,7 +7,7 @@ use super::member::MemberDaemon;
 use crate::clock;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::meter::MeterReading;
-use crate::pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
+use quorate_pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
 use crate::raft::Role;
 use crate::store::RegionStore as _;
 use crate::telemetry::Metrics;

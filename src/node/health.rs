@@ -5,7 +5,7 @@
 
 use super::clocks::{self, WallClocks};
 use super::member::MemberDaemon;
-use crate::pool::{FEATURE_LEVEL, MemberPhase, PEER_LEVEL_MIN, WithheldBy};
+use quorate_pool::{FEATURE_LEVEL, MemberPhase, PEER_LEVEL_MIN, WithheldBy};
 use crate::raft::{PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
 use crate::server::state::Degradation;
 use crate::telemetry::metrics::CauseLabel;

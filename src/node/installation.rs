@@ -11,7 +11,7 @@ use super::error::NodeError;
 use super::parts::{Parts, redis_config};
 use super::wiring::host_name;
 use crate::clock;
-use crate::pool::MemberPhase;
+use quorate_pool::MemberPhase;
 use crate::raft::{self, Log as _, Raft, RaftConfig};
 use crate::store::installation::{
     Condition, Finding, Folder, Grounds, Installation, InstallationCheck, MayReplace, Objection, Origin,

@@ -12,7 +12,7 @@ use super::wiring::Wiring;
 use super::{follow, gauges, health, slow_leader, status, unused_files};
 use crate::leases::Progress;
 use crate::limiter::Core;
-use crate::pool::MemberPhase;
+use quorate_pool::MemberPhase;
 use crate::raft::{Raft, RaftStatus, add_command};
 use crate::replicas::{HistoryOnDisk, Host, KnownReplica, Roster};
 use crate::server::state::GatewayState;

@@ -3,7 +3,7 @@
 use super::credentials::Credentials;
 use super::error::NodeError;
 use super::wiring;
-use crate::pool::FEATURE_LEVEL;
+use quorate_pool::FEATURE_LEVEL;
 use crate::raft::{self, Raft, RaftConfig, Role};
 use crate::server::listen::bind;
 use crate::server::{ServerError, admin};

@@ -9,7 +9,7 @@ use super::wiring::{PoolAccess, Wiring, host_name};
 use crate::clock;
 use crate::leases::{AnswerLog, LoggedStore};
 use crate::limiter::{BacklogFile, Core, Limiter};
-use crate::pool::FEATURE_LEVEL;
+use quorate_pool::FEATURE_LEVEL;
 use crate::raft::Raft;
 use crate::replicas::{HistoryFile as _, HistoryOnDisk, Pulse};
 use crate::server::listen::Listener;

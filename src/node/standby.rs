@@ -306,7 +306,7 @@ impl Standby {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::{
+    use quorate_pool::{
         Entry, FEATURE_LEVEL, Join, LeaseRequest, NameDataset, Op, Pool, RateRequest, RegionId,
         RenewLiveness, Stamp,
     };

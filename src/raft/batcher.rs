@@ -9,7 +9,6 @@ use super::observer::Observer;
 use super::state_machine::OpenRaft;
 use super::task;
 use super::types::{Command, ENTRY_BYTES_MAX, LeaderId, OPS_MAX, TypeConfig, encoded_len, leadership};
-use crate::pool::{Applied, Entry, Op, Stamp};
 use crate::telemetry::metrics::RaftMetrics;
 use crate::telemetry::trace::{self, CAUSES_MAX, Cause};
 use crate::trace_span;
@@ -18,6 +17,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use quorate_bugs::{Bug, planted};
+use quorate_pool::{Applied, Entry, Op, Stamp};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -288,7 +288,7 @@ fn commit_span(cause: &Cause, stamp: Stamp, operations: usize) -> Span {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::{Ack, AddRegion, FoundWithWitnesses, RegionId, SetPolicies};
+    use quorate_pool::{Ack, AddRegion, FoundWithWitnesses, RegionId, SetPolicies};
 
     fn proposal(ops: Vec<Op>) -> (Proposal, oneshot::Receiver<ProposeResult>) {
         let (reply, outcome) = oneshot::channel();

@@ -1,6 +1,6 @@
 //! Notifications about applied entries, coalesced so that readers may be slow.
 
-use crate::pool::{Applied, Entry, Op, PolicyOutcome, RateRequest, RegionId};
+use quorate_pool::{Applied, Entry, Op, PolicyOutcome, RateRequest, RegionId};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use std::collections::BTreeSet;

@@ -2,8 +2,8 @@
 
 use super::error::RaftError;
 use super::types::{NODE_IDS, PeerNode};
-use crate::pool::REGIONS_MAX;
 use crate::tls::TlsFiles;
+use quorate_pool::REGIONS_MAX;
 use quorate_quota::policy::RegionName;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The default of [`RaftConfig::rtt_max`].
 pub const RTT_MAX_DEFAULT: Duration = Duration::from_millis(250);
 
-/// What to do about a peer below [`PEER_LEVEL_MIN`](crate::pool::PEER_LEVEL_MIN).
+/// What to do about a peer below [`PEER_LEVEL_MIN`](quorate_pool::PEER_LEVEL_MIN).
 pub const UPGRADE_ADVICE: &str = "this release runs only beside 0.5.0, so upgrade every region to 0.5.0 first and \
      finish that upgrade, or stop all daemons and start them with this release; see \
      docs/operating/upgrade.md#from-older-releases";
@@ -45,7 +45,7 @@ pub struct RaftConfig {
     /// A digest of the [redaction](quorate_quota::redaction) settings. Peers with another digest are refused,
     /// because their bucket ids differ.
     pub redaction: Option<u64>,
-    /// The feature level that this node announces: [`FEATURE_LEVEL`](crate::pool::FEATURE_LEVEL), unless a
+    /// The feature level that this node announces: [`FEATURE_LEVEL`](quorate_pool::FEATURE_LEVEL), unless a
     /// test imitates an older version.
     pub feature_level: u32,
 }

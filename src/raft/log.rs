@@ -153,10 +153,10 @@ mod tests {
     use super::super::types::{Command, LeaderId};
     use super::record::WalRecord;
     use super::*;
-    use crate::pool::{Entry, Op, SetPolicies};
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
     use openraft::storage::RaftLogStorageExt;
+    use quorate_pool::{Entry, Op, SetPolicies};
     use raft_log::codeq;
     use std::path::PathBuf;
 

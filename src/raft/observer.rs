@@ -2,7 +2,7 @@
 
 use super::local_pool::LocalPool;
 use super::types::{LogEntry, LogId};
-use crate::pool::Stamp;
+use quorate_pool::Stamp;
 
 /// Receives a node's events synchronously, while the pool is not locked.
 pub(super) trait Observer: std::fmt::Debug + Send + Sync {

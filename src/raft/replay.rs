@@ -42,7 +42,7 @@ struct Measured {
     /// Of the entries since the last snapshot.
     time: Micros,
     bytes: usize,
-    /// The pool's [size](crate::pool::Pool::size).
+    /// The pool's [size](quorate_pool::Pool::size).
     items: usize,
     /// The last index and the bytes of the newest runs of entries, oldest first.
     runs: VecDeque<(u64, usize)>,

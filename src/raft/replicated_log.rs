@@ -4,7 +4,7 @@ use super::changes::ChangeFeed;
 use super::error::ProposeError;
 use super::local_pool::AppliedAt;
 use super::shared_pool::SharedPool;
-use crate::pool::{Applied, Op};
+use quorate_pool::{Applied, Op};
 use tokio::time::Instant;
 
 /// The replicated log. [`Raft`](super::Raft) implements it, and so does the simulation's model of Raft.

@@ -1,6 +1,6 @@
 //! The lock around the local pool.
 
-use crate::pool::Pool;
+use quorate_pool::Pool;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};
 
 /// A handle to the local pool. Clones share the pool.

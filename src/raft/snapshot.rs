@@ -12,7 +12,7 @@
 //! it. `pool/formats.rs` lists the differences.
 
 use super::types::SnapshotMeta;
-use crate::pool::{Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12};
+use quorate_pool::{Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12};
 use serde::Serialize;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};

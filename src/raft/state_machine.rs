@@ -10,10 +10,10 @@ use super::snapshot::{SnapshotDir, SnapshotFile};
 use super::task::{blocking, in_background};
 use super::types::{LogId, Membership, Response, Snapshot, SnapshotMeta, TypeConfig, leadership};
 use crate::clock;
-use crate::pool::Pool;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
+use quorate_pool::Pool;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -238,13 +238,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::{ChangeNote, Entry, Op, SetCustomers, Stamp};
     use crate::raft::log::LogStore;
     use crate::raft::observer::NoObserver;
     use crate::raft::types::LeaderId;
     use crate::raft::types::{Command, LogEntry};
     use openraft::testing::log::{StoreBuilder, Suite};
     use openraft::{StorageError, entry::RaftEntry};
+    use quorate_pool::{ChangeNote, Entry, Op, SetCustomers, Stamp};
     use quorate_quota::amount::Micros;
     use tempfile::TempDir;
 

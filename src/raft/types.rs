@@ -1,7 +1,7 @@
 //! openraft's type parameters, their encoding on disk and between regions, and the size limits of an entry.
 
-pub(super) use crate::pool::NODE_IDS;
-use crate::pool::{Applied, Entry};
+pub(super) use quorate_pool::NODE_IDS;
+use quorate_pool::{Applied, Entry};
 use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -128,7 +128,7 @@ pub(super) fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::{Ack, Op, RegionId};
+    use quorate_pool::{Ack, Op, RegionId};
 
     #[test]
     fn a_command_reports_its_encoded_size() {

@@ -10,8 +10,8 @@
 use super::members::change_as_leader;
 use super::network::wire::MemberChange;
 use super::node::RaftNode;
-use crate::pool::{Member, MemberPhase, Op, RemoveRegion};
 use openraft::async_runtime::watch::WatchReceiver;
+use quorate_pool::{Member, MemberPhase, Op, RemoveRegion};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

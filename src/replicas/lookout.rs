@@ -1,12 +1,12 @@
 //! Decides when a standby takes its region over.
 //!
 //! The store fences a member that was only slow. So a takeover is safe if the member can have no other store,
-//! or has [offered](crate::pool::OfferDataset) this one's data. Otherwise it needs an operator's word.
+//! or has [offered](quorate_pool::OfferDataset) this one's data. Otherwise it needs an operator's word.
 
 use super::history::{History, HistoryFile};
-use crate::pool::{MemberPhase, Pool};
 use crate::store::link::FAILOVER_GRACE;
 use crate::store::{Owner, TAKEOVER_AFTER};
+use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Micros;
 
 /// After a longer gap between two looks, the store may have been down for the member too.

@@ -12,11 +12,11 @@ use crate::limiter::demand::DemandSample;
 use crate::limiter::denial_log::Handover;
 use crate::limiter::faults::{Losses, Openings};
 use crate::limiter::meter::{Decisions, MeterReading};
-use crate::pool::{Details, Reach, Resize, SlotProspect, Turn};
 use crate::store::WindowPast;
 use crate::store::accounts::OpenRequest;
 use crate::telemetry::metrics::{Outcomes, UnmatchedKind};
 use bytes::Bytes;
+use quorate_pool::{Details, Reach, Resize, SlotProspect, Turn};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -120,7 +120,7 @@ impl NewBuckets {
     }
 }
 
-/// An [`UncoveredDebt`](crate::pool::UncoveredDebt) at the time of the publication.
+/// An [`UncoveredDebt`](quorate_pool::UncoveredDebt) at the time of the publication.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Debt {
     pub bucket: BucketId,

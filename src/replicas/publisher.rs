@@ -19,13 +19,13 @@ use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::new_buckets::NewBucketConfig;
 use crate::limiter::replica_state::Enforced;
-use crate::pool::UncoveredDebt;
 use crate::store::accounts::Accounts;
 use crate::store::link::{
     Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
 };
 use crate::store::{Session, SessionState, StoreError};
 use futures::future::join_all;
+use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Keeps a member from starting new data while its standby may continue the old.
 //!
 //! The member may have reached a new primary, and the standby only the replaced one. So the member first
-//! withdraws its [offer](crate::pool::OfferDataset) through the log, and the lease loop then consents.
+//! withdraws its [offer](quorate_pool::OfferDataset) through the log, and the lease loop then consents.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;

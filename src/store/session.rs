@@ -5,7 +5,7 @@
 pub struct Session {
     /// Random, non-zero and below 2^52. It changes whenever the daemon starts or the store loses data.
     ///
-    /// It is the nonce of the region's [`Join`](crate::pool::Op::Join), so each session has an epoch of its
+    /// It is the nonce of the region's [`Join`](quorate_pool::Op::Join), so each session has an epoch of its
     /// own. See also [`Contender`](super::Contender).
     pub nonce: u64,
     /// The store kept the buckets of an earlier session: only the daemon restarted.

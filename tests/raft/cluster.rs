@@ -1,10 +1,10 @@
 //! The test cluster. Each region has its own runtime, so that a test can kill it.
 
-use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, RemoveRegion};
 use quorate::raft::{
     LogLimits, MemberError, PeerTls, ProposeError, Raft, RaftConfig, RaftError, RaftStatus, Role,
 };
 use quorate::wan::Link;
+use quorate_pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, RemoveRegion};
 use quorate_quota::policy::RegionName;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -2,8 +2,8 @@
 //! refused afterwards.
 
 use crate::cluster::*;
-use quorate::pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PEER_LEVEL_MIN, PolicyOutcome, RateRequest};
 use quorate::raft::ProposeError;
+use quorate_pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PEER_LEVEL_MIN, PolicyOutcome, RateRequest};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -1,8 +1,8 @@
 //! Membership changes, and the conditions under which the leader refuses them.
 
 use crate::cluster::*;
-use quorate::pool::MemberPhase;
 use quorate::raft::{MemberError, Raft, RaftConfig, RaftError, Role, VOTERS_MAX, find_node_id};
+use quorate_pool::MemberPhase;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 

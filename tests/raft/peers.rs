@@ -156,7 +156,7 @@ async fn malformed_requests_do_not_stop_a_node() {
         client
             .post(format!("http://{}/peer/v1/{path}", cluster.addrs[0]))
             .header("x-quorate-protocol", "1")
-            .header("x-quorate-level", quorate::pool::FEATURE_LEVEL)
+            .header("x-quorate-level", quorate_pool::FEATURE_LEVEL)
             .header("x-quorate-cluster", "test")
             .header("x-quorate-region", NAMES[1])
             .header("x-quorate-instance", instance)

@@ -1,8 +1,8 @@
 //! Proposals, elections, snapshots and queries, under crashes and partitions.
 
 use crate::cluster::*;
-use quorate::pool::Op;
 use quorate::raft::{LogLimits, ProposeError, RaftError, Role};
+use quorate_pool::Op;
 use quorate_quota::policy::RegionName;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};

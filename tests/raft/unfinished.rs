@@ -1,8 +1,8 @@
 //! A new leader undoes an addition that its predecessor left half done.
 
 use crate::cluster::*;
-use quorate::pool::{Ack, AddRegion, FEATURE_LEVEL, MemberPhase, Op, RegionId};
 use quorate::raft::OPS_MAX;
+use quorate_pool::{Ack, AddRegion, FEATURE_LEVEL, MemberPhase, Op, RegionId};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

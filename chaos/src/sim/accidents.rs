@@ -15,7 +15,7 @@ use super::policies::accidents::{SERVED, STRICT};
 use super::region::Region;
 use super::violation::Violation;
 use super::world::World;
-use quorate::pool::{Op, Pool, UsageRow};
+use quorate_pool::{Op, Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::customers::{CustomerId, Terms};
 use quorate_quota::verdict::Status;

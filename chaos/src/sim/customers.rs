@@ -18,7 +18,7 @@ use super::policies::customers::{CUSTOMERS, QUOTA, RATE};
 use super::violation::Violation;
 use super::world::World;
 use callers::Bill;
-use quorate::pool::Pool;
+use quorate_pool::Pool;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;

@@ -10,7 +10,7 @@ use super::policies::base::Target;
 use super::region::Region;
 use super::violation::Violation;
 use super::world::World;
-use quorate::pool::{Failovers, MemberPhase, Pool};
+use quorate_pool::{Failovers, MemberPhase, Pool};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::Part;
 use quorate_quota::lease_times::KEPT_IN_POOL;

@@ -10,7 +10,7 @@
 use super::policies::base::{Target, request_cost};
 use super::violation::Violation;
 use super::world::{World, spendable};
-use quorate::pool::{Entry, LeaseRecord, LedgerView, Pool, RegionId, Stamp};
+use quorate_pool::{Entry, LeaseRecord, LedgerView, Pool, RegionId, Stamp};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::guarantee::Guarantee;
 use quorate_quota::lease_times::{LEASE_MAX, LIVENESS_DEFAULT};

@@ -1,6 +1,6 @@
 //! The policy settings that weaken a bound, for every kind of limit.
 
-use crate::pool::Withholding;
+use quorate_pool::Withholding;
 use quorate_quota::amount::Tokens;
 use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy};
 use std::fmt::Write as _;

@@ -1,6 +1,6 @@
 //! What a policy offers its customers, and the memory that their usage needs.
 
-use crate::pool::USAGE_ROWS_MAX;
+use quorate_pool::USAGE_ROWS_MAX;
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;

@@ -4,7 +4,7 @@
 //! counts from later than the request that earned it.
 
 use super::types::{Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
-use crate::pool::{
+use quorate_pool::{
     LeaseRecord, LeaseRequest, Op, RateRequest, RateTerms, SlotRequest, Tenure, WindowLeaseRequest,
 };
 use quorate_bugs::{Bug, planted};

@@ -3,7 +3,7 @@
 use super::denials::Retry;
 use super::exchange::Exchange;
 use super::types::{Chore, Holding, LeasePlan, Situation};
-use crate::pool::QuotaView;
+use quorate_pool::QuotaView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 pub(super) use quorate_quota::lease_times::IDLE_AFTER;
 

@@ -9,7 +9,7 @@
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN};
 use super::types::{Chore, Holding, LeasePlan};
-use crate::pool::PermitsView;
+use quorate_pool::PermitsView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A region holds spare permits for this much demand.

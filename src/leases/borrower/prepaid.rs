@@ -13,7 +13,7 @@
 use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::report::Report;
 use super::types::{Holding, LeasePlan};
-use crate::pool::QuotaView;
+use quorate_pool::QuotaView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// The most of a balance that one region holds beyond what waits.

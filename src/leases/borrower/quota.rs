@@ -12,7 +12,7 @@ use super::outlook::{Advice, IDLE_AFTER, Outlook};
 use super::report::Report;
 use super::types::{Holding, LeasePlan};
 use super::{debts, prepaid};
-use crate::pool::{Known, QuotaView};
+use quorate_pool::{Known, QuotaView};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::guarantee::ALLOTMENT_MAX_PERCENT;

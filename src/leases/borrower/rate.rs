@@ -25,7 +25,7 @@ mod turns;
 use super::debts;
 use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
 use super::types::{Chore, Holding, LeasePlan};
-use crate::pool::{RateView, Stock, TurnsView};
+use quorate_pool::{RateView, Stock, TurnsView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
 use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};

@@ -3,7 +3,7 @@
 //! They must count at most once, and a lease request without an answer may have been applied. So the
 //! region sends that same request again, ahead of its next one. The pool ignores a repeat.
 
-use crate::pool::{LeaseRecord, Op, REQUEST_AGE_MAX, RateRequest};
+use quorate_pool::{LeaseRecord, Op, REQUEST_AGE_MAX, RateRequest};
 use quorate_quota::amount::{Micros, Tokens};
 
 /// While this many requests are unconfirmed, further refunds wait.

@@ -16,7 +16,7 @@
 
 use super::outlook::{Advice, IDLE_AFTER, Outlook, REPORT_WITHIN, SERVED_WITHIN, fitted};
 use super::types::{Chore, Holding, LeasePlan};
-use crate::pool::SlotView;
+use quorate_pool::SlotView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
 use quorate_quota::policy::SHORT_WINDOW_MAX;

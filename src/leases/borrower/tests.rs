@@ -1,8 +1,11 @@
 //! A borrower in `A`, on a token bucket of 100 without reserves. Its store does not refill.
 
+mod permits;
+mod slots;
+
 use super::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
-use crate::pool::tests::fixtures::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
-use crate::pool::{FEATURE_LEVEL, Keeping, LeaseRequest, Op, Pool, ResetBucket, SetBucket, Stamp};
+use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
+use quorate_pool::{FEATURE_LEVEL, Keeping, LeaseRequest, Op, Pool, ResetBucket, SetBucket, Stamp};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Hold, Part};
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
@@ -279,4 +282,10 @@ fn a_debt_gets_the_tokens_of_a_shared_pool_that_has_less_than_one_request() {
     region.send(&plan);
     region.read();
     assert_eq!(region.store.level.floor(), -30);
+}
+
+/// A lease holder has one for each leased bucket.
+#[test]
+fn a_borrower_is_small() {
+    assert!(size_of::<Borrower>() <= 424, "{}", size_of::<Borrower>());
 }

@@ -1,6 +1,6 @@
 //! The borrower's inputs and outputs, in the order of the protocol.
 
-use crate::pool::{Booking, Keeping, Pool, RegionId, Stamp};
+use quorate_pool::{Booking, Keeping, Pool, RegionId, Stamp};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, Hold, Incarnation, Lease};
 use quorate_quota::calendar::Window;
@@ -39,7 +39,7 @@ pub struct Situation<'a> {
     pub kind: Kind,
     /// This region.
     pub region: RegionId,
-    /// The region's usable reserve: see [`crate::pool::Limits::usable_reserve`].
+    /// The region's usable reserve: see [`quorate_pool::Limits::usable_reserve`].
     pub share: Share,
     /// The daemon's monotonic clock.
     pub now: Micros,
@@ -168,7 +168,7 @@ pub struct LeasePlan {
     pub serves_waiting: bool,
     /// The request moves tokens to callers that wait, here or elsewhere, and skips the usual spacing.
     pub is_urgent: bool,
-    /// See [`SlotRequest::is_denying`](crate::pool::SlotRequest::is_denying).
+    /// See [`SlotRequest::is_denying`](quorate_pool::SlotRequest::is_denying).
     pub is_denying: bool,
     pub booking: Option<Booking>,
 }
@@ -223,7 +223,7 @@ pub struct RequestContext {
     pub window_start: Micros,
     /// The kept parts. The region's own was passed to `Store::prepare`.
     pub keeping: Keeping,
-    /// See [`RateTerms::held_in`](crate::pool::RateTerms::held_in).
+    /// See [`RateTerms::held_in`](quorate_pool::RateTerms::held_in).
     pub held_in: Option<Incarnation>,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,

@@ -1,8 +1,8 @@
 use super::*;
-use crate::pool::tests::fixtures::{A, B, BUCKET, apply, limit, set};
-use crate::pool::tests::kept;
-use crate::pool::tests::staying::{ask, keeping, leased, live};
-use crate::pool::{Op, RemoveRegion};
+use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, set};
+use quorate_fixtures::kept;
+use quorate_fixtures::staying::{ask, keeping, leased, live};
+use quorate_pool::{Op, RemoveRegion};
 
 fn chores(sweep: &mut Sweep, pool: &Pool, is_short_of_memory: bool) -> Vec<(BucketId, u32, Chore)> {
     sweep.note_version(pool, A, pool.version());

@@ -3,7 +3,7 @@
 //! Their buckets always go. Their counts are what a [restore](super::recount) bills from, so they go only
 //! while the store is short of room.
 
-use crate::pool::{RegionId, Usage};
+use quorate_pool::{RegionId, Usage};
 use crate::store::{Mark, StoredCount};
 use bytes::Bytes;
 use quorate_quota::amount::Micros;

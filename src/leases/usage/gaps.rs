@@ -8,7 +8,7 @@ use crate::clock;
 use crate::leases::pace::Last;
 use crate::leases::region::Region;
 use crate::leases::request::PROPOSE_WITHIN;
-use crate::pool::{COUNTS_EXACTLY, GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
+use quorate_pool::{COUNTS_EXACTLY, GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
 use crate::raft::Log;
 use crate::store::{Listing, RegionStore};
 use quorate_quota::amount::Micros;

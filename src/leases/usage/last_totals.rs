@@ -7,7 +7,7 @@ use super::answers::{AnswerLog, Answers, LastAnswer};
 use super::of_replicas::ReplicaUsage;
 use crate::leases::pace::Last;
 use crate::leases::region::Region;
-use crate::pool::COUNTS_EXACTLY;
+use quorate_pool::COUNTS_EXACTLY;
 use crate::raft::Log;
 use crate::store::{Listing, RegionStore, Session, StoredCount};
 use quorate_quota::amount::Micros;

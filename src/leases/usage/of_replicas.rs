@@ -2,7 +2,7 @@
 //! loop.
 
 use super::answers::Answers;
-use crate::pool::ReplicaFate;
+use quorate_pool::ReplicaFate;
 use quorate_quota::amount::Micros;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

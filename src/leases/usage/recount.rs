@@ -7,7 +7,7 @@ use super::pace::{COUNTS_USUAL, keep_within_budget};
 use crate::clock;
 use crate::leases::region::Region;
 use crate::leases::request::PROPOSE_WITHIN;
-use crate::pool::{Op, Recounted, UsageReport};
+use quorate_pool::{Op, Recounted, UsageReport};
 use crate::raft::Log;
 use crate::store::{CountCursor, CountPage, RegionStore, StoredCount};
 use quorate_quota::amount::Micros;

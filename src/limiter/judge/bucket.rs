@@ -4,7 +4,7 @@ use super::funds::Funds;
 use super::growth::{Growth, IdleBucket, Turns};
 use super::sight::{BucketLosses, Sight};
 use crate::limiter::line::{Line, Stored};
-use crate::pool::{News, Reach, Turn, UncoveredDebt};
+use quorate_pool::{News, Reach, Turn, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
 use quorate_quota::policy::{KEPT_PERCENT, OnPartition};

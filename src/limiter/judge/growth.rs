@@ -1,6 +1,6 @@
 //! How time brings tokens.
 
-use crate::pool::Turn;
+use quorate_pool::Turn;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Forecast;
 

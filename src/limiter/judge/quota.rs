@@ -5,7 +5,7 @@ use super::growth::Growth;
 use super::sight::Sight;
 use crate::limiter::line::{Line, Source, Stored};
 use crate::limiter::policy::cluster_time::CurrentWindow;
-use crate::pool::{LastRequest, Reach};
+use quorate_pool::{LastRequest, Reach};
 use quorate_quota::amount::Tokens;
 
 /// `used` is what all regions have used of the window, if the policy counts that.

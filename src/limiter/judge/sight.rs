@@ -3,7 +3,7 @@
 use super::funds::ExpectedLease;
 use crate::limiter::charge::Kind;
 use crate::limiter::line::{Line, Waited};
-use crate::pool::{Details, LastRequest, News, Reach, SlotProspect, UncoveredDebt};
+use quorate_pool::{Details, LastRequest, News, Reach, SlotProspect, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::policy::Fraction;

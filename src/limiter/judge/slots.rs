@@ -5,7 +5,7 @@ use super::funds::Funds;
 use super::growth::{Freeing, Growth};
 use super::sight::Sight;
 use crate::limiter::line::{Line, Source, Stored};
-use crate::pool::SlotProspect;
+use quorate_pool::SlotProspect;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::Forecast;
 use quorate_quota::lease_times::{LOOP_PAUSE_MAX, PUBLISH_EVERY};

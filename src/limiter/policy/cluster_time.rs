@@ -1,6 +1,6 @@
 //! The region's view of cluster time, which decides the quota window of a request.
 //!
-//! Cluster time ([`Cluster::time`](crate::pool::Cluster::time)) arrives through the log, one
+//! Cluster time ([`Cluster::time`](quorate_pool::Cluster::time)) arrives through the log, one
 //! network trip late. The wall clock is more precise but may be wrong. The region therefore uses its
 //! [`SteadyClock`], clamped to within half a second of cluster time. A partitioned region extrapolates the
 //! last cluster time with its monotonic clock. The region goes back only with an operator's *set-back*, and
@@ -90,7 +90,7 @@ pub struct ClusterTime {
 pub struct Anchor {
     /// Cluster time, in microseconds since the Unix epoch.
     pub wall: Micros,
-    /// Cluster time as if it had never paused: see [`crate::pool::Cluster::unpaused_time`].
+    /// Cluster time as if it had never paused: see [`quorate_pool::Cluster::unpaused_time`].
     pub unpaused: Micros,
     /// The monotonic clock at the same moment.
     pub mono: Micros,

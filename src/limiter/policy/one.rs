@@ -2,7 +2,7 @@
 
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
-use crate::pool::{Known, Until};
+use quorate_pool::{Known, Until};
 use crate::store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowPast};
 use crate::telemetry::{Metrics, PolicyMetrics};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
@@ -55,7 +55,7 @@ pub struct ActivePolicy {
     pub past: Past,
     /// Whether the limit has a pool.
     pub pooled: bool,
-    /// See [`Cluster::has_one_holder`](crate::pool::Cluster::has_one_holder).
+    /// See [`Cluster::has_one_holder`](quorate_pool::Cluster::has_one_holder).
     pub is_sole: bool,
     /// The tokens in a full pool of one bucket.
     pub pool_capacity: Tokens,

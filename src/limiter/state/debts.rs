@@ -2,7 +2,7 @@
 
 use crate::clock;
 use crate::limiter::lock;
-use crate::pool::UncoveredDebt;
+use quorate_pool::UncoveredDebt;
 use crate::store::maps::BucketMap;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;

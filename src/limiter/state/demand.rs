@@ -6,7 +6,7 @@
 use super::room::Room;
 use crate::clock;
 use crate::limiter::lock;
-use crate::pool::{LastRequest, Reach};
+use quorate_pool::{LastRequest, Reach};
 use crate::store::maps::BucketMap;
 use crate::telemetry::trace::Cause;
 use quorate_quota::amount::{Micros, Tokens};

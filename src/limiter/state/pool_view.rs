@@ -6,7 +6,7 @@ use super::faults::Faults;
 use super::link::Link;
 use super::remote_pool::RemotePool;
 use crate::limiter::policy::active::ActivePolicy;
-use crate::pool::{self, Known, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
+use quorate_pool::{self as pool, Known, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
 use arc_swap::ArcSwap;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;

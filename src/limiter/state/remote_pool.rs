@@ -2,7 +2,7 @@
 
 use crate::clock;
 use crate::limiter::lock;
-use crate::pool::{News, Reach, SlotProspect};
+use quorate_pool::{News, Reach, SlotProspect};
 use crate::store::maps::BucketMap;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;

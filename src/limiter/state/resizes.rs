@@ -2,7 +2,7 @@
 
 use crate::clock;
 use crate::limiter::lock;
-use crate::pool::Resize;
+use quorate_pool::Resize;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 
 use crate::limiter::line::Line;
 use crate::limiter::state::Core;
-use crate::pool::{OVERRIDES_MAX, Resize};
+use quorate_pool::{OVERRIDES_MAX, Resize};
 use quorate_quota::matching::ChargeLimit;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -13,7 +13,7 @@ use crate::limiter::look;
 use crate::limiter::order::{Order, Outcome};
 use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
-use crate::pool::Reach;
+use quorate_pool::Reach;
 use quorate_quota::amount::{Micros, Tokens};
 use std::time::Duration;
 use tokio::time::Instant;

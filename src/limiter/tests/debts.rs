@@ -1,7 +1,7 @@
 //! Decisions on buckets in debt, against the memory store.
 
 use crate::limiter::testing::{self, Region};
-use crate::pool::UncoveredDebt;
+use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::counted::CountKind;
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};

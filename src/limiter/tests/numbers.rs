@@ -6,7 +6,7 @@ use crate::limiter::calls::{Answer, Call};
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::steps::matching::{self, Intent};
 use crate::limiter::testing::{Region, policy};
-use crate::pool::tests::customers::usage_of;
+use quorate_fixtures::customers::usage_of;
 use crate::store::{Install, Store as _};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape};

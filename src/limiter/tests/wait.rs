@@ -5,7 +5,7 @@ use crate::limiter::demand::{Queue, RequestState};
 use crate::limiter::policy::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::testing::{self, Region};
 use crate::limiter::{Core, Decide as _};
-use crate::pool::{Pool, Reach, RegionId};
+use quorate_pool::{Pool, Reach, RegionId};
 use futures::FutureExt as _;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::{Limit, TokenBucket, Unit};

@@ -4,7 +4,7 @@ use super::customers::time_text;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{bucket_view, size};
 use crate::node::status::denials;
-use crate::pool::{Pool, UsageRow};
+use quorate_pool::{Pool, UsageRow};
 use crate::server::admin::TimeRange;
 use crate::server::state::{Balance, CustomerActivity};
 use futures::future::join_all;

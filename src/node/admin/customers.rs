@@ -6,7 +6,7 @@ use super::usage::Selection;
 use super::{activity, subscriptions};
 use crate::node::member::MemberDaemon;
 use crate::node::status::denials;
-use crate::pool::{
+use quorate_pool::{
     CUSTOMERS_MAX, CustomerChange, CustomerEvent, CustomerEventKind, CustomerRefusal, Op, PolicyOutcome,
     SetCustomers,
 };

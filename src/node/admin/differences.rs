@@ -2,7 +2,7 @@
 
 use crate::node::status::layouts;
 use crate::node::status::text::guarantee_text;
-use crate::pool::{LayoutChange, Withholding};
+use quorate_pool::{LayoutChange, Withholding};
 use crate::server::state::{LayoutChangeState, PolicyChangeState, WithheldState};
 use quorate_config as config;
 use quorate_quota::amount::{Scale, TOKENS_MAX};

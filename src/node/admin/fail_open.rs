@@ -6,7 +6,7 @@ use crate::node::fail_open::{OrderBook, enforce, inherit};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
-use crate::pool::ResetNote;
+use quorate_pool::ResetNote;
 use crate::server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
 use crate::server::state::{FailOpenOrder, FailOpenState, rfc3339};
 use futures::FutureExt as _;

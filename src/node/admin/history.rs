@@ -2,7 +2,7 @@
 
 use super::differences::Differences;
 use crate::node::member::MemberDaemon;
-use crate::pool::{GatewayConfig, Trail};
+use quorate_pool::{GatewayConfig, Trail};
 use crate::server::admin::ApplyError;
 use crate::server::state::{HistoryEntry, PolicyHistory, PolicyVersion, rfc3339};
 use quorate_config::{self as config, former_wait};

@@ -7,7 +7,7 @@ use super::proposal::{apply_error, catch_up, check_level, note};
 use crate::clock;
 use crate::gateway::blocking;
 use crate::node::member::MemberDaemon;
-use crate::pool::{
+use quorate_pool::{
     ChangeNote, ChangePreview, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies,
     Withholding, compress,
 };

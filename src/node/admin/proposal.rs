@@ -2,7 +2,7 @@
 
 use crate::clock;
 use crate::node::member::MemberDaemon;
-use crate::pool::{ChangeNote, Op, PEER_LEVEL_MIN};
+use quorate_pool::{ChangeNote, Op, PEER_LEVEL_MIN};
 use crate::raft::ProposeError;
 use crate::server::admin::ApplyError;
 use std::time::Duration;

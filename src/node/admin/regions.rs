@@ -6,7 +6,7 @@
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up};
 use crate::node::member::MemberDaemon;
 use crate::node::status::text::standing;
-use crate::pool::{AddRegion, Member, MemberPhase, NAMES_MAX, Op, PolicyOutcome, REGIONS_MAX, RemoveRegion};
+use quorate_pool::{AddRegion, Member, MemberPhase, NAMES_MAX, Op, PolicyOutcome, REGIONS_MAX, RemoveRegion};
 use crate::raft::{MemberError, MemberStatus, RaftStatus};
 use crate::server::admin::{ApplyError, RegionAction};
 use crate::server::state::{RegionState, RegionStep, RegionsState};

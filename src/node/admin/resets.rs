@@ -3,7 +3,7 @@
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
-use crate::pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
+use quorate_pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
 use crate::server::admin::{ApplyError, ResetError, ResetRequest};
 use crate::server::state::BucketReset;
 use quorate_quota::amount::Tokens;

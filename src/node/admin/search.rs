@@ -1,6 +1,6 @@
 //! Finds customers by a part of their name, and ranks them. Free users are known by their usage.
 
-use crate::pool::{Usage, UsageRow};
+use quorate_pool::{Usage, UsageRow};
 use crate::server::admin::{CustomerSearch, SearchOrder};
 use crate::server::state::{CustomerMatch, CustomerMatches, QuotaUse};
 use quorate_quota::amount::Micros;

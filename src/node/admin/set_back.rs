@@ -5,7 +5,7 @@ use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
 use crate::clock;
 use crate::node::clocks::WallClocks;
 use crate::node::member::MemberDaemon;
-use crate::pool::{Op, PolicyOutcome, Pool, SetBack, WrongTime};
+use quorate_pool::{Op, PolicyOutcome, Pool, SetBack, WrongTime};
 use crate::server::admin::{ApplyError, SetBackRequest};
 use crate::server::state::TimeSetBack;
 use quorate_quota::limit::Period;

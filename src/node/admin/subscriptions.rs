@@ -4,7 +4,7 @@ use super::customers::{commit, refused, time_text, unknown};
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id};
-use crate::pool::{CustomerRefusal, Op, Restart, TopUp};
+use quorate_pool::{CustomerRefusal, Op, Restart, TopUp};
 use crate::server::admin::{ApplyError, ResetError, TopUpRequest, WriteOptions};
 use crate::server::state::ToppedUp;
 use quorate_config::error::excerpt;

@@ -6,7 +6,7 @@ mod sums;
 use super::customers::time_text;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::parse_bucket_id;
-use crate::pool::{FormerTerms, NO_LIMIT, SetBacks, Usage, UsageGaps, UsageRow};
+use quorate_pool::{FormerTerms, NO_LIMIT, SetBacks, Usage, UsageGaps, UsageRow};
 use crate::server::admin::{ApplyError, UsageQuery, UsageScan};
 use crate::server::state::{UsageGap, UsagePage, UsageState};
 pub(super) use gaps::end_gaps;

@@ -6,7 +6,7 @@ use crate::limiter::active::ActivePolicy;
 use crate::limiter::meter::MeterReading;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::report::BUCKETS_MAX;
-use crate::pool::{Member, MemberPhase, Pool};
+use quorate_pool::{Member, MemberPhase, Pool};
 use crate::server::admin::BucketError;
 use crate::server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
 use crate::store::{Charge, ChargeWindow, RegionStore as _, Store as _, Take};

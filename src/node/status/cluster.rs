@@ -5,7 +5,7 @@ use super::ledger::{PoolAtTime, ledger_state};
 use super::text::standing;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::{OverviewData, STALE_AFTER};
-use crate::pool::{Member, MemberPhase, PolicyView, Pool, RegionId};
+use quorate_pool::{Member, MemberPhase, PolicyView, Pool, RegionId};
 use crate::raft::RaftStatus;
 use crate::server::state::{
     HotBucket, HotRegion, LeasedState, LedgerState, OwnLimit, PeerHotBucket, PeerReport, RegionReport,

@@ -1,7 +1,7 @@
 //! The layouts that have yet to begin, as operators read them.
 
 use crate::node::member::MemberDaemon;
-use crate::pool::LayoutChange;
+use quorate_pool::LayoutChange;
 use crate::server::state::LayoutChangeState;
 
 /// The most that `/v1/state` names.

@@ -1,6 +1,6 @@
 //! Converts the pool's ledgers and lease records into admin types.
 
-use crate::pool::{LeaseRecord, LedgerBalance, Pool, RegionId};
+use quorate_pool::{LeaseRecord, LedgerBalance, Pool, RegionId};
 use crate::server::state::{LeaseState, LeasedState, LedgerState, WindowState};
 use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::BucketId;

@@ -7,7 +7,7 @@ use super::trail::{changes_after, customer_changes_after, resets_after};
 use crate::node::member::MemberDaemon;
 use crate::node::overview::STALE_AFTER;
 use crate::node::overview::journal::{Observed, ObservedRegion};
-use crate::pool::Member;
+use quorate_pool::Member;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Takes the observation that the journal compares with the previous one.

@@ -1,6 +1,6 @@
 //! Names and descriptions in admin responses.
 
-use crate::pool::MemberPhase;
+use quorate_pool::MemberPhase;
 use quorate_quota::amount::Tokens;
 use quorate_quota::counted::CountKind;
 use quorate_quota::guarantee::counted::CountedGuarantee;

@@ -1,9 +1,9 @@
 //! What the quotas withhold, as operators read it.
 
 use crate::node::member::MemberDaemon;
-use crate::pool::{PlanWithholding, Pool, WithheldBy, Withholding};
 use crate::server::state::{WithheldOfPlan, WithholdingCause, WithholdingState};
 use crate::telemetry::metrics::PolicyLabel;
+use quorate_pool::{PlanWithholding, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
 use std::collections::{BTreeMap, BTreeSet};
 

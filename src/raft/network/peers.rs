@@ -5,10 +5,10 @@ mod peer;
 pub(crate) use peer::{Peer, announced_feature_level};
 
 use super::wire::{Refusal, header};
-use crate::pool::{FEATURE_LEVEL, REGIONS_MAX};
 use crate::raft::data_dir::{Identity, KnownPeers};
 use http::HeaderMap;
 use peer::CallLimit;
+use quorate_pool::{FEATURE_LEVEL, REGIONS_MAX};
 use quorate_quota::policy::RegionName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};

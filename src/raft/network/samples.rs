@@ -9,14 +9,6 @@ use super::wire::{
     self, Hello, HelloReply, MemberChange, MemberReply, MembershipReply, MembershipRequest, PeerQuery,
     PeerQueryReply, Propose, ProposeReply, SnapshotHead,
 };
-use crate::pool::tests::customers;
-use crate::pool::{
-    Ack, AckKept, AddRegion, Applied, Booking, ChangeNote, ClockReport, DescribeDataset, Entry,
-    FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest,
-    LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId,
-    RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest,
-    Stamp, StandingAsk, TakeOver, TakeReset, WindowLeaseRequest,
-};
 use crate::raft::error::{MemberError, ProposeError};
 use crate::raft::types::{
     AppendReply, AppendRequest, Command, LeaderId, LogId, PeerNode, SnapshotMeta, TypeConfig, Vote,
@@ -24,6 +16,14 @@ use crate::raft::types::{
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse};
 use openraft::{EntryPayload, Membership};
+use quorate_fixtures::customers;
+use quorate_pool::{
+    Ack, AckKept, AddRegion, Applied, Booking, ChangeNote, ClockReport, DescribeDataset, Entry,
+    FollowGateway, FoundWithWitnesses, Gaps, GatewayConfig, GiveBack, Join, Keeping, LeaseRequest,
+    LendReserve, NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId,
+    RemoveRegion, RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest,
+    Stamp, StandingAsk, TakeOver, TakeReset, WindowLeaseRequest,
+};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, Part};
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
@@ -115,12 +115,12 @@ fn proposals_match_their_samples() {
     samples.check("propose-order", &propose(vec![Op::NoteOrder(Box::new(order))]));
     let ack = AckKept { region: RegionId(1), epoch: 2, reductions: 3, reached: Micros::seconds(4) };
     samples.check("propose-kept-ack", &propose(vec![Op::AckKept(ack)]));
-    samples.check("propose-subscriptions", &propose(crate::pool::tests::customers::subscription_ops()));
-    samples.check("propose-gaps", &propose(crate::pool::tests::customers::gap_ops()));
-    samples.check("propose-set-back", &propose(crate::pool::tests::set_backs::ops()));
+    samples.check("propose-subscriptions", &propose(quorate_fixtures::customers::subscription_ops()));
+    samples.check("propose-gaps", &propose(quorate_fixtures::customers::gap_ops()));
+    samples.check("propose-set-back", &propose(quorate_fixtures::set_backs::ops()));
     let name = NameDataset { region: RegionId(1), nonce: 2, data: 3 };
     samples.check("propose-dataset-after-stop", &propose(vec![Op::NameDatasetAfterStop(name, 4)]));
-    samples.check("propose-gap-reports", &propose(crate::pool::tests::gaps::ops()));
+    samples.check("propose-gap-reports", &propose(quorate_fixtures::gaps::ops()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,
@@ -334,7 +334,8 @@ fn turns() -> Vec<Op> {
 fn tokens() -> Vec<Op> {
     let request = RateRequest { request: lease_request(), ..RateRequest::default() };
     let held_in = Some(quorate_quota::bucket::Incarnation::numbered(7));
-    let terms = crate::pool::RateTerms { held_in, keeping: Keeping::default(), booking: Some(Booking::Same) };
+    let terms =
+        quorate_pool::RateTerms { held_in, keeping: Keeping::default(), booking: Some(Booking::Same) };
     vec![Op::RequestTokens(request, Box::new(terms))]
 }
 

@@ -1,11 +1,11 @@
 //! The wire format between regions: paths, headers, messages and size limits.
 
-use crate::pool::{Applied, Op};
 use crate::raft::error::{MemberError, ProposeError};
 use crate::raft::log;
 use crate::raft::types::{AppendRequest, ENTRY_BYTES_MAX, LogId, SnapshotMeta, TypeConfig, Vote};
 use bytes::Bytes;
 use openraft::raft::{AppendError, AppendResult, VoteRequest, VoteResponse};
+use quorate_pool::{Applied, Op};
 use quorate_quota::policy::RegionName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -275,7 +275,6 @@ impl RaftLogStorage<TypeConfig> for DiskLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pool::Entry;
     use crate::raft::observer::NoObserver;
     use crate::raft::snapshot::SnapshotDir;
     use crate::raft::state_machine::StateMachine;
@@ -284,6 +283,7 @@ mod tests {
     use openraft::storage::RaftLogStorageExt;
     use openraft::testing::log::{StoreBuilder, Suite};
     use openraft::{EntryPayload, StorageError};
+    use quorate_pool::Entry;
     use tempfile::TempDir;
 
     struct Stores;

@@ -3,7 +3,6 @@
 use super::disk::{DiskLog, SimDisk};
 use super::host::{SimHost, run_on};
 use super::transport::{Endpoint, SimTransport};
-use crate::pool::{Pool, Stamp};
 use crate::raft::config::{LogLimits, RaftConfig};
 use crate::raft::disk::Disk;
 use crate::raft::environment::Environment;
@@ -15,6 +14,7 @@ use crate::raft::observer::Observer;
 use crate::raft::types::{LogEntry, LogId, leadership};
 use crate::raft::{routes, start};
 use openraft::EntryPayload;
+use quorate_pool::{Pool, Stamp};
 use quorate_quota::policy::Policy;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The simulated machine of a region, and the binding of tasks to it.
 
-use crate::pool::{Entry, Pool, Stamp};
 use futures::future::BoxFuture;
+use quorate_pool::{Entry, Pool, Stamp};
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! Snapshot files, and compatibility with the frozen samples in `tests/formats`.
 
 use super::*;
-use crate::pool::{
+use crate::raft::types::{LeaderId, LogId};
+use quorate_pool::{
     Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LendReserve, NameDataset, Op, RateRequest,
     RegionId, RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp,
 };
-use crate::raft::types::{LeaderId, LogId};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::lease_times::stored_ttl;
@@ -208,24 +208,24 @@ fn every_format_is_read_and_written_byte_for_byte() {
 
 #[test]
 fn customers_and_usage_match_their_sample() {
-    let shop = crate::pool::tests::customers::busy_shop();
+    let shop = quorate_fixtures::customers::busy_shop();
     let frozen = sample("pool-10-customers.snapshot", || written(&shop, 13));
     assert_eq!((decode(&frozen).unwrap().1, written(&shop, 13)), (shop, frozen));
 }
 
 #[test]
 fn format_11_begins_with_feature_level_7() {
-    let mut shop = crate::pool::tests::customers::busy_shop();
+    let mut shop = quorate_fixtures::customers::busy_shop();
     assert!(written(&shop, 14).starts_with(MAGIC_10));
     let stamp = Stamp { term: 9, raft_time: shop.raft_time() };
     assert!(!shop.apply(9, &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(7)] }).refused);
     let file = written(&shop, 14);
     assert!(file.starts_with(MAGIC_11));
     assert_eq!(decode(&file).unwrap().1, shop);
-    let kept = crate::pool::tests::kept_standing::kept();
+    let kept = quorate_fixtures::kept_standing::kept();
     assert_eq!(decode(&written(&kept, 14)).unwrap().1, kept);
 
-    let mut restored = shop.restored(&["r0".into()], &[], crate::pool::AssumeSpent::All).unwrap();
+    let mut restored = shop.restored(&["r0".into()], &[], quorate_pool::AssumeSpent::All).unwrap();
     let frozen = sample("pool-11.snapshot", || written(&restored, 15));
     let mut read = decode(&frozen).unwrap().1;
     assert_eq!(written(&read, 15), frozen);
@@ -234,7 +234,7 @@ fn format_11_begins_with_feature_level_7() {
     for pool in [&mut read, &mut restored] {
         pool.apply(
             stamp.term,
-            &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(crate::pool::FEATURE_LEVEL)] },
+            &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(quorate_pool::FEATURE_LEVEL)] },
         );
     }
     // The region that is gone has a gap in both, which from level 9 on names its policies.
@@ -246,7 +246,7 @@ fn format_11_begins_with_feature_level_7() {
 
 #[test]
 fn former_terms_match_their_sample() {
-    let shop = crate::pool::tests::customers::shop_after_a_downgrade();
+    let shop = quorate_fixtures::customers::shop_after_a_downgrade();
     let frozen = sample("pool-12.snapshot", || written(&shop, 16));
     assert!(frozen.starts_with(MAGIC_12));
     assert_eq!((decode(&frozen).unwrap().1, written(&shop, 16)), (shop, frozen));
@@ -254,7 +254,7 @@ fn former_terms_match_their_sample() {
 
 #[test]
 fn set_backs_match_their_sample() {
-    let pool = crate::pool::tests::set_backs::after_a_set_back();
+    let pool = quorate_fixtures::set_backs::after_a_set_back();
     let frozen = sample("pool-13-set-backs.snapshot", || written(&pool, 17));
     assert!(frozen.starts_with(MAGIC));
     assert_eq!((decode(&frozen).unwrap().1, written(&pool, 17)), (pool, frozen));
@@ -262,7 +262,7 @@ fn set_backs_match_their_sample() {
 
 #[test]
 fn gaps_match_their_sample() {
-    let shop = crate::pool::tests::gaps::shop_with_gaps();
+    let shop = quorate_fixtures::gaps::shop_with_gaps();
     let frozen = sample("pool-13.snapshot", || written(&shop, 17));
     assert!(frozen.starts_with(MAGIC));
     assert_eq!((decode(&frozen).unwrap().1, written(&shop, 17)), (shop, frozen));

@@ -6,11 +6,11 @@ use crate::play::{key_number, tenant_name};
 use crate::sim::customers::operator::{self, set_surely};
 use crate::sim::machine::sleep;
 use futures::future::join_all;
-use quorate::pool::{
+use quorate::raft::Log as _;
+use quorate_pool::{
     ChangeNote, GiveBack, Op, OpenWindow, PolicyOutcome, Pool, ResetBucket, Restart, SetBucket, SetPolicies,
     TopUp,
 };
-use quorate::raft::Log as _;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, Terms};

@@ -7,7 +7,7 @@ use crate::sim::customers::operator::set_surely;
 use crate::sim::faults::inject::propose_in_background;
 use crate::sim::machine::sleep;
 use crate::sim::policies::base::unsigned;
-use quorate::pool::{ChangeNote, Op, OpenWindow, ResetBucket, Restart, SetBucket, SetPolicies, TopUp};
+use quorate_pool::{ChangeNote, Op, OpenWindow, ResetBucket, Restart, SetBucket, SetPolicies, TopUp};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::{CustomerId, Terms};

@@ -17,7 +17,7 @@ use crate::oracle::LimitVersion;
 use crate::sim::lock::lock;
 use crate::sim::outcome::Counts;
 use crate::sim::violation::Violation;
-use quorate::pool::{Entry, LeaseRecord, Op, Pool, Stamp};
+use quorate_pool::{Entry, LeaseRecord, Op, Pool, Stamp};
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Share;

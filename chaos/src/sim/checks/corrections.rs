@@ -11,7 +11,7 @@ use super::meter::show;
 use crate::sim::lock::lock;
 use crate::sim::store::spent::Fill;
 use crate::sim::violation::Violation;
-use quorate::pool::{Pool, SetBucket};
+use quorate_pool::{Pool, SetBucket};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::RegionName;
@@ -95,7 +95,7 @@ impl CorrectionChecker {
 mod tests {
     use super::*;
     use crate::sim::policies::base::base_policy;
-    use quorate::pool::{Entry, FEATURE_LEVEL, Op, ResetBucket, Stamp};
+    use quorate_pool::{Entry, FEATURE_LEVEL, Op, ResetBucket, Stamp};
     use quorate_quota::limit::{Limit, TokenBucket, Unit};
     use quorate_quota::policy::Mode;
 

@@ -6,7 +6,7 @@
 //! In both cases the pool does not count that reserve. S2 would notice only while all other buckets are full.
 
 use crate::sim::region::Region;
-use quorate::pool::{MemberPhase, Pool};
+use quorate_pool::{MemberPhase, Pool};
 
 /// Checks a region's running daemons against the committed `pool`.
 pub fn check_edition(pool: &Pool, region: &Region) -> Option<String> {

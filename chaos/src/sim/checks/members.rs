@@ -7,7 +7,7 @@
 
 use crate::sim::policies::base::Target;
 use crate::sim::region::Region;
-use quorate::pool::{MemberPhase, Pool};
+use quorate_pool::{MemberPhase, Pool};
 use std::sync::atomic::Ordering;
 
 /// Checks a region's running daemon against the committed `pool`.

@@ -8,7 +8,7 @@ use crate::sim::lock::lock;
 use crate::sim::policies::base::unsigned;
 use crate::sim::policies::permits::NAME;
 use crate::sim::violation::Violation;
-use quorate::pool::Pool;
+use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::{Policy, RegionName};
 use std::collections::BTreeMap;

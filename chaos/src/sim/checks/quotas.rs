@@ -13,7 +13,7 @@ use crate::sim::lock::lock;
 use crate::sim::policies::quotas::NAME;
 use crate::sim::store::spent::{Fill, Spent};
 use crate::sim::violation::Violation;
-use quorate::pool::{Entry, MemberPhase, Op, Pool, SetBucket};
+use quorate_pool::{Entry, MemberPhase, Op, Pool, SetBucket};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::Period;

@@ -8,7 +8,7 @@
 
 use super::holding::Holding;
 use super::meter::show;
-use quorate::pool::{Entry, Op, Pool, ResetBucket, SetBucket};
+use quorate_pool::{Entry, Op, Pool, ResetBucket, SetBucket};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::RegionName;

@@ -3,7 +3,7 @@
 //! S2 shows a breach of this rule only if the pool has filled and been spent in the meantime, which is rare.
 
 use super::meter::show;
-use quorate::pool::{Entry, Op, Pool, RegionId};
+use quorate_pool::{Entry, Op, Pool, RegionId};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Incarnation};
 use std::collections::BTreeMap;

@@ -17,7 +17,7 @@ use crate::sim::lock::lock;
 use crate::sim::policies::sliding::{self, NAME, TENANT};
 use crate::sim::store::spent::Spent;
 use crate::sim::violation::Violation;
-use quorate::pool::{Op, Pool, RegionId};
+use quorate_pool::{Op, Pool, RegionId};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;

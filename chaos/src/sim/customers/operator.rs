@@ -5,7 +5,7 @@ use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::policies::customers::{self, CUSTOMERS, POLICIES, QUOTA};
 use crate::sim::world::{Effect, World};
-use quorate::pool::{ChangeNote, CustomerChange, Op, Restart, SetCustomers, TopUp};
+use quorate_pool::{ChangeNote, CustomerChange, Op, Restart, SetCustomers, TopUp};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{CustomerId, Terms};
 use quorate_quota::limit::Amount;

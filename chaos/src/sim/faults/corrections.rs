@@ -5,7 +5,7 @@ use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::policies::base::Target;
 use crate::sim::world::{Effect, World};
-use quorate::pool::{Op, OpenWindow, RegionId, ResetBucket, SetBucket};
+use quorate_pool::{Op, OpenWindow, RegionId, ResetBucket, SetBucket};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;

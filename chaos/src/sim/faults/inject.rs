@@ -6,7 +6,7 @@ use crate::sim::phase::Phase;
 use crate::sim::policies::base::Target;
 use crate::sim::policies::{buckets, sliding};
 use crate::sim::world::{Effect, World};
-use quorate::pool::{Op, ResetBucket, SetBucket, SetPolicies};
+use quorate_pool::{Op, ResetBucket, SetBucket, SetPolicies};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::Policy;
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::world::{Effect, World};
-use quorate::pool::{AddRegion, Member, MemberPhase, Op, Pool, RemoveRegion};
 use quorate::raft::Log as _;
+use quorate_pool::{AddRegion, Member, MemberPhase, Op, Pool, RemoveRegion};
 use quorate_quota::amount::Micros;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -4,8 +4,8 @@ use super::inject::propose_in_background;
 use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::world::{Effect, World};
-use quorate::pool::{ChangeNote, FEATURE_LEVEL, GiveBack, Op};
 use quorate::raft::Log as _;
+use quorate_pool::{ChangeNote, FEATURE_LEVEL, GiveBack, Op};
 use quorate_quota::amount::Micros;
 use std::sync::Arc;
 

@@ -108,7 +108,7 @@ async fn race_policy_change(world: &Arc<World>, region: usize) {
     for other in 0..world.regions.len() {
         slow_store(world, other, Micros::seconds(4), Micros::millis(400), 0);
     }
-    let version = || world.bound.with_pool(quorate::pool::Pool::version);
+    let version = || world.bound.with_pool(quorate_pool::Pool::version);
     let before = version();
     change_policies(world, region);
     for _ in 0..500 {

@@ -1,7 +1,7 @@
 //! R3: compares the answer to each numbered proposal with the entries that were applied.
 
-use quorate::pool::{Entry, Join, Op, RegionId};
 use quorate::raft::ProposeError;
+use quorate_pool::{Entry, Join, Op, RegionId};
 use std::collections::BTreeMap;
 
 /// All test proposals, by nonce.
@@ -109,7 +109,7 @@ impl Proposal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::pool::Stamp;
+    use quorate_pool::Stamp;
     use quorate_quota::amount::Micros;
 
     fn entry(term: u64, op: Op) -> Entry {

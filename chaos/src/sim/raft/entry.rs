@@ -1,7 +1,7 @@
 //! The entries of the small Raft's log.
 
-use quorate::pool::{Applied, Entry};
 use quorate::raft::ProposeError;
+use quorate_pool::{Applied, Entry};
 use quorate_quota::amount::Micros;
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@
 use super::cluster::SmallRaft;
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
-use quorate::pool::Op;
+use quorate_pool::Op;
 use quorate_quota::amount::Micros;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

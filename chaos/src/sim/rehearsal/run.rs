@@ -16,7 +16,7 @@ use crate::sim::replay::trace::Arrival;
 use crate::sim::rng::SimRng;
 use crate::sim::setup::Setup;
 use crate::sim::world::World;
-use quorate::pool::{ChangeNote, CustomerChange, Op, SetCustomers};
+use quorate_pool::{ChangeNote, CustomerChange, Op, SetCustomers};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Book, CustomerId, Terms};

@@ -14,10 +14,10 @@ use crate::sim::setup::Setup;
 use crate::sim::world::World;
 use anyhow::Context as _;
 use quorate::clock::{self, SteadyClock};
-use quorate::pool::{
+use quorate_config::policies::WAIT_DEFAULT;
+use quorate_pool::{
     ChangeNote, GiveBack, Op, Pool, ResetBucket, SetBack, SetBucket, SetPolicies, Withholding,
 };
-use quorate_config::policies::WAIT_DEFAULT;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::customers::Terms;
 use quorate_quota::limit::{Algorithm, Limit};

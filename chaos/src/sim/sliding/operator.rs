@@ -8,7 +8,7 @@ use crate::sim::phase::Phase;
 use crate::sim::policies::customers;
 use crate::sim::policies::sliding::TENANT;
 use crate::sim::world::{Effect, World};
-use quorate::pool::{Op, ResetBucket, SetBucket};
+use quorate_pool::{Op, ResetBucket, SetBucket};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::customers::Terms;
 use std::sync::Arc;

@@ -6,11 +6,11 @@ use super::state::{StoreState, StoredData};
 use crate::sim::lock::lock;
 use crate::sim::machine::{Clock, TrueTime, sleep};
 use crate::sim::rng::SimRng;
-use quorate::pool::{Pool, Tenure};
 use quorate::store::Take;
 use quorate::store::link::{FAILOVER_GRACE, Mailbox};
 use quorate::store::{Owner, Session, StoreError};
 use quorate_bugs::{Bug, planted};
+use quorate_pool::{Pool, Tenure};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
     self, BucketCharge, BucketId, DatasetOrigin, DebtRule, Initial, LeaseEnd, Liveness, Moment, ReserveShape,

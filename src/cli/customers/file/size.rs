@@ -1,6 +1,6 @@
 //! Refuses a file that is too large before it is parsed, which takes several times its size in memory.
 
-use crate::pool::CUSTOMERS_MAX;
+use quorate_pool::CUSTOMERS_MAX;
 use anyhow::ensure;
 
 /// A header, and a line that names the delimiter.

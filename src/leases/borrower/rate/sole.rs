@@ -1,4 +1,4 @@
-//! Plans the lease of a token bucket where [one region serves](crate::pool::Stock).
+//! Plans the lease of a token bucket where [one region serves](quorate_pool::Stock).
 //!
 //! | when | the region |
 //! | --- | --- |
@@ -9,7 +9,7 @@
 use super::{FILL_MAX, Planner, REST_PERCENT};
 use crate::leases::borrower::outlook::IDLE_AFTER;
 use crate::leases::borrower::types::{Chore, Holding, LeasePlan};
-use crate::pool::Stock;
+use quorate_pool::Stock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Hold;
 use quorate_quota::policy::unleased_lack_max;

@@ -10,7 +10,7 @@
 use super::{Planner, ROOM_PERCENT};
 use crate::leases::borrower::outlook::IDLE_AFTER;
 use crate::leases::borrower::types::LeasePlan;
-use crate::pool::{Booking, Turn, TurnsView};
+use quorate_pool::{Booking, Turn, TurnsView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A turn lasts about this long. Each handover loses a round trip's refill.

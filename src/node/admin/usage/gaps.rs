@@ -3,7 +3,7 @@
 use crate::node::admin::customers::time_text;
 use crate::node::admin::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
-use crate::pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
+use quorate_pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
 use crate::server::admin::{ApplyError, EndGapsRequest, UsageQuery};
 use crate::server::state::{GapsEnded, UsageGap};
 use quorate_config::error::excerpt;

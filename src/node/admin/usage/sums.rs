@@ -1,6 +1,6 @@
 //! Adds rows of usage up, by policy and by chosen keys.
 
-use crate::pool::UsageRow;
+use quorate_pool::UsageRow;
 use crate::server::state::UsageState;
 use quorate_quota::bucket::BucketId;
 use std::collections::BTreeMap;

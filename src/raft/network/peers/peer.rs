@@ -1,8 +1,8 @@
 //! One other region: its URL, its health and its call rate.
 
-use crate::pool::PEER_LEVEL_MIN;
 use crate::raft::network::wire::header;
 use http::HeaderMap;
+use quorate_pool::PEER_LEVEL_MIN;
 use quorate_quota::policy::RegionName;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,6 +1,6 @@
 use super::*;
 use crate::sim::policies::base::base_policy;
-use quorate::pool::SetPolicies;
+use quorate_pool::SetPolicies;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};
 use quorate_quota::policy::{Mode, Policy, RegionName};
 

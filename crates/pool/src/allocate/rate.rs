@@ -1,0 +1,265 @@
+//! Leases of token buckets. A lease is one fraction of the pool, of its rate and its burst alike, and stays
+//! until its region returns it or its [incarnation](crate::liveness) ends.
+//!
+//! A [sole](crate::sole) region also gets all other rate, and all empty burst.
+//!
+//! The pool only ever adds to what a region says it holds, and only from what is free. Tokens travel with
+//! burst that can hold them. What a region asks for in vain stays on its record as a *claim*: the holders see
+//! it in their own copies of the pool and give something back, which the same entry passes on.
+
+use super::offer::{Answer, max_min, note_demand};
+use super::{refunds, turns};
+use crate::capacity::PoolCapacity;
+use crate::entry::{
+    Booking, EXPLAINS_LACKS, KEEPS_BALANCES, Keeping, LeaseRequest, PAYS_DEBTS_IN_PARTS, RateRequest,
+    RegionId,
+};
+use crate::ledger::{Breach, Ledger, Sender};
+use crate::record::{LeaseFlags, LeaseRecord, Need, Shortage, Tenure};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{Incarnation, Part};
+
+/// A claim counts for this long. A region that is silent for longer may be partitioned, and would keep what
+/// it gets until its liveness lapses.
+const CLAIM_TTL: Micros = Micros::millis(1_500);
+/// Rate is pushed only this soon after a claim. It costs the others far more than tokens if it is stranded.
+const SHARE_TTL: Micros = Micros::millis(700);
+/// A fair share is this much of a region's demand, if the pool has enough for all.
+const HEADROOM_PERCENT: i64 = 125;
+
+/// Takes back what the region releases, and divides what is free among the claims, its own included.
+pub(crate) fn answer(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    (RateRequest { request, debt, refund }, keeping, booking): (&RateRequest, Keeping, Option<Booking>),
+    (sender, incarnation): (Sender, Incarnation),
+) -> Option<Answer> {
+    let is_sole = capacity.is_sole() && sender.is_active;
+    let booking = booking.map(|booking| turns::meant(capacity, ledger, request.region, booking));
+    // A lowered limit has left these tokens no room in the pool, so they go into the lease like a refund.
+    let unhoused = (ledger.level.tokens - ledger.free(capacity).1.or_zero()).or_zero();
+    let (now, before) = (ledger.at, ledger.level.tokens);
+    let released = ledger.release(capacity, request, sender)?;
+    let unhoused =
+        if is_sole { unhoused.min(before + released.returned - ledger.level.tokens) } else { Tokens::ZERO };
+    let refund = refunds::due(capacity, *refund, sender, released) + unhoused;
+    let excess = refunds::add_to_pool(capacity, ledger, refund);
+    let (free_before, tokens_before) = (ledger.free(capacity), ledger.level.tokens);
+
+    let claims = |amount: Tokens| if sender.is_active { amount } else { Tokens::ZERO };
+    let demand = if sender.is_active { request.demand } else { Rate::ZERO };
+    let record = ledger.record_mut(request.region)?;
+    record.tenure = Tenure::Stays(incarnation);
+    record.kept = record.kept.at_most(record.held()).at_most(keeping.own);
+    (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
+    let state = LeaseFlags { live: true, shortage: shortage(capacity, request, *debt) };
+    (record.state, record.expires) = (state, released.expires);
+    (record.offer_rate, record.granted) = (record.rate, Tokens::ZERO);
+    record.clear_debt();
+    note_demand(record, capacity, now, demand, claims(request.shortfall.max(*debt)), request.largest_cost);
+    if let Some(booking) = booking
+        && sender.is_active
+    {
+        turns::book(capacity, ledger, request.region, booking);
+    }
+
+    let granted = |ledger: &Ledger| ledger.records.iter().map(|record| record.granted).sum::<Tokens>();
+    let granted_before = granted(ledger);
+    let mut regions = turns::serve(capacity, ledger, request.region).unwrap_or_else(|| {
+        // Its record shows the debt only once the grant is known.
+        let is_debtor = debt.is_positive() && capacity.feature_level >= PAYS_DEBTS_IN_PARTS;
+        // A sole region's store refills the rest of a request, so a part serves it.
+        let passed_over = passed_over(ledger, (is_debtor || is_sole).then_some(request.region));
+        serve_claims(capacity, ledger, (request.region, claims(request.want)), &passed_over)
+    });
+    if is_sole && request.want.is_positive() && !ledger.frozen {
+        let (rate, burst) = ledger.free(capacity);
+        let empty = (burst - ledger.level.tokens).or_zero();
+        grant(ledger.record_mut(request.region)?, (rate.or_zero(), empty), Tokens::ZERO, Tokens::ZERO);
+    }
+    if sender.is_active {
+        ledger.keep(request.region, keeping.all);
+    }
+    let record = ledger.record_mut(request.region)?;
+    record.set_stated_balance((request.level + record.granted).min(record.burst).or_zero());
+    if capacity.feature_level < KEEPS_BALANCES {
+        record.need = Need::after_grant(record.need.wanted(), claims(*debt), record.granted);
+    } else if claims(*debt) > record.granted {
+        record.set_stated_balance(record.granted - *debt);
+    }
+
+    let (rate, burst) = ledger.free(capacity);
+    let balance = if tokens_before > before + released.returned + refund
+        || ledger.level.tokens + granted(ledger) - granted_before > tokens_before
+    {
+        Err(Breach::Tokens)
+    } else if rate < free_before.0.min(Rate::ZERO) || burst < free_before.1.min(Tokens::ZERO) {
+        Err(Breach::Overcommitted)
+    } else {
+        Ok(())
+    };
+    refunds::add_to_leases(capacity, ledger, request, excess, &mut regions);
+    Some(Answer { regions, balance })
+}
+
+/// Whether callers wait for more than the region has. The request's level counts them as served.
+fn shortage(capacity: &PoolCapacity<'_>, request: &LeaseRequest, debt: Tokens) -> Shortage {
+    let lacks = -request.level - capacity.share_of(request.region).burst;
+    if capacity.feature_level >= EXPLAINS_LACKS && lacks > debt { Shortage::Waits } else { Shortage::None }
+}
+
+/// Ends the region's lease on a bucket that no longer has a pool, if the region says it holds nothing.
+/// Returns whether it did.
+pub(crate) fn take_back(ledger: &mut Ledger, request: &LeaseRequest, since: u64) -> bool {
+    let is_older = |r: &LeaseRecord| r.epoch >= since && (r.epoch, r.seq) < (request.epoch, request.seq);
+    let holds_nothing = (request.held_burst, request.held_rate) == Default::default();
+    let record = ledger.records.iter_mut().find(|r| r.region == request.region && is_older(r));
+    let Some(record) = record.filter(|record| holds_nothing && record.stays_in().is_some()) else {
+        return false;
+    };
+    (record.epoch, record.seq, record.push) = (request.epoch, request.seq, 0);
+    (record.burst, record.rate, record.offer_or_balance, record.offer_rate) = Default::default();
+    record.kept = Part::NONE;
+    (record.granted, record.demand, record.need) = Default::default();
+    true
+}
+
+/// Grants what is free, max-min fair among the claims. The requester wants to hold a burst of `want`. Returns
+/// it and the other regions served.
+fn serve_claims(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    (requester, want): (RegionId, Tokens),
+    passed_over: &[RegionId],
+) -> Vec<RegionId> {
+    let mut regions = vec![requester];
+    let (free_burst, level) = (ledger.free(capacity).1.or_zero(), ledger.level.tokens);
+    let is_crowded = ledger.records.iter().any(|r| r.region != requester && is_claiming(ledger, r));
+    let is_served = |record: &LeaseRecord| {
+        let is_open = record.stays_in().is_some() && is_claiming(ledger, record);
+        is_open && !ledger.frozen && !passed_over.contains(&record.region)
+    };
+    let asked = |(record, due): (&LeaseRecord, Rate)| {
+        let lacks = lacks(ledger, record);
+        let wanted = match record.region == requester {
+            // Regions that start together each ask for half of the same free burst.
+            true if is_crowded && !lacks.is_positive() => (want - record.burst).min(free_burst.percent(50)),
+            true => (want - record.burst).max(lacks.min(level)),
+            // More requests have come to wait since the claim.
+            false => {
+                (lacks + lacks).max(if lacks.is_positive() { level.percent(50) } else { lacks }).min(level)
+            }
+        };
+        let due = if ledger.at - record.requested_at < SHARE_TTL { due } else { Rate::ZERO };
+        if is_served(record) { wanted.max(burst_for(capacity, due) - record.burst).0 } else { 0 }
+    };
+    let dues = fair_rates(capacity, ledger.records.iter().map(|r| (r.region, r.demand)));
+    let asked: Vec<i64> = ledger.records.iter().zip(dues).map(asked).collect();
+    // Waiting callers come before stock.
+    let lacked = ledger.records.iter().zip(&asked).map(|(record, asked)| lacks(ledger, record).0.min(*asked));
+    let urgent = max_min(level.min(free_burst).0, lacked);
+    let spent: Tokens = urgent.iter().copied().map(Tokens).sum();
+    let bursts = max_min(
+        (free_burst - spent).0,
+        asked.iter().zip(&urgent).map(|(a, urgent)| a.saturating_sub(*urgent)),
+    );
+    let stock = max_min((level - spent).0, bursts.iter().copied());
+    for (at, ((burst, urgent), stock)) in bursts.into_iter().zip(urgent).zip(stock).enumerate() {
+        let (burst, tokens) = (Tokens(urgent) + Tokens(burst), Tokens(urgent) + Tokens(stock));
+        let Some(region) = ledger.records.get(at).map(|record| record.region) else { continue };
+        if burst.is_positive() || region == requester {
+            regions.extend(lease(capacity, ledger, (region, requester), (burst, tokens)));
+        }
+    }
+    ledger.clip(capacity);
+    regions
+}
+
+/// The regions that claim only tokens, and whose next request the pool cannot complete, with earlier claims
+/// served first. A part of a request would serve nobody there, but it pays a part of a debt. The `exempt`
+/// region is never passed over: it has a debt, or is the only one.
+fn passed_over(ledger: &Ledger, exempt: Option<RegionId>) -> Vec<RegionId> {
+    let mut claims: Vec<_> = ledger.records.iter().filter(|record| record.demand == Rate::ZERO).collect();
+    claims.sort_by_key(|record| record.requested_at);
+    let mut left = ledger.level.tokens;
+    claims.retain(|record| {
+        let needs = lacks(ledger, record).min(record.largest_cost);
+        let fits = needs <= left || record.debt().is_positive() || exempt == Some(record.region);
+        left -= if fits { needs.min(left) } else { Tokens::ZERO };
+        !fits
+    });
+    claims.into_iter().map(|record| record.region).collect()
+}
+
+/// Adds free `burst` to the region's lease, with its part of the rate and these `tokens`. Returns the region
+/// if that is a push, and no answer to its request.
+pub(super) fn lease(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    (region, requester): (RegionId, RegionId),
+    (burst, tokens): (Tokens, Tokens),
+) -> Option<RegionId> {
+    let free_rate = if ledger.frozen { Rate::ZERO } else { ledger.free(capacity).0.or_zero() };
+    let (record, is_push) = (ledger.record_mut(region)?, region != requester);
+    let rate = (rate_for(capacity, record.burst + burst) - record.rate).or_zero().min(free_rate);
+    let is_awaited = is_push && record.need.wanted().min(tokens) > record.debt();
+    if is_awaited && record.state.shortage == Shortage::None && capacity.feature_level >= EXPLAINS_LACKS {
+        record.state.shortage = Shortage::Waits;
+    }
+    let fills_reserve = is_awaited && capacity.feature_level >= EXPLAINS_LACKS;
+    let lacked_in_reserve = if fills_reserve { capacity.share_of(region).burst } else { Tokens::ZERO };
+    grant(record, (rate, burst), tokens, lacked_in_reserve);
+    record.push = record.push.saturating_add(is_push.into());
+    ledger.level.tokens -= tokens;
+    is_push.then_some(region)
+}
+
+fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens, lacked_in_reserve: Tokens) {
+    // A claim includes the debt, which is paid first. Waiting callers spend the rest of it. What
+    // then fills the reserve is out of other regions' reach.
+    let lacked = ((record.need.wanted() + lacked_in_reserve).min(tokens) - record.debt()).or_zero();
+    record.rate += rate;
+    record.offer_rate = record.rate;
+    record.burst += burst;
+    record.granted += tokens;
+    record.set_stated_balance((record.stated_balance() + tokens - lacked).min(record.burst));
+    record.need.meet(tokens);
+}
+
+/// Whether the record's region asked so recently that it counts as connected.
+pub(crate) fn is_claiming(ledger: &Ledger, record: &LeaseRecord) -> bool {
+    ledger.at - record.requested_at < CLAIM_TTL
+}
+
+/// The tokens that the record's region has just asked for in vain.
+pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+    match record.tenure {
+        _ if !is_claiming(ledger, record) => Tokens::ZERO,
+        Tenure::Stays(_) => record.need.wanted().max(record.debt()),
+        Tenure::Timed(_) if record.state.waits() => record.largest_cost,
+        Tenure::Timed(_) | Tenure::Allotment(_) => Tokens::ZERO,
+    }
+}
+
+/// The max-min fair shares of the pool's rate for these demands, with as much headroom as it can spare.
+pub(crate) fn fair_rates(
+    capacity: &PoolCapacity<'_>,
+    demands: impl Iterator<Item = (RegionId, Rate)>,
+) -> Vec<Rate> {
+    let beyond_reserve = |(region, demand): (RegionId, Rate)| (demand - capacity.share_of(region).rate).0;
+    let bare: Vec<Rate> =
+        max_min(capacity.rate.or_zero().0, demands.map(beyond_reserve)).into_iter().map(Rate).collect();
+    let all: Rate = bare.iter().copied().sum();
+    let with_headroom = all.percent(HEADROOM_PERCENT).min(capacity.rate.or_zero());
+    bare.into_iter().map(|rate| rate.mul_div(with_headroom.0, all.0)).collect()
+}
+
+/// The burst of the fraction that has this rate.
+pub(crate) fn burst_for(capacity: &PoolCapacity<'_>, rate: Rate) -> Tokens {
+    capacity.burst.or_zero().mul_div(rate.0, capacity.rate.0)
+}
+
+/// The rate of the fraction that has this burst.
+fn rate_for(capacity: &PoolCapacity<'_>, burst: Tokens) -> Rate {
+    capacity.rate.or_zero().mul_div(burst.0, capacity.burst.0)
+}

@@ -1,0 +1,87 @@
+//! Finds room for the refunds that have overflowed a region's token bucket.
+//!
+//! A charge leaves empty burst behind. By the time of its refund, that burst may be in the pool or in any
+//! lease. So the pool takes what it can hold, and grants the rest to the leases, as tokens without burst. A
+//! store drops what exceeds its capacity, so a wrong guess at its room cannot break the bound.
+
+use crate::capacity::PoolCapacity;
+use crate::entry::{
+    LeaseRequest, ORDERS_CORRECTIONS, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS,
+};
+use crate::ledger::{Ledger, PendingCorrection, Released, Sender};
+use crate::query::views;
+use crate::record::LeaseRecord;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+
+/// A store installs nothing a minute after its lease request. This leaves time for the way there.
+const INSTALLS_WITHIN: Micros = Micros::seconds(55);
+
+/// A request's `refund`, unless a correction that its region has yet to take replaces it. Earlier refunds
+/// that were granted to the region, and that it has not read, come on top in any case.
+pub(super) fn due(capacity: &PoolCapacity<'_>, refund: Tokens, sender: Sender, released: Released) -> Tokens {
+    let is_replaced =
+        sender.correction != PendingCorrection::None && capacity.feature_level >= ORDERS_CORRECTIONS;
+    let own = if is_replaced { Tokens::ZERO } else { refund.or_zero() };
+    own + if reaches_leases(capacity.feature_level) { released.kept } else { Tokens::ZERO }
+}
+
+pub(crate) fn reaches_leases(feature_level: u32) -> bool {
+    feature_level >= SERVES_THROUGH_FAULTS && !planted(Bug::RefundOnlyToPool)
+}
+
+/// Returns what is left for the leases.
+pub(super) fn add_to_pool(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, refund: Tokens) -> Tokens {
+    let offered = ledger.level.tokens + refund;
+    ledger.level.tokens = offered;
+    ledger.clip(capacity);
+    if ledger.frozen || !reaches_leases(capacity.feature_level) {
+        return Tokens::ZERO;
+    }
+    (offered - ledger.level.tokens).min(refund)
+}
+
+/// Fills the lease of the answered `request` first, then the others. Adds their regions to those `served`.
+pub(super) fn add_to_leases(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    request: &LeaseRequest,
+    mut left: Tokens,
+    served: &mut Vec<RegionId>,
+) {
+    if !left.is_positive() {
+        return;
+    }
+    let own = ledger.record(request.region).map(|r| (r.region, r.burst - r.granted - request.level));
+    let others = ledger.records.iter().filter(|r| r.region != request.region);
+    let mut rooms: Vec<_> =
+        own.into_iter().chain(others.map(|r| (r.region, room(capacity, ledger, r)))).collect();
+    // The level counts waiting requests as served, but they make room only after the install.
+    rooms.sort_by_key(|(region, _)| *region == request.region && request.shortfall.is_positive());
+    for (region, room) in rooms {
+        let tokens = room.min(left);
+        if !tokens.is_positive() {
+            continue;
+        }
+        let Some(record) = ledger.record_mut(region) else { continue };
+        record.granted += tokens;
+        record.set_stated_balance((record.stated_balance() + tokens).min(record.burst));
+        record.need.meet(tokens);
+        left -= tokens;
+        if !served.contains(&region) {
+            record.push = record.push.saturating_add(1);
+            served.push(region);
+        }
+    }
+}
+
+/// The tokens that another region's lease can probably take.
+pub(crate) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+    if record.stays_in().is_none() || ledger.at - record.requested_at >= INSTALLS_WITHIN {
+        return Tokens::ZERO;
+    }
+    if capacity.feature_level < REFUNDS_PAY_DEBTS {
+        return record.burst - views::spare_after(ledger, record, Tokens::ZERO);
+    }
+    record.burst - views::spare(ledger, record) + record.debt_at(ledger.at, capacity).0
+}

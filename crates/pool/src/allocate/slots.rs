@@ -1,0 +1,173 @@
+//! Leases of sliding limits. A lease is a number of slots, without rate or tokens, and stays like that of a
+//! token bucket. [`Occupancy`] says how the pool counts it.
+//!
+//! A busy region would use its slots again and again. So one that has more than a *starved* region gives up
+//! some that are occupied, and the pool saves them briefly for that region when they free.
+
+use super::offer::Answer;
+use super::rate::is_claiming;
+use crate::capacity::PoolCapacity;
+use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
+use crate::ledger::{Breach, Ledger, PendingCorrection, Sender};
+use crate::record::{LeaseRecord, Need, Occupancy, Tenure};
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
+use quorate_quota::bucket::{Forecast, Incarnation};
+
+/// Takes back what the region gives up, serves the claims in their order, and then adds to its stock.
+pub(crate) fn answer(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    op: &SlotRequest,
+    (sender, incarnation): (Sender, Incarnation),
+) -> Option<Answer> {
+    let SlotRequest { request, keeping, .. } = op;
+    let record = ledger.record_mut(request.region)?;
+    if record.epoch < sender.since && !planted(Bug::LeaseResumedAfterLoss) {
+        record.orphan_slots();
+    }
+    ledger.release(capacity, request, sender)?;
+    let (now, leased_before) = (ledger.at, leased(ledger));
+    let record = ledger.record_mut(request.region)?;
+    record.tenure = Tenure::Stays(incarnation);
+    note_request(record, capacity, (op, sender), now);
+    if !sender.is_active {
+        record.need = Need::default();
+    }
+
+    let regions = serve_claims(capacity, ledger, request.region);
+    if sender.is_active {
+        stock_up(capacity, ledger, request.region, request.want);
+        ledger.keep(request.region, keeping.all);
+    }
+    ledger.clip(capacity);
+    let is_overcommitted = leased(ledger) > capacity.burst.max(leased_before);
+    Some(Answer { regions, balance: if is_overcommitted { Err(Breach::Overcommitted) } else { Ok(()) } })
+}
+
+fn leased(ledger: &Ledger) -> Tokens {
+    ledger.records.iter().map(|record| record.burst).sum()
+}
+
+fn note_request(
+    record: &mut LeaseRecord,
+    capacity: &PoolCapacity<'_>,
+    (op, sender): (&SlotRequest, Sender),
+    now: Micros,
+) {
+    let (request, before) = (&op.request, record.extra.slots().cloned().unwrap_or_default());
+    (record.epoch, record.seq, record.push, record.state.live) = (request.epoch, request.seq, 0, true);
+    (record.requested_at, record.demand, record.largest_cost) = (now, request.demand, request.largest_cost);
+    record.kept = record.kept.at_most(record.held()).at_most(op.keeping.own);
+    record.need = Need::wanting(request.shortfall);
+    // The store's span allows for a fast clock, which the Raft clock never is.
+    let on_raft_clock =
+        |time: Micros| now + time.mul_div(1_000_000, DRIFT_PPM.saturating_add(1_000_000)) + Micros(1);
+    let is_starved = op.is_denying && (request.shortfall.is_positive() || before.starved_since.is_some());
+    let reported = Forecast::of(op.forecast.steps()).converted(on_raft_clock);
+    let reserve = if op.has_reserve { capacity.share_of(request.region).burst } else { Tokens::ZERO };
+    // The store may have yet to occupy its part of a correction.
+    let lacks_correction = sender.correction != PendingCorrection::None
+        && capacity.feature_level >= COUNTS_CORRECTED_SLOTS
+        && (reported.occupied_at(now) - reserve).or_zero() < before.above_reserve;
+    let (forecast, has_reserve) =
+        if lacks_correction { (before.forecast, before.has_reserve) } else { (reported, op.has_reserve) };
+    record.extra.set_slots(Some(Occupancy {
+        window: capacity.slides_over.unwrap_or_default(),
+        forecast,
+        has_reserve,
+        awaited: op.waiting,
+        starved_since: is_starved.then(|| before.starved_since.unwrap_or(now)),
+        // A store frees slots before its record does. By the old count, `advance_slots` still saves those
+        // that the region has given up.
+        above_reserve: before.above_reserve,
+        saved: before.saved,
+        ..Occupancy::default()
+    }));
+    record.advance_slots(capacity, now);
+}
+
+/// Returns the `requester`, and the other regions served.
+fn serve_claims(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: RegionId) -> Vec<RegionId> {
+    let claims = ledger.records.iter().filter(|record| lacks(ledger, record).is_positive());
+    let mut claims: Vec<_> = claims.map(|record| (record.requested_at, record.region)).collect();
+    claims.sort_unstable();
+    let (now, mut regions) = (ledger.at, vec![requester]);
+    for (_, region) in claims {
+        let room = room(capacity, ledger, region);
+        let Some(record) = ledger.record_mut(region) else { continue };
+        let wanted = record.need.wanted();
+        // A part of a request would serve nobody. One that is charged already waits only for its debt.
+        let free = record.free_slots();
+        let is_in_debt = free + capacity.share_of(region).overdraft < Tokens::ZERO;
+        if room < wanted.min(if is_in_debt { -free } else { record.largest_cost - free }).max(Tokens(1)) {
+            continue;
+        }
+        // More requests have come to wait since an earlier claim.
+        let more = if region == requester { wanted } else { wanted.max(room.percent(50)) }.min(room);
+        record.burst += more;
+        record.need.meet(more);
+        record
+            .extra
+            .slots_mut()
+            .into_iter()
+            .flat_map(|slots| &mut slots.starved_since)
+            .for_each(|since| *since = now);
+        if region != requester {
+            record.push = record.push.saturating_add(1);
+            regions.push(region);
+        }
+    }
+    regions
+}
+
+/// Brings the region's free slots up to `want`, from what no claim is gathering.
+fn stock_up(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, want: Tokens) {
+    let claimed: Tokens = ledger.records.iter().map(|record| lacks(ledger, record)).sum();
+    let room = room(capacity, ledger, region) - claimed;
+    if let Some(record) = ledger.record_mut(region).filter(|_| want.is_positive()) {
+        record.burst += (want - record.free_slots()).min(room).or_zero();
+    }
+}
+
+/// How much the region's lease may grow. Slots that it has occupied are its own to lease again.
+pub(crate) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: RegionId) -> Tokens {
+    let (_, free) = ledger.free(capacity);
+    let own = ledger.record(region).map_or(Tokens::ZERO, |record| record.counted_slots() - record.burst);
+    if ledger.frozen { Tokens::ZERO } else { free + own - saved_for_others(capacity, ledger, region).0 }
+}
+
+/// The free slots that the region must leave to starved ones, and until when.
+pub(crate) fn saved_for_others(
+    capacity: &PoolCapacity<'_>,
+    ledger: &Ledger,
+    region: RegionId,
+) -> (Tokens, Micros) {
+    if !ledger.records.iter().any(|other| owed(ledger.record(region), other).is_positive()) {
+        return Default::default();
+    }
+    let saved = || ledger.records.iter().filter_map(|record| record.extra.slots()).map(|slots| slots.saved);
+    let tokens: Tokens = saved().map(|(tokens, _)| tokens).sum();
+    (tokens.min(ledger.free(capacity).1).or_zero(), saved().map(|(_, until)| until).max().unwrap_or_default())
+}
+
+/// The slots that a region should give up for an `other`, if that is starved. They double its part until both
+/// are even. Regions without a slot take turns.
+pub(crate) fn owed(own: Option<&LeaseRecord>, other: &LeaseRecord) -> Tokens {
+    let starved_since = |record: &LeaseRecord| record.extra.slots()?.starved_since;
+    let part =
+        |r: &LeaseRecord| r.counted_slots() + r.extra.slots().map_or(Tokens::ZERO, |slots| slots.saved.0);
+    let Some(since) = starved_since(other) else { return Tokens::ZERO };
+    let (mine, theirs, cost) = (own.map_or(Tokens::ZERO, part), part(other), other.largest_cost);
+    if mine >= theirs + cost + cost {
+        return (mine - theirs).percent(50).min(theirs.max(mine.percent(10))).max(cost);
+    }
+    let is_next = mine >= cost || own.and_then(starved_since).is_none_or(|own| since < own);
+    if theirs < cost && is_next { cost } else { Tokens::ZERO }
+}
+
+/// The slots that the record's region has just asked for in vain.
+pub(crate) fn lacks(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+    let is_live = record.extra.slots().is_some_and(|slots| slots.ended.is_none());
+    if is_live && is_claiming(ledger, record) { record.need.wanted() } else { Tokens::ZERO }
+}

@@ -1,0 +1,97 @@
+//! Turns with a token bucket that is too small to divide. A region books one behind all others, and gets
+//! whatever is free once it is first. Bookings are advisory: a lease shrinks only when its region returns it.
+
+use super::rate;
+use crate::capacity::PoolCapacity;
+use crate::entry::{BOOKS_ONCE, Booking, RegionId};
+use crate::ledger::Ledger;
+use crate::liveness::Fate;
+use crate::record::{LeaseRecord, Shortage};
+use quorate_quota::amount::{Micros, Tokens};
+
+/// The longest turn that a region can book.
+const TURN_MAX: Micros = Micros::seconds(8);
+/// A region without a turn is served if it has asked within this time, which spans a usual turn.
+const ASKED_WITHIN: Micros = Micros::seconds(5);
+
+/// What a region's `booking` means. A request that replaces an unanswered one repeats its new booking, which
+/// would move the region back, and give the time in between to another.
+pub(super) fn meant(
+    capacity: &PoolCapacity<'_>,
+    ledger: &Ledger,
+    region: RegionId,
+    booking: Booking,
+) -> Booking {
+    let has_turn = booked(capacity, ledger).any(|record| record.region == region);
+    if has_turn && capacity.feature_level >= BOOKS_ONCE { Booking::Same } else { booking }
+}
+
+/// Notes the booking of a region whose record has just been renewed.
+pub(super) fn book(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, booking: Booking) {
+    let begins = last_end(capacity, ledger);
+    let Some(record) = ledger.record_mut(region) else { return };
+    record.state.shortage = Shortage::Turn;
+    if let Booking::New(length) = booking {
+        record.expires = record.expires.max(begins + length.clamp(Micros::ZERO, TURN_MAX));
+    }
+}
+
+/// The records whose turn runs or is to come.
+pub(crate) fn booked<'a>(
+    capacity: &'a PoolCapacity<'_>,
+    ledger: &'a Ledger,
+) -> impl Iterator<Item = &'a LeaseRecord> {
+    ledger.records.iter().filter(|record| record.is_booked(ledger.at) && is_live(capacity, record))
+}
+
+/// When a turn that is booked now begins.
+pub(crate) fn last_end(capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Micros {
+    booked(capacity, ledger).map(|record| record.expires).fold(ledger.at, Micros::max)
+}
+
+/// The most burst for a `region` without a turn: an equal part of what the largest request of a turn leaves,
+/// if that holds its own `cost`.
+pub(crate) fn burst_beside(
+    capacity: &PoolCapacity<'_>,
+    ledger: &Ledger,
+    (region, cost): (RegionId, Tokens),
+) -> Tokens {
+    let largest = booked(capacity, ledger).map(|record| record.largest_cost).max().unwrap_or_default();
+    let regions = i64::try_from(capacity.division.shares.len()).unwrap_or(i64::MAX);
+    let part = (capacity.burst - largest).or_zero().mul_div(1, regions);
+    if part + capacity.share_of(region).burst >= cost { part } else { Tokens::ZERO }
+}
+
+/// Grants a little to the regions without a turn, and the rest to the one whose turn it is. Returns the
+/// requester and the other regions served, or `None` if no turn is booked.
+pub(super) fn serve(
+    capacity: &PoolCapacity<'_>,
+    ledger: &mut Ledger,
+    requester: RegionId,
+) -> Option<Vec<RegionId>> {
+    let holder = booked(capacity, ledger).min_by_key(|record| record.expires)?.region;
+    let is_beside = |r: &&LeaseRecord| {
+        let has_asked = r.demand.is_positive() && ledger.at - r.requested_at < ASKED_WITHIN;
+        has_asked && !r.is_booked(ledger.at) && is_live(capacity, r)
+    };
+    let lacked =
+        |r: &LeaseRecord| (r.region, burst_beside(capacity, ledger, (r.region, r.largest_cost)) - r.burst);
+    let wants: Vec<_> =
+        ledger.records.iter().filter(is_beside).map(lacked).chain([(holder, Tokens::MAX)]).collect();
+    let mut regions = vec![requester];
+    for (region, wanted) in wants {
+        let burst = wanted.min(ledger.free(capacity).1);
+        if burst.is_positive() && !ledger.frozen {
+            let tokens = ledger.level.tokens.min(burst);
+            regions.extend(rate::lease(capacity, ledger, (region, requester), (burst, tokens)));
+        }
+    }
+    ledger.clip(capacity);
+    Some(regions)
+}
+
+fn is_live(capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> bool {
+    record
+        .stays_in()
+        .is_some_and(|incarnation| capacity.liveness.fate(record.region, incarnation) == Fate::Live)
+}

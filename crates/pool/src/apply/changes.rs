@@ -1,0 +1,343 @@
+//! Founding, and changes of policies and members.
+//!
+//! Each change advances the ledgers twice. The first pass refills them under the old capacity, and the second
+//! clips them to the new one.
+
+use crate::Pool;
+use crate::cluster::Cluster;
+use crate::entry::{
+    Ack, AddRegion, Applied, COUNTS_EXACTLY, ChangeNote, LEASES_STAY, PolicyOutcome, RegionId, RemoveRegion,
+    SETTLES_LAYOUTS_APART, SetPolicies,
+};
+use crate::limits::Limits;
+use crate::members::{MemberPhase, Members, REGIONS_MAX};
+use crate::policies::slot::KEEPS_UNSPENT;
+use crate::policies::{Policies, Returning};
+use crate::{calendars, unpooled};
+use quorate_quota::amount::Micros;
+use quorate_quota::counted::CountKind;
+use quorate_quota::policy::{Policy, RegionName};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Pool {
+    pub(super) fn found(
+        &mut self,
+        regions: &[RegionName],
+        witnesses: &[RegionName],
+        policies: &[Policy],
+    ) -> Option<PolicyOutcome> {
+        if !self.cluster.members.names().is_empty() {
+            return None;
+        }
+        let members = Members::found(regions.iter().take(REGIONS_MAX).cloned().collect(), witnesses);
+        let has_repeats = BTreeSet::from_iter(regions).len() < regions.len();
+        if regions.len() > REGIONS_MAX || has_repeats || members.serving() == 0 {
+            return Some(PolicyOutcome::Refused);
+        }
+        let cluster = Cluster { members, ..self.cluster.clone() };
+        let mut policies = policies.to_vec();
+        unpooled::drop_pools(&mut policies, |_| !cluster.has_one_holder());
+        let Some(founded) = Policies::found(&policies, &cluster) else { return Some(PolicyOutcome::Refused) };
+        self.cluster = cluster;
+        self.limits.change(&self.cluster, |policies| *policies = founded);
+        Some(PolicyOutcome::Set(self.version()))
+    }
+
+    /// Replaces the policies and records the change, once all members keep an audit trail.
+    pub(super) fn change_policies(&mut self, set: &SetPolicies, note: &ChangeNote, applied: &mut Applied) {
+        let list =
+            |policies: &Policies| policies.iter().map(|(_, policy, _)| policy.clone()).collect::<Vec<_>>();
+        let before = list(&self.limits.policies);
+        let outcome = match self.needed_by_customers(set.policies.iter()) {
+            Some(_) => PolicyOutcome::Refused,
+            None => self.set_policies(set, Returning::Resumes, applied),
+        };
+        if let PolicyOutcome::Set(version) = outcome
+            && self.cluster.feature_level() >= ChangeNote::FEATURE_LEVEL
+        {
+            self.trail.add_change(version, note, &before, &list(&self.limits.policies));
+        }
+        applied.policies = Some(outcome);
+    }
+
+    pub(crate) fn set_policies(
+        &mut self,
+        set: &SetPolicies,
+        returning: Returning,
+        applied: &mut Applied,
+    ) -> PolicyOutcome {
+        let version = self.version();
+        if set.expected.is_some_and(|expected| expected != version) {
+            return PolicyOutcome::Conflict(version);
+        }
+        if self.cluster.members.names().is_empty() || !self.limits.policies.accepts(&set.policies) {
+            return PolicyOutcome::Refused;
+        }
+        self.drop_retired();
+        let now = self.cluster.now();
+        let Some(policies) = calendars::continued(&self.limits.policies, &set.policies, now) else {
+            return PolicyOutcome::Refused;
+        };
+        let mut policies =
+            if self.cluster.leases_stay() { self.limits.policies.continued(policies) } else { policies };
+        self.choose_pooling(&mut policies, returning);
+        let is_sole = returning != Returning::StartsEmpty
+            && self.cluster.has_one_holder()
+            && self.unsettled_restore().is_none();
+        let changed = self.count_moves(&mut policies, is_sole);
+        self.keep_starting_credits(&policies);
+        self.note_former_policies(&policies);
+        if returning == Returning::Resumes && self.cluster.allots_quotas() {
+            let replaced = self.limits.policies.drop_replaced_quotas(&policies, &self.cluster);
+            self.ledgers.drop_policies(&mut self.limits, &replaced);
+        }
+        self.advance(|_| true);
+        if self.cluster.feature_level() >= KEEPS_UNSPENT {
+            // Evict refilled ledgers first: a change takes no tokens from a bucket that has no ledger.
+            self.ledgers.evict_after = None;
+            self.ledgers.evict(&mut self.limits, &self.cluster, usize::MAX);
+        }
+        let uncounted = self.limits.policies.without_usage();
+        self.ledgers.drop_policies(&mut self.limits, &changed.moved);
+        self.limits.layouts.forget(&changed.moved);
+        self.limits.change(&self.cluster, |all| {
+            all.set(&policies, &self.cluster, returning);
+            if is_sole {
+                all.change_for_sole_region(&changed, &self.cluster);
+            }
+        });
+        for id in uncounted {
+            if self.limits.policies.policy(id).is_some_and(|policy| policy.keeps_usage.is_some()) {
+                self.limits.given_back.start_counting(id, now.unwrap_or_default());
+            }
+        }
+        let heirs = self.limits.policies.heirs();
+        for (_, ledger) in self.ledgers.buckets.of_policies_mut(&|policy| heirs.contains_key(&policy)) {
+            ledger.policy = heirs.get(&ledger.policy).copied().unwrap_or(ledger.policy);
+        }
+        self.advance(|_| true); // Clips the levels to the new capacities.
+        self.open_overdrawn_windows(|_| true);
+        self.settle(applied);
+        PolicyOutcome::Set(self.version())
+    }
+
+    pub(crate) fn declare_feature_level(&mut self, level: u32, applied: &mut Applied) {
+        let before = self.cluster.feature_level();
+        self.raise_feature_level(level);
+        if before < LEASES_STAY && level >= LEASES_STAY {
+            self.add_floors(applied);
+        }
+        if before < COUNTS_EXACTLY && level >= COUNTS_EXACTLY {
+            self.presume_unknown_permits();
+        }
+        if before < level {
+            self.limits.start_schedules(&self.cluster);
+        }
+    }
+
+    /// Advances the ledgers of the selected policies to the current Raft time, under their current capacity.
+    pub(crate) fn advance(&mut self, selected: impl Fn(u32) -> bool) {
+        let Limits { loans, policies, .. } = &mut self.limits;
+        loans.clamp_to_reserves(|loan| policies.reserved_of(loan.policy, loan.region).0);
+        self.ledgers.advance((&self.limits, &self.cluster), &selected, |_, _, _| {});
+    }
+
+    /// Makes a version that divides the same policies among the present members.
+    pub(crate) fn redivide(&mut self) {
+        self.advance(|_| true);
+        self.limits.change(&self.cluster, |policies| policies.redivide(&self.cluster));
+        self.advance(|_| true);
+    }
+
+    /// Drops the removed quotas whose windows have ended.
+    pub(super) fn drop_retired(&mut self) {
+        let Some((now, furthest)) = self.cluster.now().zip(self.cluster.furthest_time()) else { return };
+        self.limits.caps.drop_ended_restores();
+        let dropped = self.limits.retired.take_ended(&self.limits.policies, now, furthest);
+        self.limits.policies.drop_slots(&dropped);
+        self.ledgers.drop_policies(&mut self.limits, &dropped);
+    }
+
+    pub(super) fn add_region(&mut self, add: &AddRegion, applied: &mut Applied) -> PolicyOutcome {
+        let before = self.cluster.members.find(&add.name).and_then(|region| self.cluster.members.get(region));
+        let allowed = match &before {
+            Some(member) if member.phase == MemberPhase::Active && member.witness => {
+                return PolicyOutcome::Refused;
+            }
+            Some(member) if member.phase == MemberPhase::Active => {
+                return PolicyOutcome::Set(self.version());
+            }
+            // A leaving region may still use its share, unless it is presumed dead.
+            Some(member) => member.node == add.previous && !self.limits.policies.is_awaited(member.id),
+            None => add.previous == 0 && !self.cluster.members.names().is_empty(),
+        };
+        if !allowed || !self.cluster.members.has_room(&add.name) || !self.limits.policies.has_room() {
+            return PolicyOutcome::Refused;
+        }
+        if !self.pool_for_growth(applied) || !self.limits.policies.has_room() {
+            return PolicyOutcome::Refused;
+        }
+        self.advance(|_| true);
+        let Some(region) = self.cluster.members.add(&add.name, false) else { return PolicyOutcome::Refused };
+        self.limits.change(&self.cluster, |policies| {
+            policies.redivide(&self.cluster);
+            policies.require_ack(region, &self.cluster);
+        });
+        self.advance(|_| true);
+        self.settle(applied);
+        PolicyOutcome::Set(self.version())
+    }
+
+    pub(super) fn add_witness(&mut self, add: &AddRegion) -> PolicyOutcome {
+        let before = self.cluster.members.find(&add.name).and_then(|region| self.cluster.members.get(region));
+        let done = PolicyOutcome::Set(self.version());
+        let allowed = match &before {
+            Some(member) if member.phase == MemberPhase::Active && member.witness => return done,
+            // A region must finish leaving before it returns as a witness.
+            Some(member) => member.node == add.previous && member.phase == MemberPhase::Removed,
+            None => add.previous == 0 && !self.cluster.members.names().is_empty(),
+        };
+        if !allowed || !self.cluster.members.has_room(&add.name) {
+            return PolicyOutcome::Refused;
+        }
+        let Some(region) = self.cluster.members.add(&add.name, true) else { return PolicyOutcome::Refused };
+        self.limits.policies.add_witness(region, &self.cluster);
+        done
+    }
+
+    pub(super) fn remove_region(&mut self, remove: &RemoveRegion, applied: &mut Applied) -> PolicyOutcome {
+        let Some(member) = self.cluster.members.get(remove.region) else { return PolicyOutcome::Refused };
+        let done = PolicyOutcome::Set(self.version());
+        if member.node != remove.node || member.phase == MemberPhase::Removed {
+            return done;
+        }
+        if member.witness {
+            // A witness has no share to redistribute.
+            self.cluster.members.dismiss(member.id);
+            applied.joined.push(member.id);
+            return done;
+        }
+        if member.phase == MemberPhase::Active {
+            // A region presumed dead is exempt from the limit on pending versions, because they may all be
+            // waiting for it.
+            if self.cluster.members.serving() < 2 || !remove.presume_dead && !self.limits.policies.has_room()
+            {
+                return PolicyOutcome::Refused;
+            }
+            self.cluster.members.leave(member.id, self.version().saturating_add(1));
+            self.clear_demand(member.id);
+            self.end_standing(member.id);
+            self.redivide();
+        }
+        if remove.presume_dead && self.limits.policies.is_awaited(member.id) {
+            self.advance(|_| true);
+            self.cluster.members.retire(member.id);
+            self.cluster.liveness.end_run(member.id);
+            self.end_former_runs(member.id, self.cluster.raft_time);
+            self.limits.policies.retire(member.id, &self.cluster);
+            self.limits.follow_reserves(None);
+            applied.joined.push(member.id);
+        }
+        self.advance(|_| true);
+        self.settle(applied);
+        PolicyOutcome::Set(self.version())
+    }
+
+    /// Clears a leaving region's demand, so that the pool pushes nothing more to it.
+    fn clear_demand(&mut self, region: RegionId) {
+        let records =
+            self.ledgers.buckets.of_policies_mut(&|_| true).flat_map(|(_, ledger)| ledger.records.iter_mut());
+        for record in records.filter(|record| record.region == region) {
+            (record.demand, record.need) = Default::default();
+            record.clear_debt();
+            record.lose_reserve();
+        }
+    }
+
+    pub(crate) fn ack(&mut self, ack: &Ack, applied: &mut Applied) {
+        if !self.limits.policies.awaits(ack.region, ack.version) {
+            return;
+        }
+        self.limits.late_regions.note(&self.limits.policies, ack, self.cluster.now());
+        let changing = self.limits.policies.changing();
+        self.advance(&changing);
+        self.limits.policies.ack(ack.region, ack.version, &self.cluster);
+        self.limits.follow_reserves(None);
+        self.advance(&changing);
+        self.settle(applied);
+        applied.acknowledged = true;
+    }
+
+    /// Ends the former layouts of the buckets without a window. Counts outlast them by their span, but pooled
+    /// permits have delayed the settling already.
+    fn settle_layouts(&mut self) {
+        if !self.limits.layouts.awaits_time() {
+            return;
+        }
+        let policies = &self.limits.policies;
+        // Outside a restore, every change of a sized policy's layout makes a revision at once.
+        let is_apart = self.cluster.feature_level() >= SETTLES_LAYOUTS_APART;
+        let is_settled = |id: u32| {
+            let is_alone_settled =
+                || policies.slot(id).is_some_and(|slot| slot.is_sized() && slot.is_settled());
+            self.unsettled_restore().is_none() && (policies.is_settled() || is_apart && is_alone_settled())
+        };
+        let span = |id: u32| {
+            let policy = self.limits.policies.policy(id).filter(|policy| !policy.leases_permits())?;
+            let span = policy.slides_over().or_else(|| Some(CountKind::of(policy)?.1))?;
+            Some(span.max(self.limits.permit_lifetime(id, self.cluster.raft_time)))
+        };
+        let capped = self
+            .limits
+            .layouts
+            .all()
+            .iter()
+            .filter(|(id, layouts)| layouts.is_capped(None) && is_settled(**id));
+        let spans: BTreeMap<u32, Option<Micros>> = capped.map(|(id, _)| (*id, span(*id))).collect();
+        let ends_now = |id| spans.get(&id) == Some(&None);
+        if spans.values().any(Option::is_none) {
+            self.advance(ends_now);
+        }
+        let span = |id| spans.get(&id).map(|span| span.unwrap_or_default());
+        self.limits.layouts.settle(self.cluster.raft_time, span);
+    }
+
+    /// Settles policy versions and removes regions whose departure has settled. A removal may unblock further
+    /// versions, hence the loop.
+    pub(crate) fn settle(&mut self, applied: &mut Applied) {
+        loop {
+            let mut cleanup = self.limits.policies.settle(&self.cluster);
+            self.limits.former_ttls.settled(&cleanup, self.cluster.raft_time);
+            // A running window keeps its pool.
+            cleanup.dropped.retain(|id| !self.limits.schedules.governs(*id) || self.division(*id).is_none());
+            self.ledgers.drop_policies(&mut self.limits, &cleanup.dropped);
+            self.limits.follow_reserves(match self.cluster.feature_level() {
+                1 => Some(self.cluster.now().unwrap_or_default()),
+                _ => self.cluster.furthest_time(),
+            });
+            self.settle_layouts();
+            self.limits.schedules.decide(&self.limits.policies, &self.limits.late_regions, &self.cluster);
+            if cleanup.has_settled {
+                self.follow_restore();
+                self.drop_retired();
+                self.limits.start_schedules(&self.cluster);
+            }
+            let removed = self.cluster.members.complete_departures(self.limits.policies.settled());
+            if removed.is_empty() {
+                return;
+            }
+            self.note_unknown_permits();
+            self.ledgers.resets.forget(|region| removed.contains(&region));
+            for region in removed {
+                self.lose_usage(region);
+                self.date_gaps();
+                if self.limits.policies.is_awaited(region) {
+                    self.cluster.members.retire(region);
+                    // The region's share is zero in all remaining versions, so no ledger needs advancing.
+                    self.limits.policies.retire(region, &self.cluster);
+                    applied.joined.push(region);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Changes customers, tops their buckets up, and adds the regions' counts of usage.
+
+use crate::Pool;
+use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
+use crate::entry::{
+    CustomerChange, CustomerRefusal, KEEPS_ROOM, Resize, SetCustomers, TopUp, UsageReport,
+};
+use crate::gaps::{End, GapCause};
+use crate::resets::RESET_TEXT_MAX;
+use crate::usage::{NO_LIMIT, Owner, Room};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Adjustment, Book, Catalogue, Customer, CustomerId, is_unpaid, limit_of};
+use quorate_quota::limit::{Limit, Period};
+use quorate_quota::policy::Policy;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+impl Pool {
+    /// Returns the customers' revision.
+    pub(super) fn set_customers(&mut self, set: &SetCustomers) -> Result<u64, CustomerRefusal> {
+        let (policies, now) = (self.sold_policies(), self.cluster.caught_up_time());
+        self.check_changes(&set.changes, &policies, now)?;
+        let (mut first, mut count, reductions) = (None, 0_u64, self.customer_reductions());
+        for change in &set.changes {
+            if self.change_customer(change, &policies, now.unwrap_or_default()) {
+                (first, count) = (first.or(Some(change)), count.saturating_add(1));
+            }
+        }
+        if self.customer_reductions() != reductions {
+            let changed = BTreeSet::from_iter(set.changes.iter().map(|change| CustomerId::of(&change.name)));
+            self.open_overdrawn_windows(|name| changed.contains(&CustomerId::in_bucket(name)));
+        }
+        if let Some(CustomerChange { name, terms, .. }) = first {
+            let change = terms.clone().map_or(CustomerEventKind::Removed, CustomerEventKind::Set);
+            self.limits.customers.record(name, count, change, &set.note);
+        }
+        Ok(self.customers().revision())
+    }
+
+    /// The policies with a `customer_key`.
+    pub(super) fn sold_policies(&self) -> Vec<Arc<Policy>> {
+        let sold = self.limits.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
+        sold.map(|(_, policy, _)| Arc::clone(policy)).collect()
+    }
+
+    fn check_changes(
+        &self,
+        changes: &[CustomerChange],
+        policies: &[Arc<Policy>],
+        now: Option<Micros>,
+    ) -> Result<(), CustomerRefusal> {
+        let (book, catalogue) =
+            (self.limits.customers.book(), Catalogue::of(policies.iter().map(|policy| &**policy)));
+        let (mut named, mut size) = (BTreeSet::new(), book.size());
+        let has_windows = policies.iter().any(|policy| policy.window_period().is_some());
+        for CustomerChange { name, expected, terms } in changes {
+            let (id, known) = (CustomerId::of(name), book.get(CustomerId::of(name)));
+            if !named.insert(id) || known.is_some_and(|known| *known.name != **name) {
+                return Err(CustomerRefusal::NameTaken);
+            }
+            let before = known.and_then(|known| known.terms.as_ref());
+            let revision = before.and(known).map_or(0, |known| known.revision);
+            if expected.is_some_and(|expected| expected != revision) {
+                return Err(CustomerRefusal::Conflict);
+            }
+            if terms.as_ref().is_some_and(|terms| catalogue.check(name, terms, before).is_err()) {
+                return Err(CustomerRefusal::Invalid);
+            }
+            let moves = terms.as_ref().and_then(|terms| terms.anchor) != known.and_then(Customer::anchor);
+            if moves && has_windows && now.is_none() {
+                return Err(CustomerRefusal::NoTime);
+            }
+            size = size.saturating_add((known.is_none() && terms.is_some()).into());
+        }
+        if size > CUSTOMERS_MAX { Err(CustomerRefusal::TooManyCustomers) } else { Ok(()) }
+    }
+
+    /// Returns whether anything changed.
+    fn change_customer(&mut self, change: &CustomerChange, policies: &[Arc<Policy>], now: Micros) -> bool {
+        let (id, unknown) = (CustomerId::of(&change.name), Customer::unknown(&change.name));
+        let before = self.customers().get(id).unwrap_or(&unknown);
+        if before.terms == change.terms {
+            return false;
+        }
+        // Only counted usage can show that a new customer has no running window to keep.
+        let is_running = |policy: &&Policy| {
+            let mut rows = self.usage.rows(Some(id), None);
+            policy.keeps_usage.is_none()
+                || self.customers().knows(id)
+                || rows.any(|row| row.period.policy == policy.name && now < row.period.window.end)
+        };
+        let running = policies.iter().map(|policy| &**policy).filter(is_running);
+        let next = before.changed(change.terms.clone(), running, now);
+        let falls = |policy: &Arc<Policy>| {
+            let (new, old) = (limit_of(next.terms.as_ref(), policy), self.customers().base_limit(policy, id));
+            is_unpaid(next.terms.as_ref(), policy)
+                || new.amount().zip(old.amount()).is_some_and(|(new, old)| new.is_below(old))
+        };
+        if policies.iter().any(falls) {
+            self.limits.customers.note_reduction();
+        }
+        if next.terms.is_none() {
+            self.gaps.forget_customer(id);
+        } else if !self.customers().knows(id) && self.usage.rows(Some(id), None).next().is_none() {
+            self.gaps.note_newcomer(id, now);
+        }
+        self.keep_own_credits(&next, policies);
+        self.keep_former_terms(id, next.terms.as_ref(), policies);
+        self.limits.customers.put(next);
+        self.renew_usage_limits(id, policies, now);
+        true
+    }
+
+    /// A row keeps the quota with which its window ends, also if no request follows a change.
+    pub(super) fn renew_usage_limits(&mut self, customer: CustomerId, policies: &[Arc<Policy>], now: Micros) {
+        let book = self.limits.customers.book();
+        self.usage.renew_limits(customer, now, |name, bucket| {
+            quota_of(book, policies.iter().find(|policy| *policy.name == *name)?, bucket)
+        });
+    }
+
+    /// Returns the customers' revision.
+    pub(super) fn top_up(&mut self, top_up: &TopUp, direction: Direction) -> Result<u64, CustomerRefusal> {
+        let policy = self.limits.policies.policy(top_up.policy).cloned();
+        let policy = policy
+            .filter(|_| top_up.id.len().max(top_up.customer.len()) <= RESET_TEXT_MAX)
+            .ok_or(CustomerRefusal::Invalid)?;
+        let book = self.limits.customers.book();
+        if self.limits.customers.has_added(top_up, direction)? {
+            return Ok(book.revision());
+        }
+        let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
+        let window = book.window_at(&policy, top_up.name, now).ok_or(CustomerRefusal::Invalid)?;
+        let bucket = policy.window_bucket(top_up.name, window.start).ok_or(CustomerRefusal::Invalid)?;
+        check_top_up(book, &policy, bucket, (top_up.amount, direction))?;
+        self.limits.customers.add((top_up, direction), (bucket, window), now);
+        self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
+        let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
+        let change = match direction {
+            Direction::Add => CustomerEventKind::TopUp { policy, amount, id },
+            Direction::TakeBack => CustomerEventKind::TakenBack { policy, amount, id },
+        };
+        self.limits.customers.record(&top_up.customer, 1, change, &top_up.note);
+        Ok(self.customers().revision())
+    }
+
+    /// `None` if nothing changed.
+    pub(super) fn resize(&mut self, &Resize { policy, bucket, start, quota }: &Resize) -> Option<()> {
+        let slot = self.limits.policies.slot(policy)?;
+        let (book, policy) =
+            (self.limits.customers.book(), slot.policy().filter(|policy| policy.takes_overrides)?);
+        let (window, before) = (
+            self.limits.open_window(&self.cluster, slot.id, bucket, Some(start)).ok()??,
+            book.adjustment(bucket),
+        );
+        let has_room = before != Adjustment::default() || book.adjusted() < OVERRIDES_MAX;
+        let (old, new) =
+            (book.limit(policy, bucket)?.amount()?, book.limit_with(policy, bucket, Some(quota))?.amount()?);
+        (has_room && old != new).then_some(())?;
+        if new.is_below(old) && self.ledgers.buckets.contains_key(&bucket) {
+            self.limits.customers.note_reduction();
+        }
+        self.limits.customers.adjust(bucket, window, Adjustment { quota: Some(quota), ..before });
+        self.limits.customers.sweep(self.cluster.now()?);
+        Some(())
+    }
+
+    /// The data of the report's region, unless the report is overtaken or that data has no name yet.
+    fn reporting_data(&self, report: &UsageReport) -> Option<u64> {
+        let is_current = report.epoch == self.cluster.members.epoch(report.region).0;
+        self.cluster.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current)?;
+        self.cluster.datasets.data(report.region)
+    }
+
+    pub(super) fn report_gap(&mut self, report: &UsageReport, rows_max: usize) {
+        if self.reporting_data(report).is_some() && self.usage.is_news(report) {
+            self.add_gap(report.region, GapCause::Backlog, End::Soon);
+        }
+        self.report_usage(report, None, rows_max);
+    }
+
+    /// Its counts are those of the region's data, or of its `former` data.
+    pub(super) fn report_usage(&mut self, report: &UsageReport, former: Option<u64>, rows_max: usize) {
+        let Some(data) = self.reporting_data(report).map(|current| former.unwrap_or(current)) else { return };
+        self.note_late_counts(report, data);
+        let counted = self.limits.policies.iter().filter(|(_, policy, _)| policy.keeps_usage.is_some());
+        let counted: BTreeMap<&str, &Policy> =
+            counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
+        let (book, now) = (self.limits.customers.book(), self.cluster.now().unwrap_or_default());
+        let report = self.with_restarts(report, &counted);
+        let owner_of = |policy: &str, bucket: BucketId| match counted.get(policy) {
+            Some(policy) => Owner { tenant: book.tenant(policy, bucket), is_meter: policy.meter.is_some() },
+            None => Owner::STRANGER,
+        };
+        let room = match self.cluster.feature_level() >= KEEPS_ROOM {
+            true => Room::new(rows_max, &owner_of),
+            false => Room::for_all_alike(),
+        };
+        self.usage
+            .add(&report, data, now, room, |policy, bucket| quota_of(book, counted.get(policy)?, bucket));
+        let ended = report.periods.iter().filter(|(period, _)| period.window.end <= now);
+        for count in ended.flat_map(|(_, counts)| counts) {
+            self.apply_former_terms(count.bucket);
+        }
+        self.tidy_usage();
+    }
+
+    pub(super) fn tidy_usage(&mut self) {
+        self.date_gaps();
+        if let Some(now) = self.cluster.now() {
+            let certain = self.set_backs.certain(now, self.cluster.raft_time);
+            for bucket in self.usage.tidy(self.cluster.holders().map(|member| member.id), now, certain) {
+                self.former_terms.forget_row(bucket);
+            }
+        }
+    }
+}
+
+/// Whether a window's `bucket` can take this top-up.
+fn check_top_up(
+    book: &Book,
+    policy: &Policy,
+    bucket: BucketId,
+    (amount, direction): (u64, Direction),
+) -> Result<(), CustomerRefusal> {
+    let Some(limit @ Limit::Quota(quota)) = book.limit(policy, bucket) else {
+        return Err(CustomerRefusal::Invalid);
+    };
+    let is_registered = book.get(CustomerId::in_bucket(bucket)).is_some_and(|known| known.terms.is_some());
+    let added = book.adjustment(bucket).added;
+    match direction {
+        Direction::Add if quota.quota.saturating_add(amount) > limit.size_max(policy.mode) => {
+            Err(CustomerRefusal::TooLarge)
+        }
+        Direction::Add if quota.per == Period::Never && !is_registered => Err(CustomerRefusal::NotRegistered),
+        Direction::TakeBack if amount > added => Err(CustomerRefusal::NotAdded(added)),
+        Direction::Add | Direction::TakeBack => Ok(()),
+    }
+}
+
+fn quota_of(book: &Book, policy: &Policy, bucket: BucketId) -> Option<u64> {
+    if policy.meter.is_some() {
+        return Some(NO_LIMIT);
+    }
+    quota_in(book.limit(policy, bucket).as_ref().unwrap_or(&policy.limit))
+}
+
+pub(super) fn quota_in(limit: &Limit) -> Option<u64> {
+    match limit {
+        Limit::Quota(quota) => Some(quota.quota),
+        _ => None,
+    }
+}

@@ -1,0 +1,84 @@
+//! What regions say about the data in their stores.
+
+use crate::Pool;
+use crate::entry::{DescribeDataset, EXPLAINS_LACKS, KEEPS_BALANCES, NameDataset, RegionId};
+use crate::gaps::{End, GapCause};
+use quorate_quota::amount::Micros;
+use quorate_quota::lease_times::stored_ttl;
+use quorate_quota::policy::Policy;
+use std::collections::BTreeMap;
+
+impl Pool {
+    /// The region's usage was complete at the end of the epoch `reported`. That holds for its former data
+    /// only if no other daemon has joined since.
+    pub(super) fn name_dataset(&mut self, name: &NameDataset, reported: Option<u64>) {
+        let epoch = self.cluster.members.epoch(name.region);
+        let former = self.cluster.datasets.data(name.region).unwrap_or_default();
+        if self.cluster.datasets.note(name, epoch) {
+            self.cluster.liveness.lose(name.region);
+            if reported.is_none_or(|reported| reported.saturating_add(1) != epoch.0) {
+                self.add_gap(name.region, GapCause::Data(former), End::Soon);
+                self.date_gaps();
+            }
+            self.note_unknown_permits();
+            if self.cluster.feature_level() >= KEEPS_BALANCES {
+                self.ledgers.lose_allotments((&self.limits, &self.cluster), name.region);
+            }
+        }
+    }
+
+    pub(super) fn describe_dataset(&mut self, op: &DescribeDataset) {
+        let Some((data, since)) = self.cluster.dataset_of(op.region, op.nonce) else { return };
+        self.cluster.dataset_notes.gaps.insert(op.region, (data, op.gaps));
+        if let Some(starts_in) = op.starts_in {
+            let last = self.cluster.raft_time + stored_ttl(starts_in.or_zero());
+            self.end_lost_permits(op.region, since, last);
+            self.end_former_runs(op.region, last);
+        }
+    }
+
+    /// Ends the kept parts that the region cannot return, which nobody uses after the Raft time `last`.
+    pub(super) fn end_former_runs(&mut self, region: RegionId, last: Micros) {
+        let before = self.cluster.liveness.former_until(region);
+        self.cluster.liveness.end_former_runs(region, last);
+        let end = self.cluster.liveness.former_until(region);
+        if end == before {
+            return;
+        }
+        let has_traces = self.cluster.feature_level() >= EXPLAINS_LACKS;
+        // Ledgers that were advanced meanwhile have noted the later end. Permits keep their own.
+        let may_keep =
+            |id| self.limits.policies.policy(id).is_none_or(|p| !p.leases_permits() && p.period().is_none());
+        for (_, ledger) in self.ledgers.buckets.of_policies_mut(&may_keep) {
+            for record in ledger.records.iter_mut().filter(|record| record.region == region) {
+                let occupied_for = record.extra.slots().map_or(Micros::ZERO, |slots| slots.window);
+                let lease = record.extra.orphan_mut().filter(|orphan| !(has_traces && orphan.is_trace()));
+                lease.into_iter().for_each(|orphan| orphan.end_by(end + occupied_for));
+            }
+        }
+    }
+
+    /// Ends the region's leases of permits from before the epoch `since`, once a permit that was issued at
+    /// Raft time `last` has expired. Such a lease would last more than twice as long. Under `allow_and_count`
+    /// it ends now.
+    fn end_lost_permits(&mut self, region: RegionId, since: u64, last: Micros) {
+        let leased = self.limits.policies.iter().filter(|(_, policy, _)| policy.leases_permits());
+        let end = |id, policy: &Policy| match policy.counts_permits_later() {
+            true => self.cluster.raft_time,
+            false => last + self.limits.permit_lifetime(id, self.cluster.raft_time),
+        };
+        let ends: BTreeMap<u32, Micros> = leased.map(|(id, policy, _)| (id, end(id, policy))).collect();
+        for (_, ledger) in self.ledgers.buckets.of_policies_mut(&|policy| ends.contains_key(&policy)) {
+            let Some(end) = ends.get(&ledger.policy).copied() else { continue };
+            let Some(record) = ledger.records.iter_mut().find(|record| record.region == region) else {
+                continue;
+            };
+            if record.epoch < since {
+                record.expires = record.expires.min(end);
+            }
+            if let Some(orphan) = record.extra.orphan_mut() {
+                orphan.end_by(end);
+            }
+        }
+    }
+}

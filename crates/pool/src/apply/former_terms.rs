@@ -1,0 +1,59 @@
+//! Gives ended rows of usage the plan and limit that their customer had then.
+
+use super::customers::quota_in;
+use crate::Pool;
+use crate::former_terms::Former;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::limit::Period;
+use quorate_quota::policy::Policy;
+use std::sync::Arc;
+
+impl Pool {
+    /// Call this before the customer gets the `next` terms.
+    pub(super) fn keep_former_terms(&mut self, id: CustomerId, next: Option<&Terms>, sold: &[Arc<Policy>]) {
+        let terms = self.customers().get(id).and_then(|known| known.terms.as_ref());
+        let amounts = |terms: Option<&Terms>| {
+            terms.map(|terms| (terms.plan.clone(), terms.limits.clone())).unwrap_or_default()
+        };
+        let is_counted = self.usage.size() > 0 || sold.iter().any(|policy| policy.keeps_usage.is_some());
+        if !self.former_terms.has_begun() || !is_counted || amounts(terms) == amounts(next) {
+            return;
+        }
+        let until = self.cluster.caught_up_time().or(self.cluster.now()).unwrap_or_default();
+        let former = Former { terms: terms.cloned(), until, used: self.used_on_calendar(id, sold, until) };
+        for row in self.usage.rows(Some(id), None) {
+            if (row.is_final || row.period.window.end <= until) && self.former_terms.follows_customer(&row) {
+                self.former_terms.keep_plan(row.bucket, former.plan());
+            }
+        }
+        self.former_terms.record(id, former);
+    }
+
+    /// What the customer has used of the windows that a restart would end `now`.
+    pub(super) fn used_on_calendar(&self, id: CustomerId, sold: &[Arc<Policy>], now: Micros) -> i64 {
+        let is_on_calendar = |name: &Arc<str>| {
+            sold.iter()
+                .any(|policy| policy.name == *name && policy.period().is_some_and(Period::follows_anchors))
+        };
+        let rows = self.usage.rows(Some(id), None);
+        let running = rows.filter(|row| now < row.period.window.end && is_on_calendar(&row.period.policy));
+        running.map(|row| row.used).fold(0, i64::saturating_add)
+    }
+
+    /// Corrects the row of an ended window, if its customer had other terms then. That is so if it was first
+    /// reported after a change, or if a restart has just ended it.
+    pub(super) fn apply_former_terms(&mut self, bucket: BucketId) -> Option<()> {
+        let row =
+            self.usage.row(bucket).filter(|row| !row.is_final && self.former_terms.follows_customer(row))?;
+        let former = self.former_terms.at(CustomerId::in_bucket(bucket), row.period.window.end)?;
+        let mut policies = self.limits.policies.iter().map(|(_, policy, _)| policy);
+        let policy = policies.find(|policy| policy.name == row.period.policy);
+        let limit =
+            policy.and_then(|policy| self.customers().limit_under(policy, bucket, former.terms.as_ref()));
+        self.former_terms.keep_plan(bucket, former.plan());
+        self.usage.set_limit(bucket, quota_in(&limit?)?);
+        Some(())
+    }
+}

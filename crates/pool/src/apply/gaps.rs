@@ -1,0 +1,165 @@
+//! Notes which usage regions may have lost, and what they learn about it later.
+
+use crate::Pool;
+use crate::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, UsageReport};
+use crate::gaps::{End, GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, Place};
+use quorate_quota::amount::Micros;
+use quorate_quota::calendar::WALL_MAX;
+use quorate_quota::policy::{OnStoreFailure, Policy};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+impl Place {
+    fn is_used_by(self, policy: &Policy) -> bool {
+        policy.keeps_usage.is_some()
+            && (self == Self::Store || policy.on_store_failure == OnStoreFailure::AllowAndCount)
+    }
+}
+
+impl Pool {
+    /// Notes that the region's unreported usage is gone.
+    pub(crate) fn lose_usage(&mut self, region: RegionId) {
+        self.add_gap(region, GapCause::Other, End::Soon);
+    }
+
+    /// Adds a gap from where the region's reports were last complete.
+    pub(super) fn add_gap(&mut self, region: RegionId, cause: GapCause, end: End) {
+        let Some(member) = self.cluster.members.get(region).filter(|member| !member.witness) else { return };
+        if self.cluster.feature_level() < COUNTS_EXACTLY {
+            if self.policies_in(Place::Store).next().is_some() {
+                let now = self.cluster.furthest_time().or(self.cluster.now()).unwrap_or(WALL_MAX);
+                self.usage.lose(region, &member.name, now);
+            }
+            return;
+        }
+        let is_backlog = matches!(cause, GapCause::Backlog | GapCause::Replica(_));
+        let (place, start) =
+            (if is_backlog { Place::Backlog } else { Place::Store }, self.usage.complete_until(region));
+        let named: BTreeSet<Arc<str>> =
+            self.policies_in(place).chain(self.gaps.formerly_in(place, start)).cloned().collect();
+        if named.is_empty() {
+            return;
+        }
+        let knows_customers = !self.precedes_restore(start);
+        let policies = match knows_customers {
+            true => GapPolicies::Only(named),
+            false => {
+                let spared = self.policies_in(Place::Store).filter(|name| !named.contains(*name));
+                GapPolicies::AllBut(spared.cloned().collect())
+            }
+        };
+        let (region, noted_at) = (member.name, self.cluster.now().unwrap_or_default());
+        self.gaps.add(Gap { region, cause, start, end, noted_at, policies, buckets: None, knows_customers });
+    }
+
+    fn policies_in(&self, place: Place) -> impl Iterator<Item = &Arc<str>> {
+        let all = self.limits.policies.iter().map(|(_, policy, _)| policy);
+        all.filter(move |policy| place.is_used_by(policy)).map(|policy| &policy.name)
+    }
+
+    /// Call this before the `next` policies come into force. A later gap may reach back to the present ones.
+    pub(super) fn note_former_policies(&mut self, next: &[Policy]) {
+        if self.cluster.feature_level() < COUNTS_EXACTLY {
+            return;
+        }
+        let present = self.limits.policies.iter().map(|(_, policy, _)| policy);
+        let counts: BTreeMap<&str, bool> = present.map(|p| (&*p.name, p.keeps_usage.is_some())).collect();
+        let switches = |next: &&Policy| counts.get(&*next.name) == Some(&next.keeps_usage.is_none());
+        for policy in Vec::from_iter(next.iter().filter(switches)) {
+            self.note_uncounted(policy);
+        }
+        let now = self.cluster.furthest_time().unwrap_or(WALL_MAX);
+        for place in [Place::Store, Place::Backlog] {
+            let staying = next.iter().filter(|policy| place.is_used_by(policy));
+            let staying: BTreeSet<&str> = staying.map(|policy| &*policy.name).collect();
+            let leaving = self.policies_in(place).filter(|name| !staying.contains(&***name));
+            for name in leaving.cloned().collect::<Vec<_>>() {
+                self.gaps.note_former((name, place), now, self.usage.final_until());
+            }
+        }
+    }
+
+    /// Marks the running windows of a policy whose `next` version stops counting usage, or counts it again.
+    fn note_uncounted(&mut self, next: &Policy) {
+        let noted_at = self.cluster.now().unwrap_or_default();
+        let start = match next.keeps_usage {
+            None => Some(noted_at),
+            Some(_) => self.gaps.counted_until(&next.name).map(|until| until.min(noted_at)),
+        };
+        let Some(start) = start else { return };
+        for member in self.cluster.holders() {
+            self.gaps.add(Gap {
+                region: Arc::clone(&member.name),
+                cause: GapCause::Uncounted,
+                start,
+                end: End::Soon,
+                noted_at,
+                policies: GapPolicies::Only([Arc::clone(&next.name)].into()),
+                buckets: None,
+                knows_customers: true,
+            });
+        }
+        self.date_gaps();
+    }
+
+    pub(super) fn report_gaps(&mut self, report: &GapReport) {
+        let is_current = report.epoch == self.cluster.members.epoch(report.region).0;
+        let Some(member) = self.cluster.members.get(report.region).filter(|_| is_current) else { return };
+        if !self.gaps.note_report(report) {
+            return;
+        }
+        for (entry, fate) in &report.replicas {
+            let cause = GapCause::Replica(*entry);
+            match fate {
+                ReplicaFate::Silent => self.add_gap(report.region, cause, End::Unknown),
+                ReplicaFate::Ended => {
+                    self.add_gap(report.region, cause, End::Soon);
+                    self.gaps.end_open(&member.name, Some(cause));
+                }
+                ReplicaFate::Delivered => self.gaps.narrow(&member.name, cause, &[]),
+            }
+        }
+        if let Some((data, doubted)) = &report.recovered {
+            self.gaps.narrow(&member.name, GapCause::Data(*data), doubted);
+        }
+        self.date_gaps();
+    }
+
+    /// The operator vouches that the region's silent replicas have stopped.
+    pub(super) fn end_gaps(&mut self, region: &str) {
+        self.gaps.end_open(region, None);
+        self.date_gaps();
+    }
+
+    /// Gives an end to the gaps that wait for cluster time to catch up.
+    pub(crate) fn date_gaps(&mut self) {
+        if let Some(now) = self.cluster.furthest_time() {
+            self.gaps.date_ends(now);
+        }
+    }
+
+    /// Adds gaps for the counts of the dataset `data` that the table is about to refuse as too late.
+    pub(super) fn note_late_counts(&mut self, report: &UsageReport, data: u64) {
+        let is_noted = self.cluster.feature_level() >= COUNTS_EXACTLY && self.usage.is_news(report);
+        let Some(member) = self.cluster.members.get(report.region).filter(|_| is_noted) else { return };
+        let final_until = self.usage.final_until();
+        for (period, counts) in report.periods.iter().filter(|(period, _)| period.window.end <= final_until) {
+            let source = (report.region, data);
+            let late =
+                counts.iter().filter(|count| self.usage.of_source(count.bucket, source) != count.total);
+            let late: BTreeSet<_> = late.map(|count| count.bucket).collect();
+            if !late.is_empty() {
+                self.gaps.add(Gap {
+                    region: Arc::clone(&member.name),
+                    cause: GapCause::Late,
+                    start: period.window.start,
+                    end: End::At(period.window.end - Micros(1)),
+                    noted_at: self.cluster.now().unwrap_or_default(),
+                    policies: GapPolicies::Only([Arc::clone(&period.policy)].into()),
+                    buckets: Some(late).filter(|late| late.len() <= GAP_BUCKETS_MAX),
+                    knows_customers: false,
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Validates lease requests, finds their ledger, and hands them to the allocator of their kind.
+
+use crate::Pool;
+use crate::allocate::allotments::WindowFacts;
+use crate::allocate::offer::Answer;
+use crate::allocate::{allotments, permits, rate, slots};
+use crate::capacity::PoolCapacity;
+use crate::entry::{
+    Applied, Booking, Keeping, LeaseRequest, ORDERS_CORRECTIONS, RateRequest, RateTerms, RenewLiveness,
+    SERVES_THROUGH_FAULTS, SlotRequest, WindowLeaseRequest,
+};
+use crate::ledger::{Ledger, PendingCorrection, Sender};
+use crate::legacy::timed;
+use crate::members::MemberPhase;
+use crate::policies::slot::PolicySlot;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::lease_times::LEASE_MAX;
+
+impl Pool {
+    pub(super) fn renew_liveness(&mut self, renewal: &RenewLiveness) {
+        let (epoch, nonce) = self.cluster.members.epoch(renewal.region);
+        // A region that has left has a new epoch too.
+        if nonce == renewal.nonce
+            && self.cluster.datasets.first_epoch_with_data(renewal.region, epoch).is_some()
+        {
+            self.cluster.liveness.renew(renewal, epoch, self.cluster.raft_time);
+            if self.cluster.feature_level() >= SERVES_THROUGH_FAULTS {
+                self.cluster.liveness.extend_run(renewal.region);
+            }
+            if let Some(now) = self.cluster.agreed_time() {
+                self.ledgers.standing.cover(
+                    renewal.region,
+                    now + renewal.length.min(LEASE_MAX),
+                    self.cluster.raft_time,
+                );
+            }
+        }
+    }
+
+    /// Below feature level 8 a lease request names no incarnation, so the pool assumes that of its record.
+    pub(super) fn request_without_incarnation(
+        &mut self,
+        op: &RateRequest,
+        (keeping, booking): (Keeping, Option<Booking>),
+        applied: &mut Applied,
+    ) {
+        let held_in = self.record_incarnation(op.request.bucket, op.request.region);
+        self.request_rate(op, RateTerms { held_in, keeping, booking }, applied);
+    }
+
+    /// Answers a live region. One may return its lease even if the policy no longer leases anything.
+    pub(super) fn request_rate(&mut self, op: &RateRequest, terms: RateTerms, applied: &mut Applied) {
+        let LeaseRequest { region, epoch, policy, bucket, .. } = op.request;
+        let since = self.cluster.datasets.first_epoch_with_data(region, epoch);
+        let Some((since, incarnation)) = since.zip(self.cluster.liveness.incarnation(region)) else { return };
+        if !self.cluster.is_current(&op.request) {
+            return;
+        }
+
+        if !self.limits.policies.slot(policy).is_some_and(PolicySlot::leases_rate) {
+            let ledger = self.ledgers.buckets.get_mut(&bucket).filter(|ledger| ledger.policy == policy);
+            if ledger.is_some_and(|ledger| rate::take_back(ledger, &op.request, since)) {
+                applied.records.push((region, bucket));
+            }
+            return;
+        }
+        let speaks_of_ended_lease =
+            terms.held_in != self.record_incarnation(bucket, region) && !planted(Bug::ReturnOutlivesLease);
+        let sender = Sender { speaks_of_ended_lease, ..self.sender(&op.request, since) };
+        self.answer_with(&op.request, None, applied, |capacity, ledger| {
+            rate::answer(capacity, ledger, (op, terms.keeping, terms.booking), (sender, incarnation))
+        });
+    }
+
+    /// Answers a live region.
+    pub(super) fn request_slots(&mut self, op: &SlotRequest, applied: &mut Applied) {
+        let LeaseRequest { region, epoch, policy, .. } = op.request;
+        let since = self.cluster.datasets.first_epoch_with_data(region, epoch);
+        let Some((since, incarnation)) = since.zip(self.cluster.liveness.incarnation(region)) else { return };
+        if !self.leases_slots(policy) {
+            return;
+        }
+        let sender = self.sender(&op.request, since);
+        self.answer_with(&op.request, None, applied, |capacity, ledger| {
+            slots::answer(capacity, ledger, op, (sender, incarnation))
+        });
+    }
+
+    pub(super) fn request_timed(
+        &mut self,
+        request: &LeaseRequest,
+        start: Option<Micros>,
+        applied: &mut Applied,
+    ) {
+        if self.cluster.leases_stay()
+            && self.limits.policies.slot(request.policy).is_some_and(PolicySlot::leases_stay)
+        {
+            return;
+        }
+
+        let since = match self.cluster.datasets.first_epoch_with_data(request.region, request.epoch) {
+            Some(since) => since,
+            // A lease in unidentified data could later pass for one in the data before it.
+            None if self.cluster.datasets.data(request.region).is_some() => return,
+            None => request.epoch,
+        };
+        let sender = self.sender(request, since);
+        let reset = self.ledgers.resets.get(&request.bucket).cloned();
+        let reset = reset.filter(|_| self.correction(&request.bucket).is_none());
+        self.answer_with(request, start, applied, |capacity, ledger| match capacity.permits {
+            true => permits::answer(capacity, ledger, request, sender),
+            false => timed::answer(capacity, ledger, request, sender, reset.as_ref()),
+        });
+    }
+
+    pub(super) fn request_allotment(
+        &mut self,
+        WindowLeaseRequest { start, request }: &WindowLeaseRequest,
+        applied: &mut Applied,
+    ) {
+        let Some(since) = self.cluster.datasets.first_epoch_with_data(request.region, request.epoch) else {
+            return;
+        };
+        let policy = self.limits.policies.policy(request.policy);
+        let is_budget =
+            self.cluster.leases_stay() && policy.is_some_and(|policy| !policy.has_short_windows());
+        let sender = self.sender(request, since);
+        let facts = WindowFacts { is_budget, has_reserve: self.cluster.has_reserve(request.region, *start) };
+        self.answer_with(request, Some(*start), applied, |capacity, ledger| {
+            allotments::answer(capacity, ledger, request, sender, facts)
+        });
+    }
+
+    /// Runs `answer` on the request's ledger, and freezes the ledger if it does not balance afterwards.
+    fn answer_with(
+        &mut self,
+        request: &LeaseRequest,
+        start: Option<Micros>,
+        applied: &mut Applied,
+        answer: impl FnOnce(&PoolCapacity<'_>, &mut Ledger) -> Option<Answer>,
+    ) {
+        let Ok(window) = self.valid_window(request, start) else { return };
+        let Some((capacity, ledger)) = self.ledger_mut(request.policy, request.bucket, window) else {
+            return;
+        };
+        let Some(Answer { regions, balance }) = answer(&capacity, ledger) else { return };
+        applied.records.extend(regions.into_iter().map(|region| (region, request.bucket)));
+        if balance.and_then(|()| ledger.check(&capacity)).is_err() {
+            ledger.frozen = true;
+            applied.breached.push(request.bucket);
+        }
+    }
+
+    /// See [`Ledgers::open`](crate::Ledgers::open). Only [`OpenWindow`](crate::OpenWindow)
+    /// creates one that may have standing allotments.
+    pub(crate) fn ledger_mut(
+        &mut self,
+        policy: u32,
+        bucket: BucketId,
+        window: Option<Window>,
+    ) -> Option<(PoolCapacity<'_>, &mut Ledger)> {
+        let is_short =
+            self.cluster.leases_stay() && self.limits.may_have_standing(self.limits.policies.slot(policy)?);
+        if let (Some(window), true, false) = (window, is_short, self.ledgers.buckets.contains_key(&bucket)) {
+            self.ledgers.standing.pause(self.cluster.raft_time);
+            if self.ledgers.standing.may_apply_to(policy, window) {
+                return None;
+            }
+        }
+        self.ledgers.open((&self.limits, &self.cluster), (policy, bucket), window)
+    }
+
+    /// The window of a request that is valid, apart from its sequence number, which the ledger checks.
+    pub(crate) fn valid_window(
+        &self,
+        request: &LeaseRequest,
+        start: Option<Micros>,
+    ) -> Result<Option<Window>, ()> {
+        let is_pooled = match self.limits.schedule(request.policy).zip(start) {
+            Some((schedule, start)) => schedule.layout_at(start).is_pooled(),
+            None => self.limits.may_be_pooled(request.policy),
+        };
+        if !is_pooled || !self.cluster.is_current(request) {
+            return Err(());
+        }
+        self.limits.open_window(&self.cluster, request.policy, request.bucket, start)
+    }
+
+    fn sender(&self, request: &LeaseRequest, since: u64) -> Sender {
+        Sender {
+            is_active: self.cluster.members.phase(request.region) == MemberPhase::Active,
+            since,
+            speaks_of_ended_lease: false,
+            correction: self.pending_correction(request),
+        }
+    }
+
+    fn pending_correction(&self, &LeaseRequest { bucket, region, .. }: &LeaseRequest) -> PendingCorrection {
+        let reset = self.correction(&bucket).and(self.ledgers.resets.get(&bucket));
+        if reset.is_none_or(|reset| reset.pending_for(region).is_none()) {
+            return PendingCorrection::None;
+        }
+        let is_later = self.cluster.feature_level() >= ORDERS_CORRECTIONS
+            && self.is_granted_after_correction(bucket, region);
+        if is_later { PendingCorrection::BeforeGrant } else { PendingCorrection::AfterGrant }
+    }
+}

@@ -1,0 +1,157 @@
+//! Opens the windows of short quotas, and sizes their [standing allotments](crate::standing).
+
+use crate::Pool;
+use crate::allocate::allotments;
+use crate::entry::{
+    AckKept, OpenWindow, RECOVERS_LOSSES, RegionId, SERVES_THROUGH_FAULTS, SHARES_KEPT_PARTS, StandingAsk,
+};
+use crate::ledgers::BUCKETS_MAX;
+use crate::members::MemberPhase;
+use crate::query::keeping::Failovers;
+use crate::standing::Sizing;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::WALL_MAX;
+
+impl Pool {
+    pub(super) fn open_short_window(&mut self, op: &OpenWindow) {
+        if self.cluster.leases_stay() {
+            self.open_ledger(op);
+            // The window may have ended on the way, and the region still wants more of the next.
+            op.ask.and_then(|ask| self.enlarge_standing(op, &ask));
+        }
+    }
+
+    fn open_ledger(&mut self, &OpenWindow { policy, name, start, .. }: &OpenWindow) -> Option<()> {
+        let slot = self.limits.policies.slot(policy).filter(|slot| self.limits.may_have_standing(slot))?;
+        let window = self.limits.open_window(&self.cluster, policy, name, Some(start)).ok()??;
+        let bucket = slot.policy()?.window_bucket(name, start)?;
+        if self.ledgers.buckets.contains_key(&bucket) {
+            return None;
+        }
+        let with_epoch = |(region, tokens)| (region, self.cluster.members.epoch(region).0, tokens);
+        let mut standing: Vec<_> = self.ledgers.standing.counted(name, window).map(with_epoch).collect();
+        if planted(Bug::KeptStandingUncounted) {
+            standing.retain(|(region, ..)| self.cluster.liveness.incarnation(*region).is_some());
+        }
+        let (capacity, ledger) =
+            self.ledgers.open((&self.limits, &self.cluster), (policy, bucket), Some(window))?;
+        let is_lost = |region| {
+            self.cluster.feature_level() >= RECOVERS_LOSSES && self.cluster.has_lost_window(region, start)
+        };
+        for (region, epoch, tokens) in standing {
+            allotments::allot_unasked(&capacity, ledger, (region, epoch), tokens);
+            // The region's new data takes no standing allotment here, but the lost data may have.
+            if let Some(record) = ledger.record_mut(region).filter(|_| is_lost(region)) {
+                record.lose_beyond(capacity.share_of(region).burst);
+            }
+        }
+        Some(())
+    }
+
+    /// Where one region serves, opens the running windows whose standing allotment exceeds a quota that
+    /// `may_be_lowered`. The region finds them overdrawn, and returns the tokens that it would have spent.
+    pub(super) fn open_overdrawn_windows(&mut self, may_be_lowered: impl Fn(BucketId) -> bool) {
+        if !self.cluster.has_one_holder() {
+            return;
+        }
+        let standing = &self.ledgers.standing;
+        let overdrawn =
+            standing.names().filter(|(_, name)| may_be_lowered(*name)).filter_map(|(policy, name)| {
+                let Sizing { pool, window, .. } = self.sizing(policy, name, None)?;
+                let counted: Tokens = standing.counted(name, window).map(|(_, tokens)| tokens).sum();
+                (counted > pool?).then_some(OpenWindow { policy, name, start: window.start, ask: None })
+            });
+        for op in Vec::from_iter(overdrawn) {
+            self.open_ledger(&op);
+        }
+    }
+
+    fn enlarge_standing(&mut self, op: &OpenWindow, ask: &StandingAsk) -> Option<()> {
+        if self.cluster.members.phase(ask.region) != MemberPhase::Active {
+            return None;
+        }
+        let (slot, now) = (self.limits.policies.slot(op.policy)?, self.cluster.now()?);
+        let (policy, sizing) = (slot.policy()?, self.sizing(op.policy, op.name, Some(op.start))?);
+        self.limits.standing_revision(slot, sizing.window)?;
+        let ledger = self.ledgers.buckets.get(&policy.window_bucket(op.name, sizing.window.start)?);
+        let records = ledger.into_iter().flat_map(|ledger| &ledger.records);
+        let active: Vec<RegionId> = records.filter(|r| r.demand.is_positive()).map(|r| r.region).collect();
+        let saves_memory = ask.saves_memory || self.ledgers.standing.len() >= BUCKETS_MAX;
+        self.ledgers.standing.enlarge(
+            op.name,
+            &StandingAsk { saves_memory, ..*ask },
+            (&sizing, &active),
+            now,
+        );
+        if self.fits_standing() {
+            self.ledgers.standing.fit(op.name, Some(sizing), now);
+        }
+        Some(())
+    }
+
+    /// Whether standing allotments have kept parts, and follow their bucket's limit.
+    fn fits_standing(&self) -> bool {
+        self.cluster.feature_level() >= SERVES_THROUGH_FAULTS
+    }
+
+    /// `None` if the policy has no standing allotments. Later windows will have no top-up, but probably the
+    /// override of the window that a region has `asked_in`.
+    fn sizing(&self, id: u32, name: BucketId, asked_in: Option<Micros>) -> Option<Sizing> {
+        let slot = self.limits.policies.slot(id).filter(|slot| slot.has_standing_allotments())?;
+        let (policy, book) = (slot.policy()?, self.customers());
+        let window = book.window_at(policy, name, self.cluster.now()?)?;
+        let overridden = asked_in.and_then(|start| book.adjustment(policy.window_bucket(name, start)?).quota);
+        let pool = match book.limit_with(policy, name, overridden) {
+            Some(limit) => self.limits.holdings(slot, &limit, Some(window.start))?.pool.1,
+            None => slot.pool.1,
+        };
+        Some(Sizing {
+            revision: (id, slot.divided_since()),
+            pool: (asked_in.is_some() || !policy.takes_overrides).then_some(pool),
+            scale: policy.scale,
+            // What a failover undoes or strands ends with its window.
+            kept_percent: self.kept_percent(policy, Failovers::Harmless).unwrap_or(0),
+            shares_kept: self.cluster.feature_level() >= SHARES_KEPT_PARTS,
+            window,
+        })
+    }
+
+    /// Retires and fits the buckets that are due after `elapsed`.
+    pub(super) fn sweep_standing(&mut self, elapsed: Micros) {
+        let Some(now) = self.cluster.now() else { return };
+        let swept = self.ledgers.standing.sweep(elapsed, now);
+        if !self.fits_standing() {
+            return;
+        }
+        for (policy, name) in swept {
+            let sizing = self.sizing(policy, name, None);
+            self.ledgers.standing.fit(name, sizing, now);
+        }
+        // A region that has left has acknowledged that, or is dead.
+        let has_left = |&(region, _): &_| self.cluster.members.phase(region) == MemberPhase::Removed;
+        let gone = self.ledgers.standing.awaited(now).find(has_left);
+        if let Some((region, reductions)) = gone
+            && let Some(reached) = self.cluster.furthest_time()
+        {
+            let (epoch, _) = self.cluster.members.epoch(region);
+            self.ack_kept(&AckKept { region, epoch, reductions, reached });
+        }
+    }
+
+    /// No later change waits for a region that leaves, so it must keep nothing.
+    pub(super) fn end_standing(&mut self, region: RegionId) {
+        if self.fits_standing() {
+            self.ledgers.standing.end_all_of(region, self.cluster.now().unwrap_or_default());
+        }
+    }
+
+    pub(super) fn ack_kept(&mut self, ack: &AckKept) {
+        let Some(now) = self.cluster.now() else { return };
+        if self.cluster.members.epoch(ack.region).0 == ack.epoch {
+            let reached = ack.reached.max(now).min(WALL_MAX);
+            self.ledgers.standing.ack(&AckKept { reached, ..*ack }, now);
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Restarts a customer's windows, and lets customers keep their starting credit.
+
+use crate::Pool;
+use crate::customers::CustomerEventKind;
+use crate::entry::{CustomerRefusal, Restart, SUBSCRIPTIONS, UsageCount, UsageReport};
+use crate::resets::RESET_TEXT_MAX;
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{Book, Customer, CustomerId, Keeper, Plan, starting_credit};
+use quorate_quota::policy::Policy;
+use quorate_quota::usage::UsagePeriod;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+impl Pool {
+    /// Returns the customers' revision.
+    pub(super) fn restart(&mut self, restart: &Restart) -> Result<u64, CustomerRefusal> {
+        let (book, id) = (self.limits.customers.book(), CustomerId::of(&restart.customer));
+        let known = book.get(id).filter(|known| *known.name == *restart.customer && known.terms.is_some());
+        let known = known.ok_or(CustomerRefusal::Unknown)?;
+        if restart.id.len() > RESET_TEXT_MAX {
+            return Err(CustomerRefusal::Invalid);
+        }
+        if self.limits.customers.has_restarted(restart)? {
+            return Ok(book.revision());
+        }
+        let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
+        // Rounded down, so that the very next top-up goes to the new window.
+        let (at, policies) = (Micros::seconds(now.0.div_euclid(MICROS_PER_SECOND)), self.sold_policies());
+        let next =
+            known.restarted(policies.iter().map(|policy| &**policy), at).ok_or(CustomerRefusal::TooSoon)?;
+        self.renew_usage_limits(id, &policies, now);
+        self.former_terms.restart(id, at, self.used_on_calendar(id, &policies, now));
+        self.limits.customers.restart(restart, next, now);
+        let book = self.limits.customers.book();
+        self.usage.cut_short(id, |period, bucket| {
+            let policy = policies.iter().find(|policy| policy.name == period.policy)?;
+            cut_short(book, policy, bucket, period.window)
+        });
+        let ended = self.usage.rows(Some(id), None).filter(|row| row.period.window.end == at);
+        for bucket in ended.map(|row| row.bucket).collect::<Vec<_>>() {
+            self.apply_former_terms(bucket);
+        }
+        let event = CustomerEventKind::Restarted { id: restart.id.clone() };
+        self.limits.customers.record(&restart.customer, 1, event, &restart.note);
+        Ok(self.customers().revision())
+    }
+
+    /// The report with each count in its window as it is now. A store labels a count once, so it goes on
+    /// stating the end that the window had before a restart.
+    pub(super) fn with_restarts<'r>(
+        &self,
+        report: &'r UsageReport,
+        policies: &BTreeMap<&str, &Policy>,
+    ) -> Cow<'r, UsageReport> {
+        let shorter = |period: &UsagePeriod, count: &UsageCount| {
+            cut_short(self.customers(), policies.get(&*period.policy)?, count.bucket, period.window)
+        };
+        let counts = || {
+            report.periods.iter().flat_map(|(period, counts)| counts.iter().map(move |count| (period, count)))
+        };
+        if self.cluster.feature_level() < SUBSCRIPTIONS
+            || counts().all(|(period, count)| shorter(period, count).is_none())
+        {
+            return Cow::Borrowed(report);
+        }
+        let periods = counts().map(|(period, count)| {
+            let window = shorter(period, count).unwrap_or(period.window);
+            (UsagePeriod { window, ..period.clone() }, vec![count.clone()])
+        });
+        Cow::Owned(UsageReport { periods: periods.collect(), ..*report })
+    }
+
+    /// Call this before the policies are replaced by `next`. A removed policy may return with less.
+    pub(super) fn keep_starting_credits(&mut self, next: &[Policy]) {
+        if self.cluster.feature_level() < SUBSCRIPTIONS || self.customers().size() == 0 {
+            return;
+        }
+        let plans: Vec<Plan> =
+            self.limits.customers.subscribers().keys().cloned().map(Some).chain([None]).collect();
+        for policy in self.sold_policies().iter().filter(|policy| policy.is_prepaid()) {
+            let next = next.iter().find(|next| next.name == policy.name);
+            for plan in &plans {
+                let credit = starting_credit(policy, plan);
+                if next.map_or(0, |next| starting_credit(next, plan)) < credit {
+                    self.limits.customers.keep_credit(
+                        &policy.name,
+                        Keeper::Subscribers(plan.clone()),
+                        credit,
+                    );
+                }
+            }
+        }
+    }
+
+    /// Call this before a customer becomes `next`, with another plan or removed.
+    pub(super) fn keep_own_credits(&mut self, next: &Customer, policies: &[Arc<Policy>]) {
+        if self.cluster.feature_level() < SUBSCRIPTIONS {
+            return;
+        }
+        let id = CustomerId::of(&next.name);
+        for policy in policies.iter().filter(|policy| policy.is_prepaid()) {
+            let credit_of =
+                |of: &Customer| of.terms.as_ref().map_or(0, |terms| starting_credit(policy, &terms.plan));
+            let credit = self.customers().get(id).map_or(0, credit_of);
+            if credit_of(next) < credit {
+                self.limits.customers.keep_credit(&policy.name, Keeper::Customer(id), credit);
+            }
+        }
+    }
+}
+
+/// The bucket's `window` as a restart has ended it, if one has.
+fn cut_short(book: &Book, policy: &Policy, bucket: BucketId, window: Window) -> Option<Window> {
+    book.bridged_window(policy, bucket, window.start).filter(|known| known.end < window.end)
+}

@@ -1,0 +1,109 @@
+//! The operations on customers and their usage.
+
+use super::{ChangeNote, RegionId};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Terms;
+use quorate_quota::usage::{UsagePeriod, Values};
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetCustomers {
+    /// Each names another customer.
+    pub changes: Vec<CustomerChange>,
+    pub note: ChangeNote,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CustomerChange {
+    pub name: String,
+    /// If set, the customer must have this revision. That of an unknown one is 0.
+    pub expected: Option<u64>,
+    /// `None` removes the customer.
+    pub terms: Option<Terms>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopUp {
+    /// The [policy's id](crate::PolicyView::id).
+    pub policy: u32,
+    /// The bucket's id without a window. The pool picks the running one.
+    pub name: BucketId,
+    /// The name of the bucket's customer, for the audit trail.
+    pub customer: String,
+    pub amount: u64,
+    /// The operator's id. A second top-up of this bucket with the same id adds nothing.
+    pub id: String,
+    pub note: ChangeNote,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restart {
+    pub customer: String,
+    /// The operator's id. A second restart of this customer with the same id does nothing.
+    pub id: String,
+    pub note: ChangeNote,
+}
+
+/// A limit override has brought another quota for one window's bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resize {
+    pub policy: u32,
+    pub bucket: BucketId,
+    pub start: Micros,
+    pub quota: u64,
+}
+
+/// Why the customers did not change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum CustomerRefusal {
+    #[error("the customer has changed meanwhile; read it and apply your change to that")]
+    Conflict,
+    #[error("the policies have changed meanwhile, and no longer allow this")]
+    Invalid,
+    #[error("a name is there twice, or has the same hash as another customer's; choose another")]
+    NameTaken,
+    #[error("the cluster holds {} customers, and no more; remove some", crate::CUSTOMERS_MAX)]
+    TooManyCustomers,
+    #[error(
+        "the cluster remembers {} top-ups and restarts, and no more; older ones expire",
+        crate::TOP_UPS_MAX
+    )]
+    TooManyTopUps,
+    #[error("a majority of the regions has not reported its clocks yet; try again")]
+    NoTime,
+    #[error("prepaid credit is for registered customers; register this one first")]
+    NotRegistered,
+    #[error("this id was used with another amount; give each top-up an id of its own")]
+    OtherAmount,
+    #[error("the quota would exceed {}; add less", quorate_quota::amount::QUOTA_MAX)]
+    TooLarge,
+    #[error(
+        "the running window has top-ups of {0}; take back at most that, or give the customer a lower limit"
+    )]
+    NotAdded(u64),
+    #[error("there is no such customer; register it first")]
+    Unknown,
+    #[error("one of the customer's windows has begun in this very second; try again")]
+    TooSoon,
+}
+
+/// Counts are totals of one dataset, so a repeated report changes nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageReport {
+    pub region: RegionId,
+    pub epoch: u64,
+    /// Increases with each report of this region and epoch.
+    pub seq: u64,
+    pub periods: Vec<(UsagePeriod, Vec<UsageCount>)>,
+    /// With this report, the region has told all usage of the windows that end by this cluster time.
+    pub complete_until: Micros,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageCount {
+    pub bucket: BucketId,
+    pub values: Values,
+    /// Whole tokens: charges minus refunds.
+    pub total: i64,
+}

@@ -1,0 +1,71 @@
+//! The operations by which a region tells what its store has lost, lets a standby continue, gives back what
+//! quotas withhold, and sets cluster time back.
+
+use super::{ChangeNote, Join, RegionId};
+use quorate_quota::amount::Micros;
+use serde::{Deserialize, Serialize};
+
+/// Says what the data in a region's store knows nothing about. Advisory, apart from [`Self::starts_in`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeDataset {
+    pub region: RegionId,
+    /// The nonce of the [`Join`] that began the region's epoch.
+    pub nonce: u64,
+    pub gaps: Gaps,
+    /// For new data: the time from the proposal until nobody can use the former data any more.
+    pub starts_in: Option<Micros>,
+}
+
+/// The windows whose spending a region does not know.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gaps {
+    /// The store lacks those that began by this cluster time. `None` if nothing was spent before its data.
+    pub store: Option<Micros>,
+    /// The accounts of `split` quotas lack those that began by this cluster time.
+    pub accounts: Micros,
+    /// Replicas may have spent each account's advance.
+    pub has_advances: bool,
+}
+
+/// Lets the region's standby continue its data. The member promises to start no other data before a
+/// [`Join`] of its own has committed, which withdraws the offer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OfferDataset {
+    pub region: RegionId,
+    /// The nonce of the [`Join`] that began the region's epoch.
+    pub nonce: u64,
+}
+
+/// A standby's [`Join`]. It applies only while this data is [on offer](OfferDataset), and keeps the offer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeOver {
+    pub join: Join,
+    pub data: u64,
+}
+
+/// Gives back what quotas [withhold](crate::Withholding) in their running windows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GiveBack {
+    /// The [policies' ids](crate::PolicyView::id).
+    pub policies: Vec<u32>,
+    /// The proposer has seen what this version withholds. Under another, nothing changes.
+    pub version: u64,
+    pub note: ChangeNote,
+}
+
+/// After a restore, a region has looked for usage in its store that the backup lacks, and has reported it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recounted {
+    pub region: RegionId,
+    /// False if the store has refused the search.
+    pub is_whole: bool,
+}
+
+/// Sets cluster time back, after a majority of the wall clocks was ahead.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetBack {
+    pub by: Micros,
+    /// The earlier set-backs that the proposer knows of. After another, nothing changes.
+    pub set_backs: u64,
+    pub note: ChangeNote,
+}

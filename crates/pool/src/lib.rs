@@ -1,0 +1,162 @@
+//! The replicated state machine. Each bucket has a pool, the part of its limit outside the regions' reserves,
+//! from which regions get leases. The design follows escrow accounts (O'Neil, 1986), bounded counters
+//! (Balegas et al., 2015) and leases (Gray and Cheriton, 1989).
+//!
+//! Every member passes the same entries to [`Pool::apply`], and a region reads its leases from its own
+//! copy. No entry can make the pool panic or grant more than it has. `docs/design/protocol.md` describes
+//! the protocol.
+//!
+//! | part | knows | its components |
+//! | --- | --- | --- |
+//! | [`Cluster`] | who takes part, and the time | `members`, `cluster_time`, `liveness`, `datasets` |
+//! | [`Limits`] | what each holder may have of a bucket: its `capacity` | `policies`, `customers`, `schedules`, `layouts`, `calendars`, `former_ttls`, `retired`, `corrections`, `given_back` |
+//! | [`Ledgers`] | what each holder has | `ledger`, `record`, `windows`, `standing`, `resets`, `lost` |
+//!
+//! A part reads only those above it. `apply` and `restore` change them, `allocate` answers a lease request
+//! against one ledger, and `api` and `query` read. `legacy` has what only earlier releases wrote.
+#![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
+#![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects, clippy::as_conversions, clippy::unwrap_used))]
+#![cfg_attr(test, allow(clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
+
+mod allocate;
+mod api;
+mod apply;
+mod calendars;
+mod capacity;
+mod clock;
+mod cluster;
+mod cluster_time;
+mod compression;
+mod corrections;
+mod customers;
+mod datasets;
+mod entry;
+mod former_terms;
+mod former_ttls;
+mod gaps;
+mod given_back;
+mod layouts;
+mod ledger;
+mod ledger_map;
+mod ledgers;
+mod legacy;
+mod levels;
+mod limits;
+mod liveness;
+mod lost;
+mod members;
+mod policies;
+mod query;
+mod record;
+mod resets;
+mod restore;
+mod retired;
+mod schedules;
+mod set_backs;
+mod sole;
+mod sole_permits;
+mod standing;
+mod trail;
+mod unpooled;
+mod usage;
+mod windows;
+
+pub use apply::APPLIED_OPS_MAX;
+pub use capacity::Known;
+pub use clock::RaftClock;
+pub use cluster::Cluster;
+pub use cluster_time::ClockSample;
+pub use compression::compress;
+pub use corrections::Correction;
+pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
+pub use entry::{
+    Ack, AckKept, AddRegion, Applied, Booking, COUNTS_EXACTLY, ChangeNote, ClockReport, CustomerChange,
+    CustomerRefusal, DescribeDataset, Entry, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport,
+    Gaps, GatewayConfig, GiveBack, Join, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest, LendReserve,
+    NAMES_INCARNATIONS, NameDataset, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome,
+    RateRequest, RateTerms, Recounted, RegionId, RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket,
+    ResetNote, ResetRefusal, Resize, Restart, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers,
+    SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport,
+    WindowLeaseRequest,
+};
+pub use former_terms::FormerTerms;
+pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
+pub use ledger::Breach;
+pub use ledgers::{BUCKETS_MAX, Ledgers};
+pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12};
+pub use limits::Limits;
+pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
+pub use policies::{POLICIES_MAX, PolicyView, VERSIONS_MAX};
+pub use query::allotments::Standing;
+pub use query::balance::{LedgerBalance, LedgerView};
+pub use query::customers::NeededByCustomers;
+pub use query::debts::UncoveredDebt;
+pub use query::keeping::Failovers;
+pub use query::leases::RateLease;
+pub use query::preview::ChangePreview;
+pub use query::reach::{Details, LastRequest, News, Reach};
+pub use query::schedules::LayoutChange;
+pub use query::slots::{SlotProspect, SlotView};
+pub use query::turns::{Turn, TurnsView};
+pub use query::views::{PermitsView, QuotaView, RateView};
+pub use query::withheld::{WithheldBy, Withholding};
+pub use query::withheld_of_plans::PlanWithholding;
+pub use record::{
+    CountedReserve, LeaseFlags, LeaseRecord, Need, OrphanedLease, REQUEST_AGE_MAX, Shortage, Tenure,
+};
+pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
+pub use restore::AssumeSpent;
+pub use set_backs::{SetBacks, WrongTime};
+pub use sole::Stock;
+pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
+pub use usage::{Loss, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
+pub use windows::Until;
+
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Tenant;
+use restore::Restore;
+use serde::{Deserialize, Serialize};
+
+/// One copy of the cluster's replicated state. Only [`Pool::apply`] changes that of a running cluster.
+///
+/// Snapshots serialize this struct field by field. Any change to its layout, or to a nested type, needs a new
+/// snapshot format (see `legacy::formats`).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pool {
+    cluster: Cluster,
+    limits: Limits,
+    ledgers: Ledgers,
+    usage: Usage,
+    trail: Trail,
+    gateways: Vec<GatewayConfig>,
+    restore: Option<Restore>,
+    former_terms: FormerTerms,
+    gaps: UsageGaps,
+    set_backs: SetBacks,
+}
+
+impl Pool {
+    /// The number of its ledgers, customers and rows of usage, which make up nearly all of a snapshot.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.ledgers.count().saturating_add(self.customers().size()).saturating_add(self.usage.size())
+    }
+
+    /// Regions should ask for no stranger's ledger once there are so many.
+    #[must_use]
+    pub fn ledgers_max(&self) -> usize {
+        ledgers::counts_max(&self.cluster).0
+    }
+
+    /// Whose bucket this is, under the policy with this id.
+    #[must_use]
+    pub fn tenant(&self, policy: u32, bucket: BucketId) -> Tenant {
+        let policy = self.limits.policies.policy(policy);
+        policy.map_or(Tenant::Stranger, |policy| self.customers().tenant(policy, bucket))
+    }
+}
+
+/// Reads a pool at an estimated Raft time, on behalf of a region.
+pub type PoolReader<'a> = dyn FnMut(&Pool, Micros, RegionId) + 'a;

@@ -1,0 +1,131 @@
+//! What the pool has allotted of a quota's window.
+
+use crate::Pool;
+use crate::entry::RegionId;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+
+/// A region's standing allotment in one window, until it sends a lease request there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Standing {
+    /// What the region's store may add to the window's bucket.
+    pub usable: Tokens,
+    /// The most that it may have added.
+    pub counted: Tokens,
+}
+
+impl Pool {
+    /// The total allotted to the data that the region's store has in `epoch`, once it has identified that.
+    /// Leaves out a [standing allotment](Self::standing) that the store may not have taken.
+    #[must_use]
+    pub fn allotment(&self, bucket: BucketId, region: RegionId, epoch: u64) -> Option<Tokens> {
+        let since = self.cluster.datasets.first_epoch_with_data(region, epoch)?;
+        let record = self.record(bucket, region).filter(|_| !planted(Bug::AllotmentBackAfterLoss));
+        let record = record.filter(|record| record.is_allotment_since(since) && !record.is_unasked());
+        Some(record.map_or(Tokens::ZERO, |record| record.burst))
+    }
+
+    /// The region's standing allotment of `bucket`, which is the bucket `name` in this `window`. The limit
+    /// that the region goes by leaves the `pool` this much.
+    #[must_use]
+    pub fn standing(
+        &self,
+        (policy, name): (u32, Option<BucketId>),
+        (bucket, window): (BucketId, Window),
+        region: RegionId,
+        pool: Tokens,
+    ) -> Standing {
+        let Some(counted) = self.counted_standing((policy, name), (bucket, window), region) else {
+            return Standing::default();
+        };
+        let revision =
+            self.limits.policies.slot(policy).and_then(|slot| self.limits.standing_revision(slot, window));
+        let usable = name.zip(revision).map_or(Tokens::ZERO, |(name, revision)| {
+            self.ledgers.standing.usable((name, window), (revision, pool), region)
+        });
+        let most = if planted(Bug::StandingBeyondCover) { Tokens::MAX } else { counted };
+        Standing { usable: usable.min(most), counted }
+    }
+
+    fn counted_standing(
+        &self,
+        (policy, name): (u32, Option<BucketId>),
+        (bucket, window): (BucketId, Window),
+        me: RegionId,
+    ) -> Option<Tokens> {
+        self.limits.policies.slot(policy).filter(|slot| self.limits.may_have_standing(slot))?;
+        // The ledger of an ended window is gone, and with it what other regions have got.
+        self.cluster.now().filter(|now| *now < window.end)?;
+        if let Some(ledger) = self.ledgers.buckets.get(&bucket) {
+            let since = self.cluster.data_since(me)?;
+            return Some(ledger.record(me).filter(|r| r.is_unasked() && r.is_allotment_since(since))?.burst);
+        }
+        let standing = &self.ledgers.standing;
+        match name {
+            Some(name) => {
+                Some(standing.counted(name, window).find(|(of, _)| *of == me).unwrap_or_default().1)
+            }
+            None if standing.may_apply_to(policy, window) => {
+                Some(self.capacity(policy, bucket, self.cluster.raft_time)?.burst)
+            }
+            None => None,
+        }
+    }
+
+    /// What the region should say in an [`AckKept`](crate::AckKept), if one is due.
+    #[must_use]
+    pub fn reductions_to_ack(&self, me: RegionId) -> Option<u64> {
+        let mut awaited = self.ledgers.standing.awaited(self.cluster.now()?);
+        awaited.find_map(|(region, reductions)| (region == me).then_some(reductions))
+    }
+
+    /// What the region's present data has spent of the window that begins at `start`, if usage tells that.
+    pub(crate) fn reported_use(
+        &self,
+        id: u32,
+        (bucket, start): (BucketId, Micros),
+        region: RegionId,
+    ) -> Option<Tokens> {
+        let policy = self.limits.policies.policy(id).filter(|policy| policy.keeps_usage.is_some())?;
+        if !self.limits.given_back.has_counted(id, start) {
+            return None;
+        }
+        let used =
+            self.cluster.dataset_id(region).map_or(0, |data| self.usage.of_source(bucket, (region, data)));
+        Some(policy.scale.tokens(used))
+    }
+
+    /// Whether the region has used more of a running `window` than a lowered quota leaves it, and has not
+    /// said so.
+    #[must_use]
+    pub fn has_untold_debt(&self, policy: u32, (bucket, window): (BucketId, Window), me: RegionId) -> bool {
+        if !window.is_budget() && self.ledgers.window(bucket).is_none() {
+            // It may have used a standing allotment, and usage lacks the name that opens the ledger.
+            return false;
+        }
+        let Some(used) = self.reported_use(policy, (bucket, window.start), me) else { return false };
+        let allotted = self.record(bucket, me).map_or(Tokens::ZERO, |record| record.burst);
+        used > allotted
+            && self.cluster.has_reserve(me, window.start)
+            && self.cluster.now().is_some_and(|now| now < window.end)
+            && self.division_of(policy, bucket).is_some_and(|division| division.pooled)
+            && used
+                > allotted
+                    + self.reserve(policy, bucket, me).burst
+                    + self.debt_of(me, bucket, self.cluster.raft_time)
+    }
+
+    /// The window of a quota's bucket, if the pool or a region has used more than a lowered quota leaves it.
+    #[must_use]
+    pub fn overdrawn_window(&self, policy: u32, bucket: BucketId) -> Option<Window> {
+        let window = self.ledgers.window(bucket)?;
+        let (capacity, ledger) = self.ledger_at(policy, bucket, self.cluster.raft_time)?;
+        // The pool gets this much back once all regions have acknowledged their smaller reserves.
+        let due =
+            if capacity.has_layout() { Tokens::ZERO } else { capacity.settled().1 - capacity.slot.pool.1 };
+        let is_overdrawn = ledger.level.tokens + due < Tokens::ZERO;
+        (is_overdrawn || ledger.has_debt()).then_some(window)
+    }
+}

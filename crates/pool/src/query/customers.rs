@@ -1,0 +1,118 @@
+//! Reads the customers, their shares and their usage.
+
+use crate::Pool;
+use crate::customers::CustomerEvent;
+use crate::entry::RegionId;
+use crate::former_terms::FormerTerms;
+use crate::gaps::UsageGaps;
+use crate::policies::slot::PolicySlot;
+use crate::usage::Usage;
+use quorate_quota::amount::Micros;
+use quorate_quota::amount::{Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Book, Catalogue};
+use quorate_quota::policy::{Division, Policy, Share};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What a change of policies must not take from customers.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NeededByCustomers {
+    #[error(
+        "no policy would have the plan `{plan}`, which {customers} customers have; keep it, or move them to another first"
+    )]
+    Plan { plan: Arc<str>, customers: u64 },
+    #[error(
+        "the time zone of `{0}` would move the windows of customers with an anchor; keep it, or add a policy with another name"
+    )]
+    Zone(Arc<str>),
+}
+
+impl Pool {
+    #[must_use]
+    pub fn customers(&self) -> &Book {
+        self.limits.customers.book()
+    }
+
+    /// The last changes of customers, newest first.
+    pub fn customer_events(&self) -> impl Iterator<Item = &CustomerEvent> {
+        self.limits.customers.events()
+    }
+
+    /// Grows with every change of customers that may have lowered a bucket's limit.
+    #[must_use]
+    pub fn customer_reductions(&self) -> u64 {
+        self.limits.customers.reductions()
+    }
+
+    #[must_use]
+    pub fn usage(&self) -> &Usage {
+        &self.usage
+    }
+
+    #[must_use]
+    pub fn usage_gaps(&self) -> &UsageGaps {
+        &self.gaps
+    }
+
+    /// The cluster time of the last news of a gap in usage, or zero.
+    #[must_use]
+    pub fn last_gap_at(&self) -> Micros {
+        self.usage.last_lost_at().max(self.gaps.last_noted_at()).unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn former_terms(&self) -> &FormerTerms {
+        &self.former_terms
+    }
+
+    /// Why the policies cannot be replaced by `next`, if customers rely on something that it lacks.
+    pub fn needed_by_customers<'a>(
+        &self,
+        next: impl Iterator<Item = &'a Policy> + Clone,
+    ) -> Option<NeededByCustomers> {
+        let offered = Catalogue::of(next.clone()).plans;
+        let gone = self.limits.customers.subscribers().iter().find(|(plan, _)| !offered.contains(*plan));
+        if let Some((plan, customers)) = gone {
+            return Some(NeededByCustomers::Plan { plan: Arc::clone(plan), customers: *customers });
+        }
+        let is_anchored = |policy: &&Policy| {
+            self.limits.customers.has_anchors()
+                && policy.plans.is_some()
+                && policy.window_period().is_some_and(|p| p.follows_anchors())
+        };
+        let zones: BTreeMap<_, _> =
+            self.limits.policies.latest().filter(is_anchored).map(|old| (&old.name, old.zone())).collect();
+        let mut moved = next
+            .filter(is_anchored)
+            .filter(|new| zones.get(&new.name).is_some_and(|zone| *zone != new.zone()));
+        moved.next().map(|policy| NeededByCustomers::Zone(Arc::clone(&policy.name)))
+    }
+
+    /// What the tokens of a policy's buckets count.
+    #[must_use]
+    pub fn scale(&self, policy: u32) -> Scale {
+        let policy = self.limits.policies.slot(policy).and_then(PolicySlot::latest_policy);
+        policy.map(|policy| policy.scale).unwrap_or_default()
+    }
+
+    /// Like [`Self::division`], for a bucket that may have a size of its own.
+    #[must_use]
+    pub fn division_of(&self, policy: u32, bucket: BucketId) -> Option<Cow<'_, Division>> {
+        Some(self.capacity(policy, bucket, self.cluster.raft_time)?.division)
+    }
+
+    /// A bucket's whole burst or quota, without the overshoot.
+    #[must_use]
+    pub fn whole(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
+        Some(self.division_of(policy, bucket)?.burst)
+    }
+
+    /// What a region may use of a bucket without a lease.
+    #[must_use]
+    pub fn reserve(&self, policy: u32, bucket: BucketId, region: RegionId) -> Share {
+        let capacity = self.capacity(policy, bucket, self.cluster.raft_time);
+        capacity.map(|capacity| self.limits.reserve(&capacity, region)).unwrap_or_default()
+    }
+}

@@ -1,0 +1,110 @@
+//! Regions' debts, as other regions see them.
+//!
+//! Usage charged afterwards, and requests admitted ahead of their lease, take a region's bucket below zero.
+//! The region then requests tokens and reports the debt. Granted tokens pay it off, and the rest stays on the
+//! record. Other regions read it there. What exceeds the debtor's overdraft makes them deny requests that
+//! their own share does not cover.
+//!
+//! A token bucket's debt shrinks as the bucket refills. A quota's stays until the region updates it or the
+//! window ends.
+//!
+//! Permits have no debts, but their holders may have more than a lowered limit. That counts as one, so that
+//! the other regions leave their reserves alone.
+
+use super::slots::SlotSight;
+use crate::Pool;
+use crate::allocate::rate;
+use crate::capacity::PoolCapacity;
+use crate::entry::RegionId;
+use crate::ledger::Ledger;
+use crate::record::LeaseRecord;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+
+/// The debt of other regions that the pool's level does not cover.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UncoveredDebt {
+    pub tokens: Tokens,
+    /// The rate at which refill pays the debt off.
+    pub rate: Rate,
+    /// The time until the debt is gone.
+    pub lasts: Micros,
+}
+
+impl Pool {
+    /// The part of a region's reported debt that remains at `raft_time`.
+    #[must_use]
+    pub fn debt_of(&self, region: RegionId, bucket: BucketId, raft_time: Micros) -> Tokens {
+        let Some((capacity, ledger)) = self.in_debt(bucket, raft_time) else { return Tokens::ZERO };
+        ledger.record(region).map_or(Tokens::ZERO, |record| record.debt_at(raft_time, &capacity).0)
+    }
+
+    /// What regions other than `me` owe beyond their overdraft and the pool cannot cover, if anything.
+    #[must_use]
+    pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
+        if let Some(policy) = self.ledgers.policy_of(bucket).filter(|policy| self.leases_permits(*policy)) {
+            return self.excess_permits(me, (policy, bucket), raft_time);
+        }
+        let (capacity, ledger) = self.in_debt(bucket, raft_time)?;
+        if let Some(slots) = SlotSight::of(self, &capacity, &ledger, me) {
+            return slots.uncovered_debt();
+        }
+        let others = ledger.records.iter().filter(|record| record.region != me && record.has_debt());
+        let beyond_overdraft = |record: &LeaseRecord| {
+            let (tokens, rate) = record.debt_at(raft_time, &capacity);
+            let overdraft = self.limits.reserve(&capacity, record.region).overdraft;
+            (tokens > overdraft).then_some((tokens - overdraft, rate))
+        };
+        let debt =
+            others.filter_map(beyond_overdraft).fold(UncoveredDebt::default(), |all, (tokens, rate)| {
+                UncoveredDebt { tokens: all.tokens + tokens, rate: all.rate + rate, ..all }
+            });
+        let tokens = debt.tokens - ledger.level.tokens;
+        if !debt.tokens.is_positive() || tokens <= self.claimed_for_debts(&ledger) {
+            return None;
+        }
+        let refilled = debt.rate.time_for(tokens).unwrap_or(Micros::MAX);
+        let window = self.ledgers.window(bucket).zip(self.cluster.time(raft_time));
+        let lasts = window.map_or(refilled, |(window, cluster_time)| (window.end - cluster_time).or_zero());
+        Some(UncoveredDebt { tokens, lasts, ..debt })
+    }
+
+    /// The part of its reserve that a region must not use, because the others' permits leave no room for it.
+    fn excess_permits(
+        &self,
+        me: RegionId,
+        (policy, bucket): (u32, BucketId),
+        raft_time: Micros,
+    ) -> Option<UncoveredDebt> {
+        let capacity = self.capacity(policy, bucket, raft_time)?;
+        let is_overdrawn = |ledger: &Ledger| ledger.free(&capacity).1 < Tokens::ZERO;
+        // Time only frees permits, so most ledgers need not be copied and advanced.
+        self.ledgers.buckets.get(&bucket).filter(|stored| is_overdrawn(stored))?;
+        let ledger = Some(self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time))
+            .filter(is_overdrawn)?;
+        let reserve = |region| self.limits.reserve(&capacity, region).burst;
+        let in_use = |record: &LeaseRecord| record.burst.min(record.need.wanted());
+        let holders =
+            || ledger.records.iter().filter(|r| r.region != me && r.state.live && in_use(r).is_positive());
+        let held: Tokens = holders().map(|record| in_use(record) + reserve(record.region)).sum();
+        let tokens = (held + reserve(me) - capacity.division.burst).min(reserve(me));
+        let lasts = holders().map(|record| record.expires - ledger.at).min()?;
+        tokens.is_positive().then_some(UncoveredDebt { tokens, lasts, ..UncoveredDebt::default() })
+    }
+
+    /// The tokens in regions that are about to pay the debts. A holder's store has given them up before
+    /// its record says so, and must not count the debt against what it has left.
+    fn claimed_for_debts(&self, ledger: &Ledger) -> Tokens {
+        if ledger.records.iter().any(|record| record.has_debt() && !rate::is_claiming(ledger, record)) {
+            return Tokens::ZERO;
+        }
+        let holders = ledger.records.iter().filter(|r| !r.has_debt() && !self.cluster.is_silent(r));
+        holders.map(LeaseRecord::unspent).sum()
+    }
+
+    /// A bucket's ledger, if a region has reported a debt. Refill or a larger reserve may have paid it.
+    fn in_debt(&self, bucket: BucketId, raft_time: Micros) -> Option<(PoolCapacity<'_>, Ledger)> {
+        let stored = self.ledgers.buckets.get(&bucket).filter(|ledger| ledger.has_debt())?;
+        self.ledger_at(stored.policy, bucket, raft_time)
+    }
+}

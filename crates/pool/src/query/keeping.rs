@@ -1,0 +1,103 @@
+//! How much of their leases regions keep when they reach no majority. The bound does not depend on it.
+
+mod shares;
+
+use crate::Pool;
+use crate::entry::{Keeping, RegionId};
+use crate::members::MemberPhase;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::{BucketId, Part};
+use quorate_quota::policy::{KEPT_PERCENT, OnPartition, Policy};
+use shares::Share;
+
+/// What a failover of a region's store does to kept parts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Failovers {
+    /// They end with the leases, or there are no failovers.
+    Harmless,
+    /// Replicas may use them on the replaced server, so they serve nobody else for half a minute.
+    Strand,
+    /// One could undo a return unnoticed, and the excess would last an hour.
+    Hidden,
+}
+
+impl Pool {
+    /// The kept parts that a lease request of this region should ask for: what the others leave, but only its
+    /// share while one of them is short.
+    #[must_use]
+    pub fn keeping(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Keeping {
+        let Keeping { own: room, all } = self.keeping_most(policy, bucket, me, failovers);
+        let Some(burst) = self.share_beside_short_region((policy, bucket), me, all.burst) else {
+            return Keeping { own: room, all };
+        };
+        let own = room.at_most(Part { rate: all.rate.mul_div(burst.0, all.burst.0), burst });
+        // The pool would raise the part again by whatever is left of `all`.
+        Keeping { own, all: all.less(room.less(own)) }
+    }
+
+    /// The same for a region that is cut off. Nobody would get what it gave up.
+    #[must_use]
+    pub fn keeping_most(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Keeping {
+        let Some(all) = self.kept_by_all(policy, bucket, me, failovers) else { return Keeping::default() };
+        let records = self.ledgers.buckets.get(&bucket).into_iter().flat_map(|ledger| &ledger.records);
+        let others = records.filter(|record| record.region != me);
+        let own = others.fold(all, |left, other| left.less(other.kept.at_most(self.cluster.held(other))));
+        Keeping { own, all }
+    }
+
+    /// The region's share of the burst that `all` keep. `None` unless another region is short of its own.
+    fn share_beside_short_region(
+        &self,
+        (policy, bucket): (u32, BucketId),
+        me: RegionId,
+        all: Tokens,
+    ) -> Option<Tokens> {
+        let (cluster, now) = (&self.cluster, self.cluster.raft_time);
+        let ledger =
+            self.ledgers.buckets.get(&bucket).filter(|l| l.records.len() > 1 && all.is_positive())?;
+        let capacity = self.capacity(policy, bucket, now)?;
+        let (heard, fixed): (Vec<_>, Vec<_>) = ledger.records.iter().partition(|record| {
+            cluster.liveness.incarnation(record.region).is_some()
+                && cluster.members.phase(record.region) == MemberPhase::Active
+        });
+        let fixed: Tokens = fixed.iter().map(|record| record.kept.at_most(cluster.held(record)).burst).sum();
+        let mut shares: Vec<_> = heard
+            .iter()
+            .map(|record| Share::of(&capacity, record, cluster.held(record).burst, now))
+            .collect();
+        shares::divide((all - fixed).or_zero(), &mut shares);
+        let all = || heard.iter().map(|record| record.region).zip(&shares);
+        let (_, own) = all().find(|(region, _)| *region == me)?;
+        all().any(|(region, share)| region != me && share.is_short()).then_some(own.due)
+    }
+
+    /// Whether the policy itself says `on_partition: keep`.
+    #[must_use]
+    pub fn chooses_keep(&self, policy: u32) -> bool {
+        let policy = self.limits.policies.policy(policy);
+        policy.is_some_and(|policy| policy.on_partition == Some(OnPartition::Keep))
+    }
+
+    fn kept_by_all(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Option<Part> {
+        if self.cluster.members.phase(me) != MemberPhase::Active {
+            return None;
+        }
+        let slot = self.limits.policies.slot(policy).filter(|slot| slot.leases_stay())?;
+        let percent = self.kept_percent(slot.policy()?, failovers)?;
+        let (rate, burst) = self.capacity(policy, bucket, self.cluster.raft_time)?.settled();
+        Some(Part { rate: rate.or_zero().percent(percent), burst: burst.or_zero().percent(percent) })
+    }
+
+    /// The part of a bucket's pool that all regions together keep, if any.
+    pub(crate) fn kept_percent(&self, policy: &Policy, failovers: Failovers) -> Option<i64> {
+        let is_alone = self.cluster.members.serving() == 1;
+        Some(match (policy.on_partition, failovers) {
+            (_, Failovers::Hidden) => return None,
+            // By default, a failover must not leave a busy tenant with nothing.
+            (None, Failovers::Strand) if is_alone => 50,
+            (None | Some(OnPartition::Keep), _) if is_alone => 100,
+            (Some(OnPartition::Keep), _) => KEPT_PERCENT,
+            _ => return None,
+        })
+    }
+}

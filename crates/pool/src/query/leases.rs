@@ -1,0 +1,76 @@
+//! The leases that a region's store holds, as far as the pool knows.
+
+use super::keeping::Failovers;
+use crate::Pool;
+use crate::entry::RegionId;
+use crate::ledger::Ledger;
+use crate::policies::slot::PolicySlot;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+
+/// A lease of a token bucket, as a walk over the ledgers finds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RateLease {
+    pub policy: u32,
+    /// The Raft time of its region's last request.
+    pub requested_at: Micros,
+    /// The window of a sliding limit, unless its policy says `on_partition: keep`.
+    pub unkept_window: Option<Micros>,
+    /// The bucket's leases exceed its pool under the newest policies.
+    pub is_oversized: bool,
+    /// Its kept part is not what the policy and the regions' demand ask for.
+    pub is_miskept: bool,
+    /// It is a sole region's, and not what its [`Stock`](crate::Stock) asks for.
+    pub is_misstocked: bool,
+}
+
+impl Pool {
+    /// The timed leases of the region's earlier epochs that its store still has, each with its policy.
+    pub fn resumable_leases(&self, me: RegionId) -> impl Iterator<Item = (BucketId, u32)> {
+        let (epoch, _) = self.cluster.members.epoch(me);
+        let has_earlier = self.cluster.data_since(me).is_some_and(|since| since < epoch);
+        let ledgers = has_earlier.then(|| self.ledgers.buckets.iter()).into_iter().flatten();
+        ledgers.filter_map(move |(bucket, ledger)| {
+            let record = self.cluster.lease_in(ledger, me)?;
+            (record.epoch < epoch && record.stays_in().is_none()).then_some((*bucket, ledger.policy))
+        })
+    }
+
+    /// The buckets with a ledger, starting after `after`, each with the region's lease of a token bucket.
+    pub fn rate_leases(
+        &self,
+        me: RegionId,
+        failovers: Failovers,
+        after: Option<BucketId>,
+    ) -> impl Iterator<Item = (BucketId, Option<RateLease>)> {
+        self.ledgers.buckets.after(after).map(move |(bucket, ledger)| {
+            // A timed lease stays from its next request on.
+            let leases_rate =
+                || self.limits.policies.slot(ledger.policy).is_some_and(PolicySlot::leases_rate);
+            let record =
+                self.cluster.lease_in(ledger, me).filter(|r| r.stays_in().is_some() || leases_rate());
+            let due = || self.keeping(ledger.policy, *bucket, me, failovers).own;
+            let lease = record.map(|record| RateLease {
+                policy: ledger.policy,
+                requested_at: record.requested_at,
+                unkept_window: record
+                    .extra
+                    .slots()
+                    .map(|slots| slots.window)
+                    .filter(|_| !self.chooses_keep(ledger.policy)),
+                is_oversized: self.is_oversized(*bucket, ledger),
+                is_misstocked: self.is_misstocked(ledger.policy, *bucket, record),
+                is_miskept: record.kept.burst != due().at_most(self.cluster.held(record)).burst,
+            });
+            (*bucket, lease)
+        })
+    }
+
+    fn is_oversized(&self, bucket: BucketId, ledger: &Ledger) -> bool {
+        let capacity = self.capacity(ledger.policy, bucket, self.cluster.raft_time);
+        let (rate, burst) =
+            capacity.filter(|c| c.slot.leases_stay()).map(|c| c.settled()).unwrap_or_default();
+        let leases = || ledger.records.iter().map(|record| self.cluster.held(record));
+        leases().map(|r| r.rate).sum::<Rate>() > rate || leases().map(|r| r.burst).sum::<Tokens>() > burst
+    }
+}

@@ -1,0 +1,159 @@
+//! Finds what token buckets lack since their shares have moved.
+//!
+//! A holder that gains burst gets it empty, since the one that gave it up may just have spent its tokens.
+//! Nobody knows which buckets were unused, so all of them wait for the refill.
+
+use super::withheld::{WithheldBy, Withholding};
+use crate::Pool;
+use crate::entry::{REFILLS_MOVED_SHARES, RegionId};
+use crate::policies::PolicyView;
+use crate::policies::slot::PolicySlot;
+use quorate_quota::amount::{Level, Micros, Rate, Tokens};
+use quorate_quota::lease_times::LEASE_MAX;
+use quorate_quota::policy::{Division, Mode, Policy};
+use std::collections::BTreeMap;
+
+/// A change has usually settled this long after it was proposed.
+const SETTLED_WITHIN: Micros = Micros::seconds(20);
+
+/// The pool's or one region's part of an unused bucket, once the change has settled.
+struct Holder {
+    rate: Rate,
+    cap: Tokens,
+    level: Tokens,
+    /// The time until its refill begins.
+    delay: Micros,
+}
+
+impl Pool {
+    /// The ids of the token buckets with customers whose shares are moving now.
+    pub fn moving_of_customers(&self) -> impl Iterator<Item = u32> {
+        let is_capped = |id: &u32| self.limits.layouts().get(id).is_some_and(|of| of.is_capped(None));
+        self.buckets_of_customers().map(|view| view.id).filter(is_capped)
+    }
+
+    fn buckets_of_customers(&self) -> impl Iterator<Item = PolicyView<'_>> {
+        let sized = self.policies().filter(|view| view.policy.is_token_bucket() && view.policy.is_sized());
+        sized.filter(|view| self.limits.layouts().get(&view.id).is_some())
+    }
+
+    /// For each token bucket with customers: its id, the tokens that it lacks at cluster time `now`, and its
+    /// burst. Only buckets that were in use during the change lack them, so nothing is given back.
+    /// `moving_at` has, by id, the last cluster time at which they were moving.
+    #[must_use]
+    pub fn moved_of_customers(
+        &self,
+        now: Micros,
+        moving_at: &BTreeMap<u32, Micros>,
+    ) -> Vec<(u32, Tokens, Tokens)> {
+        let lack = |(view, before, at): (PolicyView<'_>, &Policy, Micros)| {
+            let (new, old) = (view.division?, self.cluster.divide(before)?);
+            let seen = moving_at.get(&view.id).copied().filter(|seen| *seen >= at);
+            let refilled_for = (now - seen.unwrap_or(at + LEASE_MAX)).or_zero();
+            let parts = |of: &Division| -> Vec<_> {
+                of.shares.iter().map(|share| (share.rate, share.burst)).chain([of.pool()]).collect()
+            };
+            let lacks = |((rate, burst), (_, before)): ((Rate, Tokens), (Rate, Tokens))| {
+                (burst - before.mul_div(new.burst.0, old.burst.0) - rate.during(refilled_for)).or_zero()
+            };
+            let tokens: Tokens = parts(new).into_iter().zip(parts(&old)).map(lacks).sum();
+            tokens.is_positive().then_some((view.id, tokens, new.burst))
+        };
+        self.last_moves(self.buckets_of_customers()).into_iter().filter_map(lack).collect()
+    }
+
+    /// What each token bucket withholds at cluster time `now`. A larger burst is not full either, but no
+    /// tenant has had those tokens, so this goes by the audit trail.
+    pub(super) fn withheld_by_moves(&self, now: Micros) -> Vec<Withholding> {
+        let is_plain = |policy: &Policy| policy.is_token_bucket() && !policy.is_sized();
+        let lacks_tokens = |view: &PolicyView<'_>| self.parts(view.id).any(|part| part.level < part.cap);
+        let short = self.policies().filter(|view| is_plain(view.policy) && lacks_tokens(view));
+        self.last_moves(short)
+            .into_iter()
+            .filter_map(|(view, _, at)| self.withheld_since(view, at, now))
+            .collect()
+    }
+
+    /// Those of the `policies` whose shares have ever moved, with the former version and the cluster time.
+    fn last_moves<'a>(
+        &'a self,
+        policies: impl Iterator<Item = PolicyView<'a>>,
+    ) -> Vec<(PolicyView<'a>, &'a Policy, Micros)> {
+        let mut left: BTreeMap<&str, _> = policies.map(|view| (&*view.policy.name, view)).collect();
+        let mut all = Vec::new();
+        for change in self.trail.changes() {
+            if left.is_empty() {
+                break;
+            }
+            for before in change.replaced() {
+                if left.get(&*before.name).is_some_and(|view| !has_same_shares(before, view.policy))
+                    && let Some(view) = left.remove(&*before.name)
+                {
+                    all.push((view, before, change.note.at));
+                }
+            }
+        }
+        all
+    }
+
+    /// `None` once the refill since the cluster time `moved_at` has made up for the change.
+    fn withheld_since(&self, view: PolicyView<'_>, moved_at: Micros, now: Micros) -> Option<Withholding> {
+        let is_settled = self.limits.policies.slot(view.id)?.is_settled();
+        let refills_from = if is_settled { moved_at + SETTLED_WITHIN } else { now };
+        let lack = |Holder { rate, cap, level, delay }| {
+            // The pool presumes the worst of a reserve, but no refill takes longer than from empty.
+            let until = (now + delay + rate.time_for(cap - level)?).min(refills_from + rate.time_for(cap)?);
+            (level < cap && now < until).then(|| ((cap - level).min(rate.during(until - now)), until))
+        };
+        let (tokens, until) = self
+            .parts(view.id)
+            .filter_map(lack)
+            .reduce(|(all, last), (tokens, until)| (all + tokens, last.max(until)))?;
+        Some(Withholding {
+            id: view.id,
+            policy: view.policy.name.clone(),
+            tokens,
+            allotted: Tokens::ZERO,
+            whole: view.division?.burst + view.division?.overshoot(),
+            scale: view.policy.scale,
+            until,
+            calendar_until: None,
+            causes: vec![WithheldBy::Change],
+            can_be_given_back: is_settled && self.cluster.feature_level() >= REFILLS_MOVED_SHARES,
+            can_ever_be_given_back: true,
+            knows_usage: false,
+        })
+    }
+
+    fn parts(&self, policy: u32) -> impl Iterator<Item = Holder> {
+        self.limits.policies.slot(policy).into_iter().flat_map(move |slot| {
+            let regions = (0..=u16::MAX).map_while(move |region| self.reserve_part(slot, RegionId(region)));
+            regions.chain(self.pool_part(slot))
+        })
+    }
+
+    fn pool_part(&self, slot: &PolicySlot) -> Option<Holder> {
+        let (rate, cap) = slot.division().filter(|division| division.pooled)?.pool();
+        Some(Holder { rate, cap, level: slot.unspent(self.cluster.raft_time).tokens, delay: Micros::ZERO })
+    }
+
+    fn reserve_part(&self, slot: &PolicySlot, region: RegionId) -> Option<Holder> {
+        let (now, usable) = (self.cluster.raft_time, slot.usable(region)?);
+        let (settled, initial) = (slot.division()?.share(region.0.into()), slot.initial_level(region, now));
+        let since = initial.map_or(Micros::ZERO, |initial| now - initial.at);
+        let mut level = Level::new(initial.map_or(usable.cap(), |initial| initial.level));
+        level.accrue(usable.rate, since.or_zero(), usable.cap());
+        Some(Holder {
+            rate: settled.rate,
+            cap: settled.cap(),
+            level: level.tokens,
+            delay: (-since).or_zero(),
+        })
+    }
+}
+
+fn has_same_shares(one: &Policy, other: &Policy) -> bool {
+    let reserve = |policy: &Policy| (policy.mode != Mode::Split).then_some(policy.reserve);
+    // What moves in a sole region takes its tokens along.
+    reserve(one) == reserve(other) && one.weights == other.weights || one.moves != other.moves
+}

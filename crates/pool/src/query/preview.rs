@@ -1,0 +1,48 @@
+//! Predicts what a change of policies does to running windows, on a copy of the pool without its ledgers.
+
+use super::withheld::Running;
+use crate::Pool;
+use crate::entry::{Ack, Applied, ChangeNote, PolicyOutcome, SetPolicies};
+use crate::policies::{Returning, VERSIONS_MAX};
+use crate::query::schedules::LayoutChange;
+use crate::query::withheld::Withholding;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Policy, SHORT_WINDOW_MAX};
+
+/// A copy of the state that policy changes read, so that a prediction needs no lock.
+#[derive(Debug)]
+pub struct ChangePreview(Pool);
+
+impl ChangePreview {
+    #[must_use]
+    pub fn of(pool: &Pool) -> Self {
+        Self(Pool { cluster: pool.cluster.clone(), limits: pool.limits.clone(), ..Pool::default() })
+    }
+
+    /// What `policies` would withhold and which layouts would wait, if they were set at the Unix time `now`
+    /// and every region acknowledged them at once. Empty if the pool would refuse them.
+    #[must_use]
+    pub fn effects(self, policies: Vec<Policy>, now: Micros) -> (Vec<Withholding>, Vec<LayoutChange>) {
+        let (Self(mut pool), applied) = (self, &mut Applied::default());
+        let (set, set_at) = (SetPolicies { expected: None, policies }, pool.cluster.raft_time);
+        let list = |pool: &Pool| Vec::from_iter(pool.policies().map(|view| view.policy.clone()));
+        let before = list(&pool);
+        let PolicyOutcome::Set(version) = pool.set_policies(&set, Returning::Resumes, applied) else {
+            return Default::default();
+        };
+        let (note, after) = (ChangeNote { at: now, ..ChangeNote::default() }, list(&pool));
+        pool.trail.add_change(version, &note, &before, &after);
+        for region in pool.unacked(version).collect::<Vec<_>>() {
+            pool.ack(&Ack { region, version }, applied);
+        }
+        for _ in 0..VERSIONS_MAX {
+            pool.cluster.raft_time = pool.cluster.raft_time.max(pool.settles_at().unwrap_or_default());
+            pool.settle(applied);
+        }
+        let settled_at = now + (pool.cluster.raft_time - set_at);
+        let counted = Running::all(&pool, settled_at).filter_map(|limit| limit.sum(vec![limit.moved()?]));
+        let mut buckets = pool.withheld_by_moves(settled_at);
+        buckets.retain(|part| part.until - settled_at > SHORT_WINDOW_MAX);
+        (counted.chain(buckets).collect(), pool.layout_changes(now))
+    }
+}

@@ -1,0 +1,523 @@
+//! Estimates the tokens that a region would get by waiting for leases.
+
+use super::slots::{SlotSight, SlotView};
+use super::turns::Turn;
+use super::views;
+use crate::Pool;
+use crate::allocate::{rate, refunds};
+use crate::capacity::{Known, PoolCapacity};
+use crate::entry::RegionId;
+use crate::ledger::Ledger;
+use crate::record::{LeaseRecord, REQUEST_AGE_MAX, Shortage};
+use crate::resets::Reset;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use serde::{Deserialize, Serialize};
+use std::cmp::Ordering;
+
+/// The tokens of a quota or token bucket outside one region's store, as far as the pool knows. Members
+/// send it to their replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reach {
+    level: Tokens,
+    /// What other regions can spare.
+    spare: Tokens,
+    /// The most that the pool has and other regions may return, less their debts.
+    elsewhere: Tokens,
+    /// The fastest that this grows.
+    refill: Rate,
+    /// The region's allotment or leased burst, as the pool counts it.
+    counted: Tokens,
+    /// For a token bucket: the region's last request that the pool has answered, and the tokens granted.
+    granted: Option<(u64, Tokens)>,
+    /// What a token bucket's pool and the other regions' leases could take of a refund.
+    room: Tokens,
+    /// A reset or correction may have tokens on their way to the region.
+    is_reset: bool,
+    /// The most tokens that the tenant may not have spent, and that no request can get:
+    ///
+    /// | limit | they are |
+    /// | --- | --- |
+    /// | token bucket | what silent regions keep, what their leases held, and the refill of lost leases |
+    /// | quota | the part of the window that nobody holds |
+    /// | permits | leased to data that a store has lost, or awaiting the end of a change |
+    out_of_reach: Tokens,
+    /// For permits: the time until those are free.
+    out_of_reach_for: Micros,
+    /// These two travel beside the rest, whose encoding is fixed: see `replicas::messages`.
+    #[serde(skip)]
+    turn: Option<Turn>,
+    #[serde(skip)]
+    details: Details,
+}
+
+/// The part of a [`Reach`] that members send to their replicas in a field of its own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// Other regions hold some of a token bucket's rate.
+    pub is_leased_elsewhere: bool,
+    /// What counts as spent because requests in other regions have asked for it. Another limit may deny them.
+    pub contested: Tokens,
+    /// The time since the last of them asked.
+    pub contested_since: Micros,
+    /// What operators' corrections have added to a quota's window.
+    pub corrected: Tokens,
+    /// What the window's pool has allotted to data that is lost, whether it was spent or not.
+    pub allotted_to_lost: Tokens,
+    /// The permits that regions without liveness may have in use, or may have released.
+    pub stranded: Tokens,
+    /// The largest reserve of another region in debt. The refill of a token bucket fills that first.
+    pub debtor_reserve: Tokens,
+    /// The reserves of other regions that are not in the level, and that nothing shows to be spent. It
+    /// travels apart, since the encoding of the rest is fixed.
+    #[serde(skip)]
+    pub unseen_reserves: Tokens,
+}
+
+/// A reach as a request finds it. A member's is always new.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct News {
+    pub reach: Reach,
+    pub age: Micros,
+    /// The lease loop got nothing, whatever other regions seem to hold.
+    pub is_in_vain: bool,
+}
+
+/// A region's last lease request, as far as it tells which tokens are on their way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LastRequest {
+    pub seq: u64,
+    /// The burst that the store had leased when the request left.
+    pub leased: Tokens,
+    pub returned: Tokens,
+    /// What earlier requests have returned whose answers were still to come.
+    pub returned_before: Tokens,
+    /// The `seq` of the record that the region had read, and the tokens granted in it by then.
+    pub read: (u64, Tokens),
+}
+
+impl LastRequest {
+    /// What the answer may bring: the tokens returned, and those of the present record that are unread.
+    fn may_bring(self, answered: u64, granted: Tokens) -> Tokens {
+        let (seq, read) = self.read;
+        match seq.cmp(&answered) {
+            Ordering::Less => self.returned + granted,
+            Ordering::Equal => self.returned + self.returned_before + (granted - read).or_zero(),
+            // The region has forgotten the record, and the pool presumes its tokens spent.
+            Ordering::Greater => self.returned + self.returned_before,
+        }
+    }
+}
+
+impl Pool {
+    /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
+    #[must_use]
+    pub fn reach(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Reach {
+        self.reach_knowing((policy, bucket, Known::default()), raft_time, region)
+    }
+
+    /// The same for a request, which need not have its limit divided again.
+    #[must_use]
+    pub fn reach_knowing(
+        &self,
+        (policy, bucket, known): (u32, BucketId, Known<'_>),
+        raft_time: Micros,
+        region: RegionId,
+    ) -> Reach {
+        let Some((capacity, ledger)) = self.ledger_knowing(policy, bucket, raft_time, known) else {
+            return Reach::default();
+        };
+        let is_due =
+            |reset: &Reset| reset.pending_for(region).is_some() || raft_time - reset.at < REQUEST_AGE_MAX;
+        let sight = Viewpoint { pool: self, capacity, ledger, bucket, me: region };
+        let reach = match SlotSight::of(self, &sight.capacity, &sight.ledger, region) {
+            // Regions report as soon as they have taken a correction of slots.
+            Some(slots) => return sight.of_slots(&slots.view()),
+            None if sight.capacity.windowed => sight.of_quota(),
+            None => sight.of_leases(),
+        };
+        Reach { is_reset: self.reset(&bucket).is_some_and(is_due), ..reach }
+    }
+
+    /// The part of a quota's window that nobody holds now.
+    pub(crate) fn withheld_of(&self, policy: u32, bucket: BucketId) -> Tokens {
+        let found = self.ledger_at(policy, bucket, self.cluster.raft_time);
+        found.map_or(Tokens::ZERO, |(capacity, ledger)| withheld(self, &capacity, &ledger, bucket))
+    }
+}
+
+/// One bucket at one moment, as the region `me` sees it.
+struct Viewpoint<'a> {
+    pool: &'a Pool,
+    capacity: PoolCapacity<'a>,
+    ledger: Ledger,
+    bucket: BucketId,
+    me: RegionId,
+}
+
+impl Viewpoint<'_> {
+    fn others(&self) -> impl Iterator<Item = &LeaseRecord> {
+        self.ledger.records.iter().filter(|record| record.region != self.me)
+    }
+
+    /// Of a token bucket, or of permits.
+    fn of_leases(&self) -> Reach {
+        let Self { pool, capacity, ledger, .. } = self;
+        // A lost lease of permits stays on record until they have expired. Nobody can use or return it.
+        let is_usable = |record: &&LeaseRecord| !(capacity.permits && is_of_lost_data(pool, record));
+        let heard = || self.others().filter(is_usable).filter(|record| !pool.cluster.is_silent(record));
+        let spare_of = |record: &LeaseRecord| {
+            if capacity.permits { views::spare_permits(record) } else { views::spare(ledger, record) }
+        };
+        let possible = |record: &LeaseRecord| match rate::lacks(ledger, record) {
+            _ if capacity.permits => views::unused_permits(record),
+            // A request that waits with a part of its cost has spent none of it.
+            lacks if lacks.is_positive() && !record.has_debt() => {
+                (record.largest_cost - lacks).min(record.burst)
+            }
+            _ => Tokens::ZERO,
+        };
+        let spare: Tokens = heard().map(|record| spare_of(record).max(possible(record))).sum();
+        let staying = heard().filter(|record| capacity.permits || record.stays_in().is_some());
+        let debts: Tokens = self.others().map(|r| r.debt_at(ledger.at, capacity).0).sum();
+        let (own, debtors) = (ledger.record(self.me), self.others().filter(|record| record.has_debt()));
+        let (own_rate, offered) = own.filter(is_usable).map(LeaseRecord::offer).unwrap_or_default();
+        let on_its_way =
+            |own: &LeaseRecord| if is_of_lost_data(pool, own) { Tokens::ZERO } else { own.granted };
+        let mut room = (ledger.free(capacity).1 - ledger.level.tokens).or_zero();
+        if refunds::reaches_leases(pool.cluster.feature_level()) {
+            room += self.others().map(|record| refunds::room(capacity, ledger, record)).sum();
+        }
+        let (out_of_reach, out_of_reach_for) = if capacity.permits {
+            let (lost, time) = lost_permits(pool, ledger);
+            (lost + (capacity.settled().1 - capacity.burst).or_zero(), time)
+        } else {
+            (ledger.records.iter().map(|record| self.stranded_by(record)).sum(), Micros::ZERO)
+        };
+        // No region is live unless some policy needs that.
+        let is_live = |region| pool.cluster.liveness.incarnation(region).is_some();
+        let is_out_of_touch =
+            |record: &&LeaseRecord| capacity.permits && is_live(self.me) && !is_live(record.region);
+        let in_doubt = |record: &LeaseRecord| (record.burst - views::unused_permits(record)).or_zero();
+        // A lowered limit offers fewer permits than the lease holds. Where one region serves, no other can
+        // want the rest. They are not free either, so no request should wait for them.
+        let are_sole_permits = capacity.permits && pool.cluster.has_one_holder();
+        let held = own.filter(is_usable).filter(|_| are_sole_permits).map(|own| own.burst);
+        let (counted, in_pool) = (offered.max(held.unwrap_or_default()), ledger.level.tokens);
+        let elsewhere = in_pool + spare - debts;
+        Reach {
+            level: elsewhere.min(in_pool + staying.map(spare_of).sum()),
+            spare,
+            elsewhere,
+            refill: (capacity.rate - own_rate).or_zero(),
+            counted,
+            granted: Some(own.map(|own| (own.seq, on_its_way(own))).unwrap_or_default()),
+            room,
+            is_reset: false,
+            turn: Turn::of(capacity, ledger, self.me),
+            details: Details {
+                is_leased_elsewhere: self.others().any(|record| record.rate.is_positive()),
+                stranded: self.others().filter(is_usable).filter(is_out_of_touch).map(in_doubt).sum(),
+                debtor_reserve: debtors.map(|r| capacity.share_of(r.region).burst).max().unwrap_or_default(),
+                // A lease has tokens only above a full reserve.
+                unseen_reserves: self.reserves_of(|record| spare_of(record).is_positive()),
+                ..self.contest(|record| self.presumed_spent(record))
+            },
+            out_of_reach,
+            out_of_reach_for,
+        }
+    }
+
+    /// The reserves of the other regions that have no record, or one that shows a full reserve.
+    fn reserves_of(&self, is_full: impl Fn(&LeaseRecord) -> bool) -> Tokens {
+        let others = self.pool.cluster.holders().filter(|member| member.id != self.me);
+        let unspent = others.filter(|member| self.ledger.record(member.id).is_none_or(&is_full));
+        unspent.map(|member| self.capacity.share_of(member.id).burst).sum()
+    }
+
+    /// The most that a token bucket lacks because the record's region is silent, or has lost a lease.
+    fn stranded_by(&self, record: &LeaseRecord) -> Tokens {
+        let Self { pool, capacity, ledger, me, .. } = self;
+        let orphaned = record.extra.orphan().map_or(Tokens::ZERO, |orphan| orphan.burst);
+        match record.loss_since(ledger.at) {
+            Some(since) => (capacity.burst - capacity.rate.during(since)).max(orphaned),
+            None if record.region != *me && pool.cluster.is_silent(record) => record.kept.burst + orphaned,
+            None => orphaned,
+        }
+    }
+
+    /// The most that a token bucket's record counts as spent by the callers that it was asked for.
+    fn presumed_spent(&self, record: &LeaseRecord) -> Tokens {
+        let empty = record.burst - views::spare(&self.ledger, record);
+        let is_awaited = record.state.shortage == Shortage::Waits && !record.has_debt();
+        if is_awaited { empty.min(record.granted + record.largest_cost) } else { Tokens::ZERO }
+    }
+
+    /// What the other regions' recent lease requests have left in `doubt`.
+    fn contest(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> Details {
+        let recent =
+            || self.others().filter(|r| rate::is_claiming(&self.ledger, r) && doubt(r).is_positive());
+        let newest = recent().map(|record| self.ledger.at - record.requested_at).min();
+        let (contested, contested_since) = (recent().map(&doubt).sum(), newest.unwrap_or_default());
+        Details { contested, contested_since, ..Details::default() }
+    }
+
+    fn of_slots(&self, view: &SlotView) -> Reach {
+        let (certain, possible) = view.spare_elsewhere;
+        let (level, spare) = (view.room + certain, certain + possible);
+        let details = self.contest(LeaseRecord::just_taken);
+        Reach {
+            level,
+            spare,
+            elsewhere: view.room + spare,
+            counted: view.leased,
+            details,
+            ..Reach::default()
+        }
+    }
+
+    fn of_quota(&self) -> Reach {
+        let Self { pool, ledger, bucket, me, .. } = self;
+        let (mut level, mut elsewhere) = (ledger.level.tokens, ledger.level.tokens);
+        let mut unseen_reserves = Tokens::ZERO;
+        for member in pool.cluster.holders().filter(|member| member.id != *me) {
+            let (least, most) = self.balance_of(member.id);
+            (level, elsewhere) = (level + least, elsewhere + most);
+            if ledger.record(member.id).is_none() && self.reported_use(member.id).is_none() {
+                unseen_reserves += most - least;
+            }
+        }
+        let counted = pool.allotment(*bucket, *me, pool.epoch(*me).0).unwrap_or_default();
+        // A ledger that is not open holds the region's standing allotment too.
+        let unasked = ledger.record(*me).filter(|own| own.is_unasked()).map_or(Tokens::ZERO, |own| own.burst);
+        Reach {
+            level: level + unasked,
+            spare: (elsewhere - ledger.level.tokens).or_zero(),
+            elsewhere,
+            counted: counted + unasked,
+            out_of_reach: withheld(pool, &self.capacity, ledger, *bucket) + self.reserves_in_doubt(),
+            details: Details {
+                corrected: pool.limits.corrections.added(bucket),
+                allotted_to_lost: pool.allotted_to_lost_data(&self.capacity, ledger),
+                unseen_reserves,
+                ..Details::default()
+            },
+            ..Reach::default()
+        }
+    }
+
+    /// A region's new dataset says only a moment later what it lacks. Until then its reserve counts as
+    /// neither lost nor, if it has a record, as unspent.
+    fn reserves_in_doubt(&self) -> Tokens {
+        let Self { pool, ledger, .. } = self;
+        let is_in_doubt = |region| pool.cluster.gaps(region).is_none() && ledger.record(region).is_some();
+        let regions = pool.cluster.holders().filter(|member| is_in_doubt(member.id));
+        regions.map(|member| pool.limits.reserve(&self.capacity, member.id).burst).sum()
+    }
+
+    fn reported_use(&self, region: RegionId) -> Option<Tokens> {
+        let start = self.capacity.start.unwrap_or_default();
+        self.pool.reported_use(self.capacity.slot.id, (self.bucket, start), region)
+    }
+
+    /// The least and the most that another region has of the window. It spends up to
+    /// its reserve without a lease request, which only its usage shows.
+    fn balance_of(&self, region: RegionId) -> (Tokens, Tokens) {
+        let (pool, record) = (self.pool, self.ledger.record(region));
+        let start = self.capacity.start.unwrap_or_default();
+        let reserve = pool.limits.reserve(&self.capacity, region).burst;
+        let untouched = if pool.cluster.has_reserve(region, start) { reserve } else { Tokens::ZERO };
+        let most = record.map_or(untouched, LeaseRecord::balance);
+        let is_shadow = self.capacity.slot.policy().is_some_and(|policy| policy.shadow);
+        let least = match self.reported_use(region) {
+            Some(_) if planted(Bug::ReservesNotShown) => most - reserve,
+            Some(used) => {
+                let unused = untouched + record.map_or(Tokens::ZERO, |record| record.burst) - used;
+                // A shadow's usage also has what did not fit.
+                if is_shadow { unused.max(most - reserve) } else { unused }
+            }
+            None => most - reserve,
+        };
+        (least.or_zero().min(most), most)
+    }
+}
+
+impl Reach {
+    /// The tokens in the pool, and those that other regions certainly can spare, less their debts. Includes
+    /// the region's standing allotment until it sends a lease request.
+    #[must_use]
+    pub fn level(self) -> Tokens {
+        self.level
+    }
+
+    /// The same with those that other regions may have used since their last request.
+    #[must_use]
+    pub fn level_at_most(self) -> Tokens {
+        self.elsewhere
+    }
+
+    /// [`Self::level`] without the tokens that the region [leaves](Self::claiming) to others.
+    #[must_use]
+    pub fn balance(self) -> Tokens {
+        self.level.min(self.elsewhere)
+    }
+
+    /// The same beside a quota's store that is `allotted` these. An allotment may be on its way there. Or the
+    /// pool still counts it as its own: a standing one, or one that is newer than a replica's news.
+    #[must_use]
+    pub fn balance_beside(self, allotted: Tokens) -> Tokens {
+        self.with_lease() - allotted
+    }
+
+    /// The balance with the region's allotment or leased burst. It stays the same while full burst moves
+    /// between the pool and the store, so it fits any answer of the store.
+    #[must_use]
+    pub fn with_lease(self) -> Tokens {
+        self.balance() + self.counted
+    }
+
+    /// The empty burst in the answer to the region's `last` request, if a store that has `leased` this much
+    /// capacity has yet to install that.
+    #[must_use]
+    pub fn empty_on_its_way(self, leased: Tokens, last: LastRequest) -> Tokens {
+        let answer = self.granted.filter(|(answered, _)| (*answered, leased) == (last.seq, last.leased));
+        answer.map_or(Tokens::ZERO, |(_, granted)| (self.counted - leased - granted).or_zero())
+    }
+
+    /// The region's allotment or leased burst, as the pool counts it.
+    #[must_use]
+    pub fn counted(self) -> Tokens {
+        self.counted
+    }
+
+    /// What a token bucket's pool and the other regions' leases are known to lack.
+    #[must_use]
+    pub fn used(self) -> Tokens {
+        self.room
+    }
+
+    /// What a token bucket could take of a refund, outside a store that has `leased` this much capacity.
+    /// Burst that is on its way counts unless the region's `last` request shows that it has tokens.
+    #[must_use]
+    pub fn room(self, leased: Tokens, last: LastRequest) -> Tokens {
+        self.room + (self.counted - leased - self.moving(leased, last)).or_zero()
+    }
+
+    /// The part of [`Self::beyond`] that is on its way.
+    #[must_use]
+    pub fn moving(self, leased: Tokens, last: LastRequest) -> Tokens {
+        self.beyond(leased, last) - self.elsewhere
+    }
+
+    /// The part of [`Self::beyond`] that other regions must first return.
+    #[must_use]
+    pub fn spare(self) -> Tokens {
+        self.spare
+    }
+
+    #[must_use]
+    pub fn details(self) -> Details {
+        self.details
+    }
+
+    /// The most tokens that the tenant may not have spent, and that no request can get.
+    #[must_use]
+    pub fn out_of_reach(self) -> Tokens {
+        self.out_of_reach
+    }
+
+    /// For permits: the time until those are free.
+    #[must_use]
+    pub fn out_of_reach_for(self) -> Micros {
+        self.out_of_reach_for
+    }
+
+    /// The region's turn with a token bucket.
+    #[must_use]
+    pub fn turn(self) -> Option<Turn> {
+        self.turn
+    }
+
+    #[must_use]
+    pub fn with(self, turn: Option<Turn>, details: Details) -> Self {
+        Self { turn, details, ..self }
+    }
+
+    /// For a region that claims other regions' tokens only if they have at `least` this many.
+    #[must_use]
+    pub fn claiming(self, least: Tokens) -> Self {
+        if self.spare >= least {
+            return self;
+        }
+        Self { elsewhere: self.elsewhere - self.spare, refill: Rate::ZERO, ..self }
+    }
+
+    /// For a replica, which does not know the region's `last` request: what that has on its way back.
+    #[must_use]
+    pub fn returning(self, last: LastRequest) -> Self {
+        match self.granted {
+            Some((answered, granted)) if answered < last.seq => {
+                Self { granted: Some((answered, last.may_bring(answered, granted))), ..self }
+            }
+            _ => self,
+        }
+    }
+
+    /// The most that refill can have made of it in this `time`.
+    #[must_use]
+    pub fn after(self, time: Micros) -> Self {
+        Self { elsewhere: self.elsewhere + self.refill.during(time), ..self }
+    }
+
+    /// The tokens beyond those of a store that has `leased` this much capacity. What the pool counts beyond
+    /// that is on its way, to the store or back. A token bucket's burst may travel back empty, so its tokens
+    /// follow from the region's `last` request.
+    #[must_use]
+    pub fn beyond(self, leased: Tokens, last: LastRequest) -> Tokens {
+        let moving = self.counted - leased;
+        let tokens = match self.granted {
+            None => moving,
+            Some((answered, granted)) if answered < last.seq && moving.is_positive() => {
+                last.may_bring(answered, granted)
+            }
+            Some((_, granted)) => moving.min(granted).or_zero(),
+        };
+        self.elsewhere + tokens
+    }
+
+    /// The most that waiting may bring such a store. A correction on its way may bring anything.
+    #[must_use]
+    pub fn at_best(self, leased: Tokens, last: LastRequest) -> Tokens {
+        if self.is_reset { Tokens::MAX } else { self.elsewhere.max(self.beyond(leased, last)) }
+    }
+}
+
+/// The part of a quota's window that nobody holds.
+fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: BucketId) -> Tokens {
+    let start = capacity.start.unwrap_or_default();
+    let is_late = |region| pool.limits.late_regions.until(capacity.slot.id, region) > Some(start);
+    let intact = pool.cluster.holders().filter(|m| pool.cluster.has_reserve(m.id, start) && !is_late(m.id));
+    let reserves: Tokens = intact.map(|member| pool.limits.reserve(capacity, member.id).burst).sum();
+    let held = capacity.burst - pool.limits.corrections.added(&bucket) + reserves;
+    let allotments: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
+    // A give-back has left out what the usage shows as spent.
+    let spent = -pool.limits.given_back.unused(capacity.slot.id, bucket);
+    (capacity.division.burst - held - spent.max(pool.ledgers.lost.not_lacking(bucket)) + allotments).or_zero()
+}
+
+fn is_of_lost_data(pool: &Pool, record: &LeaseRecord) -> bool {
+    pool.cluster.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since)
+}
+
+/// The permits that are leased to lost data, and the time until they are free.
+fn lost_permits(pool: &Pool, ledger: &Ledger) -> (Tokens, Micros) {
+    let lost = ledger.records.iter().flat_map(|record| {
+        let is_lost = is_of_lost_data(pool, record);
+        let orphan = record.extra.orphan().map(|orphan| (orphan.burst, orphan.until));
+        orphan.into_iter().chain(record.timed_end().filter(|_| is_lost).map(|end| (record.burst, end)))
+    });
+    lost.fold(Default::default(), |(all, time): (Tokens, Micros), (more, end)| {
+        (all + more, time.max(end - ledger.at))
+    })
+}

@@ -1,0 +1,278 @@
+//! What a region sees of a sliding limit's bucket in its local pool. All of it is advisory.
+
+use super::debts::UncoveredDebt;
+use crate::Pool;
+use crate::allocate::slots::{lacks, owed, room, saved_for_others};
+use crate::capacity::PoolCapacity;
+use crate::entry::RegionId;
+use crate::ledger::Ledger;
+use crate::record::{LeaseRecord, SAVED_FOR};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Forecast};
+use serde::{Deserialize, Serialize};
+
+/// Requests that wait have their slots this long after their claim.
+const TAKEN_WITHIN: Micros = Micros::millis(500);
+
+/// A forecast is late by its way to the pool, and a local pool by the way back.
+const SEEN_WITHIN: Micros = Micros::millis(250);
+
+/// In windows this brief, a region that yields to another may itself be next when the slots free.
+const BRIEF_WINDOW_MAX: Micros = Micros::seconds(5);
+
+/// What a region plans its lease by.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SlotView {
+    pub window: Micros,
+    /// The size of the pool.
+    pub whole: Tokens,
+    /// The region's lease, as far as its store can still use it.
+    pub leased: Tokens,
+    /// What the pool still counts of a lease that has ended.
+    pub ended: Tokens,
+    /// What a lease request would add to the lease at once. Negative if regions have occupied more than the
+    /// limit.
+    pub room: Tokens,
+    /// The leases of all other regions, and the largest of them.
+    pub leased_elsewhere: Tokens,
+    pub largest_elsewhere: Tokens,
+    /// The free slots that other regions would return, and those that may be free too.
+    pub spare_elsewhere: (Tokens, Tokens),
+    /// What they think of this region: both sums together.
+    pub spare_on_record: Tokens,
+    /// Its free slots by its last report, with those of its reserve.
+    pub level_on_record: Tokens,
+    /// The cost of the requests that waited then.
+    pub awaited: Tokens,
+    /// What this region has just asked for in vain.
+    pub lacked_here: Tokens,
+    /// The same of the others, or what they have occupied above the limit.
+    pub lacked_elsewhere: Tokens,
+    /// The lease that would be fair to starved regions, if one of them has just claimed slots.
+    pub fair_lease: Option<Tokens>,
+    /// Slots are due to a starved region, whether or not it has just claimed them.
+    pub owes: bool,
+    /// The region was starved, and has just been sent slots. Its caller may have yet to retry.
+    pub has_turn: bool,
+    pub is_shared: bool,
+}
+
+impl SlotView {
+    /// Whether other regions wait for this one's lease request.
+    #[must_use]
+    pub fn is_claimed(&self) -> bool {
+        self.lacked_elsewhere.is_positive() && self.spare_on_record.is_positive() || self.fair_lease.is_some()
+    }
+}
+
+/// What a region answers a denied caller by. Times count from when it was read. Members send it to replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotProspect {
+    /// The largest lease that the region could get.
+    pub leasable: Tokens,
+    /// When that grows.
+    pub gains: Forecast,
+    /// The occupied slots, by each region's last report.
+    pub here: Forecast,
+    pub elsewhere: Forecast,
+    /// Slots that may be free, but are leased to regions that are not live.
+    pub stranded: Tokens,
+    /// The same of data that stores have lost.
+    pub lost: Tokens,
+}
+
+impl Pool {
+    /// Whether regions hold and occupy more slots than a lowered sliding limit has.
+    #[must_use]
+    pub fn has_overdrawn_slots(&self, policy: u32, bucket: BucketId) -> bool {
+        let ledger = || self.ledger_at(policy, bucket, self.cluster.raft_time);
+        self.leases_slots(policy)
+            && ledger().is_some_and(|(capacity, ledger)| ledger.free(&capacity).1 < Tokens::ZERO)
+    }
+
+    /// `None` unless the policy leases slots.
+    #[must_use]
+    pub fn slots(&self, policy: u32, bucket: BucketId, raft_time: Micros, me: RegionId) -> Option<SlotView> {
+        let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
+        Some(SlotSight::of(self, &capacity, &ledger, me)?.view())
+    }
+
+    /// `None` unless the policy leases slots.
+    #[must_use]
+    pub fn slot_prospect(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        me: RegionId,
+    ) -> Option<SlotProspect> {
+        self.limits.policies.policy(policy)?.slides_over()?;
+        let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
+        Some(SlotSight::of(self, &capacity, &ledger, me)?.prospect())
+    }
+}
+
+/// One bucket at one moment, as the region `me` sees it.
+pub(super) struct SlotSight<'a> {
+    pool: &'a Pool,
+    capacity: &'a PoolCapacity<'a>,
+    ledger: &'a Ledger,
+    me: RegionId,
+    window: Micros,
+}
+
+impl<'a> SlotSight<'a> {
+    pub(super) fn of(
+        pool: &'a Pool,
+        capacity: &'a PoolCapacity<'a>,
+        ledger: &'a Ledger,
+        me: RegionId,
+    ) -> Option<Self> {
+        Some(Self { pool, capacity, ledger, me, window: capacity.slides_over? })
+    }
+
+    /// The region's record, unless that is of lost data.
+    fn own(&self) -> Option<&'a LeaseRecord> {
+        self.ledger.record(self.me).filter(|record| !self.is_lost(record))
+    }
+
+    /// All records but that one.
+    fn others(&self) -> impl Iterator<Item = &'a LeaseRecord> {
+        self.ledger.records.iter().filter(|record| record.region != self.me || self.is_lost(record))
+    }
+
+    fn is_lost(&self, record: &LeaseRecord) -> bool {
+        self.pool.cluster.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since)
+    }
+
+    fn answers_claims(&self, record: &LeaseRecord) -> bool {
+        !self.is_lost(record) && self.pool.cluster.liveness.incarnation(record.region).is_some()
+    }
+
+    /// See [`SlotView::owes`].
+    fn owes(&self) -> bool {
+        self.others().any(|other| owed(self.own(), other).is_positive())
+    }
+
+    /// See [`SlotView::spare_elsewhere`].
+    fn spare(&self, record: &LeaseRecord) -> (Tokens, Tokens) {
+        let Some(slots) = record.extra.slots().filter(|_| self.answers_claims(record)) else {
+            return Default::default();
+        };
+        let spare = (record.free_slots() - record.just_taken()).min(record.burst).or_zero();
+        let next = slots.forecast.steps().enumerate().find(|(_, (at, _))| *at > self.ledger.at);
+        let horizon = match next {
+            Some((1.., (at, _))) if slots.forecast.is_shortened() => at.max(self.ledger.at + SEEN_WITHIN),
+            _ => self.ledger.at + SEEN_WITHIN,
+        };
+        let early = slots.forecast.occupied_at(self.ledger.at) - slots.forecast.occupied_at(horizon);
+        // A guess must not deny a request. But where a region is starved, no slot stays free.
+        let mut all = self.ledger.records.iter().filter_map(|record| record.extra.slots());
+        let is_contended = all.any(|slots| slots.starved_since.is_some());
+        let guessed = if is_contended { Tokens::ZERO } else { record.just_taken() };
+        (spare, early.min(record.occupied()) + guessed.min(record.burst - spare))
+    }
+
+    pub(super) fn view(&self) -> SlotView {
+        let &Self { pool, capacity, ledger, me, window } = self;
+        let of_own = |read: &dyn Fn(&LeaseRecord) -> Tokens| self.own().map_or(Tokens::ZERO, read);
+        let leased = of_own(&|own| pool.cluster.held(own).burst);
+        let ended = of_own(&|own| own.burst) - leased;
+        let lost_here = self
+            .others()
+            .find(|lost| lost.region == me)
+            .map_or(Tokens::ZERO, |lost| lost.counted_slots() - lost.burst);
+        let claims = || self.others().filter(|other| lacks(ledger, other).is_positive());
+        let owes = claims().map(|other| owed(self.own(), other)).max().filter(|owes| owes.is_positive());
+        let fair_lease = owes.map(|owes| (of_own(&LeaseRecord::counted_slots) - owes).or_zero());
+        let spares = || self.others().map(|other| self.spare(other));
+        SlotView {
+            window,
+            whole: capacity.burst,
+            leased,
+            ended,
+            leased_elsewhere: self.others().map(|other| pool.cluster.held(other).burst).sum(),
+            largest_elsewhere: self.others().map(|other| other.burst).max().unwrap_or_default(),
+            room: room(capacity, ledger, me) + ended - lost_here,
+            spare_elsewhere: (spares().map(|spare| spare.0).sum(), spares().map(|spare| spare.1).sum()),
+            spare_on_record: of_own(&|own| self.spare(own).0 + self.spare(own).1),
+            level_on_record: self.own().map_or(capacity.share_of(me).burst, LeaseRecord::free_slots),
+            awaited: of_own(&|own| own.extra.slots().map_or(Tokens::ZERO, |slots| slots.awaited)),
+            lacked_here: of_own(&|own| lacks(ledger, own)),
+            lacked_elsewhere: claims()
+                .map(|other| lacks(ledger, other))
+                .sum::<Tokens>()
+                .max(-ledger.free(capacity).1),
+            fair_lease: fair_lease.filter(|fair| *fair < leased),
+            owes: self.owes(),
+            has_turn: self.own().is_some_and(|own| own.has_turn(ledger.at)),
+            is_shared: self.others().next().is_some(),
+        }
+    }
+
+    /// The record's forecast from now on, with what waiting requests have just taken.
+    fn occupied(&self, record: &LeaseRecord) -> Forecast {
+        let steps = record.extra.slots().into_iter().flat_map(|slots| slots.forecast.steps());
+        let taken_at = self.ledger.at.min(record.requested_at + TAKEN_WITHIN);
+        let taken = (record.region != self.me).then(|| (taken_at + self.window, record.just_taken()));
+        self.counted_from_now(steps.chain(taken))
+    }
+
+    fn counted_from_now(&self, steps: impl IntoIterator<Item = (Micros, Tokens)>) -> Forecast {
+        let ahead = steps.into_iter().filter(|(at, tokens)| *at > self.ledger.at && tokens.is_positive());
+        ahead.map(|(at, tokens)| (true_time(at - self.ledger.at), tokens)).collect::<Vec<_>>().into()
+    }
+
+    /// When another region's slots come into reach. Those of its reserve never do, and those beyond its lease
+    /// are first saved for starved regions.
+    fn gains_from(&self, record: &LeaseRecord) -> Forecast {
+        let out_of_reach = if self.answers_claims(record) { self.spare(record).0 } else { record.burst };
+        let mut left = record.counted_slots() - out_of_reach;
+        let yields = self.window > BRIEF_WINDOW_MAX && self.owes();
+        let gain = |(at, tokens): (Micros, Tokens)| {
+            let (gain, is_saved) = (tokens.min(left), yields && left + out_of_reach > record.burst);
+            left -= gain;
+            gain.is_positive().then(|| (if is_saved { at + true_time(SAVED_FOR) } else { at }, gain))
+        };
+        self.occupied(record).steps().filter_map(gain).collect::<Vec<_>>().into()
+    }
+
+    fn prospect(&self) -> SlotProspect {
+        let view = self.view();
+        let (saved, until) = saved_for_others(self.capacity, self.ledger, self.me);
+        let gains = self.others().map(|other| self.gains_from(other));
+        let gains: Vec<_> = gains.chain([self.counted_from_now([(until, saved)])]).collect();
+        let elsewhere: Vec<_> = self.others().map(|other| self.occupied(other)).collect();
+        let presumed = |is_lost: bool| {
+            let silent = self.others().filter(|r| !self.answers_claims(r) && self.is_lost(r) == is_lost);
+            silent.map(|record| record.counted_slots() - record.occupied()).sum::<Tokens>()
+        };
+        let orphans = self.ledger.records.iter().filter_map(|record| record.extra.orphan());
+        SlotProspect {
+            leasable: view.leased + view.room + view.spare_elsewhere.0,
+            gains: Forecast::joined(&gains),
+            here: self.own().map(|own| self.occupied(own)).unwrap_or_default(),
+            elsewhere: Forecast::joined(&elsewhere),
+            stranded: presumed(false),
+            lost: presumed(true) + orphans.map(|orphan| orphan.burst).sum(),
+        }
+    }
+
+    /// What other regions have occupied beyond their overdraft, of the slots that this one holds.
+    pub(super) fn uncovered_debt(&self) -> Option<UncoveredDebt> {
+        let beyond_overdraft =
+            |r: &LeaseRecord| (r.occupied() - self.capacity.share_of(r.region).overdraft).or_zero();
+        let occupied: Tokens = self.others().map(beyond_overdraft).sum();
+        let tokens = occupied + self.view().leased - self.capacity.burst;
+        if !tokens.is_positive() || self.others().all(|other| beyond_overdraft(other) <= other.burst) {
+            return None;
+        }
+        let lasts = self.prospect().gains.when_freed(tokens, Micros::ZERO)?;
+        Some(UncoveredDebt { tokens, lasts, ..UncoveredDebt::default() })
+    }
+}
+
+/// The Raft clock is slow on purpose.
+fn true_time(raft_time: Micros) -> Micros {
+    raft_time.mul_div(1_000_000, 1_000_000_i64.saturating_sub(DRIFT_PPM))
+}

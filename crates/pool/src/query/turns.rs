@@ -1,0 +1,99 @@
+//! What a region sees of the [turns] with a token bucket.
+
+use crate::Pool;
+use crate::allocate::turns;
+use crate::capacity::PoolCapacity;
+use crate::entry::RegionId;
+use crate::ledger::Ledger;
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use serde::{Deserialize, Serialize};
+
+/// A region's turn. Its times count from now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Turn {
+    /// Zero once it has begun.
+    pub begins: Micros,
+    /// Negative once it has ended.
+    pub ends: Micros,
+    /// When the turn that the region books next will begin.
+    pub next_begins: Micros,
+    /// The region's refill during a turn.
+    pub rate: Rate,
+}
+
+/// What a region plans its turns by.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TurnsView {
+    pub own: Option<Turn>,
+    /// See [`Turn::rate`].
+    pub rate: Rate,
+    /// The largest request among the other regions that have booked a turn.
+    pub booked_elsewhere: Option<Tokens>,
+    /// The pool's burst, divided equally among the regions that use it.
+    pub equal_burst: Tokens,
+    /// The most burst that the region may hold without a turn, while others take them.
+    pub burst_beside: Tokens,
+}
+
+impl Turn {
+    /// A lease reaches the next region this long after its turn has begun, if its own lease requests take
+    /// `latency`. Those of the region before it may take longer.
+    #[must_use]
+    pub fn handover(latency: Micros) -> Micros {
+        latency + Micros::millis(100)
+    }
+
+    /// The same turn, this much later.
+    #[must_use]
+    pub fn after(self, time: Micros) -> Self {
+        let (begins, next_begins) = ((self.begins - time).or_zero(), self.next_begins - time);
+        Self { begins, ends: self.ends - time, next_begins, ..self }
+    }
+
+    pub(super) fn of(capacity: &PoolCapacity<'_>, ledger: &Ledger, me: RegionId) -> Option<Self> {
+        let end = ledger.record(me)?.turn_end()?;
+        let earlier =
+            turns::booked(capacity, ledger).map(|record| record.expires).filter(|other| *other < end);
+        // Raft time runs slow.
+        let from_now = |at: Micros| (at - ledger.at).undiscount(DRIFT_PPM);
+        Some(Self {
+            begins: earlier.max().map_or(Micros::ZERO, from_now),
+            ends: from_now(end),
+            next_begins: from_now(turns::last_end(capacity, ledger)),
+            rate: rate_in_turn(capacity, ledger, me),
+        })
+    }
+}
+
+impl Pool {
+    /// The turns as a region with requests of this `cost` sees them. `None` until all members know turns.
+    #[must_use]
+    pub fn turns(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        (me, cost): (RegionId, Tokens),
+    ) -> Option<TurnsView> {
+        let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time)?;
+        let others = ledger.records.iter().filter(|record| record.region != me).count();
+        let booked = turns::booked(&capacity, &ledger).filter(|record| record.region != me);
+        Some(TurnsView {
+            own: Turn::of(&capacity, &ledger, me),
+            rate: rate_in_turn(&capacity, &ledger, me),
+            booked_elsewhere: booked.map(|record| record.largest_cost).max(),
+            equal_burst: capacity.burst.mul_div(1, i64::try_from(others).ok()?.saturating_add(1)),
+            burst_beside: turns::burst_beside(&capacity, &ledger, (me, cost)),
+        })
+    }
+}
+
+/// The pool's rate and the region's own, less what the regions without a turn may keep.
+fn rate_in_turn(capacity: &PoolCapacity<'_>, ledger: &Ledger, me: RegionId) -> Rate {
+    let beside = ledger.records.iter().filter(|record| record.region != me && record.turn_end().is_none());
+    let kept: Tokens =
+        beside.map(|r| r.burst.min(turns::burst_beside(capacity, ledger, (r.region, r.largest_cost)))).sum();
+    let leased = capacity.rate.mul_div((capacity.burst - kept).0, capacity.burst.0);
+    (leased + capacity.share_of(me).rate).discount(DRIFT_PPM)
+}

@@ -1,0 +1,272 @@
+//! What a region sees of a bucket in its local pool, when it decides whether to send a lease request.
+
+use crate::Pool;
+use crate::allocate::{allotments, permits, rate};
+use crate::capacity::{Known, PoolCapacity};
+use crate::entry::RegionId;
+use crate::ledger::Ledger;
+use crate::members::Member;
+use crate::record::LeaseRecord;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+
+/// A token bucket as one region sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RateView {
+    /// The pool's rate and burst once policy changes have settled.
+    pub whole: (Rate, Tokens),
+    /// The rate and burst that other regions hold.
+    pub held_elsewhere: (Rate, Tokens),
+    /// The unleased burst.
+    pub free_burst: Tokens,
+    /// The tokens in it.
+    pub free_tokens: Tokens,
+    /// The tokens that other regions probably have beyond their reserves.
+    pub spare_elsewhere: Tokens,
+    /// The burst of this region's fair share.
+    pub due: Tokens,
+    /// The same, of what regions that seem partitioned do not hold.
+    pub due_of_rest: Tokens,
+    /// Another region has asked lately.
+    pub is_shared: bool,
+    /// The demand of all regions exceeds the pool's rate.
+    pub is_contended: bool,
+    /// The tokens that other regions have just asked for in vain.
+    pub lacked_elsewhere: Tokens,
+    /// The burst that those regions lack to hold one request.
+    pub room_lacked_elsewhere: Tokens,
+    /// Another region has just asked in vain for its fair share.
+    pub is_short_elsewhere: bool,
+    /// Another region has booked a turn.
+    pub is_booked_elsewhere: bool,
+    /// The tokens that this region has just asked for in vain.
+    pub lacked_here: Tokens,
+    /// The tokens that other regions think this one has beyond its reserve.
+    pub spare_on_record: Tokens,
+}
+
+impl RateView {
+    /// Whether another region has just asked in vain for tokens or its fair share.
+    #[must_use]
+    pub fn is_claimed(&self) -> bool {
+        self.lacked_elsewhere.is_positive() || self.is_short_elsewhere
+    }
+}
+
+/// A quota's bucket as a region sees it when deciding whether to request or return tokens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QuotaView {
+    /// Tokens that can be allotted.
+    pub left: Tokens,
+    /// A caller waits in another region, and the pool had no tokens for it.
+    pub others_wait: bool,
+    /// The pool is empty, and another region may soon need what this one has. A short window usually ends
+    /// first, unless requests keep coming there.
+    pub is_drained: bool,
+    /// An upper bound on other regions' unspent tokens, which they may return.
+    pub elsewhere: Tokens,
+    /// This region's unspent tokens, as far as the pool knows.
+    pub unspent_here: Tokens,
+    /// This region's debt, or its recent unmet shortfall.
+    pub unmet: Tokens,
+    /// Regions hold more than the quota has left, so each must return all its tokens.
+    pub overdrawn: bool,
+    /// The quota has long windows.
+    pub is_budget: bool,
+    /// It is prepaid credit, whose loss no window's end would mend.
+    pub is_prepaid: bool,
+    /// Another region has asked in this window.
+    pub is_shared: bool,
+}
+
+/// A bucket's permits as a region sees them when deciding whether to request or return some.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PermitsView {
+    /// The region's permits that were unused at its last request, and those of them that others count on.
+    pub unused: Tokens,
+    pub spare: Tokens,
+    /// Unleased permits.
+    pub free: Tokens,
+    /// Other regions' recent unmet demand, or the excess leased over a lowered limit.
+    pub missing: Tokens,
+    /// This region's recent unmet demand.
+    pub unmet: Tokens,
+    /// What a shadow had in use beyond its lease, at the region's last request. It waits for no lease.
+    pub unleased: Tokens,
+    /// The lease that the pool offers to the region's present data.
+    pub offered: Tokens,
+    /// Permits leased to other regions.
+    pub elsewhere: Tokens,
+}
+
+/// The fair shares of the rate that silent regions leave, in the order of `dues`: the others, then `me`.
+///
+/// A connected region soon gives back what exceeds its fair share. One that keeps it may be partitioned.
+fn attainable_rates(
+    capacity: &PoolCapacity<'_>,
+    ledger: &Ledger,
+    me: (RegionId, Rate),
+    dues: &[Rate],
+) -> Vec<Rate> {
+    let others = || ledger.records.iter().filter(|r| r.region != me.0).zip(dues);
+    let is_silent = |(r, due): (&LeaseRecord, &Rate)| {
+        r.rate.percent(SHORT_PERCENT) > *due && !rate::is_claiming(ledger, r)
+    };
+    let kept: Rate = others().filter(|other| is_silent(*other)).map(|(r, _)| r.rate).sum();
+    let demands =
+        others().map(|(r, due)| (r.region, if is_silent((r, due)) { Rate::ZERO } else { r.demand }));
+    rate::fair_rates(&PoolCapacity { rate: capacity.rate - kept, ..capacity.clone() }, demands.chain([me]))
+}
+
+/// A region that uses all of its rate says so more often than this.
+pub(super) const DEMAND_KNOWN_FOR: Micros = Micros::seconds(5);
+/// A region is busy if its requests come at least this often.
+const BUSY_GAP: Micros = Micros::seconds(1);
+/// A region with less than this part of its fair share is short.
+const SHORT_PERCENT: i64 = 90;
+
+impl Pool {
+    /// A token bucket as `region` sees it at `raft_time` if its demand is `demand`. `None` if the policy
+    /// leases no rate.
+    #[must_use]
+    pub fn rate(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        me: RegionId,
+        demand: Rate,
+    ) -> Option<RateView> {
+        let (capacity, ledger) =
+            self.ledger_at(policy, bucket, raft_time).filter(|(c, _)| c.slot.leases_rate())?;
+        let others = || ledger.records.iter().filter(|r| r.region != me);
+        let demands = || others().map(|r| (r.region, r.demand)).chain([(me, demand)]);
+        let dues = rate::fair_rates(&capacity, demands());
+        let attainable = attainable_rates(&capacity, &ledger, (me, demand), &dues);
+        let is_short = |(r, due): (&LeaseRecord, &Rate)| {
+            // A claim is answered once: its region may be partitioned by now.
+            let is_new = ledger.record(me).is_none_or(|own| own.requested_at <= r.requested_at);
+            is_new && rate::is_claiming(&ledger, r) && r.rate < due.percent(SHORT_PERCENT).min(r.demand)
+        };
+        let lacking = || others().filter(|r| rate::lacks(&ledger, r).is_positive());
+        let room = |r: &LeaseRecord| (r.largest_cost - capacity.share_of(r.region).cap() - r.burst).or_zero();
+        let held = |(rate, burst): (Rate, Tokens), (r, b)| (rate + r, burst + b);
+        let own_due = |dues: &[Rate]| rate::burst_for(&capacity, dues.last().copied().unwrap_or_default());
+        let own = ledger.record(me);
+        Some(RateView {
+            whole: capacity.settled(),
+            held_elsewhere: others().map(LeaseRecord::liability).fold(Default::default(), held),
+            free_burst: ledger.free(&capacity).1.or_zero(),
+            free_tokens: ledger.level.tokens,
+            spare_elsewhere: others().filter(|r| !self.cluster.is_silent(r)).map(|r| spare(&ledger, r)).sum(),
+            due: own_due(&dues),
+            due_of_rest: own_due(&attainable),
+            is_shared: others().next().is_some(),
+            is_contended: demands().map(|(_, demand)| demand).sum::<Rate>() > capacity.division.rate,
+            lacked_elsewhere: others().map(|r| rate::lacks(&ledger, r)).sum(),
+            room_lacked_elsewhere: lacking().map(room).max().unwrap_or_default(),
+            is_short_elsewhere: others().zip(&attainable).any(is_short),
+            is_booked_elsewhere: others().any(|r| r.is_booked(ledger.at)),
+            lacked_here: own.map_or(Tokens::ZERO, |r| rate::lacks(&ledger, r)),
+            spare_on_record: own.map_or(Tokens::ZERO, |r| spare(&ledger, r)),
+        })
+    }
+
+    /// A quota's bucket as `region` sees it at `raft_time`, or `None` if the pool does not allot it.
+    #[must_use]
+    pub fn quota(
+        &self,
+        (policy, bucket, known): (u32, BucketId, Known<'_>),
+        raft_time: Micros,
+        region: RegionId,
+    ) -> Option<QuotaView> {
+        let (capacity, ledger) = self.ledger_knowing(policy, bucket, raft_time, known)?;
+        if !capacity.windowed || !capacity.division.pooled || !self.cluster.allots_quotas() {
+            return None;
+        }
+        // A region without a record may still have its whole reserve.
+        let reserve = |region| self.limits.reserve(&capacity, region).burst;
+        let unspent = |m: &Member| ledger.record(m.id).map_or_else(|| reserve(m.id), LeaseRecord::unspent);
+        let (mine, others): (Vec<_>, Vec<_>) =
+            self.members().filter(Member::serves).partition(|m| m.id == region);
+        let waits =
+            |r: &&LeaseRecord| r.region != region && allotments::unmet_demand(&ledger, r).is_positive();
+        let left = allotments::left_for(&capacity, &ledger, Some(region));
+        let is_budget = capacity.slot.policy().is_some_and(|policy| !policy.has_short_windows());
+        let is_busy = |r: &LeaseRecord| {
+            r.region != region && !r.is_unasked() && r.demand.during(BUSY_GAP) >= r.largest_cost
+        };
+        Some(QuotaView {
+            is_drained: !left.is_positive()
+                && (is_budget || ledger.level.tokens < Tokens::ZERO || ledger.records.iter().any(is_busy)),
+            unmet: ledger.record(region).map_or(Tokens::ZERO, |r| allotments::unmet_demand(&ledger, r)),
+            left,
+            others_wait: ledger.records.iter().find(waits).is_some(),
+            elsewhere: others.iter().map(unspent).sum(),
+            unspent_here: mine.iter().map(unspent).sum(),
+            overdrawn: ledger.level.tokens < Tokens::ZERO,
+            is_shared: ledger.records.iter().any(|r| r.region != region && !r.is_unasked()),
+            is_budget,
+            is_prepaid: capacity.slot.policy().is_some_and(|policy| policy.is_prepaid()),
+        })
+    }
+
+    /// A bucket's permits as `region` sees them at `raft_time`, or `None` if the policy leases none.
+    #[must_use]
+    pub fn permits(
+        &self,
+        policy: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        region: RegionId,
+    ) -> Option<PermitsView> {
+        let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time).filter(|(c, _)| c.permits)?;
+        let (_, free) = ledger.free(&capacity);
+        let others = || ledger.records.iter().filter(|r| r.region != region);
+        let lack = others().map(|r| permits::unmet_demand(&ledger, r)).sum::<Tokens>();
+        let is_shadow = capacity.slot.policy().is_some_and(|policy| policy.shadow);
+        let of_shadow = ledger.record(region).filter(|record| is_shadow && record.state.live);
+        Some(PermitsView {
+            unleased: of_shadow.map_or(Tokens::ZERO, |r| (r.need.wanted() - r.timed_offer()).or_zero()),
+            unmet: ledger.record(region).map_or(Tokens::ZERO, |r| permits::unmet_demand(&ledger, r)),
+            unused: ledger.record(region).map_or(Tokens::ZERO, unused_permits),
+            spare: ledger.record(region).map_or(Tokens::ZERO, spare_permits),
+            free: free.or_zero(),
+            offered: self
+                .lease(bucket, region)
+                .and(ledger.record(region))
+                .map_or(Tokens::ZERO, |r| r.timed_offer()),
+            missing: (lack - free.or_zero()).or_zero().max(-free.min(Tokens::ZERO)),
+            elsewhere: others().filter(|r| r.state.live).map(|r| r.burst).sum(),
+        })
+    }
+}
+
+/// The permits that a region held at its last request, beyond those in use or wanted.
+pub(super) fn unused_permits(record: &LeaseRecord) -> Tokens {
+    if record.state.live { (record.timed_offer() - record.need.wanted()).or_zero() } else { Tokens::ZERO }
+}
+
+/// The same, unless its callers may have taken them since.
+pub(super) fn spare_permits(record: &LeaseRecord) -> Tokens {
+    if record.demand.is_positive() { Tokens::ZERO } else { unused_permits(record) }
+}
+
+/// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill
+/// since that its demand has left. In a turn it leaves none.
+pub(crate) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
+    spare_after(ledger, record, record.debt())
+}
+
+/// The same, if the refill first pays this `debt`.
+pub(crate) fn spare_after(ledger: &Ledger, record: &LeaseRecord, debt: Tokens) -> Tokens {
+    if record.is_booked(ledger.at) {
+        return Tokens::ZERO;
+    }
+    let age = ledger.at - record.turn_end().unwrap_or_default().max(record.requested_at);
+    // A region in debt serves no demand.
+    let in_debt_for = if debt.is_positive() { record.rate.time_for(debt) } else { None };
+    let served_for = (age.min(DEMAND_KNOWN_FOR) - in_debt_for.unwrap_or_default()).or_zero();
+    let refilled = record.rate.during(age) - record.demand.min(record.rate).during(served_for);
+    (record.unspent() + refilled - debt).min(record.burst).or_zero()
+}

@@ -1,0 +1,299 @@
+//! Finds what the quotas withhold of their running windows, because it may have been spent.
+
+use crate::Pool;
+use crate::entry::{Gaps, RECOVERS_LOSSES, RegionId};
+use crate::members::Member;
+use crate::windows::{Until, last_end};
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::counted::CountKind;
+use quorate_quota::limit::{Amount, Limit};
+use quorate_quota::policy::{
+    Division, Holdings, Lack, OnStoreFailure, Policy, RegionName, SHORT_WINDOW_MAX, Share, advance,
+};
+use std::sync::Arc;
+
+/// A region counts a window from a time that it gives back only if its store's data is older by this.
+const CLOCK_SLACK: Micros = Micros::seconds(3);
+
+/// The part of a limit that its buckets cannot use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Withholding {
+    /// See [`PolicyView::id`](crate::PolicyView::id).
+    pub id: u32,
+    pub policy: Arc<str>,
+    /// The most that a bucket of the policy's own size lacks, besides allotments that were lost.
+    pub tokens: Tokens,
+    /// The most that one lacks of such allotments. With `tokens`, at most `whole`.
+    pub allotted: Tokens,
+    /// The quota or burst, with its overshoot.
+    pub whole: Tokens,
+    /// Of all amounts.
+    pub scale: Scale,
+    /// The cluster time at which all of it is available again.
+    pub until: Micros,
+    /// If customers have anchors: that time for the buckets without one.
+    pub calendar_until: Option<Micros>,
+    pub causes: Vec<WithheldBy>,
+    /// False for sliding limits in `split`, and while the cause has yet to settle.
+    pub can_be_given_back: bool,
+    /// False for sliding limits in `split`.
+    pub can_ever_be_given_back: bool,
+    /// Giving it back deducts each bucket's reported usage.
+    pub knows_usage: bool,
+}
+
+impl Withholding {
+    /// What ends within a minute of the cluster time `now` is neither shown nor given back.
+    #[must_use]
+    pub fn lasts(&self, now: Micros) -> bool {
+        self.until - now > SHORT_WINDOW_MAX
+    }
+
+    /// Whether regions give back, without an operator, what data loss takes from this policy. Token buckets
+    /// and short windows soon recover anyway, and a sliding limit in `split` has no holdings to give to.
+    #[must_use]
+    pub fn ends_by_itself(policy: &Policy) -> bool {
+        let Limit::Quota(quota) = policy.limit else { return false };
+        let has_holdings = policy.period().is_some() || policy.slides_over().is_some();
+        policy.on_store_failure == OnStoreFailure::AllowAndCount
+            && has_holdings
+            && quota.per.shortest() > SHORT_WINDOW_MAX
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WithheldBy {
+    /// The region's store has lost its data.
+    DataLoss(RegionName),
+    /// The policy's shares, its time zone or the regions have changed.
+    Change,
+    Restore,
+}
+
+/// One cause's part of a [`Withholding`].
+pub(super) struct WithheldPart {
+    cause: WithheldBy,
+    tokens: Tokens,
+    /// It concerns the windows that began by this cluster time.
+    at: Until,
+}
+
+/// One size of a quota or counted limit, in its oldest running window.
+pub(super) struct Running<'a> {
+    pool: &'a Pool,
+    id: u32,
+    policy: &'a Policy,
+    now: Micros,
+    start: Micros,
+    /// `None` if each bucket has windows of its own.
+    end: Option<Micros>,
+    entitled: Division,
+    /// What the holders have of a quota instead, and in which windows.
+    held: Option<(Holdings, Until)>,
+}
+
+impl Pool {
+    /// What each quota withholds at cluster time `now`, in the order of the policies. Token buckets follow.
+    #[must_use]
+    pub fn withheld(&self, now: Micros) -> Vec<Withholding> {
+        let quotas = Running::all(self, now).filter(|limit| limit.policy.permits().is_none());
+        quotas
+            .filter_map(|quota| quota.withholding().or_else(|| quota.of_larger_limits()))
+            .chain(self.withheld_by_moves(now))
+            .collect()
+    }
+}
+
+impl<'a> Running<'a> {
+    pub(super) fn all(pool: &'a Pool, now: Micros) -> impl Iterator<Item = Self> {
+        pool.policies().filter_map(move |view| Self::of(pool, view.id, &view.policy.limit, now))
+    }
+
+    /// For the policy's buckets that have this `limit`.
+    pub(super) fn of(pool: &'a Pool, id: u32, limit: &Limit, now: Micros) -> Option<Self> {
+        let (limits, slot) = (&pool.limits, pool.limits.policies.slot(id)?);
+        let (policy, division): (&Policy, _) = (slot.policy()?, slot.division());
+        let has_anchors = limits.customers.has_anchors() && policy.plans.is_some();
+        let (start, end) = match policy.period().zip(policy.window_at(now)) {
+            Some((period, window)) if has_anchors && period.follows_anchors() => {
+                (now - window.length(), None)
+            }
+            Some((_, window)) => (window.start, Some(window.end)),
+            None => (now - policy.slides_over().or_else(|| Some(CountKind::of(policy)?.1))?, None),
+        };
+        let held = match (limits.holdings(slot, limit, Some(start)), limits.schedule(id)) {
+            (Some(held), _) if policy.slides_over().is_some() => {
+                let until = match Until::stored(limits.layouts().get(&id)?.capped_until()) {
+                    Until::Before(end) if pool.is_settled() => {
+                        Until::Before(start + (end - pool.cluster.raft_time))
+                    }
+                    _ => Until::Unsettled,
+                };
+                let is_restored = pool.is_restored() && !held.pool.1.is_positive();
+                Some((Holdings { lack: is_restored.then_some(Lack::Restored), ..held }, until))
+            }
+            _ if !slot.has_windows() => None,
+            (Some(held), Some(schedule)) => {
+                let before = schedule.newest_from().unwrap_or_default().min(now - CLOCK_SLACK - Micros(1));
+                let is_settled = pool.is_settled() && schedule.awaited_version().is_none();
+                Some((held, if is_settled { Until::Before(before) } else { Until::Unsettled }))
+            }
+            (Some(held), None) => {
+                let until = Until::stored(limits.layouts().get(&id)?.capped_before());
+                Some((Holdings { lack: Some(limits.caps.lack(id)), ..held }, until))
+            }
+            (None, _) => limits.capped_holdings(slot, start),
+        };
+        let entitled = limits.entitled(slot, limit, Some(start)).or_else(|| division.cloned())?;
+        Some(Self { pool, id, policy, now, start, end, entitled, held })
+    }
+
+    pub(super) fn withholding(&self) -> Option<Withholding> {
+        self.sum(self.moved().into_iter().chain(self.lost()).chain(self.lost_unnoticed()).collect())
+    }
+
+    /// The policy's own limit may be too small to lack a token, while its customers' limits lack many.
+    /// Prepaid credit has no reserves, so its size makes no difference.
+    fn of_larger_limits(&self) -> Option<Withholding> {
+        let Self { pool, id, policy, now, .. } = *self;
+        if policy.plans.is_none() || policy.is_prepaid() || self.held.is_none() || !self.recovers_losses() {
+            return None;
+        }
+        let largest = policy.limit.resized(Amount::Quota(policy.limit.size_max(policy.mode)), policy.mode)?;
+        let found = Self::of(pool, id, &largest, now)?.withholding()?;
+        Some(Withholding { tokens: Tokens::ZERO, allotted: Tokens::ZERO, whole: self.whole(), ..found })
+    }
+
+    fn recovers_losses(&self) -> bool {
+        self.pool.cluster.feature_level() >= RECOVERS_LOSSES
+    }
+
+    pub(super) fn whole(&self) -> Tokens {
+        self.entitled.burst + self.entitled.overshoot()
+    }
+
+    /// `None` without `parts`.
+    pub(super) fn sum(&self, parts: Vec<WithheldPart>) -> Option<Withholding> {
+        let (now, at, whole) = (self.now, parts.iter().map(|part| part.at).max()?, self.whole());
+        let tokens = parts.iter().map(|part| part.tokens).sum::<Tokens>().min(whole);
+        let last = if let Until::Before(at) = at { at } else { now };
+        let on_calendar = if self.end.is_none() { self.policy.window_at(last) } else { None };
+        Some(Withholding {
+            id: self.id,
+            policy: Arc::clone(&self.policy.name),
+            tokens,
+            allotted: self.pool.ledgers.lost.of(self.id, now).min(whole - tokens),
+            whole,
+            scale: self.policy.scale,
+            until: self.end.unwrap_or(last + (now - self.start)),
+            calendar_until: on_calendar.map(|window| window.end),
+            causes: parts.into_iter().map(|part| part.cause).collect(),
+            can_be_given_back: self.held.is_some() && at < Until::Before(now - CLOCK_SLACK),
+            can_ever_be_given_back: self.held.is_some(),
+            knows_usage: self.knows_usage(),
+        })
+    }
+
+    fn knows_usage(&self) -> bool {
+        self.entitled.pooled && self.policy.keeps_usage.is_some()
+    }
+
+    /// What a region has of the window, and in which windows.
+    fn share(&self, region: RegionId) -> Option<(Share, Until)> {
+        let Self { pool, id, start, now, .. } = *self;
+        let Some((held, until)) = &self.held else {
+            // A counted limit's share that moves waits for one span.
+            let cap = pool.initial_level(id, region).filter(|_| !pool.has_full_reserves(self.policy))?;
+            let (share, at) =
+                (Share { burst: cap.level, ..Share::default() }, now + (cap.at - pool.cluster.raft_time));
+            return (start < at).then_some((share, Until::Before(at)));
+        };
+        Some(match pool.limits.late_regions.until(id, region).filter(|late| start < *late) {
+            Some(late) => (Share::default(), Until::Before(late).max(*until)),
+            None => (held.share(region.0.into()), *until),
+        })
+    }
+
+    /// What the holders lack since a restore, or since shares have moved.
+    pub(super) fn moved(&self) -> Option<WithheldPart> {
+        let held = self.held.as_ref().map(|(held, _)| held);
+        let cause = match held.and_then(|held| held.lack) {
+            Some(Lack::Undecided) => return None,
+            Some(Lack::Restored) => WithheldBy::Restore,
+            Some(Lack::Moved) | None => WithheldBy::Change,
+        };
+        let tokens = held.map_or(Tokens::ZERO, |held| (self.entitled.pool().1 - held.pool.1).or_zero());
+        let mut part = WithheldPart { cause, tokens, at: Until::Before(Micros::ZERO) };
+        for member in self.pool.cluster.holders() {
+            let Some((share, until)) = self.share(member.id) else { continue };
+            part.tokens += (self.entitled.share(member.id.0.into()).cap() - share.cap()).or_zero();
+            part.at = part.at.max(until);
+        }
+        part.tokens.is_positive().then_some(part)
+    }
+
+    /// The regions whose stores lack a part of the window, each with the end of that part.
+    fn gaps(&self) -> impl Iterator<Item = (Member, Gaps, Micros)> {
+        let cluster = &self.pool.cluster;
+        cluster.holders().filter_map(|member| {
+            let (gaps, until) = cluster.gaps(member.id).zip(cluster.lost_until(member.id, self.start))?;
+            Some((member, gaps, until))
+        })
+    }
+
+    /// Lost allotments that [`Self::lost`] misses: those of a region that told of its loss only after a later
+    /// one was given back, and those that are less than a token of the policy's own limit.
+    fn lost_unnoticed(&self) -> Vec<WithheldPart> {
+        let cluster = &self.pool.cluster;
+        let is_missed = self.recovers_losses()
+            && self.pool.ledgers.lost.has_any(self.id, self.now)
+            && self.lost().next().is_none()
+            // A store that has yet to be described may have a predecessor in use.
+            && cluster.holders().all(|member| cluster.gaps(member.id).is_some());
+        let part = |(member, _, at): (Member, Gaps, Micros)| WithheldPart {
+            cause: WithheldBy::DataLoss(member.name),
+            tokens: Tokens::ZERO,
+            at: Until::Before(at),
+        };
+        if is_missed { self.gaps().map(part).collect() } else { Vec::new() }
+    }
+
+    /// What went with stores that lack a part of the window, and the prepaid credit of removed regions.
+    fn lost(&self) -> impl Iterator<Item = WithheldPart> {
+        let lost = self
+            .gaps()
+            .filter_map(|(member, gaps, at)| Some((self.lost_share(member.id, gaps, at)?, member.name, at)));
+        let gone = self.pool.gone_with_credit(self.id).filter(|member| !self.is_given_back(member.id));
+        lost.chain(gone.map(|member| (Tokens::ZERO, member.name, self.start))).map(|(tokens, name, at)| {
+            WithheldPart { cause: WithheldBy::DataLoss(name), tokens, at: Until::Before(at) }
+        })
+    }
+
+    fn is_given_back(&self, region: RegionId) -> bool {
+        self.pool.limits.given_back.of(self.id).is_some_and(|gift| gift.has_reserve(region, self.start))
+    }
+
+    /// What a region lacks since its loss at cluster time `at`. `None` if nothing is left to give back.
+    fn lost_share(&self, region: RegionId, gaps: Gaps, at: Micros) -> Option<Tokens> {
+        let Self { pool, id, policy, start, .. } = *self;
+        let Some((held, _)) = &self.held else {
+            return Some(self.entitled.share(region.0.into()).burst).filter(|share| share.is_positive());
+        };
+        let (share, is_new) = (self.share(region)?.0.burst, pool.limits.given_back_at(id) < Some(at));
+        if policy.slides_over().is_some() {
+            // Nothing is known of a lost lease but that it was within the pool.
+            return is_new.then_some(share + held.pool.1);
+        }
+        let tokens = match self.entitled.pooled {
+            true if self.is_given_back(region) => Tokens::ZERO,
+            true => share,
+            false if !is_new => Tokens::ZERO,
+            false if held.has_had_pool || start <= gaps.accounts => share,
+            false if gaps.has_advances => advance(share, last_end(policy, start)? - start, policy.scale),
+            false => Tokens::ZERO,
+        };
+        let knows_allotments =
+            self.knows_usage() || pool.keeps_lost_credit(id) || pool.ledgers.lost.of(id, at).is_positive();
+        (tokens.is_positive() || is_new && knows_allotments).then_some(tokens)
+    }
+}

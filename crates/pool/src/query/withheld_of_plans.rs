@@ -1,0 +1,72 @@
+//! Finds what the customers of each plan lack of a quota that withholds tokens.
+
+use super::withheld::{Running, Withholding};
+use crate::Pool;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::limit::Amount;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// In the scale of the policy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlanWithholding {
+    pub plan: Arc<str>,
+    /// The most that a bucket of the plan's size lacks, lost allotments included.
+    pub tokens: Tokens,
+    /// The plan's quota, with its overshoot.
+    pub whole: Tokens,
+}
+
+impl Pool {
+    /// The plans that lack something at cluster time `now`, by the ids of these policies. Prepaid credit has
+    /// none, since its balances are the customers' own. May scan every ledger.
+    #[must_use]
+    pub fn withheld_of_plans(&self, all: &[Withholding], now: Micros) -> BTreeMap<u32, Vec<PlanWithholding>> {
+        let sold = all.iter().filter_map(|part| {
+            let policy = self.limits.policies.policy(part.id).filter(|policy| !policy.is_prepaid())?;
+            Some((part.id, policy, policy.plans.as_ref()?))
+        });
+        let sold: Vec<_> = sold.collect();
+        let lost = self.largest_lost_allotments(sold.iter().map(|(id, ..)| *id), now);
+        let of_policies = sold.into_iter().map(|(id, policy, plans)| {
+            let of_plans = plans.amounts.iter().filter_map(|(plan, amount)| {
+                let Amount::Quota(quota) = *amount else { return None };
+                let running = Running::of(self, id, &policy.limit.resized(*amount, policy.mode)?, now)?;
+                let of_all = running.withholding().map_or(Tokens::ZERO, |part| part.tokens);
+                let allotted = lost.get(&id).and_then(|sizes| sizes.get(&quota)).copied().unwrap_or_default();
+                let (tokens, whole) = (of_all + allotted, running.whole());
+                let found = PlanWithholding { plan: Arc::clone(plan), tokens: tokens.min(whole), whole };
+                found.tokens.is_positive().then_some(found)
+            });
+            (id, of_plans.collect())
+        });
+        of_policies.collect()
+    }
+
+    /// The most that a running window has lost of allotments, by policy and by the bucket's quota.
+    fn largest_lost_allotments(
+        &self,
+        policies: impl Iterator<Item = u32>,
+        now: Micros,
+    ) -> BTreeMap<u32, BTreeMap<u64, Tokens>> {
+        let with_loss = policies.filter(|id| self.ledgers.lost.has_any(*id, now));
+        let mut all: BTreeMap<u32, BTreeMap<u64, Tokens>> =
+            with_loss.map(|id| (id, BTreeMap::new())).collect();
+        if all.is_empty() {
+            return all;
+        }
+        for (bucket, ledger) in self.ledgers.buckets.iter() {
+            let lost: Tokens = ledger.records.iter().filter_map(|record| Some(record.lost()?.burst)).sum();
+            if lost.is_positive()
+                && self.ledgers.window(*bucket).is_some_and(|window| now < window.end)
+                && let Some(sizes) = all.get_mut(&ledger.policy)
+                && let Some(policy) = self.limits.policies.policy(ledger.policy)
+                && let Some(Amount::Quota(quota)) = self.limits.limit(policy, *bucket).amount()
+            {
+                let most = sizes.entry(quota).or_default();
+                *most = lost.max(*most);
+            }
+        }
+        all
+    }
+}

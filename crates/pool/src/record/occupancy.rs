@@ -1,0 +1,164 @@
+//! The slots of a sliding limit that a region has occupied, as its last lease request told.
+//!
+//! The pool counts the larger of a region's lease and of its occupied slots beyond its reserve. So a region
+//! may give up slots that are occupied, and they are free for others once its forecast says so. A lease that
+//! ends unreturned may be fully occupied, so it counts for one more window.
+
+use super::LeaseRecord;
+use crate::capacity::PoolCapacity;
+use crate::liveness::Fate;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{Forecast, Part};
+use serde::{Deserialize, Serialize};
+
+/// A region reports sooner than this what became of the slots that requests waited for.
+const AWAITED_FOR: Micros = Micros::seconds(3);
+/// Slots that free in the pool are saved this long for a starved region. Its caller may round its wait up to
+/// a second.
+pub(crate) const SAVED_FOR: Micros = Micros::millis(1_500);
+
+/// Times are Raft times.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Occupancy {
+    /// The length of the limit's window.
+    pub(crate) window: Micros,
+    pub(crate) forecast: Forecast,
+    /// False while lost data may have occupied the region's reserve.
+    pub(crate) has_reserve: bool,
+    /// The occupied slots less the reserve, at the ledger's time.
+    pub(crate) above_reserve: Tokens,
+    /// Once the lease's incarnation is over: when the store has stopped using it, and its kept part.
+    pub(crate) ended: Option<(Micros, Option<Micros>)>,
+    /// Advisory: the cost of the requests that waited for the answer.
+    pub(crate) awaited: Tokens,
+    /// Advisory: since when the region has been claiming slots that others got.
+    pub(crate) starved_since: Option<Micros>,
+    /// Advisory: the slots that have just freed in the pool, and until when they are saved.
+    pub(crate) saved: (Tokens, Micros),
+}
+
+impl Occupancy {
+    /// From when the pool counts only the kept part of an ended lease, and from when nothing of it.
+    fn free_from(&self) -> Option<(Micros, Option<Micros>)> {
+        let window = if planted(Bug::SlotsEndWithLease) { Micros::ZERO } else { self.window };
+        self.ended.map(|(lease, kept)| (lease + window, kept.map(|kept| kept.max(lease) + window)))
+    }
+
+    /// Each deadline is only an upper bound, so the earliest stays.
+    fn note_end(&mut self, lease: Micros, kept: Option<Micros>) {
+        let (first, first_kept) = self.ended.unwrap_or((lease, kept));
+        self.ended = Some((first.min(lease), first_kept.into_iter().chain(kept).min()));
+    }
+}
+
+impl LeaseRecord {
+    /// The occupied slots that the region's reserve does not cover. Zero for other limits.
+    #[must_use]
+    pub fn occupied(&self) -> Tokens {
+        self.extra.slots().map_or(Tokens::ZERO, |slots| slots.above_reserve.or_zero())
+    }
+
+    /// The slots that no other region may get, without orphans.
+    pub(crate) fn counted_slots(&self) -> Tokens {
+        if planted(Bug::OccupiedSlotsReturned) { self.burst } else { self.burst.max(self.occupied()) }
+    }
+
+    /// The region's free slots, with those of its reserve. Negative if it has occupied more than it holds.
+    pub(crate) fn free_slots(&self) -> Tokens {
+        self.extra.slots().map_or(Tokens::ZERO, |slots| self.burst - slots.above_reserve)
+    }
+
+    /// The free slots that waiting requests have probably taken since the region's report.
+    pub(crate) fn just_taken(&self) -> Tokens {
+        let awaited = self.extra.slots().map_or(Tokens::ZERO, |slots| slots.awaited);
+        let is_served = self.free_slots() >= awaited.min(self.largest_cost);
+        if is_served { awaited.min(self.free_slots()) } else { Tokens::ZERO }
+    }
+
+    /// Whether a starved region's claim has just been served by a later entry.
+    pub(crate) fn has_turn(&self, now: Micros) -> bool {
+        let served = self.extra.slots().and_then(|slots| slots.starved_since);
+        served.is_some_and(|at| at > self.requested_at && now < at + SAVED_FOR)
+    }
+
+    /// Frees the slots that are due by `now`.
+    pub(crate) fn advance_slots(&mut self, capacity: &PoolCapacity<'_>, now: Micros) {
+        self.end_slots(capacity, now);
+        let Some(slots) = self.extra.slots_mut() else { return };
+        let reserve = if slots.has_reserve { capacity.share_of(self.region).burst } else { Tokens::ZERO };
+        let before = std::mem::replace(&mut slots.above_reserve, slots.forecast.occupied_at(now) - reserve);
+        let freed = before - slots.above_reserve.max(self.burst);
+        if freed.is_positive() {
+            let due = slots.forecast.steps().take_while(|(at, _)| *at <= now).last();
+            slots.saved = (freed, due.map_or(now, |(at, _)| at) + SAVED_FOR);
+        }
+        if slots.saved.1 <= now {
+            slots.saved = Default::default();
+        }
+        if self.requested_at + AWAITED_FOR <= now {
+            slots.awaited = Tokens::ZERO;
+        }
+        if self.requested_at + slots.window + SAVED_FOR <= now {
+            slots.starved_since = None;
+        }
+    }
+
+    /// Shrinks the lease one window after its incarnation. Until then a lease request can continue it.
+    fn end_slots(&mut self, capacity: &PoolCapacity<'_>, now: Micros) {
+        let (Some(incarnation), Some(slots)) = (self.stays_in(), self.extra.slots_mut()) else { return };
+        let deadline = capacity.liveness.deadline(self.region, incarnation);
+        match capacity.liveness.fate(self.region, incarnation) {
+            Fate::Live => return,
+            Fate::Kept => slots.note_end(deadline, None),
+            Fate::Ended { kept_until } => slots.note_end(deadline, Some(kept_until)),
+        }
+        let Some((lease, kept)) = slots.free_from() else { return };
+        if kept.is_some_and(|end| end <= now) {
+            self.kept = Part::NONE;
+        }
+        if lease <= now {
+            self.burst = self.kept.burst;
+        }
+    }
+
+    /// Counts the slots of data that the store has lost beside those of its next lease.
+    pub(crate) fn orphan_slots(&mut self) {
+        let burst = self.counted_slots();
+        let Some(slots) = self.extra.slots().cloned() else { return };
+        self.extra.set_slots(None);
+        if !burst.is_positive() {
+            return;
+        }
+        debug_assert!(slots.ended.is_some() || !self.holds_any(), "new data ends the incarnation");
+        let (lease, kept) = slots.free_from().filter(|_| self.holds_any()).unwrap_or_default();
+        let orphan = self.extra.orphan_or_new();
+        orphan.add(Part { burst, ..Part::NONE }, lease.max(slots.forecast.end()));
+        if let Some(until) = kept.filter(|_| self.kept.is_any()) {
+            orphan.keep(self.kept, until);
+        }
+        self.end();
+    }
+
+    /// Makes the record count a correction's slots, reserve included, as those of the data that the store has
+    /// had `since` an epoch.
+    pub(crate) fn ready_slots(&mut self, capacity: &PoolCapacity<'_>, since: u64) {
+        if self.epoch < since {
+            self.orphan_slots();
+            let extra = std::mem::take(&mut self.extra);
+            *self = Self { region: self.region, epoch: since, extra, ..Self::default() };
+        }
+        let (window, known) = (capacity.slides_over.unwrap_or_default(), self.extra.slots().cloned());
+        self.extra.set_slots(Some(Occupancy { window, has_reserve: true, ..known.unwrap_or_default() }));
+    }
+
+    /// Frees the slots that are only presumed occupied, on an operator's word. Stores may still use ended
+    /// leases `until` this time.
+    pub(crate) fn forgive_slots(&mut self, until: Micros) {
+        let Some(slots) = self.extra.slots_mut() else { return };
+        if let Some((_, kept)) = slots.ended {
+            slots.note_end(until - slots.window, kept.map(|_| until - slots.window));
+        }
+        self.extra.orphan_mut().into_iter().for_each(|orphan| orphan.end_by(until));
+    }
+}

@@ -1,0 +1,261 @@
+//! Sizes the standing allotments of one bucket.
+
+use super::Covers;
+use super::kept::KeptParts;
+use crate::allocate::offer::max_min;
+use crate::entry::{RegionId, StandingAsk};
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::SHORT_WINDOW_MAX;
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+
+/// All regions together hold at most this part of the pool. The rest serves a request that lands elsewhere,
+/// and a tenant whose region is lost.
+const HELD_MAX_PERCENT: i64 = 75;
+/// A region whose requests wait may hold all of windows this brief, if it is alone. They leave no time to
+/// ask, and end with its cover if it is lost.
+const BRIEF_WINDOW_MAX: Micros = Micros::seconds(2);
+
+/// A policy's id, and the version since which its limit is divided as it is.
+pub(crate) type Revision = (u32, u64);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Holders {
+    /// The allotments were sized for this. Under another they still count, but no region uses them.
+    revision: Revision,
+    all: SmallVec<[Holder; 1]>,
+}
+
+/// One region's standing allotment. Times are cluster times.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Holder {
+    region: RegionId,
+    tokens: Tokens,
+    asked_at: Micros,
+    /// What the region may still take in windows that start before `former_before`.
+    former: Tokens,
+    former_before: Micros,
+}
+
+impl Holder {
+    fn counted_in(&self, window: Window) -> Tokens {
+        if window.start < self.former_before { self.tokens.max(self.former) } else { self.tokens }
+    }
+
+    fn reduce_to(&mut self, tokens: Tokens, covers: &Covers) {
+        if tokens < self.tokens && !planted(Bug::StandingReducedAtOnce) {
+            self.former = self.former.max(self.tokens);
+            self.former_before = covers.of(self.region);
+        }
+        self.tokens = tokens;
+    }
+
+    /// Whether every window with the former amount has ended, however long the windows have been.
+    fn has_only_tokens(&self, now: Micros) -> bool {
+        self.former_before + SHORT_WINDOW_MAX <= now
+    }
+}
+
+/// What a bucket's standing allotments are sized for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sizing {
+    pub(crate) revision: Revision,
+    /// The pool's part of each window. `None` if only the next request can tell.
+    pub(crate) pool: Option<Tokens>,
+    pub(crate) scale: Scale,
+    /// The part of `pool` that all regions together keep in a partition.
+    pub(crate) kept_percent: i64,
+    /// See [`SHARES_KEPT_PARTS`](crate::entry::SHARES_KEPT_PARTS).
+    pub(crate) shares_kept: bool,
+    /// The running window.
+    pub(crate) window: Window,
+}
+
+impl Sizing {
+    fn part(&self, percent: i64) -> Option<Tokens> {
+        Some(self.scale.down(self.pool?.percent(percent)))
+    }
+
+    fn is_brief(&self) -> bool {
+        self.window.length() <= BRIEF_WINDOW_MAX
+    }
+}
+
+impl Holders {
+    pub(super) fn policy(&self) -> u32 {
+        self.revision.0
+    }
+
+    /// The most that each region may take in this window, if its cover reaches that far.
+    pub(super) fn counted_in(&self, window: Window) -> impl Iterator<Item = (RegionId, Tokens)> {
+        self.all.iter().map(move |holder| (holder.region, holder.counted_in(window)))
+    }
+
+    /// `None` unless the region has an allotment under this `revision`.
+    pub(super) fn held(&self, revision: Revision, region: RegionId) -> Option<Tokens> {
+        let own = self.all.iter().find(|holder| holder.region == region)?;
+        (self.revision == revision).then_some(own.tokens)
+    }
+}
+
+/// One bucket, while it changes at cluster time `now`. A kept part never exceeds its holder's tokens, and
+/// the holder stays as long as the part counts.
+pub(super) struct Resizing<'a> {
+    pub(super) name: BucketId,
+    pub(super) holders: &'a mut Holders,
+    pub(super) kept: &'a mut KeptParts,
+    pub(super) covers: &'a Covers,
+    pub(super) now: Micros,
+}
+
+impl Resizing<'_> {
+    /// Lowers each allotment to what `most` says, in the order in which the regions came.
+    fn reduce(&mut self, mut most: impl FnMut(&Holder) -> Tokens) {
+        let bucket = (self.holders.policy(), self.name);
+        for holder in &mut self.holders.all {
+            holder.reduce_to(holder.tokens.min(most(holder)), self.covers);
+            let kept = self.kept.held(self.name, holder.region).min(holder.tokens);
+            self.kept.set(bucket, (holder.region, self.covers.of(holder.region)), kept);
+        }
+    }
+
+    pub(super) fn end(&mut self, is_ended: impl Fn(RegionId) -> bool) {
+        self.reduce(|holder| if is_ended(holder.region) { Tokens::ZERO } else { Tokens::MAX });
+    }
+
+    /// Ends the allotments of another revision.
+    pub(super) fn revise(&mut self, revision: Revision) {
+        if std::mem::replace(&mut self.holders.revision, revision) != revision {
+            self.end(|_| true);
+        }
+    }
+
+    /// Fits the allotments into a pool that has shrunk, and their kept parts to the policy.
+    pub(super) fn fit(&mut self, sizing: &Sizing) {
+        let mut left =
+            sizing.part(if sizing.is_brief() { 100 } else { HELD_MAX_PERCENT }).unwrap_or(Tokens::MAX);
+        self.reduce(|holder| {
+            let tokens = holder.tokens.min(left);
+            left -= tokens;
+            tokens
+        });
+        let kept_max =
+            if sizing.kept_percent == 0 { Some(Tokens::ZERO) } else { sizing.part(sizing.kept_percent) };
+        if let Some(most) = kept_max {
+            self.keep(most, sizing);
+        }
+    }
+
+    /// Lets the regions keep their allotments, and all together at `most` this much.
+    fn keep(&mut self, most: Tokens, sizing: &Sizing) {
+        let (name, window, mut left) = (self.name, sizing.window, most);
+        for (&Holder { region, tokens, .. }, share) in self.holders.all.iter().zip(self.shares(most, sizing))
+        {
+            let room = most - self.others(region).map(|other| self.kept_in(other, window)).sum();
+            // A silent region would not read a larger part, and the majority would lack it.
+            let wanted = if self.is_heard(region) { tokens.min(room) } else { Tokens::ZERO };
+            let kept = self.kept.held(name, region).max(wanted).min(share).min(left);
+            left -= kept;
+            self.kept.set((self.holders.policy(), name), (region, self.covers.of(region)), kept);
+        }
+    }
+
+    /// The most that each holder should keep: a max-min fair share of what silent regions leave. Demand has
+    /// sized the allotments that limit it.
+    fn shares(&self, most: Tokens, sizing: &Sizing) -> Vec<Tokens> {
+        let (all, scale) = (|| self.holders.all.iter(), sizing.scale);
+        if !sizing.shares_kept {
+            return all().map(|_| Tokens::MAX).collect();
+        }
+        let silent = all().filter(|holder| !self.is_heard(holder.region));
+        let left = most - silent.map(|holder| self.kept.held(self.name, holder.region)).sum();
+        let wanted =
+            all().map(|holder| if self.is_heard(holder.region) { scale.count(holder.tokens) } else { 0 });
+        let shares = all().zip(max_min(scale.count(left.or_zero()), wanted));
+        shares
+            .map(
+                |(holder, share)| {
+                    if self.is_heard(holder.region) { scale.tokens(share) } else { Tokens::MAX }
+                },
+            )
+            .collect()
+    }
+
+    fn others(&self, region: RegionId) -> impl Iterator<Item = &Holder> {
+        self.holders.all.iter().filter(move |holder| holder.region != region)
+    }
+
+    fn is_heard(&self, region: RegionId) -> bool {
+        self.now < self.covers.of(region)
+    }
+
+    fn kept_in(&self, holder: &Holder, window: Window) -> Tokens {
+        self.kept.counted(self.name, holder.region, window.start)
+    }
+
+    /// Gives the region half of what nobody holds. If there is no room although its requests wait, makes
+    /// some. The `active` regions have asked for tokens in the running window.
+    pub(super) fn enlarge(&mut self, ask: &StandingAsk, sizing: &Sizing, active: &[RegionId]) {
+        let (window, others) = (sizing.window, || self.others(ask.region));
+        let is_alone = others().next().is_none() && active.iter().all(|region| *region == ask.region);
+        let takes_all = ask.is_awaited && is_alone && sizing.is_brief();
+        let (most, step) = if takes_all { (100, 100) } else { (HELD_MAX_PERCENT, 50) };
+        let Some((pool, most)) = sizing.pool.zip(sizing.part(most)) else { return };
+        let counted = |holder: &Holder| holder.counted_in(window).max(self.kept_in(holder, window));
+        let room = most - others().map(counted).sum();
+        let is_room_coming = others().any(|holder| counted(holder) > holder.tokens);
+        let all = &mut self.holders.all;
+        let unheld = pool - all.iter().map(|holder| holder.tokens).sum();
+        if !all.iter().any(|holder| holder.region == ask.region) {
+            all.reserve_exact(1);
+            all.push(Holder { region: ask.region, ..Holder::default() });
+        }
+        let Some(own) = all.iter_mut().find(|holder| holder.region == ask.region) else { return };
+        let before = own.tokens;
+        own.asked_at = self.now;
+        if own.counted_in(window) > before && before.is_positive() {
+            // The pool is reducing this allotment for another region. Growing it would take that room back.
+            return;
+        }
+        own.tokens = (before + sizing.scale.up(unheld.percent(step))).min(room).max(before);
+        if own.tokens == before && ask.is_awaited && !is_room_coming {
+            self.make_room((ask.region, before), sizing, active);
+        }
+    }
+
+    /// Halves the largest allotment that can be spared, for a region that has `held` too little.
+    fn make_room(&mut self, (region, held): (RegionId, Tokens), sizing: &Sizing, active: &[RegionId]) {
+        let lives_on_it = |region| {
+            !self.is_heard(region)
+                && self.kept.has(self.name, region)
+                && self.covers.keeps(region, sizing.window)
+        };
+        let can_spare = |holder: &&Holder| {
+            let is_larger = holder.tokens.percent(50) > held;
+            holder.has_only_tokens(self.now)
+                && !lives_on_it(holder.region)
+                && (is_larger || !active.contains(&holder.region))
+        };
+        if let Some(&largest) = self.others(region).filter(can_spare).max_by_key(|holder| holder.tokens) {
+            let half = sizing.scale.down(largest.tokens.percent(50));
+            self.reduce(|holder| if holder.region == largest.region { half } else { Tokens::MAX });
+        }
+    }
+
+    /// Ends the allotments that nobody has asked about since `idle_since`, and forgets what has run out.
+    /// Returns whether a holder is left.
+    pub(super) fn retire(&mut self, idle_since: Micros) -> bool {
+        for holder in self.holders.all.iter_mut().filter(|holder| holder.has_only_tokens(self.now)) {
+            holder.former = Tokens::ZERO;
+        }
+        self.kept.forget_ended(self.name, self.now);
+        self.reduce(|holder| if holder.asked_at < idle_since { Tokens::ZERO } else { Tokens::MAX });
+        self.holders.all.retain(|holder| {
+            holder.tokens.max(holder.former).is_positive() || self.kept.has(self.name, holder.region)
+        });
+        !self.holders.all.is_empty()
+    }
+}

@@ -1,0 +1,156 @@
+//! The kept parts of standing allotments, which apply for an hour beyond their region's cover.
+//!
+//! So a reduced one would count at its former size for an hour. The region shortens that with an
+//! [acknowledgement](AckKept).
+
+use crate::entry::{AckKept, RegionId};
+use crate::ledger_map::LedgerMap;
+use crate::windows::last_start;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::lease_times::KEPT_IN_STORE;
+use quorate_quota::policy::SHORT_WINDOW_MAX;
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Empty below feature level 7. Times are cluster times.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct KeptParts {
+    buckets: LedgerMap<SmallVec<[KeptPart; 1]>>,
+    /// Has every region that has had a part.
+    regions: BTreeMap<RegionId, Reductions>,
+    /// Has every policy of `buckets`.
+    policies: BTreeSet<u32>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct KeptPart {
+    region: RegionId,
+    tokens: Tokens,
+    /// What the region may take in windows that start before `former_before`, until it has read `reduction`.
+    former: Tokens,
+    former_before: Micros,
+    reduction: u64,
+}
+
+/// How far a region has followed the reductions of its parts, which are numbered from 1.
+/// `ended <= acked <= sealed <= made`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Reductions {
+    made: u64,
+    /// An irrevocable entry follows these, so a member that has read this number never forgets them.
+    sealed: u64,
+    /// The region goes by these in all windows that start after `entered`.
+    acked: u64,
+    entered: Micros,
+    /// It goes by these in all windows that have not ended.
+    ended: u64,
+}
+
+impl Reductions {
+    /// The `part`'s former size, if it counts in a window with this `start`.
+    fn former_in(&self, part: &KeptPart, start: Micros) -> Tokens {
+        let known = if start > self.entered { self.acked } else { self.ended };
+        if part.reduction > known && start < part.former_before { part.former } else { Tokens::ZERO }
+    }
+
+    /// An acknowledgement replaces the last one, so the windows entered before that must have ended.
+    fn awaits_ack(&self, now: Micros) -> bool {
+        self.acked < self.made && self.entered + SHORT_WINDOW_MAX <= now
+    }
+}
+
+/// Kept parts apply to the windows that start before this time.
+pub(super) fn kept_cover(cover: Micros) -> Micros {
+    cover + KEPT_IN_STORE
+}
+
+impl KeptParts {
+    fn part(&self, name: BucketId, region: RegionId) -> Option<&KeptPart> {
+        self.buckets.get(&name)?.iter().find(|part| part.region == region)
+    }
+
+    /// Whether the region has a part, or one that may still count.
+    pub(super) fn has(&self, name: BucketId, region: RegionId) -> bool {
+        self.part(name, region).is_some()
+    }
+
+    pub(super) fn may_have(&self, policy: u32) -> bool {
+        self.policies.contains(&policy)
+    }
+
+    pub(super) fn held(&self, name: BucketId, region: RegionId) -> Tokens {
+        self.part(name, region).map_or(Tokens::ZERO, |part| part.tokens)
+    }
+
+    /// The most that the region may take of its part, in a covered window with this `start`.
+    pub(super) fn counted(&self, name: BucketId, region: RegionId, start: Micros) -> Tokens {
+        let Some((part, reductions)) = self.part(name, region).zip(self.regions.get(&region)) else {
+            return Tokens::ZERO;
+        };
+        part.tokens.max(reductions.former_in(part, start))
+    }
+
+    /// Sets the part of a region that has this `cover`.
+    pub(super) fn set(
+        &mut self,
+        (policy, name): (u32, BucketId),
+        (region, cover): (RegionId, Micros),
+        tokens: Tokens,
+    ) {
+        if self.held(name, region) == tokens {
+            return;
+        }
+        self.policies.insert(policy);
+        let reductions = self.regions.entry(region).or_default();
+        let Some(parts) = self.buckets.get_or_insert_with(name, SmallVec::new) else { return };
+        let Some(part) = parts.iter_mut().find(|part| part.region == region) else {
+            return parts.push(KeptPart { region, tokens, ..KeptPart::default() });
+        };
+        if tokens < part.tokens && !planted(Bug::KeptStandingReducedAtOnce) {
+            reductions.made = reductions.made.saturating_add(1);
+            part.former = part.former.max(part.tokens);
+            (part.former_before, part.reduction) = (kept_cover(cover), reductions.made);
+        }
+        part.tokens = tokens;
+    }
+
+    /// Forgets what counts in no window that runs at `now`.
+    pub(super) fn forget_ended(&mut self, name: BucketId, now: Micros) {
+        let Some(parts) = self.buckets.get_mut(&name) else { return };
+        for part in parts.iter_mut() {
+            let reductions = self.regions.get(&part.region).copied().unwrap_or_default();
+            part.former = reductions.former_in(part, now - SHORT_WINDOW_MAX);
+        }
+        parts.retain(|part| part.tokens.max(part.former).is_positive());
+        if parts.is_empty() {
+            self.buckets.remove(&name);
+        }
+        if self.len() == 0 {
+            self.policies.clear();
+        }
+    }
+
+    /// The regions whose acknowledgement would help, each with the reductions that it can name.
+    pub(super) fn awaited(&self, now: Micros) -> impl Iterator<Item = (RegionId, u64)> {
+        let awaited = self.regions.iter().filter(move |(_, reductions)| reductions.awaits_ack(now));
+        awaited.map(|(region, reductions)| (*region, reductions.sealed))
+    }
+
+    pub(super) fn ack(&mut self, ack: &AckKept, now: Micros) {
+        let Some(known) = self.regions.get_mut(&ack.region) else { return };
+        if known.awaits_ack(now) && known.acked < ack.reductions && ack.reductions <= known.sealed {
+            (known.ended, known.acked) = (known.acked, ack.reductions);
+            known.entered =
+                if planted(Bug::KeptStandingFreedMidWindow) { Micros::ZERO } else { last_start(ack.reached) };
+        }
+        known.sealed = known.made;
+    }
+
+    /// The number of buckets with a part.
+    pub(super) fn len(&self) -> usize {
+        self.buckets.len()
+    }
+}

@@ -1,0 +1,37 @@
+//! The pool's rules, driven by plain operations. The simulation in `chaos/` checks the bound under faults,
+//! and what callers get.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+mod balances;
+mod changes;
+mod corrections;
+mod counted;
+mod customers;
+mod debts;
+mod gaps;
+mod kept;
+mod kept_standing;
+mod loans;
+mod members;
+mod permits;
+mod prepaid;
+mod proposing;
+mod quotas;
+mod raises;
+mod recovery;
+mod replay;
+mod resets;
+mod restarts;
+mod restore;
+mod room;
+mod rules;
+mod schedules;
+mod set_backs;
+mod slots;
+mod standing;
+mod staying;
+mod trail;
+mod unpooled;
+mod windows;
+mod witness;
+mod zones;

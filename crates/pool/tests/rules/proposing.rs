@@ -1,0 +1,30 @@
+//! The feature level that a proposal needs.
+
+use quorate_fixtures::support::policy;
+use quorate_pool::entry::{OVERSHOOTS_BY_DEFAULT, SERVES_THROUGH_FAULTS};
+use quorate_pool::{ChangeNote, FollowGateway, Op, SetPolicies, compress};
+use quorate_quota::limit::Unit;
+use quorate_quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
+
+#[test]
+fn a_change_needs_the_level_of_its_policies_in_every_form() {
+    let reserve = Reserve { rate: Fraction::percent(10), burst: Fraction::percent(10) };
+    let plain = policy("p", 10, Unit::Second, 20, Mode::Strict, reserve);
+    let keeping = Policy { on_partition: Some(OnPartition::Keep), ..plain.clone() };
+    let approximate = Policy { mode: Mode::APPROXIMATE, ..plain.clone() };
+    for (last, level) in [
+        (plain.clone(), ChangeNote::FEATURE_LEVEL),
+        (keeping, SERVES_THROUGH_FAULTS),
+        (approximate, OVERSHOOTS_BY_DEFAULT),
+    ] {
+        let mut set = SetPolicies { expected: None, policies: vec![plain.clone(); 100] };
+        set.policies.push(last);
+        let change = Some((set.clone(), ChangeNote::default()));
+        let follow = FollowGateway { region: "a".into(), configs: Vec::new(), change };
+        for op in [Op::ChangePolicies(set, Box::default()), Op::FollowGateway(Box::new(follow))] {
+            let compressed = compress(op.clone(), 500).unwrap();
+            assert!(matches!(compressed, Op::Compressed(_)));
+            assert_eq!([op.level_to_propose(), compressed.level_to_propose()], [level; 2]);
+        }
+    }
+}
