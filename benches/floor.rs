@@ -7,12 +7,12 @@
 use quorate::limiter::Funds;
 use quorate::limiter::calls::{Answer, Call, CallError};
 use quorate::server::{self, Decide, Listeners, Options, listen};
-use quorate::telemetry::Metrics;
 use quorate_quota::amount::{Rate, Scale, Tokens};
 use quorate_quota::limit::{TokenBucket, Unit};
 use quorate_quota::matching::Request;
 use quorate_quota::policy::Mode;
 use quorate_quota::verdict::{ReportedLimit, Verdict};
+use quorate_telemetry::Metrics;
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;

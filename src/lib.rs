@@ -36,9 +36,6 @@
 )]
 
 pub mod cli;
-pub mod clock;
-pub mod dns;
-mod durable;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod gateway;
@@ -49,6 +46,3 @@ pub mod raft;
 pub mod replicas;
 pub mod server;
 pub mod store;
-pub mod telemetry;
-pub mod tls;
-pub mod wan;

@@ -29,8 +29,6 @@ pub use crate::limiter::Decide;
 pub use error::ServerError;
 
 use crate::limiter::Core;
-use crate::telemetry::Metrics;
-use crate::telemetry::metrics::Protocol;
 use ::http::{HeaderValue, Request, Response, Version, header};
 use bytes::Bytes;
 use callers::{AddressLimit, CallerAuth};
@@ -41,6 +39,8 @@ use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use listen::Acceptor;
 use quorate_config::{ForwardAuth, LimitHeaders, RatelimitOptions};
+use quorate_telemetry::Metrics;
+use quorate_telemetry::metrics::Protocol;
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Puts leases into the store as the lease loop would. A running loop would add its own instructions.
 
-use quorate::clock;
 use quorate::limiter::Core;
 use quorate::limiter::cluster_time::Anchor;
 use quorate::store::{AnyStore, Install, Keep, Prepare, RegionStore as _, Store as _};
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness};
 use quorate_quota::matching::{Request, Subject, window_bucket};

@@ -27,7 +27,7 @@ fn build_client(mut builder: reqwest::ClientBuilder, ca: Option<&Path>) -> anyho
         if certificates.is_empty() {
             bail!("{}: has no certificate; name a PEM file with the authority's", file.display());
         }
-        builder = builder.tls_backend_preconfigured(crate::tls::command_client(file)?);
+        builder = builder.tls_backend_preconfigured(quorate_os::tls::command_client(file)?);
     }
     builder
         .no_proxy()

@@ -6,13 +6,13 @@ mod redis;
 
 use super::serve;
 use crate::node::Node;
-use crate::telemetry;
 use anyhow::{Context as _, bail};
 use network::DevNetwork;
 use quorate_config::{
     self as config, Cluster, Config, Listen, Peer, PeerUrl, RedisConfig, RedisUrl, StoreConfig, Unmatched,
 };
 use quorate_quota::policy::{KeyMatch, Policy, RegionName, ValueMatch};
+use quorate_telemetry as telemetry;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};

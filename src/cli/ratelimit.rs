@@ -70,7 +70,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 fn probe(config: &Config) -> anyhow::Result<ExitCode> {
-    let tls = crate::tls::client(None)?;
+    let tls = quorate_os::tls::client(None)?;
     let http = reqwest::Client::builder()
         .no_proxy()
         .tls_backend_preconfigured(tls)

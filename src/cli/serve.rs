@@ -3,10 +3,10 @@
 use super::notify::ServiceManager;
 use super::out::{EXIT_ERROR, EXIT_NO};
 use crate::node::Node;
-use crate::telemetry::{self, Telemetry};
 use anyhow::Context as _;
 use quorate_config::{self as config, Config, ConfigError, LogFormat, Role};
 use quorate_quota::policy::STANDBY_SUFFIX;
+use quorate_telemetry::{self as telemetry, Telemetry};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -2,9 +2,9 @@
 
 use super::source::{SizeCheck, Source, SourceState};
 use super::{folder, xds};
-use crate::tls::WatchedFiles;
 use quorate_config::envoy_ratelimit::Defaults;
 use quorate_config::{Gateway, GatewaySource};
+use quorate_os::tls::WatchedFiles;
 use quorate_quota::policy::RegionName;
 use std::path::PathBuf;
 use tokio::sync::watch;

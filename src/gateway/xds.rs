@@ -2,7 +2,6 @@
 
 use super::folder::blocking;
 use super::source::Source;
-use crate::tls::{self, ClientFiles};
 use anyhow::Context as _;
 use envoy_types::pb::envoy::config::core::v3::Node;
 use envoy_types::pb::envoy::service::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
@@ -16,6 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Name as _;
 use quorate_config::Xds;
 use quorate_config::envoy_ratelimit::from_resources;
+use quorate_os::tls::{self, ClientFiles};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;

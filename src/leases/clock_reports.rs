@@ -2,11 +2,11 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use crate::clock;
 use crate::limiter::cluster_time::Anchor;
-use quorate_pool::{COUNTS_EXACTLY, ClockReport, Op};
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_clock as clock;
+use quorate_pool::{COUNTS_EXACTLY, ClockReport, Op};
 use quorate_quota::amount::Micros;
 use std::collections::VecDeque;
 

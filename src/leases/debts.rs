@@ -2,10 +2,10 @@
 
 use super::pace::ROUND_MAX;
 use super::region::Region;
-use crate::clock;
-use quorate_pool::Pool;
 use crate::raft::{Changes, Log};
 use crate::store::RegionStore;
+use quorate_clock as clock;
+use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use std::collections::{BTreeSet, HashMap};

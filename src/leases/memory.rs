@@ -10,13 +10,13 @@
 use super::borrowed::{Borrowed, BorrowedBucket};
 use super::pace::Last;
 use super::region::Region;
-use crate::clock;
 use crate::limiter::demand::DemandTable;
 use crate::limiter::faults::LACK_LASTS;
 use crate::limiter::room::Room;
-use quorate_pool::Pool;
 use crate::raft::Log;
 use crate::store::RegionStore;
+use quorate_clock as clock;
+use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::Tenant;
 

@@ -2,12 +2,12 @@
 
 use super::borrower::Kind;
 use super::region::Region;
-use crate::clock;
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::BucketDemand;
 use crate::raft::Log;
 use crate::store::{Install, RegionStore};
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Bucket, BucketId, DatasetOrigin, Initial, Lease, Moment, ReserveShape};
 use quorate_quota::calendar::Window;

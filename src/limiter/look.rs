@@ -10,7 +10,7 @@ use super::order::Order;
 use super::state::Core;
 use super::state::demand::{BucketDemand, PoolCopy};
 use super::state::last_use;
-use crate::clock;
+use quorate_clock as clock;
 use quorate_pool::{Known, News, Reach};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Initial};

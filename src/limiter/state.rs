@@ -63,17 +63,17 @@ use self::served::Served;
 use self::unsent_permits::UnsentPermits;
 use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
-use crate::clock;
-use quorate_pool::{PoolReader, USAGE_ROWS_MAX};
 use crate::store::memory::MemoryStore;
 use crate::store::{ReceiptLimits, ReceiptStep, Store, StoreError, TakenCharge};
-use crate::telemetry::Metrics;
 use arc_swap::ArcSwap;
+use quorate_clock as clock;
+use quorate_pool::{PoolReader, USAGE_ROWS_MAX};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::policy::RegionName;
 use quorate_quota::redaction::Redaction;
+use quorate_telemetry::Metrics;
 use std::sync::Arc;
 
 /// The memory of a bucket's demand entry and borrower, with their maps and queues.

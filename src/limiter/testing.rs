@@ -5,11 +5,10 @@ use super::cluster_time::Anchor;
 use super::decide::Decide as _;
 use super::decide::Limiter;
 use super::state::Core;
-use crate::clock;
 use crate::limiter::calls::Call;
 use crate::store::memory::MemoryStore;
 use crate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
-use crate::telemetry::Metrics;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};
@@ -18,6 +17,7 @@ use quorate_quota::policy::{
     Charging, KeyMatch, Mode, OnStoreFailure, Policy, RegionName, Reserve, ValueMatch,
 };
 use quorate_quota::verdict::Verdict;
+use quorate_telemetry::Metrics;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

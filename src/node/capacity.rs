@@ -1,12 +1,12 @@
 //! How full the caps are, for `quorate status` and the metrics.
 
 use crate::limiter::Core;
-use quorate_pool::{CUSTOMERS_MAX, Pool};
 use crate::raft::SharedPool;
 use crate::server::state::CapState;
-use crate::telemetry::metrics::CapLabel;
 use arc_swap::ArcSwap;
 use quorate_config::CallerLimits;
+use quorate_pool::{CUSTOMERS_MAX, Pool};
+use quorate_telemetry::metrics::CapLabel;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Compares the regions' wall clocks with cluster time.
 //!
-//! The log has only what their [steady clocks](crate::clock::SteadyClock) show, so this goes by the regions'
+//! The log has only what their [steady clocks](quorate_clock::SteadyClock) show, so this goes by the regions'
 //! reports to each other.
 
 pub mod file;
@@ -8,9 +8,9 @@ pub mod file;
 use super::health::list;
 use super::member::MemberDaemon;
 use super::overview::STALE_AFTER;
-use crate::clock;
-use quorate_pool::MemberPhase;
 use crate::server::state::{ClockState, offset_text, span_text};
+use quorate_clock as clock;
+use quorate_pool::MemberPhase;
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::FAR_OFF;
 use std::collections::BTreeMap;

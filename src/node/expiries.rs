@@ -1,10 +1,10 @@
 //! When the certificates in use end.
 
-use crate::clock;
 use crate::server::state::rfc3339;
-use crate::telemetry::metrics::CertificateLabel;
-use crate::tls;
+use quorate_clock as clock;
 use quorate_config::{Config, StoreConfig};
+use quorate_os::tls;
+use quorate_telemetry::metrics::CertificateLabel;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -2,11 +2,11 @@
 
 use super::member::MemberDaemon;
 use super::overview::now_ms;
-use crate::clock;
-use crate::durable;
 use crate::limiter::faults::{Opening, Openings};
-use quorate_pool::{Op, ResetNote};
 use crate::server::state::FailOpenOrder;
+use quorate_clock as clock;
+use quorate_os::durable;
+use quorate_pool::{Op, ResetNote};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::io;

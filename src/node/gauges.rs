@@ -4,17 +4,17 @@
 //! reads the result of the last complete walk.
 
 use super::member::MemberDaemon;
-use crate::clock;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::meter::MeterReading;
-use quorate_pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
 use crate::raft::Role;
 use crate::store::RegionStore as _;
-use crate::telemetry::Metrics;
-use crate::telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, RegionLabel};
+use quorate_clock as clock;
+use quorate_pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{Division, RegionName};
+use quorate_telemetry::Metrics;
+use quorate_telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, RegionLabel};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! Keeps the member's cluster time in its data folder, so that the next daemon knows how far it has got and
 //! can go on without a quorum: see [`cluster_time`](crate::limiter::cluster_time).
 
-use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use crate::store::AnyStore;
 use crate::store::link::ReplicaLink as _;
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::fs::OpenOptions;

@@ -7,11 +7,11 @@ mod bound;
 
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::meter::{BucketReading, MeterReading};
-use crate::telemetry::Metrics;
-use crate::telemetry::metrics::{BucketLabel, BucketResult, InvariantCheck};
 use bound::MinuteBound;
 use quorate_quota::amount::{Level, Micros, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_telemetry::Metrics;
+use quorate_telemetry::metrics::{BucketLabel, BucketResult, InvariantCheck};
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 

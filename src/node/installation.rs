@@ -10,15 +10,15 @@ use self::memo::{Memo, Unconfirmed};
 use super::error::NodeError;
 use super::parts::{Parts, redis_config};
 use super::wiring::host_name;
-use crate::clock;
-use quorate_pool::MemberPhase;
 use crate::raft::{self, Log as _, Raft, RaftConfig};
 use crate::store::installation::{
     Condition, Finding, Folder, Grounds, Installation, InstallationCheck, MayReplace, Objection, Origin,
     Phase, Record, Refusal, Traces,
 };
 use crate::store::redis::RedisStore;
+use quorate_clock as clock;
 use quorate_config::{Config, ReplaceInstallation, StoreConfig};
+use quorate_pool::MemberPhase;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -11,9 +11,9 @@ pub mod report;
 
 use crate::server::admin::Feed;
 use crate::server::state::{Event, HistoriesState, PeerReport};
-use crate::telemetry::wall_clock;
 use history::History;
 use journal::EventLog;
+use quorate_telemetry::wall_clock;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

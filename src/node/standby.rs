@@ -6,18 +6,18 @@
 use super::error::NodeError;
 use super::parts::{count_keys, placed_by_log, redis_config, watch_partition};
 use super::wiring::{PoolAccess, Wiring};
-use crate::clock;
-use crate::clock::SteadyClock;
 use crate::limiter::Core;
 use crate::raft::{LocalPool, Raft};
 use crate::replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
 use crate::store::link::ReplicaLink as _;
 use crate::store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
 use crate::store::{AnyStore, Owner};
-use crate::telemetry::Metrics;
 use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_clock as clock;
+use quorate_clock::SteadyClock;
 use quorate_config::{Config, Role, StoreConfig};
 use quorate_quota::policy::RegionName;
+use quorate_telemetry::Metrics;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -306,11 +306,11 @@ impl Standby {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_config as config;
     use quorate_pool::{
         Entry, FEATURE_LEVEL, Join, LeaseRequest, NameDataset, Op, Pool, RateRequest, RegionId,
         RenewLiveness, Stamp,
     };
-    use quorate_config as config;
     use quorate_quota::amount::{Micros, Rate, Tokens};
     use quorate_quota::bucket::BucketId;
     use quorate_quota::lease_times::LEASE_MAX;

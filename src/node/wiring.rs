@@ -1,6 +1,5 @@
 //! Builds the parts that decide and lease. The simulation builds its daemons with this too.
 
-use crate::clock::{self, SteadyClock};
 use crate::leases::LeaseLoop;
 use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
@@ -9,13 +8,14 @@ use crate::raft::{LocalPool, Log, RTT_MAX_DEFAULT};
 use crate::replicas::HostConfig;
 use crate::store::memory::MemoryStore;
 use crate::store::{ReceiptLimits, RegionStore, SessionState};
-use crate::telemetry::Metrics;
+use quorate_clock::{self as clock, SteadyClock};
 use quorate_config::region::{CLOCK_HOLD_DEFAULT, DRAIN_WITHIN_DEFAULT};
 use quorate_config::{CallerLimits, Config, Receipts, Secret, Unmatched};
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::RegionName;
 use quorate_quota::redaction::Redaction;
+use quorate_telemetry::Metrics;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

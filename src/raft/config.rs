@@ -2,7 +2,7 @@
 
 use super::error::RaftError;
 use super::types::{NODE_IDS, PeerNode};
-use crate::tls::TlsFiles;
+use quorate_os::tls::TlsFiles;
 use quorate_pool::REGIONS_MAX;
 use quorate_quota::policy::RegionName;
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// The paths in the form that [`crate::tls`] takes.
+    /// The paths in the form that [`quorate_os::tls`] takes.
     #[must_use]
     pub fn files(&self) -> TlsFiles {
         TlsFiles { cert: self.cert.clone(), key: self.key.clone(), ca: Some(self.ca.clone()) }

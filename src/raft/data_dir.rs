@@ -11,7 +11,7 @@
 //! previous incarnation instead.
 
 use super::error::RaftError;
-use crate::durable;
+use quorate_os::durable;
 use quorate_quota::policy::RegionName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

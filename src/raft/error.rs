@@ -1,7 +1,7 @@
 //! The errors of startup, proposals and membership changes.
 
 use super::types::{ENTRY_BYTES_MAX, OPS_MAX};
-use crate::tls::TlsError;
+use quorate_os::tls::TlsError;
 use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;

@@ -3,8 +3,8 @@
 use super::changes::{ChangeFeed, Feeds};
 use super::replay::Replay;
 use super::shared_pool::SharedPool;
-use crate::clock;
 use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
 use quorate_pool::{Applied, Entry, Pool, PoolReader, RaftClock, Stamp};
 use quorate_quota::amount::{DRIFT_PPM, Micros};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -145,7 +145,7 @@ impl LocalPool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppliedAt {
     pub stamp: Stamp,
-    /// When the entry was applied, by [`crate::clock::now`].
+    /// When the entry was applied, by [`quorate_clock::now`].
     pub at: Micros,
 }
 

@@ -224,7 +224,7 @@ impl SnapshotDir {
                 if path.exists() || !target.exists() {
                     fs::rename(path, &target)?;
                 }
-                crate::durable::sync_folder_of(&target)?;
+                quorate_os::durable::sync_folder_of(&target)?;
             }
             // After a restart, the node adopts its own snapshot.
             None if target.exists() => (),

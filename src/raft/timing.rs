@@ -120,7 +120,7 @@ impl Timing {
             enable_pre_vote: Some(true),
             // A follower that has lost entries stops itself (see `watermarks`). Without this, the leader
             // would resend to it in a tight loop meanwhile. The simulation treats such a loss as a bug.
-            allow_log_reversion: Some(!crate::clock::is_simulated()),
+            allow_log_reversion: Some(!quorate_clock::is_simulated()),
             ..Config::default()
         }
     }

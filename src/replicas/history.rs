@@ -76,7 +76,7 @@ impl HistoryFile for HistoryOnDisk {
             };
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
-            crate::durable::sync_folder_of(&folder.join(FILE))
+            quorate_os::durable::sync_folder_of(&folder.join(FILE))
         };
         tokio::task::spawn_blocking(write).await?
     }

@@ -3,7 +3,6 @@
 
 use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
 use super::roster::{self, Roster};
-use crate::clock;
 use crate::leases::Progress;
 use crate::limiter::Core;
 use crate::limiter::demand::{BucketDemand, Queue, RequestState, WaitGuard};
@@ -16,6 +15,7 @@ use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
 use quorate_pool::{Known, Reach};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;

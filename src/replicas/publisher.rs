@@ -13,7 +13,6 @@ use super::messages::{
     Bulletin, Debt, KnownFaults, NewBuckets, NewsBatch, PERIOD, SILENT_AFTER, decode, encode,
 };
 use super::roster::{Roster, SILENCE_MAX};
-use crate::clock;
 use crate::leases::{Progress, ReplicaUsage};
 use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
@@ -25,6 +24,7 @@ use crate::store::link::{
 };
 use crate::store::{Session, SessionState, StoreError};
 use futures::future::join_all;
+use quorate_clock as clock;
 use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use std::collections::VecDeque;

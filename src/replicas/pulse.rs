@@ -12,7 +12,7 @@
 //! | 20 | its *place*: its host name and address, which a successor has too |
 //! | 24 | nothing |
 
-use crate::clock;
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::convert::Infallible;

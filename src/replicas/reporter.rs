@@ -5,7 +5,6 @@
 
 use super::inbox::receive;
 use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
-use crate::clock;
 use crate::limiter::Core;
 use crate::limiter::demand::{BucketDemand, DemandSample, PoolCopy, RequestState};
 use crate::limiter::remote_pool::RemotePool;
@@ -13,6 +12,7 @@ use crate::limiter::replica_state::ROUTINE_GAP_MIN;
 use crate::store::accounts::RemoteAccounts;
 use crate::store::link::{Mailbox, ReplicaLink, SharedClock};
 use futures::FutureExt as _;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use std::collections::{BTreeMap, BTreeSet};

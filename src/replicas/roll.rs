@@ -13,10 +13,10 @@
 
 use super::messages::{PERIOD, UsageStatus};
 use super::pulse::{self, Watcher};
-use crate::clock;
 use crate::leases::ReplicaUsage;
 use crate::store::StoreError;
 use crate::store::link::ReplicaLink;
+use quorate_clock as clock;
 use quorate_pool::ReplicaFate;
 use quorate_quota::amount::Micros;
 use std::collections::{BTreeMap, BTreeSet};

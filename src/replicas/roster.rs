@@ -2,12 +2,12 @@
 
 use super::messages::Status;
 use super::roll::Roll;
-use crate::clock;
 use crate::leases::ReplicaUsage;
 use crate::limiter::Core;
 use crate::limiter::meter::MeterReading;
-use crate::telemetry::metrics::Outcomes;
+use quorate_clock as clock;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
+use quorate_telemetry::metrics::Outcomes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -2,10 +2,10 @@
 
 use super::messages::{PERIOD, UsageStatus};
 use super::pulse::Pulse;
-use crate::clock;
 use crate::leases::{ANSWERED_WITHIN, AnswerLog, Answers};
 use crate::limiter::Core;
 use crate::store::link::ReplicaLink;
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};

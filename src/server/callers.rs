@@ -5,11 +5,11 @@
 //! else the address.
 
 use crate::limiter::new_buckets::Caller;
-use crate::telemetry::metrics::Protocol;
-use crate::tls::{TlsError, TlsFiles};
 use arc_swap::ArcSwap;
 use http::{HeaderMap, HeaderValue, header};
 use quorate_config::Secret;
+use quorate_os::tls::{TlsError, TlsFiles};
+use quorate_telemetry::metrics::Protocol;
 use rustls::ServerConfig;
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -22,9 +22,6 @@ use super::span::record_verdict;
 use crate::limiter::Decide;
 use crate::limiter::calls::{Call, CallError};
 use crate::limiter::new_buckets::Caller;
-use crate::telemetry::metrics::{Protocol, RequestOutcome};
-use crate::telemetry::{Metrics, trace};
-use crate::trace_span;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::RateLimitOverride;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
@@ -40,6 +37,9 @@ use quorate_quota::matching::{
     COST_MAX, DESCRIPTORS_MAX, Descriptor, ENTRIES_MAX, Request, RequestError, Subject,
 };
 use quorate_quota::verdict::{HeaderChoice, Verdict};
+use quorate_telemetry::metrics::{Protocol, RequestOutcome};
+use quorate_telemetry::trace_span;
+use quorate_telemetry::{Metrics, trace};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;

@@ -21,9 +21,6 @@ use crate::limiter::Decide;
 use crate::limiter::calls::{Call, Operation};
 use crate::limiter::new_buckets::Caller;
 use crate::limiter::permits::PermitError;
-use crate::telemetry::metrics::{Protocol, RequestOutcome};
-use crate::telemetry::{Metrics, trace};
-use crate::trace_span;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -33,6 +30,9 @@ use hyper::body::{Body as _, Incoming};
 use quorate_config::ForwardAuth;
 use quorate_quota::matching::{Request, Subject};
 use quorate_quota::verdict::{HeaderChoice, Verdict};
+use quorate_telemetry::metrics::{Protocol, RequestOutcome};
+use quorate_telemetry::trace_span;
+use quorate_telemetry::{Metrics, trace};
 use request::{DecisionBody, PermitBody, SettleBody, parse, receipt_wanted};
 use response::{
     answer_response, json, permit_json, permit_problem, released_json, report_response, settlement_response,

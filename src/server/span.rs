@@ -1,7 +1,7 @@
 //! Trace fields that the HTTP and gRPC front ends share.
 
-use crate::telemetry::trace;
 use quorate_quota::verdict::{Status, Verdict};
+use quorate_telemetry::trace;
 
 /// Records the verdict in the request's span, if the request is traced.
 pub fn record_verdict(domain: &str, verdict: &Verdict) {

@@ -3,7 +3,7 @@
 //! It holds a checksum, [`FORMAT`] and one value. A change replaces it whole, so a crash or a full disk
 //! leaves its former content.
 
-use crate::durable;
+use quorate_os::durable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs::{self, File};

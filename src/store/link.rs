@@ -118,7 +118,7 @@ impl SharedClock {
     /// The earliest time that the clock can show now.
     #[must_use]
     pub fn now(self) -> Micros {
-        crate::clock::now() + self.ahead_of_daemon.0
+        quorate_clock::now() + self.ahead_of_daemon.0
     }
 }
 

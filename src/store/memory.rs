@@ -11,8 +11,8 @@ use super::receipt::Receipts;
 use super::session::{Session, SessionState, new_nonce};
 use super::take::{ChargedCount, Take, Taken, TakenCharge};
 use super::usage::{Mark, StoredCount, UsageCounts};
-use crate::clock;
 use arc_swap::ArcSwapOption;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
     self, Bucket, BucketCharge, BucketId, DatasetOrigin, Initial, Liveness, Moment, ReserveShape,

@@ -3,9 +3,9 @@
 use quorate::raft::{
     LogLimits, MemberError, PeerTls, ProposeError, Raft, RaftConfig, RaftError, RaftStatus, Role,
 };
-use quorate::wan::Link;
 use quorate_pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, RemoveRegion};
 use quorate_quota::policy::RegionName;
+use quorate_wan::Link;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -12,7 +12,7 @@ use quorate::server::state::{
     AppliedPolicies, BucketReset, BucketView, GivenBack, Readiness, RegionState, RegionStep, RegionsState,
     State, UpgradeStep, WithholdingState,
 };
-use quorate::telemetry::Metrics;
+use quorate_telemetry::Metrics;
 use reqwest::{Method, RequestBuilder};
 use serde_json::json;
 use std::net::SocketAddr;

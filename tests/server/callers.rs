@@ -9,8 +9,8 @@ use prost::Message as _;
 use quorate::limiter::new_buckets::Caller;
 use quorate::server::Options;
 use quorate::server::callers::{BearerTokens, CallerAuth, CallerTls};
-use quorate::tls::TlsFiles;
 use quorate_config::{AttributeSource, ForwardAuth, Secret};
+use quorate_os::tls::TlsFiles;
 use quorate_quota::limit::Unit;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
@@ -298,7 +298,7 @@ async fn connections_per_address_are_limited() {
         streams.push(open().await.expect("the connection is accepted"));
     }
     assert!(open().await.is_none(), "one too many");
-    assert!(front.metrics.connections_refused(quorate::telemetry::metrics::Protocol::Http).get() >= 1);
+    assert!(front.metrics.connections_refused(quorate_telemetry::metrics::Protocol::Http).get() >= 1);
     streams.pop();
     let again = async {
         while open().await.is_none() {

@@ -13,7 +13,7 @@ mod receipts;
 
 use limiter::Limiter;
 use quorate::server::{self, Listeners, Options, Server, listen};
-use quorate::telemetry::Metrics;
+use quorate_telemetry::Metrics;
 use std::net::SocketAddr;
 use std::sync::{Arc, Once};
 use std::time::Duration;

@@ -5,7 +5,7 @@ use crate::suite::suite;
 use crate::support::*;
 use quorate::store::AnyStore;
 use quorate::store::redis::{RedisConfig, RedisStore};
-use quorate::telemetry::Metrics;
+use quorate_telemetry::Metrics;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

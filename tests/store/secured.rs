@@ -6,8 +6,8 @@ use crate::suite::suite;
 use crate::support::*;
 use quorate::store::AnyStore;
 use quorate::store::redis::{RedisConfig, RedisStore};
-use quorate::telemetry::Metrics;
-use quorate::tls::ClientFiles;
+use quorate_os::tls::ClientFiles;
+use quorate_telemetry::Metrics;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use std::path::{Path, PathBuf};
 

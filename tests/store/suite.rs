@@ -247,7 +247,7 @@ async fn large_calls_are_limited_or_split(store: &AnyStore) {
 }
 
 async fn a_lowered_quota_counts_what_was_spent(store: &AnyStore) {
-    let now = quorate::clock::now();
+    let now = quorate_clock::now();
     let window = Window { start: now, end: now + Micros::seconds(3_600) };
     let of = |number: u16, cap, window: Window| TestBucket {
         id: BucketId((1_u128 << 64 | u128::from(number)).to_le_bytes()),

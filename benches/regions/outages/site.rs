@@ -8,7 +8,7 @@ use crate::support::redis::Redis;
 use crate::support::sentinel::Watched;
 use crate::support::{eventually, hold};
 use futures::future::join_all;
-use quorate::wan::Link;
+use quorate_wan::Link;
 use serde_json::json;
 use std::ops::Range;
 use std::sync::Arc;

@@ -70,7 +70,7 @@ pub async fn run(layout: Layout, is_plain: bool, options: &Options) -> anyhow::R
         let settings = site.daemon.lock().await.settings.clone();
         replicas.push(start_replica(settings).await?);
     }
-    let wall_start = Micros::from_duration(quorate::telemetry::wall_clock().duration_since(UNIX_EPOCH)?);
+    let wall_start = Micros::from_duration(quorate_telemetry::wall_clock().duration_since(UNIX_EPOCH)?);
     let began = Instant::now();
     let history = History {
         regions: scenario.topology.regions,

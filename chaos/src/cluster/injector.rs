@@ -501,8 +501,8 @@ impl FaultInjector {
     }
 }
 
-fn set_speed(link: &quorate::wan::Link, slow: &LinkSpeed) {
-    use quorate::wan::Direction;
+fn set_speed(link: &quorate_wan::Link, slow: &LinkSpeed) {
+    use quorate_wan::Direction;
     for direction in [Direction::ToTarget, Direction::FromTarget] {
         link.set_delay_one_way(direction, slow.rtt.unwrap_or_default() / 2);
         link.set_jitter_one_way(direction, slow.jitter.unwrap_or_default());

@@ -2,8 +2,8 @@
 
 use crate::oracle::{LogLevel, LogLine};
 use quorate::leases::LATE_LINE;
-use quorate::telemetry::repeats;
 use quorate_quota::amount::Micros;
+use quorate_telemetry::repeats;
 use std::collections::BTreeMap;
 use std::path::Path;
 

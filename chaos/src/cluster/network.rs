@@ -6,7 +6,7 @@ use super::netns::Namespaces;
 use super::proxies::Proxies;
 use super::scenario::{LinkSpeed, PartitionKind, Topology};
 use anyhow::bail;
-use quorate::wan::Link;
+use quorate_wan::Link;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

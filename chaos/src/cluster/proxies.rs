@@ -5,7 +5,7 @@ use super::partitions::Partitions;
 use super::scenario::{LinkSpeed, PartitionKind, Topology};
 use super::sync::lock;
 use anyhow::Context as _;
-use quorate::wan::{Direction, Link};
+use quorate_wan::{Direction, Link};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Mutex;
 use std::time::Duration;

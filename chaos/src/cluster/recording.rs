@@ -57,7 +57,7 @@ impl<'r> Recording<'r> {
         Self {
             recorder,
             began,
-            began_wall: quorate::clock::wall(),
+            began_wall: quorate_clock::wall(),
             background,
             regions,
             initial,

@@ -9,10 +9,10 @@ use quorate::node::{PoolAccess, Wiring};
 use quorate::replicas::{HostConfig, ReplicaStore};
 use quorate::store::accounts::AccountedStore as _;
 use quorate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
-use quorate::telemetry::Metrics;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::RegionName;
+use quorate_telemetry::Metrics;
 use std::sync::Arc;
 
 #[derive(Clone)]

@@ -2,7 +2,7 @@
 
 use super::lock::lock;
 use super::rng::SimRng;
-use quorate::clock::{ClockReading, SteadyClock, simulate};
+use quorate_clock::{ClockReading, SteadyClock, simulate};
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use std::future::Future;
 use std::pin::Pin;

@@ -1,7 +1,7 @@
 //! Records every request, and keeps running totals for the progress display.
 
 use crate::oracle::{History, LimitVersion, Objection, Outcome, Request};
-use quorate::clock;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,11 +1,11 @@
 //! The simulated network of `quorate dev`, and a loopback endpoint that partitions and heals it.
 
-use crate::wan::Link;
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::post;
 use quorate_quota::policy::RegionName;
+use quorate_wan::Link;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;

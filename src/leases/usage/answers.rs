@@ -3,11 +3,11 @@
 //! Each answer has the total of its count. So the daemons of a region together know what a store had not
 //! reported when it lost its data.
 
-use crate::clock;
 use crate::store::accounts::Dataset;
 use crate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken, UsageCharge};
 use ahash::RandomState;
 use bytes::Bytes;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};

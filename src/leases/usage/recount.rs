@@ -4,12 +4,12 @@
 
 use super::by_period;
 use super::pace::{COUNTS_USUAL, keep_within_budget};
-use crate::clock;
 use crate::leases::region::Region;
 use crate::leases::request::PROPOSE_WITHIN;
-use quorate_pool::{Op, Recounted, UsageReport};
 use crate::raft::Log;
 use crate::store::{CountCursor, CountPage, RegionStore, StoredCount};
+use quorate_clock as clock;
+use quorate_pool::{Op, Recounted, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::usage::Label;
 

@@ -11,10 +11,10 @@
 //! next daemon sends them all again and nothing counts twice. If the store or the disk has no room for that,
 //! the file is emptied before any of its costs is sent.
 
-use crate::clock;
 use crate::limiter::state::Core;
 use crate::limiter::state::backlog::Saved;
 use crate::store::{Content, DataFile, ReceiptId, Written};
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use std::collections::HashSet;
 use std::path::Path;

@@ -25,8 +25,8 @@
 
 mod stored;
 
-use crate::clock::{self, SteadyClock};
 use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_clock::{self as clock, SteadyClock};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{StoreWindow, WindowStart};
 use quorate_quota::calendar::{FAR_OFF, Window};

@@ -6,8 +6,8 @@
 use super::active::{ActivePolicies, ActivePolicy};
 use super::cluster_time::ClusterTime;
 use super::customers::{PolicyRef, with_limit};
-use crate::clock;
 use crate::store::RegionStore;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Scale};
 use quorate_quota::bucket::{BucketId, ReserveShape};
 use quorate_quota::limit::{Limit, TokenBucket};

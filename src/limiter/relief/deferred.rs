@@ -4,7 +4,6 @@
 //! lack tokens through no fault of the tenant, which [`recovery`] makes up for.
 
 use super::recovery;
-use crate::clock;
 use crate::limiter::charge::ChargeRule;
 use crate::limiter::line::Line;
 use crate::limiter::order::Order;
@@ -12,6 +11,7 @@ use crate::limiter::state::Core;
 use crate::limiter::state::backlog::Deferral;
 use crate::limiter::state::deferred_cost::{DeferredCost, LimitRefill};
 use crate::store::{ReceiptOutcome, ReceiptStep, Store};
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::matching::MatchedCharge;
 

@@ -4,13 +4,13 @@
 //! before. The doubt goes to the customer: a lower cost leaves the usage, and a higher one is not added. The
 //! limits stay as they are.
 
-use crate::clock;
 use crate::limiter::line::Line;
 use crate::limiter::look::BUDGET_AGE_MAX;
 use crate::limiter::receipt::SettleError;
 use crate::limiter::state::Core;
 use crate::limiter::steps::usage;
 use crate::store::{ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, Take};
+use quorate_clock as clock;
 
 /// Whether a receipt that the store lacks was lost. None of the present data has expired yet.
 pub fn are_likely(core: &Core, store: &impl Store) -> bool {

@@ -4,13 +4,13 @@
 //! caller finds the permits as it has left them.
 
 use super::alone;
-use crate::clock;
 use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
 use crate::limiter::state::unsent_permits::{Key, Note};
 use crate::limiter::steps::store_call;
 use crate::store::{Charge, CountCharge, Store, StoreError, Take};
 use futures::future::join_all;
+use quorate_clock as clock;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::counted::{Allowance, COUNT_MAX, CountAction, CountKind};
 use std::convert::Infallible;

@@ -13,9 +13,9 @@ use crate::limiter::lock;
 use crate::store::{
     FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
 };
-use crate::telemetry::Metrics;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_telemetry::Metrics;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};

@@ -1,9 +1,9 @@
 //! The debts of other regions, as the lease loop has read them in the pool.
 
-use crate::clock;
 use crate::limiter::lock;
-use quorate_pool::UncoveredDebt;
 use crate::store::maps::BucketMap;
+use quorate_clock as clock;
+use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use std::sync::Mutex;

@@ -4,15 +4,15 @@
 //! memory. Everything except [`BucketDemand::changed`] is advisory.
 
 use super::room::Room;
-use crate::clock;
 use crate::limiter::lock;
-use quorate_pool::{LastRequest, Reach};
 use crate::store::maps::BucketMap;
-use crate::telemetry::trace::Cause;
+use quorate_clock as clock;
+use quorate_pool::{LastRequest, Reach};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::Tenant;
+use quorate_telemetry::trace::Cause;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -104,7 +104,7 @@ pub struct BucketDemand {
     blocked_until: AtomicI64,
     permits: AtomicBool,
     installs: AtomicU64,
-    /// A traced request that needs a lease: see [`crate::telemetry::trace`].
+    /// A traced request that needs a lease: see [`quorate_telemetry::trace`].
     cause: Mutex<Option<Box<Cause>>>,
     /// Notified when a lease is installed or the request state becomes idle.
     pub changed: Notify,

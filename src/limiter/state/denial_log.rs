@@ -6,7 +6,7 @@
 //! Each minute has its own room, so a flood costs only the minutes in which it lasts. Callers choose names
 //! freely, so those that are not registered get half of it.
 
-use crate::clock;
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, CustomerId};
 use quorate_quota::verdict::Reason;

@@ -12,11 +12,11 @@
 //! - Permits still in use when the store returns are acquired there, under the same id.
 
 use super::last_use::LastUse;
-use crate::clock;
 use crate::limiter::lock;
 use crate::store::memory::MemoryStore;
 use crate::store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
 use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape};
 use quorate_quota::counted::{Allowance, CountAction, CountKind};

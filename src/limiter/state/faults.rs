@@ -1,10 +1,10 @@
 //! What a daemon knows of the faults that keep tokens from its callers.
 
 use super::link::Link;
-use crate::clock;
 use crate::limiter::lock;
 use crate::limiter::policy::active::ActivePolicy;
 use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Bucket, DatasetOrigin, Initial, Moment, ReserveShape};
 use quorate_quota::lease_times::{CATCH_UP_MAX, LIVENESS_MIN, REJOIN_WITHIN};

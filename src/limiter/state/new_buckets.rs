@@ -14,8 +14,8 @@
 //! [`Reason::TooManyBuckets`]: quorate_quota::verdict::Reason::TooManyBuckets
 
 use super::room::{Room, Taker};
-use crate::clock;
 use crate::limiter::lock;
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use std::collections::HashMap;

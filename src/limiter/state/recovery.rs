@@ -1,11 +1,11 @@
 //! What a store that is back may still lack, and what this daemon has admitted meanwhile.
 
 use super::deferred_cost::LimitRefill;
-use crate::clock;
 use crate::limiter::lock;
 use crate::limiter::policy::active::ActivePolicy;
 use crate::store::Store;
 use crate::store::maps::BucketMap;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use std::sync::Mutex;

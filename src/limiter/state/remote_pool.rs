@@ -1,9 +1,9 @@
 //! A replica's cache of pool levels. It has no copy of the pool, so it asks its member.
 
-use crate::clock;
 use crate::limiter::lock;
-use quorate_pool::{News, Reach, SlotProspect};
 use crate::store::maps::BucketMap;
+use quorate_clock as clock;
+use quorate_pool::{News, Reach, SlotProspect};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use std::sync::Mutex;

@@ -1,7 +1,7 @@
 //! The quotas that overrides have brought and the pool has yet to learn.
 
-use crate::clock;
 use crate::limiter::lock;
+use quorate_clock as clock;
 use quorate_pool::Resize;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;

@@ -7,12 +7,12 @@ use crate::limiter::order::Order;
 use crate::limiter::policy::active::ActivePolicy;
 use crate::limiter::state::Core;
 use crate::limiter::state::demand::BucketDemand;
-use crate::telemetry::metrics::InvariantCheck;
-use crate::telemetry::trace;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::policy::empty_burst_max;
+use quorate_telemetry::metrics::InvariantCheck;
+use quorate_telemetry::trace;
 use std::sync::Arc;
 
 /// Call this once for each request, after the store's first answer.

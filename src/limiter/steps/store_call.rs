@@ -7,12 +7,12 @@ use crate::limiter::policy::active::ActivePolicy;
 use crate::store::{
     CHARGES_MAX, Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
 };
-use crate::telemetry::trace;
-use crate::trace_span;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
 use quorate_quota::counted::CountAction;
 use quorate_quota::policy::OnStoreFailure;
+use quorate_telemetry::trace;
+use quorate_telemetry::trace_span;
 use tracing::Instrument as _;
 
 /// Takes all lines or none, in one traced call.

@@ -1,7 +1,6 @@
 //! Takes all lines of an order from the store, or none.
 
 use super::{demand, store_call};
-use crate::clock;
 use crate::limiter::charge::{ChargeRule, Kind, LineCharge};
 use crate::limiter::line::{Line, Relief, Source, Terms};
 use crate::limiter::order::{Order, Outcome};
@@ -11,6 +10,7 @@ use crate::limiter::state::denials::Lookup;
 use crate::limiter::state::last_use;
 use crate::limiter::state::recovery::SetAside;
 use crate::store::{Store, StoreError, Taken};
+use quorate_clock as clock;
 use quorate_quota::amount::Tokens;
 use quorate_quota::counted::CountAction;
 

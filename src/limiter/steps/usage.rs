@@ -1,6 +1,5 @@
 //! Counts what requests use of the policies that keep usage.
 
-use crate::clock;
 use crate::limiter::charge::{Kind, LineCharge};
 use crate::limiter::line::Line;
 use crate::limiter::state::Core;
@@ -8,6 +7,7 @@ use crate::limiter::state::counter::Counter;
 use crate::store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
 use bytes::Bytes;
 use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::WindowStart;
 use quorate_quota::customers::CustomerId;

@@ -1,12 +1,12 @@
 //! `on_partition: local`.
 
-use crate::clock;
 use crate::limiter::Decide as _;
 use crate::limiter::calls::Call;
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::faults::{Losses, Opening, Openings};
 use crate::limiter::testing::{Region, policy};
 use crate::store::ReceiptLimits;
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::DatasetOrigin;
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};

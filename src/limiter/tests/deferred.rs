@@ -1,6 +1,5 @@
 //! `allow_and_count`.
 
-use crate::clock;
 use crate::limiter::Decide as _;
 use crate::limiter::calls::{Call, CallError, IdConflict};
 use crate::limiter::catch_up::{self, BacklogFile, Delivery};
@@ -10,6 +9,7 @@ use crate::limiter::state::backlog::Backlog;
 use crate::limiter::state::deferred_cost::LimitRefill;
 use crate::limiter::testing::{Region, policy};
 use crate::store::ReceiptLimits;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::limit::{Limit, Unit};
 use quorate_quota::matching::{Request, Subject};

@@ -1,13 +1,13 @@
 //! What verdicts report to callers and to metrics.
 
-use crate::clock;
 use crate::limiter::Decide as _;
 use crate::limiter::calls::{Answer, Call};
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::steps::matching::{self, Intent};
 use crate::limiter::testing::{Region, policy};
-use quorate_fixtures::customers::usage_of;
 use crate::store::{Install, Store as _};
+use quorate_clock as clock;
+use quorate_fixtures::customers::usage_of;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};

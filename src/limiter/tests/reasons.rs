@@ -1,16 +1,16 @@
 //! Why a request is denied. Most have a cost of 600 on a limit of 1,000, of which the pool has granted 700.
 
-use crate::clock;
 use crate::limiter::active::{ActivePolicies, ActivePolicy};
 use crate::limiter::calls::Call;
 use crate::limiter::demand::{BucketDemand, RequestState};
 use crate::limiter::faults::Losses;
 use crate::limiter::testing::{self, Region};
 use crate::limiter::{Core, Decide as _};
-use quorate_fixtures::cluster::{A, B, apply, limit, live_cluster_of, rate_ops, request};
-use quorate_pool::*;
 use crate::store::{Install, Keep, Prepare, Store as _};
 use futures::FutureExt as _;
+use quorate_clock as clock;
+use quorate_fixtures::cluster::{A, B, apply, limit, live_cluster_of, rate_ops, request};
+use quorate_pool::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Initial, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::counted::CountKind;

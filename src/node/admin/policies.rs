@@ -4,17 +4,17 @@ use super::differences::Differences;
 use super::history::InForce;
 use super::own_limits;
 use super::proposal::{apply_error, catch_up, check_level, note};
-use crate::clock;
 use crate::gateway::blocking;
 use crate::node::member::MemberDaemon;
+use crate::raft::ENTRY_BYTES_MAX;
+use crate::server::admin::{ApplyError, PolicyChange};
+use crate::server::state::AppliedPolicies;
+use quorate_clock as clock;
+use quorate_config as config;
 use quorate_pool::{
     ChangeNote, ChangePreview, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies,
     Withholding, compress,
 };
-use crate::raft::ENTRY_BYTES_MAX;
-use crate::server::admin::{ApplyError, PolicyChange};
-use crate::server::state::AppliedPolicies;
-use quorate_config as config;
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Policy, RegionName};
 use std::collections::HashMap;

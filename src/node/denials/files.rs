@@ -5,7 +5,7 @@
 
 use super::history::{Change, History, HourNumber};
 use super::hour::Hour;
-use crate::durable;
+use quorate_os::durable;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;

@@ -1,7 +1,7 @@
 //! Keeps the event journal in the data folder, so that it survives restarts.
 
 use super::journal::EventLog;
-use crate::durable;
+use quorate_os::durable;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;

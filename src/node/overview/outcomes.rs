@@ -1,8 +1,8 @@
 //! The lawful requests that each policy has lately denied.
 
 use crate::server::state::RateState;
-use crate::telemetry::metrics::Outcomes;
 use quorate_quota::amount::Micros;
+use quorate_telemetry::metrics::Outcomes;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Denials are counted for as long as [decisions](super::decisions).

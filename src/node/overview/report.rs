@@ -6,9 +6,9 @@ use crate::limiter::meter::{MeterReading, per_second};
 use crate::server::state::{
     PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RequestRates,
 };
-use crate::telemetry::metrics::Outcomes;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_telemetry::metrics::Outcomes;
 use std::collections::{BTreeMap, HashMap};
 
 /// The most buckets in a report.

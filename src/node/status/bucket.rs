@@ -1,15 +1,15 @@
 //! Finds a bucket and reads it from the pool and from the regions' stores, without charging it.
 
 use super::ledger::{PoolAtTime, ledger_state, window_state};
-use crate::clock;
 use crate::limiter::active::ActivePolicy;
 use crate::limiter::meter::MeterReading;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::report::BUCKETS_MAX;
-use quorate_pool::{Member, MemberPhase, Pool};
 use crate::server::admin::BucketError;
 use crate::server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
 use crate::store::{Charge, ChargeWindow, RegionStore as _, Store as _, Take};
+use quorate_clock as clock;
+use quorate_pool::{Member, MemberPhase, Pool};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;

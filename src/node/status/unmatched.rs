@@ -2,10 +2,10 @@
 
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
-use crate::telemetry::metrics::UnmatchedKind;
 use quorate_config::Unmatched;
 use quorate_config::error::{excerpt, nearest};
 use quorate_quota::policy::Policy;
+use quorate_telemetry::metrics::UnmatchedKind;
 use std::collections::BTreeSet;
 
 /// The most kinds that get a line.

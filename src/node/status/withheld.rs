@@ -2,9 +2,9 @@
 
 use crate::node::member::MemberDaemon;
 use crate::server::state::{WithheldOfPlan, WithholdingCause, WithholdingState};
-use crate::telemetry::metrics::PolicyLabel;
 use quorate_pool::{PlanWithholding, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
+use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most policies that have the metrics.
@@ -28,7 +28,7 @@ fn list(
 ) -> (u64, Vec<(u32, WithholdingState)>) {
     let (pool, applied_at) = (daemon.raft().pool(), daemon.raft().applied_at());
     let pool = pool.read();
-    let Some(now) = pool.cluster().time(applied_at.raft_time(&pool, crate::clock::now())) else {
+    let Some(now) = pool.cluster().time(applied_at.raft_time(&pool, quorate_clock::now())) else {
         return (pool.version(), Vec::new());
     };
     let lasting: Vec<_> = pool.withheld(now).into_iter().filter(|part| part.lasts(now)).collect();

@@ -10,12 +10,12 @@ use crate::raft::error::RaftError;
 use crate::raft::gate::ShutdownGate;
 use crate::raft::timing::Timing;
 use crate::raft::watermarks::Watermarks;
-use crate::telemetry::repeats::REFUSAL_EVENT;
-use crate::telemetry::trace;
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use quorate_quota::policy::RegionName;
+use quorate_telemetry::repeats::REFUSAL_EVENT;
+use quorate_telemetry::trace;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -359,7 +359,7 @@ impl Client {
 
 impl Lanes {
     fn new(timing: &Timing, tls: Option<&PeerTls>) -> Result<Self, RaftError> {
-        let config = crate::tls::client(tls.map(PeerTls::files).as_ref())?;
+        let config = quorate_os::tls::client(tls.map(PeerTls::files).as_ref())?;
         let client = || {
             reqwest::Client::builder()
                 .tls_backend_preconfigured(config.clone())
@@ -391,7 +391,7 @@ struct Resolver;
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(async move {
-            let found = crate::dns::resolve(name.as_str()).await?;
+            let found = quorate_os::dns::resolve(name.as_str()).await?;
             // reqwest puts the URL's port in place of 0.
             Ok(Box::new(found.into_iter().map(|address| SocketAddr::new(address, 0))) as Addrs)
         })

@@ -39,7 +39,7 @@ pub(in crate::raft) fn current_host() -> Option<Arc<dyn SimHost>> {
     let host = CURRENT_HOST.with_borrow(Option::clone);
     #[cfg(feature = "sim")]
     assert!(
-        host.is_some() || !crate::clock::is_simulated(),
+        host.is_some() || !quorate_clock::is_simulated(),
         "a task of a simulated region would leave its machine"
     );
     host
@@ -48,7 +48,7 @@ pub(in crate::raft) fn current_host() -> Option<Arc<dyn SimHost>> {
 /// Whether the running task is simulated but not one of Raft's own, as the lease loop is.
 #[cfg(feature = "sim")]
 pub(in crate::raft) fn is_simulated_outside_raft() -> bool {
-    crate::clock::is_simulated() && CURRENT_HOST.with_borrow(Option::is_none)
+    quorate_clock::is_simulated() && CURRENT_HOST.with_borrow(Option::is_none)
 }
 
 /// Binds `task`, and every task that it spawns, to `host`.

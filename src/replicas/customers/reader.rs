@@ -1,10 +1,10 @@
 //! Keeps a replica's copy of the book. It changes in place, so the replica never holds two.
 
 use super::{Digest, Index, Recent, digest};
-use crate::clock;
 use crate::replicas::messages::decode;
 use crate::store::StoreError;
 use crate::store::link::{BookPart, ReplicaLink};
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, Cut};
 

@@ -1,10 +1,10 @@
 //! Keeps the member's book in the store. A *pass* writes the stale pieces of one revision, and their index.
 
 use super::{Digest, Index, Recent, digest};
-use crate::clock;
 use crate::replicas::messages::{PERIOD, encode};
 use crate::store::link::{BookPart, Bytes, ReplicaLink};
 use crate::store::{Session, StoreError};
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, Cut};
 

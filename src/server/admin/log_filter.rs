@@ -2,9 +2,9 @@
 
 use super::access::Access;
 use crate::server::problem::Problem;
-use crate::telemetry::{self, TelemetryError};
 use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, StatusCode};
+use quorate_telemetry::{self as telemetry, TelemetryError};
 use std::net::SocketAddr;
 
 /// The longest filter, in bytes.

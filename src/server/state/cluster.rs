@@ -1,8 +1,8 @@
 //! The cluster-wide part of [`State`](super::State), and the reports that regions exchange to build it.
 
 use super::bucket::{LeaseState, LedgerState};
-use crate::telemetry::metrics::Outcomes;
 use quorate_quota::amount::{Scale, Tokens};
+use quorate_telemetry::metrics::Outcomes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@
 //! wins. Compaction drops superseded records, at each start and while the daemon runs.
 
 use super::account::Account;
-use crate::clock;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use std::collections::HashMap;
@@ -213,7 +213,7 @@ impl Journal {
         fs::rename(self.copy_path(), &self.path)?;
         (state.file, state.records, state.is_stuck) = (Some(file), records, false);
         drop(state);
-        crate::durable::sync_folder_of(&self.path)
+        quorate_os::durable::sync_folder_of(&self.path)
     }
 
     /// Flushes all written records to disk.

@@ -6,9 +6,9 @@
 use super::account::{Dataset, OpenRequest, Opened, advance, is_overdue, still_needed};
 use super::request::{AccountBook, AccountedStore, accounted, take_with};
 use super::table::Opening;
-use crate::clock;
 use crate::store::maps::BucketMap;
 use crate::store::{ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge};
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use std::collections::BTreeMap;

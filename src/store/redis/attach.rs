@@ -13,12 +13,12 @@ use super::wire::{
     AttachAnswer, AttachCall, CONTINUED, HELD, KEPT, LOST, NOT_STARTED, SessionKeys, decode_attach,
 };
 use super::{installation, switch};
-use crate::clock;
 use crate::store::link::FAILOVER_GRACE;
 use crate::store::session::new_nonce;
 use crate::store::{Contender, Session, StoreHealth, TAKEOVER_AFTER};
 use futures::future::{join_all, try_join_all};
 use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::DatasetOrigin;
 use std::sync::Arc;

@@ -9,7 +9,7 @@
 //! - Without a checkpoint, Redis' clock must match this machine's wall clock.
 
 use super::clock::{ClockBounds, ClockReading, TOLERANCE};
-use crate::clock;
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 
 /// The largest difference between wall clocks that NTP keeps in sync.

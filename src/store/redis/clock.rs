@@ -1,7 +1,7 @@
 //! Bounds on the offset between Redis' clock and the daemon's. Exchanges narrow them and drift widens them.
 //!
 //! Redis reads `TIME` after a call is sent at `s` and before its answer is received at `r` (both on
-//! [`crate::clock`]). So the offset lies in `[TIME - r, TIME - s]`. A late answer makes that interval wide,
+//! [`quorate_clock`]). So the offset lies in `[TIME - r, TIME - s]`. A late answer makes that interval wide,
 //! but never wrong. Only a clock step produces disjoint intervals.
 //!
 //! Scripts clamp `TIME` to the bounds. So after a step back, store time goes on by the daemon's clock, 1%

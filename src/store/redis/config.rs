@@ -1,7 +1,7 @@
 //! The Redis store's configuration.
 
 use super::placement::PlacementRule;
-use crate::tls::ClientFiles;
+use quorate_os::tls::ClientFiles;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -5,13 +5,13 @@
 
 use super::error::{CallError, classify, is_unreached};
 use super::server_info::ServerInfo;
-use crate::dns;
 use fred::clients::Client;
 use fred::error::{Error, ErrorKind};
 use fred::interfaces::ClientLike;
 use fred::types::config::{Config, ConnectionConfig, PerformanceConfig, ServerConfig, TcpConfig};
 use fred::types::{ConnectHandle, CustomCommand, FromValue, Value};
 use futures::future::join;
+use quorate_os::dns;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -10,9 +10,9 @@ use super::state::{ConnectionCell, LiveConnection, ShardSession, ShardState};
 use super::timeouts::{ABANDON_AFTER, BUSY_MAX};
 use super::wire::{AnswerCopy, BatchLayout, CallOptions, TakeBatch, TakeScript, decode_take, lacks_setrange};
 use crate::store::Taken;
-use crate::telemetry::metrics::StoreCall;
 use bytes::Bytes;
 use fred::interfaces::KeysInterface as _;
+use quorate_telemetry::metrics::StoreCall;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -66,7 +66,7 @@ pub(super) async fn take(
     live: &LiveConnection,
     mut batch: TakeBatch,
 ) -> Result<Vec<Taken>, Failure> {
-    let sent = crate::clock::now();
+    let sent = quorate_clock::now();
     // The call leaves only when the connection's task runs, which a busy daemon delays.
     let time_range = shard.call_range(sent, shard.timeout + BUSY_MAX);
     let time_range =

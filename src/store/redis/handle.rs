@@ -20,11 +20,11 @@ use crate::store::{
     Contender, CountCursor, CountPage, Install, Listing, Mark, Prepare, Prepared, Session, SessionState,
     Store, StoreError, StoreHealth, StoredCount, Take, Taken, Unreported,
 };
-use crate::telemetry::metrics::StoreMetrics;
 use futures::future::{join_all, try_join_all};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use quorate_quota::matching::CHARGES_MAX;
+use quorate_telemetry::metrics::StoreMetrics;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -351,7 +351,7 @@ impl RedisStore {
 impl AccountedStore for RedisStore {
     fn dataset(&self) -> Option<Dataset> {
         let id = self.shards.lanes.first()?.shard.attached.borrow().as_ref()?.keys.dataset_id;
-        Some(Dataset { id, origin: self.dataset_origin(), clock_offset: self.now() - crate::clock::now() })
+        Some(Dataset { id, origin: self.dataset_origin(), clock_offset: self.now() - quorate_clock::now() })
     }
 
     async fn take_direct(&self, take: Take) -> Result<Taken, StoreError> {

@@ -8,7 +8,6 @@ use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{LiveConnection, RedisState, ShardState};
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{FoundTraces, SessionKeys, decode_recorded, decode_traces};
-use crate::clock;
 use crate::store::installation::{
     Finding, Folder, Grounds, InstallationCheck, Objection, Origin, Phase, Refusal, Traces,
 };
@@ -16,6 +15,7 @@ use bytes::Bytes;
 use fred::clients::Client;
 use fred::types::Value;
 use futures::future::try_join_all;
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use std::convert::Infallible;
 use std::sync::Arc;

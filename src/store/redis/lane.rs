@@ -13,11 +13,11 @@ use super::{patience, pump};
 use crate::store::{
     Install, Listing, Mark, Prepare, Prepared, Session, StoreError, StoredCount, Take, Taken, Unreported,
 };
-use crate::telemetry::metrics::StoreCall;
 use fred::types::scripts::Script;
 use futures::future::try_join_all;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Liveness};
+use quorate_telemetry::metrics::StoreCall;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -153,13 +153,13 @@ impl Lane {
 
     /// A lower bound on how far Redis' clock is ahead of the daemon's monotonic clock.
     fn clock_offset(&self) -> Result<Micros, StoreError> {
-        let sent = crate::clock::now();
+        let sent = quorate_clock::now();
         let time_range = self.shard.time_range(sent, Duration::ZERO).ok_or(StoreError::Unavailable)?;
         Ok(time_range.0 - sent)
     }
 
     pub(super) fn time_range(&self) -> Result<TimeRange, StoreError> {
-        self.shard.call_range(crate::clock::now(), BACKGROUND_TIMEOUT).ok_or(StoreError::Unavailable)
+        self.shard.call_range(quorate_clock::now(), BACKGROUND_TIMEOUT).ok_or(StoreError::Unavailable)
     }
 
     pub(super) async fn contains(
@@ -171,7 +171,7 @@ impl Lane {
             return Err(StoreError::Unavailable);
         }
         let live = self.live()?;
-        let time_range = self.shard.call_range(crate::clock::now(), self.shard.timeout + BUSY_MAX);
+        let time_range = self.shard.call_range(quorate_clock::now(), self.shard.timeout + BUSY_MAX);
         let call = live.attached.keys.contains(time_range.ok_or(StoreError::Unavailable)?, buckets);
         let decode = |answer| wire::decode_contains(answer, buckets.len());
         let answer = self.call(&SCRIPTS.contains, &live, StoreCall::Known, call, decode);
@@ -219,9 +219,9 @@ impl Lane {
     }
 
     pub(super) async fn mark_counts(&self, counts: &[StoredCount], mark: Mark) -> Result<(), StoreError> {
-        let (live, began) = (self.live()?, crate::clock::now());
+        let (live, began) = (self.live()?, quorate_clock::now());
         for counts in counts.chunks(COUNTS_PER_TRIP) {
-            let (mut calls, mark) = (Vec::new(), mark.after(crate::clock::now() - began));
+            let (mut calls, mark) = (Vec::new(), mark.after(quorate_clock::now() - began));
             for counts in counts.chunks(BUCKETS_PER_CALL) {
                 let call = live.attached.keys.mark_usage(self.time_range()?, counts, mark);
                 calls.push(self.call(

@@ -7,9 +7,9 @@ use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{RedisState, ShardState};
 use super::timeouts::ABANDON_AFTER;
 use super::wire::decode_meta;
-use crate::clock;
 use crate::store::{Owner, TAKEOVER_AFTER};
 use futures::future::try_join_all;
+use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use tokio::time::timeout;
 

@@ -75,7 +75,7 @@ pub(super) async fn follow(state: &RedisState, connections: &[Arc<LiveConnection
 }
 
 async fn read(shard: &ShardState, live: &LiveConnection) -> Option<u64> {
-    let call = live.attached.keys.receipt_room(shard.call_range(crate::clock::now(), BACKGROUND_TIMEOUT)?);
+    let call = live.attached.keys.receipt_room(shard.call_range(quorate_clock::now(), BACKGROUND_TIMEOUT)?);
     let answer = timeout(BACKGROUND_TIMEOUT, run(&live.client, &SCRIPTS.receipt_room, call)).await.ok()?;
     answer.and_then(decode_receipt_room).ok()
 }

@@ -6,11 +6,11 @@ use super::connection::send_command;
 use super::error::CallError;
 use super::server_info::info_field;
 use super::wire::KeyPrefix;
-use crate::telemetry::metrics::StoreMetrics;
 use bytes::Bytes;
 use fred::clients::Client;
 use fred::types::Value;
 use futures::future::try_join_all;
+use quorate_telemetry::metrics::StoreMetrics;
 use std::time::Duration;
 use tokio::time::timeout;
 

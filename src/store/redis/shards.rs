@@ -37,12 +37,12 @@ impl Shards {
         match &*self.lanes {
             [lane] => lane
                 .shard
-                .time_range(crate::clock::now(), Duration::ZERO)
+                .time_range(quorate_clock::now(), Duration::ZERO)
                 .map_or(Micros::ZERO, |(low, _)| low),
             _ => self
                 .state
                 .clock_offset()
-                .map_or(Micros::ZERO, |clock_offset| crate::clock::now() + clock_offset),
+                .map_or(Micros::ZERO, |clock_offset| quorate_clock::now() + clock_offset),
         }
     }
 

@@ -17,11 +17,11 @@ use crate::store::accounts::Accounts;
 use crate::store::installation::InstallationCheck;
 use crate::store::link::Company;
 use crate::store::{Session, SessionState, StoreHealth};
-use crate::telemetry::metrics::{StoreCall, StoreMetrics};
 use arc_swap::ArcSwapOption;
 use fred::clients::Client;
 use quorate_quota::amount::{DRIFT_PPM, Micros};
 use quorate_quota::bucket::DatasetOrigin;
+use quorate_telemetry::metrics::{StoreCall, StoreMetrics};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -325,12 +325,12 @@ impl ShardState {
 
     /// Bounds on how far this server's clock is ahead of the daemon's.
     pub(super) fn offset(&self) -> Option<(Micros, Micros)> {
-        let now = crate::clock::now();
+        let now = quorate_clock::now();
         self.time_range(now, Duration::ZERO).map(|(low, high)| (low - now, high - now))
     }
 
     pub(super) fn clock_checkpoint(&self) -> Option<ClockCheckpoint> {
-        let now = crate::clock::now();
+        let now = quorate_clock::now();
         let (low, high) = self.time_range(now, Duration::ZERO)?;
         Some(ClockCheckpoint::new(MachineClocks::read(), (low - now, high - now), now))
     }
@@ -371,7 +371,7 @@ impl ShardState {
 
     /// How long Redis may still run a batch that has been sent.
     pub(super) fn longest_call(&self) -> Micros {
-        let time_range = self.time_range(crate::clock::now(), self.timeout + BUSY_MAX);
+        let time_range = self.time_range(quorate_clock::now(), self.timeout + BUSY_MAX);
         let Some((low, high)) = time_range else { return Micros::ZERO };
         let longest = high - low + TOLERANCE;
         longest + longest.mul_div(DRIFT_PPM, 1_000_000)

@@ -8,7 +8,7 @@ use crate::support::redis::Redis;
 use crate::support::{eventually, free_address, hold};
 use crate::trouble::observe::command;
 use crate::trouble::prometheus::Prometheus;
-use quorate::wan::Link;
+use quorate_wan::Link;
 use serde_json::{Value, json};
 use std::time::Duration;
 

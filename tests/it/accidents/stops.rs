@@ -6,7 +6,7 @@ use crate::outages::invoices::is_on_disk;
 use crate::support::daemon::Daemon;
 use crate::support::redis::Redis;
 use crate::support::{eventually, free_address, hold};
-use quorate::wan::Link;
+use quorate_wan::Link;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

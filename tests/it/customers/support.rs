@@ -7,7 +7,7 @@ use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use jiff::Timestamp;
-use quorate::wan::Direction;
+use quorate_wan::Direction;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -9,7 +9,7 @@ use crate::support::redis::Redis;
 use crate::support::tools::yaml;
 use crate::support::{eventually, free_address, hold};
 use futures::future::join_all;
-use quorate::tls::TlsFiles;
+use quorate_os::tls::TlsFiles;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;

@@ -6,7 +6,7 @@ use crate::support::process::Process;
 use crate::support::redis::Redis;
 use crate::support::tools::{root, run};
 use crate::support::{eventually, free_address, hold};
-use quorate::tls::TlsFiles;
+use quorate_os::tls::TlsFiles;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;

@@ -18,7 +18,7 @@ use futures::stream::BoxStream;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use prost::Message as _;
-use quorate::tls::TlsFiles;
+use quorate_os::tls::TlsFiles;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

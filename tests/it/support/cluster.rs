@@ -5,7 +5,7 @@ use super::client::Api;
 use super::daemon::{Daemon, Settings};
 use super::redis::Redis;
 use super::{eventually, free_address, hold};
-use quorate::wan::Link;
+use quorate_wan::Link;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -6,7 +6,7 @@ use crate::members::region;
 use crate::support::cluster::REGIONS;
 use crate::support::tools::file;
 use crate::support::{eventually, hold};
-use quorate::wan::{Direction, Link};
+use quorate_wan::{Direction, Link};
 use std::num::NonZeroU64;
 use std::time::Duration;
 

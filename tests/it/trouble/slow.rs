@@ -7,7 +7,7 @@ use crate::support::client::Answer;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::Daemon;
 use crate::support::{eventually, hold};
-use quorate::wan::{Direction, Link};
+use quorate_wan::{Direction, Link};
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -4,7 +4,7 @@ use super::observe::*;
 use super::prometheus::Prometheus;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
-use quorate::wan::{Direction, Link};
+use quorate_wan::{Direction, Link};
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 use std::time::Duration;
 

@@ -13,7 +13,7 @@ use crate::sim::rng::SimRng;
 use crate::sim::setup::Setup;
 use crate::sim::world::World;
 use anyhow::Context as _;
-use quorate::clock::{self, SteadyClock};
+use quorate_clock::{self as clock, SteadyClock};
 use quorate_config::policies::WAIT_DEFAULT;
 use quorate_pool::{
     ChangeNote, GiveBack, Op, Pool, ResetBucket, SetBack, SetBucket, SetPolicies, Withholding,

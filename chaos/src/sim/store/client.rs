@@ -78,7 +78,7 @@ impl SimStore {
 
     /// The store's time minus the machine's monotonic time.
     pub(super) fn clock_offset(&self) -> Micros {
-        self.route.server().now() - quorate::clock::now()
+        self.route.server().now() - quorate_clock::now()
     }
 
     pub(super) fn attached(&self) -> Option<Session> {

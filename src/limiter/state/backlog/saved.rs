@@ -1,10 +1,10 @@
 //! The backlog as a member keeps it on disk. This is a stored format, with the types that it names.
 
 use super::{Backlog, CALL_BYTES, Report, bytes_of, key_of};
-use crate::clock;
 use crate::limiter::state::counter::Counter;
 use crate::limiter::state::deferred_cost::{DeferredCost, LimitRefill};
 use crate::store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep};
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;

@@ -1,10 +1,10 @@
 use super::Accounts;
-use crate::clock;
 use crate::store::accounts;
 use crate::store::accounts::journal::{self, JournalRecord};
 use crate::store::accounts::request::AccountedStore;
 use crate::store::memory::MemoryStore;
 use crate::store::{AccountedCharges, Charge, ChargeWindow, Store, Take, TakeCharge};
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DebtRule, Initial, ReserveShape, StoreWindow, WindowStart};
 use quorate_quota::calendar::Window;

@@ -5,7 +5,6 @@
 
 use super::trace::Trace;
 use super::{Scripts, Server, TEST_CLOCK, seeds};
-use crate::clock;
 use crate::store::memory::MemoryStore;
 use crate::store::redis::checkpoint::{ClockCheckpoint, MachineClocks};
 use crate::store::redis::wire::{self, CallOptions, TakeBatch};
@@ -13,6 +12,7 @@ use crate::store::{
     Charge, CountCharge, Install, Keep, Prepare, Session, SessionState, Store, Take, TakeCharge,
 };
 use fred::prelude::*;
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{
     BucketId, DebtRule, Hold, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part, ReserveShape, Slide,

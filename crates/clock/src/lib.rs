@@ -46,7 +46,7 @@ pub fn wall() -> Micros {
 /// Identifies the current boot, if the system reports it, as only Linux does. Readings of [`now`] from
 /// different boots are not comparable. Without an id, every crash of the daemon counts as the machine's.
 #[must_use]
-pub(crate) fn boot_id() -> Option<u128> {
+pub fn boot_id() -> Option<u128> {
     static BOOT: LazyLock<Option<u128>> = LazyLock::new(|| {
         let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         u128::from_str_radix(&id.trim().replace('-', ""), 16).ok()

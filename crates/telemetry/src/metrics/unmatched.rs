@@ -3,7 +3,7 @@
 //!
 //! Callers choose domains and keys, so everything here is bounded. Values may be secret, and are never kept.
 
-use quorate_config::error::excerpt;
+use quorate_logging::text::excerpt;
 use quorate_quota::matching::{Request, Subject};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;

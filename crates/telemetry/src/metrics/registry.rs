@@ -8,7 +8,7 @@ use super::policy::PolicyMetrics;
 use super::process;
 use super::table::*;
 use super::unmatched::UnmatchedRequests;
-use crate::telemetry::{export, repeats};
+use crate::{export, repeats};
 use prometheus_client::encoding::{prometheus_text, text};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -54,7 +54,7 @@ pub fn is_enabled() -> bool {
 #[macro_export]
 macro_rules! trace_span {
     ($name:literal $(, $($fields:tt)*)?) => {
-        tracing::info_span!(target: $crate::telemetry::trace::TARGET, $name $(, $($fields)*)?)
+        tracing::info_span!(target: $crate::trace::TARGET, $name $(, $($fields)*)?)
     };
 }
 
