@@ -45,4 +45,3 @@ pub mod node;
 pub mod raft;
 pub mod replicas;
 pub mod server;
-pub mod store;

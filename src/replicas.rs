@@ -1,6 +1,6 @@
 //! Several daemons in one region: stateless replicas serve callers from the buckets of the region's member.
 //!
-//! They meet only in the store, through [`ReplicaLink`](crate::store::link::ReplicaLink). A replica runs the
+//! They meet only in the store, through [`ReplicaLink`](quorate_store::link::ReplicaLink). A replica runs the
 //! same limiter as a member. This module stands in for its lease loop:
 //!
 //! | what travels | the member's side ([`Host`]) | the replica's side ([`Follower`]) |
@@ -11,7 +11,7 @@
 //! | each replica's status and traffic | `roster` | `follower` |
 //! | who may hold usage in memory | `roll` | `signer`, and on the same host `pulse` |
 //!
-//! The bound rests on the store's [`ReplicaGate`](crate::store::link::ReplicaGate), and on the member's
+//! The bound rests on the store's [`ReplicaGate`](quorate_store::link::ReplicaGate), and on the member's
 //! `history`. The `messages` may be lost or late. A standby's `lookout` decides when it runs the member's
 //! side.
 

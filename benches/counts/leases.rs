@@ -2,11 +2,11 @@
 
 use quorate::limiter::Core;
 use quorate::limiter::cluster_time::Anchor;
-use quorate::store::{AnyStore, Install, Keep, Prepare, RegionStore as _, Store as _};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness};
 use quorate_quota::matching::{Request, Subject, window_bucket};
+use quorate_store::{AnyStore, Install, Keep, Prepare, RegionStore as _, Store as _};
 
 /// Each tenant's tokens. No run spends half of them, so no bucket runs low.
 const GRANTED: Tokens = Tokens::whole(1_000);

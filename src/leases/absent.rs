@@ -5,10 +5,10 @@
 
 use crate::limiter::overrides::upgraded_at;
 use quorate_pool::{MemberPhase, PolicyView, Pool, RegionId};
-use crate::store::RegionStore;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{AbsentLevel, Change, InitialLevel, ReserveShape};
 use quorate_quota::policy::Fraction;
+use quorate_store::RegionStore;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -223,9 +223,9 @@ mod tests {
     use super::*;
     use quorate_fixtures::cluster::{A, ack, apply, cluster, limit, set};
     use quorate_pool::{FEATURE_LEVEL, Op};
-    use crate::store::AnyStore;
-    use crate::store::memory::MemoryStore;
     use quorate_quota::policy::Policy;
+    use quorate_store::AnyStore;
+    use quorate_store::memory::MemoryStore;
 
     /// Region `A` of two, which has reserved half of 100/s, and has just read a reduction to 10/s.
     async fn reduced(feature_level: u32) -> (Pool, AbsentLevels, AnyStore) {

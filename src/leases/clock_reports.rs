@@ -4,10 +4,10 @@ use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
 use crate::limiter::cluster_time::Anchor;
 use crate::raft::Log;
-use crate::store::RegionStore;
 use quorate_clock as clock;
 use quorate_pool::{COUNTS_EXACTLY, ClockReport, Op};
 use quorate_quota::amount::Micros;
+use quorate_store::RegionStore;
 use std::collections::VecDeque;
 
 /// The pool's estimate of the region's wall clock may be off by this plus a round trip.

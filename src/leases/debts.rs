@@ -3,11 +3,11 @@
 use super::pace::ROUND_MAX;
 use super::region::Region;
 use crate::raft::{Changes, Log};
-use crate::store::RegionStore;
 use quorate_clock as clock;
 use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_store::RegionStore;
 use std::collections::{BTreeSet, HashMap};
 
 /// The limiter follows a debt that refill pays. One of slots falls in steps, so it is read again at each.

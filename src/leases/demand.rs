@@ -11,11 +11,11 @@ use super::resets::Resets;
 use super::spec::{BucketSpec, Specs};
 use crate::limiter::demand::{DemandSample, RequestState};
 use crate::limiter::{Core, Link};
-use quorate_pool::{Pool, RegionId};
 use crate::raft::Log;
-use crate::store::RegionStore;
+use quorate_pool::{Pool, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_store::RegionStore;
 
 /// How soon a bucket is considered again while the pool does not answer the region yet.
 const RETRY_JOINING: Micros = Micros::millis(50);

@@ -7,10 +7,10 @@
 use super::losses::Withheld;
 use super::pace::Last;
 use super::region::Region;
-use quorate_pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
 use crate::raft::Log;
-use crate::store::RegionStore;
+use quorate_pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
+use quorate_store::RegionStore;
 use std::collections::BTreeSet;
 
 /// The least time between two proposals.

@@ -9,10 +9,10 @@ use super::liveness::Renewals;
 use super::pace::Last;
 use super::region::Region;
 use crate::raft::Log;
-use crate::store::RegionStore;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_store::RegionStore;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -3,10 +3,10 @@
 
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
 use quorate_pool::{FEATURE_LEVEL, LeaseRequest, NAMES_INCARNATIONS, Op, Pool, RegionId, RenewLiveness};
-use crate::store::memory::MemoryStore;
-use crate::store::{Charge, Install, Keep, Prepare, SessionState, Store as _, Take, TakeCharge};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{DebtRule, Hold, Initial, Lease, LeaseEnd, ReserveShape};
+use quorate_store::memory::MemoryStore;
+use quorate_store::{Charge, Install, Keep, Prepare, SessionState, Store as _, Take, TakeCharge};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 

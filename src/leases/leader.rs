@@ -2,10 +2,10 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use quorate_pool::{FEATURE_LEVEL, Op, PEER_LEVEL_MIN};
 use crate::raft::Log;
-use crate::store::RegionStore;
+use quorate_pool::{FEATURE_LEVEL, Op, PEER_LEVEL_MIN};
 use quorate_quota::amount::Micros;
+use quorate_store::RegionStore;
 
 #[derive(Debug, Default)]
 pub(super) struct Leader {

@@ -4,12 +4,12 @@ use super::pace::RETRY_INTERVAL;
 use super::region::Region;
 use crate::limiter::Core;
 use crate::limiter::faults::Losses;
-use quorate_pool::{Pool, RegionId, WithheldBy, Withholding};
 use crate::raft::Log;
-use crate::store::RegionStore;
+use quorate_pool::{Pool, RegionId, WithheldBy, Withholding};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Fraction;
+use quorate_store::RegionStore;
 use std::collections::BTreeMap;
 
 /// The most policies in the list, which replicas read every second.

@@ -14,11 +14,11 @@ use crate::limiter::demand::DemandTable;
 use crate::limiter::faults::LACK_LASTS;
 use crate::limiter::room::Room;
 use crate::raft::Log;
-use crate::store::RegionStore;
 use quorate_clock as clock;
 use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::Tenant;
+use quorate_store::RegionStore;
 
 /// The time between checks. Under pressure, each one reads all tracked buckets.
 const CHECK_INTERVAL: Micros = Micros::millis(200);

@@ -7,13 +7,13 @@ use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::memory;
 use super::region::Region;
-use quorate_pool::{Pool, UsageRow};
 use crate::raft::Log;
-use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};
+use quorate_pool::{Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Change, CustomerId, Keeper};
+use quorate_store::RegionStore;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The rows that one step reads, and the least time between two steps.

@@ -8,7 +8,6 @@ use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
 use crate::limiter::customers::ActiveCustomers;
 use crate::raft::Log;
-use crate::store::{RegionStore, Session};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_pool::{Ack, AckKept, OVERRIDES_MAX, Op, PolicyView, Pool, RegionId, Until};
@@ -16,6 +15,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::InitialLevel;
 use quorate_quota::counted::CountKind;
 use quorate_quota::policy::{Layouts, Share};
+use quorate_store::{RegionStore, Session};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

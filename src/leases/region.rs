@@ -3,12 +3,12 @@
 use super::standby::Takeover;
 use crate::limiter::Core;
 use crate::raft::{Log, PoolGuard, SharedPool};
-use crate::store::{RegionStore, Session};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_pool::{Failovers, Pool, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::RegionName;
+use quorate_store::{RegionStore, Session};
 use std::sync::Arc;
 
 /// Only the loop changes this. Its parts read it.

@@ -12,13 +12,13 @@ use super::region::Region;
 use crate::limiter::active::ActivePolicy;
 use crate::limiter::{Core, alone};
 use crate::raft::Log;
-use crate::store::{Charge, ChargeOutcome, RegionStore, StoreError, Take, Taken};
 use quorate_clock as clock;
 use quorate_pool::{Correction, Known, Op, Pool, RegionId, Reset, TakeReset};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, EXACT_MAX};
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{CountAction, CountKind};
+use quorate_store::{Charge, ChargeOutcome, RegionStore, StoreError, Take, Taken};
 use std::collections::BTreeMap;
 
 /// How soon a region that holds too much of a corrected quota considers the bucket again.

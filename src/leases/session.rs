@@ -2,11 +2,11 @@
 
 use super::pace::Last;
 use super::region::Region;
-use quorate_pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
 use crate::raft::Log;
-use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};
+use quorate_pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
 use quorate_quota::amount::Micros;
+use quorate_store::RegionStore;
 
 /// Whether an earlier daemon of the region may have had a session.
 pub(super) fn may_have_had_session(raft: &impl Log) -> bool {

@@ -6,13 +6,13 @@ use crate::limiter::active::ActivePolicies;
 use crate::limiter::cluster_time::ClusterTime;
 use crate::limiter::demand::BucketDemand;
 use crate::raft::Log;
-use crate::store::{Install, RegionStore};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Bucket, BucketId, DatasetOrigin, Initial, Lease, Moment, ReserveShape};
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::Allowance;
 use quorate_quota::policy::Share;
+use quorate_store::{Install, RegionStore};
 use std::sync::Arc;
 
 /// The parameters of a bucket for calls to the store.

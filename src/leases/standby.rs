@@ -6,8 +6,8 @@
 //! - On a store that can fail over, it keeps replicas spending only as long as the log renews its liveness.
 
 use quorate_pool::{MemberPhase, Pool, RegionId};
-use crate::store::Session;
 use quorate_quota::amount::Micros;
+use quorate_store::Session;
 
 /// A standby gives up after this long without its session. A broken connection is usually replaced sooner.
 const DETACHED_MAX: Micros = Micros::seconds(3);

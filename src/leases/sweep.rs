@@ -18,15 +18,15 @@ use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::memory::{self, LedgerMemory};
 use super::region::Region;
-use quorate_pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use crate::raft::Log;
-use crate::store::RegionStore;
 use quorate_bugs::{Bug, planted};
+use quorate_pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::Tenant;
 use quorate_quota::lease_times::IDLE_LEASE_MAX;
 use quorate_quota::policy::SHORT_WINDOW_MAX;
+use quorate_store::RegionStore;
 
 /// The ledgers that one step reads.
 const PAGE: usize = 512;

@@ -7,7 +7,7 @@ use super::relief::{alone, debts, overshoot, unsent_permits};
 use super::state::Core;
 use super::steps::take::Retake;
 use super::steps::{demand, store_call, take, usage};
-use crate::store::{Store, StoreError, Take};
+use quorate_store::{Store, StoreError, Take};
 use tokio::time::Instant;
 
 /// Sets the terms that are known beforehand, takes, and tells the lease loop. What the overdraft admits by

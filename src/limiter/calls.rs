@@ -1,10 +1,10 @@
 //! The call that decides a request, and its answer.
 
-use crate::store::ReceiptStep;
 use quorate_quota::amount::Micros;
 use quorate_quota::matching::RequestError;
 use quorate_quota::policy::RegionName;
 use quorate_quota::verdict::Verdict;
+use quorate_store::ReceiptStep;
 use std::time::Duration;
 
 /// A retry repeats an admission for this long. Later the id would be a free pass.

@@ -11,8 +11,8 @@ use super::state::Core;
 use super::steps::restart;
 use super::steps::take::Retake;
 use super::steps::wait::Wait;
-use crate::store::Store;
 use quorate_quota::bucket::BucketId;
+use quorate_store::Store;
 use tokio::time::Instant;
 use tracing::Span;
 

@@ -21,10 +21,10 @@ use super::state::Core;
 use super::state::resolved::UsedUp;
 use super::steps::sources;
 use super::{attempt, look};
-use crate::store::{Store, StoreError};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::verdict::Reason;
+use quorate_store::{Store, StoreError};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -2,10 +2,10 @@
 
 use super::charge::{ChargeRule, Kind, LineCharge};
 use super::state::demand::BucketDemand;
-use crate::store::ChargeOutcome;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{EXACT_MAX, Overdraw};
 use quorate_quota::counted::{COUNT_MAX, CountAction};
+use quorate_store::ChargeOutcome;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -95,7 +95,7 @@ pub struct Stored {
     pub overflow: Tokens,
     /// The part of an unconditional charge that exceeded the largest debt.
     pub written_off: Tokens,
-    /// See [`TakenCharge::withheld`](crate::store::TakenCharge::withheld).
+    /// See [`TakenCharge::withheld`](quorate_store::TakenCharge::withheld).
     pub withheld: Tokens,
     /// For slots and counts: the time until the next one frees, or zero.
     pub next_free: Micros,

@@ -3,8 +3,8 @@
 use super::charge::{ChargeRule, LineCharge};
 use super::line::Line;
 use super::state::last_use::Asking;
-use crate::store::{ReceiptAction, ReceiptOutcome, ReceiptStep, StoreError, Taken};
 use quorate_quota::amount::Micros;
+use quorate_store::{ReceiptAction, ReceiptOutcome, ReceiptStep, StoreError, Taken};
 use smallvec::SmallVec;
 use thin_vec::ThinVec;
 

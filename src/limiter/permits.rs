@@ -11,7 +11,6 @@ use super::state::Core;
 use super::state::demand::RequestState;
 use super::state::unsent_permits::{Key, Note};
 use super::steps::demand;
-use crate::store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, Taken};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -19,6 +18,7 @@ use quorate_quota::counted::{Allowance, CountAction, CountKind, CountOutcome, Pe
 use quorate_quota::lease_times;
 use quorate_quota::limit::TTL_DEFAULT;
 use quorate_quota::policy::{OnStoreFailure, Policy};
+use quorate_store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, Taken};
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -6,7 +6,6 @@
 use super::calls::Costs;
 use super::policy::active::ActivePolicies;
 use super::state::Core;
-use crate::store::{ReceiptHome, ReceiptId};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_quota::amount::Micros;
@@ -15,6 +14,7 @@ use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::{CHARGES_MAX, Subject};
 use quorate_quota::policy::RegionName;
 use quorate_quota::verdict::Verdict;
+use quorate_store::{ReceiptHome, ReceiptId};
 use serde::{Deserialize, Serialize};
 
 /// The first byte of an encoded receipt.
@@ -34,7 +34,7 @@ pub(super) struct Receipt {
     #[serde(skip)]
     pub(super) home: ReceiptHome,
     pub(super) region: RegionName,
-    /// See [`ReceiptStep::windows_at`](crate::store::ReceiptStep::windows_at).
+    /// See [`ReceiptStep::windows_at`](quorate_store::ReceiptStep::windows_at).
     pub(super) windows_at: Micros,
     pub(super) estimates: Vec<Estimate>,
 }

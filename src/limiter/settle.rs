@@ -11,10 +11,10 @@ use super::state::counter::Counter;
 use super::state::new_buckets::Caller;
 use super::steps::{answer, matching, screen, sources};
 use super::{attempt, credit, look};
-use crate::store::{FoundReceipt, ReceiptAction, ReceiptOutcome, ReceiptStep, Store, StoreError};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
 use quorate_quota::verdict::Verdict;
+use quorate_store::{FoundReceipt, ReceiptAction, ReceiptOutcome, ReceiptStep, Store, StoreError};
 
 /// The daemons of a region agree on cluster time this well. A refund that seems too old frees slots that were
 /// about to free, which admits nothing more.

@@ -63,8 +63,6 @@ use self::served::Served;
 use self::unsent_permits::UnsentPermits;
 use super::policy::active::{ActivePolicies, ActivePolicy};
 use super::policy::cluster_time::ClusterTime;
-use crate::store::memory::MemoryStore;
-use crate::store::{ReceiptLimits, ReceiptStep, Store, StoreError, TakenCharge};
 use arc_swap::ArcSwap;
 use quorate_clock as clock;
 use quorate_pool::{PoolReader, USAGE_ROWS_MAX};
@@ -73,6 +71,8 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::policy::RegionName;
 use quorate_quota::redaction::Redaction;
+use quorate_store::memory::MemoryStore;
+use quorate_store::{ReceiptLimits, ReceiptStep, Store, StoreError, TakenCharge};
 use quorate_telemetry::Metrics;
 use std::sync::Arc;
 

@@ -9,12 +9,12 @@ use super::policy::active::ActivePolicies;
 use super::policy::cluster_time::ClusterTime;
 use super::receipt::{Estimate, Receipt, cost_of, digest};
 use super::state::Core;
-use crate::store::{FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptOutcome, ReceiptStep};
 use quorate_quota::amount::Micros;
 use quorate_quota::counted::PermitId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::{CHARGES_MAX, Matched, Request, bucket_id};
+use quorate_store::{FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptOutcome, ReceiptStep};
 use std::sync::Arc;
 
 /// The `windows_at` of a brief receipt, by which a retry knows it. No window starts then.

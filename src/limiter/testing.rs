@@ -6,8 +6,6 @@ use super::decide::Decide as _;
 use super::decide::Limiter;
 use super::state::Core;
 use crate::limiter::calls::Call;
-use crate::store::memory::MemoryStore;
-use crate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -17,6 +15,8 @@ use quorate_quota::policy::{
     Charging, KeyMatch, Mode, OnStoreFailure, Policy, RegionName, Reserve, ValueMatch,
 };
 use quorate_quota::verdict::Verdict;
+use quorate_store::memory::MemoryStore;
+use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_telemetry::Metrics;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use super::credentials::CredentialError;
 use crate::raft::RaftError;
 use crate::server::ServerError;
-use crate::store::redis::RedisConfigError;
+use quorate_store::redis::RedisConfigError;
 
 /// Why a region could not start.
 #[derive(Debug, thiserror::Error)]

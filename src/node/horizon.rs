@@ -3,10 +3,10 @@
 
 use crate::limiter::Core;
 use crate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
-use crate::store::AnyStore;
-use crate::store::link::ReplicaLink as _;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
+use quorate_store::AnyStore;
+use quorate_store::link::ReplicaLink as _;
 use serde::{Deserialize, Serialize};
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};

@@ -1,4 +1,4 @@
-//! A member's side of the [check whose Redis it has](crate::store::installation).
+//! A member's side of the [check whose Redis it has](quorate_store::installation).
 //!
 //! An empty data folder is checked before Raft fills it, so that a refusal leaves it empty for a restore.
 //! Every folder is checked again before each session.
@@ -11,14 +11,14 @@ use super::error::NodeError;
 use super::parts::{Parts, redis_config};
 use super::wiring::host_name;
 use crate::raft::{self, Log as _, Raft, RaftConfig};
-use crate::store::installation::{
-    Condition, Finding, Folder, Grounds, Installation, InstallationCheck, MayReplace, Objection, Origin,
-    Phase, Record, Refusal, Traces,
-};
-use crate::store::redis::RedisStore;
 use quorate_clock as clock;
 use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use quorate_pool::MemberPhase;
+use quorate_store::installation::{
+    Condition, Finding, Folder, Grounds, Installation, InstallationCheck, MayReplace, Objection, Origin,
+    Phase, Record, Refusal, Traces,
+};
+use quorate_store::redis::RedisStore;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

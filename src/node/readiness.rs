@@ -3,7 +3,7 @@
 use super::role::Role;
 use crate::server::FIRST_ACCEPT_DELAY_MAX;
 use crate::server::admin::HealthSource as _;
-use crate::store::AnyStore;
+use quorate_store::AnyStore;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;

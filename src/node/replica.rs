@@ -7,9 +7,9 @@ use super::tasks::Tasks;
 use super::wiring::host_name;
 use crate::replicas::{Follower, Identity, ReplicaStore};
 use crate::server::state::Degradation;
-use crate::store::AnyStore;
-use crate::store::redis::{RedisConfigError, RedisStore};
 use quorate_quota::amount::Micros;
+use quorate_store::AnyStore;
+use quorate_store::redis::{RedisConfigError, RedisStore};
 use std::sync::Arc;
 use std::time::Duration;
 

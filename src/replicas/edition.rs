@@ -9,11 +9,11 @@ use super::messages::{decode, encode, if_present};
 use crate::limiter::Core;
 use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
 use crate::limiter::customers::ActiveCustomers;
-use crate::store::link::{Bytes, SharedClock};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::InitialLevel;
 use quorate_quota::customers::{Book, Change, KeptCredits};
 use quorate_quota::policy::{Division, Policy, Schedule, Share};
+use quorate_store::link::{Bytes, SharedClock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const WITHOUT_CUSTOMERS: u8 = 2;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Edition {
-    /// See [`ReplicaGate`](crate::store::link::ReplicaGate).
+    /// See [`ReplicaGate`](quorate_store::link::ReplicaGate).
     pub number: u64,
     /// A replica that redacts differently would use other buckets.
     pub redaction: Option<u64>,

@@ -1,7 +1,7 @@
 //! A member's durable record that its region has replicas. After a loss of the store's data, nothing else
 //! tells it that they may still be spending.
 
-use crate::store::link::Company;
+use quorate_store::link::Company;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};

@@ -6,10 +6,10 @@ use super::messages::PERIOD;
 use super::publisher::{HostConfig, Publisher};
 use super::roster::{Roster, TICKS_PER_PERIOD};
 use crate::limiter::Core;
-use crate::store::accounts::Accounts;
-use crate::store::link::ReplicaLink;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
+use quorate_store::accounts::Accounts;
+use quorate_store::link::ReplicaLink;
 use std::convert::Infallible;
 use std::sync::Arc;
 

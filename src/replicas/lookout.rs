@@ -4,10 +4,10 @@
 //! or has [offered](quorate_pool::OfferDataset) this one's data. Otherwise it needs an operator's word.
 
 use super::history::{History, HistoryFile};
-use crate::store::link::FAILOVER_GRACE;
-use crate::store::{Owner, TAKEOVER_AFTER};
 use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Micros;
+use quorate_store::link::FAILOVER_GRACE;
+use quorate_store::{Owner, TAKEOVER_AFTER};
 
 /// After a longer gap between two looks, the store may have been down for the member too.
 const LOOK_GAP_MAX: Micros = Micros::seconds(2);

@@ -1,5 +1,5 @@
 //! What a member and its replicas tell each other. Times are on the
-//! [`SharedClock`](crate::store::link::SharedClock).
+//! [`SharedClock`](quorate_store::link::SharedClock).
 //!
 //! A reader ignores bytes behind the fields that it knows, so a later version may append to a message. Any
 //! other change needs a new [`FORMAT`].
@@ -12,14 +12,14 @@ use crate::limiter::demand::DemandSample;
 use crate::limiter::denial_log::Handover;
 use crate::limiter::faults::{Losses, Openings};
 use crate::limiter::meter::{Decisions, MeterReading};
-use crate::store::WindowPast;
-use crate::store::accounts::OpenRequest;
 use bytes::Bytes;
 use quorate_pool::{Details, Reach, Resize, SlotProspect, Turn};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::lease_times::PUBLISH_EVERY;
+use quorate_store::WindowPast;
+use quorate_store::accounts::OpenRequest;
 use quorate_telemetry::metrics::{Outcomes, UnmatchedKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

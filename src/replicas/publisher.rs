@@ -18,15 +18,15 @@ use crate::limiter::Core;
 use crate::limiter::active::ActivePolicies;
 use crate::limiter::new_buckets::NewBucketConfig;
 use crate::limiter::replica_state::Enforced;
-use crate::store::accounts::Accounts;
-use crate::store::link::{
-    Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
-};
-use crate::store::{Session, SessionState, StoreError};
 use futures::future::join_all;
 use quorate_clock as clock;
 use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
+use quorate_store::accounts::Accounts;
+use quorate_store::link::{
+    Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
+};
+use quorate_store::{Session, SessionState, StoreError};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -51,7 +51,7 @@ pub struct HostConfig {
     pub new_buckets: NewBucketConfig,
     /// The lease loop's progress.
     pub progress: watch::Receiver<Progress>,
-    /// See [`RegionStore::session`](crate::store::RegionStore::session).
+    /// See [`RegionStore::session`](quorate_store::RegionStore::session).
     pub sessions: watch::Receiver<SessionState>,
     pub usage: Arc<ReplicaUsage>,
 }

@@ -14,11 +14,11 @@
 use super::messages::{PERIOD, UsageStatus};
 use super::pulse::{self, Watcher};
 use crate::leases::ReplicaUsage;
-use crate::store::StoreError;
-use crate::store::link::ReplicaLink;
 use quorate_clock as clock;
 use quorate_pool::ReplicaFate;
 use quorate_quota::amount::Micros;
+use quorate_store::StoreError;
+use quorate_store::link::ReplicaLink;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -2,11 +2,11 @@
 
 use super::messages::decode;
 use crate::limiter::remote_pool::RemotePool;
-use crate::store::accounts::RemoteAccounts;
-use crate::store::link::ReplicaLink;
-use crate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_store::accounts::RemoteAccounts;
+use quorate_store::link::ReplicaLink;
+use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use std::sync::Arc;
 
 /// See [`Follower::store`](super::Follower::store).

@@ -415,7 +415,7 @@ fn cost(hits: u64, negative: bool) -> i64 {
 mod tests {
     use super::*;
     use crate::limiter::Limiter;
-    use crate::store::AnyStore;
+    use quorate_store::AnyStore;
 
     fn size<A, F>(_: fn(A) -> F) -> usize {
         size_of::<F>()

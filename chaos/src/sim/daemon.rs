@@ -7,11 +7,11 @@ use quorate::leases::{AnswerLog, LeaseLoop, LoggedStore};
 use quorate::limiter::{Core, Limiter};
 use quorate::node::{PoolAccess, Wiring};
 use quorate::replicas::{HostConfig, ReplicaStore};
-use quorate::store::accounts::AccountedStore as _;
-use quorate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::RegionName;
+use quorate_store::accounts::AccountedStore as _;
+use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_telemetry::Metrics;
 use std::sync::Arc;
 

@@ -18,10 +18,10 @@ use super::policies::base::Target;
 use super::policies::sliding::{self, NAME, TENANT};
 use super::violation::Violation;
 use super::world::World;
-use quorate::store::link::FAILOVER_GRACE;
 use quorate_pool::Pool;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_store::link::FAILOVER_GRACE;
 use std::sync::Arc;
 
 /// The tenant's bucket under the committed policy.

@@ -3,13 +3,13 @@
 //! Each answer has the total of its count. So the daemons of a region together know what a store had not
 //! reported when it lost its data.
 
-use crate::store::accounts::Dataset;
-use crate::store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken, UsageCharge};
 use ahash::RandomState;
 use bytes::Bytes;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_store::accounts::Dataset;
+use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken, UsageCharge};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

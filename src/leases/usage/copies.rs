@@ -8,10 +8,10 @@ mod files;
 
 use self::files::Files;
 use super::ReportId;
-use crate::store::{Session, StoredCount};
 use bytes::Bytes;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::SharedMap;
+use quorate_store::{Session, StoredCount};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;

@@ -3,12 +3,12 @@
 //! Their buckets always go. Their counts are what a [restore](super::recount) bills from, so they go only
 //! while the store is short of room.
 
-use quorate_pool::{RegionId, Usage};
-use crate::store::{Mark, StoredCount};
 use bytes::Bytes;
+use quorate_pool::{RegionId, Usage};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::usage::REPORT_WITHIN;
+use quorate_store::{Mark, StoredCount};
 
 /// The rows that one step looks at, and the time between steps.
 const ROWS_PER_STEP: usize = 4_096;

@@ -7,11 +7,11 @@ use super::answers::{AnswerLog, Answers, LastAnswer};
 use super::of_replicas::ReplicaUsage;
 use crate::leases::pace::Last;
 use crate::leases::region::Region;
-use quorate_pool::COUNTS_EXACTLY;
 use crate::raft::Log;
-use crate::store::{Listing, RegionStore, Session, StoredCount};
+use quorate_pool::COUNTS_EXACTLY;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_store::{Listing, RegionStore, Session, StoredCount};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -3,8 +3,8 @@
 //! A count waits for a second, so that a busy bucket is reported only that often. Reports follow each other
 //! as fast as counts reach that age, up to [`COUNTS_PER_SECOND`].
 
-use crate::store::StoredCount;
 use quorate_quota::amount::Micros;
+use quorate_store::StoredCount;
 
 /// How long a count waits for its report.
 pub(super) const REPORT_GAP: Micros = Micros::seconds(1);

@@ -13,9 +13,9 @@
 
 use crate::limiter::state::Core;
 use crate::limiter::state::backlog::Saved;
-use crate::store::{Content, DataFile, ReceiptId, Written};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
+use quorate_store::{Content, DataFile, ReceiptId, Written};
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::atomic::Ordering;

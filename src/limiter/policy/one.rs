@@ -2,7 +2,6 @@
 
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
-use crate::store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowPast};
 use quorate_pool::{Known, Until};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, Moves, ReserveShape, StoreWindow};
@@ -11,6 +10,7 @@ use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use quorate_quota::limit::{Limit, Period};
 use quorate_quota::policy::{Division, Policy, Share, unleased_lack_max};
+use quorate_store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowPast};
 use quorate_telemetry::{Metrics, PolicyMetrics};
 use std::sync::Arc;
 

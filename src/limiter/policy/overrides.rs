@@ -6,12 +6,12 @@
 use super::active::{ActivePolicies, ActivePolicy};
 use super::cluster_time::ClusterTime;
 use super::customers::{PolicyRef, with_limit};
-use crate::store::RegionStore;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Scale};
 use quorate_quota::bucket::{BucketId, ReserveShape};
 use quorate_quota::limit::{Limit, TokenBucket};
 use quorate_quota::policy::{Mode, Policy, Pooling};
+use quorate_store::RegionStore;
 use std::sync::Arc;
 
 /// Younger data comes from a daemon that started together with this one.

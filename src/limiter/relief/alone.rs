@@ -25,11 +25,11 @@ use crate::limiter::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
 use crate::limiter::order::Order;
 use crate::limiter::state::Core;
 use crate::limiter::state::served::Entry;
-use crate::store::{Store, StoreError};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Initial, WindowStart};
 use quorate_quota::lease_times::CATCH_UP_MAX;
+use quorate_store::{Store, StoreError};
 
 /// Whether any request may be concerned. Almost always false.
 pub(in crate::limiter) fn may_apply(core: &Core) -> bool {

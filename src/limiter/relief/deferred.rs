@@ -10,10 +10,10 @@ use crate::limiter::order::Order;
 use crate::limiter::state::Core;
 use crate::limiter::state::backlog::Deferral;
 use crate::limiter::state::deferred_cost::{DeferredCost, LimitRefill};
-use crate::store::{ReceiptOutcome, ReceiptStep, Store};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::matching::MatchedCharge;
+use quorate_store::{ReceiptOutcome, ReceiptStep, Store};
 
 /// Counts a decided request. `step` is its receipt's, if it is to have one.
 pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<ReceiptStep>) -> Deferral {

@@ -9,8 +9,8 @@ use crate::limiter::look::BUDGET_AGE_MAX;
 use crate::limiter::receipt::SettleError;
 use crate::limiter::state::Core;
 use crate::limiter::steps::usage;
-use crate::store::{ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, Take};
 use quorate_clock as clock;
+use quorate_store::{ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, Take};
 
 /// Whether a receipt that the store lacks was lost. None of the present data has expired yet.
 pub fn are_likely(core: &Core, store: &impl Store) -> bool {

@@ -14,8 +14,8 @@ use crate::limiter::line::{Line, Relief, Source, Terms};
 use crate::limiter::order::Order;
 use crate::limiter::state::Core;
 use crate::limiter::steps::take::Retake;
-use crate::store::Store;
 use quorate_quota::amount::Tokens;
+use quorate_store::Store;
 
 /// Counts what this daemon has admitted of the short limits among these lines.
 pub fn count<'c, 'p: 'c>(core: &Core, lines: impl Iterator<Item = &'c Line<'p>>) {

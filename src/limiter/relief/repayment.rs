@@ -7,8 +7,8 @@ use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
 use crate::limiter::state::fallback::Debtor;
 use crate::limiter::steps::{matching, store_call};
-use crate::store::{Store, Take};
 use futures::future::join_all;
+use quorate_store::{Store, Take};
 use std::convert::Infallible;
 use std::time::Duration;
 

@@ -5,11 +5,11 @@ use crate::limiter::line::{Line, Source};
 use crate::limiter::order::{Order, Outcome};
 use crate::limiter::state::Core;
 use crate::limiter::steps::{sources, store_call};
-use crate::store::StoreError;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::Overdraw;
 use quorate_quota::matching::MatchedCharge;
 use quorate_quota::policy::OnStoreFailure;
+use quorate_store::StoreError;
 
 /// Records the failure, and takes the lines with `local` from the fallback unless another policy denies.
 pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {

@@ -8,11 +8,11 @@ use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
 use crate::limiter::state::unsent_permits::{Key, Note};
 use crate::limiter::steps::store_call;
-use crate::store::{Charge, CountCharge, Store, StoreError, Take};
 use futures::future::join_all;
 use quorate_clock as clock;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::counted::{Allowance, COUNT_MAX, CountAction, CountKind};
+use quorate_store::{Charge, CountCharge, Store, StoreError, Take};
 use std::convert::Infallible;
 use std::time::Duration;
 

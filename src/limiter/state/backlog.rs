@@ -10,11 +10,11 @@ pub use saved::Saved;
 
 use super::deferred_cost::DeferredCost;
 use crate::limiter::lock;
-use crate::store::{
-    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
-};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_store::{
+    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
+};
 use quorate_telemetry::Metrics;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;

@@ -1,11 +1,11 @@
 //! The debts of other regions, as the lease loop has read them in the pool.
 
 use crate::limiter::lock;
-use crate::store::maps::BucketMap;
 use quorate_clock as clock;
 use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_store::maps::BucketMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 

@@ -5,13 +5,13 @@
 
 use super::room::Room;
 use crate::limiter::lock;
-use crate::store::maps::BucketMap;
 use quorate_clock as clock;
 use quorate_pool::{LastRequest, Reach};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::Tenant;
+use quorate_store::maps::BucketMap;
 use quorate_telemetry::trace::Cause;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};

@@ -22,9 +22,9 @@
 //! outage may show that much later. The cache only denies, so it never widens a limit.
 
 use crate::limiter::lock;
-use crate::store::{ChargeOutcome, TakeCharge, Taken, TakenCharge};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Initial, ReserveShape};
+use quorate_store::{ChargeOutcome, TakeCharge, Taken, TakenCharge};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 

@@ -13,14 +13,14 @@
 
 use super::last_use::LastUse;
 use crate::limiter::lock;
-use crate::store::memory::MemoryStore;
-use crate::store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, ReserveShape};
 use quorate_quota::counted::{Allowance, CountAction, CountKind};
 use quorate_quota::matching::{CHARGES_MAX, MatchedCharge};
+use quorate_store::memory::MemoryStore;
+use quorate_store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take, TakeCharge, Taken};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};

@@ -5,11 +5,11 @@
 
 use crate::limiter::lock;
 use crate::limiter::policy::active::ActivePolicies;
-use crate::store::memory::MemoryStore;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Algorithm, Limit};
 use quorate_quota::policy::{OnStoreFailure, Policy};
+use quorate_store::memory::MemoryStore;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 

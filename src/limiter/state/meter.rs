@@ -9,10 +9,10 @@
 //! buckets are therefore sampled: one in eight counts for eight.
 
 use crate::limiter::lock;
-use crate::store::maps::{BucketMap, PolicyMap};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::redaction::Redaction;
+use quorate_store::maps::{BucketMap, PolicyMap};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};

@@ -3,11 +3,11 @@
 use super::deferred_cost::LimitRefill;
 use crate::limiter::lock;
 use crate::limiter::policy::active::ActivePolicy;
-use crate::store::Store;
-use crate::store::maps::BucketMap;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_store::Store;
+use quorate_store::maps::BucketMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 

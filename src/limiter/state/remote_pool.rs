@@ -1,11 +1,11 @@
 //! A replica's cache of pool levels. It has no copy of the pool, so it asks its member.
 
 use crate::limiter::lock;
-use crate::store::maps::BucketMap;
 use quorate_clock as clock;
 use quorate_pool::{News, Reach, SlotProspect};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_store::maps::BucketMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! What a member's tasks know about its region's replicas.
 
 use crate::limiter::lock;
-use crate::store::Session;
 use quorate_quota::amount::Micros;
+use quorate_store::Session;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

@@ -4,11 +4,11 @@
 //! [`Revision`] of those, so nothing needs to invalidate it.
 
 use crate::limiter::policy::active::{ActivePolicy, Revision};
-use crate::store::maps::ProcessKeyed;
 use bytes::Bytes;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
+use quorate_store::maps::ProcessKeyed;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 

@@ -7,8 +7,8 @@ use crate::limiter::line::Relief;
 use crate::limiter::look;
 use crate::limiter::order::{Order, Outcome};
 use crate::limiter::state::Core;
-use crate::store::StoreError;
 use quorate_quota::verdict::{LimitVerdict, Verdict};
+use quorate_store::StoreError;
 
 /// One verdict for each line. An order that is plainly admitted comes without `sights`.
 pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerdict> {

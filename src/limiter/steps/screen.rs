@@ -8,10 +8,10 @@ use crate::limiter::policy::active::ActivePolicies;
 use crate::limiter::state::Core;
 use crate::limiter::state::new_buckets::{Caller, Refusal};
 use crate::limiter::state::room::Taker;
-use crate::store::{Store, StoreError};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, Tenant};
+use quorate_store::{Store, StoreError};
 
 /// The longest that a store keeps a token bucket once it is full.
 const LINGERS: Micros = Micros::seconds(40);

@@ -5,11 +5,11 @@ use crate::limiter::charge::{ChargeRule, Duty, LineCharge, Portion};
 use crate::limiter::line::Line;
 use crate::limiter::order::Order;
 use crate::limiter::policy::active::ActivePolicies;
-use crate::store::{ReceiptStep, StoreError, UsageCharge, UsageRefund};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::verdict::{LimitVerdict, Payment};
+use quorate_store::{ReceiptStep, StoreError, UsageCharge, UsageRefund};
 
 /// A local count outlasts its use by this much.
 const COUNT_MARGIN: Micros = Micros::seconds(15);

@@ -4,13 +4,13 @@ use super::{sources, usage};
 use crate::limiter::charge::{ChargeRule, Kind};
 use crate::limiter::line::{Line, Source};
 use crate::limiter::policy::active::ActivePolicy;
-use crate::store::{
-    CHARGES_MAX, Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
-};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
 use quorate_quota::counted::CountAction;
 use quorate_quota::policy::OnStoreFailure;
+use quorate_store::{
+    CHARGES_MAX, Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
+};
 use quorate_telemetry::trace;
 use quorate_telemetry::trace_span;
 use tracing::Instrument as _;

@@ -9,10 +9,10 @@ use crate::limiter::state::Core;
 use crate::limiter::state::denials::Lookup;
 use crate::limiter::state::last_use;
 use crate::limiter::state::recovery::SetAside;
-use crate::store::{Store, StoreError, Taken};
 use quorate_clock as clock;
 use quorate_quota::amount::Tokens;
 use quorate_quota::counted::CountAction;
+use quorate_store::{Store, StoreError, Taken};
 
 /// A further attempt at an order that the store has answered.
 pub enum Retake<'c> {

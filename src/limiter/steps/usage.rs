@@ -4,7 +4,6 @@ use crate::limiter::charge::{Kind, LineCharge};
 use crate::limiter::line::Line;
 use crate::limiter::state::Core;
 use crate::limiter::state::counter::Counter;
-use crate::store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
 use bytes::Bytes;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -13,6 +12,7 @@ use quorate_quota::bucket::WindowStart;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::{MatchedCharge, Request, bucket_id};
 use quorate_quota::usage::{Label, UsagePeriod, Values};
+use quorate_store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
 use std::sync::Arc;
 
 const OTHER: &str = "(other)";

@@ -5,7 +5,6 @@ use crate::limiter::calls::Call;
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::faults::{Losses, Opening, Openings};
 use crate::limiter::testing::{Region, policy};
-use crate::store::ReceiptLimits;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::DatasetOrigin;
@@ -13,6 +12,7 @@ use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
 use quorate_quota::matching::{Request, Subject};
 use quorate_quota::policy::{Fraction, Mode, OnPartition, OnStoreFailure, Policy};
 use quorate_quota::verdict::Reason;
+use quorate_store::ReceiptLimits;
 
 const YEARLY: Limit =
     Limit::Quota(Quota { quota: 400, per: Period::Calendar(Unit::Year), algorithm: Algorithm::FixedWindow });

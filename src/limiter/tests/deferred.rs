@@ -8,12 +8,12 @@ use crate::limiter::receipt::{ActualCosts, SettleError};
 use crate::limiter::state::backlog::Backlog;
 use crate::limiter::state::deferred_cost::LimitRefill;
 use crate::limiter::testing::{Region, policy};
-use crate::store::ReceiptLimits;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::limit::{Limit, Unit};
 use quorate_quota::matching::{Request, Subject};
 use quorate_quota::policy::{Mode, OnStoreFailure, Policy};
+use quorate_store::ReceiptLimits;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -55,7 +55,7 @@ async fn left(region: &Region, key: &str) -> u64 {
 
 fn usage(region: &Region) -> Vec<i64> {
     let counts =
-        region.store.memory.usage().unreported(999, crate::store::Listing::Oldest, Micros::ZERO).counts;
+        region.store.memory.usage().unreported(999, quorate_store::Listing::Oldest, Micros::ZERO).counts;
     let mut totals: Vec<i64> = counts.iter().map(|count| count.total).collect();
     totals.sort_unstable();
     totals

@@ -5,7 +5,6 @@ use crate::limiter::calls::{Answer, Call};
 use crate::limiter::cluster_time::Anchor;
 use crate::limiter::steps::matching::{self, Intent};
 use crate::limiter::testing::{Region, policy};
-use crate::store::{Install, Store as _};
 use quorate_clock as clock;
 use quorate_fixtures::customers::usage_of;
 use quorate_quota::amount::{Micros, Tokens};
@@ -13,6 +12,7 @@ use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::matching::{Request, Subject, bucket_id, window_bucket};
 use quorate_quota::policy::{Fraction, Mode, Policy};
+use quorate_store::{Install, Store as _};
 
 fn bucket(name: &str, mode: Mode, burst: u64) -> Policy {
     let limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Day, burst });

@@ -6,7 +6,6 @@ use crate::limiter::demand::{BucketDemand, RequestState};
 use crate::limiter::faults::Losses;
 use crate::limiter::testing::{self, Region};
 use crate::limiter::{Core, Decide as _};
-use crate::store::{Install, Keep, Prepare, Store as _};
 use futures::FutureExt as _;
 use quorate_clock as clock;
 use quorate_fixtures::cluster::{A, B, apply, limit, live_cluster_of, rate_ops, request};
@@ -18,6 +17,7 @@ use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBuc
 use quorate_quota::matching::{Request, Subject, bucket_id};
 use quorate_quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve, Share};
 use quorate_quota::verdict::Reason;
+use quorate_store::{Install, Keep, Prepare, Store as _};
 use std::sync::Arc;
 
 const POLICY: u32 = 1;

@@ -1,9 +1,9 @@
 //! Keeps a member's steady clock in its data folder, so that a restart does not end the hold of a step.
 
 use crate::limiter::Core;
-use crate::store::AnyStore;
 use quorate_clock::{self as clock, SteadyState};
 use quorate_os::durable;
+use quorate_store::AnyStore;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;

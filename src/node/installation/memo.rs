@@ -1,7 +1,7 @@
 //! What a data folder remembers of the check. Most folders never need this file.
 
-use crate::store::installation::{Origin, Record, Replaced};
 use quorate_os::durable;
+use quorate_store::installation::{Origin, Record, Replaced};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;

@@ -1,9 +1,9 @@
 //! Tells the operator why a member must not use its Redis, and what to type.
 
 use crate::raft::RaftError;
-use crate::store::installation::{Installation, Objection, Origin, Refusal};
 use quorate_config::Config;
 use quorate_logging::text::printable;
+use quorate_store::installation::{Installation, Objection, Origin, Refusal};
 
 const SEE: &str = "see docs/operating/recover.md#a-daemon-refuses-its-redis";
 /// The most characters of a host or a path from Redis.

@@ -5,7 +5,7 @@ use crate::node::member::MemberDaemon;
 use crate::node::standby::StandbyStore;
 use crate::replicas::KnownReplica;
 use crate::server::state::{RegionReport, ReplicaView, StoreState};
-use crate::store::{AnyStore, RegionStore as _};
+use quorate_store::{AnyStore, RegionStore as _};
 
 /// The most replicas that a report lists. Reports travel between regions every second.
 const REPLICAS_LISTED: usize = 64;

@@ -2,11 +2,11 @@
 
 use super::{Digest, Index, Recent, digest};
 use crate::replicas::messages::decode;
-use crate::store::StoreError;
-use crate::store::link::{BookPart, ReplicaLink};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, Cut};
+use quorate_store::StoreError;
+use quorate_store::link::{BookPart, ReplicaLink};
 
 /// How long reading pieces may hold up the replica's next look at the publication.
 const STEP_MAX: Micros = Micros::millis(200);

@@ -2,11 +2,11 @@
 
 use super::{Digest, Index, Recent, digest};
 use crate::replicas::messages::{PERIOD, encode};
-use crate::store::link::{BookPart, Bytes, ReplicaLink};
-use crate::store::{Session, StoreError};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, Cut};
+use quorate_store::link::{BookPart, Bytes, ReplicaLink};
+use quorate_store::{Session, StoreError};
 
 /// Fewer changes than this only travel in the bulletins.
 const CHANGES_PER_PASS: u64 = 128;

@@ -1,6 +1,6 @@
 //! Replicas on Sentinel, on a Redis Cluster, and behind a managed service's proxy.
 
-#[path = "../../store/proxy.rs"]
+#[path = "../../../crates/store/tests/store/proxy.rs"]
 #[allow(dead_code, reason = "shared with the store's tests")]
 mod proxy;
 

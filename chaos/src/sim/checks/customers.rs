@@ -11,7 +11,6 @@ use crate::sim::lock::lock;
 use crate::sim::policies::customers::{CUSTOMERS, PERMITS, POLICIES, QUOTA, RATE};
 use crate::sim::store::spent::Spent;
 use crate::sim::violation::Violation;
-use quorate::store::Take;
 use quorate_pool::{CustomerEventKind, Entry, MemberPhase, Op, Pool};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -19,6 +18,7 @@ use quorate_quota::customers::{Book, CustomerId};
 use quorate_quota::limit::{Amount, Period};
 use quorate_quota::policy::{Mode, Policy, RegionName};
 use quorate_quota::usage::Label;
+use quorate_store::Take;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{LazyLock, Mutex, MutexGuard};
 

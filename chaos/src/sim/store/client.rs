@@ -5,13 +5,13 @@ use super::spent::{Fill, Spent};
 use super::state::{FOLLOWS, StoreState};
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
-use quorate::store::accounts::{self, AccountedStore, Accounts};
-use quorate::store::{
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness};
+use quorate_store::accounts::{self, AccountedStore, Accounts};
+use quorate_store::{
     Charge, Consent, Install, Listing, Mark, Prepare, Prepared, RegionStore, Session, SessionState, Store,
     StoreError, StoredCount, Take, Taken, Unreported,
 };
-use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;

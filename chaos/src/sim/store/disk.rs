@@ -5,8 +5,8 @@ use crate::sim::machine::sleep;
 use quorate::limiter::Core;
 use quorate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use quorate::replicas::{History, HistoryFile};
-use quorate::store::accounts::{Accounts, Saved};
 use quorate_quota::amount::Micros;
+use quorate_store::accounts::{Accounts, Saved};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The interval between syncs.

@@ -3,13 +3,13 @@
 use super::client::SimStore;
 use super::state::FOLLOWS;
 use crate::sim::machine::sleep;
-use quorate::store::link::{
-    ABSENT_MAX, Board, BookPart, Bytes, Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock,
-};
-use quorate::store::{Session, SessionState, StoreError};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_store::link::{
+    ABSENT_MAX, Board, BookPart, Bytes, Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock,
+};
+use quorate_store::{Session, SessionState, StoreError};
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

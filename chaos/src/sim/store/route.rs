@@ -4,7 +4,7 @@ use super::server::StoreServer;
 use super::spent::{Fill, Spent};
 use crate::sim::daemon::Daemon;
 use crate::sim::lock::lock;
-use quorate::store::Take;
+use quorate_store::Take;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 

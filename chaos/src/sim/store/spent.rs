@@ -1,8 +1,8 @@
 //! The spends that a store reports to the checkers.
 
-use quorate::store::{Charge, Take, Taken};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
+use quorate_store::{Charge, Take, Taken};
 
 /// Tokens taken from a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

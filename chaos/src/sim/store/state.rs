@@ -1,11 +1,6 @@
 //! A store's data, and the commands that mirror the Redis scripts.
 
 use crate::sim::machine::Clock;
-use quorate::store::link::{BookPart, Bytes, Mailbox, ReplicaGate};
-use quorate::store::{
-    ChargedBucket, ChargedCount, Install, Prepare, Prepared, Receipts, Session, Take, Taken, TakenCharge,
-    UsageCounts,
-};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{
@@ -14,6 +9,11 @@ use quorate_quota::bucket::{
 };
 use quorate_quota::counted::leased;
 use quorate_quota::counted::{self, Allowance, CountKind, CountState, LeasedPermits};
+use quorate_store::link::{BookPart, Bytes, Mailbox, ReplicaGate};
+use quorate_store::{
+    ChargedBucket, ChargedCount, Install, Prepare, Prepared, Receipts, Session, Take, Taken, TakenCharge,
+    UsageCounts,
+};
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 

@@ -4,8 +4,8 @@
 //! So a crash leaves the copies as they were after some change, with the report that they followed then.
 
 use super::{Change, Count, DatasetCopy, ReportId, bytes_of};
-use crate::store::{Content, DataFile, Written};
 use quorate_quota::usage::Label;
+use quorate_store::{Content, DataFile, Written};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};

@@ -1,8 +1,8 @@
 use super::*;
-use crate::store::{Content, DataFile};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::Window;
 use quorate_quota::usage::{Label, UsagePeriod, Values};
+use quorate_store::{Content, DataFile};
 use std::collections::BTreeMap;
 
 const FIRST: Session = Session { nonce: 1, kept: false, dataset_id: 7 };

@@ -9,11 +9,11 @@ use crate::limiter::policy::active::ActivePolicy;
 use crate::limiter::state::Core;
 use crate::limiter::steps::store_call::{self, local_id};
 use crate::limiter::{judge, look};
-use crate::store::{Charge, ChargeOutcome, Store, StoreError, Take, TakeCharge, TakenCharge};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DebtRule, Initial, ReserveShape};
 use quorate_quota::calendar::Window;
+use quorate_store::{Charge, ChargeOutcome, Store, StoreError, Take, TakeCharge, TakenCharge};
 
 /// How often a bucket is read again if requests lower it at the same time.
 const ATTEMPTS: usize = 3;

@@ -5,10 +5,10 @@ use crate::limiter::policy::active::ActivePolicy;
 use crate::limiter::state::Core;
 use crate::limiter::state::served::Entry;
 use crate::limiter::steps::store_call;
-use crate::store::{Store, StoreError};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
+use quorate_store::{Store, StoreError};
 
 /// Hands some buckets back. Call this regularly.
 pub async fn hand_back<S: Store>(core: &Core, store: &S) {

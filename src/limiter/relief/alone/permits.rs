@@ -9,10 +9,10 @@ use crate::limiter::policy::active::ActivePolicy;
 use crate::limiter::state::Core;
 use crate::limiter::state::served::Entry;
 use crate::limiter::steps::{demand, store_call};
-use crate::store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::counted::CountAction;
+use quorate_store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take};
 
 /// Gives a line the whole limit.
 pub fn source(core: &Core, line: &Line<'_>) -> Source {

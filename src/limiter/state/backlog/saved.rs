@@ -3,12 +3,12 @@
 use super::{Backlog, CALL_BYTES, Report, bytes_of, key_of};
 use crate::limiter::state::counter::Counter;
 use crate::limiter::state::deferred_cost::{DeferredCost, LimitRefill};
-use crate::store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::matching::MatchedCharge;
+use quorate_store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// Times are ages, since the next daemon may have another monotonic clock.

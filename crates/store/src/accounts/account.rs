@@ -1,0 +1,144 @@
+//! One bucket's account, and the dataset that it refers to.
+
+use crate::{ChargeWindow, TakeCharge, WindowPast};
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::bucket::{BucketId, DatasetOrigin, Initial, WindowStart};
+use quorate_quota::calendar::Window;
+use quorate_quota::policy;
+use serde::{Deserialize, Serialize};
+
+/// How much of its share the region opens beyond current demand.
+pub(super) const OPEN_AHEAD_PERCENT: i64 = 1;
+/// How long an account outlives its window.
+pub(super) const RETENTION: Micros = Micros::seconds(600);
+
+/// The data that a store holds between two losses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Dataset {
+    /// Changes whenever the store loses data.
+    pub id: u64,
+    pub origin: DatasetOrigin,
+    /// How far the store's clock is ahead of the daemon's monotonic one.
+    pub clock_offset: Micros,
+}
+
+impl Dataset {
+    /// See [`Store::emptied_at`](crate::Store::emptied_at).
+    #[must_use]
+    pub fn emptied_at(&self) -> Option<Micros> {
+        (!self.origin.full).then(|| self.origin.start - self.clock_offset)
+    }
+
+    /// Whether this dataset records everything spent in the window that `initial` describes.
+    pub(super) fn covers(&self, initial: Initial) -> bool {
+        let Some(WindowStart::At(began)) = initial.window().map(|window| window.start) else { return false };
+        self.origin.full || began + self.clock_offset > self.origin.start
+    }
+}
+
+/// One bucket's account. The [parent module](super) explains `opened`, `lost` and `supplement`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Account {
+    pub(super) opened: Tokens,
+    pub(super) lost: Tokens,
+    pub(super) supplement: Tokens,
+    /// A lower bound on the tokens spent from this dataset, taken from the store's answers.
+    pub(super) spent: Tokens,
+    /// Whether `spent` has followed this dataset's answers. The journal does not keep it.
+    pub(super) knows_spent: bool,
+    /// The part of `lost` that was probably not spent. The journal does not keep it either.
+    pub(super) lost_unspent: Tokens,
+    /// The total cost of requests in flight.
+    pub(super) in_flight: Tokens,
+    /// See [`Dataset::id`].
+    pub(super) dataset_id: u64,
+    /// The cluster time at which the account may be dropped, well after its window ends.
+    pub(super) expires_at: Micros,
+    /// Read from a journal whose end may be missing, so more may have been opened.
+    pub(super) is_unverified: bool,
+    /// The window has outlasted its expected end, and the store was told to keep the bucket much longer.
+    pub(super) is_overdue: bool,
+}
+
+impl Account {
+    pub(super) fn new(charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Self {
+        // The margin grows with the window because clocks drift. A window that outlived its account would
+        // look unused.
+        let expires_at = window.window.end + window.window.length().mul_div(1, 32) + RETENTION;
+        let (dataset_id, is_overdue) = (dataset.id, is_overdue(charge));
+        Self { dataset_id, expires_at, is_overdue, knows_spent: true, ..Self::default() }
+    }
+
+    /// What the dataset has been opened and has probably not spent, of this `share`.
+    pub(super) fn unspent(&self, share: Tokens) -> Tokens {
+        let open = (self.opened - self.lost - self.spent).or_zero();
+        match self.knows_spent {
+            true => open,
+            false if self.opened < share + self.supplement => open.min(share.percent(OPEN_AHEAD_PERCENT)),
+            false => Tokens::ZERO,
+        }
+    }
+}
+
+/// Whether cluster time has stalled for so long that the window's bucket may have expired in the store.
+pub(super) fn is_overdue(charge: &TakeCharge) -> bool {
+    charge.initial.window().is_some_and(|window| window.start == WindowStart::LongAgo)
+}
+
+/// The part of a share that replicas may spend without an account, in the one dataset that covers the window.
+pub(super) fn advance(share: Tokens, window: &ChargeWindow) -> Tokens {
+    policy::advance(share, window.window.length(), window.scale)
+}
+
+/// The tokens that a charge needs after it did not fit. The store has taken an unconditional one anyway. One
+/// without a cost may have to find a token of those that are `left`.
+pub(super) fn still_needed(charge: &TakeCharge, left: Tokens) -> Tokens {
+    let needed = charge.cost.max(charge.debt.must_leave.min(left)).or_zero();
+    if charge.debt.debt_max.is_some() { Tokens::ZERO } else { needed }
+}
+
+/// A replica's request to open more of a bucket.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct OpenRequest {
+    pub bucket: BucketId,
+    pub window: Window,
+    /// See [`ChargeWindow::split_since_start`].
+    pub split_since_start: bool,
+    /// The region's share of the quota.
+    pub share: Tokens,
+    /// What the store has spent, plus the cost of a request that waits.
+    pub needed: Tokens,
+    /// These two travel beside the request, at the end of a replica's report.
+    #[serde(skip)]
+    pub scale: Scale,
+    #[serde(skip)]
+    pub past: WindowPast,
+}
+
+impl OpenRequest {
+    pub(super) fn new(charge: &TakeCharge, window: &ChargeWindow, needed: Tokens) -> Self {
+        let ChargeWindow { window, split_since_start, scale, past, .. } = *window;
+        Self {
+            bucket: charge.bucket,
+            window,
+            split_since_start,
+            share: charge.shape.cap,
+            needed,
+            scale,
+            past,
+        }
+    }
+}
+
+/// An account as replicas see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Opened {
+    pub(super) dataset_id: u64,
+    pub(super) opened: Tokens,
+    pub(super) lost: Tokens,
+    #[serde(rename = "credit")]
+    pub(super) supplement: Tokens,
+    pub(super) is_overdue: bool,
+    /// How long it is worth keeping.
+    pub lifetime: Micros,
+}

@@ -1,0 +1,229 @@
+//! A replica's view of its member's accounts.
+//!
+//! A replica has no disk, so it spends only what the member would count as lost after a loss of data: a
+//! bucket's [`advance`], or what the member has opened and then written to the store.
+
+use super::account::{Dataset, OpenRequest, Opened, advance, is_overdue, still_needed};
+use super::request::{AccountBook, AccountedStore, accounted, take_with};
+use super::table::Opening;
+use crate::maps::BucketMap;
+use crate::{ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge};
+use quorate_clock as clock;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// The most cached accounts. A forgotten one costs a read from the store.
+const CACHED_MAX: usize = 50_000;
+/// The most requests that wait to be sent to the member.
+const REQUESTS_MAX: usize = 1_024;
+/// The pauses of a request between its looks for the member's answer, half a second in all.
+const POLLS_MS: [u64; 11] = [1, 2, 2, 5, 10, 20, 40, 60, 100, 120, 140];
+/// The least time between two early requests for one bucket.
+const EARLY_REQUEST_GAP: Micros = Micros::millis(250);
+/// How late a replica may learn that an operator has supplemented an account.
+const SUPPLEMENT_SEEN_WITHIN: Micros = Micros::seconds(1);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Cached {
+    dataset_id: u64,
+    /// With the time until which it may be used.
+    opened: Option<(Opened, Micros)>,
+    /// See [`OpenRequest::needed`].
+    needed: Tokens,
+    requested_at: Option<Micros>,
+    read_at: Option<Micros>,
+}
+
+/// The accounts that a replica has read, and its requests for more.
+#[derive(Debug, Default)]
+pub struct RemoteAccounts {
+    cached: Mutex<BucketMap<Cached>>,
+    requests: Mutex<BTreeMap<BucketId, OpenRequest>>,
+    /// Notified for each new request.
+    pub requested: Notify,
+}
+
+impl RemoteAccounts {
+    /// Like [`take`](super::take). `read` fetches what the member has opened of a bucket.
+    ///
+    /// # Errors
+    /// Also [`StoreError::Unavailable`] if the quota has tokens left, but the member does not open them.
+    pub async fn take<S: AccountedStore, F>(
+        &self,
+        store: &S,
+        take: Take,
+        member_is_away: bool,
+        read: impl Fn(BucketId) -> F + Sync,
+    ) -> Result<Taken, StoreError>
+    where
+        F: Future<Output = Result<Option<Opened>, StoreError>> + Send,
+    {
+        take_with(store, &RemoteBook { accounts: self, member_is_away, read }, take).await
+    }
+
+    /// Takes the requests for the member.
+    pub fn take_requests(&self) -> Vec<OpenRequest> {
+        std::mem::take(&mut *lock(&self.requests)).into_values().collect()
+    }
+
+    fn request(&self, charge: &TakeCharge, window: &ChargeWindow, needed: Tokens) {
+        let mut requests = lock(&self.requests);
+        if requests.len() < REQUESTS_MAX {
+            let request = requests.entry(charge.bucket).or_insert(OpenRequest::new(charge, window, needed));
+            request.needed = request.needed.max(needed);
+        }
+        self.requested.notify_one();
+    }
+
+    fn update<T>(&self, bucket: BucketId, dataset: &Dataset, change: impl FnOnce(&mut Cached) -> T) -> T {
+        let mut all = lock(&self.cached);
+        if all.len() >= CACHED_MAX {
+            all.clear();
+        }
+        let cached = all.entry(bucket).or_default();
+        if cached.dataset_id != dataset.id {
+            *cached = Cached { dataset_id: dataset.id, ..Cached::default() };
+        }
+        change(cached)
+    }
+
+    /// Whether the account may have a supplement that this replica has not seen. Only a window with lost data
+    /// or a capped share needs supplements.
+    fn may_lack_supplement(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> bool {
+        let is_stale =
+            |cached: &mut Cached| cached.read_at.is_none_or(|at| clock::now() >= at + SUPPLEMENT_SEEN_WITHIN);
+        (window.is_capped || window.past.given_back_at.is_some() || !dataset.covers(charge.initial))
+            && self.update(charge.bucket, dataset, is_stale)
+    }
+
+    /// `None` if the bucket has no advance, and its account is unknown.
+    fn capacity(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Option<Capacity> {
+        let share = charge.shape.cap;
+        let advance = dataset.covers(charge.initial).then(|| advance(share, window));
+        let cached = lock(&self.cached).get(&charge.bucket).and_then(|cached| cached.opened);
+        let applies = |(opened, until): &(Opened, Micros)| {
+            opened.dataset_id == dataset.id
+                && (opened.is_overdue || !is_overdue(charge))
+                && clock::now() < *until
+        };
+        let Some((Opened { opened, lost, supplement, is_overdue, .. }, _)) = cached.filter(applies) else {
+            return advance.map(|open| Capacity { open, most: share, is_overdue: false });
+        };
+        let open = (opened.min(share + supplement) - lost).max(advance.unwrap_or_default());
+        // The member supplements what is given back only when it next opens the account.
+        let given = window.given_back(lost, advance.unwrap_or_default());
+        Some(Capacity { open, most: (share + supplement.max(given) - lost).max(open), is_overdue })
+    }
+}
+
+/// What the current dataset may spend of a bucket.
+#[derive(Clone, Copy, Debug, Default)]
+struct Capacity {
+    open: Tokens,
+    /// The most that `open` can reach.
+    most: Tokens,
+    is_overdue: bool,
+}
+
+struct RemoteBook<'a, R> {
+    accounts: &'a RemoteAccounts,
+    member_is_away: bool,
+    read: R,
+}
+
+impl<R, F> AccountBook for RemoteBook<'_, R>
+where
+    R: Fn(BucketId) -> F + Sync,
+    F: Future<Output = Result<Option<Opened>, StoreError>> + Send,
+{
+    async fn catch_up(&self, take: &Take, dataset: &Dataset, is_retry: bool) -> Result<(), StoreError> {
+        let accounts = self.accounts;
+        for window in &take.accounts.windows {
+            let Some(charge) = accounted(take, window) else { continue };
+            let needed = match is_retry {
+                true => accounts.update(charge.bucket, dataset, |cached| cached.needed),
+                false => Tokens::ZERO,
+            };
+            let suffices =
+                || accounts.capacity(charge, window, dataset).is_some_and(|c| c.open >= needed.min(c.most));
+            let mut polls = POLLS_MS.into_iter();
+            while !suffices() || accounts.may_lack_supplement(charge, window, dataset) {
+                let opened = (self.read)(charge.bucket).await?;
+                let now = clock::now();
+                accounts.update(charge.bucket, dataset, |cached| {
+                    cached.opened = opened.map(|opened| (opened, now + opened.lifetime)).or(cached.opened);
+                    cached.read_at = Some(now);
+                });
+                // A shadow charge or a report must not fail or delay its request.
+                let may_wait = charge.enforce;
+                if suffices() {
+                    break;
+                }
+                accounts.request(charge, window, needed);
+                match polls.next().filter(|_| may_wait && !self.member_is_away) {
+                    Some(pause) => tokio::time::sleep(Duration::from_millis(pause)).await,
+                    None if may_wait => return Err(StoreError::Unavailable),
+                    None => break,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn open_for(&self, _: &TakeCharge, _: &ChargeWindow, _: &Dataset) {}
+
+    fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Opening {
+        let capacity = self.accounts.capacity(charge, window, dataset);
+        capacity.map_or(Opening::Closed, |capacity| Opening::Open(capacity.open, capacity.is_overdue))
+    }
+
+    fn record_answer(
+        &self,
+        (charge, window): (&TakeCharge, &ChargeWindow),
+        _: Opening,
+        dataset: &Dataset,
+        outcome: &TakenCharge,
+    ) -> (Tokens, bool) {
+        let Some(Capacity { open, most, .. }) = self.accounts.capacity(charge, window, dataset) else {
+            return (Tokens::ZERO, !outcome.fits);
+        };
+        let spent = outcome.cap - outcome.level;
+        let left = most - spent;
+        let cost = still_needed(charge, left);
+        // Reported usage is charged already, and `left` answers it.
+        let is_report = !charge.enforce && charge.debt.debt_max.is_some();
+        if !outcome.fits && cost <= left && !is_report {
+            self.accounts.update(charge.bucket, dataset, |cached| cached.needed = spent + cost);
+            return (left, true);
+        }
+        // Ask early, so that later requests need not wait and a restart of the member goes unnoticed.
+        let may_get_supplement = window.past.given_back_at.is_some() && most < charge.shape.cap;
+        if (open < most || may_get_supplement) && open - spent < advance(charge.shape.cap, window).percent(50)
+        {
+            let now = clock::now();
+            let is_due = self.accounts.update(charge.bucket, dataset, |cached| {
+                let is_due = cached.requested_at.is_none_or(|at| now >= at + EARLY_REQUEST_GAP);
+                cached.requested_at = if is_due { Some(now) } else { cached.requested_at };
+                is_due
+            });
+            if is_due {
+                self.accounts.request(charge, window, spent);
+            }
+        }
+        (left, false)
+    }
+
+    fn shadow_debt_max(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Tokens {
+        self.accounts.capacity(charge, window, dataset).map_or(Tokens::ZERO, |of| of.most - of.open)
+    }
+
+    fn finish(&self, _: &TakeCharge) {}
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

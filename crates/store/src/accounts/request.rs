@@ -1,0 +1,299 @@
+//! Runs a request that charges quotas with accounts.
+//!
+//! The request's cost is opened before it is sent, so one attempt usually suffices. A retry is needed when
+//! the account underestimates spending: after a daemon restart, or when only the store knows the amount.
+
+use super::account::{Dataset, still_needed};
+use super::table::{Accounts, Opening};
+use crate::{
+    AccountedCharges, Charge, ChargeOutcome, ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge,
+};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{Initial, ReserveShape, WindowStart};
+use tokio::time::Instant;
+
+/// A spike on one bucket may need several attempts.
+const ATTEMPTS_MAX: usize = 8;
+/// How much longer the store keeps the bucket of an overdue window.
+const OVERDUE_RETENTION: Micros = Micros::seconds(40 * 86_400);
+
+/// A store that accounts can sit in front of.
+pub trait AccountedStore {
+    /// `None` while the store has no usable data.
+    fn dataset(&self) -> Option<Dataset>;
+
+    /// Like [`Store::take`](crate::Store::take), but bypasses the accounts. Fails if the request names
+    /// another dataset.
+    fn take_direct(&self, take: Take) -> impl Future<Output = Result<Taken, StoreError>> + Send;
+}
+
+/// The accounts themselves, or a replica's view of them. [`Accounts`] describes the methods.
+pub(super) trait AccountBook: Sync {
+    /// Runs before each attempt, and may wait for another daemon to open more.
+    fn catch_up(
+        &self,
+        _take: &Take,
+        _dataset: &Dataset,
+        _is_retry: bool,
+    ) -> impl Future<Output = Result<(), StoreError>> + Send {
+        std::future::ready(Ok(()))
+    }
+    fn open_for(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset);
+    fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Opening;
+    fn record_answer(
+        &self,
+        charge: (&TakeCharge, &ChargeWindow),
+        opening: Opening,
+        dataset: &Dataset,
+        outcome: &TakenCharge,
+    ) -> (Tokens, bool);
+    /// What a charge that cannot deny may take beyond the opening, because it does not wait for a larger one.
+    fn shadow_debt_max(&self, _: &TakeCharge, _: &ChargeWindow, _: &Dataset) -> Tokens {
+        Tokens::ZERO
+    }
+    /// Replicas go by what the pool lists.
+    fn withheld(&self, _charge: &TakeCharge) -> Tokens {
+        Tokens::ZERO
+    }
+    fn finish(&self, charge: &TakeCharge);
+}
+
+impl AccountBook for Accounts {
+    fn open_for(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) {
+        self.open_for(charge, window, dataset);
+    }
+
+    fn opening(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Opening {
+        self.opening(charge, window, dataset)
+    }
+
+    fn record_answer(
+        &self,
+        charge: (&TakeCharge, &ChargeWindow),
+        opening: Opening,
+        dataset: &Dataset,
+        outcome: &TakenCharge,
+    ) -> (Tokens, bool) {
+        self.record_answer(charge, opening, dataset, outcome)
+    }
+
+    fn withheld(&self, charge: &TakeCharge) -> Tokens {
+        self.withheld(charge)
+    }
+
+    fn finish(&self, charge: &TakeCharge) {
+        self.finish(charge);
+    }
+}
+
+/// The charge that `window` belongs to.
+pub(super) fn accounted<'t>(take: &'t Take, window: &ChargeWindow) -> Option<&'t TakeCharge> {
+    take.charges.get(window.charge)?.as_bucket()
+}
+
+/// Takes from `store`, and opens more of a quota whenever that lets the request pass.
+///
+/// # Errors
+/// As [`Store::take`](crate::Store::take).
+pub async fn take<S: AccountedStore>(
+    store: &S,
+    accounts: &Accounts,
+    take: Take,
+) -> Result<Taken, StoreError> {
+    if let Some(level) = take.accounts.corrected_to {
+        let dataset = store.dataset().ok_or(StoreError::Unavailable)?;
+        for window in &take.accounts.windows {
+            accounted(&take, window).inspect(|charge| accounts.supplement((charge, window), &dataset, level));
+        }
+    }
+    take_with(store, accounts, take).await
+}
+
+pub(super) async fn take_with<S: AccountedStore>(
+    store: &S,
+    accounts: &impl AccountBook,
+    take: Take,
+) -> Result<Taken, StoreError> {
+    let mut attempt = Attempt { take, positions: None };
+    let mut merged: Option<Taken> = None;
+    let began = Instant::now();
+    for left in (0..ATTEMPTS_MAX).rev() {
+        let dataset = store.dataset().ok_or(StoreError::Unavailable)?;
+        attempt.skip_lost_reserves(&dataset);
+        match accounts.catch_up(&attempt.take, &dataset, merged.is_some()).await {
+            Err(_) if attempt.positions.is_some() => break,
+            caught_up => caught_up?,
+        }
+        let opened = OpenedTake::open(accounts, &attempt.take, &dataset);
+        let taken = match store.take_direct(opened.for_store(&dataset, began)).await {
+            // The store has just lost its data, and the request was not sent.
+            Err(StoreError::Unavailable)
+                if left > 0 && store.dataset().is_some_and(|now| now.id != dataset.id) =>
+            {
+                continue;
+            }
+            // The enforced charges are already taken; only the retry of shadow charges failed.
+            Err(_) if attempt.positions.is_some() => break,
+            Err(error) => return Err(error),
+            Ok(taken) => taken,
+        };
+        let (taken, retry) = opened.record_answer(&dataset, taken);
+        drop(opened);
+        let allowed = taken.allowed;
+        attempt.merge_into(taken, &mut merged);
+        if retry.is_empty() {
+            break;
+        }
+        attempt.skip_unconditional();
+        if allowed {
+            attempt = attempt.only(&retry);
+        }
+    }
+    merged.ok_or(StoreError::Unavailable)
+}
+
+/// The charges sent in one attempt.
+struct Attempt {
+    take: Take,
+    /// The index of each charge in the original request. `None` if this is the whole request.
+    positions: Option<Vec<usize>>,
+}
+
+impl Attempt {
+    /// An account would reopen a share that is lost, and a pooled window would later take that bucket for a
+    /// whole reserve. So a window that may be pooled has no account after data loss, and its bucket is empty.
+    fn skip_lost_reserves(&mut self, dataset: &Dataset) {
+        let Take { accounts, charges, .. } = &mut self.take;
+        let is_lost = |at: usize| {
+            charges.get(at).and_then(Charge::as_bucket).is_some_and(|c| !dataset.covers(c.initial))
+        };
+        accounts.windows.retain(|window| !(window.may_be_pooled && is_lost(window.charge)));
+    }
+
+    fn merge_into(&self, taken: Taken, merged: &mut Option<Taken>) {
+        let (Some(positions), Some(merged)) = (&self.positions, &mut *merged) else {
+            *merged = Some(taken);
+            return;
+        };
+        for (position, outcome) in positions.iter().zip(taken.outcomes) {
+            if let Some(earlier) = merged.outcomes.get_mut(*position) {
+                *earlier = outcome;
+            }
+        }
+    }
+
+    /// The store applies unconditional charges whatever it answers, so a retry only checks for their debt.
+    fn skip_unconditional(&mut self) {
+        self.take.usage.iter_mut().filter(|usage| usage.is_unconditional).for_each(|usage| usage.cost = 0);
+        for charge in &mut self.take.charges {
+            let (cost, debt_max) = match charge {
+                Charge::Bucket(charge) => (&mut charge.cost, &mut charge.debt.debt_max),
+                Charge::Count(charge) => (&mut charge.cost, &mut charge.debt_max),
+            };
+            if debt_max.take().is_some() {
+                *cost = Tokens::ZERO;
+            }
+        }
+    }
+
+    /// An attempt with only these charges: the shadow charges of a request that is already allowed.
+    fn only(&self, charges: &[usize]) -> Self {
+        let (mut take, mut positions) = (Take { edition: self.take.edition, ..Take::default() }, Vec::new());
+        for at in charges {
+            let window = self.take.accounts.windows.iter().find(|window| window.charge == *at);
+            let position = self.positions.as_ref().map_or(Some(at), |positions| positions.get(*at));
+            let (Some(charge), Some(window), Some(position)) = (self.take.charges.get(*at), window, position)
+            else {
+                continue;
+            };
+            take.accounts.windows.push(ChargeWindow { charge: take.charges.len(), ..*window });
+            take.charges.push(*charge);
+            positions.push(*position);
+        }
+        Self { take, positions: Some(positions) }
+    }
+}
+
+/// A request whose costs the accounts count as in flight until this is dropped.
+struct OpenedTake<'a, B: AccountBook> {
+    accounts: &'a B,
+    take: &'a Take,
+    openings: Vec<Opening>,
+}
+
+impl<'a, B: AccountBook> OpenedTake<'a, B> {
+    fn open(accounts: &'a B, take: &'a Take, dataset: &Dataset) -> Self {
+        let mut opened = Self { accounts, take, openings: Vec::new() };
+        opened.charges().for_each(|(charge, window)| accounts.open_for(charge, window, dataset));
+        // A second pass, so that two charges on one bucket get the same capacity.
+        opened.openings =
+            opened.charges().map(|(charge, window)| accounts.opening(charge, window, dataset)).collect();
+        opened
+    }
+
+    fn charges(&self) -> impl Iterator<Item = (&'a TakeCharge, &'a ChargeWindow)> {
+        let take = self.take;
+        take.accounts.windows.iter().filter_map(|window| Some((accounted(take, window)?, window)))
+    }
+
+    /// The request with each share replaced by its opened capacity.
+    fn for_store(&self, dataset: &Dataset, began: Instant) -> Take {
+        let mut take = self.take.clone();
+        take.accounts =
+            AccountedCharges { dataset_id: Some(dataset.id), started_at: Some(began), ..Default::default() };
+        for ((_, window), opening) in self.charges().zip(&self.openings) {
+            let Some(Charge::Bucket(charge)) = take.charges.get_mut(window.charge) else { continue };
+            let (cap, is_overdue) = match opening {
+                Opening::Open(cap, is_overdue) => (*cap, *is_overdue),
+                Opening::Probe | Opening::Closed => (Tokens::ZERO, false),
+                Opening::Untracked => continue,
+            };
+            // Debt begins where the share ends, not where its opened part does.
+            let unopened = (charge.shape.cap - cap).or_zero();
+            charge.debt.debt_max = charge.debt.debt_max.map(|debt_max| debt_max + unopened);
+            if !charge.enforce && charge.debt.debt_max.is_none() {
+                let may_owe = self.accounts.shadow_debt_max(charge, window, dataset);
+                charge.debt.must_leave -= may_owe;
+            }
+            charge.shape = ReserveShape::windowed(cap);
+            if let Initial::Window(window) = &mut charge.initial {
+                window.start = WindowStart::Accounted;
+                window.end += if is_overdue { OVERDUE_RETENTION } else { Micros::ZERO };
+            }
+        }
+        take
+    }
+
+    /// Restates the answer in terms of the region's whole share. Also returns the charges worth retrying.
+    fn record_answer(&self, dataset: &Dataset, mut taken: Taken) -> (Taken, Vec<usize>) {
+        let mut retry = Vec::new();
+        for ((charge, window), opening) in self.charges().zip(&self.openings) {
+            let Some(ChargeOutcome::Bucket(outcome)) = taken.outcomes.get_mut(window.charge) else {
+                continue;
+            };
+            let (stored, excess) = (outcome.stored_level(), outcome.level - outcome.stored_level());
+            outcome.level = stored;
+            let (left, fits_now) = self.accounts.record_answer((charge, window), *opening, dataset, outcome);
+            // What was lost with a dataset takes no refund, and a supplement may exceed the share.
+            (outcome.level, outcome.cap) =
+                (left + excess, if excess.is_positive() { left } else { charge.shape.cap.max(left) });
+            if !outcome.fits {
+                outcome.withheld = self.accounts.withheld(charge);
+            }
+            if fits_now && (charge.enforce != taken.allowed) {
+                retry.push(window.charge);
+            } else if fits_now {
+                // A shadow's charge is not retried for a request that is denied. Its share tells if it fits.
+                outcome.fits = still_needed(charge, left) <= left;
+            }
+        }
+        (taken, retry)
+    }
+}
+
+/// Also runs if the request is cancelled.
+impl<B: AccountBook> Drop for OpenedTake<'_, B> {
+    fn drop(&mut self) {
+        self.charges().for_each(|(charge, _)| self.accounts.finish(charge));
+    }
+}

@@ -1,0 +1,68 @@
+//! Opens accounts at a replica's request.
+
+use super::{Accounts, CLOCK_SLACK, Opening};
+use crate::accounts::account::{Account, Dataset, OpenRequest, Opened, is_overdue};
+use crate::{ChargeWindow, TakeCharge};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{DebtRule, Initial, ReserveShape, StoreWindow};
+
+/// How long replicas remember that a bucket is closed. The region's first join opens it.
+const CLOSED_LIFETIME: Micros = Micros::seconds(1);
+/// Exceeds the time by which a replica that follows this member can be ahead of it.
+const REPLICA_AHEAD_MAX: Micros = Micros::seconds(2);
+
+impl Accounts {
+    /// Opens what a replica needs, plus an advance. `now` is cluster time.
+    pub fn open_for_replicas(
+        &self,
+        request: &OpenRequest,
+        (now, for_store): (Micros, StoreWindow),
+        dataset: &Dataset,
+    ) -> Opened {
+        let &OpenRequest { bucket, window, split_since_start, share, needed, scale, past } = request;
+        let lifetime = (window.end - now).or_zero() + CLOCK_SLACK;
+        let closed = Opened {
+            dataset_id: dataset.id,
+            opened: share,
+            lost: share,
+            supplement: Tokens::ZERO,
+            is_overdue: true,
+            lifetime: CLOSED_LIFETIME,
+        };
+        if window.start > now + REPLICA_AHEAD_MAX {
+            // The replica entered this window by an earlier daemon's time, and may have spent in lost data.
+            return closed;
+        }
+        let window = &ChargeWindow {
+            charge: 0,
+            window,
+            now,
+            split_since_start,
+            is_capped: false,
+            may_be_pooled: false,
+            scale,
+            past,
+        };
+        let (shape, initial, debt) =
+            (ReserveShape::windowed(share), Initial::Window(for_store), DebtRule::default());
+        let charge = &TakeCharge { bucket, shape, initial, cost: Tokens(1), enforce: true, debt };
+        self.open_for(charge, window, dataset);
+        self.finish(charge);
+        let opening = self.opening(charge, window, dataset);
+        let mut shard = self.shard(&bucket);
+        if opening == Opening::Probe {
+            shard.accounts.entry(bucket).or_insert(self.probed_account(charge, window, dataset));
+        }
+        let Some(account) = shard.accounts.get_mut(&bucket) else {
+            let closed = Opened { is_overdue: is_overdue(charge), ..closed };
+            let is_open = opening == Opening::Untracked && dataset.covers(initial);
+            return if is_open { Opened { lost: Tokens::ZERO, lifetime, ..closed } } else { closed };
+        };
+        let wanted = (account.lost + needed + self.advance(charge, window)).min(share + account.supplement);
+        if wanted > account.opened {
+            self.set_opened(&bucket, account, wanted);
+        }
+        let Account { dataset_id, opened, lost, supplement, is_overdue, .. } = *account;
+        Opened { dataset_id, opened, lost, supplement, is_overdue, lifetime }
+    }
+}

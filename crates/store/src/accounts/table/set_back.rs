@@ -1,0 +1,23 @@
+//! The accounts when cluster time is set back.
+
+use super::{Accounts, CLOCK_SLACK, UNKNOWN_TIME};
+use crate::accounts::account::RETENTION;
+use quorate_quota::amount::Micros;
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+
+impl Accounts {
+    /// Lets accounts expire by the cluster time `now` again. Drops those of the windows that had ended or
+    /// were about to, which start anew when their time comes.
+    pub fn set_back(&self, now: Micros) {
+        let (reached, (complete_since, _)) =
+            (Micros(self.now.swap(now.0, Ordering::Relaxed)), self.coverage());
+        if complete_since.0 != UNKNOWN_TIME && complete_since > now + CLOCK_SLACK {
+            self.set_complete_since(now + CLOCK_SLACK);
+        }
+        for shard in self.shards.iter().filter(|_| reached > now + CLOCK_SLACK) {
+            let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            shard.sweep(reached + RETENTION + CLOCK_SLACK + CLOCK_SLACK);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Keeps a member from starting new data while its standby may continue the old.
+//!
+//! The member may have reached a new primary, and the standby only the replaced one. So the member first
+//! withdraws its offer through the log, and the lease loop then consents.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+/// Shared by a store's control task and the lease loop.
+#[derive(Debug, Default)]
+pub struct Consent {
+    state: Mutex<State>,
+    given: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    is_required: bool,
+    is_awaited: bool,
+    is_given: bool,
+    attachments: u64,
+}
+
+/// One wait for consent. It ends with the next session, in which the member may make a new offer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ticket(u64);
+
+impl Consent {
+    pub fn require(&self, is_required: bool) {
+        self.state().is_required = is_required;
+    }
+
+    #[must_use]
+    pub fn is_required(&self) -> bool {
+        self.state().is_required
+    }
+
+    #[must_use]
+    pub fn allows_new_data(&self) -> bool {
+        let state = self.state();
+        !state.is_required || state.is_given
+    }
+
+    /// Notes that the store has no valid data, and may not start any.
+    pub fn wait(&self) {
+        self.state().is_awaited = true;
+    }
+
+    /// Call this before a session is announced.
+    pub fn attached(&self) {
+        let mut state = self.state();
+        *state =
+            State { is_required: state.is_required, attachments: state.attachments + 1, ..State::default() };
+    }
+
+    #[must_use]
+    pub fn awaited(&self) -> Option<Ticket> {
+        let state = self.state();
+        (state.is_awaited && !state.is_given).then_some(Ticket(state.attachments))
+    }
+
+    pub fn give(&self, ticket: Ticket) {
+        let mut state = self.state();
+        if ticket == Ticket(state.attachments) {
+            state.is_given = true;
+            self.given.notify_one();
+        }
+    }
+
+    /// Returns once for each consent that is given.
+    pub async fn given(&self) {
+        self.given.notified().await;
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+
+    #[test]
+    fn consent_covers_one_wait() {
+        let consent = Consent::default();
+        assert!(consent.allows_new_data());
+        consent.require(true);
+        consent.wait();
+        let first = consent.awaited().unwrap();
+        assert!(!consent.allows_new_data());
+        assert_eq!(consent.given().now_or_never(), None);
+        consent.give(first);
+        assert_eq!(consent.given().now_or_never(), Some(()));
+        assert!(consent.allows_new_data() && consent.awaited().is_none());
+        consent.attached();
+        consent.wait();
+        consent.give(first);
+        assert!(!consent.allows_new_data(), "an offer may have followed the session in between");
+    }
+}

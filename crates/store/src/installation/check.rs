@@ -1,0 +1,120 @@
+//! Carries the check's findings to the member, and the member's condition to Redis.
+
+use super::{Condition, Finding, Folder, Grounds, Origin, Record, Refusal};
+use quorate_quota::amount::Micros;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::watch;
+
+/// Shared by a member and its store's control task.
+#[derive(Debug)]
+pub struct InstallationCheck {
+    folder: Mutex<Folder>,
+    /// The record that this daemon keeps in Redis.
+    record: Mutex<Record>,
+    /// The record that Redis had when the member last attached.
+    found: Mutex<Option<Record>>,
+    finding: watch::Sender<Finding>,
+    condition: watch::Sender<Condition>,
+    /// The last condition that Redis has taken.
+    written: watch::Sender<Option<Condition>>,
+}
+
+impl InstallationCheck {
+    #[must_use]
+    pub fn new(folder: Folder, condition: Condition) -> Self {
+        let (record, found, finding, written) = Default::default();
+        Self {
+            folder: folder.into(),
+            record,
+            found,
+            finding,
+            condition: watch::Sender::new(condition),
+            written,
+        }
+    }
+
+    #[must_use]
+    pub fn findings(&self) -> watch::Receiver<Finding> {
+        self.finding.subscribe()
+    }
+
+    /// When the record was written that the member last found in Redis, if that is one of this `session`.
+    #[must_use]
+    pub fn record_found_of(&self, session: u64) -> Option<Micros> {
+        lock(&self.found).as_ref().filter(|record| record.session == session).map(|record| record.written_at)
+    }
+
+    /// Changes what the record says. Redis gets it as soon as it can.
+    pub fn update(&self, change: impl FnOnce(&mut Condition)) {
+        self.condition.send_if_modified(|condition| {
+            let before = *condition;
+            change(condition);
+            *condition != before
+        });
+    }
+
+    /// Waits until Redis has the present condition.
+    pub async fn written(&self) {
+        let condition = *self.condition.borrow();
+        // Cannot fail, because `self` owns the sender.
+        let _ = self.written.subscribe().wait_for(|written| *written == Some(condition)).await;
+    }
+
+    pub(crate) fn folder(&self) -> Folder {
+        lock(&self.folder).clone()
+    }
+
+    pub(crate) fn conditions(&self) -> watch::Receiver<Condition> {
+        self.condition.subscribe()
+    }
+
+    /// Marks the beginning or the end of a wait, unless the folder is confirmed or refused.
+    pub(crate) fn set_watching(&self, is_watching: bool) {
+        let (from, to) = match is_watching {
+            true => (Finding::Pending, Finding::Watching),
+            false => (Finding::Watching, Finding::Pending),
+        };
+        self.finding.send_if_modified(|finding| (*finding == from).then(|| *finding = to).is_some());
+    }
+
+    pub(crate) fn refuse(&self, refusal: Refusal) {
+        self.finding.send_replace(Finding::Refused(refusal));
+    }
+
+    /// The record with which this daemon takes the place of the `former` one, at Redis' `time`.
+    pub(crate) fn first_record(&self, former: Option<&Record>, time: Micros) -> Record {
+        let installation = lock(&self.folder).installation.clone();
+        let (owned_since, replaces) = match former {
+            Some(own) if own.installation.id == installation.id => (own.owned_since, own.replaces),
+            other => (time, other.map(|other| other.installation.id)),
+        };
+        let condition = *self.condition.borrow();
+        Record { installation, condition, session: 0, owned_since, written_at: time, replaces }
+    }
+
+    pub(crate) fn confirm(&self, grounds: Grounds, former: Option<Record>, record: Record) {
+        let mut folder = lock(&self.folder);
+        let is_first = folder.last_written_at.replace(record.written_at).is_none();
+        let other = former.as_ref().filter(|_| grounds != Grounds::Own);
+        folder.replaced.extend(other.map(Record::as_replaced));
+        folder.origin = Origin::Established;
+        *lock(&self.record) = record;
+        lock(&self.found).clone_from(&former);
+        if is_first || other.is_some() {
+            self.finding.send_replace(Finding::Confirmed(grounds, former));
+        }
+    }
+
+    pub(crate) fn next_record(&self, condition: Condition, session: u64, time: Micros) -> Record {
+        Record { condition, session, written_at: time, ..lock(&self.record).clone() }
+    }
+
+    pub(crate) fn note_written(&self, record: &Record) {
+        lock(&self.folder).last_written_at = Some(record.written_at);
+        self.written.send_replace(Some(record.condition));
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,333 @@
+//! Establishes a session: takes each shard's meta key, and decides whether the stored data is still valid.
+
+use super::checkpoint::{ClockCheckpoint, MachineClocks};
+use super::clock::{ClockBounds, ClockReading};
+use super::connection::{Address, Connection};
+use super::error::{CallError, classify};
+use super::placement::Placement;
+use super::probe::probe;
+use super::scripts::{SCRIPTS, run};
+use super::state::{RedisState, ShardSession, ShardState};
+use super::timeouts::{ABANDON_AFTER, META_TTL};
+use super::wire::{
+    AttachAnswer, AttachCall, CONTINUED, HELD, KEPT, LOST, NOT_STARTED, SessionKeys, decode_attach,
+};
+use super::{installation, switch};
+use crate::link::FAILOVER_GRACE;
+use crate::session::new_nonce;
+use crate::{Contender, Session, StoreHealth, TAKEOVER_AFTER};
+use futures::future::{join_all, try_join_all};
+use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::DatasetOrigin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::time::timeout;
+
+/// A daemon that wrote the meta key this recently counts as alive, so the daemon that it ousted waits.
+const ALIVE_WITHIN: Micros = Micros::seconds(5);
+
+/// What this daemon remembers of its last session.
+#[derive(Default)]
+pub(super) struct SessionHistory {
+    contender: Contender,
+    session: Option<Session>,
+    /// The run id of each shard's server.
+    run_ids: Vec<String>,
+    /// Another daemon took the region over while this one was attached.
+    pub(super) ousted: bool,
+}
+
+impl SessionHistory {
+    pub(super) fn new(contender: Contender, run_ids: Vec<String>) -> Self {
+        Self { contender, run_ids, ..Self::default() }
+    }
+}
+
+/// The ids that a daemon proposes in case it needs a new session or dataset.
+struct SessionBid {
+    session: u64,
+    dataset_id: u64,
+    /// The daemon already knows that the stored data is invalid.
+    lost: bool,
+    /// The daemon leaves the buckets to an owner that is alive.
+    yields: bool,
+    /// Delays a new dataset's start until calls on the previous server have ended.
+    grace: Micros,
+    /// A new dataset needs [consent](crate::Consent), which the daemon lacks.
+    keeps_only: bool,
+    /// That of a new dataset.
+    placement: Placement,
+}
+
+/// An answer of `attach.lua`, with the times at which the call was sent and answered.
+type TimedAnswer = ((Micros, Micros), AttachAnswer);
+
+/// A shard's connection, and the session on it.
+pub(super) type AttachedShard = (Connection, Arc<ShardSession>);
+
+/// Connects to every shard and establishes one session on all of them. Data loss on one shard counts as a
+/// loss on all.
+pub(super) async fn attach(
+    state: &RedisState,
+    addresses: Vec<Address>,
+    history: &mut SessionHistory,
+) -> Result<Vec<AttachedShard>, CallError> {
+    let opened = join_all(addresses.iter().map(|address| state.deployment.connect(address))).await;
+    let connections = opened.into_iter().collect::<Result<Vec<_>, _>>()?;
+    if connections.iter().any(|connection| connection.info.is_redis_replica) {
+        state.lost.store(true, Ordering::SeqCst);
+    }
+    if let Some(why) = connections.iter().find_map(|connection| connection.info.unusable.clone()) {
+        return Err(CallError::NotPrimary(why));
+    }
+    inspect(state, &connections, &addresses).await?;
+    if let Some(check) = &state.installation {
+        installation::await_permission(state, check, &connections).await?;
+    }
+    let new_placement = switch::for_new_data(state).await?;
+    let run_ids: Vec<String> = connections.iter().map(|c| c.info.run_id.clone()).collect();
+    let is_in_doubt = history.session.is_some() && is_unverifiable(history, &connections);
+    let has_ended = history.ousted || is_in_doubt || state.lost.load(Ordering::SeqCst);
+    if history.contender.standby && (has_ended || history.run_ids != run_ids) {
+        // A takeover covers one session on the servers that the standby has checked.
+        return Err(CallError::Fenced);
+    }
+    // Buckets on a server that this daemon has left are stale, even if it returns there. Calls may also still
+    // run on the previous server, so refill on the new one starts after they end.
+    let may_differ = history.run_ids != run_ids || !history.ousted && is_unverifiable(history, &connections);
+    let moved = history.session.is_some() && may_differ && !planted(Bug::RollbackUndetected);
+    let grace = if moved {
+        state.lost.store(true, Ordering::SeqCst);
+        state.shards.iter().map(|shard| shard.end_session()).max().unwrap_or_default()
+    } else {
+        Micros::ZERO
+    };
+    // Replicas may still spend on a replaced server, and only their gate stops them.
+    let has_replicas = state.sharing.expects_replicas.load(Ordering::SeqCst);
+    let grace = if has_replicas && state.can_fail_over() { grace.max(FAILOVER_GRACE) } else { grace };
+    // If this attempt fails or is cancelled, the next one must still know of the loss.
+    let lost = state.lost.load(Ordering::SeqCst);
+    let agreed = agree(state, history, &connections, (lost, grace, new_placement)).await;
+    let answers = agreed.inspect_err(|error| {
+        if *error == awaits_consent() {
+            state.sharing.consent.wait();
+        }
+    })?;
+    state.lost.fetch_and(!lost, Ordering::SeqCst);
+    state.sharing.consent.attached();
+    let session = session_of(state, history, &answers)?;
+    if let Some((shard, (_, answer))) = state.shards.first().zip(answers.first()) {
+        shard.health().limitations.extend(switch::limitation(state, answer.placement, new_placement));
+    }
+    if history.session.is_some_and(|before| before != session) {
+        state.sharing.must_read_note.store(session.kept && has_replicas, Ordering::SeqCst);
+    }
+    (history.session, history.run_ids, history.ousted) = (Some(session), run_ids, false);
+    let shards = state.shards.iter().zip(connections).zip(addresses.into_iter().zip(answers));
+    let attached = shards.map(|((shard, connection), (address, (_, answer)))| {
+        let same = |current: &Arc<ShardSession>| current.session == session && current.address == address;
+        let current = shard.attached.borrow().clone().filter(same);
+        let attached = current.unwrap_or_else(|| {
+            let keys = SessionKeys::new(&shard.prefix, answer.session, answer.dataset_id)
+                .placed(&shard.prefix, answer.placement);
+            let dataset_origin = DatasetOrigin { start: answer.start, full: answer.full };
+            let server = (connection.info.run_id.clone(), address.clone());
+            let clock_offset = shard.offset().map_or(Micros::ZERO, |(low, _)| low);
+            Arc::new(ShardSession::new(session, keys, server, (dataset_origin, clock_offset)))
+        });
+        (connection, attached)
+    });
+    Ok(attached.collect())
+}
+
+/// Checks that each shard's server can serve decisions, and records what it says about itself.
+pub(super) async fn inspect(
+    state: &RedisState,
+    connections: &[Connection],
+    addresses: &[Address],
+) -> Result<(), CallError> {
+    state.hides_failovers.store(connections.iter().any(|c| c.info.hides_failovers()), Ordering::SeqCst);
+    let shards = state.shards.iter().zip(connections).zip(addresses);
+    let inspected = shards.map(|((shard, connection), address)| async move {
+        state.sharing.saw_replication.fetch_or(connection.info.is_replicated, Ordering::SeqCst);
+        shard.check_evictions(&connection.info);
+        let limitations = probe(connection, &shard.prefix).await?;
+        let (evicts, version) = (connection.info.evicts.clone(), connection.info.version.clone());
+        *shard.health() = StoreHealth {
+            down: None,
+            evicts,
+            address: Some(address.to_string()),
+            version,
+            limitations,
+            placement: None,
+        };
+        Ok::<_, CallError>(())
+    });
+    try_join_all(inspected).await.map(drop)
+}
+
+/// Whether a server may have come back with older data, without a trace in `INFO`.
+fn is_unverifiable(history: &SessionHistory, connections: &[Connection]) -> bool {
+    let reconnects = history.session.is_some();
+    connections.iter().any(|c| c.info.hides_restarts() || reconnects && c.info.hides_failovers())
+}
+
+/// Takes each shard's meta key in order, so that all end with the same session and dataset.
+async fn agree(
+    state: &RedisState,
+    history: &SessionHistory,
+    connections: &[Connection],
+    (lost, grace, placement): (bool, Micros, Placement),
+) -> Result<Vec<TimedAnswer>, CallError> {
+    let (session, yields) =
+        (history.contender.nonce(new_nonce()), history.ousted || history.contender.standby);
+    let keeps_only = state.may_have_two_primaries() && !state.sharing.consent.allows_new_data();
+    let mut bid = SessionBid { session, dataset_id: new_nonce(), lost, yields, grace, keeps_only, placement };
+    let mut answers: Vec<TimedAnswer> = Vec::with_capacity(connections.len());
+    for (shard, connection) in state.shards.iter().zip(connections) {
+        let mut answer = attach_shard(shard, history, connection, &bid).await?;
+        if answer.1.kind == HELD && history.contender.outranks(answer.1.session) {
+            bid.yields = false;
+            answer = attach_shard(shard, history, connection, &bid).await?;
+        }
+        if answer.1.kind == HELD {
+            return Err(CallError::Fenced);
+        }
+        answers.push(answer);
+    }
+    let identity = |(_, answer): &TimedAnswer| (answer.kind, answer.session, answer.dataset_id);
+    let first = answers.first().map(identity);
+    let step = answers.iter().find_map(|answer| resumed_clock(answer)?.err());
+    if let Some(by) = step {
+        // The clock stepped while no daemon was watching it.
+        clock_stepped(by);
+    } else if !is_unverifiable(history, connections)
+        && answers.iter().all(|answer| Some(identity(answer)) == first)
+        && !switches(state, history, connections, &answers, placement).await?
+    {
+        return Ok(answers);
+    }
+    // Start a new dataset on every shard.
+    bid.lost = true;
+    let fresh = (LOST, bid.session, bid.dataset_id);
+    let shards = state.shards.iter().zip(connections);
+    for ((shard, connection), answer) in
+        shards.zip(&mut answers).filter(|(_, answer)| identity(answer) != fresh)
+    {
+        *answer = attach_shard(shard, history, connection, &bid).await?;
+    }
+    Ok(answers)
+}
+
+/// Only a member's first session may replace data for its placement.
+async fn switches(
+    state: &RedisState,
+    history: &SessionHistory,
+    connections: &[Connection],
+    answers: &[TimedAnswer],
+    new: Placement,
+) -> Result<bool, CallError> {
+    match answers.first().filter(|_| history.session.is_none() && !history.contender.standby) {
+        Some((_, found)) => switch::is_due(state, connections, found, new).await,
+        None => Ok(false),
+    }
+}
+
+async fn attach_shard(
+    shard: &ShardState,
+    history: &SessionHistory,
+    connection: &Connection,
+    bid: &SessionBid,
+) -> Result<TimedAnswer, CallError> {
+    let all = [&SCRIPTS.take, &SCRIPTS.prepare, &SCRIPTS.install, &SCRIPTS.heartbeat];
+    let info = &connection.info;
+    let exchange = async {
+        // Preload the scripts, so that the first request does not wait for that.
+        for script in all {
+            match script.load(&connection.client).await.map_err(|e| classify(&e)) {
+                // Without `SCRIPT LOAD`, the first call sends the source.
+                Ok(()) | Err(CallError::Refused(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        // The planted bug makes all servers and all their runs look the same.
+        let blind = planted(Bug::RollbackUndetected);
+        let id = |id: &'_ str| if blind { "0".repeat(id.len()) } else { id.to_owned() };
+        let (run_id, replication) = (id(&info.run_id), id(&info.replication));
+        let call = AttachCall {
+            current_session: history.session.map_or(0, |session| session.nonce),
+            new_session: bid.session,
+            new_dataset_id: bid.dataset_id,
+            run_id: &run_id,
+            replication: &replication,
+            replication_may_change: info.replication_may_change,
+            lost: bid.lost && !blind,
+            yields: bid.yields,
+            alive_within: if history.contender.standby { TAKEOVER_AFTER } else { ALIVE_WITHIN },
+            ttl: META_TTL,
+            grace: bid.grace,
+            keeps_only: bid.keeps_only,
+            new_placement: bid.placement,
+        };
+        let sent = clock::now();
+        let script = if shard.prefix.is_standalone() { &SCRIPTS.attach_shared } else { &SCRIPTS.attach };
+        let answer = run(&connection.client, script, call.call(&shard.prefix)).await?;
+        let (received, answer) = (clock::now(), decode_attach(answer)?);
+        if answer.kind == NOT_STARTED { Err(awaits_consent()) } else { Ok(((sent, received), answer)) }
+    };
+    let late = |_| CallError::no_answer(ABANDON_AFTER);
+    timeout(ABANDON_AFTER, exchange).await.map_err(late)?
+}
+
+/// For buckets kept from another daemon: the clock bounds resumed from its checkpoint, or the step since.
+fn resumed_clock(((sent, received), answer): &TimedAnswer) -> Option<Result<ClockBounds, Micros>> {
+    let kept = answer.kind == KEPT && !planted(Bug::RollbackUndetected);
+    kept.then(|| {
+        ClockCheckpoint::resume(answer.checkpoint, MachineClocks::read(), (*sent, *received, answer.time))
+    })
+}
+
+/// Returns the session that the shards agree on, and updates their clock bounds.
+fn session_of(
+    state: &RedisState,
+    history: &SessionHistory,
+    answers: &[TimedAnswer],
+) -> Result<Session, CallError> {
+    let malformed = || CallError::Unknown("attach.lua gave an answer that is none of its own".to_owned());
+    let (_, first) = answers.first().ok_or_else(malformed)?;
+    let session = match (first.kind, history.session) {
+        (CONTINUED, Some(session)) => session,
+        (KEPT | LOST, _) => {
+            Session { nonce: first.session, kept: first.kind == KEPT, dataset_id: first.dataset_id }
+        }
+        _ => return Err(malformed()),
+    };
+    for (shard, timed @ ((sent, received), answer)) in state.shards.iter().zip(answers) {
+        let mut clock = shard.clock();
+        match clock.as_mut() {
+            Some(clock) if answer.kind == CONTINUED => {
+                if let ClockReading::Step(by) = clock.observe(*sent, *received, answer.time) {
+                    state.lost.store(true, Ordering::SeqCst);
+                    return Err(clock_stepped(by));
+                }
+            }
+            _ => {
+                let resumed = resumed_clock(timed).and_then(Result::ok);
+                *clock = Some(resumed.unwrap_or_else(|| ClockBounds::new(*sent, *received, answer.time)));
+            }
+        }
+    }
+    Ok(session)
+}
+
+fn awaits_consent() -> CallError {
+    let why = "Redis has lost its data, and with a standby new data needs a majority of the regions";
+    CallError::Unknown(why.to_owned())
+}
+
+pub(super) fn clock_stepped(by: Micros) -> CallError {
+    quorate_logging::warn!(ms = by.0 / 1_000, "Redis' clock has stepped: treating its data as lost");
+    CallError::Clock
+}

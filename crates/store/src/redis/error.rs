@@ -1,0 +1,147 @@
+//! Classifies server and connection errors by their effect on a call.
+
+use crate::StoreError;
+use fred::error::{Error, ErrorKind};
+use std::time::Duration;
+
+/// Why a call to Redis failed. Except after [`Self::Unknown`], it changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum CallError {
+    /// The server refused the call. The connection remains usable.
+    Refused(String),
+    /// The server is not a usable primary.
+    NotPrimary(String),
+    /// Another session owns the buckets, or they are gone.
+    Fenced,
+    /// A replica cannot use the data until its member has attached to it.
+    AwaitsMember(&'static str),
+    /// A new member does not know yet which placement new data gets.
+    AwaitsLog,
+    /// The server's clock was outside the call's time range: the call was late, or the clock stepped.
+    Clock,
+    /// The connection broke, or the answer was late or malformed. The call may have taken effect.
+    Unknown(String),
+}
+
+impl CallError {
+    pub(super) fn lost_writes() -> Self {
+        Self::NotPrimary("it may have lost writes that it had confirmed".to_owned())
+    }
+
+    pub(super) fn no_answer(within: Duration) -> Self {
+        Self::Unknown(format!("no answer within {within:?}"))
+    }
+
+    pub(super) fn to_store_error(&self) -> StoreError {
+        match self {
+            Self::Refused(_)
+            | Self::NotPrimary(_)
+            | Self::AwaitsMember(_)
+            | Self::AwaitsLog
+            | Self::Clock => StoreError::Unavailable,
+            Self::Fenced => StoreError::Fenced,
+            Self::Unknown(_) => StoreError::Unknown,
+        }
+    }
+
+    /// Whether Redis Cluster refused the call because its slot is on the way to another server.
+    pub(super) fn is_migration(&self) -> bool {
+        matches!(self, Self::Refused(why) if why.starts_with("ASK ") || why.starts_with("TRYAGAIN "))
+    }
+
+    /// Whether the connection must be replaced.
+    pub(super) fn ends_connection(&self) -> bool {
+        matches!(self, Self::NotPrimary(_) | Self::Fenced | Self::Unknown(_))
+    }
+}
+
+impl std::fmt::Display for CallError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Refused(why) if why.starts_with("OOM ") => f.write_str("Redis is full (OOM); raise its `maxmemory`"),
+            Self::Refused(why) => write!(f, "Redis refuses: {why}"),
+            Self::NotPrimary(why) => write!(f, "this Redis is not a usable primary: {why}"),
+            Self::Fenced => f.write_str("the data is gone, or another daemon has taken over (in a cluster, all but one daemon of a region need `role: replica`)"),
+            Self::AwaitsMember(why) => write!(f, "waiting for the region's member: {why}"),
+            Self::AwaitsLog => f.write_str("Redis answers, and is used once this region is in the cluster's log; is there a leader?"),
+            Self::Clock => f.write_str("the call reached Redis too late, or Redis' clock has stepped"),
+            Self::Unknown(why) => write!(f, "the connection to Redis failed: {why}"),
+        }
+    }
+}
+
+/// Tells Redis' error replies from fred's own errors: only replies begin with an uppercase word (RESP,
+/// "Simple errors").
+pub(super) fn classify(error: &Error) -> CallError {
+    let details = command_error(error.details());
+    let word = details.split([' ', ':']).next().unwrap_or_default();
+    let is_reply = !word.is_empty() && word.bytes().all(|b| b.is_ascii_uppercase());
+    let local =
+        matches!(error.kind(), ErrorKind::IO | ErrorKind::Canceled | ErrorKind::Timeout | ErrorKind::Routing);
+    if *error.kind() == ErrorKind::Protocol {
+        return CallError::Unknown(format!("the server does not speak Redis' protocol ({details})"));
+    }
+    if local || !is_reply {
+        return CallError::Unknown(inner_message(details).to_owned());
+    }
+    match word {
+        // MOVED: another server owns the slot.
+        "READONLY" | "LOADING" | "MASTERDOWN" | "MOVED" => CallError::NotPrimary(details.to_owned()),
+        _ => CallError::Refused(details.to_owned()),
+    }
+}
+
+/// Whether the network failed, and neither Redis nor TLS, so that another address may work.
+pub(super) fn is_unreached(error: &Error) -> bool {
+    *error.kind() == ErrorKind::Timeout || error.details().starts_with("Os {")
+}
+
+/// Redis 6.2 wraps the error of a command in a script: `ERR Error running script (…): …: -READONLY …`.
+fn command_error(details: &str) -> &str {
+    let wrapped = details.strip_prefix("ERR Error running script").and_then(|rest| rest.split_once(": -"));
+    wrapped.map_or(details, |(_, error)| error)
+}
+
+/// Extracts the message from fred's text for an OS error (`Os { code: …, message: "…" }`) or a TLS error
+/// (`Custom { kind: …, error: … }`).
+fn inner_message(details: &str) -> &str {
+    let custom = details.strip_prefix("Custom {").and_then(|custom| custom.split_once("error: "));
+    if let Some(error) = custom.and_then(|(_, error)| error.strip_suffix(" }")) {
+        return error;
+    }
+    let message = details.strip_prefix("Os {").and_then(|os| os.split_once("message: \""));
+    message.and_then(|(_, rest)| rest.split_once('"')).map_or(details, |(message, _)| message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extracts_messages_of_os_and_tls_errors() {
+        let refused = "Os { code: 111, kind: ConnectionRefused, message: \"Connection refused\" }";
+        assert_eq!(inner_message(refused), "Connection refused");
+        assert_eq!(inner_message("Connection closed."), "Connection closed.");
+        assert_eq!(inner_message("Os { odd"), "Os { odd");
+        let alert = "Custom { kind: InvalidData, error: AlertReceived(UnknownCA) }";
+        assert_eq!(inner_message(alert), "AlertReceived(UnknownCA)");
+    }
+
+    #[test]
+    fn only_an_error_reply_is_proof_that_nothing_happened() {
+        let error = |kind, details: &'static str| classify(&Error::new(kind, details));
+        assert!(matches!(error(ErrorKind::Unknown, "READONLY You can't write"), CallError::NotPrimary(_)));
+        let wrapped =
+            "ERR Error running script (call to f_1): @user_script:9: @user_script: 9: -READONLY You";
+        assert!(matches!(error(ErrorKind::Unknown, wrapped), CallError::NotPrimary(_)));
+        assert!(matches!(error(ErrorKind::Unknown, "OOM command not allowed"), CallError::Refused(_)));
+        assert!(matches!(error(ErrorKind::Auth, "NOAUTH Authentication required."), CallError::Refused(_)));
+        assert_eq!(error(ErrorKind::IO, "Connection closed.").to_store_error(), StoreError::Unknown);
+        assert_eq!(error(ErrorKind::Canceled, "Canceled.").to_store_error(), StoreError::Unknown);
+        assert_eq!(
+            error(ErrorKind::Unknown, "Failed to send command to router.").to_store_error(),
+            StoreError::Unknown
+        );
+        assert_eq!(error(ErrorKind::Unknown, "").to_store_error(), StoreError::Unknown);
+    }
+}

@@ -1,0 +1,407 @@
+//! The Redis store's public handle, which starts its tasks and routes each operation.
+
+use super::attach::SessionHistory;
+use super::config::{RedisConfig, RedisConfigError};
+use super::deployment::Deployment;
+use super::lane::Lane;
+use super::linger::{Arrivals, Linger};
+use super::owner::{OwnerWatch, Sighting};
+use super::placement::Placement;
+use super::shards::Shards;
+use super::split::by_shard;
+use super::state::{ConnectionCell, RedisState, Sharing};
+use super::timeouts::QUEUE_WAIT_MAX;
+use super::wire::{DatasetMark, KeyPrefix};
+use super::{control, installation, note, pump, slots, worker};
+use crate::accounts::{self, AccountedStore, Accounts, Dataset};
+use crate::installation::{Folder, InstallationCheck, Refusal, Traces};
+use crate::link::Company;
+use crate::{
+    Contender, CountCursor, CountPage, Install, Listing, Mark, Prepare, Prepared, Session, SessionState,
+    Store, StoreError, StoreHealth, StoredCount, Take, Taken, Unreported,
+};
+use futures::future::{join_all, try_join_all};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness};
+use quorate_quota::matching::CHARGES_MAX;
+use quorate_telemetry::metrics::StoreMetrics;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout};
+
+/// A handle to a region's Redis. Clones share its connection; [`RedisStore::worker`] makes one for another
+/// thread.
+#[derive(Clone)]
+pub struct RedisStore {
+    pub(super) shards: Shards,
+}
+
+impl RedisStore {
+    /// Starts the control task on the current runtime and returns at once. [`Self::session`] shows when the
+    /// store is attached.
+    ///
+    /// # Errors
+    /// If the configuration is invalid.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub fn connect(config: &RedisConfig) -> Result<Self, RedisConfigError> {
+        Self::connect_as(config, 0, Company::None)
+    }
+
+    /// Like [`Self::connect`], also for errors, for the member with this Raft node id. Its sessions inherit
+    /// the leases of that node. It [expects](crate::link::ReplicaLink::expect) this `company` at
+    /// first.
+    pub fn connect_as(config: &RedisConfig, node: u64, company: Company) -> Result<Self, RedisConfigError> {
+        Self::connect_member(config, node, company, None)
+    }
+
+    /// Like [`Self::connect_as`], also for errors. It opens no session that the `check` refuses.
+    pub fn connect_member(
+        config: &RedisConfig,
+        node: u64,
+        company: Company,
+        check: Option<Arc<InstallationCheck>>,
+    ) -> Result<Self, RedisConfigError> {
+        let mut state = Self::configure(config)?;
+        (state.sharing, state.installation) = (Sharing::expecting(company), check);
+        Ok(Self::run(state, SessionHistory::new(Contender { node, standby: false }, Vec::new())))
+    }
+
+    /// Finds out whether a `folder` would be refused, and changes nothing. Returns its [`Folder::silent`].
+    ///
+    /// # Errors
+    /// If the configuration is invalid.
+    pub async fn preview(
+        config: &RedisConfig,
+        folder: &Folder,
+    ) -> Result<Result<Option<Traces>, Refusal>, RedisConfigError> {
+        Ok(installation::preview(&Self::configure(config)?, folder).await)
+    }
+
+    /// Like [`Self::connect_as`], also for errors, for the standby of `node`. It takes only the servers that
+    /// it has `seen`, and only from a silent owner.
+    pub fn take_over(config: &RedisConfig, node: u64, seen: Sighting) -> Result<Self, RedisConfigError> {
+        let sharing = Sharing::expecting(Company::Replicas);
+        Self::start(config, sharing, SessionHistory::new(Contender { node, standby: true }, seen.run_ids))
+    }
+
+    /// Like [`Self::connect`], also for errors, for a replica.
+    pub fn follow(config: &RedisConfig) -> Result<Self, RedisConfigError> {
+        Self::start(config, Sharing { is_replica: true, ..Sharing::default() }, SessionHistory::default())
+    }
+
+    /// Watches the owner of the buckets.
+    ///
+    /// # Errors
+    /// If the configuration is invalid.
+    pub fn watch_owner(config: &RedisConfig) -> Result<OwnerWatch, RedisConfigError> {
+        Ok(OwnerWatch { state: Self::configure(config)?, connections: Vec::new() })
+    }
+
+    fn configure(config: &RedisConfig) -> Result<RedisState, RedisConfigError> {
+        // Only the first provider installed in a process counts, and `main` installs the same one.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let deployment = Deployment::parse(config)?;
+        for (what, name) in [("cluster.name", &config.cluster), ("region", &config.region)] {
+            let legal = |b: u8| b.is_ascii_alphanumeric() || b".-_".contains(&b);
+            if name.is_empty() || name.len() > 64 || !name.bytes().all(legal) {
+                return Err(RedisConfigError::Name { what, name: name.clone() });
+            }
+        }
+        if config.timeout < Duration::from_millis(1) || config.timeout > Duration::from_secs(10) {
+            return Err(RedisConfigError::Timeout);
+        }
+        let tagged = deployment.shards() > 1;
+        let tag = |shard| tagged.then(|| slots::tag(shard));
+        let prefix = |shard| KeyPrefix::new(&config.cluster, &config.region, tag(shard));
+        let mut state = RedisState::new(config.timeout, deployment, prefix);
+        state.placement_rule = config.placement.clone();
+        Ok(state)
+    }
+
+    fn start(
+        config: &RedisConfig,
+        sharing: Sharing,
+        history: SessionHistory,
+    ) -> Result<Self, RedisConfigError> {
+        let mut state = Self::configure(config)?;
+        state.sharing = sharing;
+        Ok(Self::run(state, history))
+    }
+
+    fn run(state: RedisState, history: SessionHistory) -> Self {
+        let (store, pumps) = Self::from_state(Arc::new(state));
+        let state = store.shards.state.clone();
+        let cells: Vec<Arc<ConnectionCell>> =
+            store.shards.lanes.iter().map(|lane| lane.cell.clone()).collect();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = control::supervise(&state, &cells, history) => {}
+                _ = join_all(pumps) => {}
+                () = state.until_closed() => {}
+            }
+            cells.iter().for_each(|cell| cell.live.store(None));
+        });
+        store
+    }
+
+    /// A handle with its own connections on the current runtime. They close when its last clone is dropped.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    #[must_use]
+    pub fn worker(&self) -> Self {
+        let (store, pumps) = Self::from_state(self.shards.state.clone());
+        for (lane, pump) in store.shards.lanes.iter().zip(pumps) {
+            let (state, shard, cell) = (store.shards.state.clone(), lane.shard.clone(), lane.cell.clone());
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = worker::supervise(&shard, &cell) => {}
+                    () = pump => {}
+                    () = state.until_closed() => {}
+                }
+                cell.live.store(None);
+            });
+        }
+        store
+    }
+
+    fn from_state(state: Arc<RedisState>) -> (Self, Vec<impl Future<Output = ()> + Send + 'static>) {
+        let (mut lanes, mut pumps) = (Vec::new(), Vec::new());
+        let arrivals = (state.shards.len() > 1).then(Arrivals::default);
+        for shard in &state.shards {
+            let (jobs, queue) = mpsc::channel(pump::QUEUE_MAX);
+            let (shard, cell) = (shard.clone(), Arc::<ConnectionCell>::default());
+            let (linger, arrivals) = (arrivals.clone().map(Linger::new), arrivals.clone());
+            lanes.push(Lane {
+                shard: shard.clone(),
+                cell: cell.clone(),
+                jobs,
+                only_in: None,
+                only_placed: None,
+                arrivals,
+            });
+            pumps.push(async move { pump::pump(&shard, &cell, queue, linger).await });
+        }
+        (Self { shards: Shards { state, lanes: lanes.into() } }, pumps)
+    }
+
+    /// The current session, or the reason why there is none. If only the control task has lost its
+    /// connection, the state is detached but workers still serve requests.
+    #[must_use]
+    pub fn session(&self) -> watch::Receiver<SessionState> {
+        self.shards.state.session.subscribe()
+    }
+
+    /// See [`RegionStore::only_in`](crate::RegionStore::only_in).
+    #[must_use]
+    pub fn only_in(&self, session: Session) -> Self {
+        let lanes = self.shards.lanes.iter().map(|lane| Lane { only_in: Some(session), ..lane.clone() });
+        Self { shards: Shards { state: Arc::clone(&self.shards.state), lanes: lanes.collect() } }
+    }
+
+    /// The assumptions about absent buckets that hold on every shard. Without a session, absent buckets are
+    /// empty.
+    #[must_use]
+    pub fn dataset_origin(&self) -> DatasetOrigin {
+        let each: Option<Vec<DatasetOrigin>> =
+            self.shards.lanes.iter().map(|lane| self.shards.dataset_origin_of(lane)).collect();
+        let start = each.iter().flatten().map(|dataset_origin| dataset_origin.start).max();
+        let full = each.is_some_and(|each| each.iter().all(|dataset_origin| dataset_origin.full));
+        DatasetOrigin { start: start.unwrap_or_else(|| self.now()), full }
+    }
+
+    /// See [`RegionStore::mark_full`](crate::RegionStore::mark_full), also for errors.
+    pub async fn mark_full(&self, session: Session) -> Result<(), StoreError> {
+        for lane in &*self.shards.lanes {
+            lane.mark(session, DatasetMark::Full).await?;
+        }
+        self.accounts().inspect(|accounts| accounts.mark_nothing_spent());
+        Ok(())
+    }
+
+    /// See [`RegionStore::renew`](crate::RegionStore::renew), also for errors.
+    pub async fn renew(&self, session: Session, liveness: Option<Liveness>) -> Result<Micros, StoreError> {
+        match &*self.shards.lanes {
+            _ if self.shards.state.sharing.is_replica => Err(StoreError::Fenced),
+            [lane] => lane.renew(session, liveness).await,
+            _ => self.shards.renew(session, liveness).await,
+        }
+    }
+
+    /// See [`RegionStore::can_fail_over`](crate::RegionStore::can_fail_over).
+    #[must_use]
+    pub fn can_fail_over(&self) -> bool {
+        self.shards.state.can_fail_over()
+    }
+
+    /// See [`RegionStore::hides_failovers`](crate::RegionStore::hides_failovers).
+    #[must_use]
+    pub fn hides_failovers(&self) -> bool {
+        self.shards.state.hides_failovers.load(Ordering::SeqCst)
+    }
+
+    /// Whether Redis is down, rather than not tried yet.
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        let state = &self.shards.state;
+        state.has_failed.load(Ordering::Relaxed) && state.health().down.is_some()
+    }
+
+    /// See [`RegionStore::now`](crate::RegionStore::now).
+    #[must_use]
+    pub fn now(&self) -> Micros {
+        self.shards.now()
+    }
+
+    /// See [`RegionStore::write_note`](crate::RegionStore::write_note), also for errors.
+    pub async fn write_note(&self, note: Vec<u8>) -> Result<(), StoreError> {
+        note::write(&self.shards, note).await
+    }
+
+    /// See [`RegionStore::read_note`](crate::RegionStore::read_note), also for errors.
+    pub async fn read_note(&self) -> Result<Vec<u8>, StoreError> {
+        self.shards.state.sharing.must_read_note.store(false, Ordering::SeqCst);
+        note::read(&self.shards).await
+    }
+
+    /// See [`RegionStore::unreported`](crate::RegionStore::unreported), also for errors.
+    pub async fn unreported(&self, max: usize, listing: Listing) -> Result<Unreported, StoreError> {
+        let lanes = &self.shards.lanes;
+        let each = try_join_all(lanes.iter().map(|lane| lane.unreported(max.div_ceil(lanes.len()), listing)))
+            .await?;
+        let backlog = each.iter().map(|shard| shard.backlog).max().unwrap_or_default();
+        Ok(Unreported { counts: each.into_iter().flat_map(|shard| shard.counts).collect(), backlog })
+    }
+
+    /// See [`RegionStore::find_counts`](crate::RegionStore::find_counts), also for errors.
+    pub async fn find_counts(&self, from: CountCursor) -> Result<CountPage, StoreError> {
+        let lanes = &self.shards.lanes;
+        let lane = lanes.get(from.shard).ok_or(StoreError::Unavailable)?;
+        let Some((at, dropped_until, counts)) = lane.find_counts(from.at).await? else {
+            return Ok(CountPage::Refused);
+        };
+        let shard = from.shard + usize::from(at == 0);
+        Ok(CountPage::Found {
+            counts,
+            next: (shard < lanes.len()).then_some(CountCursor { shard, at }),
+            dropped_until,
+        })
+    }
+
+    /// See [`RegionStore::mark_counts`](crate::RegionStore::mark_counts), also for errors.
+    pub async fn mark_counts(&self, counts: Vec<StoredCount>, mark: Mark) -> Result<(), StoreError> {
+        let lanes = match &*self.shards.lanes {
+            [lane] => return lane.mark_counts(&counts, mark).await,
+            lanes => lanes,
+        };
+        let placement = self.shards.placement_for(&counts)?;
+        let each = by_shard(placement, counts, |count| &count.bucket).into_iter().map(
+            |(shard, (_, counts))| async move {
+                lanes
+                    .get(shard)
+                    .ok_or(StoreError::Unavailable)?
+                    .placed(placement)
+                    .mark_counts(&counts, mark)
+                    .await
+            },
+        );
+        try_join_all(each).await.map(drop)
+    }
+
+    /// Uses these accounts, which carry quotas over a loss of Redis' data.
+    pub fn set_accounts(&self, accounts: Arc<Accounts>) {
+        // The first call wins.
+        let _ = self.shards.state.accounts.set(accounts);
+    }
+
+    #[must_use]
+    pub fn accounts(&self) -> Option<&Arc<Accounts>> {
+        self.shards.state.accounts.get()
+    }
+
+    pub fn set_metrics(&self, metrics: StoreMetrics) {
+        // The first call wins.
+        let _ = self.shards.state.metrics.set(metrics);
+    }
+
+    /// The smoothed round trip of the control task's heartbeat.
+    #[must_use]
+    pub fn rtt(&self) -> Duration {
+        self.shards.state.rtt()
+    }
+
+    /// For `/readyz`.
+    #[must_use]
+    pub fn health(&self) -> StoreHealth {
+        self.shards.state.health()
+    }
+
+    /// Closes all connections of this handle and of its workers.
+    pub async fn close(&self) {
+        self.shards.state.closed.send_replace(true);
+        // Each task holds a receiver until it has ended.
+        let _ = timeout(Duration::from_secs(1), self.shards.state.closed.closed()).await;
+    }
+}
+
+impl AccountedStore for RedisStore {
+    fn dataset(&self) -> Option<Dataset> {
+        let id = self.shards.lanes.first()?.shard.attached.borrow().as_ref()?.keys.dataset_id;
+        Some(Dataset { id, origin: self.dataset_origin(), clock_offset: self.now() - quorate_clock::now() })
+    }
+
+    async fn take_direct(&self, take: Take) -> Result<Taken, StoreError> {
+        let started_at = take.accounts.started_at.unwrap_or_else(Instant::now);
+        let until = started_at + self.shards.timeout().max(QUEUE_WAIT_MAX);
+        if take.charges.len() > CHARGES_MAX
+            || self.shards.state.sharing.must_read_note.load(Ordering::Acquire)
+        {
+            return Err(StoreError::Unavailable);
+        }
+        match &*self.shards.lanes {
+            [lane] => lane.take(take, Placement::ByBucket, until).await,
+            _ => Box::pin(self.shards.take(take, until)).await,
+        }
+    }
+}
+
+impl Store for RedisStore {
+    async fn take(&self, take: Take) -> Result<Taken, StoreError> {
+        match self.accounts().filter(|_| !take.accounts.windows.is_empty()) {
+            Some(accounts) => Box::pin(accounts::take(self, accounts, take)).await,
+            None => self.take_direct(take).await,
+        }
+    }
+
+    fn emptied_at(&self) -> Option<Micros> {
+        self.dataset()?.emptied_at()
+    }
+
+    async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
+        match &*self.shards.lanes {
+            [lane] => lane.contains(&buckets).await.map(|(keys, held)| (keys.without_receipts(), held)),
+            _ => self.shards.contains(&buckets).await,
+        }
+    }
+
+    async fn prepare(&self, prepares: Vec<Prepare>) -> Result<(Micros, Vec<Prepared>), StoreError> {
+        match &*self.shards.lanes {
+            [lane] => {
+                let (now, prepared) = lane.prepare(prepares).await?;
+                Ok((now.unwrap_or_else(|| self.now()), prepared))
+            }
+            _ => self.shards.prepare(prepares).await,
+        }
+    }
+
+    async fn install(&self, installs: Vec<Install>) -> Result<Vec<Tokens>, StoreError> {
+        match &*self.shards.lanes {
+            [lane] => lane.install(installs).await,
+            _ => self.shards.install(installs).await,
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Checks whose Redis this is before a member attaches, and keeps the record of that up to date.
+//!
+//! [`store::installation`](crate::installation) has the rules. The record is on the first shard.
+
+use super::connection::{CONNECT_TIMEOUT, Connection, send_command};
+use super::error::CallError;
+use super::scripts::{SCRIPTS, ScriptCall, run};
+use super::state::{LiveConnection, RedisState, ShardState};
+use super::timeouts::ABANDON_AFTER;
+use super::wire::{FoundTraces, SessionKeys, decode_recorded, decode_traces};
+use crate::installation::{
+    Finding, Folder, Grounds, InstallationCheck, Objection, Origin, Phase, Refusal, Traces,
+};
+use bytes::Bytes;
+use fred::clients::Client;
+use fred::types::Value;
+use futures::future::try_join_all;
+use quorate_clock as clock;
+use quorate_quota::amount::Micros;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a record is written that has not changed, and how soon after a failure.
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a search for counts of usage may take, and how many keys each step looks at.
+const SEARCH_MAX: Duration = Duration::from_secs(2);
+const SEARCH_KEYS: i64 = 1_000;
+
+/// Returns once the member may open a session. `connections` has one element for each shard.
+pub(super) async fn await_permission(
+    state: &RedisState,
+    check: &InstallationCheck,
+    connections: &[Connection],
+) -> Result<(), CallError> {
+    if matches!(*check.findings().borrow(), Finding::Refused(_)) {
+        return Err(CallError::Fenced);
+    }
+    let ((shard, client), folder) = (first_shard(state, connections)?, check.folder());
+    let (found, judged) = judge(state, &folder, connections, || check.set_watching(true)).await?;
+    let grounds = match judged {
+        Ok(grounds) => grounds,
+        Err(refusal) => {
+            let is_in_its_place = refusal.objection == Objection::OldCopy
+                || refusal.objection == Objection::HadCustomersOrUsage && folder.origin == Origin::Founded;
+            if is_in_its_place && check.conditions().borrow().has_unlogged_gap {
+                leave_gap(shard, client, &found).await;
+            }
+            check.refuse(refusal);
+            return Err(CallError::Fenced);
+        }
+    };
+    let record = check.first_record(found.traces.record.as_ref(), found.time);
+    state.lost.fetch_or(folder.discards_data(grounds), Ordering::SeqCst);
+    // A member's own record is renewed under its session, which a standby may still have.
+    if grounds != Grounds::Own {
+        decode_recorded(call(client, shard.prefix.replace_record(&found, &record)).await?)?;
+    }
+    check.confirm(grounds, found.traces.record, record);
+    Ok(())
+}
+
+/// Tells the rightful installation that requests were admitted in its place, which it will never count.
+async fn leave_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
+    let Some(mut record) = found.traces.record.clone() else { return };
+    record.condition.has_unlogged_gap = true;
+    if let Err(error) =
+        call(client, shard.prefix.replace_record(found, &record)).await.and_then(decode_recorded)
+    {
+        quorate_logging::warn!(fault = %error, "the usage that this daemon has admitted is lost, and no row will say so");
+    }
+}
+
+/// Judges a `folder` that does not exist yet, and changes nothing. Returns the traces of a daemon that has
+/// stopped, or `None` if Redis is away.
+pub(super) async fn preview(state: &RedisState, folder: &Folder) -> Result<Option<Traces>, Refusal> {
+    let deployment = &state.deployment;
+    let connect = async {
+        let addresses = deployment.locate().await?;
+        try_join_all(addresses.iter().map(|address| deployment.connect(address))).await
+    };
+    let Ok(Ok(connections)) = timeout(CONNECT_TIMEOUT, connect).await else { return Ok(None) };
+    if connections.iter().any(|connection| connection.info.unusable.is_some()) {
+        return Ok(None);
+    }
+    let Ok((found, judged)) = judge(state, folder, &connections, || ()).await else { return Ok(None) };
+    judged.map(|_| Some(found.traces))
+}
+
+async fn judge(
+    state: &RedisState,
+    folder: &Folder,
+    connections: &[Connection],
+    on_wait: impl Fn(),
+) -> Result<(FoundTraces, Result<Grounds, Refusal>), CallError> {
+    let (shard, client) = first_shard(state, connections)?;
+    let read = || async { decode_traces(call(client, shard.prefix.read_traces()).await?) };
+    let mut found = read().await?;
+    let mut silent_at = clock::now() + folder.silence_needed(&found.traces, found.time);
+    if clock::now() < silent_at {
+        quorate_logging::info!(
+            "another daemon may be using this Redis; waiting to see whether it has stopped"
+        );
+        on_wait();
+    }
+    while clock::now() < silent_at {
+        sleep(WATCH_INTERVAL).await;
+        let before = std::mem::replace(&mut found, read().await?).traces;
+        if found.traces != before {
+            let needed = folder.silence_needed(&found.traces, found.time);
+            if needed > Micros::ZERO && found.traces.phase() == Phase::Running {
+                let refusal = found.traces.refusal(Objection::InUse);
+                return Ok((found, Err(refusal)));
+            }
+            silent_at = clock::now() + needed;
+        }
+    }
+    let judged = match folder.grounds(&found.traces) {
+        Some(judged) => judged,
+        None => folder.grounds_against(&found.traces, has_counts(state, connections, &found.traces).await?),
+    };
+    Ok((found, judged))
+}
+
+/// Whether the last session's dataset has a count of usage, as far as a short search can tell.
+async fn has_counts(
+    state: &RedisState,
+    connections: &[Connection],
+    traces: &Traces,
+) -> Result<bool, CallError> {
+    let Some(last) = traces.session else { return Ok(false) };
+    let searches = state.shards.iter().zip(connections).map(|(shard, connection)| {
+        has_key(&connection.client, SessionKeys::of_replica(&shard.prefix, last.dataset_id).usage_pattern())
+    });
+    let found = timeout(SEARCH_MAX + ABANDON_AFTER, try_join_all(searches)).await;
+    Ok(found.map_err(|_| CallError::no_answer(ABANDON_AFTER))??.contains(&true))
+}
+
+async fn has_key(client: &Client, pattern: String) -> Result<bool, CallError> {
+    let (until, mut cursor) = (Instant::now() + SEARCH_MAX, "0".to_owned());
+    while Instant::now() < until {
+        let arguments =
+            vec![cursor.into(), "MATCH".into(), pattern.as_str().into(), "COUNT".into(), SEARCH_KEYS.into()];
+        let page = match send_command(client, "SCAN", arguments).await {
+            Ok(Value::Array(page)) => page,
+            Ok(_) | Err(CallError::Refused(_)) => break,
+            Err(error) => return Err(error),
+        };
+        if matches!(page.get(1), Some(Value::Array(keys)) if !keys.is_empty()) {
+            return Ok(true);
+        }
+        let Some(next) = page.first().and_then(Value::as_string).filter(|next| next != "0") else { break };
+        cursor = next;
+    }
+    Ok(false)
+}
+
+/// Writes a member's record whenever its condition changes. `connections` are those of its session.
+pub(super) async fn keep(state: &RedisState, connections: &[Arc<LiveConnection>]) -> Infallible {
+    let (Some(check), Some(shard), Some(live)) =
+        (&state.installation, state.shards.first(), connections.first())
+    else {
+        return std::future::pending().await;
+    };
+    let mut conditions = check.conditions();
+    loop {
+        let time = clock::now() + shard.offset().map_or(live.attached.clock_offset, |(low, _)| low);
+        let record = check.next_record(*conditions.borrow_and_update(), live.attached.session.nonce, time);
+        // The next heartbeat finds out what a failure means for the session.
+        match call(&live.client, shard.prefix.renew_record(&record)).await.and_then(decode_recorded) {
+            Ok(()) => {
+                check.note_written(&record);
+                let _ = timeout(RENEW_INTERVAL, conditions.changed()).await;
+            }
+            Err(_) => sleep(RETRY_INTERVAL).await,
+        }
+    }
+}
+
+fn first_shard<'a>(
+    state: &'a RedisState,
+    connections: &'a [Connection],
+) -> Result<(&'a ShardState, &'a Client), CallError> {
+    let first = state.shards.first().zip(connections.first());
+    let first = first.ok_or_else(|| CallError::Unknown("Redis has no shard".to_owned()));
+    first.map(|(shard, connection)| (&**shard, &connection.client))
+}
+
+async fn call(client: &Client, call: ScriptCall) -> Result<Bytes, CallError> {
+    let answer = timeout(ABANDON_AFTER, run(client, &SCRIPTS.installation, call)).await;
+    answer.map_err(|_| CallError::no_answer(ABANDON_AFTER))?
+}

@@ -1,0 +1,93 @@
+//! Lets a standby watch the owner of a region's buckets, without changing anything.
+
+use super::checkpoint::{ClockCheckpoint, MachineClocks};
+use super::connection::{Connection, info};
+use super::error::CallError;
+use super::scripts::{SCRIPTS, ScriptCall, run};
+use super::state::{RedisState, ShardState};
+use super::timeouts::ABANDON_AFTER;
+use super::wire::decode_meta;
+use crate::{Owner, TAKEOVER_AFTER};
+use futures::future::try_join_all;
+use quorate_clock as clock;
+use quorate_quota::amount::Micros;
+use tokio::time::timeout;
+
+/// A standby's connections to the primaries.
+pub struct OwnerWatch {
+    pub(super) state: RedisState,
+    pub(super) connections: Vec<Connection>,
+}
+
+/// What a standby saw.
+#[derive(Clone, Debug)]
+pub struct Sighting {
+    /// `None` if a new session would not keep the data.
+    pub owner: Option<Owner>,
+    /// The servers that it saw. A takeover takes no others.
+    pub(super) run_ids: Vec<String>,
+}
+
+impl OwnerWatch {
+    /// Reads every shard's meta key.
+    ///
+    /// # Errors
+    /// The reason why Redis is unusable, for operators.
+    pub async fn look(&mut self) -> Result<Sighting, String> {
+        let seen = timeout(ABANDON_AFTER, self.read()).await;
+        let seen = seen.unwrap_or_else(|_| Err(CallError::no_answer(ABANDON_AFTER)));
+        let owner = seen.as_ref().ok().and_then(|seen| seen.owner);
+        if owner.is_none_or(|owner| owner.silent_for >= TAKEOVER_AFTER) {
+            // The member may have moved to another primary.
+            self.connections.clear();
+        }
+        seen.map_err(|error| error.to_string())
+    }
+
+    async fn read(&mut self) -> Result<Sighting, CallError> {
+        let deployment = &self.state.deployment;
+        if self.connections.is_empty() {
+            let addresses = deployment.locate().await?;
+            self.connections =
+                try_join_all(addresses.iter().map(|address| deployment.connect(address))).await?;
+        }
+        let shards = self.state.shards.iter().zip(&self.connections);
+        let owners = try_join_all(shards.map(|(shard, connection)| read_owner(shard, connection))).await?;
+        let common = owners.into_iter().reduce(|a, b| {
+            a.zip(b).filter(|(a, b)| a.dataset_id == b.dataset_id).map(|(a, b)| Owner {
+                silent_for: a.silent_for.min(b.silent_for),
+                unattended_for: a.unattended_for.min(b.unattended_for),
+                ..a
+            })
+        });
+        let run_ids = self.connections.iter().map(|connection| connection.info.run_id.clone()).collect();
+        Ok(Sighting { owner: common.flatten(), run_ids })
+    }
+}
+
+async fn read_owner(shard: &ShardState, connection: &Connection) -> Result<Option<Owner>, CallError> {
+    let server = info(&connection.client).await?;
+    if let Some(why) = server.unusable {
+        return Err(CallError::NotPrimary(why));
+    }
+    let call = ScriptCall { keys: shard.prefix.metas(), args: Vec::new() };
+    let sent = clock::now();
+    let meta = match decode_meta(run(&connection.client, &SCRIPTS.follow, call).await?) {
+        Err(CallError::Fenced) => return Ok(None),
+        other => other?,
+    };
+    let owner = Owner {
+        dataset_id: meta.dataset_id,
+        silent_for: meta.time - meta.written_at,
+        unattended_for: meta.gate.map(|gate| gate.until - meta.time),
+    };
+    let is_alive = (Micros::ZERO..TAKEOVER_AFTER).contains(&owner.silent_for);
+    // The checks by which an attach keeps the data.
+    let same_server = meta.run_id == server.run_id
+        && (server.replication_may_change || meta.replication == server.replication)
+        && !server.hides_restarts()
+        && !server.may_have_evicted();
+    let clock =
+        ClockCheckpoint::resume(meta.checkpoint, MachineClocks::read(), (sent, clock::now(), meta.time));
+    Ok((is_alive || same_server && clock.is_ok()).then_some(owner))
+}

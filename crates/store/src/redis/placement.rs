@@ -1,0 +1,104 @@
+//! Which shard of a Redis Cluster has a bucket or a receipt.
+//!
+//! A bucket that is looked up in the wrong shard is absent, and therefore full. So a dataset keeps its
+//! placement for life, every daemon reads that from Redis, and a call runs only under the placement by which
+//! it was routed. `placement.lua` keeps daemons of 0.5.0 off data that they would misread.
+
+use super::slots::SHARDS;
+use crate::ReceiptStep;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use std::sync::Arc;
+
+/// What selects a bucket's shard. Both ways are part of the stored format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Placement {
+    /// The first bytes of its id, as in releases up to 0.5.0. A single server counts as this.
+    #[default]
+    ByBucket,
+    /// The last bytes of its id. They are its customer's if it has one, and otherwise a digest.
+    ByCustomer,
+}
+
+impl Placement {
+    /// As `store.redis.placement` spells it.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::ByBucket => "bucket",
+            Self::ByCustomer => "customer",
+        }
+    }
+
+    pub(super) fn shard_of(self, BucketId(id): &BucketId) -> usize {
+        let [first, second, .., last_but_one, last] = *id;
+        let selector = match self {
+            Self::ByBucket => [first, second],
+            Self::ByCustomer => [last_but_one, last],
+        };
+        usize::from(u16::from_le_bytes(selector)) % SHARDS
+    }
+
+    /// The customer beside whose buckets the receipt lies, if any.
+    pub(super) fn customer_of(self, step: &ReceiptStep) -> Option<CustomerId> {
+        step.home.customer().filter(|_| self == Self::ByCustomer)
+    }
+
+    pub(super) fn shard_of_receipt(self, step: &ReceiptStep) -> usize {
+        let id = BucketId(step.id.0);
+        match self.customer_of(step) {
+            Some(customer) => self.shard_of(&customer.mark(id)),
+            None => Self::ByBucket.shard_of(&id),
+        }
+    }
+}
+
+/// Says whether the upgrade from 0.5.0 is finished, or `None` while that is unknown.
+pub type UpgradeSource = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
+
+/// Chooses the placement of new data. The default always chooses [`Placement::ByBucket`].
+#[derive(Clone, Default)]
+pub struct PlacementRule {
+    /// What the operator has asked for. A member that starts on other data replaces it.
+    pub chosen: Option<Placement>,
+    /// `None` for daemons without a log, which never learn that no older one is beside them.
+    pub is_upgraded: Option<UpgradeSource>,
+}
+
+impl PlacementRule {
+    /// `None` while the log does not tell.
+    pub(super) fn for_new_data(&self) -> Option<Placement> {
+        let is_upgraded = self.is_upgraded.as_ref().map_or(Some(false), |source| source())?;
+        Some(if is_upgraded { self.chosen.unwrap_or(Placement::ByCustomer) } else { Placement::ByBucket })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_quota::amount::Micros;
+    use quorate_quota::counted::CountKind;
+    use quorate_quota::matching::bucket_id;
+
+    #[test]
+    fn buckets_spread_evenly_and_stay_on_their_shards() {
+        let buckets: Vec<_> = (0..6_000).map(|n: u32| bucket_id("p", [("k", &*n.to_string())])).collect();
+        for placement in [Placement::ByBucket, Placement::ByCustomer] {
+            let mut counts = [0; SHARDS];
+            buckets.iter().for_each(|bucket| counts[placement.shard_of(bucket)] += 1);
+            assert!(counts.iter().all(|count| (400..600).contains(count)), "{counts:?}");
+        }
+        let id = BucketId([3, 1, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 5, 2]);
+        assert_eq!([Placement::ByBucket, Placement::ByCustomer].map(|by| by.shard_of(&id)), [7, 1]);
+    }
+
+    #[test]
+    fn all_buckets_of_a_customer_share_a_shard() {
+        for customer in (0..100).map(|n: u32| CustomerId::of(&n.to_string())) {
+            let [one, other] = ["p", "q"].map(|policy| customer.mark(bucket_id(policy, [])));
+            let counted = CountKind::Log.bucket_id(other, Micros::seconds(366 * 86_400));
+            let shard = Placement::ByCustomer.shard_of(&one);
+            assert_eq!([other, counted].map(|bucket| Placement::ByCustomer.shard_of(&bucket)), [shard; 2]);
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Charges a request once on a Redis Cluster, where its shards cannot change together.
+//!
+//! The receipt lives on the shard of its id or its customer. The request reads it first and writes it last.
+//! In between, each shard's charges leave a receipt of their own there. So a retry of a request that broke
+//! off, or a twin that runs beside it, takes only what is still missing.
+//!
+//! A rollback removes its shard's receipt. If a twin has relied on that, the charges stay.
+//!
+//! Only the request's receipt is held to its shard's share of the room. The parts may exceed that, since a
+//! busy tenant's all fall on one shard, and they are retired as soon as the request is complete.
+
+use super::Across;
+use crate::redis::split::frees;
+use crate::redis::timeouts::QUEUE_WAIT_MAX;
+use crate::{
+    Charge, IfLate, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, StoreError, Take,
+    Taken,
+};
+use futures::future::join_all;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use tokio::time::Instant;
+
+impl Across {
+    pub(super) async fn take_once(
+        &self,
+        take: Take,
+        step: ReceiptStep,
+        until: Instant,
+    ) -> Result<Taken, StoreError> {
+        let home = self.placement.shard_of_receipt(&step);
+        let limits = self.shards.state.receipt_room.on_shard(self.placement, home, step.limits);
+        let mut parts = Parts {
+            step: Some(ReceiptStep { limits: ReceiptLimits { max: step.limits.max, ..limits }, ..step }),
+            customer: self.placement.customer_of(&step),
+            ..Parts::default()
+        };
+        let (step, edition, if_late) = (ReceiptStep { limits, ..step }, take.edition, take.if_late);
+        let at_home = |action| {
+            let alone =
+                Take { receipt: Some(Box::new(ReceiptStep { action, ..step })), edition, ..Take::default() };
+            self.take_on(home, alone, until)
+        };
+        let found = at_home(ReceiptAction::Read).await?.receipt;
+        let refusal = match (step.action, found) {
+            (ReceiptAction::Issue, Some(ReceiptOutcome::Absent)) => None,
+            (ReceiptAction::Issue, Some(ReceiptOutcome::NoRoom)) => {
+                let taken =
+                    self.take_parts(Take { receipt: None, ..take }, until, &mut Parts::default()).await?;
+                return Ok(Taken { receipt: found.filter(|_| taken.allowed), ..taken });
+            }
+            (ReceiptAction::Settle, Some(ReceiptOutcome::Found(found))) if !found.is_settled => None,
+            (_, Some(ReceiptOutcome::Found(_))) => found,
+            _ => Some(ReceiptOutcome::Absent),
+        };
+        if refusal.is_some() {
+            return Ok(self
+                .take_parts(take.as_reading(), until, &mut Parts::default())
+                .await?
+                .with_receipt(refusal));
+        }
+        let taken = self.take_parts(take, until, &mut parts).await?;
+        if !taken.allowed {
+            return Ok(taken);
+        }
+        if parts.lacks_room && step.action == ReceiptAction::Issue {
+            self.retire(parts, edition);
+            return Ok(taken.with_receipt(Some(ReceiptOutcome::NoRoom)));
+        }
+        match at_home(step.action).await {
+            Ok(written) => {
+                self.retire(parts, edition);
+                Ok(taken.with_receipt(written.receipt))
+            }
+            Err(_) if if_late == IfLate::Stands => Err(StoreError::Unknown),
+            // All is charged, and a retry may rely on that. So the request passes, without a receipt.
+            Err(_) => Ok(taken.with_receipt(Some(ReceiptOutcome::NoRoom))),
+        }
+    }
+
+    /// The request does not wait for this. A part that it misses keeps its room for a whole lifetime.
+    fn retire(&self, parts: Parts, edition: u64) {
+        let (store, until) = (self.clone(), Instant::now() + QUEUE_WAIT_MAX);
+        tokio::spawn(async move {
+            let retire = |(shard, step)| {
+                let receipt = Some(Box::new(ReceiptStep { action: ReceiptAction::Retire, ..step }));
+                store.take_on(shard, Take { receipt, edition, ..Take::default() }, until)
+            };
+            join_all(parts.sent.into_iter().map(retire)).await;
+        });
+    }
+}
+
+/// The receipts of a request's parts. The default is for a request without a receipt.
+#[derive(Default)]
+pub(super) struct Parts {
+    /// The request's, with the limits of its parts.
+    step: Option<ReceiptStep>,
+    /// Set if all of its buckets lie beside the request's receipt.
+    customer: Option<CustomerId>,
+    /// The next charges are deferred refunds.
+    is_refunding: bool,
+    /// Each with its shard.
+    sent: Vec<(usize, ReceiptStep)>,
+    /// A part was charged without a receipt, so a twin may have repeated it.
+    lacks_room: bool,
+}
+
+impl Parts {
+    /// Gives one shard's `part` its own receipt.
+    pub(super) fn mark(&mut self, shard: usize, part: Take) -> Take {
+        let Some(whole) = &self.step else { return part };
+        let step = ReceiptStep { id: self.id_of(&part, whole), action: ReceiptAction::Issue, ..*whole };
+        self.sent.push((shard, step));
+        Take { receipt: Some(Box::new(step)), ..part }
+    }
+
+    pub(super) fn note(&mut self, part: &Taken) {
+        self.lacks_room |= part.receipt == Some(ReceiptOutcome::NoRoom);
+    }
+
+    pub(super) fn begin_refunds(&mut self) {
+        self.is_refunding = true;
+    }
+
+    /// A backlog repeats a request with its quotas alone. So the id of a customer's part does not depend on
+    /// which of the customer's buckets it has.
+    fn id_of(&self, part: &Take, step: &ReceiptStep) -> ReceiptId {
+        let mut hasher = blake3::Hasher::new();
+        let is_named = |bucket: &BucketId| self.customer != Some(CustomerId::in_bucket(*bucket));
+        // Deferred refunds visit the same shard again.
+        let is_refund = part.charges.iter().any(frees) && (self.customer.is_none() || self.is_refunding);
+        hasher.update(&step.id.0).update(&[step.action as u8, is_refund.into()]);
+        if step.action == ReceiptAction::Issue {
+            hasher.update(&step.digest);
+        }
+        for bucket in part.charges.iter().map(Charge::bucket).filter(is_named) {
+            hasher.update(&bucket.0);
+        }
+        if part.usage.iter().any(|usage| !is_named(&usage.bucket)) {
+            hasher.update(b"usage of the customer");
+        }
+        for usage in part.usage.iter().filter(|usage| is_named(&usage.bucket)) {
+            hasher.update(b"usage").update(&usage.bucket.0);
+        }
+        let mut id = ReceiptId([0; 16]);
+        hasher.finalize_xof().fill(&mut id.0);
+        id
+    }
+}
+
+/// Makes the `rollback` of a `part` depend on the receipt that it has left.
+pub(super) fn revoking(rollback: Take, part: &Take, taken: &Taken) -> Take {
+    let step = part.receipt.as_deref().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied));
+    Take {
+        receipt: step.map(|step| Box::new(ReceiptStep { action: ReceiptAction::Revoke, ..*step })),
+        ..rollback
+    }
+}

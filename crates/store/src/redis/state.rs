@@ -1,0 +1,424 @@
+//! The state that the control task and the workers share.
+
+use super::checkpoint::{ClockCheckpoint, MachineClocks};
+use super::clock::{ClockBounds, TOLERANCE, TimeRange};
+use super::connection::{Address, Connection};
+use super::deployment::Deployment;
+use super::error::CallError;
+use super::placement::{Placement, PlacementRule};
+use super::primary::PrimaryWatch;
+use super::receipt_room::ReceiptRoom;
+use super::server_info::ServerInfo;
+use super::timeouts::BUSY_MAX;
+use super::wire::{HeartbeatAnswer, KeyPrefix, SessionKeys};
+use super::writes::ConfirmedWrites;
+use crate::Consent;
+use crate::accounts::Accounts;
+use crate::installation::InstallationCheck;
+use crate::link::Company;
+use crate::{Session, SessionState, StoreHealth};
+use arc_swap::ArcSwapOption;
+use fred::clients::Client;
+use quorate_quota::amount::{DRIFT_PPM, Micros};
+use quorate_quota::bucket::DatasetOrigin;
+use quorate_telemetry::metrics::{StoreCall, StoreMetrics};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Notify, SetOnce, watch};
+use tokio::time::Instant;
+
+/// The state of the whole store.
+pub(super) struct RedisState {
+    pub(super) deployment: Arc<Deployment>,
+    /// One for a single server; several for a Redis Cluster.
+    pub(super) shards: Vec<Arc<ShardState>>,
+    pub(super) session: watch::Sender<SessionState>,
+    pub(super) closed: watch::Sender<bool>,
+    /// See [`ShardState::lost`].
+    pub(super) lost: Arc<AtomicBool>,
+    pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
+    pub(super) accounts: OnceLock<Arc<Accounts>>,
+    pub(super) sharing: Sharing,
+    /// Set on a member.
+    pub(super) installation: Option<Arc<InstallationCheck>>,
+    pub(super) primary: PrimaryWatch,
+    pub(super) placement_rule: PlacementRule,
+    pub(super) receipt_room: ReceiptRoom,
+    /// See [`RegionStore::hides_failovers`](crate::RegionStore::hides_failovers).
+    pub(super) hides_failovers: AtomicBool,
+    /// An attempt to attach has failed, or a session has ended.
+    pub(super) has_failed: AtomicBool,
+    /// See [`Self::clock_offset`].
+    clock_offset: OnceLock<Micros>,
+    rtt_us: AtomicU64,
+}
+
+/// How this daemon shares the store with others of its region.
+#[derive(Default)]
+pub(super) struct Sharing {
+    pub(super) is_replica: bool,
+    /// See [`Company`].
+    pub(super) expects_replicas: AtomicBool,
+    pub(super) consent: Consent,
+    /// See [`RegionStore::read_note`](crate::RegionStore::read_note).
+    pub(super) must_read_note: AtomicBool,
+    /// Some `INFO` has shown that Redis is replicated.
+    pub(super) saw_replication: AtomicBool,
+    /// The servers are several masters of a Redis Cluster, which stop serving when they are partitioned.
+    pub(super) stops_old_primaries: AtomicBool,
+    /// The connection that blocks on this daemon's mailbox, while it is idle.
+    pub(super) mail: tokio::sync::Mutex<Option<(Connection, Arc<ShardSession>)>>,
+}
+
+impl Sharing {
+    pub(super) fn expecting(company: Company) -> Self {
+        let sharing = Self::default();
+        sharing.expect(company);
+        sharing
+    }
+
+    pub(super) fn expect(&self, company: Company) {
+        self.expects_replicas.store(company != Company::None, Ordering::SeqCst);
+        self.consent.require(company == Company::Standby);
+    }
+}
+
+/// The state of one shard: the buckets behind one meta key.
+pub(super) struct ShardState {
+    /// How long Redis may take to answer a decision.
+    pub(super) timeout: Duration,
+    pub(super) deployment: Arc<Deployment>,
+    pub(super) prefix: KeyPrefix,
+    /// The workers' session. It outlives the control task's connection, and ends when the data is lost.
+    pub(super) attached: watch::Sender<Option<Arc<ShardSession>>>,
+    /// Makes the control task send a heartbeat at once.
+    pub(super) check_now: Notify,
+    /// The data cannot be trusted: for example, the server was no primary or its clock stepped. All shards
+    /// share this flag.
+    pub(super) lost: Arc<AtomicBool>,
+    pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
+    /// The number of connections with an overdue call, over all shards.
+    overdue: Arc<AtomicUsize>,
+    clock: Mutex<Option<ClockBounds>>,
+    health: Mutex<StoreHealth>,
+    /// [`ServerInfo::evicted`] at the last look.
+    evicted: Mutex<Option<u64>>,
+    copy_places: Mutex<Vec<u64>>,
+}
+
+/// A session as established on one shard.
+pub(super) struct ShardSession {
+    pub(super) session: Session,
+    pub(super) keys: SessionKeys,
+    /// The run id of the shard's server.
+    pub(super) run_id: String,
+    pub(super) address: Address,
+    start: Micros,
+    /// How far the server's clock was ahead of the daemon's when the session began.
+    pub(super) clock_offset: Micros,
+    pub(super) writes: ConfirmedWrites,
+    full: AtomicBool,
+    over: AtomicBool,
+}
+
+impl ShardSession {
+    pub(super) fn new(
+        session: Session,
+        keys: SessionKeys,
+        (run_id, address): (String, Address),
+        (dataset_origin, clock_offset): (DatasetOrigin, Micros),
+    ) -> Self {
+        let DatasetOrigin { start, full } = dataset_origin;
+        let full = AtomicBool::new(full);
+        Self {
+            session,
+            keys,
+            run_id,
+            address,
+            start,
+            clock_offset,
+            writes: ConfirmedWrites::default(),
+            full,
+            over: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether the session has ended. Senders must compute their time range before this check, so that
+    /// [`ShardState::end_session`] covers their call.
+    pub(super) fn is_over(&self) -> bool {
+        self.over.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn dataset_origin(&self) -> DatasetOrigin {
+        DatasetOrigin { start: self.start, full: self.full.load(Ordering::SeqCst) }
+    }
+
+    pub(super) fn record_marks(&self, answer: HeartbeatAnswer) {
+        self.full.fetch_or(answer.full, Ordering::SeqCst);
+    }
+}
+
+/// A connection that is verified to reach the session's buckets.
+pub(super) struct LiveConnection {
+    pub(super) client: Client,
+    pub(super) attached: Arc<ShardSession>,
+    /// Tells the owner to drop the connection.
+    pub(super) broken: Notify,
+    /// A script was refused that command, so later ones do not try it.
+    pub(super) lacks_setrange: AtomicBool,
+}
+
+impl LiveConnection {
+    pub(super) fn new(client: Client, attached: Arc<ShardSession>) -> Arc<Self> {
+        Arc::new(Self { client, attached, broken: Notify::new(), lacks_setrange: AtomicBool::new(false) })
+    }
+}
+
+/// Holds a lane's current connection. The control task or a worker task fills it, and calls read it.
+#[derive(Default)]
+pub(super) struct ConnectionCell {
+    pub(super) live: ArcSwapOption<LiveConnection>,
+    /// Set by the first connection.
+    pub(super) opened: SetOnce<()>,
+    /// The circuit breaker is open: a call has timed out, and nothing is sent until it completes.
+    pub(super) overdue: AtomicBool,
+}
+
+impl ConnectionCell {
+    /// Makes a connection available to calls.
+    pub(super) fn open(&self, live: Arc<LiveConnection>) {
+        self.live.store(Some(live));
+        // Fails harmlessly for every connection but the first.
+        let _ = self.opened.set(());
+    }
+
+    /// Keeps further calls off a broken connection until its owner replaces it.
+    fn retire(&self, live: &Arc<LiveConnection>) {
+        if self.live.load().as_ref().is_some_and(|current| Arc::ptr_eq(current, live)) {
+            self.live.store(None);
+        }
+    }
+}
+
+impl RedisState {
+    pub(super) fn new(
+        timeout: Duration,
+        deployment: Deployment,
+        prefix: impl Fn(usize) -> KeyPrefix,
+    ) -> Self {
+        let (deployment, lost) = (Arc::new(deployment), Arc::<AtomicBool>::default());
+        let (metrics, overdue) = (Arc::<OnceLock<StoreMetrics>>::default(), Arc::<AtomicUsize>::default());
+        let shard = |index| ShardState {
+            timeout,
+            deployment: Arc::clone(&deployment),
+            prefix: prefix(index),
+            attached: watch::Sender::new(None),
+            check_now: Notify::new(),
+            lost: Arc::clone(&lost),
+            metrics: Arc::clone(&metrics),
+            overdue: Arc::clone(&overdue),
+            clock: Mutex::new(None),
+            health: Mutex::default(),
+            evicted: Mutex::default(),
+            copy_places: Mutex::default(),
+        };
+        let shards = (0..deployment.shards()).map(|index| Arc::new(shard(index))).collect();
+        let why = "not connected to Redis yet".to_owned();
+        Self {
+            deployment,
+            shards,
+            session: watch::Sender::new(SessionState::Detached { why }),
+            closed: watch::Sender::new(false),
+            lost,
+            metrics,
+            accounts: OnceLock::new(),
+            sharing: Sharing::default(),
+            installation: None,
+            primary: PrimaryWatch::default(),
+            placement_rule: PlacementRule::default(),
+            receipt_room: ReceiptRoom::default(),
+            hides_failovers: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+            clock_offset: OnceLock::new(),
+            rtt_us: AtomicU64::new(0),
+        }
+    }
+
+    /// That of the dataset. `None` without a session.
+    pub(super) fn placement(&self) -> Option<Placement> {
+        Some(self.shards.first()?.attached.borrow().as_ref()?.keys.placement)
+    }
+
+    /// Whether another server may take a primary's place.
+    pub(super) fn can_fail_over(&self) -> bool {
+        self.deployment.primary_may_move() || self.sharing.saw_replication.load(Ordering::SeqCst)
+    }
+
+    /// Whether a primary can go on serving after it was replaced. Redis Cluster stops such a primary itself.
+    pub(super) fn may_have_two_primaries(&self) -> bool {
+        self.can_fail_over() && !self.sharing.stops_old_primaries.load(Ordering::SeqCst)
+    }
+
+    /// Reports the first problem of each kind on any shard.
+    pub(super) fn health(&self) -> StoreHealth {
+        let mut all = StoreHealth::default();
+        let (mut addresses, mut limitations) = (BTreeSet::new(), BTreeSet::new());
+        for shard in &self.shards {
+            let health = shard.health();
+            all.down = all.down.or_else(|| health.down.clone());
+            all.evicts = all.evicts.or_else(|| health.evicts.clone());
+            all.version = all.version.or_else(|| health.version.clone());
+            addresses.extend(health.address.clone());
+            limitations.extend(health.limitations.iter().cloned());
+        }
+        all.address = addresses.into_iter().reduce(|all, next| format!("{all},{next}"));
+        all.limitations = limitations.into_iter().collect();
+        all.placement = self.placement().filter(|_| self.shards.len() > 1);
+        match &*self.session.borrow() {
+            SessionState::Detached { why } => StoreHealth { down: Some(why.clone()), ..all },
+            SessionState::Attached(_) => all,
+        }
+    }
+
+    /// How far a Redis Cluster's store time is ahead of the daemon's clock. It is the first shard's
+    /// [offset](ShardState::offset) at first use, and never changes.
+    pub(super) fn clock_offset(&self) -> Option<Micros> {
+        if let Some(clock_offset) = self.clock_offset.get() {
+            return Some(*clock_offset);
+        }
+        let (low, _) = self.shards.first()?.offset()?;
+        Some(*self.clock_offset.get_or_init(|| low))
+    }
+
+    pub(super) fn rtt(&self) -> Duration {
+        Duration::from_micros(self.rtt_us.load(Ordering::Relaxed))
+    }
+
+    /// Smooths over about eight exchanges.
+    pub(super) fn observe_rtt(&self, rtt: Duration) {
+        let new = u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX).min(60_000_000);
+        let old = self.rtt_us.load(Ordering::Relaxed);
+        let smooth = if old == 0 { new } else { (old * 7 + new).div_ceil(8) };
+        self.rtt_us.store(smooth, Ordering::Relaxed);
+    }
+
+    /// Resolves when the store is closed.
+    pub(super) async fn until_closed(&self) {
+        let mut closed = self.closed.subscribe();
+        // Cannot fail, because `self` owns the sender.
+        let _ = closed.wait_for(|closed| *closed).await;
+    }
+}
+
+impl ShardState {
+    /// Counts the data as lost if the server has evicted keys since the last look, and says whether it has.
+    /// An evicted bucket would count as full. Standalone daemons promise no bound.
+    pub(super) fn check_evictions(&self, info: &ServerInfo) -> bool {
+        let before = self.evicted.lock().unwrap_or_else(PoisonError::into_inner).replace(info.evicted);
+        let has_evicted = before.map_or(info.may_have_evicted(), |before| info.evicted > before)
+            && !self.prefix.is_standalone();
+        self.lost.fetch_or(has_evicted, Ordering::SeqCst);
+        has_evicted
+    }
+
+    /// Bounds on how far this server's clock is ahead of the daemon's.
+    pub(super) fn offset(&self) -> Option<(Micros, Micros)> {
+        let now = quorate_clock::now();
+        self.time_range(now, Duration::ZERO).map(|(low, high)| (low - now, high - now))
+    }
+
+    pub(super) fn clock_checkpoint(&self) -> Option<ClockCheckpoint> {
+        let now = quorate_clock::now();
+        let (low, high) = self.time_range(now, Duration::ZERO)?;
+        Some(ClockCheckpoint::new(MachineClocks::read(), (low - now, high - now), now))
+    }
+
+    /// See [`ClockBounds::time_range`]. `None` before the first exchange.
+    pub(super) fn time_range(&self, sent: Micros, within: Duration) -> Option<TimeRange> {
+        self.clock().map(|clock| clock.time_range(sent, Micros::from_duration(within)))
+    }
+
+    /// See [`ClockBounds::call_range`]. `None` before the first exchange.
+    pub(super) fn call_range(&self, sent: Micros, within: Duration) -> Option<TimeRange> {
+        self.clock().map(|clock| clock.call_range(sent, Micros::from_duration(within)))
+    }
+
+    pub(super) fn clock(&self) -> MutexGuard<'_, Option<ClockBounds>> {
+        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn health(&self) -> MutexGuard<'_, StoreHealth> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The places of the [copies](super::wire::AnswerCopy) that nobody will ask for.
+    pub(super) fn copy_places(&self) -> MutexGuard<'_, Vec<u64>> {
+        self.copy_places.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ends the session, even for workers that have not yet seen the change. Returns how long calls already
+    /// sent may still run.
+    pub(super) fn end_session(&self) -> Micros {
+        self.attached.send_modify(|attached| {
+            if let Some(attached) = attached.take() {
+                attached.over.store(true, Ordering::SeqCst);
+            }
+        });
+        self.longest_call()
+    }
+
+    /// How long Redis may still run a batch that has been sent.
+    pub(super) fn longest_call(&self) -> Micros {
+        let time_range = self.time_range(quorate_clock::now(), self.timeout + BUSY_MAX);
+        let Some((low, high)) = time_range else { return Micros::ZERO };
+        let longest = high - low + TOLERANCE;
+        longest + longest.mul_div(DRIFT_PPM, 1_000_000)
+    }
+
+    /// Opens or closes a connection's circuit breaker.
+    pub(super) fn set_overdue(&self, cell: &ConnectionCell, overdue: bool) {
+        if cell.overdue.swap(overdue, Ordering::Relaxed) == overdue {
+            return;
+        }
+        let metrics = self.metrics.get();
+        if overdue {
+            let others = self.overdue.fetch_add(1, Ordering::Relaxed);
+            metrics.inspect(|m| m.breaker_opened());
+            if others == 0 {
+                self.check_now.notify_one();
+                quorate_logging::warn!(timeout = ?self.timeout, "Redis does not answer in time: `on_store_failure` decides requests");
+            }
+        } else {
+            let open = self.overdue.fetch_sub(1, Ordering::Relaxed);
+            metrics.inspect(|m| m.breaker_closed());
+            if open == 1 {
+                quorate_logging::info!("Redis answers again, or its connection was closed");
+            }
+        }
+    }
+
+    /// Records the duration of a call that was answered or abandoned.
+    pub(super) fn observe_call(&self, call: StoreCall, began: Instant) {
+        if let Some(metrics) = self.metrics.get() {
+            metrics.called(call, began.elapsed());
+        }
+    }
+
+    /// Handles a failed call on `live`: retires a useless connection, and alerts the tasks that must react.
+    pub(super) fn report_error(&self, error: &CallError, cell: &ConnectionCell, live: &Arc<LiveConnection>) {
+        if error.ends_connection() {
+            cell.retire(live);
+        }
+        if let CallError::NotPrimary(_) = error {
+            self.lost.store(true, Ordering::SeqCst);
+        }
+        if matches!(error, CallError::NotPrimary(_) | CallError::Fenced | CallError::Clock) {
+            self.check_now.notify_one();
+        }
+        if error.ends_connection() {
+            live.broken.notify_one();
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Decodes the answers to the calls in `calls`.
+
+use super::encoding::AnswerReader;
+use crate::Prepared;
+use crate::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
+use crate::redis::error::CallError;
+use crate::redis::placement::Placement;
+use crate::redis::writes::MetaWrite;
+use bytes::Bytes;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+
+/// The keys of one server.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::redis) struct KeyCount {
+    all: u64,
+    /// Of the shards that were asked.
+    of_receipts: u64,
+}
+
+impl KeyCount {
+    /// Adds what another shard on the same server has counted.
+    pub fn merge(&mut self, other: Self) {
+        *self = Self { all: self.all.max(other.all), of_receipts: self.of_receipts + other.of_receipts };
+    }
+
+    pub fn without_receipts(self) -> u64 {
+        self.all.saturating_sub(self.of_receipts)
+    }
+}
+
+/// Decodes the answer of `contains.lua`: the number of keys, and whether each bucket is stored.
+pub(in crate::redis) fn decode_contains(
+    answer: Bytes,
+    count: usize,
+) -> Result<(KeyCount, Vec<bool>), CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    let mut keys = || reader.number().map(|keys| u64::try_from(keys).unwrap_or(0));
+    let stored = KeyCount { all: keys()?, of_receipts: keys()? };
+    Ok((stored, (0..count).map(|_| reader.flag()).collect::<Result<_, _>>()?))
+}
+
+/// Decodes the answer of `prepare.lua` for `count` buckets.
+pub(in crate::redis) fn decode_prepare(
+    answer: Bytes,
+    count: usize,
+) -> Result<(MetaWrite, (Micros, Vec<Prepared>)), CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    let (now, write) = (Micros(reader.number()?), reader.meta_write()?);
+    let one = |_| {
+        Ok(Prepared {
+            level: Tokens(reader.number()?),
+            returned: Tokens(reader.number()?),
+            burst: Tokens(reader.number()?),
+            rate: Rate(reader.number()?),
+            forecast: reader.forecast(now)?,
+        })
+    };
+    Ok((write, (now, (0..count).map(one).collect::<Result<_, CallError>>()?)))
+}
+
+/// Decodes the answer of `renew.lua`, which includes the time.
+pub(in crate::redis) fn decode_renew(answer: Bytes) -> Result<(MetaWrite, Micros), CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    let now = Micros(reader.number()?);
+    Ok((reader.meta_write()?, now))
+}
+
+/// Decodes the answer of `prepare_permits.lua` for `count` buckets.
+pub(in crate::redis) fn decode_prepare_permits(
+    answer: Bytes,
+    count: usize,
+) -> Result<(Micros, Vec<Prepared>), CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    let now = Micros(reader.number()?);
+    let one = |_| {
+        let level = Tokens(reader.number()?);
+        Ok(Prepared { level, burst: Tokens(reader.number()?), ..Prepared::default() })
+    };
+    Ok((now, (0..count).map(one).collect::<Result<_, CallError>>()?))
+}
+
+/// Decodes the answer of `install.lua` or `install_permits.lua` for `count` buckets.
+pub(in crate::redis) fn decode_install(answer: Bytes, count: usize) -> Result<Vec<Tokens>, CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    reader.number()?;
+    (0..count).map(|_| reader.number().map(Tokens)).collect()
+}
+
+/// Decodes the answer of `probe.lua`: whether a script may count the keys.
+pub(in crate::redis) fn decode_probe(answer: Bytes) -> Result<bool, CallError> {
+    AnswerReader::open(answer)?.flag()
+}
+
+/// The answer of `heartbeat.lua`: Redis' time and the dataset's mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::redis) struct HeartbeatAnswer {
+    pub time: Micros,
+    pub write: MetaWrite,
+    pub full: bool,
+}
+
+pub(in crate::redis) fn decode_heartbeat(answer: Bytes) -> Result<HeartbeatAnswer, CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    let (time, mark) = (Micros(reader.number()?), reader.byte()?);
+    Ok(HeartbeatAnswer { time, write: reader.meta_write()?, full: mark == 1 })
+}
+
+/// The daemon's session continues.
+pub(in crate::redis) const CONTINUED: u8 = b'A';
+/// A new session keeps the buckets.
+pub(in crate::redis) const KEPT: u8 = b'R';
+/// A new session starts without data.
+pub(in crate::redis) const LOST: u8 = b'L';
+/// Another daemon holds the buckets.
+pub(in crate::redis) const HELD: u8 = b'H';
+/// There is no data to keep, and the daemon may start none.
+pub(in crate::redis) const NOT_STARTED: u8 = b'N';
+
+/// An answer of `attach.lua`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::redis) struct AttachAnswer {
+    /// One of [`CONTINUED`], [`KEPT`], [`LOST`], [`HELD`] and [`NOT_STARTED`].
+    pub kind: u8,
+    pub time: Micros,
+    pub session: u64,
+    pub dataset_id: u64,
+    pub start: Micros,
+    pub full: bool,
+    pub placement: Placement,
+    /// `None` if no daemon has written one for this dataset.
+    pub checkpoint: Option<ClockCheckpoint>,
+}
+
+pub(in crate::redis) fn decode_attach(answer: Bytes) -> Result<AttachAnswer, CallError> {
+    let kind = answer.first().copied().unwrap_or(0);
+    let mut reader = AnswerReader(answer.slice(answer.len().min(1)..));
+    let time = Micros(reader.number()?);
+    let session = u64::try_from(reader.number()?).unwrap_or(0);
+    let dataset_id = u64::try_from(reader.number()?).unwrap_or(0);
+    let (start, mark, placement) = (Micros(reader.number()?), reader.byte()?, reader.placement()?);
+    let checkpoint = reader.0.get(..CHECKPOINT_BYTES).and_then(ClockCheckpoint::decode);
+    Ok(AttachAnswer { kind, time, session, dataset_id, start, full: mark == 1, placement, checkpoint })
+}

@@ -1,0 +1,399 @@
+//! The names of a shard's keys, and the calls on them. Takes have their own module, `batch`.
+
+use super::encoding::{doubles, exact, exact_u64, put, put_allowance, put_shape};
+use crate::link::BookPart;
+use crate::redis::checkpoint::ClockCheckpoint;
+use crate::redis::clock::TimeRange;
+use crate::redis::placement::Placement;
+use crate::redis::scripts::ScriptCall;
+use crate::redis::timeouts::META_TTL;
+use crate::{Install, Keep, Prepare};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use fred::types::Key;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{BucketId, Hold, Initial, LeaseEnd, Liveness, ReserveShape};
+use quorate_quota::counted::{Allowance, CountKind};
+
+/// The length of the dataset's part of a key.
+const DATASET_CHARS: usize = 6;
+/// The length of the bucket's part of a key.
+const BUCKET_CHARS: usize = 22;
+
+/// The prefix of a shard's keys. It starts with the format version, so a daemon with another format sees a
+/// store that has lost its data.
+#[derive(Clone, Debug)]
+pub(in crate::redis) struct KeyPrefix {
+    root: String,
+    base: String,
+}
+
+impl KeyPrefix {
+    /// `tag` is the shard's hash tag in a Redis Cluster.
+    pub fn new(cluster: &str, region: &str, tag: Option<u16>) -> Self {
+        let root = format!("q2:{cluster}:{region}:");
+        let base = tag.map_or_else(|| root.clone(), |tag| format!("{root}{{{tag}}}:"));
+        Self { root, base }
+    }
+
+    pub fn is_standalone(&self) -> bool {
+        self.root.split(':').nth(2) == Some(crate::redis::config::STANDALONE_REGION)
+    }
+
+    /// Whether the key belongs to this region, in any session or dataset.
+    pub fn is_ours(&self, key: &[u8]) -> bool {
+        key.starts_with(self.root.as_bytes())
+    }
+
+    /// The scratch keys of `probe.lua`.
+    pub fn probes(&self) -> Vec<Key> {
+        ["a", "b"].map(|name| Key::from(format!("{}probe-{name}", self.base))).into()
+    }
+
+    /// The key of the member's edition for replicas.
+    pub fn edition(&self) -> Key {
+        Key::from(format!("{}terms", self.base))
+    }
+
+    pub fn bulletin(&self) -> Key {
+        Key::from(format!("{}bulletin", self.base))
+    }
+
+    /// The key of a part of the customers. Like the edition's, it is the same in all datasets.
+    pub fn book(&self, part: BookPart) -> Key {
+        Key::from(match part {
+            BookPart::Index => format!("{}customers", self.base),
+            BookPart::Piece(number) => format!("{}customers:{number}", self.base),
+        })
+    }
+
+    /// The key of the installation's record.
+    pub(super) fn installation(&self) -> Key {
+        Key::from(format!("{}installation", self.base))
+    }
+
+    /// The meta key, which records the owner of the buckets.
+    pub fn meta(&self) -> Key {
+        Key::from(format!("{}meta", self.base))
+    }
+
+    fn meta_by_customer(&self) -> Key {
+        Key::from(format!("{}meta-by-customer", self.base))
+    }
+
+    /// The names that the meta key can have: see `placement.lua`.
+    pub fn metas(&self) -> Vec<Key> {
+        let is_in_cluster = self.base != self.root;
+        std::iter::once(self.meta()).chain(is_in_cluster.then(|| self.meta_by_customer())).collect()
+    }
+}
+
+/// The mark that a heartbeat sets on the dataset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::redis) enum DatasetMark {
+    Unchanged,
+    /// See [`DatasetOrigin::full`](quorate_quota::bucket::DatasetOrigin::full).
+    Full,
+}
+
+/// Builds the keys and script calls of one session on one shard.
+#[derive(Clone, Debug)]
+pub(in crate::redis) struct SessionKeys {
+    /// The dataset's id.
+    pub dataset_id: u64,
+    pub placement: Placement,
+    pub(super) meta: Key,
+    /// See `placement.lua`.
+    barrier: Option<Key>,
+    caller: Bytes,
+    /// The prefix of all bucket keys in this dataset.
+    pub prefix: String,
+}
+
+impl SessionKeys {
+    pub fn new(prefix: &KeyPrefix, session: u64, dataset_id: u64) -> Self {
+        let mut caller = Vec::with_capacity(16);
+        put(&mut caller, exact_u64(session));
+        put(&mut caller, exact_u64(dataset_id));
+        // 36 of the id's 52 random bits suffice to avoid a collision with an earlier dataset.
+        let mark =
+            URL_SAFE_NO_PAD.encode(dataset_id.to_le_bytes()).chars().take(DATASET_CHARS).collect::<String>();
+        Self {
+            dataset_id,
+            placement: Placement::ByBucket,
+            meta: prefix.meta(),
+            barrier: None,
+            caller: caller.into(),
+            prefix: format!("{}{mark}", prefix.base),
+        }
+    }
+
+    /// The same for a dataset with this `placement`.
+    pub fn placed(self, prefix: &KeyPrefix, placement: Placement) -> Self {
+        let (meta, barrier) = match placement {
+            Placement::ByBucket => (prefix.meta(), None),
+            Placement::ByCustomer => (prefix.meta_by_customer(), Some(prefix.meta())),
+        };
+        Self { placement, meta, barrier, ..self }
+    }
+
+    /// The keys of a daemon without a session. It can read, and take under [`Self::under_edition`].
+    pub fn of_replica(prefix: &KeyPrefix, dataset_id: u64) -> Self {
+        Self::new(prefix, 0, dataset_id)
+    }
+
+    /// Matches the keys of the dataset's counts of usage, for `SCAN`. No prefix has a wildcard.
+    pub fn usage_pattern(&self) -> String {
+        format!("{}{}u", self.prefix, "?".repeat(BUCKET_CHARS))
+    }
+
+    /// The first argument of a replica's call.
+    pub(super) fn under_edition(&self, edition: u64) -> Bytes {
+        doubles(&[-exact_u64(edition), exact_u64(self.dataset_id)])
+    }
+
+    /// `q2:<cluster>:<region>:`, then 6 characters for the dataset and 22 for the bucket, in URL-safe
+    /// base64 (RFC 4648, section 5).
+    ///
+    /// A dataset therefore never reads the keys of an earlier one. Keys are short because they take more
+    /// memory than their values.
+    pub fn bucket(&self, id: &BucketId) -> Key {
+        self.suffixed(id, "")
+    }
+
+    /// The key of the region's lease on a bucket's permits.
+    pub fn permit_lease(&self, id: &BucketId) -> Key {
+        self.suffixed(id, "s")
+    }
+
+    pub(super) fn suffixed(&self, id: &BucketId, suffix: &str) -> Key {
+        Key::from(self.joined(&[*id], suffix))
+    }
+
+    /// The keys of all `ids`, which share one allocation.
+    pub(super) fn all_suffixed(&self, ids: &[BucketId], suffix: &str) -> impl Iterator<Item = Key> + use<> {
+        let (mut joined, length) =
+            (self.joined(ids, suffix), self.prefix.len() + BUCKET_CHARS + suffix.len());
+        (0..ids.len()).map(move |_| Key::from(joined.split_to(length)))
+    }
+
+    fn joined(&self, ids: &[BucketId], suffix: &str) -> Bytes {
+        // `Bytes` allocates again for a vector with spare capacity.
+        let mut keys = Vec::with_capacity(ids.len() * (self.prefix.len() + BUCKET_CHARS + suffix.len()));
+        let mut name = [0; BUCKET_CHARS];
+        for id in ids {
+            let written = URL_SAFE_NO_PAD.encode_slice(id.0, &mut name);
+            debug_assert_eq!(written, Ok(BUCKET_CHARS));
+            keys.extend_from_slice(self.prefix.as_bytes());
+            keys.extend_from_slice(&name);
+            keys.extend_from_slice(suffix.as_bytes());
+        }
+        keys.into()
+    }
+
+    /// A call of `heartbeat.lua`. A `ttl` of zero only reads. Without a `checkpoint` the stored one stays.
+    ///
+    /// Here and below, `confirmed` is the least `written_at` that the script accepts: see `meta.lua`.
+    pub fn heartbeat(
+        &self,
+        ttl: Micros,
+        confirmed: Micros,
+        mark: DatasetMark,
+        checkpoint: Option<ClockCheckpoint>,
+    ) -> ScriptCall {
+        let flag = Bytes::from_static(match mark {
+            DatasetMark::Unchanged => b"0",
+            DatasetMark::Full => b"1",
+        });
+        let checkpoint = checkpoint.map_or_else(Vec::new, |checkpoint| checkpoint.encode()).into();
+        ScriptCall {
+            keys: std::iter::once(&self.meta).chain(&self.barrier).cloned().collect(),
+            args: vec![self.caller.clone(), doubles(&[ttl.0, confirmed.0]), flag, checkpoint],
+        }
+    }
+
+    /// A call of `renew.lua`. The liveness is on the shard's clock.
+    pub fn renew(
+        &self,
+        (time_range, checkpoint): (TimeRange, ClockCheckpoint),
+        confirmed: Micros,
+        liveness: Option<Liveness>,
+    ) -> ScriptCall {
+        let liveness = liveness.map(|live| {
+            let keeps_since = live.keeps_since.map_or(0, |first| first.number().into());
+            doubles(&[live.incarnation.number().into(), live.until.0, keeps_since])
+        });
+        let mut call = self.call_on_keys(time_range, Vec::new(), liveness.unwrap_or_default().into());
+        call.args.extend([doubles(&[META_TTL.0, confirmed.0]), checkpoint.encode().into()]);
+        call
+    }
+
+    pub(super) fn call(
+        &self,
+        time_range: TimeRange,
+        keys: Vec<Key>,
+        shapes: Vec<u8>,
+        rest: Vec<u8>,
+    ) -> ScriptCall {
+        let args = vec![
+            self.caller.clone(),
+            doubles(&[time_range.0.0, time_range.1.0]),
+            Bytes::from(shapes),
+            Bytes::from(rest),
+        ];
+        ScriptCall { keys, args }
+    }
+
+    pub fn contains(&self, time_range: TimeRange, buckets: &[BucketId]) -> ScriptCall {
+        let keys = buckets.iter().map(|id| self.bucket(id)).chain([self.receipt_tally()]);
+        self.call_on_keys(time_range, keys.collect(), Vec::new())
+    }
+
+    /// A call on bucket keys that needs no reserve shapes.
+    pub fn call_on_keys(&self, time_range: TimeRange, mut keys: Vec<Key>, rest: Vec<u8>) -> ScriptCall {
+        keys.insert(0, self.meta.clone());
+        self.call(time_range, keys, Vec::new(), rest)
+    }
+
+    pub fn prepare(&self, time_range: TimeRange, confirmed: Micros, prepares: &[Prepare]) -> ScriptCall {
+        let (mut keys, mut shapes, mut rest) = (vec![self.meta.clone()], Vec::new(), Vec::new());
+        for prepare in prepares {
+            keys.push(self.bucket(&prepare.bucket));
+            put_shape(&mut shapes, prepare.shape, prepare.initial);
+            put(&mut rest, exact_u64(prepare.seq));
+            keep_on_wire(prepare.keep).into_iter().for_each(|number| put(&mut rest, number));
+        }
+        let mut call = self.call(time_range, keys, shapes, rest);
+        call.args.push(doubles(&[META_TTL.0, confirmed.0]));
+        call
+    }
+
+    pub fn install(&self, time_range: TimeRange, installs: &[Install]) -> ScriptCall {
+        let (mut keys, mut shapes, mut rest) = (vec![self.meta.clone()], Vec::new(), Vec::new());
+        for install in installs {
+            keys.push(self.bucket(&install.bucket));
+            put_shape(&mut shapes, install.shape, install.initial);
+            let lease = &install.lease;
+            for number in [exact_u64(lease.seq), i64::from(lease.push)] {
+                put(&mut rest, number);
+            }
+            // An allotment is negative if the region has returned part of its reserve.
+            let burst = if lease.end == LeaseEnd::WithWindow { lease.burst.0 } else { exact(lease.burst.0) };
+            for amount in [exact(lease.granted.0), burst, exact(lease.rate.0), exact(lease.end.deadline().0)]
+            {
+                put(&mut rest, amount);
+            }
+            put(
+                &mut rest,
+                match lease.end {
+                    LeaseEnd::WithLiveness(live) => live.incarnation.number().into(),
+                    LeaseEnd::At(_) | LeaseEnd::WithWindow => 0,
+                },
+            );
+            for amount in [lease.kept.burst.0, lease.kept.rate.0] {
+                put(&mut rest, exact(amount));
+            }
+        }
+        self.call(time_range, keys, shapes, rest)
+    }
+
+    /// Like [`Self::prepare`], for buckets with [`Keep::Permits`].
+    pub fn prepare_permits(&self, time_range: TimeRange, prepares: &[Prepare]) -> ScriptCall {
+        let mut rest = Vec::new();
+        for prepare in prepares {
+            put(&mut rest, exact_u64(prepare.seq));
+            let [permits, ..] = keep_on_wire(prepare.keep);
+            put(&mut rest, permits);
+        }
+        let buckets =
+            prepares.iter().map(|prepare| (prepare.bucket, prepare.allowance().unwrap_or_default()));
+        self.call_on_permits(time_range, buckets.collect(), rest)
+    }
+
+    /// Like [`Self::install`], for buckets with [`Install::permits`].
+    pub fn install_permits(&self, time_range: TimeRange, installs: &[Install]) -> ScriptCall {
+        let mut rest = Vec::new();
+        for Install { lease, .. } in installs {
+            for number in [exact_u64(lease.seq), i64::from(lease.push)] {
+                put(&mut rest, number);
+            }
+            for amount in [lease.burst.0, lease.rate.0, lease.end.deadline().0] {
+                put(&mut rest, exact(amount));
+            }
+        }
+        let buckets = installs.iter().map(|install| (install.bucket, install.permits.unwrap_or_default()));
+        self.call_on_permits(time_range, buckets.collect(), rest)
+    }
+
+    fn call_on_permits(
+        &self,
+        time_range: TimeRange,
+        buckets: Vec<(BucketId, Allowance)>,
+        rest: Vec<u8>,
+    ) -> ScriptCall {
+        let leases = buckets.iter().map(|(id, _)| self.permit_lease(id));
+        let keys = std::iter::once(self.meta.clone()).chain(leases);
+        let keys = keys.chain(buckets.iter().map(|(id, _)| self.bucket(id)));
+        let (mut shapes, mut allowances) = (Vec::new(), Vec::new());
+        for (_, allowance) in &buckets {
+            put_shape(&mut shapes, ReserveShape::default(), Initial::Full);
+            put_allowance(&mut allowances, CountKind::Permits, allowance);
+        }
+        let mut call = self.call(time_range, keys.collect(), shapes, rest);
+        call.args.push(allowances.into());
+        call
+    }
+}
+
+/// See `prepare.lua`. `prepare_permits.lua` takes only the first number.
+fn keep_on_wire(keep: Keep) -> [i64; 5] {
+    match keep {
+        Keep::Lease(Hold { burst, rate, tokens, keeps_empty_burst, kept }) => {
+            let tokens = if keeps_empty_burst { -1 - exact(tokens.0) } else { exact(tokens.0) };
+            [exact(burst.0), exact(rate.0), tokens, exact(kept.burst.0), exact(kept.rate.0)]
+        }
+        Keep::Allotment { tokens, counted } => [counted.0, -1, exact(tokens.0), 0, 0],
+        Keep::Permits { permits, .. } => [exact(permits.0), 0, 0, 0, 0],
+    }
+}
+
+/// The arguments of `attach.lua`, which describes them.
+#[derive(Clone, Debug)]
+pub(in crate::redis) struct AttachCall<'a> {
+    pub current_session: u64,
+    pub new_session: u64,
+    pub new_dataset_id: u64,
+    pub run_id: &'a str,
+    pub replication: &'a str,
+    pub replication_may_change: bool,
+    pub lost: bool,
+    pub yields: bool,
+    pub alive_within: Micros,
+    pub ttl: Micros,
+    pub grace: Micros,
+    pub keeps_only: bool,
+    pub new_placement: Placement,
+}
+
+impl AttachCall<'_> {
+    pub fn call(&self, prefix: &KeyPrefix) -> ScriptCall {
+        let flag = |on| Bytes::from_static(if on { b"1" } else { b"0" });
+        let args = vec![
+            doubles(&[
+                exact_u64(self.current_session),
+                exact_u64(self.new_session),
+                exact_u64(self.new_dataset_id),
+            ]),
+            Bytes::copy_from_slice(self.run_id.as_bytes()),
+            Bytes::copy_from_slice(self.replication.as_bytes()),
+            flag(self.replication_may_change),
+            flag(self.lost),
+            flag(self.yields),
+            doubles(&[self.alive_within.0, self.ttl.0, self.grace.0]),
+            flag(self.keeps_only),
+            flag(self.new_placement == Placement::ByCustomer),
+        ];
+        ScriptCall { keys: prefix.metas(), args }
+    }
+}

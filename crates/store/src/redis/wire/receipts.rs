@@ -1,0 +1,119 @@
+//! The keys, arguments and answers of `receipts.lua`.
+
+use super::calls::SessionKeys;
+use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
+use crate::redis::clock::TimeRange;
+use crate::redis::error::CallError;
+use crate::redis::scripts::ScriptCall;
+use crate::{FoundReceipt, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep};
+use bytes::{BufMut as _, Bytes, BytesMut};
+use fred::types::Key;
+use itoa::Integer as _;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use std::num::NonZeroU32;
+
+/// Added to the action of a step that [is brief](ReceiptStep::is_brief).
+const BRIEF: u8 = 8;
+
+/// The steps of one call.
+#[derive(Debug, Default)]
+pub(super) struct ReceiptSteps {
+    /// Those of the first step. The others differ only in `max`.
+    limits: Option<ReceiptLimits>,
+    ids: Vec<ReceiptId>,
+    encoded: Vec<u8>,
+}
+
+impl ReceiptSteps {
+    pub fn len(&self) -> usize {
+        self.ids.len()
+    }
+
+    pub fn accepts(&self, step: &ReceiptStep) -> bool {
+        self.limits.is_none_or(|first| first == ReceiptLimits { max: first.max, ..step.limits })
+    }
+
+    pub fn push(&mut self, step: &ReceiptStep) {
+        let (to, limits) = (&mut self.encoded, step.limits);
+        if self.limits.is_none() {
+            self.limits = Some(limits);
+            put(to, exact(limits.lifetime.0));
+            put(to, limits.pages.get().into());
+        }
+        self.ids.push(step.id);
+        to.push(step.action as u8 | if step.is_brief { BRIEF } else { 0 });
+        put(to, exact_u64(limits.max));
+        to.extend_from_slice(&step.id.0[..7]);
+        to.put_int_le(exact(step.windows_at.0), 7);
+        to.extend_from_slice(&step.digest);
+        to.put_u32_le(page_selector(step.id));
+    }
+
+    /// Appends the keys of the tallies and of the steps' pages.
+    pub fn push_pages(&self, session: &SessionKeys, keys: &mut Vec<Key>) {
+        if let Some(ReceiptLimits { pages, .. }) = self.limits {
+            keys.extend([session.receipt_tally(), Key::from(format!("{}receipts", session.prefix))]);
+            keys.extend(session.pages(pages, &self.ids));
+        }
+    }
+
+    /// The keys that older releases gave each receipt.
+    pub fn own_keys(&self, session: &SessionKeys) -> impl Iterator<Item = Key> + use<> {
+        session.all_suffixed(&self.ids.iter().map(|id| BucketId(id.0)).collect::<Vec<_>>(), "r")
+    }
+
+    pub fn into_arg(self) -> Vec<u8> {
+        self.encoded
+    }
+}
+
+/// Ids are digests. Their first bytes may select the shard, and mark the record. Part of the stored format.
+fn page_selector(ReceiptId([.., a, b, c, d]): ReceiptId) -> u32 {
+    u32::from_le_bytes([a, b, c, d])
+}
+
+impl SessionKeys {
+    /// See `tally.lua`.
+    pub(super) fn receipt_tally(&self) -> Key {
+        Key::from(format!("{}ids", self.prefix))
+    }
+
+    /// A call of `receipt_room.lua`.
+    pub fn receipt_room(&self, time_range: TimeRange) -> ScriptCall {
+        self.call_on_keys(time_range, vec![self.receipt_tally()], Vec::new())
+    }
+
+    fn pages(&self, pages: NonZeroU32, ids: &[ReceiptId]) -> impl Iterator<Item = Key> {
+        let start = format!("{}ids{pages}:", self.prefix);
+        let mut keys = BytesMut::with_capacity(ids.len() * (start.len() + u32::MAX_STR_LEN));
+        ids.iter().map(move |id| {
+            keys.put_slice(start.as_bytes());
+            keys.put_slice(itoa::Buffer::new().format(page_selector(*id) % pages).as_bytes());
+            Key::from(keys.split().freeze())
+        })
+    }
+}
+
+pub(in crate::redis) fn decode_receipt_room(answer: Bytes) -> Result<u64, CallError> {
+    Ok(u64::try_from(AnswerReader::open(answer)?.number()?).unwrap_or(0))
+}
+
+impl AnswerReader {
+    /// The answer to a step with this `outcome`. `None` if its request was denied.
+    pub(super) fn receipt(&mut self, outcome: u8) -> Result<Option<ReceiptOutcome>, CallError> {
+        Ok(Some(match outcome {
+            0 => return Ok(None),
+            1 => ReceiptOutcome::Applied,
+            2 => ReceiptOutcome::NoRoom,
+            3 => ReceiptOutcome::Absent,
+            4 => ReceiptOutcome::Found(FoundReceipt {
+                is_same: self.is_one()?,
+                is_settled: self.is_one()?,
+                age: Micros(self.number()?),
+                windows_at: Micros(self.number()?),
+            }),
+            _ => return Err(malformed()),
+        }))
+    }
+}

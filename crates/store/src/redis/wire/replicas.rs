@@ -1,0 +1,125 @@
+//! The keys, calls and answers through which a member and its replicas meet.
+
+use super::calls::{KeyPrefix, SessionKeys};
+use super::encoding::{AnswerReader, doubles, exact_u64, malformed};
+use crate::link::{Board, Mailbox, Publication, ReplicaGate};
+use crate::redis::checkpoint::{CHECKPOINT_BYTES, ClockCheckpoint};
+use crate::redis::clock::TimeRange;
+use crate::redis::error::CallError;
+use crate::redis::placement::Placement;
+use crate::redis::scripts::ScriptCall;
+use crate::redis::timeouts::META_TTL;
+use bytes::Bytes;
+use fred::types::Key;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::{BucketId, DatasetOrigin};
+
+/// The length of a run id or a replication id.
+const ID_BYTES: usize = 40;
+
+impl SessionKeys {
+    pub fn mailbox(&self, mailbox: Mailbox) -> Key {
+        Key::from(match mailbox {
+            Mailbox::Member => format!("{}mail", self.prefix),
+            Mailbox::Replica(id) => format!("{}mail:{id:x}", self.prefix),
+        })
+    }
+
+    pub fn roll(&self) -> Key {
+        Key::from(format!("{}roll", self.prefix))
+    }
+
+    /// The key that says how much of a quota's bucket is open.
+    pub fn opened(&self, id: &BucketId) -> Key {
+        Key::from(Bytes::from([self.bucket(id).as_bytes(), b"o"].concat()))
+    }
+
+    pub fn board(&self, prefix: &KeyPrefix, time_range: TimeRange) -> ScriptCall {
+        self.call_on_keys(time_range, vec![self.mailbox(Mailbox::Member), prefix.bulletin()], Vec::new())
+    }
+
+    /// A call of `book.lua`.
+    pub fn write_book(&self, time_range: TimeRange, key: Key, content: Bytes) -> ScriptCall {
+        let mut call = self.call_on_keys(time_range, vec![key], content.into());
+        call.args.push((META_TTL.0 / 1_000).to_string().into());
+        call
+    }
+
+    /// A call of `publish.lua`. Only the first shard has a `prefix`, and stores the edition and the bulletin.
+    pub fn publish(
+        &self,
+        prefix: Option<&KeyPrefix>,
+        (time_range, checkpoint): (TimeRange, ClockCheckpoint),
+        publication: Option<&Publication>,
+        lasts: Micros,
+    ) -> ScriptCall {
+        let keys = prefix.map_or_else(Vec::new, |prefix| vec![prefix.edition(), prefix.bulletin()]);
+        let gate = publication.map(|p| doubles(&[exact_u64(p.oldest), exact_u64(p.newest), lasts.0]));
+        let mut call = self.call_on_keys(time_range, keys, gate.unwrap_or_default().into());
+        call.args.extend([Bytes::from(checkpoint.encode()), (META_TTL.0 / 1_000).to_string().into()]);
+        if let Some(publication) = publication.filter(|_| prefix.is_some()) {
+            call.args.extend([publication.edition.clone().unwrap_or_default(), publication.bulletin.clone()]);
+        }
+        call
+    }
+}
+
+/// The answer of `follow.lua`.
+#[derive(Clone, Debug)]
+pub(in crate::redis) struct Meta {
+    pub time: Micros,
+    /// The time of the owner's last heartbeat.
+    pub written_at: Micros,
+    pub dataset_id: u64,
+    pub dataset_origin: DatasetOrigin,
+    pub placement: Placement,
+    pub run_id: Bytes,
+    pub replication: Bytes,
+    pub checkpoint: Option<ClockCheckpoint>,
+    pub gate: Option<ReplicaGate>,
+}
+
+pub(in crate::redis) fn decode_meta(answer: Bytes) -> Result<Meta, CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    let (time, placement, _session) = (Micros(reader.number()?), reader.placement()?, reader.number()?);
+    let (dataset_id, start) = (unsigned(&mut reader)?, Micros(reader.number()?));
+    let (written_at, mark) = (Micros(reader.number()?), reader.byte()?);
+    let mut next = |length: usize| reader.0.split_to(length.min(reader.0.len()));
+    let (run_id, replication) = (next(ID_BYTES), next(ID_BYTES));
+    let checkpoint = ClockCheckpoint::decode(&next(CHECKPOINT_BYTES));
+    let dataset_origin = DatasetOrigin { start, full: mark == 1 };
+    Ok(Meta {
+        time,
+        written_at,
+        dataset_id,
+        dataset_origin,
+        placement,
+        run_id,
+        replication,
+        checkpoint,
+        // A gate of zeros only holds the place in front of the liveness.
+        gate: gate(&mut reader)?.filter(|gate| gate.until != Micros::ZERO),
+    })
+}
+
+pub(in crate::redis) fn decode_board(answer: Bytes) -> Result<Board, CallError> {
+    let mut reader = AnswerReader::open(answer)?;
+    Ok(Board { has_mail: reader.flag()?, gate: gate(&mut reader)?, bulletin: reader.0 })
+}
+
+fn gate(reader: &mut AnswerReader) -> Result<Option<ReplicaGate>, CallError> {
+    if reader.0.is_empty() {
+        return Ok(None);
+    }
+    let (oldest, newest) = (unsigned(reader)?, unsigned(reader)?);
+    Ok(Some(ReplicaGate {
+        oldest,
+        newest,
+        published_at: Micros(reader.number()?),
+        until: Micros(reader.number()?),
+    }))
+}
+
+fn unsigned(reader: &mut AnswerReader) -> Result<u64, CallError> {
+    u64::try_from(reader.number()?).map_err(|_| malformed())
+}

@@ -1,0 +1,57 @@
+//! A store's session and health.
+
+/// One daemon's exclusive use of one dataset in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Session {
+    /// Random, non-zero and below 2^52. It changes whenever the daemon starts or the store loses data.
+    ///
+    /// It is the nonce of the region's `Join`, so each session has an epoch of its
+    /// own. See also [`Contender`](super::Contender).
+    pub nonce: u64,
+    /// The store kept the buckets of an earlier session: only the daemon restarted.
+    pub kept: bool,
+    /// Identifies the dataset. It changes whenever the store loses data.
+    pub dataset_id: u64,
+}
+
+/// A random id that Lua's doubles represent exactly.
+pub(super) fn new_nonce() -> u64 {
+    rand::random_range(1..1_u64 << 52)
+}
+
+/// Whether the store is usable, and under which [`Session`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SessionState {
+    Detached {
+        /// The reason, for operators. Contains no secrets.
+        why: String,
+    },
+    Attached(Session),
+}
+
+impl SessionState {
+    #[must_use]
+    pub fn session(&self) -> Option<Session> {
+        match self {
+            Self::Attached(session) => Some(*session),
+            Self::Detached { .. } => None,
+        }
+    }
+}
+
+/// A store's condition, for `/readyz` and operators. Contains no secrets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreHealth {
+    /// Why the store is down, if it is.
+    pub down: Option<String>,
+    /// Why the store may evict buckets early, if it may. Strict policies are then not ready.
+    pub evicts: Option<String>,
+    /// The servers last attached to, separated by commas.
+    pub address: Option<String>,
+    /// The server's product and version.
+    pub version: Option<String>,
+    /// What the store hides or refuses while it works, and what that costs.
+    pub limitations: Vec<String>,
+    /// That of a Redis Cluster's data, while the store is attached.
+    pub placement: Option<super::redis::Placement>,
+}

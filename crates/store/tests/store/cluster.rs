@@ -1,0 +1,397 @@
+//! A Redis Cluster of three masters: requests across shards, slot migration and failover.
+
+use crate::accounts::quotas_request;
+use crate::receipts;
+use crate::suite::suite;
+use crate::support::*;
+use fred::prelude::*;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Hold, Initial, Lease, LeaseEnd};
+use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits, PermitId};
+use quorate_store::accounts::Accounts;
+use quorate_store::redis::{RedisConfig, RedisStore};
+use quorate_store::{
+    AnyStore, Charge, CountCharge, Install, Keep, Prepare, ReceiptAction, ReceiptOutcome, Session, Store,
+    StoreError, Take,
+};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const ARGS: &[&str] = &[
+    "--cluster-enabled",
+    "yes",
+    "--cluster-node-timeout",
+    "5000",
+    "--cluster-require-full-coverage",
+    "no",
+    "--cluster-replica-validity-factor",
+    "0",
+    "--repl-diskless-sync-delay",
+    "0",
+];
+
+pub struct Cluster {
+    /// The masters of the slot ranges that start at 0, 5462 and 10923.
+    pub masters: Vec<Redis>,
+    replicas: Vec<Redis>,
+}
+
+impl Cluster {
+    pub async fn start(replicas: usize) -> Self {
+        let nodes = futures::future::join_all((0..3 + replicas).map(|_| Redis::start(ARGS))).await;
+        let ports: Vec<u16> = nodes.iter().map(|node| node.port).collect();
+        Self::of(nodes, &ports).await
+    }
+
+    /// Starts a cluster that uses TLS between its nodes. Also returns their TLS ports.
+    pub async fn start_with_tls(files: &[&str]) -> (Self, Vec<u16>) {
+        let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
+        let nodes = ports.iter().map(|port| async move {
+            let port = port.to_string();
+            let own =
+                [&["--tls-cluster", "yes", "--tls-replication", "yes", "--tls-port", &port], files, ARGS];
+            Redis::start(&own.concat()).await
+        });
+        let nodes = futures::future::join_all(nodes).await;
+        (Self::of(nodes, &ports).await, ports)
+    }
+
+    /// Forms a cluster of nodes that reach each other at `ports`. Nodes after the third replicate the first.
+    async fn of(nodes: Vec<Redis>, ports: &[u16]) -> Self {
+        let mut masters = nodes;
+        let replicas = masters.split_off(3);
+        for (at, (first, last)) in [(0, 5_461), (5_462, 10_922), (10_923, 16_383)].into_iter().enumerate() {
+            let (first, last, epoch) = (format!("{first}"), format!("{last}"), format!("{}", at + 1));
+            let admin = masters[at].admin().await;
+            let _: () = command(&admin, "CLUSTER", &["SET-CONFIG-EPOCH", &epoch]).await;
+            let _: () = command(&admin, "CLUSTER", &["ADDSLOTSRANGE", &first, &last]).await;
+        }
+        let cluster = Self { masters, replicas };
+        let first = cluster.masters[0].admin().await;
+        for port in &ports[1..] {
+            let _: () = command(&first, "CLUSTER", &["MEET", "127.0.0.1", &port.to_string()]).await;
+        }
+        until("all nodes know each other", || async {
+            for node in cluster.masters.iter().chain(&cluster.replicas) {
+                let nodes: String = command(&node.admin().await, "CLUSTER", &["NODES"]).await;
+                let known = nodes.lines().filter(|line| line.contains("connected")).count();
+                let state: String = command(&node.admin().await, "CLUSTER", &["INFO"]).await;
+                if known < 3 + cluster.replicas.len() || !state.contains("cluster_state:ok") {
+                    return false;
+                }
+            }
+            true
+        })
+        .await;
+        let id: String = command(&first, "CLUSTER", &["MYID"]).await;
+        for replica in &cluster.replicas {
+            let _: () = command(&replica.admin().await, "CLUSTER", &["REPLICATE", &id]).await;
+            until("the replica is in sync", || async {
+                let info: String = command(&replica.admin().await, "INFO", &["replication"]).await;
+                info.contains("master_link_status:up")
+            })
+            .await;
+        }
+        cluster
+    }
+
+    pub fn config(&self) -> RedisConfig {
+        // Nothing listens at the first address, so the store must try the next.
+        let url = format!("redis-cluster://127.0.0.1:{},127.0.0.1:{}", free_port(), self.masters[2].port);
+        RedisConfig { url, ..self.masters[0].config() }
+    }
+}
+
+/// A bucket on shard `shard % 12`, which the first two bytes of its id select.
+pub fn on_shard(shard: u8, cap: i64) -> TestBucket {
+    let mut id = [77; 16];
+    id[..2].copy_from_slice(&[shard, 0]);
+    TestBucket { id: BucketId(id), ..bucket(0, 0, cap) }
+}
+
+async fn levels(store: &RedisStore) -> Vec<i64> {
+    let mut levels = Vec::new();
+    for shard in 0..12 {
+        levels.push(spend_retrying(store, on_shard(shard, 10), 0).await.1);
+    }
+    levels
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn passes_the_suite_and_handles_requests_across_shards() {
+    let cluster = Cluster::start(0).await;
+    let store = RedisStore::connect(&cluster.config()).unwrap();
+    session(&store, None).await;
+    suite(&AnyStore::Redis(store.clone())).await;
+    for master in &cluster.masters {
+        let keys: Vec<String> = command(&master.admin().await, "KEYS", &["*"]).await;
+        assert_eq!(keys.iter().filter(|key| key.ends_with(":meta")).count(), 4, "{keys:?}");
+    }
+
+    a_request_before_the_first_connection_is_rolled_back(&store).await;
+    let worker = worker(&store).await;
+    denied_requests_are_rolled_back(&worker).await;
+    concurrent_requests_get_exactly_the_limit(&worker).await;
+    concurrent_requests_get_exactly_the_quota(&worker).await;
+    leases_reach_every_shard(&worker).await;
+    one_full_master_fails_a_renewal(&cluster, &store).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_completes_a_request_that_broke_off_between_shards() {
+    let cluster = Cluster::start(0).await;
+    let store = RedisStore::connect(&cluster.config()).unwrap();
+    store.mark_full(session(&store, None).await).await.unwrap();
+    let store = worker(&store).await;
+    let admin = cluster.masters[2].admin().await;
+    // The last master has shards 8 to 11.
+    let report = [0, 11].map(|shard| receipts::reported(on_shard(shard, 10), 3));
+    let check = [1, 10].map(|shard| on_shard(shard, 10).charge(3));
+    let [report_id, check_id] = [2, 3].map(|id| receipts::step(id, ReceiptAction::Issue));
+    let _: () = command(&admin, "CONFIG", &["SET", "maxmemory", "1"]).await;
+    assert_eq!(receipts::take(&store, report_id, &report).await.err(), Some(StoreError::Unknown));
+    assert!(receipts::take(&store, check_id, &check).await.is_err());
+    assert_eq!(spend(&store, on_shard(0, 10), 0).await, Ok((true, 7)), "a report is not rolled back");
+    assert_eq!(spend(&store, on_shard(1, 10), 0).await, Ok((true, 10)));
+    let _: () = command(&admin, "CONFIG", &["SET", "maxmemory", "0"]).await;
+    assert_eq!(levels(&store).await[10..], [10, 10]);
+    for (id, charges) in [(report_id, report), (check_id, check)] {
+        assert_eq!(receipts::send(&store, id, &charges).await, (Some(ReceiptOutcome::Applied), vec![7, 7]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_parts_of_a_request_need_no_room_of_their_own() {
+    let cluster = Cluster::start(0).await;
+    let (store, _) = full_store(&cluster.config()).await;
+    let store = worker(&store).await;
+    receipts::twins_pay_once_on_a_full_shard(&store).await;
+    receipts::a_busy_tenant_gets_all_the_room_and_pays_once(&store).await;
+}
+
+async fn one_full_master_fails_a_renewal(cluster: &Cluster, store: &RedisStore) {
+    let session = session(store, None).await;
+    store.renew(session, None).await.unwrap();
+    let _: () = command(&cluster.masters[2].admin().await, "CONFIG", &["SET", "maxmemory", "1"]).await;
+    assert_eq!(store.renew(session, None).await, Err(StoreError::Unavailable));
+}
+
+async fn a_request_before_the_first_connection_is_rolled_back(store: &RedisStore) {
+    let (first, denying) = (on_shard(241, 10), on_shard(245, 2));
+    let outcome = spend_all(&store.worker(), vec![first.charge(3), denying.charge(3)]).await;
+    assert_eq!(outcome, (false, vec![true, false], vec![10, 2]));
+    assert_eq!(spend(store, first, 0).await, Ok((true, 10)));
+}
+
+async fn denied_requests_are_rolled_back(store: &RedisStore) {
+    // Three buckets on three masters. The middle one denies, so the first is rolled back.
+    let [a, b, c] = [on_shard(1, 10), on_shard(5, 2), on_shard(9, 10)];
+    let all = || vec![c.charge(3), b.charge(3), a.charge(3)];
+    let outcome = spend_all(store, all()).await;
+    assert_eq!(outcome, (false, vec![true, false, true], vec![10, 2, 10]));
+    assert_eq!(spend(store, a, 0).await, Ok((true, 10)));
+    assert_eq!(
+        spend_all(store, vec![c.charge(3), b.charge(2), a.charge(3)]).await,
+        (true, vec![true; 3], vec![7, 0, 7])
+    );
+
+    // A refund applies only if no shard denies.
+    let mixed = vec![a.charge(-2), b.charge(1)];
+    assert_eq!(spend_all(store, mixed).await, (false, vec![true, false], vec![7, 0]));
+    assert_eq!(spend(store, a, 0).await, Ok((true, 7)));
+    assert_eq!(spend_all(store, vec![a.charge(-2), c.charge(1)]).await, (true, vec![true; 2], vec![9, 6]));
+
+    // Permits acquired for a denied request are released.
+    let allowance = Allowance { limit: 1, span: Micros::seconds(3_600), ..Allowance::default() };
+    let permit = |action| CountCharge {
+        bucket: on_shard(0, 0).id,
+        kind: CountKind::Permits,
+        allowance,
+        cost: Tokens::whole(1),
+        action,
+        enforce: true,
+        debt_max: None,
+    };
+    let acquire = |id, cost| {
+        Take::of([
+            Charge::Bucket(b.charge(cost)),
+            Charge::Count(permit(CountAction::Acquire(PermitId([id; 16])))),
+        ])
+    };
+    assert!(!store.take(acquire(1, 1)).await.unwrap().allowed);
+    assert!(store.take(acquire(2, 0)).await.unwrap().allowed);
+    assert!(!store.take(acquire(3, 0)).await.unwrap().allowed);
+}
+
+async fn concurrent_requests_get_exactly_the_limit(store: &RedisStore) {
+    let (x, y) = (on_shard(2, 100), on_shard(7, 60));
+    let requests = (0..200).map(|i| {
+        let charges =
+            if i % 2 == 0 { vec![x.charge(1), y.charge(1)] } else { vec![y.charge(1), x.charge(1)] };
+        store.take(Take::of(charges.into_iter().map(Charge::Bucket)))
+    });
+    let answers = futures::future::join_all(requests).await;
+    let mut allowed =
+        answers.iter().filter(|answer| answer.as_ref().is_ok_and(|taken| taken.allowed)).count();
+    assert!(answers.iter().all(Result::is_ok), "no request times out: {answers:?}");
+    assert!(allowed <= 60, "{allowed}");
+    while spend_all(store, vec![x.charge(1), y.charge(1)]).await.0 {
+        allowed += 1;
+    }
+    assert_eq!(allowed, 60, "rolled-back tokens are available again");
+    assert_eq!(spend(store, x, 0).await, Ok((true, 40)));
+}
+
+async fn concurrent_requests_get_exactly_the_quota(store: &RedisStore) {
+    let dir = tempfile::tempdir().unwrap();
+    store.set_accounts(Accounts::open(dir.path()));
+    let quotas = [on_shard(50, 60), on_shard(55, 100)];
+    let requests = (0..200).map(|_| store.take(quotas_request(&quotas, 1)));
+    let answers = futures::future::join_all(requests).await;
+    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    let mut allowed = answers.into_iter().flatten().filter(|taken| taken.allowed).count();
+    assert!(allowed <= 60, "{allowed}");
+    while store.take(quotas_request(&quotas, 1)).await.unwrap().allowed {
+        allowed += 1;
+    }
+    assert_eq!(allowed, 60);
+    let left = store.take(quotas_request(&quotas, 0)).await.unwrap();
+    assert_eq!(left.outcomes.iter().map(|outcome| outcome.level().floor()).collect::<Vec<_>>(), [0, 40]);
+}
+
+async fn leases_reach_every_shard(store: &RedisStore) {
+    let now = store.prepare(Vec::new()).await.unwrap().0;
+    let deadline = now + Micros::seconds(60);
+    let lease = Lease {
+        seq: 1,
+        push: 0,
+        granted: Tokens::whole(5),
+        burst: Tokens::whole(5),
+        end: LeaseEnd::At(deadline),
+        ..Lease::default()
+    };
+    let installs = (0..12).map(|shard| {
+        let b = on_shard(shard + 24, 10);
+        Install { bucket: b.id, shape: b.shape, initial: Initial::Full, lease, permits: None }
+    });
+    assert_eq!(store.install(installs.collect()).await.unwrap(), [Tokens::whole(15); 12]);
+    // Permits and token buckets share a call, and the answers keep their order.
+    let allowance = Allowance {
+        limit: 2,
+        leased: Some(LeasedPermits::default()),
+        span: Micros::seconds(3_600),
+        ..Allowance::default()
+    };
+    let of = |shard: u8| (on_shard(shard + 36, 0), (shard.is_multiple_of(2)).then_some(allowance));
+    let requests = (0..12).map(of).map(|(b, permits)| Prepare {
+        bucket: b.id,
+        shape: b.shape,
+        initial: Initial::Full,
+        seq: 1,
+        keep: permits.map_or(Keep::Lease(Hold::RESERVE), |allowance| Keep::Permits {
+            allowance,
+            permits: Tokens::ZERO,
+        }),
+    });
+    let two_or_none = |shard: i64| if shard % 2 == 0 { 2 } else { 0 };
+    let (now, prepared) = store.prepare(requests.collect()).await.unwrap();
+    let left: Vec<i64> = prepared.iter().map(|prepared| prepared.level.floor()).collect();
+    assert_eq!(left, (0..12).map(two_or_none).collect::<Vec<_>>());
+    let lease = Lease { end: LeaseEnd::At(now + Micros::seconds(60)), ..lease };
+    let installs = (0..12).map(of).map(|(b, permits)| Install {
+        bucket: b.id,
+        shape: b.shape,
+        initial: Initial::Full,
+        lease,
+        permits,
+    });
+    let left: Vec<i64> =
+        store.install(installs.collect()).await.unwrap().iter().map(|left| left.floor()).collect();
+    assert_eq!(left, (0..12).map(|shard| 5 + two_or_none(shard)).collect::<Vec<_>>());
+}
+
+/// Waits for a new session, and checks that every shard starts empty.
+async fn expect_empty_session(store: &RedisStore, before: Session) -> Session {
+    let next = session(store, Some(before)).await;
+    assert!(!next.kept);
+    assert_eq!(levels(store).await, [0; 12], "a loss on one shard empties all");
+    next
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failover_and_slot_migration_reset_all_shards() {
+    let mut cluster = Cluster::start(1).await;
+    let (store, first) = full_store(&RedisConfig { timeout: FAILURE_TIMEOUT, ..cluster.config() }).await;
+    let worker = worker(&store).await;
+    assert_eq!(levels(&worker).await, [10; 12]);
+
+    // Under load, the slot of shard 11 migrates with its keys from the third master to the second.
+    let slot = "15572";
+    let (from, to) = (&cluster.masters[2], &cluster.masters[1]);
+    let (from_admin, to_admin) = (from.admin().await, to.admin().await);
+    let from_id: String = command(&from_admin, "CLUSTER", &["MYID"]).await;
+    let to_id: String = command(&to_admin, "CLUSTER", &["MYID"]).await;
+    let b = on_shard(11, 10);
+    assert_eq!(spend_retrying(&worker, b, 4).await, (true, 6));
+    let moved = async {
+        let _: () = command(&to_admin, "CLUSTER", &["SETSLOT", slot, "IMPORTING", &from_id]).await;
+        let _: () = command(&from_admin, "CLUSTER", &["SETSLOT", slot, "MIGRATING", &to_id]).await;
+        let to_port = to.port.to_string();
+        until("its keys have moved", || async {
+            let keys: Vec<String> = command(&from_admin, "CLUSTER", &["GETKEYSINSLOT", slot, "10"]).await;
+            for key in &keys {
+                // A busy server may briefly consider the cluster down.
+                let to = ["127.0.0.1", &to_port, key, "0", "5000"];
+                let _ = try_command::<String>(&from_admin, "MIGRATE", &to).await;
+            }
+            keys.is_empty()
+        })
+        .await;
+        until("the migration is reported", || async { !store.health().limitations.is_empty() }).await;
+        assert_eq!(spend(&worker, b, 0).await, Err(StoreError::Unavailable));
+        for shard in 0..11 {
+            assert_eq!(spend_retrying(&worker, on_shard(shard, 10), 1).await, (true, 9), "other slots serve");
+        }
+        until("the store is not down", || async { store.health().down.is_none() }).await;
+        for admin in [&to_admin, &from_admin] {
+            let _: () = command(admin, "CLUSTER", &["SETSLOT", slot, "NODE", &to_id]).await;
+        }
+    };
+    let loaded = async {
+        let mut taken = 4;
+        let end = Instant::now() + Duration::from_secs(3);
+        while Instant::now() < end {
+            taken += i64::from(matches!(spend(&worker, b, 1).await, Ok((true, _))));
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        taken
+    };
+    let (taken, ()) = tokio::join!(loaded, moved);
+    assert!(taken <= 10, "{taken} exceeds the capacity");
+    let second = expect_empty_session(&store, first).await;
+    let _ = spend_retrying(&worker, b, 0).await;
+
+    // The first master dies; its replica takes over.
+    cluster.masters[0].kill();
+    let answer = spend_retrying(&worker, on_shard(6, 10), 0).await;
+    assert!(answer.0, "other shards keep serving");
+    let dead = spend(&worker, on_shard(0, 10), 1).await;
+    assert!(
+        matches!(dead, Err(StoreError::Unavailable | StoreError::Unknown)) || dead == Ok((false, 0)),
+        "{dead:?}"
+    );
+    let third = expect_empty_session(&store, second).await;
+    assert_eq!(store.health().down, None);
+
+    // A daemon restart keeps the data. Flushing one master loses it on all shards.
+    store.close().await;
+    let store = RedisStore::connect(&RedisConfig {
+        url: format!("redis-cluster://127.0.0.1:{}", cluster.replicas[0].port),
+        ..cluster.config()
+    })
+    .unwrap();
+    let fourth = session(&store, None).await;
+    assert!(fourth.kept && fourth.nonce != third.nonce);
+    let _: () = cluster.masters[1].admin().await.flushall(false).await.unwrap();
+    expect_empty_session(&store, fourth).await;
+}

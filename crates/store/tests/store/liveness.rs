@@ -1,0 +1,237 @@
+//! Leases that stay, and the liveness on which they hang.
+
+use crate::managed::{NO_REPLICATION_ID, hiding};
+use crate::suite::prepare;
+use crate::support::*;
+use fred::prelude::*;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part};
+use quorate_store::link::{Bytes, Company, Publication, ReplicaLink, UNATTENDED_MAX};
+use quorate_store::redis::RedisStore;
+use quorate_store::{AnyStore, Install, RegionStore, Session, Store, StoreError};
+use std::process::Command;
+
+const HOUR: Micros = Micros::seconds(3_600);
+const KEPT: Part = Part { burst: Tokens::whole(7), ..Part::NONE };
+/// The commit of the last release.
+const RELEASE: &str = "1d64ce4c";
+
+fn live(incarnation: u64, until: Micros) -> Option<Liveness> {
+    Some(Liveness::new(Incarnation::numbered(incarnation), until))
+}
+
+/// Gives full buckets a lease of 20 tokens each. Returns its own deadline, which is near.
+async fn lease(store: &impl Store, buckets: &[TestBucket], incarnation: u64) -> Micros {
+    lease_keeping(store, buckets, incarnation, Part::NONE).await
+}
+
+async fn lease_keeping(store: &impl Store, buckets: &[TestBucket], incarnation: u64, kept: Part) -> Micros {
+    // A slow machine may miss the deadline, which installs nothing: retry with a longer lease.
+    for seq in 1..10 {
+        let deadline = store.prepare(Vec::new()).await.unwrap().0 + Micros::millis(100 << seq);
+        let liveness = Liveness::new(Incarnation::numbered(incarnation), deadline);
+        let (burst, end) = (Tokens::whole(20), LeaseEnd::WithLiveness(liveness));
+        let lease = Lease { seq, granted: burst, burst, end, kept, ..Lease::default() };
+        let install = |b: &TestBucket| Install {
+            bucket: b.id,
+            shape: b.shape,
+            initial: Initial::Full,
+            lease,
+            permits: None,
+        };
+        let levels = store.install(buckets.iter().map(install).collect()).await.unwrap();
+        if levels.iter().zip(buckets).all(|(level, b)| *level == b.shape.cap + burst) {
+            return deadline;
+        }
+    }
+    panic!("the lease is never installed")
+}
+
+/// Waits until `time` has passed on every shard, without reading a leased bucket.
+async fn pass(store: &impl Store, time: Micros) {
+    let now = || async { store.take(bucket(253, 0, 1).take(0)).await.unwrap().now };
+    until("the time passes", || async { now().await > time + Micros::millis(100) }).await;
+}
+
+/// Twelve buckets of 10 tokens, one on each shard of a Redis Cluster.
+fn on_every_shard(mark: u8) -> Vec<TestBucket> {
+    let on_shard = |shard| {
+        let mut id = [mark; 16];
+        id[..2].copy_from_slice(&[shard, 0]);
+        TestBucket { id: BucketId(id), ..bucket(0, 0, 10) }
+    };
+    (0..12).map(on_shard).collect()
+}
+
+async fn expect_all(store: &AnyStore, buckets: &[TestBucket], cost: i64, expected: (bool, i64), why: &str) {
+    for b in buckets {
+        assert_eq!(spend(store, *b, cost).await, Ok(expected), "{why}");
+    }
+}
+
+pub async fn leases_last_as_long_as_the_liveness(store: &AnyStore, session: Session) {
+    let [own, other, unread] = [150, 151, 152].map(on_every_shard);
+    let stranger = Session { nonce: session.nonce ^ 1, ..session };
+    assert_eq!(store.renew(stranger, None).await, Err(StoreError::Fenced));
+    let now = store.renew(session, None).await.unwrap();
+    assert!(now > Micros::ZERO && now <= store.prepare(vec![prepare(own[0], 0, 0)]).await.unwrap().0);
+
+    store.renew(session, live(1, now + HOUR)).await.unwrap();
+    let mut last = Micros::ZERO;
+    for (buckets, incarnation) in [(&own, 1), (&other, 2), (&unread, 1)] {
+        last = last.max(lease(store, buckets, incarnation).await);
+    }
+    store.renew(session, None).await.unwrap();
+    assert_eq!(store.renew(stranger, live(2, now + HOUR)).await, Err(StoreError::Fenced));
+    pass(store, last).await;
+    expect_all(store, &own, 0, (true, 30), "the lease outlasts its own deadline").await;
+    expect_all(store, &other, 11, (false, 10), "only in its incarnation").await;
+
+    store.renew(session, live(2, now + HOUR)).await.unwrap();
+    expect_all(store, &other, 11, (false, 10), "a lease that a denial saw end stays ended").await;
+    store.renew(session, live(1, last)).await.unwrap();
+    expect_all(store, &unread, 11, (false, 10), "an earlier deadline replaces a later one").await;
+
+    let kept = on_every_shard(153);
+    let last = lease_keeping(store, &kept, 3, KEPT).await;
+    pass(store, last).await;
+    for (first, incarnation, until, left) in [(3, 3, last, 16), (3, 4, now + HOUR, 15), (5, 5, now + HOUR, 9)]
+    {
+        let keeps_since = Some(Incarnation::numbered(first));
+        let liveness = live(incarnation, until).map(|live| Liveness { keeps_since, ..live });
+        store.renew(session, liveness).await.unwrap();
+        expect_all(store, &kept, 1, (true, left), "a kept part lasts as long as its run").await;
+    }
+}
+
+#[tokio::test]
+async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
+    let redis = Redis::start(&[]).await;
+    let connect = || RedisStore::connect_as(&redis.config(), 1, Company::None).unwrap();
+    let (store, b) = (connect(), bucket(1, 0, 10));
+    let first = session(&store, None).await;
+    store.mark_full(first).await.unwrap();
+    store.renew(first, live(1, store.now() + HOUR)).await.unwrap();
+    let deadline = lease(&store, &[b], 1).await;
+    let has_gate = async || {
+        let seen = RedisStore::watch_owner(&redis.config()).unwrap().look().await.unwrap();
+        (store.read_board().await.unwrap().gate.is_some(), seen.owner.unwrap().unattended_for.is_some())
+    };
+    assert_eq!(has_gate().await, (false, false));
+    store.publish(first, Some(publication())).await.unwrap();
+    store.renew(first, None).await.unwrap();
+    assert_eq!(has_gate().await, (true, true));
+    store.publish(first, None).await.unwrap();
+    assert_eq!(has_gate().await, (false, false));
+    store.mark_full(first).await.unwrap();
+    store.close().await;
+
+    let restarted = connect();
+    assert!(session(&restarted, None).await.kept && !restarted.hides_failovers());
+    pass(&restarted, deadline).await;
+    assert_eq!(spend(&restarted, b, 1).await, Ok((true, 29)));
+}
+
+fn publication() -> Publication {
+    Publication {
+        oldest: 1,
+        newest: 1,
+        edition: Some(Bytes::from_static(b"terms")),
+        bulletin: Bytes::new(),
+        lasts: UNATTENDED_MAX,
+    }
+}
+
+/// The meta key and the only bucket's key, each with its value.
+async fn stored(admin: &Client) -> [(String, Bytes); 2] {
+    let mut found = Vec::new();
+    for pattern in ["*:meta".to_owned(), format!("*:{}", "[^:]".repeat(28))] {
+        let keys: Vec<String> = command(admin, "KEYS", &[&pattern]).await;
+        let [key] = &*keys else { panic!("{keys:?}") };
+        found.push((key.clone(), admin.get(key).await.unwrap()));
+    }
+    found.try_into().unwrap()
+}
+
+#[tokio::test]
+async fn a_hidden_failover_that_undoes_a_return_counts_as_data_loss() {
+    // Each call that writes the meta key may be the first to meet the old data.
+    for first_call in ["renew", "prepare", "heartbeat"] {
+        let redis = Redis::start(&[]).await;
+        let (store, first) = full_store(&hiding(&redis, NO_REPLICATION_ID).await).await;
+        let (admin, b) = (redis.admin().await, bucket(1, 0, 10));
+        assert!(store.hides_failovers());
+        let liveness = live(1, store.now() + HOUR);
+        store.renew(first, liveness).await.unwrap();
+        lease(&store, &[b], 1).await;
+        let before = stored(&admin).await;
+        assert_eq!(store.prepare(vec![prepare(b, 0, 0)]).await.unwrap().1[0].returned, Tokens::whole(20));
+        let _: () = admin.mset(before.to_vec()).await.unwrap();
+        match first_call {
+            "renew" => assert!(store.renew(first, liveness).await.is_err()),
+            "prepare" => assert!(store.only_in(first).prepare(vec![prepare(b, 99, 0)]).await.is_err()),
+            _ => {}
+        }
+        assert!(!session(&store, Some(first)).await.kept, "{first_call}");
+        assert_eq!(store.renew(first, liveness).await, Err(StoreError::Fenced));
+        assert_eq!(spend_retrying(&store, b, 1).await, (false, 0));
+    }
+}
+
+/// The release's script for decisions on buckets, without its clock.
+fn released_take() -> Option<String> {
+    let mut script = String::new();
+    for name in
+        "core slots tables take_load tally receipt_pages receipts usage take_slots take take_save".split(' ')
+    {
+        let file = format!("{RELEASE}:src/store/redis/scripts/{name}.lua");
+        let shown =
+            Command::new("git").args(["show", &file]).current_dir(env!("CARGO_MANIFEST_DIR")).output();
+        script += &String::from_utf8(shown.ok().filter(|shown| shown.status.success())?.stdout).unwrap();
+    }
+    Some(script)
+}
+
+fn doubles(numbers: &[i64]) -> Bytes {
+    numbers.iter().flat_map(|number| (*number as f64).to_le_bytes()).collect()
+}
+
+/// Takes one token from `b` at the time `at`, as a replica of the release does. Returns the level that is
+/// left, or the letter of a refusal.
+async fn take_as_released(admin: &Client, script: &str, b: TestBucket, at: Micros) -> Result<i64, char> {
+    let [(meta_key, meta), (bucket_key, _)] = stored(admin).await;
+    let args = vec![
+        Bytes::from([&doubles(&[-1])[..], &meta[8..16]].concat()),
+        doubles(&[at.0, at.0]),
+        doubles(&[b.shape.rate().0, b.shape.cap.0, -1, 0]),
+        // One bucket and no other keys, and then one request with one charge on it: see its `take.lua`.
+        doubles(&[1, 0, 0, 0, 1, 1, 1, 2, Tokens::whole(1).0]),
+    ];
+    let args: Vec<Value> = args.into_iter().map(Value::Bytes).collect();
+    let script = format!("local TIME = {}\n{script}", at.0);
+    let answer: Bytes = admin.eval(script, vec![meta_key, bucket_key], args).await.unwrap();
+    // The answer ends with the new level.
+    let level = answer.last_chunk().filter(|_| answer[0] == b'K').ok_or(char::from(answer[0]))?;
+    Ok(Tokens(f64::from_le_bytes(*level) as i64).floor())
+}
+
+#[tokio::test]
+async fn a_replica_of_the_last_release_spends_a_lease_as_long_as_the_liveness() {
+    let Some(script) = released_take() else {
+        return eprintln!("skipped: this checkout lacks the commit {RELEASE}");
+    };
+    let redis = Redis::start(&[]).await;
+    let (store, session) = full_store(&redis.config()).await;
+    let (admin, b, deadline) = (redis.admin().await, bucket(1, 0, 10), store.now() + HOUR);
+    let released = async |at| take_as_released(&admin, &script, b, at).await;
+    store.renew(session, live(1, deadline)).await.unwrap();
+    let own_deadline = lease_keeping(&store, &[b], 1, KEPT).await;
+    assert_eq!(released(store.now()).await, Err('T'), "the placeholder of a fence admits nobody");
+
+    store.publish(session, Some(publication())).await.unwrap();
+    assert_eq!(released(own_deadline - Micros(1)).await, Ok(29));
+    pass(&store, own_deadline).await;
+    assert_eq!(spend(&store, b, 1).await, Ok((true, 28)), "its write keeps the incarnation");
+    assert_eq!(released(deadline - Micros(1)).await, Ok(27));
+    assert_eq!(released(deadline).await, Ok(9), "only the reserve is left");
+}

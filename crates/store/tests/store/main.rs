@@ -1,0 +1,23 @@
+//! One suite for both stores, and tests against real Redis servers that fail in various ways.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, clippy::print_stderr)]
+#![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
+
+mod accounts;
+mod clock;
+mod cluster;
+mod counted;
+mod full;
+mod liveness;
+mod managed;
+mod placement;
+#[path = "../../../../tests/it/support/ports.rs"]
+mod ports;
+mod proxy;
+mod receipts;
+mod redis;
+mod secured;
+mod sentinel;
+mod suite;
+mod support;
+mod usage;
+mod versions;
