@@ -4,9 +4,9 @@
 //! closes. Load it with any client, and read its CPU time from `/proc/PID/stat`.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
-use quorate::limiter::Funds;
-use quorate::limiter::calls::{Answer, Call, CallError};
 use quorate::server::{self, Decide, Listeners, Options, listen};
+use quorate_limiter::Funds;
+use quorate_limiter::calls::{Answer, Call, CallError};
 use quorate_quota::amount::{Rate, Scale, Tokens};
 use quorate_quota::limit::{TokenBucket, Unit};
 use quorate_quota::matching::Request;

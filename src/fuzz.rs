@@ -4,11 +4,11 @@
 //! this module.
 #![allow(clippy::panic, reason = "a fuzz target reports a finding by panicking")]
 
-use crate::limiter::Decide;
-use crate::limiter::Funds;
-use crate::limiter::calls::{Answer, Call, CallError};
 use crate::server::{grpc, http};
 use quorate_config as config;
+use quorate_limiter::Decide;
+use quorate_limiter::Funds;
+use quorate_limiter::calls::{Answer, Call, CallError};
 use quorate_quota::amount::{Rate, Tokens};
 use quorate_quota::customers::{Catalogue, Terms};
 use quorate_quota::matching::{Matcher, Request};

@@ -40,7 +40,6 @@ pub mod cli;
 pub mod fuzz;
 pub mod gateway;
 pub mod leases;
-pub mod limiter;
 pub mod node;
 pub mod raft;
 pub mod replicas;

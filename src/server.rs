@@ -25,10 +25,9 @@ pub mod state;
 mod text;
 mod worker;
 
-pub use crate::limiter::Decide;
 pub use error::ServerError;
+pub use quorate_limiter::Decide;
 
-use crate::limiter::Core;
 use ::http::{HeaderValue, Request, Response, Version, header};
 use bytes::Bytes;
 use callers::{AddressLimit, CallerAuth};
@@ -39,6 +38,7 @@ use hyper::body::Incoming;
 use hyper::service::{Service, service_fn};
 use listen::Acceptor;
 use quorate_config::{ForwardAuth, LimitHeaders, RatelimitOptions};
+use quorate_limiter::Core;
 use quorate_telemetry::Metrics;
 use quorate_telemetry::metrics::Protocol;
 use std::convert::Infallible;

@@ -1,8 +1,8 @@
 //! Puts leases into the store as the lease loop would. A running loop would add its own instructions.
 
-use quorate::limiter::Core;
-use quorate::limiter::cluster_time::Anchor;
 use quorate_clock as clock;
+use quorate_limiter::Core;
+use quorate_limiter::cluster_time::Anchor;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness};
 use quorate_quota::matching::{Request, Subject, window_bucket};

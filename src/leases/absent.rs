@@ -3,7 +3,7 @@
 //! The pool has an estimate too, but it must presume the worst of every change. A daemon uses that only if it
 //! has neither seen the change nor found a note of it.
 
-use crate::limiter::overrides::upgraded_at;
+use quorate_limiter::overrides::upgraded_at;
 use quorate_pool::{MemberPhase, PolicyView, Pool, RegionId};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{AbsentLevel, Change, InitialLevel, ReserveShape};

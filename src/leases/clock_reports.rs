@@ -2,9 +2,9 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use crate::limiter::cluster_time::Anchor;
 use crate::raft::Log;
 use quorate_clock as clock;
+use quorate_limiter::cluster_time::Anchor;
 use quorate_pool::{COUNTS_EXACTLY, ClockReport, Op};
 use quorate_quota::amount::Micros;
 use quorate_store::RegionStore;

@@ -2,9 +2,9 @@
 
 use super::pace::RETRY_INTERVAL;
 use super::region::Region;
-use crate::limiter::Core;
-use crate::limiter::faults::Losses;
 use crate::raft::Log;
+use quorate_limiter::Core;
+use quorate_limiter::faults::Losses;
 use quorate_pool::{Pool, RegionId, WithheldBy, Withholding};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;

@@ -10,11 +10,11 @@
 use super::borrowed::{Borrowed, BorrowedBucket};
 use super::pace::Last;
 use super::region::Region;
-use crate::limiter::demand::DemandTable;
-use crate::limiter::faults::LACK_LASTS;
-use crate::limiter::room::Room;
 use crate::raft::Log;
 use quorate_clock as clock;
+use quorate_limiter::demand::DemandTable;
+use quorate_limiter::faults::LACK_LASTS;
+use quorate_limiter::room::Room;
 use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::Tenant;

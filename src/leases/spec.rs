@@ -2,11 +2,11 @@
 
 use super::borrower::Kind;
 use super::region::Region;
-use crate::limiter::active::ActivePolicies;
-use crate::limiter::cluster_time::ClusterTime;
-use crate::limiter::demand::BucketDemand;
 use crate::raft::Log;
 use quorate_clock as clock;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::cluster_time::ClusterTime;
+use quorate_limiter::demand::BucketDemand;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Bucket, BucketId, DatasetOrigin, Initial, Lease, Moment, ReserveShape};
 use quorate_quota::calendar::Window;

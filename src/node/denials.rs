@@ -11,7 +11,7 @@ mod hour;
 pub use history::{History, KEPT_MINUTES, Span, Spans};
 
 use super::member::MemberDaemon;
-use crate::limiter::denial_log::{Minute, Tally};
+use quorate_limiter::denial_log::{Minute, Tally};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,9 +2,9 @@
 
 use super::member::MemberDaemon;
 use super::overview::now_ms;
-use crate::limiter::faults::{Opening, Openings};
 use crate::server::state::FailOpenOrder;
 use quorate_clock as clock;
+use quorate_limiter::faults::{Opening, Openings};
 use quorate_os::durable;
 use quorate_pool::{Op, ResetNote};
 use quorate_quota::amount::Micros;

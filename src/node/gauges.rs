@@ -4,10 +4,10 @@
 //! reads the result of the last complete walk.
 
 use super::member::MemberDaemon;
-use crate::limiter::active::{ActivePolicies, ActivePolicy};
-use crate::limiter::meter::MeterReading;
 use crate::raft::Role;
 use quorate_clock as clock;
+use quorate_limiter::active::{ActivePolicies, ActivePolicy};
+use quorate_limiter::meter::MeterReading;
 use quorate_pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;

@@ -1,9 +1,9 @@
 //! Keeps the member's cluster time in its data folder, so that the next daemon knows how far it has got and
-//! can go on without a quorum: see [`cluster_time`](crate::limiter::cluster_time).
+//! can go on without a quorum: see [`cluster_time`](quorate_limiter::cluster_time).
 
-use crate::limiter::Core;
-use crate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use quorate_clock as clock;
+use quorate_limiter::Core;
+use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use quorate_quota::amount::Micros;
 use quorate_store::AnyStore;
 use quorate_store::link::ReplicaLink as _;
@@ -144,7 +144,7 @@ fn decode_anchors(bytes: &[u8]) -> Option<Saved> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::cluster_time::{Anchor, ClusterTime};
+    use quorate_limiter::cluster_time::{Anchor, ClusterTime};
 
     const NOON: Micros = Micros::seconds(1_800_014_400);
 

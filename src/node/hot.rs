@@ -1,13 +1,13 @@
 //! Per-bucket metrics for the hottest buckets, as a bounded and stable set of series.
 //!
-//! The meter ([`crate::limiter::meter`]) finds the candidates. This file chooses which to export and sums
+//! The meter ([`quorate_limiter::meter`]) finds the candidates. This file chooses which to export and sums
 //! their tokens.
 
 mod bound;
 
-use crate::limiter::active::ActivePolicies;
-use crate::limiter::meter::{BucketReading, MeterReading};
 use bound::MinuteBound;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::meter::{BucketReading, MeterReading};
 use quorate_quota::amount::{Level, Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_telemetry::Metrics;
@@ -178,8 +178,8 @@ impl Ranked {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::active::ActivePolicy;
-    use crate::limiter::meter::{Decisions, Meter, MeteredCharge};
+    use quorate_limiter::active::ActivePolicy;
+    use quorate_limiter::meter::{Decisions, Meter, MeteredCharge};
     use quorate_quota::limit::{Limit, TokenBucket, Unit};
     use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Share};
     use std::collections::BTreeMap;

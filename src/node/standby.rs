@@ -6,13 +6,13 @@
 use super::error::NodeError;
 use super::parts::{count_keys, placed_by_log, redis_config, watch_partition};
 use super::wiring::{PoolAccess, Wiring};
-use crate::limiter::Core;
 use crate::raft::{LocalPool, Raft};
 use crate::replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_clock as clock;
 use quorate_clock::SteadyClock;
 use quorate_config::{Config, Role, StoreConfig};
+use quorate_limiter::Core;
 use quorate_quota::policy::RegionName;
 use quorate_store::link::ReplicaLink as _;
 use quorate_store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};

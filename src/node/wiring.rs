@@ -1,14 +1,14 @@
 //! Builds the parts that decide and lease. The simulation builds its daemons with this too.
 
 use crate::leases::LeaseLoop;
-use crate::limiter::Core;
-use crate::limiter::active::ActivePolicies;
-use crate::limiter::new_buckets::NewBucketConfig;
 use crate::raft::{LocalPool, Log, RTT_MAX_DEFAULT};
 use crate::replicas::HostConfig;
 use quorate_clock::{self as clock, SteadyClock};
 use quorate_config::region::{CLOCK_HOLD_DEFAULT, DRAIN_WITHIN_DEFAULT};
 use quorate_config::{CallerLimits, Config, Receipts, Secret, Unmatched};
+use quorate_limiter::Core;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::new_buckets::NewBucketConfig;
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::RegionName;

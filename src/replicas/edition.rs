@@ -6,9 +6,9 @@
 //! For replicas of 0.5.0 an edition has all customers too. Otherwise those [travel apart](super::customers).
 
 use super::messages::{decode, encode, if_present};
-use crate::limiter::Core;
-use crate::limiter::active::{ActivePolicies, ActivePolicy, Past};
-use crate::limiter::customers::ActiveCustomers;
+use quorate_limiter::Core;
+use quorate_limiter::active::{ActivePolicies, ActivePolicy, Past};
+use quorate_limiter::customers::ActiveCustomers;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::InitialLevel;
 use quorate_quota::customers::{Book, Change, KeptCredits};

@@ -4,15 +4,15 @@
 use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
 use super::roster::{self, Roster};
 use crate::leases::Progress;
-use crate::limiter::Core;
-use crate::limiter::demand::{BucketDemand, Queue, RequestState, WaitGuard};
-use crate::limiter::denial_log::Minute;
 use bytes::Bytes;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
+use quorate_limiter::Core;
+use quorate_limiter::demand::{BucketDemand, Queue, RequestState, WaitGuard};
+use quorate_limiter::denial_log::Minute;
 use quorate_pool::{Known, Reach};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;

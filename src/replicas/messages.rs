@@ -7,12 +7,12 @@
 use super::customers::Recent;
 use super::edition::LaterChanges;
 use crate::leases::Answers;
-use crate::limiter::cluster_time::Agreed;
-use crate::limiter::demand::DemandSample;
-use crate::limiter::denial_log::Handover;
-use crate::limiter::faults::{Losses, Openings};
-use crate::limiter::meter::{Decisions, MeterReading};
 use bytes::Bytes;
+use quorate_limiter::cluster_time::Agreed;
+use quorate_limiter::demand::DemandSample;
+use quorate_limiter::denial_log::Handover;
+use quorate_limiter::faults::{Losses, Openings};
+use quorate_limiter::meter::{Decisions, MeterReading};
 use quorate_pool::{Details, Reach, Resize, SlotProspect, Turn};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -75,15 +75,15 @@ pub(super) struct Bulletin {
     /// Tells the next member of replicas of 0.5.0, before it has heard them.
     #[serde(deserialize_with = "if_present")]
     pub has_older_replicas: bool,
-    /// See [`Faults::lacks_memory`](crate::limiter::faults::Faults::lacks_memory).
+    /// See [`Faults::lacks_memory`](quorate_limiter::faults::Faults::lacks_memory).
     #[serde(deserialize_with = "if_present")]
     pub lacks_memory: bool,
-    /// See [`NewBucketLimit::room_in`](crate::limiter::new_buckets::NewBucketLimit::room_in).
+    /// See [`NewBucketLimit::room_in`](quorate_limiter::new_buckets::NewBucketLimit::room_in).
     #[serde(deserialize_with = "if_present")]
     pub room_in: Option<Micros>,
 }
 
-/// See [`Faults`](crate::limiter::faults::Faults).
+/// See [`Faults`](quorate_limiter::faults::Faults).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct KnownFaults {
     pub is_cut_off: bool,
@@ -139,7 +139,7 @@ pub(super) struct Report {
     pub inquiries: Vec<(u32, BucketId)>,
     pub open: Vec<OpenRequest>,
     pub status: Option<Status>,
-    /// The [name](crate::limiter::demand::BucketDemand::name) of each bucket in `demand`.
+    /// The [name](quorate_limiter::demand::BucketDemand::name) of each bucket in `demand`.
     pub names: Vec<Option<BucketId>>,
     /// The rest of each of `open`.
     pub windows: Vec<(Scale, WindowPast)>,
@@ -225,7 +225,7 @@ pub(super) struct NewsBatch {
     pub moves: Vec<Option<u32>>,
 }
 
-/// See [`BucketDemand`](crate::limiter::demand::BucketDemand).
+/// See [`BucketDemand`](quorate_limiter::demand::BucketDemand).
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct BucketNews {
     pub policy: u32,

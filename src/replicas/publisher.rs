@@ -14,12 +14,12 @@ use super::messages::{
 };
 use super::roster::{Roster, SILENCE_MAX};
 use crate::leases::{Progress, ReplicaUsage};
-use crate::limiter::Core;
-use crate::limiter::active::ActivePolicies;
-use crate::limiter::new_buckets::NewBucketConfig;
-use crate::limiter::replica_state::Enforced;
 use futures::future::join_all;
 use quorate_clock as clock;
+use quorate_limiter::Core;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::new_buckets::NewBucketConfig;
+use quorate_limiter::replica_state::Enforced;
 use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use quorate_store::accounts::Accounts;

@@ -5,12 +5,12 @@
 
 use super::inbox::receive;
 use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
-use crate::limiter::Core;
-use crate::limiter::demand::{BucketDemand, DemandSample, PoolCopy, RequestState};
-use crate::limiter::remote_pool::RemotePool;
-use crate::limiter::replica_state::ROUTINE_GAP_MIN;
 use futures::FutureExt as _;
 use quorate_clock as clock;
+use quorate_limiter::Core;
+use quorate_limiter::demand::{BucketDemand, DemandSample, PoolCopy, RequestState};
+use quorate_limiter::remote_pool::RemotePool;
+use quorate_limiter::replica_state::ROUTINE_GAP_MIN;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_store::accounts::RemoteAccounts;

@@ -3,9 +3,9 @@
 use super::messages::Status;
 use super::roll::Roll;
 use crate::leases::ReplicaUsage;
-use crate::limiter::Core;
-use crate::limiter::meter::MeterReading;
 use quorate_clock as clock;
+use quorate_limiter::Core;
+use quorate_limiter::meter::MeterReading;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use quorate_telemetry::metrics::Outcomes;
 use std::collections::BTreeMap;

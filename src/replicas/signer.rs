@@ -3,8 +3,8 @@
 use super::messages::{PERIOD, UsageStatus};
 use super::pulse::Pulse;
 use crate::leases::{ANSWERED_WITHIN, AnswerLog, Answers};
-use crate::limiter::Core;
 use quorate_clock as clock;
+use quorate_limiter::Core;
 use quorate_quota::amount::Micros;
 use quorate_store::link::ReplicaLink;
 use std::convert::Infallible;

@@ -1,7 +1,7 @@
 //! The store as a replica's limiter sees it: with the member's accounts in front of `split` quotas.
 
 use super::messages::decode;
-use crate::limiter::remote_pool::RemotePool;
+use quorate_limiter::remote_pool::RemotePool;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_store::accounts::RemoteAccounts;

@@ -4,10 +4,10 @@
 //! both may be set. The limit on new buckets applies per [`Caller`]: the token's owner, else the certificate,
 //! else the address.
 
-use crate::limiter::new_buckets::Caller;
 use arc_swap::ArcSwap;
 use http::{HeaderMap, HeaderValue, header};
 use quorate_config::Secret;
+use quorate_limiter::new_buckets::Caller;
 use quorate_os::tls::{TlsError, TlsFiles};
 use quorate_telemetry::metrics::Protocol;
 use rustls::ServerConfig;

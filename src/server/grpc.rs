@@ -19,9 +19,6 @@ use super::callers::ConnectionIdentity;
 use super::error::ServerError;
 use super::ratelimit::Dialect;
 use super::span::record_verdict;
-use crate::limiter::Decide;
-use crate::limiter::calls::{Call, CallError};
-use crate::limiter::new_buckets::Caller;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::RateLimitOverride;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
@@ -32,6 +29,9 @@ use futures::future::BoxFuture;
 use http::HeaderMap;
 use http_body_util::Either;
 use hyper::body::Incoming;
+use quorate_limiter::Decide;
+use quorate_limiter::calls::{Call, CallError};
+use quorate_limiter::new_buckets::Caller;
 use quorate_quota::limit::{TokenBucket, Unit};
 use quorate_quota::matching::{
     COST_MAX, DESCRIPTORS_MAX, Descriptor, ENTRIES_MAX, Request, RequestError, Subject,
@@ -414,7 +414,7 @@ fn cost(hits: u64, negative: bool) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::Limiter;
+    use quorate_limiter::Limiter;
     use quorate_store::AnyStore;
 
     fn size<A, F>(_: fn(A) -> F) -> usize {

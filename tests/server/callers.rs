@@ -6,10 +6,10 @@ use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescript
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::Entry;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
 use prost::Message as _;
-use quorate::limiter::new_buckets::Caller;
 use quorate::server::Options;
 use quorate::server::callers::{BearerTokens, CallerAuth, CallerTls};
 use quorate_config::{AttributeSource, ForwardAuth, Secret};
+use quorate_limiter::new_buckets::Caller;
 use quorate_os::tls::TlsFiles;
 use quorate_quota::limit::Unit;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};

@@ -1,9 +1,9 @@
 //! A fake limiter: exact token buckets in a map, a manual clock and injectable failures.
 
-use quorate::limiter::Funds;
-use quorate::limiter::calls::{Answer, Call, CallError};
-use quorate::limiter::new_buckets::Caller;
 use quorate::server::Decide;
+use quorate_limiter::Funds;
+use quorate_limiter::calls::{Answer, Call, CallError};
+use quorate_limiter::new_buckets::Caller;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};

@@ -2,9 +2,9 @@
 
 use crate::limiter::policy;
 use crate::{Answer, TEST_TIMEOUT, client};
-use quorate::limiter::active::{ActivePolicies, ActivePolicy};
-use quorate::limiter::{Core, Limiter};
 use quorate::server::{self, Listeners, Options, Server, listen};
+use quorate_limiter::active::{ActivePolicies, ActivePolicy};
+use quorate_limiter::{Core, Limiter};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};

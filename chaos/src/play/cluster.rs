@@ -1,7 +1,7 @@
 //! What a cluster must be able to do for a history, and the names that it uses.
 
 use crate::judge::history::{Action, Answer, Bill, Trouble};
-use quorate::limiter::calls::Operation;
+use quorate_limiter::calls::Operation;
 use quorate_quota::amount::Micros;
 
 /// Simulated or real daemons, as their callers and operators reach them.

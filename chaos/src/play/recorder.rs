@@ -5,7 +5,7 @@ use super::policies::{COST_NAME, DOMAIN};
 use super::sleep;
 use crate::judge::history::{Action, Bill, Call, Change, Fault, History, Request, Span, Trouble};
 use crate::rng::SimRng;
-use quorate::limiter::calls::Operation;
+use quorate_limiter::calls::Operation;
 use quorate_quota::amount::Micros;
 use std::cell::{Ref, RefCell};
 

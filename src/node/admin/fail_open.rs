@@ -1,17 +1,17 @@
 //! Begins and ends a region's `fail-open` orders.
 
 use super::proposal::note;
-use crate::limiter::Core;
 use crate::node::fail_open::{OrderBook, enforce, inherit};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
-use quorate_pool::ResetNote;
 use crate::server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
 use crate::server::state::{FailOpenOrder, FailOpenState, rfc3339};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_config::error::excerpt;
+use quorate_limiter::Core;
+use quorate_pool::ResetNote;
 use quorate_quota::policy::{Mode, Policy};
 
 /// The most orders at a time. Replicas read them every second.

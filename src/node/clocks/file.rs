@@ -1,7 +1,7 @@
 //! Keeps a member's steady clock in its data folder, so that a restart does not end the hold of a step.
 
-use crate::limiter::Core;
 use quorate_clock::{self as clock, SteadyState};
+use quorate_limiter::Core;
 use quorate_os::durable;
 use quorate_store::AnyStore;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@
 //! flood costs only the hours in which it lasts.
 
 use super::hour::{Count, Group, Hour, MINUTE_COUNTS_MAX, MINUTES, minutes};
-use crate::limiter::denial_log::{Minute, Refused, Tally};
+use quorate_limiter::denial_log::{Minute, Refused, Tally};
 use quorate_quota::customers::{Book, CustomerId};
 use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};

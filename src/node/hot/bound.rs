@@ -1,6 +1,6 @@
 //! The most that all regions together may admit of one bucket in a minute, net of refunds.
 
-use crate::limiter::active::ActivePolicy;
+use quorate_limiter::active::ActivePolicy;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::Book;

@@ -1,6 +1,6 @@
 //! Each policy's decisions in the last minute. Waits are rare, so a shorter average would mostly show none.
 
-use crate::limiter::meter::Decisions;
+use quorate_limiter::meter::Decisions;
 use quorate_quota::amount::Micros;
 use std::collections::{HashMap, VecDeque};
 

@@ -2,10 +2,10 @@
 
 use super::decisions::RecentDecisions;
 use super::outcomes::RecentOutcomes;
-use crate::limiter::meter::{MeterReading, per_second};
 use crate::server::state::{
     PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RequestRates,
 };
+use quorate_limiter::meter::{MeterReading, per_second};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_telemetry::metrics::Outcomes;
@@ -190,7 +190,7 @@ fn bounded(mut report: PeerReport) -> PeerReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::meter::{BucketReading, Decisions, PolicyReading};
+    use quorate_limiter::meter::{BucketReading, Decisions, PolicyReading};
 
     fn reading(buckets: u8, admitted: i64, all: i64) -> MeterReading {
         let bucket = |n: u8| BucketReading {
@@ -283,7 +283,7 @@ mod tests {
     fn a_report_is_bounded_whatever_callers_send() {
         let mut nasty = reading(200, 1, 200);
         for bucket in &mut nasty.buckets {
-            bucket.label = "\u{1}".repeat(crate::limiter::meter::LABEL_BYTES_MAX).into();
+            bucket.label = "\u{1}".repeat(quorate_limiter::meter::LABEL_BYTES_MAX).into();
         }
         let report = report_after(&mut SmoothedRates::default(), &nasty, 1_000);
         assert!(!report.buckets.is_empty());

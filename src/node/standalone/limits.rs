@@ -2,10 +2,10 @@
 
 use super::time::RedisTime;
 use crate::gateway::{Followed, Follower};
-use crate::limiter::Core;
-use crate::limiter::active::{ActivePolicies, ActivePolicy};
-use crate::limiter::overrides::upgraded_at;
 use quorate_config::{Config, GatewaySource, Unmatched};
+use quorate_limiter::Core;
+use quorate_limiter::active::{ActivePolicies, ActivePolicy};
+use quorate_limiter::overrides::upgraded_at;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::{Mode, OnStoreFailure, Policy, share_counts};
 use quorate_store::{AnyStore, RegionStore as _, StoreError};

@@ -2,9 +2,9 @@
 //!
 //! They have no invoices and no operator's command, so they follow a step back too once it has lasted.
 
-use crate::limiter::Core;
-use crate::limiter::cluster_time::Anchor;
 use quorate_clock::{self as clock, SteadyClock};
+use quorate_limiter::Core;
+use quorate_limiter::cluster_time::Anchor;
 use quorate_quota::amount::Micros;
 use std::time::Duration;
 

@@ -1,13 +1,13 @@
 //! Finds a bucket and reads it from the pool and from the regions' stores, without charging it.
 
 use super::ledger::{PoolAtTime, ledger_state, window_state};
-use crate::limiter::active::ActivePolicy;
-use crate::limiter::meter::MeterReading;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::report::BUCKETS_MAX;
 use crate::server::admin::BucketError;
 use crate::server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
 use quorate_clock as clock;
+use quorate_limiter::active::ActivePolicy;
+use quorate_limiter::meter::MeterReading;
 use quorate_pool::{Member, MemberPhase, Pool};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;

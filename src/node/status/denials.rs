@@ -2,11 +2,11 @@
 
 use super::bucket::ask_peers;
 use super::cluster::present;
-use crate::limiter::denial_log::Minute;
 use crate::node::denials::{self, KEPT_MINUTES, Span, Spans};
 use crate::node::member::MemberDaemon;
 use crate::server::admin::TimeRange;
 use crate::server::state::{DenialCount, StatusQuery, rfc3339};
+use quorate_limiter::denial_log::Minute;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::policy::{RegionName, STANDBY_SUFFIX};

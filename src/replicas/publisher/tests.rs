@@ -2,10 +2,10 @@
 
 use super::{HostConfig, Publisher, RETIRE_AFTER};
 use crate::leases::Progress;
-use crate::limiter::Core;
-use crate::limiter::active::ActivePolicies;
-use crate::limiter::new_buckets::NewBucketConfig;
 use crate::replicas::history::{History, HistoryFile as _, HistoryOnDisk};
+use quorate_limiter::Core;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::new_buckets::NewBucketConfig;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_store::accounts::{AccountedStore, Dataset};

@@ -223,8 +223,8 @@ fn message(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::Funds;
     use envoy_types::pb::google::protobuf::value::Kind::{BoolValue, NumberValue, StringValue};
+    use quorate_limiter::Funds;
     use quorate_quota::amount::{Rate, Scale, Tokens};
     use quorate_quota::limit::{TokenBucket, Unit};
     use quorate_quota::policy::Mode;

@@ -1,12 +1,12 @@
 //! Parses JSON request bodies and passes them to the limiter. Errors carry a JSON pointer.
 
 use super::response::permit_problem;
-use crate::limiter::Decide;
-use crate::limiter::calls::{Answer, Call, CallError, Operation, ReceiptWanted};
-use crate::limiter::receipt::{ActualCosts, SettleError, Settlement};
 use crate::server::json::{Object, Whole};
 use crate::server::problem::{Problem, child, push_escaped};
 use http::StatusCode;
+use quorate_limiter::Decide;
+use quorate_limiter::calls::{Answer, Call, CallError, Operation, ReceiptWanted};
+use quorate_limiter::receipt::{ActualCosts, SettleError, Settlement};
 use quorate_quota::amount::QUOTA_MAX;
 use quorate_quota::matching::{
     ATTRIBUTES_MAX, CHARGES_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX, Request,

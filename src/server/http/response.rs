@@ -1,15 +1,15 @@
 //! Renders verdicts, permit handles and errors as HTTP responses.
 
 use super::answer::AnswerJson;
-use crate::limiter::calls::Answer;
-use crate::limiter::permits::PermitError;
-use crate::limiter::receipt::Settlement;
 use crate::server::body_limits::BODY_MAX;
 use crate::server::problem::Problem;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use itoa::Integer as _;
+use quorate_limiter::calls::Answer;
+use quorate_limiter::permits::PermitError;
+use quorate_limiter::receipt::Settlement;
 use quorate_quota::amount::Micros;
 use quorate_quota::verdict::{HeaderChoice, HeaderFields, LimitVerdict, Reason, Verdict};
 use schemars::JsonSchema;

@@ -3,7 +3,6 @@
 use super::dialect::wire_unit;
 use super::stats::{self, Stats};
 use super::value_stats::ValueStats;
-use crate::limiter::Core;
 use crate::server::admin;
 use crate::server::error::ServerError;
 use crate::server::listen::bind;
@@ -13,6 +12,7 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use quorate_config::RatelimitOptions;
+use quorate_limiter::Core;
 use quorate_quota::policy::Policy;
 use quorate_quota::verdict::ReportedQuota;
 use std::sync::Arc;

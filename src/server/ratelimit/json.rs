@@ -4,8 +4,8 @@
 
 use super::dialect::Dialect;
 use super::metadata;
-use crate::limiter::Decide;
-use crate::limiter::calls::Call;
+use quorate_limiter::Decide;
+use quorate_limiter::calls::Call;
 
 use crate::server::problem::Problem;
 use crate::server::span::record_verdict;

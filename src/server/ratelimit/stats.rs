@@ -1,7 +1,7 @@
 //! The counters of each limit under envoyproxy/ratelimit's names, for `/stats`, statsd and Prometheus.
 
 use super::value_stats::{Hits, ValueStats};
-use crate::limiter::Core;
+use quorate_limiter::Core;
 use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 use std::sync::Arc;

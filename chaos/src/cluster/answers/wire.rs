@@ -4,7 +4,7 @@ use crate::judge::history::{Action, Answer, Bill, Change, Said};
 use crate::play::{self, Decision, Question, Response};
 use crate::workload::client;
 use anyhow::Context as _;
-use quorate::limiter::calls::Operation;
+use quorate_limiter::calls::Operation;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::Policy;
 use quorate_quota::verdict::Reason;

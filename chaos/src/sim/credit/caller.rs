@@ -5,7 +5,7 @@ use super::{Conditions, KEY, KNOWN_AFTER, QUOTA};
 use crate::sim::machine::sleep;
 use crate::sim::region::Region;
 use crate::sim::rng::SimRng;
-use quorate::limiter::calls::{Answer, Call};
+use quorate_limiter::calls::{Answer, Call};
 use quorate_quota::amount::Micros;
 use quorate_quota::verdict::{Reason, Status, Verdict};
 

@@ -2,9 +2,9 @@
 
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
-use quorate::limiter::Core;
-use quorate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use quorate::replicas::{History, HistoryFile};
+use quorate_limiter::Core;
+use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use quorate_quota::amount::Micros;
 use quorate_store::accounts::{Accounts, Saved};
 use std::sync::{Arc, Mutex, MutexGuard};

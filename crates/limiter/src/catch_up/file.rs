@@ -1,0 +1,214 @@
+//! Keeps a member's backlog on its disk while the store is away.
+//!
+//! | the file | says |
+//! | --- | --- |
+//! | is absent | nothing is missing |
+//! | is empty | costs were only in memory, so a daemon that finds it has a gap to report |
+//! | holds a backlog | none of that has been sent since. Unless it is whole, there is a gap too. |
+//! | also names a witness | its reports may have been sent, each with a receipt |
+//!
+//! The *witness* is a receipt that was issued before them. While the store has it, it has theirs too, so the
+//! next daemon sends them all again and nothing counts twice. If the store or the disk has no room for that,
+//! the file is emptied before any of its costs is sent.
+
+use crate::state::Core;
+use crate::state::backlog::Saved;
+use quorate_clock as clock;
+use quorate_quota::amount::Micros;
+use quorate_store::{Content, DataFile, ReceiptId, Written};
+use std::collections::HashSet;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+const NAME: &str = "backlog";
+/// The least time between two writes. A large backlog waits longer, so that it leaves the disk to the log.
+const GAP_MIN: Micros = Micros::millis(500);
+const BYTES_PER_SECOND: i64 = 8 << 20;
+
+/// A member's file. The default is that of a daemon without a disk, which does nothing.
+#[derive(Debug, Default)]
+pub struct BacklogFile {
+    file: Option<DataFile>,
+    on_disk: OnDisk,
+    /// The earliest time of the next write of costs, and the pause that the last one has earned.
+    next_write: Micros,
+    pause: Micros,
+    /// The earliest time to begin sending again. A store that takes only some costs would keep the disk busy.
+    next_sending: Micros,
+    inherited: Option<Inherited>,
+}
+
+/// The reports that an earlier daemon may have sent.
+#[derive(Debug)]
+pub(super) struct Inherited {
+    pub witness: ReceiptId,
+    pub reports: HashSet<ReceiptId>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum OnDisk {
+    #[default]
+    Nothing,
+    EmptyFile,
+    /// The costs of this many requests. `None` if nobody knows which, or whether any.
+    Costs(Option<u64>),
+    /// Reports that may be sent, and perhaps sums that may not.
+    Sending {
+        witness: ReceiptId,
+        requests: u64,
+        has_open_sums: bool,
+    },
+}
+
+impl BacklogFile {
+    /// Gives `core` what the last daemon has left. Call this before it decides a request.
+    #[must_use]
+    pub fn open(core: &Core, data_dir: &Path) -> Self {
+        let file = DataFile::new(data_dir, NAME);
+        let mut inherited = None;
+        let (on_disk, is_whole) = match file.read::<Saved>() {
+            Content::Absent => (OnDisk::Nothing, true),
+            // What could not be read must not turn up at a later start either.
+            Content::Empty => (OnDisk::Costs(None), false),
+            Content::Value(saved) => {
+                let is_whole = saved.is_whole;
+                inherited =
+                    saved.witness.map(|witness| Inherited { witness, reports: saved.report_ids().collect() });
+                core.backlog().update(|backlog| backlog.restore(saved, core.receipt_limits()));
+                quorate_logging::info!(
+                    "the last daemon has left charges that Redis did not take; they follow now"
+                );
+                (OnDisk::Costs(None), is_whole)
+            }
+        };
+        if !is_whole {
+            quorate_logging::warn!(
+                "the last daemon ended with charges that Redis had not taken; those that were not in data_dir yet are missing"
+            );
+            core.gaps().add();
+        }
+        Self { file: Some(file), on_disk, inherited, ..Self::default() }
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.on_disk != OnDisk::Nothing
+    }
+
+    /// No cost may be sent while this holds.
+    pub(super) fn holds_costs(&self) -> bool {
+        matches!(self.on_disk, OnDisk::Costs(_))
+    }
+
+    pub(super) fn is_sending(&self) -> bool {
+        matches!(self.on_disk, OnDisk::Sending { .. })
+    }
+
+    pub(super) fn may_begin_sending(&self) -> bool {
+        clock::now() >= self.next_sending
+    }
+
+    pub(super) fn inherited(&self) -> Option<&Inherited> {
+        self.inherited.as_ref()
+    }
+
+    /// Saves the reports with their receipts and a `witness`, so that they may be sent.
+    pub(super) async fn begin_sending(&mut self, core: &Core, witness: ReceiptId) {
+        let witness = self.inherited.as_ref().map_or(witness, |inherited| inherited.witness);
+        let (saved, requests) = core.backlog().update(|backlog| {
+            backlog.seal(core.receipt_limits());
+            (backlog.save(false).with_witness(Some(witness)), backlog.requests())
+        });
+        let sending = OnDisk::Sending { witness, requests, has_open_sums: saved.has_open_sums() };
+        // Sums that are sealed now are open in the former content.
+        self.on_disk = OnDisk::Costs(None);
+        match self.write(&saved, sending).await {
+            Written::Durably => self.start_sending_now(),
+            Written::Perhaps | Written::Not => self.empty().await,
+        }
+    }
+
+    /// Saves the receipts of sums that the next round would send, and that are open on the disk.
+    pub(super) async fn seal_sums(&mut self, core: &Core) {
+        if let OnDisk::Sending { witness, has_open_sums: true, .. } = self.on_disk
+            && core.backlog().update(|backlog| backlog.would_seal())
+        {
+            self.begin_sending(core, witness).await;
+        }
+    }
+
+    fn start_sending_now(&mut self) {
+        let now = clock::now();
+        (self.next_write, self.next_sending) = (now, now + self.pause);
+    }
+
+    /// Makes sure that the file exists and is empty.
+    pub(super) async fn empty(&mut self) {
+        let Some(file) = self.file.as_ref().filter(|_| self.on_disk != OnDisk::EmptyFile) else { return };
+        if file.write(Content::Empty).await == Written::Durably {
+            self.on_disk = OnDisk::EmptyFile;
+            self.start_sending_now();
+        }
+    }
+
+    /// Writes the backlog, if it has changed and the last write is long enough ago.
+    pub(super) async fn save(&mut self, core: &Core) {
+        let requests = core.backlog().update(|backlog| backlog.requests());
+        if self.on_disk != OnDisk::Costs(Some(requests)) && clock::now() >= self.next_write {
+            self.write_unsent(core, false).await;
+        }
+    }
+
+    /// Removes the file of an empty backlog, once the log knows of every gap.
+    pub(super) async fn remove(&mut self, core: &Core) {
+        self.inherited = None;
+        match &self.file {
+            Some(_) if core.gaps().unlogged().is_some() => self.empty().await,
+            Some(file) if file.write(Content::Absent).await == Written::Durably => {
+                self.on_disk = OnDisk::Nothing
+            }
+            _ => {}
+        }
+    }
+
+    /// Leaves the backlog of a daemon that no longer serves callers to the next one.
+    pub(super) async fn close(mut self, core: &Core) {
+        let (charges, requests) = core.backlog().update(|backlog| (backlog.len(), backlog.requests()));
+        if !core.has_backlog() {
+            self.remove(core).await;
+        } else if matches!(self.on_disk, OnDisk::Sending { requests: saved, .. } if saved == requests) {
+            // The file also has the reports of a round that the stop has cut short.
+            quorate_logging::info!(charges, "the next daemon sends the rest of the deferred charges");
+        } else if self.write_unsent(core, core.gaps().unlogged().is_none()).await != Written::Durably {
+            quorate_logging::error!(charges, "Redis is still away, so deferred charges are lost");
+        }
+    }
+
+    async fn write_unsent(&mut self, core: &Core, is_last: bool) -> Written {
+        if self.file.is_none() {
+            return Written::Not;
+        }
+        let (saved, requests) = core.backlog().update(|backlog| (backlog.save(is_last), backlog.requests()));
+        let witness = self.inherited.as_ref().map(|inherited| inherited.witness);
+        let written = self.write(&saved.with_witness(witness), OnDisk::Costs(Some(requests))).await;
+        core.backlog().is_unsaved.store(written != Written::Durably, Ordering::Relaxed);
+        written
+    }
+
+    /// `then` describes the file once it has the `saved` backlog.
+    async fn write(&mut self, saved: &Saved, then: OnDisk) -> Written {
+        let Some(file) = &self.file else { return Written::Not };
+        let content = Content::of(saved);
+        let bytes = if let Content::Value(bytes) = &content { bytes.len() } else { 0 };
+        self.pause = Micros::seconds(1).mul_div(bytes.try_into().unwrap_or(0), BYTES_PER_SECOND).max(GAP_MIN);
+        self.next_write = clock::now() + self.pause;
+        // The write goes on if this future is dropped.
+        let before = std::mem::replace(&mut self.on_disk, OnDisk::Costs(None));
+        let written = file.write(content).await;
+        match written {
+            Written::Durably => self.on_disk = then,
+            Written::Not => self.on_disk = before,
+            Written::Perhaps => {}
+        }
+        written
+    }
+}

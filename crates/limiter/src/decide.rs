@@ -1,0 +1,292 @@
+//! The entry point of the decision path.
+
+use super::calls::{Answer, Call, CallError, IdConflict, Operation, PermitError, PermitHandle};
+use super::catch_up::{self, BacklogFile};
+use super::course::{Course, Next};
+use super::credit::{self, Findings};
+use super::judge::Sight;
+use super::order::{Order, Outcome};
+use super::policy::active::ActivePolicies;
+use super::receipt::{ActualCosts, SettleError, Settlement};
+use super::relief::repayment;
+use super::relief::{deferred, store_down, unsent_permits};
+use super::state::Core;
+use super::state::backlog::Deferral;
+use super::state::new_buckets::Caller;
+use super::steps::matching::{self, Intent};
+use super::steps::{answer, record, resize, restart, screen, take};
+use super::tab::Tab;
+use super::{attempt, look, permits, settle};
+use futures::FutureExt as _;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::PermitId;
+use quorate_quota::matching::{Request, RequestError};
+use quorate_quota::verdict::Verdict;
+use quorate_store::{Store, StoreError};
+use std::future::Future;
+use std::sync::Arc;
+use tokio::time::Instant;
+use tracing::Instrument as _;
+
+/// Decides requests. Each worker thread has its own instance.
+pub trait Decide: Clone + Send + Sync + 'static {
+    /// Decides one request. Every front end makes this call.
+    ///
+    /// # Errors
+    /// See [`CallError`]. Every other failure becomes a verdict.
+    fn call(
+        &self,
+        request: &Request<'_>,
+        call: Call<'_>,
+    ) -> impl Future<Output = Result<Answer, CallError>> + Send;
+
+    /// Replaces the estimate of an admitted [`Call`] with its actual costs, once.
+    ///
+    /// # Errors
+    /// See [`SettleError`].
+    fn settle(
+        &self,
+        receipt: &str,
+        actual: ActualCosts<'_>,
+    ) -> impl Future<Output = Result<Settlement, SettleError>> + Send {
+        let _ = (receipt, actual);
+        std::future::ready(Err(SettleError::Malformed))
+    }
+
+    /// Renews the permits of a handle and returns their new lifetime.
+    ///
+    /// # Errors
+    /// See [`PermitError`].
+    fn renew(&self, token: &str) -> impl Future<Output = Result<Micros, PermitError>> + Send {
+        let _ = token;
+        std::future::ready(Err(PermitError::Unknown))
+    }
+
+    /// Releases the permits of a handle.
+    ///
+    /// # Errors
+    /// See [`PermitError`].
+    fn release(&self, token: &str) -> impl Future<Output = Result<(), PermitError>> + Send {
+        let _ = token;
+        std::future::ready(Err(PermitError::Unknown))
+    }
+
+    /// A clone that attributes new buckets to `caller`. The default implementation ignores the caller.
+    #[must_use]
+    fn on_behalf_of(&self, caller: Caller) -> Self {
+        let _ = caller;
+        self.clone()
+    }
+}
+
+/// Decides requests against the region's store. Each worker thread has one, with its own connection.
+#[derive(Clone, Debug)]
+pub struct Limiter<S> {
+    store: S,
+    core: Arc<Core>,
+    caller: Caller,
+}
+
+impl<S: Store> Limiter<S> {
+    /// A limiter that uses this connection to the store.
+    #[must_use]
+    pub fn new(store: S, core: Arc<Core>) -> Self {
+        Self { store, core, caller: Caller::ANYONE }
+    }
+
+    /// Charges the store with what `on_store_failure: allow_and_count` and `local` admit. Each daemon that
+    /// serves callers runs this once, until `stop` is ready.
+    pub async fn catch_up(self, file: BacklogFile, stop: impl Future) {
+        let (core, store) = (&self.core, &self.store);
+        tokio::select! {
+            biased;
+            () = catch_up::run(core, store, file, stop) => {}
+            never = repayment::run(core, store) => match never {},
+            never = unsent_permits::run(core, store) => match never {},
+        }
+    }
+
+    /// Decides a request with an id or named costs.
+    async fn decide_with_tab(
+        &self,
+        request: &Request<'_>,
+        call: Call<'_>,
+        deadline: Option<Instant>,
+    ) -> Result<Answer, CallError> {
+        let mut tab = Tab::new(&self.core, request, call);
+        let intent = intent_of(call.operation, || tab.permit_id());
+        let decided = self.decide(request, intent, deadline, Some(&mut tab)).await?;
+        let is_repeat = tab.is_repeat();
+        let mut answer = tab.answer(&self.core, decided.into())?;
+        if let Some(handle) = answer.permits.as_mut().filter(|_| is_repeat) {
+            // The caller counts their lifetime from this request.
+            handle.expires = self.renew(&handle.token).await.map_err(|error| match error {
+                PermitError::Unknown => IdConflict::Released.into(),
+                error => CallError::Permits(error),
+            })?;
+        }
+        Ok(answer)
+    }
+
+    /// Decides one request. It starts again if a window ends or a limit changes meanwhile, or if its
+    /// cost must be divided anew between a quota and credit.
+    async fn decide(
+        &self,
+        request: &Request<'_>,
+        intent: Intent,
+        mut deadline: Option<Instant>,
+        mut tab: Option<&mut Tab<'_>>,
+    ) -> Result<(Verdict, Option<PermitHandle>), RequestError> {
+        let (core, store) = (&*self.core, &self.store);
+        // The names of the buckets that the request has waited for, in any window.
+        let mut waited = Vec::new();
+        let (mut is_first_try, mut findings) = (true, None::<Box<Findings>>);
+        loop {
+            let active = core.active();
+            let Some(mut order) = matching::order(core, &active, request, intent, tab.as_deref_mut())? else {
+                return Ok((Verdict::undecided(request.descriptors()), None));
+            };
+            if active.takes_overrides {
+                Box::pin(resize::await_pool(core, &order.lines, deadline)).await;
+            }
+            let mut taken = Ok(());
+            if active.has_credits() && order.lines.iter().any(|line| line.is_credit()) {
+                taken = Box::pin(credit::prepare(core, store, &mut order, findings.get_or_insert_default()))
+                    .await;
+            }
+            if taken.is_ok() && order.needs_store() {
+                taken = screen::buckets(core, store, self.caller, &active, &mut order).await;
+            }
+            if taken.is_ok() && order.needs_store() {
+                taken = attempt::first(core, store, &mut order, deadline).await;
+            }
+            let mut sights = Vec::new();
+            if taken.is_err() || !is_plainly_admitted(core, &order) {
+                // Boxed, because it would enlarge the future of every request.
+                match Box::pin(self.pursue((&active, &mut order), taken, deadline, &mut waited)).await {
+                    Ok(seen) => sights = seen,
+                    Err(until) => {
+                        deadline = Some(match std::mem::take(&mut is_first_try) {
+                            true => restart::prolonged(&order, until, deadline),
+                            false => until,
+                        });
+                        continue;
+                    }
+                }
+            }
+            if let Some(findings) = &mut findings
+                && Box::pin(credit::review((&mut order, &sights), findings, &mut deadline)).await
+            {
+                continue;
+            }
+            let verdict = conclude((core, &active), request, (&order, &sights), tab, &waited);
+            let handle = match intent {
+                Intent::Acquire(id) if verdict.allowed => Some(permits::issue(core, id, &order)),
+                _ => None,
+            };
+            return Ok((verdict, handle));
+        }
+    }
+
+    /// Looks and judges after each answer of the store; then waits, changes the terms, or answers. Every
+    /// further attempt at an order is made here.
+    ///
+    /// # Errors
+    /// The request must start again, and may wait until then.
+    async fn pursue(
+        &self,
+        (active, order): (&ActivePolicies, &mut Order<'_>),
+        mut taken: Result<(), StoreError>,
+        deadline: Option<Instant>,
+        waited: &mut Vec<BucketId>,
+    ) -> Result<Vec<Sight>, Instant> {
+        let (core, store) = (&*self.core, &self.store);
+        let mut course = Course::new(core, active, deadline);
+        loop {
+            if let Err(error) = taken {
+                store_down::decide(core, order, error).await;
+            }
+            taken = match course.next(store, order, waited).await {
+                Next::Take(retake) => take::again(core, store, order, retake).instrument(course.span()).await,
+                Next::Restart(until) => return Err(until),
+                Next::Answer(sights) => return Ok(sights),
+            };
+        }
+    }
+}
+
+/// Whether the store's first answer is the last word, and a glance at the pool will do for the verdict.
+fn is_plainly_admitted(core: &Core, order: &Order<'_>) -> bool {
+    order.outcome != Outcome::Denied && !order.lines.iter().any(|line| look::needs_more(core, line))
+}
+
+/// Builds the verdict, and notes it wherever it must be remembered.
+fn conclude(
+    (core, active): (&Core, &ActivePolicies),
+    request: &Request<'_>,
+    (order, sights): (&Order<'_>, &[Sight]),
+    mut tab: Option<&mut Tab<'_>>,
+    waited: &[BucketId],
+) -> Verdict {
+    let limits = answer::limits(core, order, sights);
+    let mut verdict = answer::verdict(order, limits, request.descriptors(), active.unmatched_allowed);
+    if let Some(tab) = &mut tab {
+        tab.note(order);
+    }
+    if order.lines.iter().any(|line| line.is_deferrable()) {
+        let deferral = deferred::count(core, order, verdict.allowed, tab.as_deref().and_then(Tab::step));
+        verdict.is_deferred = deferral != Deferral::None;
+        if let (Some(tab), Deferral::Remembered(outcome)) = (&mut tab, deferral) {
+            tab.note_deferred(order, outcome);
+        }
+    }
+    if !tab.is_some_and(|tab| tab.is_repeat()) {
+        record::verdict((core, active), request, order, &verdict, waited);
+    }
+    verdict
+}
+
+impl<S: Store> Decide for Limiter<S> {
+    /// Not `async`, which would keep `call` in the future of every request.
+    fn call(
+        &self,
+        request: &Request<'_>,
+        call: Call<'_>,
+    ) -> impl Future<Output = Result<Answer, CallError>> + Send {
+        let deadline = call.deadline.map(|within| Instant::now() + within);
+        if call.id.is_some() || call.costs.is_some() {
+            return Box::pin(self.decide_with_tab(request, call, deadline)).left_future();
+        }
+        let intent = intent_of(call.operation, || PermitId(rand::random()));
+        self.decide(request, intent, deadline, None).map(plain_answer).right_future()
+    }
+
+    async fn settle(&self, receipt: &str, actual: ActualCosts<'_>) -> Result<Settlement, SettleError> {
+        settle::settle(&self.core, &self.store, self.caller, receipt, actual).await
+    }
+
+    async fn renew(&self, token: &str) -> Result<Micros, PermitError> {
+        permits::renew(&self.core, &self.store, token).await
+    }
+
+    async fn release(&self, token: &str) -> Result<(), PermitError> {
+        permits::release(&self.core, &self.store, token).await
+    }
+
+    fn on_behalf_of(&self, caller: Caller) -> Self {
+        Self { caller, ..self.clone() }
+    }
+}
+
+fn intent_of(operation: Operation, permit_id: impl FnOnce() -> PermitId) -> Intent {
+    match operation {
+        Operation::Check => Intent::Check,
+        Operation::Report => Intent::Report,
+        Operation::Acquire => Intent::Acquire(permit_id()),
+    }
+}
+
+fn plain_answer(decided: Result<(Verdict, Option<PermitHandle>), RequestError>) -> Result<Answer, CallError> {
+    Ok(decided?.into())
+}

@@ -1,0 +1,198 @@
+//! The funds of a pooled token bucket.
+
+use super::funds::Funds;
+use super::growth::{Growth, IdleBucket, Turns};
+use super::sight::{BucketLosses, Sight};
+use crate::line::{Line, Stored};
+use quorate_pool::{News, Reach, Turn, UncoveredDebt};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
+use quorate_quota::policy::{KEPT_PERCENT, OnPartition};
+
+pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
+    let policy = &*line.policy;
+    let own = IdleBucket { level: stored.level - policy.share.overdraft, rate: stored.rate, cap: stored.cap };
+    let funds = match sight.debt.filter(|_| line.has_remote_debt()) {
+        Some(debt) => in_remote_debt(line, sight, own, debt),
+        None if sight.is_blocked => blocked(line, stored, sight, own),
+        None => connected(line, stored, sight, own),
+    };
+    let most = policy.settled_cap().max(line.max_level()).max(stored.cap);
+    // A lost lease may have held everything, unless the pool knows of none. That of a slow bucket is small.
+    let knows_none = |reach: Reach| {
+        reach.out_of_reach() == Tokens::ZERO && reach.counted() <= stored.cap - policy.shape.cap
+    };
+    let is_small = policy.is_slow() || !sight.is_blocked && sight.reach().is_some_and(knows_none);
+    let lost =
+        if is_small { sight.losses.of_reserve } else { sight.losses.of_whole.max(sight.losses.of_reserve) };
+    let withheld = lost.max(BucketLosses::with_missed_refill(line, sight.losses.of_every_bucket(line)));
+    // Only the end of a change makes room for a larger cost.
+    let unsettled = if line.cost_to_judge() > line.max_level().max(stored.cap) { most } else { Tokens::ZERO };
+    Funds { most, withheld: withheld.max(unsettled), ..funds }
+}
+
+/// The numbers of a tenant's whole limit at this `level`.
+fn with_level(line: &Line<'_>, level: Tokens) -> Funds {
+    let whole = line.policy.whole_shape();
+    let refill = IdleBucket { level: level.min(whole.cap), rate: whole.rate(), cap: whole.cap };
+    Funds { reset: refill.until_next_token(), until_full: refill.time_for(whole.cap), ..Funds::default() }
+}
+
+fn connected(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> Funds {
+    let (here, leased) = (own.level, stored.cap - line.policy.shape.cap);
+    let reach = sight.recent_reach();
+    let in_pool = |reach: Reach| reach.balance() + reach.moving(leased, sight.last_request);
+    // The overflow of a refund is on its way to the pool.
+    let outside = || reach.map_or_else(|| sight.level_or_guess(line), in_pool);
+    let sure = sight.outside_sole_store(line).unwrap_or_else(outside) + stored.overflow;
+    let funds = Funds { here, sure, ..with_level(line, here + sure) };
+    if line.passes() && sight.news.is_none() {
+        return funds;
+    }
+    let claimed = reach.map(|reach| reach.claiming(sight.least_claim));
+    let maybe = claimed.map_or(sight.incoming, |reach| reach.beyond(leased, sight.last_request) - sure);
+    let stranded = match sight.lacks_refill {
+        true => line.size() - (stored.cap - stored.level) - (here + sure + maybe),
+        false => Tokens::ZERO,
+    };
+    // An idle lease goes back, and then only the reserve refills the store.
+    let may_shrink = leased.is_positive() && own.time_for(line.cost_to_judge()) > Some(UNEVEN_FOR);
+    let reserve = IdleBucket { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
+    Funds {
+        maybe,
+        stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
+        unseen: sight.unseen_reserves(line),
+        overdraft: sight.unseen_reserves(line).min(line.overdraft()),
+        lease: Some(sight.lease(line)),
+        own_growth: Growth::Rate(if may_shrink { reserve } else { own }, Micros::ZERO),
+        growth: growth(line, sight, own, here + sure + maybe.or_zero()),
+        ..funds
+    }
+}
+
+/// How the tokens that a denied caller can get will grow, which gives `Retry-After`. Store and pool have this
+/// `level` together, and the region is assumed to lease all of the pool's refill.
+fn growth(line: &Line<'_>, sight: &Sight, own: IdleBucket, level: Tokens) -> Growth {
+    let policy = &*line.policy;
+    // The reserve's own refill is left out, since it stops once the region's bucket is full.
+    let rate = policy.pool_rate().max(own.rate - policy.shape.rate());
+    // Another region's idle lease may waste the refill of `UNEVEN_FOR` before it goes back, so the forecast
+    // starts that much lower. Where regions could take turns, a caller who comes back late gets none. So
+    // there it is lowered only by what the other regions' reserves can hold.
+    let (cost, lost) = (line.cost_to_judge(), rate.during(UNEVEN_FOR));
+    let is_shared = sight.reach().is_some_and(|reach| reach.details().is_leased_elsewhere);
+    let lost = match rate.during(TURNS_WITHIN) < cost {
+        true => (is_shared || sight.is_replica).then_some(lost),
+        false => (is_shared && lost < cost)
+            .then(|| lost.min(line.size() - policy.share.burst - policy.pool_capacity)),
+    };
+    let refill = IdleBucket { level: level - lost.unwrap_or_default().or_zero(), rate, cap: Tokens::MAX };
+    // The pool refills spent tokens only after it learns of them.
+    let rate_of = |refill| Growth::Rate(refill, sight.lease_time + sight.lease_time);
+    let uneven = Some(until_even(line, sight, own, level)).filter(|time| time.is_positive());
+    let after = rate_of(refill).and(kept_refill(line, own).map(rate_of)).and(uneven.map(Growth::After));
+    let turn = |News { reach, age, .. }| Some(reach.turn()?.after(age));
+    let Some(turn) = sight.news.and_then(turn) else { return after };
+    let overdraft = policy.share.overdraft;
+    Growth::Turns(Box::new(Turns {
+        turn,
+        leased: (own.cap > policy.shape.cap).then_some(IdleBucket { cap: own.cap - overdraft, ..own }),
+        kept: own.level.min(policy.share.burst),
+        handover: Turn::handover(sight.lease_time),
+        after: [Growth::Rate(own, Micros::ZERO), after],
+    }))
+}
+
+/// Until the region's lease is evened out, the rest of the bucket refills only as far as it has room. This is
+/// for how long that keeps the cost from fitting.
+fn until_even(line: &Line<'_>, sight: &Sight, own: IdleBucket, level: Tokens) -> Micros {
+    let Some(reach) = sight.reach() else { return Micros::ZERO };
+    let level = level + reach.room(own.cap - line.policy.shape.cap, sight.last_request);
+    let time = IdleBucket { level, cap: Tokens::MAX, ..own }.time_for(line.cost_to_judge());
+    time.unwrap_or_default().min(UNEVEN_FOR)
+}
+
+/// Under `keep`, the empty burst of a kept part stays in the region, and has only that part's refill. This is
+/// how the tokens in reach grow once everything else is full, if the next request keeps all that it may.
+fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
+    let policy = &*line.policy;
+    let kept = (own.cap - policy.shape.cap).min(policy.pool_capacity.percent(KEPT_PERCENT));
+    let empty = kept - (own.level - policy.share.burst).or_zero();
+    let rate = policy.pool_rate().mul_div(kept.0, policy.pool_capacity.0);
+    let level = policy.share.burst + policy.pool_capacity - empty;
+    let is_kept = policy.policy.on_partition == Some(OnPartition::Keep) && empty.is_positive();
+    (is_kept && rate.is_positive()).then_some(IdleBucket { level, rate, cap: Tokens::MAX })
+}
+
+fn blocked(line: &Line<'_>, stored: &Stored, sight: &Sight, own: IdleBucket) -> Funds {
+    let lacks_here = stored.cap - stored.level - sight.losses.of_reserve;
+    let stranded_before = sight.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
+    let used =
+        (known_use(line, stored, sight, sight.cut_off_for) - stranded_before).max(lacks_here).or_zero();
+    let whole =
+        IdleBucket { level: line.size() - used, rate: line.policy.whole_shape().rate(), cap: Tokens::MAX };
+    Funds {
+        here: own.level,
+        stranded: (whole.level - own.level).or_zero(),
+        own_growth: Growth::Rate(IdleBucket { level: stored.level.min(whole.level), ..own }, Micros::ZERO),
+        growth: Growth::Rate(whole, Micros::ZERO),
+        reset: IdleBucket { cap: own.cap - line.policy.share.overdraft, ..own }.until_next_token(),
+        ..with_level(line, whole.level)
+    }
+}
+
+/// The denial ends once the cost fits, and either the debtors have refilled or this bucket covers their debt.
+fn in_remote_debt(line: &Line<'_>, sight: &Sight, own: IdleBucket, debt: UncoveredDebt) -> Funds {
+    // Before the pool has tokens again, the debts within the debtors' overdraft are paid too, and their
+    // reserves fill.
+    let all_debts = sight.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
+    let reserve = sight.reach().map_or(line.policy.share.burst, |reach| reach.details().debtor_reserve);
+    let needs_pool = line.cost_to_judge() > own.level.min(line.policy.share.burst);
+    // A replica's copy of the debt is up to a second older than its news.
+    let owed = if needs_pool { all_debts + reserve } else { debt.tokens.min(all_debts.or_zero()) };
+    // Debtors claim the refill of the pool and of all leases, which then take a while to come here. Their
+    // reserves' refill never does.
+    let pool_rate = line.policy.pool_rate();
+    let rate = if needs_pool && pool_rate.is_positive() { pool_rate } else { pool_rate.max(debt.rate) };
+    let refill = IdleBucket { level: own.level - owed, rate, cap: Tokens::MAX };
+    let (growth, sure) = (Growth::Rate(refill, sight.lease_time.mul_div(4, 1)), -debt.tokens.max(all_debts));
+    Funds { here: own.level, sure, growth, ..with_level(line, own.level + sure) }
+}
+
+/// What one bucket of the whole limit would lack, as far as a region knows whose outage has `lasted` so long.
+pub fn known_use(line: &Line<'_>, own: &Stored, sight: &Sight, lasted: Micros) -> Tokens {
+    let (policy, whole) = (&*line.policy, line.policy.whole_shape());
+    let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();
+    let News { reach, age, .. } = sight.news.unwrap_or_default();
+    let (mut outside, mut here, mut most) = (reach.used(), Tokens::ZERO, whole.cap);
+    let has_lease = lasted < LIVENESS_MIN;
+    if has_lease || policy.is_slow() {
+        here = (own.cap - own.level - sight.losses.of_reserve).or_zero();
+        most += (-own.level).or_zero();
+    }
+    if has_lease && own.cap > policy.shape.cap {
+        // The pool has not heard of empty burst that the region has returned since.
+        outside = reach.room(own.cap - policy.shape.cap, sight.last_request);
+    }
+    // Once the lease has ended, the store no longer shows what was spent of it.
+    if let Some((level, since)) =
+        sight.last_level.filter(|(_, since)| !has_lease && *since > lasted - LIVENESS_MIN)
+    {
+        let spent = policy.shape.cap + reach.counted() - level - sight.last_request.returned;
+        outside += after(spent - here, (since - lasted).or_zero());
+    }
+    (after(outside, age.max(lasted)) + here).min(after(most, lasted))
+}
+
+/// What the pool and the other regions can take of a refund that has overflowed the region's bucket.
+pub(super) fn room_elsewhere(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Tokens {
+    let leased = stored.cap - line.policy.shape.cap;
+    if let Some(outside) = sight.outside_sole_store(line) {
+        return (line.policy.pool_capacity - leased - outside).or_zero();
+    }
+    match (sight.old_level.filter(|_| sight.passes_refunds), sight.recent_reach()) {
+        (None, _) => Tokens::ZERO,
+        (_, Some(reach)) => reach.room(leased, sight.last_request),
+        (Some(level), None) => (line.policy.pool_capacity - leased - level).or_zero(),
+    }
+}

@@ -1,0 +1,155 @@
+//! The funds of a pooled sliding limit. The store knows when its own slots free, and the pool's forecasts
+//! tell of the other regions'.
+
+use super::funds::Funds;
+use super::growth::{Freeing, Growth};
+use super::sight::Sight;
+use crate::line::{Line, Source, Stored};
+use quorate_pool::SlotProspect;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::Forecast;
+use quorate_quota::lease_times::{LOOP_PAUSE_MAX, PUBLISH_EVERY};
+use quorate_quota::policy::Share;
+
+/// The lease loop must read that a debt has shrunk, and tell the replicas. The rest is for the store's calls.
+const DEBT_SEEN_WITHIN: Micros = Micros(LOOP_PAUSE_MAX.0 + PUBLISH_EVERY.0 + Micros::millis(150).0);
+
+pub fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
+    let here = stored.level - line.policy.share.overdraft;
+    let own = Funds { here, reset: stored.next_free, ..Funds::default() };
+    let Some((prospect, age)) = &sight.prospect else {
+        if line.passes() && !line.terms.is_alone() {
+            let sure = if sight.is_blocked { Tokens::ZERO } else { sight.level_or_guess(line) };
+            return Funds { sure, ..own };
+        }
+        let full = SlotProspect { leasable: line.policy.pool_capacity, ..SlotProspect::default() };
+        return Slots { line, stored, sight, prospect: &full, age: Micros::ZERO }.funds(own);
+    };
+    Slots { line, stored, sight, prospect, age: *age }.funds(own)
+}
+
+/// The store's answer beside the pool's forecasts, which are `age` old.
+struct Slots<'a> {
+    line: &'a Line<'a>,
+    stored: &'a Stored,
+    sight: &'a Sight,
+    prospect: &'a SlotProspect,
+    age: Micros,
+}
+
+impl Slots<'_> {
+    fn funds(&self, own: Funds) -> Funds {
+        let Self { line, stored, sight, prospect, .. } = *self;
+        let (policy, is_alone, freeing) = (&*line.policy, line.terms.is_alone(), self.freeing());
+        let outside = freeing.level.min(self.unused()) - own.here;
+        let unsettled =
+            policy.settled_pool + policy.settled_share.burst - policy.pool_capacity - policy.share.burst;
+        let next = freeing.time_for(line.scale().down(freeing.level.or_zero()) + line.scale().one());
+        let is_solvent = own.here >= Tokens::ZERO && own.here + outside >= Tokens::ZERO;
+        let own_next = Some(stored.next_free).filter(|time| time.is_positive() && is_solvent);
+        let funds = Funds {
+            stranded: prospect.stranded,
+            withheld: (prospect.lost + self.lost_here().burst + unsettled).or_zero(),
+            most: if is_alone { line.size() } else { self.largest_cost() },
+            own_growth: stored.until_fits.into(),
+            reset: next.into_iter().chain(own_next).min().unwrap_or(stored.next_free),
+            growth: self.growth(freeing),
+            ..own
+        };
+        let funds = match line.terms.source {
+            Source::Owing { up_to, .. } if is_alone && up_to.is_positive() => {
+                // A lease may have come since `up_to` was set.
+                let here = self.unused().min(stored.level - line.overdraft() + up_to);
+                Funds { here, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
+            }
+            _ if line.has_remote_debt() => {
+                let sure = outside.min(-line.owed);
+                Funds { sure, stranded: Tokens::ZERO, withheld: Tokens::ZERO, ..funds }
+            }
+            _ if sight.is_blocked || is_alone => {
+                let stranded = outside.or_zero() + prospect.stranded;
+                Funds {
+                    sure: (self.unused() - funds.here).min(Tokens::ZERO),
+                    stranded,
+                    reset: if own.here < Tokens::ZERO { funds.reset } else { stored.next_free },
+                    ..funds
+                }
+            }
+            _ => {
+                // A claim of slots is for a whole request, so no overdraft comes on top of a lease.
+                let unseen = (self.unused() - own.here - outside - funds.stranded - funds.withheld).or_zero();
+                Funds { sure: outside, unseen, lease: Some(sight.lease(line)), ..funds }
+            }
+        };
+        funds.at_most(self.unused())
+    }
+
+    /// The region's own forecast may be old. If no slot can come from elsewhere, its store knows better.
+    fn growth(&self, freeing: Freeing) -> Growth {
+        let here = self.stored.level - self.line.policy.share.overdraft;
+        let has_all = freeing.level <= here && freeing.elsewhere.end() <= self.age;
+        let forecast = Growth::Forecast(Box::new(freeing));
+        match self.stored.until_fits.filter(|_| has_all && !self.line.has_remote_debt()) {
+            Some(time) => Growth::Both(Box::new([forecast, Growth::After(time)])),
+            None => forecast,
+        }
+    }
+
+    /// A claim of slots is for a whole request, so a cost has either the pool or the overdraft.
+    fn largest_cost(&self) -> Tokens {
+        let policy = &*self.line.policy;
+        let with = |share: Share, pool: Tokens| share.burst + pool.max(share.overdraft);
+        with(policy.share, policy.pool_capacity).max(with(policy.settled_share, policy.settled_pool))
+    }
+
+    fn span(&self) -> Micros {
+        self.line.policy.shape.slide().map_or(Micros::ZERO, |slide| slide.span)
+    }
+
+    /// The reserve, if it counts as occupied because the store has lost its data.
+    fn lost_here(&self) -> Share {
+        if self.sight.losses.is_within(self.span()) { self.line.policy.share } else { Share::default() }
+    }
+
+    fn occupied_here(&self) -> Tokens {
+        self.stored.cap - self.stored.level - self.lost_here().cap()
+    }
+
+    /// What is left of the limit in all regions, as far as this one knows.
+    fn unused(&self) -> Tokens {
+        self.line.size() - self.occupied_here() - self.prospect.elsewhere.occupied_at(self.age)
+    }
+
+    /// The free slots that the region holds or could lease, without its overdraft, and when they grow.
+    fn freeing(&self) -> Freeing {
+        let Self { line, stored, sight, prospect, age } = *self;
+        let (level, elsewhere) = if line.terms.is_alone() {
+            (self.unused(), &prospect.elsewhere)
+        } else {
+            let gained = prospect.gains.occupied_at(Micros::ZERO) - prospect.gains.occupied_at(age);
+            let reserve = line.policy.share.burst - self.lost_here().burst;
+            (reserve + prospect.leasable + gained - self.occupied_here(), &prospect.gains)
+        };
+        // The region may have used slots again since its forecast.
+        let here = prospect.here.converted(|at| if at > age { at.max(age + stored.next_free) } else { at });
+        let debt = sight.debt.filter(|_| line.has_remote_debt());
+        let is_intact = prospect.stranded + prospect.lost == Tokens::ZERO
+            && debt.is_none()
+            && line.max_level() >= line.policy.settled_cap()
+            && !sight.losses.is_within(self.span());
+        // The region's forecast lacks what it has occupied since its last report.
+        let until_empty =
+            stored.until_empty.filter(|_| is_intact).map(|time| time.max(elsewhere.end() - age));
+        Freeing {
+            level,
+            elsewhere: elsewhere.clone(),
+            everywhere: Forecast::joined([elsewhere, &here]),
+            age,
+            early: (prospect.here.occupied_at(age) - self.occupied_here()).or_zero(),
+            soonest: sight.lease_time,
+            delay: debt.map_or(Micros::ZERO, |_| DEBT_SEEN_WITHIN),
+            otherwise: (!is_intact || self.unused() < line.size())
+                .then(|| stored.until_fits.filter(|_| debt.is_none()).or(until_empty).unwrap_or(self.span())),
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The funds of a limit that the region has to itself: a `split` share, an override, the local bucket of a
+//! region that is cut off, or the fallback's bucket.
+
+use super::funds::Funds;
+use super::growth::{Growth, IdleBucket};
+use super::sight::{BucketLosses, Sight};
+use crate::charge::Kind;
+use crate::line::{Line, Source, Stored};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::lease_times::LEASE_MAX;
+
+pub fn of_bucket(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
+    let funds = Funds::of_bucket(stored.level - line.owed, stored.rate, stored.cap);
+    if line.terms.source == Source::LocalBucket {
+        return Funds { withheld: sight.losses.of_whole, ..funds };
+    }
+    // A larger share comes once the other regions have given up theirs.
+    let most = line.policy.settled_cap().max(stored.cap);
+    let moved = sight.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(most));
+    let lost = sight.losses.of_reserve;
+    let coming = IdleBucket { level: funds.here, rate: line.policy.settled_share.shape().rate(), cap: most };
+    Funds {
+        most,
+        withheld: (most - stored.cap + lost).max(BucketLosses::with_missed_refill(line, moved.max(lost))),
+        growth: if most > stored.cap { Growth::Rate(coming, LEASE_MAX) } else { Growth::Never },
+        until_full: funds.until_full.filter(|_| most == stored.cap),
+        ..funds
+    }
+}
+
+/// Permits or a sliding limit in `split`, or the fallback's slots.
+pub fn of_count(line: &Line<'_>, stored: &Stored, sight: &Sight, span: Micros) -> Funds {
+    let (share, settled) = (line.policy.share.burst, line.policy.settled_share.burst);
+    let is_lost = sight.losses.is_within(span) && !line.policy.policy.counts_permits_later();
+    let lost = if is_lost { share } else { sight.losses.of_reserve };
+    Funds {
+        here: stored.level,
+        withheld: (lost + (settled - share).or_zero()).max(sight.losses.of_every_bucket(line)),
+        most: share.max(settled),
+        own_growth: stored.until_fits.into(),
+        growth: Growth::After(span + span),
+        reset: stored.next_free,
+        ..Funds::default()
+    }
+}
+
+/// The fallback knows what was admitted only for as long as it has `lasted`. It keeps the rest back, since
+/// the store may have admitted that before.
+pub fn of_fallback(line: &Line<'_>, stored: &Stored, lasted: Micros) -> Funds {
+    let (share, none) = (line.share(), Sight::default());
+    let span =
+        line.policy.policy.slides_over().or(line.policy.count.map(|(_, span)| span)).unwrap_or_default();
+    let (funds, kept_back) = match line.kind {
+        Kind::TokenBucket => {
+            let kept_back = (stored.cap - stored.rate.during(lasted)).or_zero();
+            (Funds::of_bucket(stored.level, stored.rate, stored.cap), kept_back)
+        }
+        Kind::Quota(current) => {
+            let left = current.window.end - current.now;
+            (
+                Funds { here: stored.level, growth: Growth::After(left), reset: left, ..Funds::default() },
+                stored.cap,
+            )
+        }
+        Kind::Slots => (of_count(line, stored, &none, span), share.cap() - stored.cap),
+        _ => (of_count(line, stored, &none, span), if lasted < span { share.burst } else { Tokens::ZERO }),
+    };
+    let whole = if line.policy.pooled { line.size() } else { share.cap() };
+    let stranded = (kept_back + whole - share.cap()).or_zero();
+    let growth = match line.kind {
+        Kind::TokenBucket => {
+            let rate = if line.policy.pooled { line.policy.whole_shape().rate() } else { stored.rate };
+            Growth::Rate(IdleBucket { level: funds.here + stranded, rate, cap: line.bound() }, Micros::ZERO)
+        }
+        // Slots that were taken before the outage free no later than the fallback's own.
+        Kind::Slots => Growth::After(stored.until_empty.unwrap_or(span)),
+        _ => funds.growth.clone(),
+    };
+    Funds {
+        stranded,
+        withheld: Tokens::ZERO,
+        most: line.max_level().max(line.policy.settled_cap()),
+        is_fallback: true,
+        growth,
+        ..funds
+    }
+}

@@ -1,0 +1,146 @@
+//! The verdict on each line of an order.
+
+use super::funds::{Ask, Funds};
+use super::sight::Sight;
+use super::{bucket, permits, quota, slots, unpooled};
+use crate::charge::{ChargeRule, Duty, Kind};
+use crate::line::{Line, Relief, Stored, Waited};
+use crate::order::{Order, Outcome};
+use quorate_quota::amount::Tokens;
+use quorate_quota::policy::OnStoreFailure;
+use quorate_quota::verdict::{LimitVerdict, Reason};
+
+/// The funds of a line. A line without an answer has none.
+pub fn funds_of(line: &Line<'_>, sight: &Sight) -> Funds {
+    line.stored().map_or_else(Funds::default, |stored| funds(line, stored, sight, None))
+}
+
+/// The most that the tenant may have left of a quota, in any region and with what is withheld. `used_here` is
+/// the store's count of its usage.
+pub fn left_of(line: &Line<'_>, sight: &Sight, used_here: Option<i64>) -> Tokens {
+    let Some(stored) = line.stored() else { return Tokens::ZERO };
+    let used = sight.used_everywhere(used_here);
+    let funds = funds(line, stored, sight, used);
+    funds.unspent() + quota::withheld_beside(&funds, line, stored, sight, used)
+}
+
+fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64>) -> Funds {
+    if let Some(lasted) = sight.fallback_for {
+        return unpooled::of_fallback(line, stored, lasted);
+    }
+    let funds = match (&line.kind, line.is_pooled()) {
+        (Kind::TokenBucket, true) => bucket::funds(line, stored, sight),
+        (Kind::TokenBucket, false) => unpooled::of_bucket(line, stored, sight),
+        (Kind::Quota(current), _) => quota::funds(line, stored, sight, current, used),
+        (Kind::Slots, _) => slots::funds(line, stored, sight),
+        (Kind::Count(_, span), true) => permits::funds(line, stored, sight, *span),
+        (Kind::Count(_, span), false) if line.terms.is_alone() => permits::alone(line, stored, sight, *span),
+        (Kind::Count(_, span), false) => unpooled::of_count(line, stored, sight, *span),
+        (Kind::Unlimited | Kind::Refused(_), _) => Funds::default(),
+    };
+    // The overshoot may admit a cost above the limit, but no retry can count on it.
+    Funds { most: funds.most.min(line.size()), ..funds }
+}
+
+/// For each line, whether it counts as fitting although it did not.
+///
+/// If one limit denies a request for certain, the others do not wait for their leases. Those that a lease
+/// would have served are excused, so that the answer names the right limit.
+pub fn excuses(order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
+    let is_leasable = |(line, sight): (&Line<'_>, &Sight)| {
+        // A sole region's pool refuses nothing that it has, so another line has ended that wait.
+        let was_refused = line.was_refused() && (line.waited == Waited::Outbid || !line.policy.is_sole);
+        let may_wait = line.denies() && line.may_wait() && !was_refused;
+        may_wait && funds_of(line, sight).lease_covers(line.cost_to_take())
+    };
+    if order.denying().count() < 2 {
+        return Vec::new();
+    }
+    let leasable: Vec<bool> = order.lines.iter().zip(sights).map(is_leasable).collect();
+    let is_certain = order.lines.iter().zip(&leasable).any(|(line, leasable)| line.denies() && !leasable);
+    if is_certain { leasable } else { Vec::new() }
+}
+
+/// The verdict on the line at `index`. `used_here` is the store's count of its usage.
+pub fn verdict_of(
+    (order, index): (&Order<'_>, usize),
+    sight: &Sight,
+    used_here: Option<i64>,
+    is_excused: bool,
+) -> LimitVerdict {
+    let line = &order.lines[index];
+    let (reported, descriptor) = (line.reported_limit(), line.matched.descriptor);
+    let used = sight.used_everywhere(used_here);
+    let on_failure = line.policy.policy.on_store_failure;
+    let mut verdict = match (&line.kind, line.stored()) {
+        (Kind::Unlimited, _) => LimitVerdict::unlimited(reported, descriptor),
+        (Kind::Refused(wait), _) => LimitVerdict::too_many_buckets(reported, descriptor, line.cost(), *wait),
+        (_, Some(stored)) => {
+            let funds = funds(line, stored, sight, used);
+            let fits =
+                is_excused || line.is_idle() || is_solvent(order, line, &funds).unwrap_or(line.passes());
+            let mut verdict = funds.verdict_on(reported, descriptor, (!fits).then(|| ask(order, index)));
+            (verdict.not_refunded, verdict.by_fallback) =
+                (not_refunded(line, stored, sight), order.is_store_down());
+            verdict
+        }
+        (_, None) if line.is_undivided() => {
+            LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false)
+        }
+        (_, None) if line.is_idle() => LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, true),
+        // A limit of 0 needs no store.
+        (_, None) if on_failure != OnStoreFailure::Deny && line.meets_zero_limit() => {
+            Funds::default().verdict(reported, descriptor, line.cost_to_judge(), false)
+        }
+        (_, None) => {
+            LimitVerdict::unavailable(reported, descriptor, line.cost_to_judge(), on_failure.allows())
+        }
+    };
+    if !verdict.allowed && sight.may_lack_customer {
+        verdict = LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false);
+    }
+    if line.duty() == Duty::TooLittle {
+        (verdict.allowed, verdict.reason, verdict.retry_after) = (false, Reason::OverLimit, None);
+    }
+    // A refund of lost usage may count here before the log's news of that usage.
+    verdict.used = used.filter(|_| !line.is_meter()).map(|used| used.max(0));
+    verdict.is_override = line.is_override();
+    // A store that has lost its data presumes tokens spent, of which the waiver knows better.
+    verdict.is_count_unknown |= line.terms.waiver == Some(Relief::Recovery) && !line.fits();
+    verdict.window = line.window().filter(|_| line.stored().is_some()).map(|window| window.length());
+    if line.is_suspended { verdict.suspended() } else { verdict }
+}
+
+/// For a line that only asks whether the tenant is in debt: the answer, if it differs from the store's. That
+/// went by an earlier level of the pool, and tokens may have moved since. A check stays decided as it is.
+fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool> {
+    (line.terms.has(Relief::Pool) && funds.lease.is_some()).then_some(())?;
+    let is_report = line.rule == ChargeRule::Reported;
+    match funds.here + funds.sure >= line.least_to_pass() {
+        true => is_report.then_some(true),
+        false => (line.policy.is_sole && (is_report || order.outcome != Outcome::Admitted)).then_some(false),
+    }
+}
+
+/// Two descriptors may share a bucket, so a cost must fit on top of the earlier ones.
+fn ask(order: &Order<'_>, index: usize) -> Ask {
+    let line = &order.lines[index];
+    let same =
+        || order.lines[..=index].iter().filter(|other| other.is_limited() && other.bucket() == line.bucket());
+    Ask {
+        now: same().map(|other| other.cost_to_take().or_zero()).sum::<Tokens>().max(line.least_to_pass()),
+        again: same().map(|other| other.cost_to_judge().or_zero()).sum(),
+    }
+}
+
+/// The whole tokens of a refund that have no room anywhere.
+fn not_refunded(line: &Line<'_>, stored: &Stored, sight: &Sight) -> u64 {
+    let overflow = stored.overflow.min(-line.cost());
+    if !overflow.is_positive() {
+        return 0;
+    }
+    // A quota's bucket has room for all that the region has charged.
+    let has_pool = line.kind == Kind::TokenBucket && line.is_pooled();
+    let room = if has_pool { bucket::room_elsewhere(line, stored, sight) } else { Tokens::ZERO };
+    u64::try_from(line.scale().count(overflow - room)).unwrap_or(0)
+}

@@ -1,0 +1,259 @@
+//! The policies in force in this region, compiled for the decision path.
+
+pub use super::one::{ActivePolicy, Past};
+
+use super::change_times;
+use super::checked_first::CheckedFirst;
+use super::customers::{ActiveCustomers, PolicyRef};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::limit::{Limit, TokenBucket, Unit};
+use quorate_quota::matching::Matcher;
+use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Share};
+use quorate_quota::redaction::Redaction;
+use quorate_store::maps::PolicyMap;
+use quorate_telemetry::Metrics;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Tells one set of policies and customers from all others. A clone may be changed, so it gets a new number.
+#[derive(Debug)]
+pub(crate) struct Revision(u64);
+
+impl Revision {
+    pub fn number(&self) -> u64 {
+        self.0
+    }
+}
+
+impl Default for Revision {
+    fn default() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+impl Clone for Revision {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+/// An immutable set of policies. The lease loop replaces it as a whole. Clones are cheap.
+#[derive(Clone, Debug)]
+pub struct ActivePolicies {
+    /// The cluster's policy version, or 0 until the policies are read.
+    pub version: u64,
+    /// Turns requests into charges.
+    pub matcher: Arc<Matcher>,
+    /// Whether a descriptor that matches no policy is allowed.
+    pub unmatched_allowed: bool,
+    /// The stand-in policy for Envoy overrides that match no policy.
+    pub overrides: Arc<ActivePolicy>,
+    /// Whether any policy is a fixed-window quota or a meter.
+    pub has_windows: bool,
+    /// Whether any policy [takes overrides](Policy::takes_overrides).
+    pub takes_overrides: bool,
+    /// Whether any policy counts usage.
+    pub keeps_usage: bool,
+    /// Whether any policy has leases or standing allotments that last as long as the region is live.
+    pub needs_liveness: bool,
+    /// The store's clock or note is still unread, so the level of absent buckets is unknown. The limiter must
+    /// not take from the store.
+    pub awaits_store: bool,
+    pub customers: ActiveCustomers,
+    pub(crate) revision: Revision,
+    policies: Arc<PolicyMap<ActivePolicy>>,
+    /// The ids in the order of the policy file.
+    order: Arc<[u32]>,
+    /// `None` unless a quota has `then`.
+    credits: Option<Arc<Credits>>,
+}
+
+/// The ids of the quotas with `then`, and of their credits.
+#[derive(Debug)]
+struct Credits {
+    by_quota: BTreeMap<u32, u32>,
+    all: BTreeSet<u32>,
+}
+
+impl Credits {
+    fn of(policies: &[ActivePolicy]) -> Option<Arc<Self>> {
+        let prepaid = policies.iter().filter(|p| p.policy.is_prepaid());
+        let ids: BTreeMap<&str, u32> = prepaid.map(|p| (&*p.policy.name, p.id)).collect();
+        let by_quota: BTreeMap<u32, u32> =
+            policies.iter().filter_map(|p| Some((p.id, *ids.get(p.policy.then.as_deref()?)?))).collect();
+        (!by_quota.is_empty()).then(|| Arc::new(Self { all: by_quota.values().copied().collect(), by_quota }))
+    }
+}
+
+impl ActivePolicies {
+    /// The placeholder until policies are read: see [`Self::is_known`].
+    #[must_use]
+    pub fn none(unmatched_allowed: bool, metrics: &Metrics) -> Self {
+        Self::new(0, Vec::new(), unmatched_allowed, metrics)
+    }
+
+    /// Whether the cluster's policies have been read. Until then no request may pass as unmatched.
+    #[must_use]
+    pub fn is_known(&self) -> bool {
+        self.version > 0
+    }
+
+    /// Compiles the policies.
+    #[must_use]
+    pub fn new(
+        version: u64,
+        policies: Vec<ActivePolicy>,
+        unmatched_allowed: bool,
+        metrics: &Metrics,
+    ) -> Self {
+        let matcher = Arc::new(Matcher::new(policies.iter().map(|p| (p.id, &*p.policy))));
+        let takes_overrides = policies.iter().any(|p| p.policy.takes_overrides);
+        let has_windows = policies.iter().any(|p| p.policy.window_period().is_some());
+        let keeps_usage = policies.iter().any(|p| p.policy.keeps_usage.is_some());
+        let needs_liveness =
+            policies.iter().any(|p| p.policy.needs_liveness() || p.policy.holds_permits_alone());
+        let (order, credits) = (policies.iter().map(|p| p.id).collect(), Credits::of(&policies));
+        let policies = Arc::new(policies.into_iter().map(|p| (p.id, p)).collect());
+        let overrides = Arc::new(override_policy(metrics));
+        Self {
+            version,
+            matcher,
+            unmatched_allowed,
+            overrides,
+            has_windows,
+            takes_overrides,
+            keeps_usage,
+            needs_liveness,
+            awaits_store: false,
+            customers: ActiveCustomers::default(),
+            revision: Revision::default(),
+            policies,
+            order,
+            credits,
+        }
+    }
+
+    /// Whether any quota has `then`.
+    pub(crate) fn has_credits(&self) -> bool {
+        self.credits.is_some()
+    }
+
+    /// The id of the credit that a quota's `then` names.
+    pub(crate) fn credit_of(&self, quota: u32) -> Option<u32> {
+        self.credits.as_ref()?.by_quota.get(&quota).copied()
+    }
+
+    /// Whether a `then` names this policy, so that it does not apply by itself.
+    pub(crate) fn is_credit(&self, id: u32) -> bool {
+        self.credits.as_ref().is_some_and(|credits| credits.all.contains(&id))
+    }
+
+    /// Derives bucket ids from the redacted form of values.
+    #[must_use]
+    pub(crate) fn redacting(self, redaction: &Redaction) -> Self {
+        Self {
+            matcher: Arc::new(Arc::unwrap_or_clone(self.matcher).with_redaction(redaction.clone())),
+            ..self
+        }
+    }
+
+    /// Whether both are the same apart from their customers.
+    #[must_use]
+    pub fn has_policies_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.policies, &other.policies)
+    }
+
+    /// A policy by its id in the pool.
+    #[must_use]
+    pub fn policy(&self, id: u32) -> Option<&ActivePolicy> {
+        self.policies.get(&id)
+    }
+
+    /// All policies, in the order in which they match.
+    pub fn in_order(&self) -> impl Iterator<Item = &ActivePolicy> {
+        self.order.iter().filter_map(|id| self.policy(*id))
+    }
+
+    /// All policies, in no particular order.
+    pub fn policies(&self) -> impl Iterator<Item = &ActivePolicy> {
+        self.policies.values()
+    }
+
+    /// Notes which limits differ from those `before`, because these take their place `now`.
+    pub(crate) fn note_changes(&mut self, before: &Self, now: Micros) {
+        // Policies that are shared have not changed.
+        for policy in Arc::get_mut(&mut self.policies).into_iter().flat_map(|all| all.values_mut()) {
+            let former = before.policy(policy.id);
+            policy.changed_at = former.and_then(|former| change_times::of_policy(former, policy, now));
+        }
+        if before.is_known() && self.policies().any(change_times::follows_customers) {
+            let (old, new) = (&before.customers, &mut self.customers);
+            new.changes = old.changes.updated(&old.book, &new.book, now);
+        }
+    }
+
+    /// The window of a quota's bucket at cluster time `now`.
+    #[must_use]
+    pub fn window_at(&self, policy: &ActivePolicy, bucket: BucketId, now: Micros) -> Option<Window> {
+        self.customers.book.window_at(&policy.policy, bucket, now)
+    }
+
+    /// The policy `id` as it applies to `bucket`. A quota's bucket is that of the window from `start`.
+    #[must_use]
+    pub fn policy_of(&self, id: u32, bucket: BucketId, start: Option<Micros>) -> Option<PolicyRef<'_>> {
+        Some(self.sized(self.policy(id)?, bucket, start, None))
+    }
+
+    /// Like [`Self::policy_of`], for a request that may bring a `quota` of its own.
+    #[inline]
+    pub(crate) fn sized<'a>(
+        &self,
+        shared: &'a ActivePolicy,
+        bucket: BucketId,
+        start: Option<Micros>,
+        quota: Option<u64>,
+    ) -> PolicyRef<'a> {
+        let own = if shared.policy.is_sized() || !self.customers.schedules.is_empty() {
+            self.customers.own(shared, bucket, start, quota)
+        } else {
+            None
+        };
+        PolicyRef { shared, own }
+    }
+}
+
+fn override_policy(metrics: &Metrics) -> ActivePolicy {
+    let policy = Policy {
+        name: "override".into(),
+        domain: "".into(),
+        matches: Vec::new(),
+        limit: Limit::TokenBucket(TokenBucket { amount: 0, per: Unit::Second, burst: 0 }),
+        mode: Mode::Split,
+        reserve: Reserve::default(),
+        weights: BTreeMap::new(),
+        charge: Charging::Fitting,
+        wait: Micros::ZERO,
+        on_store_failure: OnStoreFailure::Deny,
+        shadow: false,
+        calendar: None,
+        gateway: None,
+        cost: None,
+        plans: None,
+        keeps_usage: None,
+        scale: Default::default(),
+        takes_overrides: false,
+        counted_as: None,
+        moves: 0,
+        then: None,
+        meter: None,
+        pooling: Default::default(),
+        on_partition: None,
+    };
+    let mut policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);
+    policy.checked_first = CheckedFirst::for_overrides();
+    policy
+}

@@ -1,0 +1,106 @@
+//! A policy as it applies to a bucket with a limit of its own, or in a window with an earlier layout.
+
+use super::change_times::PlanChanges;
+use super::one::ActivePolicy;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Book;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{Layouts, Policy, Schedule, Share};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+
+/// The customers, and what a region needs to find its share of a bucket's own limit.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ActiveCustomers {
+    pub book: Book,
+    /// By policy id.
+    pub layouts: Arc<BTreeMap<u32, Layouts>>,
+    /// By policy id. A schedule takes precedence over `layouts`. An edition has the schedules at its end.
+    #[serde(skip)]
+    pub schedules: Arc<BTreeMap<u32, Schedule>>,
+    /// The region's index in the layouts and schedules.
+    pub region: usize,
+    /// See [`upgraded_at`](super::overrides::upgraded_at).
+    pub upgraded_at: Micros,
+    /// When this daemon first saw each change of a plan. The times are its own, so no edition has them.
+    #[serde(skip)]
+    pub changes: PlanChanges,
+}
+
+/// A policy in force, and its copy with a bucket's own limit if that differs.
+#[derive(Clone, Debug)]
+pub struct PolicyRef<'a> {
+    pub(crate) shared: &'a ActivePolicy,
+    pub(crate) own: Option<Arc<ActivePolicy>>,
+}
+
+impl Deref for PolicyRef<'_> {
+    type Target = ActivePolicy;
+
+    #[inline]
+    fn deref(&self) -> &ActivePolicy {
+        self.own.as_deref().unwrap_or(self.shared)
+    }
+}
+
+impl ActiveCustomers {
+    /// `None` if the policy applies to the bucket as it is.
+    pub(super) fn own(
+        &self,
+        shared: &ActivePolicy,
+        bucket: BucketId,
+        start: Option<Micros>,
+        quota: Option<u64>,
+    ) -> Option<Arc<ActivePolicy>> {
+        let policy = &*shared.policy;
+        let schedule = self.schedules.get(&shared.id).zip(start);
+        let layouts = || self.layouts.get(&shared.id).filter(|_| policy.is_sized());
+        let quota = quota.or_else(|| self.book.adjustment(bucket).quota);
+        let limit = self.book.limit_with(policy, bucket, quota).unwrap_or_else(|| policy.limit.clone());
+        let is_usual = limit == policy.limit || planted(Bug::DefaultReserveForAll);
+        let changed_at = self.changes.of(shared, &self.book, bucket);
+        let holdings = match schedule {
+            Some((schedule, start)) if is_usual && schedule.is_newest(start) => return None,
+            Some((schedule, start)) => schedule.holdings(&limit, policy.scale, start)?,
+            None if is_usual && changed_at == shared.changed_at && !layouts()?.is_capped(start) => {
+                return None;
+            }
+            None => layouts()?.holdings(&limit, policy.scale, start)?,
+        };
+        let settled = holdings.lack.and_then(|_| match schedule {
+            Some((schedule, start)) => schedule.entitled(&limit, policy.scale, start),
+            None => layouts()?.settled(&limit, policy.scale),
+        });
+        let mut applied = with_limit(policy, limit);
+        if let Some(layout) = schedule.map(|(schedule, start)| schedule.layout_at(start)) {
+            (applied.mode, applied.wait) = (layout.mode(), layout.wait());
+        }
+        let share = holdings.share(self.region);
+        let share =
+            settled.as_ref().map_or(share, |settled| share.on_the_way_to(&settled.share(self.region)));
+        let mut own = shared.resized(applied, &holdings.division, share);
+        (own.initial, own.changed_at, own.pool_capacity) = (shared.initial, changed_at, holdings.pool.1);
+        own.settled_pool = settled.as_ref().map_or(holdings.pool.1, |division| division.pool().1);
+        own.settled_share = settled.map_or(share, |division| division.share(self.region));
+        if let Some(start) = start {
+            own.topped_up =
+                policy.scale.tokens(self.book.adjustment(bucket).added.try_into().unwrap_or(i64::MAX));
+            // The policy's own cap stands for a missed change of time zone.
+            let is_late = shared.previous_share.is_some_and(|(before, _)| start < before);
+            let share = if is_late { Share::default() } else { share };
+            own.previous_share = (is_late || holdings.lack.is_some()).then_some((Micros::MAX, share));
+            own.was_never_pooled = schedule.is_some() || !holdings.has_had_pool;
+            own.may_be_pooled = schedule.is_some() && holdings.has_had_pool;
+        }
+        Some(Arc::new(own.where_sole(shared.is_sole)))
+    }
+}
+
+/// A copy for one bucket, which needs no weights.
+pub(super) fn with_limit(policy: &Policy, limit: Limit) -> Policy {
+    Policy { limit, weights: BTreeMap::new(), ..policy.clone() }
+}

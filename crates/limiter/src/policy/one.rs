@@ -1,0 +1,343 @@
+//! One policy in force in this region.
+
+use super::checked_first::CheckedFirst;
+use super::cluster_time::ClusterTime;
+use quorate_pool::{Known, Until};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::{BucketId, DebtRule, Initial, InitialLevel, Moves, ReserveShape, StoreWindow};
+use quorate_quota::calendar::Window;
+use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
+use quorate_quota::lease_times::CATCH_UP_MAX;
+use quorate_quota::limit::{Limit, Period};
+use quorate_quota::policy::{Division, Policy, Share, unleased_lack_max};
+use quorate_store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowPast};
+use quorate_telemetry::{Metrics, PolicyMetrics};
+use std::sync::Arc;
+
+/// See [`ActivePolicy::local_wait`].
+const LOCAL_LEASE_WAIT: Micros = Micros::millis(250);
+
+/// One policy in force.
+#[derive(Debug)]
+pub struct ActivePolicy {
+    /// The policy's id in the pool.
+    pub id: u32,
+    /// The policy as configured.
+    pub policy: Arc<Policy>,
+    /// How the limit is divided. `None` if unlimited.
+    pub division: Option<Division>,
+    /// See [`Take::edition`]. Zero on a member.
+    pub edition: u64,
+    /// The reserve that the region may currently use without coordination.
+    pub share: Share,
+    /// The reserve once pending policy changes have settled.
+    pub settled_share: Share,
+    /// [`Self::share`] as a bucket, with the rate discounted for clock drift.
+    pub shape: ReserveShape,
+    /// The kind and span of a counted limit.
+    pub count: Option<(CountKind, Micros)>,
+    /// The level of absent buckets; `None` means full. For a counted limit, it caps usage until one span
+    /// after its time. Quotas use a [`StoreWindow`] instead.
+    pub initial: Option<InitialLevel>,
+    /// See [`Initial::Changed`].
+    pub(super) changed_at: Option<Micros>,
+    /// The period of a fixed-window quota.
+    pub period: Option<Period>,
+    /// How long callers may still hold permits that the store has lost.
+    pub permit_lifetime: Micros,
+    /// Windows that began before this cluster time use this share instead of [`Self::share`].
+    pub previous_share: Option<(Micros, Share)>,
+    /// The quota had no pool at any time in the windows that use [`Self::previous_share`].
+    pub was_never_pooled: bool,
+    /// See [`ChargeWindow::may_be_pooled`].
+    pub may_be_pooled: bool,
+    /// What the region's accounts must know of a `split` quota's running windows.
+    pub past: Past,
+    /// Whether the limit has a pool.
+    pub pooled: bool,
+    /// See [`Cluster::has_one_holder`](quorate_pool::Cluster::has_one_holder).
+    pub is_sole: bool,
+    /// The tokens in a full pool of one bucket.
+    pub pool_capacity: Tokens,
+    /// The tokens in a full pool once no former layout concerns the bucket.
+    pub settled_pool: Tokens,
+    /// The part of a bucket's own quota that ends with its window.
+    pub topped_up: Tokens,
+    /// Whether a gateway has asked without a cost of the descriptor's own.
+    pub(crate) checked_first: CheckedFirst,
+    bound: Option<(Rate, Tokens)>,
+    /// The policy's counters. The copy for a customer's request shares them all at once.
+    pub metrics: Arc<PolicyMetrics>,
+}
+
+/// See [`WindowPast`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Past {
+    pub largest_share: Option<(Until, Tokens)>,
+    pub given_back_at: Option<Micros>,
+}
+
+impl ActivePolicy {
+    /// The region's share in a window.
+    #[must_use]
+    pub fn share_in(&self, window: Window) -> Share {
+        self.previous_share
+            .filter(|(before, _)| window.start < *before)
+            .map_or(self.share, |(_, share)| share)
+    }
+
+    /// What the store is to assume of a token bucket that it does not hold, or holds under a former limit.
+    #[must_use]
+    pub fn initial_for_store(&self) -> Initial {
+        self.initial.map(Initial::Level).or(self.changed_at.map(Initial::Changed)).unwrap_or_default()
+    }
+
+    /// The region's bucket in a window.
+    #[must_use]
+    pub fn shape_in(&self, window: Window) -> ReserveShape {
+        let share = self.share_in(window);
+        ReserveShape::windowed(share.cap()).with_overdraft(share.overdraft)
+    }
+
+    /// A policy of which the region may use `share`. An unlimited policy has no `division`.
+    #[must_use]
+    pub fn new(
+        id: u32,
+        policy: Arc<Policy>,
+        division: Option<&Division>,
+        share: Share,
+        initial: Option<InitialLevel>,
+        metrics: &Metrics,
+    ) -> Self {
+        let metrics = Arc::new(metrics.policy(&policy.name, policy.mode_name()));
+        Self::counting_in(id, policy, division, share, initial, metrics)
+    }
+
+    /// This policy with another limit.
+    pub(super) fn resized(&self, policy: Policy, division: &Division, share: Share) -> Self {
+        let resized = Self::counting_in(
+            self.id,
+            Arc::new(policy),
+            Some(division),
+            share,
+            None,
+            Arc::clone(&self.metrics),
+        );
+        let Self { edition, permit_lifetime, past, is_sole, .. } = *self;
+        Self { edition, permit_lifetime, past, is_sole, ..resized }
+    }
+
+    /// This policy where one region serves, or several do. Call this once [`Self::pool_capacity`] is set.
+    #[must_use]
+    pub fn where_sole(self, is_sole: bool) -> Self {
+        let moves = Moves { count: self.policy.moves, pool: self.pool_capacity, rate: self.pool_rate() };
+        let moves = if is_sole || moves.count > 0 { moves } else { Moves::default() };
+        Self { is_sole, shape: self.shape.after(moves), ..self }
+    }
+
+    fn counting_in(
+        id: u32,
+        policy: Arc<Policy>,
+        division: Option<&Division>,
+        share: Share,
+        initial: Option<InitialLevel>,
+        metrics: Arc<PolicyMetrics>,
+    ) -> Self {
+        let period = policy.period();
+        let pool_capacity = division.filter(|d| d.pooled).map_or(Tokens::ZERO, |d| {
+            (d.burst + d.overshoot() - d.shares.iter().map(Share::cap).sum()).or_zero()
+        });
+        let pooled = division.is_some_and(|d| d.pooled);
+        Self {
+            id,
+            share,
+            settled_share: share,
+            division: division.cloned(),
+            edition: 0,
+            shape: match policy.slide() {
+                Some(slide) => ReserveShape::sliding(slide, share.cap()),
+                None if period.is_some() => ReserveShape::windowed(share.cap()),
+                None => share.shape(),
+            }
+            .with_overdraft(share.overdraft),
+            initial,
+            changed_at: None,
+            period,
+            permit_lifetime: Micros::ZERO,
+            previous_share: None,
+            was_never_pooled: false,
+            may_be_pooled: false,
+            past: Past::default(),
+            pooled,
+            is_sole: false,
+            pool_capacity,
+            settled_pool: pool_capacity,
+            topped_up: Tokens::ZERO,
+            checked_first: CheckedFirst::for_policy(),
+            bound: division.map(|d| (d.rate, d.burst + d.overshoot())),
+            count: CountKind::of(&policy),
+            metrics,
+            policy,
+        }
+    }
+
+    /// The rate and burst (with overshoot) that all regions together may admit per bucket. `None` if
+    /// unlimited.
+    #[must_use]
+    pub fn bound(&self) -> Option<(Rate, Tokens)> {
+        self.bound
+    }
+
+    /// What the pool need not work out again for a bucket in this `window`.
+    pub(crate) fn known_in(&self, window: Option<Window>) -> Known<'_> {
+        let division = self.division.as_ref().filter(|_| self.policy.plans.is_some());
+        let holdings = division.map(|division| (division, self.pool_capacity));
+        Known { holdings, ..Known::only(window) }
+    }
+
+    /// How long a request may wait for a lease.
+    pub(crate) fn wait(&self) -> Micros {
+        self.policy.wait.max(self.local_wait())
+    }
+
+    /// In a cluster of one member a lease takes only a write to its disk, as the account of a `split` quota
+    /// does. No `wait` denies a request for that time. Zero in other clusters.
+    pub(crate) fn local_wait(&self) -> Micros {
+        let is_local =
+            self.division.as_ref().is_some_and(|division| division.pooled && division.shares.len() == 1);
+        if is_local { LOCAL_LEASE_WAIT } else { Micros::ZERO }
+    }
+
+    /// The most that a bucket of the region can hold once changes have settled: its reserve and the pool.
+    pub(crate) fn settled_cap(&self) -> Tokens {
+        self.settled_share.cap() + self.settled_pool
+    }
+
+    /// The refill of a token bucket's whole pool. The Raft clock is slow too, so the discount for drift
+    /// counts twice.
+    pub(crate) fn pool_rate(&self) -> Rate {
+        self.division.as_ref().map_or(Rate::ZERO, |division| division.pool().0.discount(2 * DRIFT_PPM))
+    }
+
+    /// Whether the pool has seen another `count` of [moves](Moves) than this policy. Its level and the
+    /// reserve's then belong to different layouts, and must not be added. Only a sole region counts moves.
+    pub fn differs_in_moves(&self, count: impl FnOnce() -> Option<u32>) -> bool {
+        self.is_sole && count().is_some_and(|count| count != self.policy.moves)
+    }
+
+    /// Whether a sole region must lease the pool's rate for a token bucket that `lacks` this much, and
+    /// refills at this `rate`.
+    pub(crate) fn needs_whole_rate(&self, lacks: Tokens, rate: Rate) -> bool {
+        self.is_sole && lacks > unleased_lack_max(self.whole_shape().cap) && rate < self.pool_rate()
+    }
+
+    /// One token bucket for the whole limit. It refills slower than written, in case a clock is fast.
+    pub(crate) fn whole_shape(&self) -> ReserveShape {
+        let Limit::TokenBucket(limit) = self.policy.limit else { return ReserveShape::default() };
+        ReserveShape::refilling(limit.rate().discount(DRIFT_PPM), limit.burst())
+    }
+
+    /// The time in which the whole limit fills, if the pool can make up for most of an outage soon after it.
+    pub(crate) fn quick_fill(&self) -> Option<Micros> {
+        let Limit::TokenBucket(limit) = self.policy.limit else { return Some(Micros::ZERO) };
+        limit.rate().time_for(limit.burst()).filter(|fill| *fill <= CATCH_UP_MAX + CATCH_UP_MAX)
+    }
+
+    pub(crate) fn is_slow(&self) -> bool {
+        self.quick_fill().is_none()
+    }
+
+    /// What the region may use of a counted limit with this span.
+    #[must_use]
+    pub fn allowance(&self, span: Micros) -> Allowance {
+        let limit = self.share.burst.floor();
+        let (cap, capped_until) =
+            self.initial.map_or((limit, Micros::ZERO), |i| (i.level.floor(), i.at + span));
+        let leased = self.pooled.then(LeasedPermits::default);
+        let (loss_span, forgives_loss) = (self.permit_lifetime, self.policy.counts_permits_later());
+        let whole = self.bound.filter(|_| self.pooled).map(|(_, whole)| whole.floor());
+        Allowance { limit, span, capped_until, cap, loss_span, forgives_loss, whole, leased }
+    }
+
+    /// The allowance of pooled permits that the region decides alone: the whole limit, whatever its lease.
+    pub(crate) fn allowance_alone(&self, span: Micros) -> Allowance {
+        let own = self.allowance(span);
+        own.whole.map_or(own, |limit| Allowance { limit, capped_until: Micros::ZERO, leased: None, ..own })
+    }
+
+    /// Ties the charge at this index to its bucket's account for a window.
+    #[must_use]
+    pub fn account(&self, charge: usize, window: Window, now: Micros) -> ChargeWindow {
+        let is_capped = self.previous_share.is_some_and(|(before, _)| window.start < before);
+        let split_since_start = !is_capped || self.was_never_pooled;
+        ChargeWindow {
+            charge,
+            window,
+            now,
+            split_since_start,
+            is_capped,
+            may_be_pooled: self.may_be_pooled,
+            scale: self.policy.scale,
+            past: self.past_of(window),
+        }
+    }
+
+    /// When the store counts this window from and until. `None` while cluster time is unknown.
+    #[must_use]
+    pub fn store_window(&self, window: Window, time: &ClusterTime) -> Option<StoreWindow> {
+        time.for_store(self.past_of(window).counted(window))
+    }
+
+    /// What has happened to a `split` quota in this window.
+    fn past_of(&self, window: Window) -> WindowPast {
+        let largest = self.past.largest_share.filter(|(until, _)| until.concerns(window));
+        WindowPast {
+            largest_share: largest.map_or(Tokens::ZERO, |(_, share)| share),
+            given_back_at: self
+                .past
+                .given_back_at
+                .filter(|at| !self.pooled && (window.start..window.end).contains(at)),
+        }
+    }
+
+    /// A store call that takes `cost` from a single bucket.
+    #[must_use]
+    pub fn take(&self, bucket: BucketId, cost: Tokens) -> Take {
+        let enforce = true;
+        let Some((kind, span)) = self.count else {
+            let (shape, initial) = (self.shape, self.initial_for_store());
+            let charge = TakeCharge { bucket, shape, initial, cost, enforce, debt: DebtRule::default() };
+            return Take::of([Charge::Bucket(charge)]);
+        };
+        let (bucket, allowance, action) =
+            (kind.bucket_id(bucket, span), self.allowance(span), CountAction::Count);
+        Take::of([Charge::Count(CountCharge {
+            bucket,
+            kind,
+            allowance,
+            cost,
+            action,
+            enforce,
+            debt_max: None,
+        })])
+    }
+
+    /// Like [`Self::take`], for a quota window.
+    #[must_use]
+    pub fn take_in(
+        &self,
+        (window, now): (Window, Micros),
+        for_store: StoreWindow,
+        bucket: BucketId,
+        cost: Tokens,
+    ) -> Take {
+        let mut take = self.take(bucket, cost);
+        if !self.pooled {
+            take.accounts = AccountedCharges::new(std::iter::once(self.account(0, window, now)));
+        }
+        if let [Charge::Bucket(charge)] = &mut take.charges[..] {
+            (charge.shape, charge.initial) = (self.shape_in(window), Initial::Window(for_store));
+        }
+        take
+    }
+}

@@ -1,0 +1,63 @@
+//! Limits that come with a descriptor.
+//!
+//! Such an override is a `split` limit that this region has whole, unless its policy
+//! [takes it](Policy::takes_overrides). Then it becomes the bucket's quota, which the pool must learn first.
+
+use super::active::{ActivePolicies, ActivePolicy};
+use super::cluster_time::ClusterTime;
+use super::customers::{PolicyRef, with_limit};
+use quorate_clock as clock;
+use quorate_quota::amount::{Micros, Scale};
+use quorate_quota::bucket::{BucketId, ReserveShape};
+use quorate_quota::limit::{Limit, TokenBucket};
+use quorate_quota::policy::{Mode, Policy, Pooling};
+use quorate_store::RegionStore;
+use std::sync::Arc;
+
+/// Younger data comes from a daemon that started together with this one.
+const TOGETHER: Micros = Micros::seconds(2);
+
+/// The time that a daemon notes in a store without such a note: when an earlier release stopped using it, or
+/// zero if none did. Overrides keep that release's token buckets in the windows that began before.
+pub fn upgraded_at(store: &impl RegionStore) -> Micros {
+    let is_kept = store.session().borrow().session().is_some_and(|session| session.kept);
+    let is_inherited = is_kept && store.now() - store.dataset_origin().start > TOGETHER;
+    if is_inherited { clock::wall() } else { Micros::ZERO }
+}
+
+/// The policy and bucket of a regional override, which replaces the limit of `shared`.
+pub(crate) fn regional<'a>(
+    (active, shared): (&ActivePolicies, &'a ActivePolicy),
+    limit: TokenBucket,
+    (bucket, former): (BucketId, BucketId),
+    time: &ClusterTime,
+) -> (PolicyRef<'a>, BucketId) {
+    let (own, bucket) = match Limit::of_envoy(limit.amount, limit.per) {
+        Limit::Quota(quota)
+            if time.now().is_none_or(|now| quota.per.window_at(now).start < active.customers.upgraded_at) =>
+        {
+            (Limit::TokenBucket(limit), former)
+        }
+        own => (own, bucket),
+    };
+    let (mode, pooling, scale) = (Mode::Split, Pooling::AsWritten, Scale::Micro);
+    let (plans, keeps_usage, calendar, then) = (None, None, None, None);
+    let policy = Policy {
+        mode,
+        pooling,
+        scale,
+        plans,
+        keeps_usage,
+        calendar,
+        then,
+        ..with_limit(&shared.policy, own)
+    };
+    let own = policy.divide(std::slice::from_ref(&policy.name)).map(|division| {
+        let mut own = shared.resized(policy, &division, division.shares.first().copied().unwrap_or_default());
+        if own.period.is_none() {
+            own.shape = ReserveShape::refilling(limit.discounted_rate(), limit.burst());
+        }
+        Arc::new(own)
+    });
+    (PolicyRef { shared, own }, bucket)
+}

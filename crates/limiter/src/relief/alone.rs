@@ -1,0 +1,167 @@
+//! `on_partition: local`: a region that is cut off decides by the whole limit, less what it knows to be used.
+//!
+//! | limit | meanwhile | afterwards |
+//! | --- | --- | --- |
+//! | token bucket | charges go to a *local bucket* of the whole limit: see `bucket` | what that lacks becomes a debt |
+//! | quota, sliding limit | the bucket may go into debt by what the pool and the other regions last had | the pool hears of the debt |
+//! | permits | the store allows the whole limit, whatever its lease: see `permits` | a lease covers those in use |
+//!
+//! So does a region that is in touch, for each bucket that has found its memory for leases full.
+//!
+//! The store knows nothing of this. It decides each charge atomically, so all daemons of a region share one
+//! limit.
+
+mod bucket;
+mod hand_back;
+pub(crate) mod permits;
+
+pub use bucket::refill;
+pub use hand_back::hand_back;
+
+use crate::charge::Kind;
+use crate::judge::{self, Sight};
+use crate::line::{Line, Relief, Source, Terms};
+use crate::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
+use crate::order::Order;
+use crate::state::Core;
+use crate::state::served::Entry;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{Initial, WindowStart};
+use quorate_quota::lease_times::CATCH_UP_MAX;
+use quorate_store::{Store, StoreError};
+
+/// Whether any request may be concerned. Almost always false.
+pub(crate) fn may_apply(core: &Core) -> bool {
+    core.served().has_any() || core.faults().was_unheard(CATCH_UP_MAX)
+}
+
+/// For each line, whether it denies only because the memory for leases is full, and may be decided alone.
+pub(crate) fn crowded_out(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<bool> {
+    let one = |(line, sight): (&Line<'_>, &Sight)| {
+        // A replica hears only that nothing came if its member could not track the bucket.
+        let gets_no_lease = line.demand.as_ref().is_none_or(|demand| demand.is_blocked())
+            || core.pool().is_replica() && line.was_refused();
+        line.denies()
+            && gets_no_lease
+            && !line.terms.is_alone()
+            && core.faults().may_decide_alone(&line.policy)
+            && line.cost_to_judge() <= judge::funds_of(line, sight).unspent()
+    };
+    order.lines.iter().zip(sights).map(one).collect()
+}
+
+/// The terms of each line: those that it has, unless the region now decides it alone. `crowded_out` marks the
+/// lines that have just been found [`crowded_out`], and may be empty.
+///
+/// # Errors
+/// The store has failed. The request has not been charged.
+pub(crate) async fn terms<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &Order<'_>,
+    crowded_out: &[bool],
+) -> Result<Vec<Terms>, StoreError> {
+    let mut all = Vec::new();
+    for (index, line) in order.lines.iter().enumerate() {
+        let is_crowded_out = crowded_out.get(index) == Some(&true)
+            || core.faults().lacks_memory()
+                && core.served().is_crowded_out(&line.bucket())
+                && core.faults().may_decide_alone(&line.policy);
+        let source = match line.terms.is_alone() {
+            true => None,
+            false => {
+                source_of(core, store, line, is_crowded_out).await.map_err(|_| StoreError::Unavailable)?
+            }
+        };
+        all.push(source.map_or(line.terms, |source| Terms { source, ..line.terms }));
+    }
+    Ok(all)
+}
+
+async fn source_of<S: Store>(
+    core: &Core,
+    store: &S,
+    line: &Line<'_>,
+    is_crowded_out: bool,
+) -> Result<Option<Source>, StoreError> {
+    let (policy, id) = (&*line.policy, line.bucket());
+    let is_unheard = core.faults().decides_alone(policy);
+    match (line.kind, is_unheard || is_crowded_out) {
+        (Kind::Quota(_) | Kind::Slots, true) => {
+            core.pool()
+                .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { BUDGET_AGE_MAX })
+                .await;
+            Ok(Some(Source::Owing { up_to: Tokens::ZERO, why: Relief::Alone }))
+        }
+        (Kind::Count(..), true) => Ok(Some(permits::source(core, line))),
+        (Kind::TokenBucket, true)
+            if core.served().contains(&id) || bucket::take_over(core, store, line, is_unheard).await? =>
+        {
+            remember(core, line);
+            Ok(Some(Source::LocalBucket))
+        }
+        (Kind::TokenBucket, false) if !core.link().is_cut_off() && core.served().contains(&id) => {
+            if bucket::hand_back(core, store, policy, id).await.is_ok() {
+                core.served().remove(&id);
+            }
+            Ok(None)
+        }
+        _ => Ok(None),
+    }
+}
+
+fn remember(core: &Core, line: &Line<'_>) {
+    let is_crowded_out = core.faults().lacks_memory() && !core.faults().decides_alone(&line.policy);
+    core.served()
+        .insert(line.bucket(), Entry { policy: line.policy.id, window: line.window(), is_crowded_out });
+}
+
+/// Whether [`allow_debts`] has anything to do.
+pub(crate) fn has_debts(order: &Order<'_>) -> bool {
+    order.is_answered() && order.lines.iter().any(|line| line.terms.has(Relief::Alone))
+}
+
+/// Sets how far quotas and sliding limits may go into debt, which follows from the store's answer. Returns
+/// whether a line that denies would fit now.
+pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, sights: &[Sight]) -> bool {
+    let mut may_pass = false;
+    for (line, sight) in order.lines.iter_mut().zip(sights).filter(|(line, _)| line.terms.has(Relief::Alone))
+    {
+        let Some(level) = line.stored().map(|stored| stored.level - line.overdraft()) else { continue };
+        line.terms.source = Source::Owing { up_to: Tokens::ZERO, why: Relief::Alone };
+        // The rest of the limit outside the region's store.
+        let up_to = (judge::funds_of(line, sight).unspent() - level).min(line.size());
+        if !up_to.is_positive() || !may_owe(core, line, order.now) {
+            line.terms.source = Source::Own;
+            continue;
+        }
+        line.terms.source = Source::Owing { up_to, why: Relief::Alone };
+        may_pass |= line.denies() && line.cost_to_take() <= level + up_to;
+        if line.short_window().is_none() {
+            remember(core, line);
+        }
+    }
+    may_pass
+}
+
+/// Whether the region may go into debt: not if other regions owe more than is left. Where the region's own
+/// debts are in doubt, only if the policy or an operator prefers a token that passes twice.
+fn may_owe(core: &Core, line: &Line<'_>, now: Micros) -> bool {
+    let accepts_doubt = || line.is_deferrable() || core.faults().is_opened(&line.policy.policy.name);
+    !line.owed.is_positive() && (!may_have_lost_debt(core, line, now) || accepts_doubt())
+}
+
+/// Whether the store may have forgotten a debt of this window that the pool has not heard of.
+fn may_have_lost_debt(core: &Core, line: &Line<'_>, now: Micros) -> bool {
+    let Kind::Quota(current) = line.kind else { return false };
+    if current.for_store.start == WindowStart::LongAgo {
+        return true;
+    }
+    if !core.faults().losses().is_untold || planted(Bug::LocalQuotaAfterLoss) {
+        return false;
+    }
+    let unused = core.faults().unused(line.shape(), Initial::Window(current.for_store), now);
+    core.faults().has_lost_data()
+        && (unused.is_reserve_lost() || current.for_store.start == WindowStart::Endless)
+}

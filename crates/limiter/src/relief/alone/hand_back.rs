@@ -1,0 +1,65 @@
+//! Tells the pool what buckets have used while the region decided them alone.
+
+use super::{bucket, permits};
+use crate::policy::active::ActivePolicy;
+use crate::state::Core;
+use crate::state::served::Entry;
+use crate::steps::store_call;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_store::{Store, StoreError};
+
+/// Hands some buckets back. Call this regularly.
+pub async fn hand_back<S: Store>(core: &Core, store: &S) {
+    if core.link().is_cut_off() || !core.served().has_any() {
+        return;
+    }
+    let active = &core.active();
+    let one = |(bucket, Entry { policy, window, is_crowded_out })| async move {
+        // No lease would pay its debt yet.
+        let has_ended =
+            window.zip(core.time().now()).is_some_and(|(window, now): (Window, _)| window.end <= now);
+        if is_crowded_out && core.faults().lacks_memory() && !has_ended {
+            return;
+        }
+        let policy = active.policy_of(policy, bucket, window.map(|window: Window| window.start));
+        let done = match policy.filter(|policy| policy.pooled) {
+            Some(policy) if core.faults().decides_alone(&policy) => return,
+            Some(policy) if policy.count.is_some() => permits::hand_back(core, store, &policy, bucket).await,
+            Some(policy) if window.is_some() || policy.shape.slide().is_some() => {
+                report_debt(core, store, &policy, (bucket, window)).await
+            }
+            Some(policy) => bucket::hand_back(core, store, &policy, bucket).await,
+            None => Ok(()),
+        };
+        if done.is_ok() {
+            core.served().remove(&bucket);
+        }
+    };
+    futures::future::join_all(core.served().next_page().into_iter().map(one)).await;
+}
+
+/// A member that was away has missed the debts that its replicas have made.
+async fn report_debt<S: Store>(
+    core: &Core,
+    store: &S,
+    policy: &ActivePolicy,
+    (bucket, window): (BucketId, Option<Window>),
+) -> Result<(), StoreError> {
+    let reading = match window {
+        Some(window) => {
+            let (now, for_store) =
+                core.time().now().zip(core.time().for_store(window)).ok_or(StoreError::Unavailable)?;
+            if now >= window.end || policy.period.is_none() {
+                return Ok(());
+            }
+            policy.take_in((window, now), for_store, bucket, Tokens::ZERO)
+        }
+        None => policy.take(bucket, Tokens::ZERO),
+    };
+    let taken = store_call::for_policy(store, policy, reading).await?;
+    let level = taken.outcomes.first().ok_or(StoreError::Unknown)?.level();
+    bucket::flag_debt(core, policy, (bucket, window), (level, taken.now));
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! Permits that a region issues without a lease.
+//!
+//! The store counts them with all others, so a region never has more than the limit. Nothing is deducted for
+//! other regions, whose holders may have released theirs at any time. Afterwards the region leases as many as
+//! are in use. Those that the pool cannot cover are not renewed, and end with their `ttl`.
+
+use crate::line::{Line, Source};
+use crate::policy::active::ActivePolicy;
+use crate::state::Core;
+use crate::state::served::Entry;
+use crate::steps::{demand, store_call};
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::CountAction;
+use quorate_store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take};
+
+/// Gives a line the whole limit.
+pub fn source(core: &Core, line: &Line<'_>) -> Source {
+    remember(core, line.policy.id, line.bucket());
+    Source::LocalBucket
+}
+
+/// Notes that the bucket may have permits in use that no lease covers.
+pub fn remember(core: &Core, policy: u32, bucket: BucketId) {
+    core.served().insert(bucket, Entry { policy, window: None, is_crowded_out: false });
+}
+
+/// Asks for a lease if permits are in use and none is free.
+pub(super) async fn hand_back<S: Store>(
+    core: &Core,
+    store: &S,
+    policy: &ActivePolicy,
+    bucket: BucketId,
+) -> Result<(), StoreError> {
+    let Some((kind, span)) = policy.count else { return Ok(()) };
+    let (allowance, cost, action) = (policy.allowance(span), Tokens::ZERO, CountAction::Count);
+    let reading = CountCharge { bucket, kind, allowance, cost, action, enforce: false, debt_max: None };
+    let taken = store_call::for_policy(store, policy, Take::of([Charge::Count(reading)])).await?;
+    let count = taken.outcomes.first().and_then(ChargeOutcome::as_count).ok_or(StoreError::Unknown)?;
+    if count.used > 0 && count.remaining == 0 {
+        // A lease request for one more names all that are in use.
+        demand::of_permits(core, policy, bucket, (Tokens::whole(1), false), (Tokens::ZERO, taken.now));
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! Debts: usage that is known only afterwards is charged even if it does not fit, and takes the bucket below
+//! zero.
+//!
+//! `POST /v1/report` charges one request this way, and `charge: always` every request under a policy. A
+//! bucket in debt denies every check, even one of zero cost:
+//!
+//! | debtor | denied by | until |
+//! | --- | --- | --- |
+//! | this region, beyond the pool | its store: the level is negative | it refills or the window ends |
+//! | this region, within the pool | nobody: a zero-cost check need not wait for the lease | |
+//! | another region, beyond the pool | this store, unless it holds debt plus cost | cleared or refilled |
+//!
+//! Only `charge: always` charges a denied request. A retry after waiting for a lease is not charged again,
+//! and passes if the debt is gone.
+
+use crate::charge::ChargeRule;
+use crate::judge::Sight;
+use crate::line::{Line, Relief, Source, Terms};
+use crate::look;
+use crate::order::{Order, Outcome};
+use crate::state::Core;
+use quorate_quota::amount::{Micros, Tokens};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest that a zero-cost request waits for a granted lease to reach the store.
+const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
+/// The longest that a refund waits for the lease loop to take it to the pool.
+const REPAYMENT_WAIT_MAX: Micros = Micros::millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Gives each line the debts of other regions, and the pool's tokens that its own may count on.
+pub fn prepare(core: &Core, order: &mut Order<'_>) {
+    let is_plain =
+        |line: &Line<'_>| line.rule == ChargeRule::Fitting && line.cost() != Tokens::ZERO || line.is_idle();
+    if core.pool().debts().is_empty() && order.lines.iter().all(is_plain) {
+        return;
+    }
+    for line in order.lines.iter_mut().filter(|line| line.has_bucket() || line.is_permits()) {
+        let owed = look::owed(core, line);
+        line.owed = owed.unwrap_or_default();
+        if is_plain(line) || !line.is_pooled() || line.is_permits() {
+            continue;
+        }
+        line.in_pool = look::obtainable(core, line);
+        let takes_nothing = line.cost() == Tokens::ZERO || line.rule == ChargeRule::Reported;
+        // What the pool still shows of a limit that is now 0 cannot be leased.
+        if takes_nothing && owed.is_none() && !line.meets_zero_limit() {
+            line.terms =
+                Terms::owing(line.in_pool, if line.terms.is_alone() { Relief::Alone } else { Relief::Pool });
+        }
+    }
+}
+
+/// New terms for a zero-cost request that passed only because the pool seemed to cover a debt, if a lease may
+/// have overtaken it. The lease's tokens would have counted twice: in the pool, and in the store.
+pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<Terms>> {
+    let is_covered = |line: &Line<'_>| {
+        line.terms.has(Relief::Pool) && line.stored().is_some_and(|got| got.level < line.overdraft())
+    };
+    let is_reading = order.lines.iter().all(|line| line.cost() == Tokens::ZERO);
+    if order.outcome != Outcome::Admitted
+        || order.is_skipped()
+        || !is_reading
+        || !order.lines.iter().any(is_covered)
+    {
+        return None;
+    }
+    let deadline = Instant::now() + INSTALL_WAIT_MAX;
+    for demand in order.lines.iter().filter_map(|line| line.demand.as_ref()) {
+        let installed = demand.changed.notified();
+        if demand.incoming().is_positive() {
+            tokio::time::timeout_at(deadline, installed).await.ok()?;
+        }
+    }
+    let anew = |line: &Line<'_>| match line.terms.source {
+        Source::Owing { why: Relief::Pool, .. } => {
+            // A replica's copy of the pool may be older than the lease that the store has named.
+            let sight = line.policy.is_sole.then(|| look::glance(core, line, order.now));
+            let outside = sight.and_then(|sight| sight.outside_sole_store(line));
+            Terms::owing(look::obtainable(core, line).min(outside.unwrap_or(Tokens::MAX)), Relief::Pool)
+        }
+        _ => line.terms,
+    };
+    let terms: Vec<Terms> = order.lines.iter().map(anew).collect();
+    order.lines.iter().zip(&terms).any(|(line, terms)| line.terms != *terms).then_some(terms)
+}
+
+/// Where one region serves, lets a refund wait until it has reached the pool of a quota that was lowered
+/// below its use. That pool is in debt, and the caller's next request must not spend what pays it.
+pub async fn await_repayment(core: &Core, order: &Order<'_>, sights: &[Sight], deadline: Option<Instant>) {
+    let is_refund =
+        |line: &Line<'_>| line.policy.is_sole && line.window().is_some() && line.cost() < Tokens::ZERO;
+    let refunds = order.lines.iter().zip(sights).filter(|(line, sight)| is_refund(line) && !sight.is_blocked);
+    for (line, sight) in refunds {
+        let Some((stored, in_pool)) = line.stored().zip(sight.level) else { continue };
+        let repaid = (stored.level - line.overdraft()).min(-in_pool);
+        if !repaid.is_positive() {
+            continue;
+        }
+        let arrival = async {
+            let reach = || look::current_reach(core, line.policy.id, line.bucket());
+            while reach().await.is_some_and(|reach| reach.level() < in_pool + repaid) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        // A late lease loop costs no more than the old limit.
+        let time = look::time_to_spare(REPAYMENT_WAIT_MAX, deadline);
+        let _ = tokio::time::timeout(time.to_duration(), arrival).await;
+    }
+}

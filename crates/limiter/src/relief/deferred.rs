@@ -1,0 +1,84 @@
+//! `on_store_failure: allow_and_count`: requests pass while the store is down, and are charged afterwards.
+//!
+//! Each cost waits in the daemon's backlog until `catch_up` has reported it. A store that is back may still
+//! lack tokens through no fault of the tenant, which [`recovery`] makes up for.
+
+use super::recovery;
+use crate::charge::ChargeRule;
+use crate::line::Line;
+use crate::order::Order;
+use crate::state::Core;
+use crate::state::backlog::Deferral;
+use crate::state::deferred_cost::{DeferredCost, LimitRefill};
+use quorate_clock as clock;
+use quorate_quota::amount::Micros;
+use quorate_quota::matching::MatchedCharge;
+use quorate_store::{ReceiptOutcome, ReceiptStep, Store};
+
+/// Counts a decided request. `step` is its receipt's, if it is to have one.
+pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<ReceiptStep>) -> Deferral {
+    let charged = order.lines.iter().filter(|line| line.is_limited() && !line.is_idle() || line.is_meter());
+    let used =
+        charged.filter(|line| line.is_deferrable() && (is_allowed || line.rule != ChargeRule::Fitting));
+    if !order.is_store_down() {
+        if order.is_answered() && !order.is_skipped() && core.recovery().follows_loss() {
+            recovery::count(core, used);
+        }
+        return Deferral::None;
+    }
+    let is_counted_locally = order.limited().any(|line| line.stored().is_some());
+    let is_repeated = order.is_report() && !is_counted_locally && !order.completes_in_backlog();
+    if is_repeated || order.lines.iter().any(|line| line.is_undivided()) {
+        return Deferral::None;
+    }
+    defer(core, used, step.filter(|_| is_allowed || order.is_report()))
+}
+
+/// Counts a settlement. It is deferred if the store is down, or may lack the receipt only because it was.
+pub fn settle(core: &Core, store: &impl Store, order: &Order<'_>, step: ReceiptStep) -> Deferral {
+    let counted = order.lines.iter().filter(|line| line.is_deferrable());
+    if order.receipt == Some(ReceiptOutcome::Applied) && core.recovery().follows_loss() {
+        recovery::count(core, counted.clone());
+    }
+    let is_lost = || order.receipt == Some(ReceiptOutcome::Absent) && core.recovery().is_under_way(store);
+    match (order.is_store_down() || is_lost()) && order.completes_in_backlog() {
+        true => defer(core, counted, Some(step)),
+        false => Deferral::None,
+    }
+}
+
+fn defer<'c, 'p: 'c>(
+    core: &Core,
+    lines: impl Iterator<Item = &'c Line<'p>> + Clone,
+    step: Option<ReceiptStep>,
+) -> Deferral {
+    let now = clock::now();
+    let costs: Vec<_> = lines.clone().map(|line| cost_of(line, now)).collect();
+    if costs.is_empty() {
+        return Deferral::None;
+    }
+    let has_usage = costs.iter().any(|cost| cost.counter.is_some());
+    let deferral = core.backlog().update(|backlog| backlog.add(costs, step, now));
+    match deferral {
+        Deferral::None => {
+            core.metrics().deferred_dropped.inc();
+            if has_usage {
+                core.gaps().add();
+            }
+        }
+        Deferral::Remembered(ReceiptOutcome::Found(_)) => {}
+        Deferral::Summed | Deferral::Remembered(_) => recovery::count(core, lines),
+    }
+    core.backlog().has_grown.notify_one();
+    deferral
+}
+
+fn cost_of(line: &Line<'_>, now: Micros) -> DeferredCost {
+    DeferredCost {
+        charge: MatchedCharge { bucket: line.name, cost: line.cost_to_take(), ..line.matched },
+        bucket: line.is_limited().then(|| line.bucket()),
+        counter: line.counter.clone(),
+        scale: line.scale(),
+        refill: line.policy.policy.window_period().is_none().then(|| LimitRefill::of(&line.policy, now)),
+    }
+}

@@ -1,0 +1,33 @@
+//! `quota_mode`: a request passes as long as one of its limits with that rule has the tokens.
+//!
+//! Every attempt is all or nothing, so an admitted request was charged to at least one of them.
+
+use crate::judge::{self, Sight};
+use crate::line::{Line, Relief, Terms};
+use crate::order::Order;
+
+fn is_waivable(line: &Line<'_>) -> bool {
+    line.is_limited()
+        && line.terms.waiver.is_none()
+        && line.gateway_rule().is_some_and(|rule| rule.quota_mode)
+}
+
+/// Whether [`terms`] may have any.
+pub fn applies(order: &Order<'_>) -> bool {
+    order.denying().any(is_waivable)
+}
+
+/// Waives the limits that do not fit. If none fits, those that may get a lease stay enforced.
+pub fn terms(order: &Order<'_>, sights: &[Sight]) -> Option<Vec<Terms>> {
+    let excuses = judge::excuses(order, sights);
+    let waivable = || order.lines.iter().enumerate().filter(|(_, line)| is_waivable(line));
+    let lacks = |&(index, line): &(usize, &Line<'_>)| line.denies() && excuses.get(index) != Some(&true);
+    let has_other = !waivable().all(|line| lacks(&line));
+    let waived: Vec<_> = waivable().filter(lacks).filter(|(_, line)| has_other || !line.may_wait()).collect();
+    if waived.is_empty() || waived.len() == waivable().count() {
+        return None;
+    }
+    let mut terms: Vec<Terms> = order.lines.iter().map(|line| line.terms).collect();
+    waived.into_iter().for_each(|(index, _)| terms[index].waiver = Some(Relief::Gateway));
+    Some(terms)
+}

@@ -1,0 +1,43 @@
+//! `approximate`: a request that lacks tokens takes them from the region's overdraft, if the tenant has them
+//! elsewhere. A lease then repays it.
+//!
+//! So the limit is exceeded only by what the region cannot know: what other regions have spent and not yet
+//! reported.
+
+use crate::judge::{self, Sight};
+use crate::line::{Line, Source, Terms};
+use crate::order::{Order, Outcome};
+use quorate_quota::bucket::Overdraw;
+
+/// Whether [`terms`] may have any.
+pub fn applies(order: &Order<'_>) -> bool {
+    order.outcome == Outcome::Denied && order.denying().any(is_within_overdraft)
+}
+
+/// The terms of each line, if one that denies would fit on them.
+pub fn terms(order: &Order<'_>, sights: &[Sight]) -> Option<Vec<Terms>> {
+    let mut all: Vec<Terms> = order.lines.iter().map(|line| line.terms).collect();
+    let denying = order.lines.iter().zip(sights).zip(&mut all).filter(|((line, _), _)| line.denies());
+    let mut has_any = false;
+    for ((line, sight), terms) in denying {
+        let Some(source) = source(line, sight) else { continue };
+        (terms.source, has_any) = (source, true);
+    }
+    has_any.then_some(all)
+}
+
+/// The overdraft with which a line would fit.
+pub fn source(line: &Line<'_>, sight: &Sight) -> Option<Source> {
+    let stored = line.stored().filter(|_| is_within_overdraft(line))?;
+    let left = judge::funds_of(line, sight).known_left();
+    let tokens = left - (stored.level - line.overdraft());
+    (line.cost_to_take() <= left).then_some(Source::Overdraft(Overdraw { tokens, beside_cap: stored.cap }))
+}
+
+/// A region that decides alone has the whole limit already.
+fn is_within_overdraft(line: &Line<'_>) -> bool {
+    line.overdraft().is_positive()
+        && !line.terms.is_alone()
+        && !line.has_remote_debt()
+        && line.stored().is_some_and(|stored| line.cost_to_take() <= stored.level)
+}

@@ -1,0 +1,81 @@
+//! Keeps a store that is back from denying for what its outage has caused.
+//!
+//! | the bucket lacks tokens, because | the request passes if |
+//! | --- | --- |
+//! | its lease is gone, or the backlog has used it | the pool has them: it owes them until a lease comes |
+//! | the store has lost its data, and presumes them spent | this daemon has admitted less than the limit |
+//! | the pool has yet to free the permits of lost data | the store has fewer in use than the limit |
+//!
+//! The second is not for long quotas, of which a daemon has seen too little.
+
+use super::alone;
+use crate::judge::Sight;
+use crate::line::{Line, Relief, Source, Terms};
+use crate::order::Order;
+use crate::state::Core;
+use crate::steps::take::Retake;
+use quorate_quota::amount::Tokens;
+use quorate_store::Store;
+
+/// Counts what this daemon has admitted of the short limits among these lines.
+pub fn count<'c, 'p: 'c>(core: &Core, lines: impl Iterator<Item = &'c Line<'p>>) {
+    for line in lines.filter(|line| is_short(line)) {
+        core.recovery().count(&line.policy, line.bucket(), line.cost());
+    }
+}
+
+fn is_short(line: &Line<'_>) -> bool {
+    line.is_limited() && line.window().is_none_or(|window| !window.is_budget())
+}
+
+/// Whether [`terms`] may have any.
+pub fn applies(core: &Core, store: &impl Store, order: &Order<'_>) -> bool {
+    order.lines.iter().any(|line| line.is_counted_later()) && core.recovery().is_under_way(store)
+}
+
+/// Terms that make allowance for the outage, if they may admit a denied order.
+///
+/// Short limits get them at once, so that they do not wait for leases that were lost. Long quotas count on
+/// the pool only once the request `has_waited`, because an allotment that arrives during the call counts
+/// twice.
+pub fn terms<'c>(
+    core: &'c Core,
+    order: &Order<'_>,
+    sights: &[Sight],
+    has_waited: bool,
+) -> Option<Retake<'c>> {
+    let (mut all, mut set_aside) = (Vec::new(), Vec::new());
+    for (line, sight) in order.lines.iter().zip(sights) {
+        let mut terms = line.terms;
+        // Other requests may take what a line has found, so those that fitted get the allowance too.
+        let is_excused = line.is_deferrable() && line.is_enforced() && !line.meets_zero_limit();
+        let mut may_pass = !line.denies();
+        if let Some(stored) = line.stored().filter(|_| is_excused && (has_waited || is_short(line))) {
+            let up_to = promised(line, sight);
+            if up_to.is_positive() {
+                terms.source = Source::Owing { up_to, why: Relief::Recovery };
+                may_pass |= line.cost_to_take() <= stored.level - line.overdraft() + up_to;
+            }
+            let cost =
+                is_short(line).then(|| core.recovery().set_aside(&line.policy, line.bucket(), line.cost()));
+            if let Some(cost) = cost.flatten() {
+                (terms, may_pass) = (Terms { waiver: Some(Relief::Recovery), ..terms }, true);
+                set_aside.push(cost);
+            }
+        }
+        let lacks_permits = line.denies() && line.is_pooled() && line.policy.policy.counts_permits_later();
+        if lacks_permits && core.recovery().has_just_lost() {
+            (terms.source, may_pass) = (alone::permits::source(core, line), true);
+        }
+        all.push(may_pass.then_some(terms)?);
+    }
+    Some(Retake::IfAdmitted(all, set_aside))
+}
+
+/// The tokens that leases will bring. A region that decides alone has counted on them already.
+fn promised(line: &Line<'_>, sight: &Sight) -> Tokens {
+    if line.demand.is_none() || line.terms.is_alone() {
+        return Tokens::ZERO;
+    }
+    (sight.level_or_guess(line) - line.standing).or_zero() + sight.incoming - line.owed
+}

@@ -1,0 +1,76 @@
+//! Shadow policies, which must not delay a request.
+//!
+//! An enforced charge that does not fit would wait for a lease. A shadow charge takes the tokens of that
+//! lease as a debt instead, and the lease pays the debt. The store decides, so that concurrent requests share
+//! what may be owed.
+
+use super::overshoot;
+use crate::charge::ChargeRule;
+use crate::judge::{self, Sight};
+use crate::line::{Line, Relief, Terms};
+use crate::look;
+use crate::order::{Order, Outcome};
+use crate::state::Core;
+use crate::steps::wait;
+use tokio::time::Instant;
+
+/// Whether the line belongs to a shadow policy and might fit with a lease.
+fn lacks_tokens(line: &Line<'_>) -> bool {
+    line.policy.policy.shadow && line.is_pooled() && line.rule != ChargeRule::Reported && !line.passes()
+}
+
+/// Whether this module has anything to do.
+pub fn applies(order: &Order<'_>) -> bool {
+    order.is_answered() && order.lines.iter().any(lacks_tokens)
+}
+
+/// The terms on which lines would fit after waiting, by their index. A line with nothing to take needs no
+/// further call of the store, and gets a waiver.
+pub fn terms(
+    core: &Core,
+    order: &Order<'_>,
+    sights: &[Sight],
+    deadline: Option<Instant>,
+) -> Vec<(usize, Terms)> {
+    let one = |(index, (line, sight)): (usize, (&Line<'_>, &Sight))| {
+        let (level, funds) =
+            (line.stored().filter(|_| lacks_tokens(line))?.level, judge::funds_of(line, sight));
+        // The store may lack an overdraft that its level shows, so the same one is not tried twice.
+        let overdraft = overshoot::source(line, sight).filter(|source| *source != line.terms.source);
+        let terms = if line.terms.is_alone() {
+            (line.cost_to_take() + line.must_leave() <= level).then_some(line.terms)?
+        } else if let Some(source) = overdraft {
+            Terms { source, ..line.terms }
+        } else {
+            let is_in_time = wait::may_fit_within(core, line, look::time_left(wait::allowed(line), deadline));
+            let up_to = match line.is_permits() {
+                // The store's lease counts only up to the whole limit, wherever that lease is by now.
+                true if line.policy.is_sole => line.policy.pool_capacity - funds.withheld,
+                true => funds.in_reach() + funds.overdraft - funds.here,
+                false => funds.in_reach() + funds.overdraft - (level - line.overdraft()),
+            };
+            let is_covered = up_to.is_positive() && funds.lease_covers(line.cost_to_take());
+            (is_in_time && is_covered).then_some(Terms::owing(up_to, Relief::Shadow))?
+        };
+        // Only the store knows the permits that are held without a lease, so it answers a mere check too.
+        let takes =
+            order.outcome == Outcome::Admitted && line.cost_to_take().is_positive() || line.is_permits();
+        Some((index, if takes { terms } else { Terms { waiver: Some(Relief::Shadow), ..line.terms } }))
+    };
+    order.lines.iter().zip(sights).enumerate().filter_map(one).collect()
+}
+
+/// The terms for quotas that have the cost left, although enforcement would have denied for want of a lease.
+/// The request has passed, and its usage is counted.
+pub fn billing(order: &Order<'_>, sights: &[Sight]) -> Vec<(usize, Terms)> {
+    let one = |(index, (line, sight)): (usize, (&Line<'_>, &Sight))| {
+        let is_billed =
+            (line.counter.is_some() || line.policy.policy.is_prepaid()) && order.outcome == Outcome::Admitted;
+        let level = line.stored().filter(|_| lacks_tokens(line) && is_billed)?.level - line.overdraft();
+        let (cost, left) = (line.cost_to_take(), judge::funds_of(line, sight).unspent());
+        // Enforcement would have denied a cost above the limit for good, whatever corrections have left.
+        let is_covered = cost.is_positive() && cost <= left.min(line.size());
+        is_covered.then_some((index, Terms::owing(left - level, Relief::Billing)))
+    };
+    order.lines.iter().zip(sights).enumerate().filter_map(one).collect()
+}

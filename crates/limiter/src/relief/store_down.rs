@@ -1,0 +1,62 @@
+//! Decides by `on_store_failure` while the store fails.
+
+use crate::charge::{ChargeRule, LineCharge};
+use crate::line::{Line, Source};
+use crate::order::{Order, Outcome};
+use crate::state::Core;
+use crate::steps::{sources, store_call};
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::Overdraw;
+use quorate_quota::matching::MatchedCharge;
+use quorate_quota::policy::OnStoreFailure;
+use quorate_store::StoreError;
+
+/// Records the failure, and takes the lines with `local` from the fallback unless another policy denies.
+pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
+    forget_answer(order, error);
+    sources::fall_back(order, error);
+    core.metrics().store_error(error.name());
+    core.denials().invalidate_all();
+    for line in order.limited().filter(|line| !line.is_idle()) {
+        core.meter().fell_back(line.policy.id, &line.matched.bucket);
+        line.policy.metrics.fell_back(line.policy.policy.on_store_failure);
+    }
+    // Its caller will send such a report again, and the fallback would not know.
+    let is_repeatable =
+        order.step.is_some() && order.lines.iter().any(|line| line.rule == ChargeRule::Reported);
+    let chooses = |line: &Line<'_>, choice| line.policy.policy.on_store_failure == choice;
+    let denies = |line: &Line<'_>| {
+        line.is_undivided()
+            || line.is_enforced() && (chooses(line, OnStoreFailure::Deny) || line.meets_zero_limit())
+    };
+    if is_repeatable || order.limited().any(denies) {
+        return;
+    }
+    let is_local = |line: &Line<'_>| chooses(line, OnStoreFailure::Local) && !line.is_idle();
+    // Without its store the region knows nothing of the tenant, so all of the overdraft may be used.
+    for line in order.limited_mut().filter(|line| is_local(line) && line.overdraft().is_positive()) {
+        line.terms.source = Source::Overdraft(Overdraw { tokens: line.overdraft(), beside_cap: Tokens::MAX });
+    }
+    let take = store_call::build(order.limited().filter(|line| is_local(line)), None);
+    let matched = |line: &Line<'_>| MatchedCharge { bucket: line.name, ..line.matched };
+    let matched: Vec<_> = order.limited().filter(|line| is_local(line)).map(matched).collect();
+    if let Some(taken) = core.fallback().take(take, &matched).await {
+        let local = order.limited_mut().filter(|line| is_local(line));
+        local.zip(&taken.outcomes).for_each(|(line, outcome)| line.note(Some(outcome)));
+    }
+}
+
+/// Leaves the order without an answer, and on terms that need no store.
+pub fn forget_answer(order: &mut Order<'_>, error: StoreError) {
+    (order.outcome, order.receipt, order.asking) = (Outcome::StoreDown(error), None, None);
+    order.used.clear();
+    for line in &mut order.lines {
+        // The store may hold the standing allotment already.
+        *line = line.with(LineCharge { standing: Tokens::ZERO, ..LineCharge::clone(line) });
+        line.note(None);
+        if line.terms.is_alone() {
+            // Only the store knows what the region has admitted alone.
+            (line.terms.source, line.owed) = (Source::Own, Tokens::ZERO);
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! The costs that wait for the store, in bounded memory.
+//!
+//! Costs are summed by bucket. A request with a receipt keeps its quotas' costs apart, so that the store can
+//! tell it from its retry on another daemon. A sum gets a receipt too before it is sent, and is never changed
+//! afterwards. So every report can be repeated.
+
+mod saved;
+
+pub use saved::Saved;
+
+use super::deferred_cost::DeferredCost;
+use crate::lock;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_store::{
+    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
+};
+use quorate_telemetry::Metrics;
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+use tokio::sync::Notify;
+
+const BYTES_MAX: usize = 64 << 20;
+/// The memory of a caller's report without its costs.
+const CALL_BYTES: usize = 256;
+
+/// A daemon's backlog, which all its workers add to.
+pub struct SharedBacklog {
+    backlog: Mutex<Backlog>,
+    pub has_grown: Notify,
+    /// The last attempt to write the backlog to the disk has failed.
+    pub is_unsaved: AtomicBool,
+    metrics: Arc<Metrics>,
+}
+
+impl SharedBacklog {
+    pub fn new(metrics: Arc<Metrics>) -> Self {
+        Self {
+            backlog: Mutex::new(Backlog::of_size(BYTES_MAX)),
+            has_grown: Notify::new(),
+            is_unsaved: AtomicBool::new(false),
+            metrics,
+        }
+    }
+
+    /// Changes the backlog, and its metric with it.
+    pub fn update<T>(&self, change: impl FnOnce(&mut Backlog) -> T) -> T {
+        let mut backlog = lock(&self.backlog);
+        let result = change(&mut backlog);
+        self.metrics.deferred_charges.set(i64::try_from(backlog.len()).unwrap_or(i64::MAX));
+        result
+    }
+}
+
+/// What became of a request's costs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Deferral {
+    /// The costs are not in the backlog.
+    None,
+    /// The costs were added to their buckets' sums.
+    Summed,
+    /// The costs wait with their receipt, or those of an earlier request with its id do.
+    Remembered(ReceiptOutcome),
+}
+
+pub struct Backlog {
+    sums: BTreeMap<BucketId, DeferredCost>,
+    reports: VecDeque<Report>,
+    /// The callers' reports that are not done, each with its time.
+    calls: HashMap<CallKey, (ReceiptStep, Micros)>,
+    /// The reports of sums that are not done.
+    sealed: usize,
+    /// Of the sums, and of all reports that are not done. At most `bytes_max`.
+    bytes: usize,
+    bytes_max: usize,
+    /// How many requests have come since it was last empty.
+    requests: u64,
+}
+
+/// A receipt, and whether the call settles it.
+type CallKey = (ReceiptId, bool);
+
+/// One call of the store.
+pub struct Report {
+    pub step: ReceiptStep,
+    pub costs: Vec<DeferredCost>,
+    /// When the store first lacked the receipt to settle.
+    pub absent_since: Option<Micros>,
+}
+
+impl Backlog {
+    pub fn of_size(bytes_max: usize) -> Self {
+        let (sums, reports, calls) = Default::default();
+        Self { sums, reports, calls, sealed: 0, bytes: 0, bytes_max, requests: 0 }
+    }
+
+    pub fn len(&self) -> usize {
+        self.sums.len() + self.sealed + self.calls.len()
+    }
+
+    pub fn requests(&self) -> u64 {
+        self.requests
+    }
+
+    /// Adds all costs of a request or none. Receipts may fill half of the memory. Their settlements, which
+    /// cannot be summed, may fill three quarters.
+    pub fn add(&mut self, costs: Vec<DeferredCost>, step: Option<ReceiptStep>, now: Micros) -> Deferral {
+        self.requests += 1;
+        let Some(step) = step else { return self.sum(costs, now) };
+        if let Some(found) = self.find(&step, now) {
+            return Deferral::Remembered(ReceiptOutcome::Found(found));
+        }
+        let (key @ (_, settles), quarter) = (key_of(&step), self.bytes_max / 4);
+        if self.bytes + CALL_BYTES + bytes_of(&costs) > quarter * if settles { 3 } else { 2 } {
+            return if settles { Deferral::None } else { self.sum(costs, now) };
+        }
+        // A bucket's refill makes up for its costs together, and not for each.
+        let (refilling, costs): (Vec<_>, Vec<_>) = costs.into_iter().partition(DeferredCost::refills);
+        self.sum(refilling, now);
+        self.bytes += CALL_BYTES + bytes_of(&costs);
+        self.calls.insert(key, (step, now));
+        self.reports.push_back(Report { step, costs, absent_since: None });
+        Deferral::Remembered(ReceiptOutcome::Applied)
+    }
+
+    /// The earlier call that keeps `step` from applying.
+    fn find(&self, step: &ReceiptStep, now: Micros) -> Option<FoundReceipt> {
+        let (known, at) = self.calls.get(&(step.id, true)).or_else(|| self.calls.get(&key_of(step)))?;
+        Some(FoundReceipt {
+            is_same: known.digest == step.digest,
+            is_settled: known.action == ReceiptAction::Settle,
+            age: now - *at,
+            windows_at: known.windows_at,
+        })
+    }
+
+    fn sum(&mut self, mut costs: Vec<DeferredCost>, now: Micros) -> Deferral {
+        costs.retain(|cost| !cost.is_zero());
+        let new = costs.iter().filter(|cost| !self.sums.contains_key(&cost.key()));
+        if self.bytes + bytes_of(new) > self.bytes_max {
+            return Deferral::None;
+        }
+        for cost in costs {
+            if let Some(sum) = self.sums.get_mut(&cost.key()) {
+                sum.add(&cost, now);
+            } else {
+                self.bytes += cost.bytes();
+                self.sums.insert(cost.key(), cost);
+            }
+        }
+        Deferral::Summed
+    }
+
+    /// Lends out up to `max` reports. Each must come back through [`Self::done`] or [`Self::again`].
+    pub fn lend(&mut self, max: usize, limits: ReceiptLimits) -> Vec<Report> {
+        self.seal(limits);
+        self.reports.drain(..max.min(self.reports.len())).collect()
+    }
+
+    /// Whether [`Self::seal`] would close the sums. While one is stuck the others stay open, so an outage
+    /// seals each bucket at most once.
+    pub fn would_seal(&self) -> bool {
+        self.sealed == 0 && !self.sums.is_empty()
+    }
+
+    /// Makes a report with a receipt of each sum.
+    pub fn seal(&mut self, limits: ReceiptLimits) {
+        if self.would_seal() {
+            self.sealed = self.sums.len();
+            let sealed = |sum| Report { step: new_receipt(limits), costs: vec![sum], absent_since: None };
+            self.reports.extend(std::mem::take(&mut self.sums).into_values().map(sealed));
+        }
+    }
+
+    pub fn again(&mut self, report: Report) {
+        self.reports.push_back(report);
+    }
+
+    pub fn done(&mut self, report: &Report) {
+        self.bytes -= bytes_of(&report.costs);
+        match self.calls.remove(&key_of(&report.step)) {
+            Some(_) => self.bytes -= CALL_BYTES,
+            None => self.sealed -= 1,
+        }
+        if self.len() == 0 {
+            debug_assert_eq!(self.bytes, 0);
+            // Frees the tables.
+            *self = Self::of_size(self.bytes_max);
+        }
+    }
+}
+
+/// Issues a receipt that no caller knows.
+pub fn new_receipt(limits: ReceiptLimits) -> ReceiptStep {
+    let (id, action) = (ReceiptId(rand::random()), ReceiptAction::Issue);
+    ReceiptStep {
+        id,
+        home: ReceiptHome::None,
+        action,
+        digest: id.0,
+        windows_at: Micros::ZERO,
+        is_brief: false,
+        limits,
+    }
+}
+
+fn key_of(step: &ReceiptStep) -> CallKey {
+    (step.id, step.action == ReceiptAction::Settle)
+}
+
+fn bytes_of<'c>(costs: impl IntoIterator<Item = &'c DeferredCost>) -> usize {
+    costs.into_iter().map(DeferredCost::bytes).sum()
+}

@@ -1,0 +1,141 @@
+//! The backlog as a member keeps it on disk. This is a stored format, with the types that it names.
+
+use super::{Backlog, CALL_BYTES, Report, bytes_of, key_of};
+use crate::state::counter::Counter;
+use crate::state::deferred_cost::{DeferredCost, LimitRefill};
+use quorate_clock as clock;
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::matching::MatchedCharge;
+use quorate_store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep};
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// Times are ages, since the next daemon may have another monotonic clock.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Saved {
+    /// By the wall clock.
+    pub at: Micros,
+    /// The daemon admitted nothing later, and has lost nothing that the log does not know of.
+    pub is_whole: bool,
+    sums: Vec<Cost>,
+    reports: Vec<SavedReport>,
+    /// Set if the reports may have been sent: a receipt that is older than all of theirs. Releases up to
+    /// 0.5.0 end the file before it.
+    #[serde(deserialize_with = "none_at_the_end")]
+    pub witness: Option<ReceiptId>,
+    /// Of each of `reports`.
+    #[serde(deserialize_with = "none_at_the_end")]
+    homes: Vec<ReceiptHome>,
+}
+
+fn none_at_the_end<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
+    Ok(T::deserialize(from).unwrap_or_default())
+}
+
+impl Saved {
+    pub fn with_witness(self, witness: Option<ReceiptId>) -> Self {
+        Self { witness, ..self }
+    }
+
+    pub fn has_open_sums(&self) -> bool {
+        !self.sums.is_empty()
+    }
+
+    pub fn report_ids(&self) -> impl Iterator<Item = ReceiptId> {
+        self.reports.iter().map(|report| report.id)
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct SavedReport {
+    id: ReceiptId,
+    action: ReceiptAction,
+    digest: [u8; 16],
+    windows_at: Micros,
+    is_brief: bool,
+    /// `None` for a sum.
+    call_age: Option<Micros>,
+    costs: Vec<Cost>,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Cost {
+    charge: MatchedCharge,
+    bucket: Option<BucketId>,
+    counter: Option<(BucketId, Window, Micros, Vec<u8>)>,
+    scale: Scale,
+    refill: Option<(Rate, Tokens, Micros)>,
+}
+
+impl Cost {
+    fn of(cost: &DeferredCost, now: Micros) -> Self {
+        Self {
+            charge: cost.charge,
+            bucket: cost.bucket,
+            counter: cost.counter.as_ref().map(|c| (c.bucket, c.window, c.ttl, c.label.to_vec())),
+            scale: cost.scale,
+            refill: cost.refill.map(|refill| (refill.rate, refill.cap, now - refill.since)),
+        }
+    }
+
+    fn restore(self, saved_at: Micros) -> DeferredCost {
+        let counter = |(bucket, window, ttl, label): (_, _, _, Vec<u8>)| {
+            Box::new(Counter { bucket, window, ttl, label: label.into() })
+        };
+        DeferredCost {
+            charge: self.charge,
+            bucket: self.bucket,
+            counter: self.counter.map(counter),
+            scale: self.scale,
+            refill: self.refill.map(|(rate, cap, age)| LimitRefill { rate, cap, since: saved_at - age }),
+        }
+    }
+}
+
+impl Backlog {
+    /// Reports that are lent out are missing from it.
+    pub fn save(&self, is_last: bool) -> Saved {
+        let now = clock::now();
+        let report = |Report { step, costs, .. }: &Report| SavedReport {
+            id: step.id,
+            action: step.action,
+            digest: step.digest,
+            windows_at: step.windows_at,
+            is_brief: step.is_brief,
+            call_age: self.calls.get(&key_of(step)).map(|(_, at)| now - *at),
+            costs: costs.iter().map(|cost| Cost::of(cost, now)).collect(),
+        };
+        Saved {
+            at: clock::wall(),
+            is_whole: is_last && self.reports.len() == self.sealed + self.calls.len(),
+            sums: self.sums.values().map(|sum| Cost::of(sum, now)).collect(),
+            reports: self.reports.iter().map(report).collect(),
+            witness: None,
+            homes: self.reports.iter().map(|report| report.step.home).collect(),
+        }
+    }
+
+    /// Fills an empty backlog.
+    pub fn restore(&mut self, saved: Saved, limits: ReceiptLimits) {
+        let saved_at = clock::now() - (clock::wall() - saved.at).or_zero();
+        for sum in saved.sums.into_iter().map(|sum| sum.restore(saved_at)) {
+            self.bytes += sum.bytes();
+            self.sums.insert(sum.key(), sum);
+        }
+        let mut homes = saved.homes.into_iter();
+        for SavedReport { id, action, digest, windows_at, is_brief, call_age, costs } in saved.reports {
+            let home = homes.next().unwrap_or_default();
+            let step = ReceiptStep { id, home, action, digest, windows_at, is_brief, limits };
+            let costs: Vec<_> = costs.into_iter().map(|cost| cost.restore(saved_at)).collect();
+            self.bytes += bytes_of(&costs);
+            if let Some(age) = call_age {
+                self.bytes += CALL_BYTES;
+                self.calls.insert(key_of(&step), (step, saved_at - age));
+            } else {
+                self.sealed += 1;
+            }
+            self.reports.push_back(Report { step, costs, absent_since: None });
+        }
+    }
+}

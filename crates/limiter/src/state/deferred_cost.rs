@@ -1,0 +1,86 @@
+//! A cost that the store has yet to be charged.
+
+use super::counter::Counter;
+use crate::policy::active::ActivePolicy;
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::matching::MatchedCharge;
+
+/// The memory of a cost without its label, with its place in the backlog.
+const COST_BYTES: usize = 320;
+
+#[derive(Clone, Debug)]
+pub struct DeferredCost {
+    /// What the request had matched. Its bucket has no window.
+    pub charge: MatchedCharge,
+    /// The bucket in the store. `None` if only the usage changes.
+    pub bucket: Option<BucketId>,
+    pub counter: Option<Box<Counter>>,
+    pub scale: Scale,
+    /// Set unless the limit is a fixed-window quota.
+    pub refill: Option<LimitRefill>,
+}
+
+/// How a limit makes up for a cost as time passes.
+#[derive(Clone, Copy, Debug)]
+pub struct LimitRefill {
+    pub rate: Rate,
+    pub cap: Tokens,
+    /// On the daemon's clock.
+    pub since: Micros,
+}
+
+impl LimitRefill {
+    /// The refill of the policy's whole limit. A window's bucket has no rate.
+    pub fn of(policy: &ActivePolicy, now: Micros) -> Self {
+        let (rate, cap) = policy.bound().unwrap_or_default();
+        let rate = match policy.count.map(|(_, span)| span).or(policy.policy.slides_over()) {
+            Some(span) => Rate(cap.0).mul_div(Micros::seconds(1).0, span.0),
+            None if policy.period.is_some() => Rate::ZERO,
+            None => rate,
+        };
+        Self { rate, cap, since: now }
+    }
+
+    /// What a bucket still lacks at `now` of tokens that were `spent`.
+    pub fn leaves(self, spent: Tokens, now: Micros) -> Tokens {
+        (spent.min(self.cap) - self.rate.during((now - self.since).or_zero())).or_zero()
+    }
+}
+
+impl DeferredCost {
+    /// Costs with the same key can be summed.
+    pub fn key(&self) -> BucketId {
+        self.bucket.or(self.counter.as_ref().map(|counter| counter.bucket)).unwrap_or(self.charge.bucket)
+    }
+
+    pub fn refills(&self) -> bool {
+        self.refill.is_some()
+    }
+
+    pub fn is_zero(&self) -> bool {
+        self.charge.cost == Tokens::ZERO
+    }
+
+    pub fn keep_refund_out_of_usage(&mut self) {
+        if self.charge.cost < Tokens::ZERO {
+            self.counter = None;
+        }
+    }
+
+    pub fn bytes(&self) -> usize {
+        COST_BYTES + self.counter.as_ref().map_or(0, |counter| counter.label.len())
+    }
+
+    pub fn add(&mut self, later: &Self, now: Micros) {
+        self.charge = MatchedCharge { cost: self.owed(now) + later.charge.cost, ..later.charge };
+        self.refill = later.refill;
+    }
+
+    pub fn owed(&self, now: Micros) -> Tokens {
+        match self.refill {
+            Some(refill) if self.charge.cost.is_positive() => refill.leaves(self.charge.cost, now),
+            _ => self.charge.cost,
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! What a daemon knows of the faults that keep tokens from its callers.
+
+use super::link::Link;
+use crate::lock;
+use crate::policy::active::ActivePolicy;
+use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_clock as clock;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{Bucket, DatasetOrigin, Initial, Moment, ReserveShape};
+use quorate_quota::lease_times::{CATCH_UP_MAX, LIVENESS_MIN, REJOIN_WITHIN};
+use quorate_quota::policy::{Fraction, Mode, OnPartition};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+
+/// Eviction frees a little at a time, so memory counts as lacking until it has sufficed for this long.
+pub const LACK_LASTS: Micros = Micros::seconds(5);
+
+/// A time in which the region got no answer from the pool, on the daemon's clock.
+#[derive(Clone, Copy, Debug)]
+struct Outage {
+    since: Micros,
+    ended: Option<Micros>,
+    /// The pool may lack the refill of this or an earlier outage until then.
+    caught_up_at: Micros,
+}
+
+/// What lost data has taken from the limits. A member tells its replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Losses {
+    /// The store has lost its data, and the pool has not heard of that.
+    pub is_untold: bool,
+    /// By policy id: the part of the limit that even an unused bucket lacks.
+    pub withheld: BTreeMap<u32, Fraction>,
+}
+
+/// An operator's order to treat policies as if they had `on_partition: local`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Opening {
+    /// `None` for all policies.
+    pub policy: Option<Arc<str>>,
+    /// On the daemon's clock.
+    pub until: Micros,
+    pub by: Arc<str>,
+    pub reason: Arc<str>,
+}
+
+/// All orders of a region. They pass through its store to the replicas, and to whoever is in charge next.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Openings {
+    /// Grows whenever an operator begins or ends an order.
+    pub revision: u64,
+    /// Some may have run out.
+    pub list: Vec<Opening>,
+}
+
+impl Openings {
+    fn shifted(mut self, by: Micros) -> Self {
+        self.list.iter_mut().for_each(|opening| opening.until += by);
+        self
+    }
+}
+
+/// Written by the lease loop and by Raft's watcher, or by a replica's follower.
+#[derive(Debug, Default)]
+pub struct Faults {
+    is_pool_stale: AtomicBool,
+    outage: ArcSwapOption<Outage>,
+    /// When the log last answered too late, on the daemon's clock.
+    slow_at: ArcSwapOption<Micros>,
+    /// Until then some buckets may get no lease for want of memory.
+    lacks_memory_until: AtomicI64,
+    is_unconfirmed: AtomicBool,
+    losses: ArcSwap<Losses>,
+    /// Set if the store's dataset began with a loss.
+    origin: ArcSwapOption<DatasetOrigin>,
+    openings: Mutex<Openings>,
+}
+
+impl Faults {
+    pub fn link(&self) -> Link {
+        let is_cut_off = self.outage().is_some_and(|outage| outage.ended.is_none());
+        Link::of(self.is_pool_stale.load(Ordering::Relaxed), is_cut_off)
+    }
+
+    /// See [`Link::is_pool_stale`].
+    pub fn set_pool_stale(&self, is_stale: bool) {
+        self.is_pool_stale.store(is_stale, Ordering::Relaxed);
+    }
+
+    /// For how long the region has been cut off. Zero if it is not.
+    pub(crate) fn cut_off_for(&self) -> Micros {
+        match self.outage() {
+            Some(Outage { since, ended: None, .. }) => clock::now() - since,
+            _ => Micros::ZERO,
+        }
+    }
+
+    /// The running or the last outage.
+    fn outage(&self) -> Option<Outage> {
+        self.outage.load().as_deref().copied()
+    }
+
+    fn slow_at(&self) -> Option<Micros> {
+        self.slow_at.load().as_deref().copied()
+    }
+
+    /// For how long the region has not been heard in time, by the last outage or slowness.
+    pub(crate) fn unheard_for(&self) -> Micros {
+        let since = self.outage().map(|outage| outage.since).max(self.slow_at());
+        since.map_or(Micros::ZERO, |since| clock::now() - since)
+    }
+
+    /// Whether the region is cut off, or has been cut off or slow `within` this time.
+    pub(crate) fn was_unheard(&self, within: Micros) -> bool {
+        let until = self.outage().map(|outage| outage.ended.unwrap_or(Micros::MAX)).max(self.slow_at());
+        until.is_some_and(|until| clock::now() < until + within)
+    }
+
+    /// Whether the region now decides this policy alone.
+    pub(crate) fn decides_alone(&self, policy: &ActivePolicy) -> bool {
+        (self.was_unheard(REJOIN_WITHIN) || self.pool_lacks_refill(policy)) && self.may_decide_alone(policy)
+    }
+
+    /// Whether the region would decide this policy alone if it got no leases.
+    pub(crate) fn may_decide_alone(&self, policy: &ActivePolicy) -> bool {
+        policy.pooled
+            && (policy.count.is_none() || policy.policy.mode != Mode::Strict)
+            && (policy.policy.on_partition == Some(OnPartition::Local) || self.is_opened(&policy.policy.name))
+    }
+
+    /// Notes that the memory for leases is full, on this daemon or its member.
+    pub fn note_lack_of_memory(&self) {
+        self.lacks_memory_until.store((clock::now() + LACK_LASTS).0, Ordering::Relaxed);
+    }
+
+    /// Notes whether this is a new installation that Redis has yet to confirm.
+    pub fn set_unconfirmed(&self, is_unconfirmed: bool) {
+        self.is_unconfirmed.store(is_unconfirmed, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.is_unconfirmed.load(Ordering::Relaxed)
+    }
+
+    pub fn lacks_memory(&self) -> bool {
+        let until = Micros(self.lacks_memory_until.load(Ordering::Relaxed));
+        until.is_positive() && clock::now() < until
+    }
+
+    /// Whether a token bucket's pool has yet to make up for the tokens that the last outage has cost it.
+    pub(crate) fn pool_lacks_refill(&self, policy: &ActivePolicy) -> bool {
+        let Some(Outage { ended: Some(ended), caught_up_at, .. }) = self.outage() else { return false };
+        policy.quick_fill().is_some_and(|fill| clock::now() < caught_up_at.min(ended + fill))
+    }
+
+    /// See [`Link::is_cut_off`].
+    pub fn set_cut_off(&self, is_cut_off: bool) {
+        match (self.link().is_cut_off(), is_cut_off) {
+            (false, true) => self.set_outage(Micros::ZERO, None),
+            (true, false) => self.set_outage(self.cut_off_for(), Some(clock::now())),
+            _ => {}
+        }
+    }
+
+    /// Notes that the log answers too late. The daemon decides alone for a while, but is not cut off.
+    pub fn note_slowness(&self) {
+        if !self.link().is_cut_off() {
+            self.slow_at.store(Some(Arc::new(clock::now())));
+        }
+    }
+
+    /// Notes that a member's replicas were without it for this `time`, after which it decides alone for a
+    /// while.
+    pub fn note_absence(&self, time: Micros) {
+        self.set_outage(time.max(self.cut_off_for()), (!self.link().is_cut_off()).then(clock::now));
+    }
+
+    fn set_outage(&self, lasted: Micros, ended: Option<Micros>) {
+        let (now, before) = (clock::now(), self.outage().map(|outage| outage.caught_up_at));
+        // Raft time may have stood still. If leases have ended too, their tokens count as spent.
+        let lacking = if lasted < LIVENESS_MIN { lasted } else { CATCH_UP_MAX };
+        let caught_up_at = before.unwrap_or(now).max(now + lacking);
+        self.outage.store(Some(Arc::new(Outage { since: now - lasted, ended, caught_up_at })));
+    }
+
+    pub fn losses(&self) -> Arc<Losses> {
+        self.losses.load_full()
+    }
+
+    pub fn set_losses(&self, losses: Losses, origin: DatasetOrigin) {
+        self.losses.store(Arc::new(losses));
+        self.origin.store((!origin.full).then(|| Arc::new(origin)));
+    }
+
+    pub fn has_lost_data(&self) -> bool {
+        self.lost_at().is_some()
+    }
+
+    /// The store time at which the dataset began, if that was after a loss.
+    pub fn lost_at(&self) -> Option<Micros> {
+        self.origin.load().as_deref().map(|origin| origin.start)
+    }
+
+    /// An unused bucket at store time `now`.
+    pub(crate) fn unused(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Bucket {
+        let intact = DatasetOrigin { full: true, ..DatasetOrigin::default() };
+        let origin = self.origin.load().as_deref().copied().unwrap_or(intact);
+        Bucket::load(None, shape, initial.on_store_clock(now - clock::now()), origin, 0, Moment::at(now))
+    }
+
+    /// The part of a quota's overdraft that the level of its bucket lacks, because data was lost.
+    pub fn lost_overdraft(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Tokens {
+        if !shape.is_windowed() || !shape.overdraft.is_positive() || self.lost_at().is_none() {
+            return Tokens::ZERO;
+        }
+        (shape.cap - self.unused(shape, initial, now).level()).clamp(Tokens::ZERO, shape.overdraft)
+    }
+
+    /// What an unused bucket lacks at store time `now`, because data was lost or its policy has changed.
+    pub(crate) fn lack_of(&self, shape: ReserveShape, initial: Initial, now: Micros) -> Tokens {
+        let unused = self.unused(shape, initial, now);
+        unused.cap() - unused.level()
+    }
+
+    /// Whether an operator has opened this policy.
+    pub(crate) fn is_opened(&self, policy: &str) -> bool {
+        let covers = |opening: &Opening| opening.policy.as_deref().is_none_or(|named| named == policy);
+        lock(&self.openings).list.iter().any(|opening| covers(opening) && clock::now() < opening.until)
+    }
+
+    /// The openings, on a clock that is `ahead` of the daemon's.
+    pub fn openings(&self, ahead: Micros) -> Openings {
+        lock(&self.openings).clone().shifted(ahead)
+    }
+
+    /// The inverse of [`Self::openings`].
+    pub fn set_openings(&self, openings: Openings, ahead: Micros) {
+        *lock(&self.openings) = openings.shifted(Micros::ZERO - ahead);
+    }
+
+    /// Sets the openings, unless a later revision is known.
+    pub fn merge_openings(&self, openings: Openings, ahead: Micros) {
+        let mut known = lock(&self.openings);
+        if openings.revision >= known.revision {
+            *known = openings.shifted(Micros::ZERO - ahead);
+        }
+    }
+}

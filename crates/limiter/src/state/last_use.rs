@@ -1,0 +1,135 @@
+//! When the store last admitted something of each sliding limit with `on_store_failure: local`.
+//!
+//! The region's share of such a bucket is free one window later, so the fallback can serve it from the start
+//! of an outage. Every doubt counts as use.
+
+use crate::lock;
+use crate::policy::active::ActivePolicies;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::limit::{Algorithm, Limit};
+use quorate_quota::policy::{OnStoreFailure, Policy};
+use quorate_store::memory::MemoryStore;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex};
+
+/// Buckets share this many cells, which take at most 30 MB.
+const CELLS: u32 = 400_000;
+const NEVER: Micros = Micros(i64::MIN / 2);
+
+/// Times are those of the fallback's store.
+pub struct LastUse {
+    clock: MemoryStore,
+    table: Mutex<Table>,
+}
+
+struct Table {
+    cells: HashMap<u32, Cell>,
+    /// Any bucket may have been used until then.
+    unwatched_until: Micros,
+    watched: BTreeSet<u32>,
+    /// Policies from this id on have never been used. `None` until that is known.
+    first_new: Option<u32>,
+}
+
+#[derive(Clone, Copy)]
+struct Cell {
+    /// How many requests are with the store.
+    asking: u32,
+    by_store: Micros,
+    /// The fallback's last use, and the start of that outage.
+    by_fallback: (Micros, Micros),
+}
+
+/// Counts a request as being with the store, until it is dropped.
+pub struct Asking {
+    last_use: Arc<LastUse>,
+    cells: Vec<u32>,
+    pub is_admitted: bool,
+}
+
+pub fn is_watched(policy: &Policy) -> bool {
+    policy.on_store_failure == OnStoreFailure::Local
+        && matches!(policy.limit, Limit::Quota(quota) if quota.algorithm != Algorithm::FixedWindow)
+}
+
+impl LastUse {
+    pub fn new(clock: MemoryStore) -> Self {
+        let (cells, watched, unwatched_until) = (HashMap::new(), BTreeSet::new(), clock.now());
+        Self { clock, table: Mutex::new(Table { cells, unwatched_until, watched, first_new: None }) }
+    }
+
+    /// Nothing was ever charged to the region's store.
+    pub fn store_is_new(&self) {
+        let mut table = lock(&self.table);
+        table.unwatched_until = NEVER;
+        table.first_new.get_or_insert(0);
+    }
+
+    /// Others may have used the store until now.
+    pub fn doubt(&self) {
+        lock(&self.table).unwatched_until = self.clock.now();
+    }
+
+    /// Call this when the policies change.
+    pub fn follow(&self, active: &ActivePolicies) {
+        let Some(newest) = active.policies().map(|policy| policy.id).max() else { return };
+        let watched = active.policies().filter(|policy| is_watched(&policy.policy));
+        let (watched, mut table) = (BTreeSet::from_iter(watched.map(|policy| policy.id)), lock(&self.table));
+        if watched.difference(&table.watched).any(|id| table.first_new.is_none_or(|new| *id < new)) {
+            table.unwatched_until = self.clock.now();
+        }
+        (table.watched, table.first_new) = (watched, table.first_new.max(Some(newest.saturating_add(1))));
+    }
+
+    pub fn ask(self: &Arc<Self>, buckets: impl Iterator<Item = BucketId>) -> Asking {
+        let (cells, mut table) = (Vec::from_iter(buckets.map(cell_of)), lock(&self.table));
+        cells.iter().for_each(|cell| table.cell(*cell).asking += 1);
+        Asking { last_use: Arc::clone(self), cells, is_admitted: false }
+    }
+
+    /// The last use of a bucket, apart from the fallback's in the outage that `began` then.
+    pub fn before(&self, bucket: BucketId, began: Micros) -> Micros {
+        let table = lock(&self.table);
+        let last = match table.cells.get(&cell_of(bucket)) {
+            None => NEVER,
+            Some(cell) if cell.asking > 0 => began,
+            Some(Cell { by_store, by_fallback: (_, outage), .. }) if *outage == began => *by_store,
+            Some(Cell { by_store, by_fallback: (at, _), .. }) => *by_store.max(at),
+        };
+        last.max(table.unwatched_until).min(began)
+    }
+
+    /// Notes that the fallback is about to use a bucket.
+    pub fn use_locally(&self, bucket: BucketId, began: Micros) {
+        let mut table = lock(&self.table);
+        let cell = table.cell(cell_of(bucket));
+        if cell.by_fallback.1 != began {
+            cell.by_store = cell.by_store.max(cell.by_fallback.0);
+        }
+        cell.by_fallback = (self.clock.now(), began);
+    }
+}
+
+impl Table {
+    fn cell(&mut self, cell: u32) -> &mut Cell {
+        self.cells.entry(cell).or_insert(Cell { asking: 0, by_store: NEVER, by_fallback: (NEVER, NEVER) })
+    }
+}
+
+impl Drop for Asking {
+    fn drop(&mut self) {
+        let (now, mut table) = (self.last_use.clock.now(), lock(&self.last_use.table));
+        for cell in &self.cells {
+            let cell = table.cell(*cell);
+            cell.asking -= 1;
+            if self.is_admitted {
+                cell.by_store = now;
+            }
+        }
+    }
+}
+
+fn cell_of(bucket: BucketId) -> u32 {
+    bucket.0.as_chunks().0.iter().fold(0, |hash, part| hash ^ u32::from_le_bytes(*part)) % CELLS
+}

@@ -1,0 +1,239 @@
+//! What the limiter knows of the pool: the tokens in reach, other regions' debts, and how long a lease takes.
+
+use super::debts::RemoteDebts;
+use super::demand::{BucketDemand, PoolCopy};
+use super::faults::Faults;
+use super::link::Link;
+use super::remote_pool::RemotePool;
+use crate::policy::active::ActivePolicy;
+use arc_swap::ArcSwap;
+use quorate_pool::{self as pool, Known, News, Pool, PoolReader, Reach, RegionId, SlotProspect};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+
+/// The assumed latency of a lease request until the lease loop has measured one.
+const INITIAL_LEASE_LATENCY: Micros = Micros::millis(250);
+/// The most that one lease adds to the time that a lease is expected to take at least.
+const QUICKEST_LEASE_STEP: Micros = Micros::millis(25);
+/// Most elections are over this long after the region has noticed the silence.
+const ELECTION_USUAL: Micros = Micros::seconds(2);
+
+type Peek = dyn Fn(&mut PoolReader<'_>) + Send + Sync;
+
+enum PoolSource {
+    /// Reads the local pool, unless an entry is being applied.
+    Local(Box<Peek>),
+    Member(Arc<RemotePool>),
+    /// The daemon is in no cluster.
+    Absent,
+}
+
+/// A daemon's view of the pool. It shapes waits and verdicts, and says how much debt a request may leave.
+pub struct PoolView {
+    source: PoolSource,
+    debts: RemoteDebts,
+    faults: Faults,
+    lease_latency: AtomicI64,
+    /// Zero until a lease has arrived.
+    quickest_lease: AtomicI64,
+    /// On a member: the pool's usage, and the region with the dataset of its store.
+    usage: ArcSwap<(pool::Usage, Option<(pool::RegionId, u64)>)>,
+}
+
+impl PoolView {
+    pub(crate) fn local(peek: impl Fn(&mut PoolReader<'_>) + Send + Sync + 'static) -> Self {
+        Self::of(PoolSource::Local(Box::new(peek)))
+    }
+
+    pub(crate) fn through_member() -> Self {
+        Self::of(PoolSource::Member(Arc::default()))
+    }
+
+    pub(crate) fn absent() -> Self {
+        Self::of(PoolSource::Absent)
+    }
+
+    fn of(source: PoolSource) -> Self {
+        let (debts, quickest_lease, usage) = Default::default();
+        Self {
+            source,
+            debts,
+            faults: Faults::default(),
+            lease_latency: INITIAL_LEASE_LATENCY.0.into(),
+            quickest_lease,
+            usage,
+        }
+    }
+
+    /// On a replica: what its member has told it.
+    pub fn remote(&self) -> Option<&Arc<RemotePool>> {
+        if let PoolSource::Member(pool) = &self.source { Some(pool) } else { None }
+    }
+
+    pub(crate) fn is_replica(&self) -> bool {
+        self.remote().is_some()
+    }
+
+    /// Whether the daemon has a copy of the pool, which it cannot read only while an entry is being applied.
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self.source, PoolSource::Local(_))
+    }
+
+    /// On a member: what waiting could bring a bucket. `None` while the pool is busy.
+    pub fn reach(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<Reach> {
+        self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), self.time_in(pool, now), me))
+    }
+
+    /// The view stands still in an outage, or the end of the region's leases would look like spending.
+    fn time_in(&self, pool: &Pool, now: Micros) -> Micros {
+        (now - self.faults.cut_off_for()).max(pool.raft_time())
+    }
+
+    /// On a member: the version of the pool's policies. `None` while the pool is busy.
+    pub(crate) fn version(&self) -> Option<u64> {
+        self.read(|pool, _, _| pool.version())
+    }
+
+    /// On a member: the pool's count of a policy's [moves](quorate_quota::policy::Policy::moves). `None` while
+    /// the pool is busy.
+    pub fn moves(&self, policy: u32) -> Option<u32> {
+        self.read(|pool, _, _| pool.moves(policy))?
+    }
+
+    /// The last reach that is known.
+    pub(crate) fn news(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<News> {
+        match self.remote() {
+            Some(pool) => pool.news(&bucket),
+            None => Some(News { reach: self.reach(policy, bucket, known)?, ..News::default() }),
+        }
+    }
+
+    /// On a member: when a sliding limit's slots free. `None` for other limits, and while the pool is busy.
+    pub fn prospect(&self, policy: u32, bucket: BucketId) -> Option<SlotProspect> {
+        self.read(|pool, raft_time, me| pool.slot_prospect(policy, bucket, raft_time, me))?
+    }
+
+    /// On a member: up to `most` buckets whose running short windows an operator has corrected, each with its
+    /// policy.
+    pub fn corrected_short_windows(&self, most: usize) -> Vec<(u32, BucketId)> {
+        self.read(|pool, now, _| pool.corrected_short_windows(now).take(most).collect()).unwrap_or_default()
+    }
+
+    /// On a replica, waits briefly for news that is at most `age_max` old.
+    pub(crate) async fn refresh(&self, policy: u32, bucket: BucketId, age_max: Micros) {
+        if let Some(pool) = self.remote() {
+            pool.refresh(policy, bucket, age_max).await;
+        }
+    }
+
+    pub(crate) fn faults(&self) -> &Faults {
+        &self.faults
+    }
+
+    /// Whether the region has been cut off for so long that a `wait` would not see the end of it.
+    pub(crate) fn outage_outlasts(&self, wait: Micros) -> bool {
+        self.faults.cut_off_for() > wait.max(ELECTION_USUAL)
+    }
+
+    /// The region's standing allotment of the bucket `name` in a window, if its limit leaves the pool this
+    /// `capacity`. A replica has its member install that.
+    pub(crate) fn standing(
+        &self,
+        (policy, name): (u32, BucketId),
+        bucket: (BucketId, Window),
+        capacity: Tokens,
+    ) -> Tokens {
+        self.read(|pool, _, me| pool.standing((policy, Some(name)), bucket, me, capacity).usable)
+            .unwrap_or_default()
+    }
+
+    fn read<T>(&self, read: impl Fn(&Pool, Micros, RegionId) -> T) -> Option<T> {
+        let mut answer = None;
+        if let PoolSource::Local(peek) = &self.source {
+            peek(&mut |pool, raft_time, me| answer = Some(read(pool, raft_time, me)));
+        }
+        answer
+    }
+
+    /// The newest [level](Reach::level), unless it must be guessed. It renews the copy in the bucket's
+    /// `demand` entry.
+    pub(crate) fn read_level(
+        &self,
+        policy: &ActivePolicy,
+        bucket: BucketId,
+        window: Option<Window>,
+        demand: Option<&BucketDemand>,
+    ) -> Option<PoolCopy> {
+        let copy = match &self.source {
+            PoolSource::Local(_) => {
+                let reach = self.read(|pool, now, me| {
+                    let has_moved = policy.differs_in_moves(|| pool.moves(policy.id));
+                    let of = (policy.id, bucket, policy.known_in(window));
+                    (!has_moved).then(|| pool.reach_knowing(of, self.time_in(pool, now), me))
+                })??;
+                PoolCopy::of(reach.level(), Some(reach))
+            }
+            PoolSource::Member(pool) => {
+                PoolCopy::of(pool.level(policy.id, bucket)?, pool.news(&bucket).map(|news| news.reach))
+            }
+            PoolSource::Absent => return None,
+        };
+        if let Some(demand) = demand {
+            demand.set_pool_copy(copy);
+        }
+        Some(copy)
+    }
+
+    /// What the log has of a bucket's usage, apart from the count in the region's store. `None` on a replica
+    /// that has not heard of it.
+    pub fn used_elsewhere(&self, bucket: BucketId) -> Option<i64> {
+        let Some(pool) = self.remote() else {
+            let (usage, dataset) = &**self.usage.load();
+            return Some(usage.elsewhere(bucket, *dataset));
+        };
+        pool.used_elsewhere(&bucket)
+    }
+
+    /// Keeps a copy of the pool's `usage`. The region's store has this `dataset`.
+    pub fn set_usage(&self, usage: &pool::Usage, dataset: Option<(pool::RegionId, u64)>) {
+        let (known, of) = &**self.usage.load();
+        if (known.revision(), *of) != (usage.revision(), dataset) {
+            self.usage.store(Arc::new((usage.clone(), dataset)));
+        }
+    }
+
+    pub fn debts(&self) -> &RemoteDebts {
+        &self.debts
+    }
+
+    /// The usual time from a lease request to its lease. Retry hints use it.
+    pub fn lease_latency(&self) -> Micros {
+        Micros(self.lease_latency.load(Relaxed))
+    }
+
+    /// The least time that a lease can be expected to take. Zero while it is unknown.
+    pub fn quickest_lease(&self) -> Micros {
+        Micros(self.quickest_lease.load(Relaxed)).min(self.lease_latency())
+    }
+
+    pub fn set_lease_times(&self, usual: Micros, quickest: Micros) {
+        self.lease_latency.store(usual.0, Relaxed);
+        self.quickest_lease.store(quickest.0, Relaxed);
+    }
+
+    /// Records what one lease `took`, and the `usual` time. The quickest falls at once and rises slowly, so
+    /// that one slow lease keeps no request from waiting.
+    pub fn note_lease(&self, took: Micros, usual: Micros) {
+        let before = Micros(self.quickest_lease.load(Relaxed));
+        self.set_lease_times(usual, took.min(before + QUICKEST_LEASE_STEP));
+    }
+
+    /// Whether no lease can come for a bucket with this `demand`: the link is not up, or the bucket itself
+    /// [is blocked](BucketDemand::is_blocked). Verdicts then report only the region's own tokens.
+    pub(crate) fn is_blocked(&self, demand: Option<&BucketDemand>) -> bool {
+        self.faults.link() != Link::Up || demand.is_some_and(BucketDemand::is_blocked)
+    }
+}

@@ -1,0 +1,109 @@
+//! What a store that is back may still lack, and what this daemon has admitted meanwhile.
+
+use super::deferred_cost::LimitRefill;
+use crate::lock;
+use crate::policy::active::ActivePolicy;
+use quorate_clock as clock;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_store::Store;
+use quorate_store::maps::BucketMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+
+/// From the start of a new dataset, this covers the end of the lost leases and the refill of usual limits.
+const AFTER_LOSS: Micros = Micros::seconds(60);
+/// A region has told the pool of a new dataset by then, and can lease again.
+const TOLD_WITHIN: Micros = Micros::seconds(5);
+/// Covers the leases that pay for a backlog.
+const AFTER_BACKLOG: Micros = Micros::seconds(5);
+/// The most buckets in each of two generations.
+const GENERATION_MAX: usize = 50_000;
+
+/// Times are on the daemon's clock.
+#[derive(Default)]
+pub struct Recovery {
+    loss_until: AtomicI64,
+    backlog_until: AtomicI64,
+    spent: Mutex<Spent>,
+}
+
+/// What this daemon has admitted during outages and recoveries. It forgets the buckets used longest ago.
+#[derive(Default)]
+struct Spent {
+    young: BucketMap<(Tokens, Micros)>,
+    old: BucketMap<(Tokens, Micros)>,
+}
+
+impl Spent {
+    /// What the bucket lacks of being full at the time of its `refill`, had this daemon decided alone.
+    fn of(&self, bucket: &BucketId, refill: LimitRefill) -> Tokens {
+        let known = self.young.get(bucket).or_else(|| self.old.get(bucket));
+        known.map_or(Tokens::ZERO, |&(spent, since)| {
+            LimitRefill { since, ..refill }.leaves(spent, refill.since)
+        })
+    }
+
+    fn add(&mut self, bucket: BucketId, refill: LimitRefill, cost: Tokens) {
+        let spent = self.of(&bucket, refill) + cost;
+        if self.young.len() >= GENERATION_MAX {
+            self.old = std::mem::take(&mut self.young);
+        }
+        self.young.insert(bucket, (spent, refill.since));
+    }
+}
+
+impl Recovery {
+    pub fn note_backlog(&self, store: &impl Store) {
+        self.backlog_until.store((clock::now() + AFTER_BACKLOG).0, Relaxed);
+        self.look_at(store);
+    }
+
+    fn look_at(&self, store: &impl Store) {
+        self.loss_until.store(store.emptied_at().map_or(0, |at| (at + AFTER_LOSS).0), Relaxed);
+    }
+
+    /// Whether the store may still show the effects of an outage.
+    pub fn is_under_way(&self, store: &impl Store) -> bool {
+        self.look_at(store);
+        self.follows_loss() || clock::now().0 < self.backlog_until.load(Relaxed)
+    }
+
+    pub fn follows_loss(&self) -> bool {
+        clock::now().0 < self.loss_until.load(Relaxed)
+    }
+
+    pub fn has_just_lost(&self) -> bool {
+        self.follows_loss() && clock::now() < Micros(self.loss_until.load(Relaxed)) - AFTER_LOSS + TOLD_WITHIN
+    }
+
+    pub fn count(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) {
+        lock(&self.spent).add(bucket, LimitRefill::of(policy, clock::now()), cost);
+    }
+
+    /// Sets the cost aside, if it fits the limit by this daemon's own count after a loss.
+    pub fn set_aside(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<SetAside<'_>> {
+        let (mut spent, refill) = (lock(&self.spent), LimitRefill::of(policy, clock::now()));
+        if !self.follows_loss()
+            || spent.of(&bucket, refill) + cost.max(policy.policy.scale.one()) > refill.cap
+        {
+            return None;
+        }
+        spent.add(bucket, refill, cost);
+        Some(SetAside { spent: &self.spent, bucket, refill, cost })
+    }
+}
+
+/// Keeps concurrent requests from counting on the same tokens until one is decided.
+pub struct SetAside<'a> {
+    spent: &'a Mutex<Spent>,
+    bucket: BucketId,
+    refill: LimitRefill,
+    cost: Tokens,
+}
+
+impl Drop for SetAside<'_> {
+    fn drop(&mut self) {
+        lock(self.spent).add(self.bucket, LimitRefill { since: clock::now(), ..self.refill }, -self.cost);
+    }
+}

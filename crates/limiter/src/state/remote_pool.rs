@@ -1,0 +1,226 @@
+//! A replica's cache of pool levels. It has no copy of the pool, so it asks its member.
+
+use crate::lock;
+use quorate_clock as clock;
+use quorate_pool::{News, Reach, SlotProspect};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_store::maps::BucketMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// The most cached levels.
+const LEVELS_MAX: usize = 28_000;
+/// The most inquiries in one report to the member.
+const INQUIRIES_MAX: usize = 512;
+/// The part of them that no request waits for. It bounds what many quiet buckets cost the member.
+const BACKGROUND_MAX: usize = 32;
+/// A level that is in use is asked for this often.
+const REFRESH_AFTER: Micros = Micros::millis(500);
+/// An older level says less than the presumption of a full pool, unless no newer one can come.
+const EXPIRE_AFTER: Micros = Micros::seconds(10);
+/// The longest that a request waits for a level.
+const WAIT_MAX: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub struct RemotePool {
+    state: Mutex<State>,
+    answered: Notify,
+    member_is_away: AtomicBool,
+    /// Notified for the first inquiry of a report, and whenever a request begins to wait for one.
+    pub inquired: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    levels: BucketMap<Cached>,
+    /// The prospects of the sliding limits among `levels`, with the time of their arrival.
+    prospects: BucketMap<(SlotProspect, Micros)>,
+    inquiries: Vec<(u32, BucketId)>,
+    is_awaited: bool,
+    /// How long the member has been gone at least.
+    absence: Micros,
+    /// When its last news of any bucket has arrived.
+    heard_at: Option<Micros>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Cached {
+    /// With the time of its arrival.
+    level: Option<(Tokens, Micros)>,
+    /// The reach that came with the level.
+    reach: Option<Reach>,
+    /// The lease loop got nothing, whatever other regions seem to hold.
+    is_in_vain: bool,
+    used_elsewhere: Option<i64>,
+    asked_at: Option<Micros>,
+    /// The size of the bucket's pool at its last request.
+    capacity: Option<Tokens>,
+}
+
+impl State {
+    fn entry(&mut self, bucket: BucketId) -> &mut Cached {
+        if self.levels.len() >= LEVELS_MAX && !self.levels.contains_key(&bucket) {
+            self.levels.clear();
+            self.prospects.clear();
+        }
+        self.levels.entry(bucket).or_default()
+    }
+}
+
+impl RemotePool {
+    /// The last known level. Asks for a newer one in the background.
+    pub fn level(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
+        let (mut state, now) = (lock(&self.state), clock::now());
+        let cached = state.levels.get(&bucket).copied();
+        let is_due = cached.and_then(|cached| cached.asked_at).is_none_or(|at| now >= at + REFRESH_AFTER);
+        if is_due && state.inquiries.len() < BACKGROUND_MAX {
+            state.entry(bucket).asked_at = Some(now);
+            state.inquiries.push((policy, bucket));
+            if state.inquiries.len() == 1 {
+                self.inquired.notify_one();
+            }
+        }
+        cached?
+            .level
+            .filter(|(_, at)| now < *at + EXPIRE_AFTER || self.member_is_away())
+            .map(|(level, _)| level)
+    }
+
+    /// Forgets what was heard of a bucket while its pool had another `capacity`. Returns whether it had.
+    pub(crate) fn follow_capacity(&self, bucket: BucketId, capacity: Tokens) -> bool {
+        let mut state = lock(&self.state);
+        let cached = state.entry(bucket);
+        let is_resized = cached.capacity.replace(capacity).is_some_and(|before| before != capacity);
+        if is_resized {
+            (cached.level, cached.reach, cached.asked_at) = (None, None, None);
+            state.prospects.remove(&bucket);
+        }
+        is_resized
+    }
+
+    /// Waits briefly for a level that is at most `age_max` old.
+    pub(crate) async fn refresh(&self, policy: u32, bucket: BucketId, age_max: Micros) {
+        let now = clock::now();
+        let is_fresh = || {
+            lock(&self.state)
+                .levels
+                .get(&bucket)
+                .and_then(|c| c.level)
+                .is_some_and(|(_, at)| at + age_max >= now)
+        };
+        if self.member_is_away() || is_fresh() {
+            return;
+        }
+        {
+            let mut state = lock(&self.state);
+            if state.inquiries.len() >= INQUIRIES_MAX {
+                return;
+            }
+            if !state.inquiries.contains(&(policy, bucket)) {
+                state.inquiries.push((policy, bucket));
+            }
+            state.entry(bucket).asked_at = Some(now);
+        }
+        self.hurry();
+        let answered = async {
+            loop {
+                let answered = self.answered.notified();
+                if is_fresh() {
+                    return;
+                }
+                answered.await;
+            }
+        };
+        // Without an answer the last known level serves.
+        let _ = tokio::time::timeout(WAIT_MAX, answered).await;
+    }
+
+    /// The last reach that the member has sent.
+    pub(crate) fn news(&self, bucket: &BucketId) -> Option<News> {
+        let cached = *lock(&self.state).levels.get(bucket)?;
+        Some(News {
+            reach: cached.reach?,
+            age: clock::now() - cached.level?.1,
+            is_in_vain: cached.is_in_vain,
+        })
+    }
+
+    /// The last prospect that the member has sent, and its age.
+    pub(crate) fn prospect(&self, bucket: &BucketId) -> Option<(SlotProspect, Micros)> {
+        let (prospect, at) = lock(&self.state).prospects.get(bucket).cloned()?;
+        Some((prospect, clock::now() - at))
+    }
+
+    /// Call this before [`Self::set_levels`], which wakes the requests that wait.
+    pub fn set_prospects<'a>(&self, prospects: impl Iterator<Item = &'a (BucketId, SlotProspect)>) {
+        let arrived = prospects.map(|(bucket, prospect)| (*bucket, (prospect.clone(), clock::now())));
+        lock(&self.state).prospects.extend(arrived);
+    }
+
+    pub(crate) fn used_elsewhere(&self, bucket: &BucketId) -> Option<i64> {
+        lock(&self.state).levels.get(bucket)?.used_elsewhere
+    }
+
+    /// Call this before [`Self::set_levels`], which wakes the requests that wait.
+    pub fn set_used_elsewhere(&self, used: impl Iterator<Item = (BucketId, i64)>) {
+        let mut state = lock(&self.state);
+        used.for_each(|(bucket, used)| state.entry(bucket).used_elsewhere = Some(used));
+    }
+
+    /// Whether it is worth waiting for a lease. A member that is back within `wait` causes no denial.
+    pub(crate) fn may_lease(&self, wait: Micros) -> bool {
+        !self.member_is_away() || lock(&self.state).absence <= wait
+    }
+
+    /// Asks for the next report to leave soon.
+    pub(crate) fn hurry(&self) {
+        lock(&self.state).is_awaited = true;
+        self.inquired.notify_one();
+    }
+
+    /// Whether a request waits for the next report.
+    pub fn is_awaited(&self) -> bool {
+        lock(&self.state).is_awaited
+    }
+
+    pub fn has_inquiries(&self) -> bool {
+        !lock(&self.state).inquiries.is_empty()
+    }
+
+    /// Takes the policies and buckets to ask the member about.
+    pub fn take_inquiries(&self) -> Vec<(u32, BucketId)> {
+        let mut state = lock(&self.state);
+        state.is_awaited = false;
+        std::mem::take(&mut state.inquiries)
+    }
+
+    /// Takes each bucket with its level, its reach, and whether the lease loop has asked in vain.
+    pub fn set_levels(&self, levels: impl Iterator<Item = (BucketId, Tokens, Option<Reach>, bool)>) {
+        let (mut state, now) = (lock(&self.state), clock::now());
+        state.heard_at = Some(now);
+        for (bucket, level, reach, is_in_vain) in levels {
+            let cached = state.entry(bucket);
+            (cached.level, cached.reach, cached.is_in_vain) = (Some((level, now)), reach, is_in_vain);
+        }
+        drop(state);
+        self.answered.notify_waiters();
+    }
+
+    /// The age of the member's last news.
+    pub(crate) fn unheard_for(&self) -> Option<Micros> {
+        lock(&self.state).heard_at.map(|at| clock::now() - at)
+    }
+
+    /// Whether the member has stopped publishing.
+    pub fn member_is_away(&self) -> bool {
+        self.member_is_away.load(Ordering::Relaxed)
+    }
+
+    pub fn set_member_is_away(&self, is_away: bool, absence: Micros) {
+        lock(&self.state).absence = absence;
+        self.member_is_away.store(is_away, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,55 @@
+//! The quotas that overrides have brought and the pool has yet to learn.
+
+use crate::lock;
+use quorate_clock as clock;
+use quorate_pool::Resize;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+/// The most quotas on their way to the pool.
+const RESIZES_MAX: usize = 4_096;
+/// The same quota is not proposed again within this time.
+const REPEAT_AFTER: Micros = Micros::seconds(1);
+
+#[derive(Debug, Default)]
+pub struct Resizes(Mutex<Queue>);
+
+#[derive(Debug, Default)]
+struct Queue {
+    due: Vec<Resize>,
+    /// The quota of each recent one, and when it may be repeated.
+    recent: BTreeMap<BucketId, (u64, Micros)>,
+}
+
+impl Resizes {
+    /// Returns false if too many are on their way.
+    pub fn add(&self, resize: Resize) -> bool {
+        let (mut queue, now) = (lock(&self.0), clock::now());
+        if queue
+            .recent
+            .get(&resize.bucket)
+            .is_some_and(|&(quota, until)| quota == resize.quota && now < until)
+        {
+            return true;
+        }
+        if queue.recent.len() >= RESIZES_MAX {
+            queue.recent.retain(|_, (_, until)| now < *until);
+        }
+        let has_room = queue.recent.len().max(queue.due.len()) < RESIZES_MAX;
+        if has_room {
+            queue.recent.insert(resize.bucket, (resize.quota, now + REPEAT_AFTER));
+            queue.due.push(resize);
+        }
+        has_room
+    }
+
+    pub fn are_due(&self) -> bool {
+        !lock(&self.0).due.is_empty()
+    }
+
+    pub fn take(&self) -> Vec<Resize> {
+        std::mem::take(&mut lock(&self.0).due)
+    }
+}

@@ -1,0 +1,182 @@
+//! Remembers how policies apply to recent buckets, so that a customer's limit and window are worked out once.
+//!
+//! An entry depends only on the policies and customers in force, and on the window. It holds for one
+//! [`Revision`] of those, so nothing needs to invalidate it.
+
+use crate::policy::active::{ActivePolicy, Revision};
+use bytes::Bytes;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_store::maps::ProcessKeyed;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+const SHARDS: usize = 64;
+/// 16 MiB in all. A full shard starts afresh.
+const SHARD_BYTES_MAX: usize = 256 * 1_024;
+/// A longer label is encoded for each request.
+const LABEL_BYTES_MAX: usize = 256;
+/// The counts of an `Arc`, or of shared `Bytes`.
+const HEADER_BYTES: usize = 32;
+/// An entry with the longest label. Its map may be half empty.
+const ENTRY_BYTES: usize =
+    2 * size_of::<(Key, Arc<Resolved>)>() + size_of::<Resolved>() + LABEL_BYTES_MAX + 2 * HEADER_BYTES;
+const OWN_POLICY_BYTES: usize = 1_024;
+
+/// A policy's id, and the bucket that was matched.
+type Key = (u32, BucketId);
+
+/// A policy as it applies to one bucket.
+#[derive(Debug)]
+pub struct Resolved {
+    /// The bucket's id without a window.
+    pub name: BucketId,
+    /// The policy with the bucket's own limit or layout, if that differs.
+    pub own: Option<Arc<ActivePolicy>>,
+    /// The window of a quota or meter, and its bucket.
+    pub window: Option<(Window, BucketId)>,
+    pub is_suspended: bool,
+    /// See [`Self::label`].
+    label: OnceLock<Bytes>,
+    used_up: Mutex<Option<UsedUp>>,
+}
+
+/// The store's last answer for a quota with `then` that had nothing left. It is only a hint.
+#[derive(Clone, Copy, Debug)]
+pub struct UsedUp {
+    pub level: Tokens,
+    pub cap: Tokens,
+    /// On the store's clock.
+    pub at: Micros,
+}
+
+impl Resolved {
+    pub fn new(
+        name: BucketId,
+        own: Option<Arc<ActivePolicy>>,
+        window: Option<(Window, BucketId)>,
+        is_suspended: bool,
+    ) -> Self {
+        Self { name, own, window, is_suspended, label: OnceLock::new(), used_up: Mutex::default() }
+    }
+
+    pub fn used_up(&self) -> Option<UsedUp> {
+        *self.used_up.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn set_used_up(&self, used_up: Option<UsedUp>) {
+        *self.used_up.lock().unwrap_or_else(PoisonError::into_inner) = used_up;
+    }
+
+    /// The label of the window's usage.
+    pub fn label(&self, encode: impl FnOnce() -> Bytes) -> Bytes {
+        self.label.get().cloned().unwrap_or_else(|| match encode() {
+            long if long.len() > LABEL_BYTES_MAX => long,
+            // The copy has no spare capacity.
+            short => self.label.get_or_init(|| Bytes::copy_from_slice(&short)).clone(),
+        })
+    }
+}
+
+#[derive(Debug)]
+pub struct ResolvedCache([Mutex<Shard>; SHARDS]);
+
+#[derive(Debug, Default)]
+struct Shard {
+    revision: u64,
+    bytes: usize,
+    entries: HashMap<Key, Arc<Resolved>, ProcessKeyed>,
+}
+
+impl Default for ResolvedCache {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| Mutex::default()))
+    }
+}
+
+impl ResolvedCache {
+    /// The entry of a policy's bucket, if its window `is_current`. Otherwise a new one from `work_out`.
+    pub(crate) fn get(
+        &self,
+        revision: &Revision,
+        key: Key,
+        is_current: impl FnOnce(Window) -> bool,
+        work_out: impl FnOnce() -> Option<Resolved>,
+    ) -> Option<Arc<Resolved>> {
+        let shard = &self.0[usize::from(key.1.0[1]) % SHARDS];
+        let lock = || shard.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = lock().get(revision, key);
+        if known.as_ref().is_some_and(|known| known.window.is_none_or(|(window, _)| is_current(window))) {
+            return known;
+        }
+        let new = Arc::new(work_out()?);
+        // Dropped once the lock is free.
+        let _replaced = lock().insert(revision, key, Arc::clone(&new));
+        Some(new)
+    }
+}
+
+impl Shard {
+    fn get(&self, revision: &Revision, key: Key) -> Option<Arc<Resolved>> {
+        self.entries.get(&key).filter(|_| self.revision == revision.number()).cloned()
+    }
+
+    /// Returns the former shard, if it was full or of another revision.
+    fn insert(&mut self, revision: &Revision, key: Key, entry: Arc<Resolved>) -> Option<Self> {
+        let bytes = ENTRY_BYTES + if entry.own.is_some() { OWN_POLICY_BYTES } else { 0 };
+        let is_over = self.revision != revision.number() || self.bytes + bytes > SHARD_BYTES_MAX;
+        let former = is_over.then(|| std::mem::take(self));
+        (self.revision, self.bytes) = (revision.number(), self.bytes + bytes);
+        self.entries.insert(key, entry);
+        former
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_quota::amount::Micros;
+
+    /// Asks for the bucket `number` in this second. Returns whether it was worked out.
+    fn misses(all: &ResolvedCache, revision: &Revision, number: u32, second: i64) -> bool {
+        let mut name = BucketId([0; 16]);
+        name.0[..4].copy_from_slice(&number.to_le_bytes());
+        let (start, mut has_missed) = (Micros::seconds(second), false);
+        let work_out = || {
+            has_missed = true;
+            let window = Some((Window { start, end: start + Micros::seconds(1) }, name));
+            Some(Resolved::new(name, None, window, false))
+        };
+        all.get(revision, (1, name), |window| window.start == start, work_out);
+        has_missed
+    }
+
+    #[test]
+    fn an_entry_holds_for_one_revision_and_window() {
+        let (all, first) = (ResolvedCache::default(), Revision::default());
+        let copy = first.clone();
+        let asked = [(&first, 0), (&first, 0), (&first, 1), (&first, 1), (&copy, 1), (&copy, 1)];
+        let missed = asked.map(|(revision, second)| misses(&all, revision, 7, second));
+        assert_eq!(missed, [true, false, true, false, true, false]);
+    }
+
+    #[test]
+    fn only_a_short_label_is_kept() {
+        let kept = [LABEL_BYTES_MAX, LABEL_BYTES_MAX + 1].map(|length| {
+            let (name, label) = (BucketId([0; 16]), Bytes::from(vec![7; length]));
+            let entry = Resolved::new(name, None, None, false);
+            assert_eq!(entry.label(|| label.clone()), label);
+            entry.label(Bytes::new) == label
+        });
+        assert_eq!(kept, [true, false]);
+    }
+
+    #[test]
+    fn a_flood_of_buckets_stays_within_the_memory() {
+        let (all, revision) = (ResolvedCache::default(), Revision::default());
+        assert!((0..200_000).all(|number| misses(&all, &revision, number, 0)));
+        let entries: usize = all.0.iter().map(|shard| shard.lock().unwrap().entries.len()).sum();
+        assert!(entries > 0 && entries * ENTRY_BYTES <= SHARDS * SHARD_BYTES_MAX, "{entries}");
+    }
+}

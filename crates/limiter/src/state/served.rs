@@ -1,0 +1,67 @@
+//! The buckets that this daemon has decided alone, and has yet to hand back to the pool.
+
+use crate::lock;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The most buckets that a daemon remembers. It serves further ones too, but does not hand them back.
+const SERVED_MAX: usize = 200_000;
+/// The buckets that are handed back at once.
+const PAGE: usize = 256;
+
+#[derive(Debug, Default)]
+pub struct Served {
+    /// Lets requests skip the lock.
+    has_any: AtomicBool,
+    buckets: Mutex<BTreeMap<BucketId, Entry>>,
+    /// The next page begins after this bucket.
+    after: Mutex<Option<BucketId>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Entry {
+    pub policy: u32,
+    pub window: Option<Window>,
+    /// The region is in touch, but has had no memory for the bucket's lease.
+    pub is_crowded_out: bool,
+}
+
+impl Served {
+    pub fn has_any(&self) -> bool {
+        self.has_any.load(Ordering::Relaxed)
+    }
+
+    pub fn contains(&self, bucket: &BucketId) -> bool {
+        self.has_any() && lock(&self.buckets).contains_key(bucket)
+    }
+
+    pub fn is_crowded_out(&self, bucket: &BucketId) -> bool {
+        self.has_any() && lock(&self.buckets).get(bucket).is_some_and(|entry| entry.is_crowded_out)
+    }
+
+    pub fn insert(&self, bucket: BucketId, entry: Entry) {
+        let mut buckets = lock(&self.buckets);
+        if buckets.len() < SERVED_MAX {
+            buckets.insert(bucket, entry);
+            self.has_any.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub fn remove(&self, bucket: &BucketId) {
+        let mut buckets = lock(&self.buckets);
+        buckets.remove(bucket);
+        self.has_any.store(!buckets.is_empty(), Ordering::Relaxed);
+    }
+
+    pub fn next_page(&self) -> Vec<(BucketId, Entry)> {
+        let (buckets, mut after) = (lock(&self.buckets), lock(&self.after));
+        let rest = buckets.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let page: Vec<_> = rest.take(PAGE).map(|(bucket, entry)| (*bucket, *entry)).collect();
+        *after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
+        page
+    }
+}

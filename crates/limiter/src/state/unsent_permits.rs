@@ -1,0 +1,133 @@
+//! The permits that were acquired, renewed or released while the store failed, in bounded memory.
+//!
+//! Each has one note, of the last thing that its holder did. A note ends when the permit would have expired.
+
+use crate::lock;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::counted::PermitId;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::Notify;
+
+/// The most notes. A permit without one counts from its next renewal, or stays in the store until it expires.
+const NOTES_MAX: usize = 100_000;
+/// A release is sent again after this time, and then after four times as long each time. Another daemon's
+/// note that the permit is held may reach the store after it.
+const REPEAT_AFTER: Micros = Micros::millis(200);
+
+pub type Key = (BucketId, PermitId);
+
+/// Times are on the daemon's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Note {
+    pub policy: u32,
+    pub cost: Tokens,
+    /// Whether the permit is held, and not released.
+    pub is_held: bool,
+    pub until: Micros,
+    /// Once the store has had this note: when it is due again, and the pause before that.
+    repeat: Option<(Micros, Micros)>,
+}
+
+impl Note {
+    pub fn new(policy: u32, cost: Tokens, is_held: bool, until: Micros) -> Self {
+        Self { policy, cost, is_held, until, repeat: None }
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct UnsentPermits {
+    /// Lets requests skip the lock.
+    has_any: AtomicBool,
+    notes: Mutex<BTreeMap<Key, Note>>,
+    has_grown: Notify,
+}
+
+impl UnsentPermits {
+    pub fn has_any(&self) -> bool {
+        self.has_any.load(Ordering::Relaxed)
+    }
+
+    /// Resolves once there is a note.
+    pub async fn any(&self) {
+        while !self.has_any() {
+            self.has_grown.notified().await;
+        }
+    }
+
+    pub fn contains(&self, key: &Key) -> bool {
+        self.has_any() && lock(&self.notes).contains_key(key)
+    }
+
+    pub fn insert(&self, key: Key, note: Note) {
+        let mut notes = lock(&self.notes);
+        if notes.len() < NOTES_MAX || notes.contains_key(&key) {
+            notes.insert(key, note);
+            self.has_any.store(true, Ordering::Relaxed);
+            self.has_grown.notify_one();
+        }
+    }
+
+    /// Up to `count` notes of a bucket that the store has never had.
+    pub fn of_bucket(&self, bucket: BucketId, count: usize) -> Vec<(Key, Note)> {
+        let notes = lock(&self.notes);
+        let own = notes.range((bucket, PermitId([0; 16]))..=(bucket, PermitId([u8::MAX; 16])));
+        own.filter(|(_, note)| note.repeat.is_none()).take(count).map(|(key, note)| (*key, *note)).collect()
+    }
+
+    /// Reads up to `count` notes `after` a key, and drops those that have ended. Returns those that are due,
+    /// and the key to go on after unless these were the last.
+    pub fn page(&self, after: Option<Key>, count: usize, now: Micros) -> (Vec<(Key, Note)>, Option<Key>) {
+        let mut notes = lock(&self.notes);
+        let rest = notes.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let mut page: Vec<_> = rest.take(count).map(|(key, note)| (*key, *note)).collect();
+        let last = page.last().filter(|_| page.len() == count).map(|(key, _)| *key);
+        for (key, _) in page.extract_if(.., |(_, note)| note.until <= now) {
+            notes.remove(&key);
+        }
+        self.has_any.store(!notes.is_empty(), Ordering::Relaxed);
+        page.retain(|(_, note)| note.repeat.is_none_or(|(due, _)| due <= now));
+        (page, last)
+    }
+
+    /// Call this when the store has had a note. One that has replaced it meanwhile stays.
+    pub fn sent(&self, key: Key, note: Note, now: Micros) {
+        let mut notes = lock(&self.notes);
+        let Some(known) = notes.get_mut(&key).filter(|known| **known == note) else { return };
+        let pause = note.repeat.map_or(REPEAT_AFTER, |(_, pause)| pause.mul_div(4, 1));
+        if note.is_held || note.until <= now + pause {
+            notes.remove(&key);
+            self.has_any.store(!notes.is_empty(), Ordering::Relaxed);
+        } else {
+            known.repeat = Some((now + pause, pause));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_replaces_a_hold_in_flight_and_is_repeated_until_the_permit_would_have_ended() {
+        let (unsent, key) = (UnsentPermits::default(), (BucketId([1; 16]), PermitId([2; 16])));
+        let [held, released] =
+            [true, false].map(|is| Note::new(0, Tokens::whole(1), is, Micros::seconds(10)));
+        unsent.insert(key, held);
+        unsent.insert(key, released);
+        unsent.sent(key, held, Micros::ZERO);
+        assert_eq!(unsent.of_bucket(key.0, 9), [(key, released)]);
+        let mut times = Vec::new();
+        for now in (0..200).map(|tenths| Micros::millis(100 * tenths)) {
+            for (key, note) in unsent.page(None, 9, now).0 {
+                unsent.sent(key, note, now);
+                times.push(now.ceil_millis());
+            }
+            assert_eq!(unsent.of_bucket(key.0, 9), []);
+        }
+        assert_eq!((times, unsent.has_any()), (vec![0, 200, 1_000, 4_200], false));
+    }
+}

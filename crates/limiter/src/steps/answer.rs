@@ -1,0 +1,62 @@
+//! Has the judge rule on each line, and joins the rulings into the request's verdict.
+
+use super::sources;
+use crate::charge::{ChargeRule, Kind};
+use crate::judge::{self, Sight};
+use crate::line::Relief;
+use crate::look;
+use crate::order::{Order, Outcome};
+use crate::state::Core;
+use quorate_quota::verdict::{LimitVerdict, Verdict};
+use quorate_store::StoreError;
+
+/// One verdict for each line. An order that is plainly admitted comes without `sights`.
+pub fn limits(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Vec<LimitVerdict> {
+    let (excuses, mut used) = (judge::excuses(order, sights), order.used.iter().copied());
+    let mut limits = Vec::with_capacity(order.lines.len());
+    for (index, line) in order.lines.iter().enumerate() {
+        let used = line.counter.as_ref().and_then(|_| used.next());
+        let rule = |sight| judge::verdict_of((order, index), sight, used, excuses.get(index) == Some(&true));
+        limits.push(match sights.get(index) {
+            Some(sight) => {
+                let (bucket, stored, waited) = (line.bucket(), line.stored(), line.waited);
+                quorate_logging::trace!(%bucket, ?stored, ?waited, ?line.terms, ?line.owed, ?sight, "judged");
+                rule(sight)
+            }
+            None => rule(&look::glance(core, line, order.now)),
+        });
+    }
+    if order.lines.iter().any(|line| line.portion.is_some()) {
+        sources::describe(order, &mut limits);
+    }
+    limits
+}
+
+/// The verdict on a request with this many `descriptors`, of which those without a limit may be allowed.
+pub fn verdict(
+    order: &Order<'_>,
+    mut limits: Vec<LimitVerdict>,
+    descriptors: usize,
+    allow_unmatched: bool,
+) -> Verdict {
+    let is_gateways = order.lines.iter().any(|line| line.gateway_rule().is_some());
+    for (limit, line) in limits.iter_mut().zip(&order.lines).filter(|_| is_gateways) {
+        limit.gateway.clone_from(&line.policy.policy.gateway);
+        limit.unlimited |= line.kind == Kind::Unlimited;
+    }
+    let mut verdict = Verdict::new(limits, descriptors, allow_unmatched);
+    if is_gateways {
+        // A waived limit denies only its own descriptor.
+        let mut limits = verdict.limits.iter().zip(&order.lines);
+        verdict.allowed = limits.all(|(limit, line)| limit.allowed || line.terms.has(Relief::Gateway))
+            && verdict.descriptors.iter().all(|descriptor| descriptor.allowed || descriptor.limit.is_some());
+    }
+    if !verdict.allowed {
+        let unpaid =
+            verdict.limits.iter_mut().zip(&order.lines).filter(|(_, line)| line.rule == ChargeRule::Fitting);
+        unpaid.flat_map(|(limit, _)| &mut limit.payment).for_each(|payment| payment.paid = 0);
+    }
+    debug_assert!(!verdict.allowed || !matches!(order.outcome, Outcome::Denied | Outcome::DeniedForGood));
+    verdict.is_uncertain = order.outcome == Outcome::StoreDown(StoreError::Unknown);
+    verdict
+}

@@ -1,0 +1,234 @@
+//! Turns a request into one charge per matching limit.
+
+use super::{sources, usage};
+use crate::charge::{ChargeRule, Kind, LineCharge};
+use crate::order::Order;
+use crate::permit_token;
+use crate::policy::active::{ActivePolicies, ActivePolicy};
+use crate::policy::cluster_time::{ClusterTime, CurrentWindow};
+use crate::policy::customers::PolicyRef;
+use crate::policy::overrides;
+use crate::state::Core;
+use crate::state::counter::Counter;
+use crate::state::resolved::Resolved;
+use crate::tab::Tab;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::calendar::Window;
+use quorate_quota::counted::{CountAction, PermitId};
+use quorate_quota::matching::{ChargeLimit, Matched, MatchedCharge, Request, RequestError, Subject};
+use quorate_quota::policy::Charging;
+use smallvec::SmallVec;
+use std::cell::LazyCell;
+
+/// What the caller wants done with a request's cost.
+#[derive(Clone, Copy, Debug)]
+pub enum Intent {
+    /// Charge it as the policies say.
+    Check,
+    /// Charge it even if it does not fit.
+    Report,
+    /// Like `Check`, and hold the permits of `concurrent` limits under this id.
+    Acquire(PermitId),
+}
+
+/// The request's order. Returns `None` while the policies, or the window of a matching quota, are unknown.
+pub fn order<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    request: &Request<'_>,
+    intent: Intent,
+    mut tab: Option<&mut Tab<'_>>,
+) -> Result<Option<Order<'a>>, RequestError> {
+    let mut matched = active.matcher.charges(request)?;
+    if !active.is_known() {
+        return Ok(None);
+    }
+    if let Some(tab) = &mut tab {
+        tab.price(active, &mut matched);
+    }
+    let mut charges = SmallVec::<[LineCharge<'a>; 2]>::new();
+    for matched in &matched.charges {
+        let Some(charge) = resolve(core, active, *matched) else { return Ok(None) };
+        charges.push(charge);
+    }
+    // A request that is denied regardless of its limits costs nothing. Past usage counts all the same.
+    let is_void = !matches!(intent, Intent::Report) && is_denied(active, &matched, &charges);
+    for charge in charges.iter_mut().filter(|charge| is_void && charge.rule == ChargeRule::Fitting) {
+        charge.matched.cost = Tokens::ZERO;
+    }
+    let follows_gateway =
+        |c: &LineCharge<'_>| c.is_override() && active.matcher.follows_gateway(request.domain);
+    if charges.iter().any(|charge| charge.gateway_rule().is_some() || follows_gateway(charge)) {
+        apply_gateway_rules(request, &mut charges);
+    }
+    if matches!(intent, Intent::Report) {
+        for (charge, matched) in charges.iter_mut().zip(&matched.charges) {
+            (charge.rule, charge.matched.cost) = (ChargeRule::Reported, matched.cost);
+        }
+    }
+    let has_id = tab.as_ref().is_some_and(|tab| tab.has_id());
+    let step = tab.filter(|_| !is_void).and_then(|tab| tab.attach(&charges, core.time()));
+    usage::label(core, request, &mut charges, step.is_some());
+    if active.has_credits() {
+        charges = sources::link(active, charges.into_iter(), step.as_deref().filter(|_| has_id)).into();
+    }
+    if let Intent::Acquire(id) = intent {
+        for (charge, ordinal) in charges.iter_mut().zip(0..) {
+            if !is_void && charge.is_permits() && charge.cost().is_positive() {
+                charge.action = CountAction::Acquire(permit_token::entry_id(id, ordinal));
+            }
+        }
+    }
+    if !matched.unmatched.is_empty() {
+        core.metrics().unmatched(request.domain);
+        // A gateway sends descriptors for routes without a limit too.
+        if matched.charges.is_empty() && !active.matcher.follows_gateway(request.domain) {
+            core.metrics().unmatched_requests.count(request, active.version);
+        }
+    }
+    Ok(Some(Order { step, ..Order::of(charges) }))
+}
+
+/// Finds the policy and window of a charge. Returns `None` for a quota while cluster time is unknown, and if
+/// the policy is not one of the `active` ones, which the matcher never finds.
+pub fn resolve<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    mut matched: MatchedCharge,
+) -> Option<LineCharge<'a>> {
+    let (shared, time) =
+        (matched.policy().map_or(Some(&*active.overrides), |id| active.policy(id))?, core.time());
+    let now = LazyCell::new(|| time.now());
+    let work_out = || apply_policy((active, shared), &matched, time, || *now);
+    let is_current = |window: Window| now.is_some_and(|now| (window.start..window.end).contains(&now));
+    // An override depends on its request, and a plain policy leaves nothing to work out.
+    let is_shared = !matches!(matched.limit, ChargeLimit::Override { .. }) && matched.quota().is_none();
+    let resolved = match is_shared && (shared.period.is_some() || shared.policy.is_sized()) {
+        true => {
+            Some(core.resolved().get(&active.revision, (shared.id, matched.bucket), is_current, work_out)?)
+        }
+        false => None,
+    };
+    let uncached = if resolved.is_none() { work_out() } else { None };
+    let &Resolved { name, ref own, window, is_suspended, .. } = resolved.as_deref().or(uncached.as_ref())?;
+    let (policy, mut counter, mut standing) = (PolicyRef { shared, own: own.clone() }, None, Tokens::ZERO);
+    matched.bucket = window.map_or(name, |(_, bucket)| bucket);
+    let kind = match (window, policy.count) {
+        (Some((window, bucket)), _) if policy.period.is_none() => {
+            counter = Some(Counter::new(bucket, window, (*now)?));
+            Kind::Unlimited
+        }
+        (Some((window, bucket)), _) => {
+            let now = (*now)?;
+            counter = policy.policy.keeps_usage.map(|_| Counter::new(bucket, window, now));
+            if policy.policy.has_standing_allotments() {
+                standing = core.pool().standing((policy.id, name), (bucket, window), policy.pool_capacity);
+            }
+            let for_store = match policy.past.given_back_at {
+                Some(_) => policy.store_window(window, time)?,
+                None => time.for_store(window)?,
+            };
+            Kind::Quota(CurrentWindow { window, now, for_store })
+        }
+        (_, Some((kind, span))) => Kind::Count(kind, span),
+        _ if policy.policy.is_token_bucket() => Kind::TokenBucket,
+        _ if policy.shape.slide().is_some() => Kind::Slots,
+        _ => Kind::Unlimited,
+    };
+    let rule =
+        if shared.policy.charge == Charging::Always { ChargeRule::Always } else { ChargeRule::Fitting };
+    let (action, refund_age) = (CountAction::Count, Micros::ZERO);
+    Some(LineCharge {
+        matched,
+        name,
+        policy,
+        kind,
+        action,
+        rule,
+        standing,
+        refund_age,
+        counter,
+        is_suspended,
+        resolved,
+        portion: None,
+    })
+}
+
+/// Whether a request that came now would have another window, limit, policy or reserve than this charge.
+pub fn is_outdated(core: &Core, charge: &LineCharge<'_>) -> bool {
+    let active = core.active();
+    let Some(id) = charge.matched.policy().filter(|_| !charge.is_override()) else { return false };
+    let differs = |now: LineCharge<'_>| {
+        (now.matched.bucket, now.is_suspended) != (charge.matched.bucket, charge.is_suspended)
+            || now.policy.policy != charge.policy.policy
+            || now.shape() != charge.shape()
+    };
+    active.policy(id).is_none()
+        || resolve(core, &active, MatchedCharge { bucket: charge.name, ..charge.matched })
+            .is_some_and(differs)
+}
+
+/// Applies a policy to the `matched` bucket. Returns `None` for a quota while cluster time is unknown.
+fn apply_policy(
+    (active, shared): (&ActivePolicies, &ActivePolicy),
+    matched: &MatchedCharge,
+    time: &ClusterTime,
+    now: impl FnOnce() -> Option<Micros>,
+) -> Option<Resolved> {
+    let (is_override, book) = (matches!(matched.limit, ChargeLimit::Override { .. }), &active.customers.book);
+    let is_suspended = book.size() > 0 && !is_override && book.is_suspended(&shared.policy, matched.bucket);
+    let (mut policy, name) = match matched.limit {
+        ChargeLimit::Override { limit, former, .. } => {
+            overrides::regional((active, shared), limit, (matched.bucket, former), time)
+        }
+        _ if shared.policy.window_period().is_some() => (PolicyRef { shared, own: None }, matched.bucket),
+        _ => (active.sized(shared, matched.bucket, None, None), matched.bucket),
+    };
+    let mut window = None;
+    if policy.policy.window_period().is_some() && policy.count.is_none() {
+        let current = active.window_at(&policy, name, now()?)?;
+        let bucket = policy.policy.window_bucket(name, current.start)?;
+        if !is_override && policy.period.is_some() {
+            policy = active.sized(shared, bucket, Some(current.start), matched.quota());
+        }
+        window = Some((current, bucket));
+    }
+    Some(Resolved::new(name, policy.own, window, is_suspended))
+}
+
+/// Whether the request is denied because a descriptor matches no policy, or its customer is suspended.
+fn is_denied(active: &ActivePolicies, matched: &Matched, charges: &[LineCharge<'_>]) -> bool {
+    !matched.unmatched.is_empty() && !active.unmatched_allowed
+        || charges.iter().any(|charge| charge.is_suspended && !charge.policy.policy.shadow)
+}
+
+/// Drops the limits that others replace, and charges usage unconditionally.
+fn apply_gateway_rules(request: &Request<'_>, charges: &mut [LineCharge<'_>]) {
+    let replaced: Vec<_> =
+        charges.iter().filter_map(LineCharge::gateway_rule).flat_map(|rule| &rule.replaces).collect();
+    for charge in charges {
+        match charge.gateway_rule() {
+            Some(rule) if replaced.contains(&&rule.name) => charge.kind = Kind::Unlimited,
+            Some(rule) if rule.charges_usage => charge_usage(request, charge),
+            None if charge.is_override() => charge_usage(request, charge),
+            _ => {}
+        }
+    }
+}
+
+/// Charges a descriptor's own cost even if it does not fit, because Envoy reports usage that way.
+///
+/// A request's price looks the same. No window ends a token bucket's debt, so charging denied requests would
+/// keep it in debt under overload. There a cost counts as usage only if other requests come without one.
+fn charge_usage(request: &Request<'_>, charge: &mut LineCharge<'_>) {
+    let Subject::Descriptors(descriptors) = request.subject else { return };
+    let Some(descriptor) = descriptors.get(charge.matched.descriptor) else { return };
+    let checked_first = &charge.policy.shared.checked_first;
+    let Some(cost) = descriptor.cost.filter(|cost| cost.is_positive()) else {
+        return checked_first.set(request.domain, descriptor);
+    };
+    let refills = charge.kind == Kind::TokenBucket;
+    if !refills || checked_first.is_set(request.domain, descriptor) {
+        (charge.rule, charge.matched.cost) = (ChargeRule::Always, charge.scale().tokens(cost));
+    }
+}

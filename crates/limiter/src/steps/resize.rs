@@ -1,0 +1,39 @@
+//! Lets the pool learn the quotas that [overrides](crate::overrides) bring.
+
+use crate::line::Line;
+use crate::state::Core;
+use quorate_pool::{OVERRIDES_MAX, Resize};
+use quorate_quota::matching::ChargeLimit;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Tells the pool of the lines' new quotas, and waits until it has them, as for a lease.
+pub async fn await_pool(core: &Core, lines: &[Line<'_>], deadline: Option<Instant>) {
+    let lacks = |line: &Line<'_>| {
+        let ChargeLimit::Resized { policy, quota } = line.matched.limit else { return None };
+        let (active, bucket) = (core.active(), line.bucket());
+        let (book, has_pool) = (&active.customers.book, line.policy.pooled);
+        let is_known = book.limit(&line.policy.shared.policy, bucket)? == line.policy.policy.limit;
+        let has_room = book.adjusted() < OVERRIDES_MAX || book.adjustment(bucket).quota.is_some();
+        (has_pool && has_room && !is_known).then_some(Resize {
+            policy,
+            bucket,
+            start: line.window()?.start,
+            quota,
+        })
+    };
+    let asked: Vec<_> =
+        lines.iter().filter(|line| lacks(line).is_some_and(|resize| core.resizes().add(resize))).collect();
+    let Some(wait) = asked.iter().map(|line| line.policy.wait()).max() else { return };
+    core.demand().wake();
+    let until = Instant::now() + wait.to_duration();
+    let until = deadline.map_or(until, |deadline| deadline.min(until));
+    while asked.iter().any(|line| lacks(line).is_some())
+        && !core.link().is_pool_stale()
+        && Instant::now() < until
+    {
+        tokio::time::sleep_until(until.min(Instant::now() + POLL_INTERVAL)).await;
+    }
+}

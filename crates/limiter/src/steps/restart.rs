@@ -1,0 +1,95 @@
+//! Says whether a request must start again, and until when it may wait then.
+//!
+//! A window may end, or a limit may change, while a request is being decided. The pool follows a change
+//! before the policies in force do. An answer from the old limit and the new pool would fit neither, and
+//! credit might pay for what the new quota has. So a request that has taken nothing waits for the change, and
+//! starts again.
+
+use super::matching;
+use crate::charge::ChargeRule;
+use crate::judge::Sight;
+use crate::line::Line;
+use crate::look;
+use crate::order::{Order, Outcome};
+use crate::policy::active::ActivePolicies;
+use crate::state::Core;
+use quorate_pool::Reach;
+use quorate_quota::amount::{Micros, Tokens};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The longest wait for the lease loop, or for a replica's member, to put a change in force.
+const ACTIVATION_WAIT_MAX: Micros = Micros::millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Whether a window of the order has ended or a limit has changed, and it can still start again.
+pub fn is_due(core: &Core, order: &Order<'_>) -> bool {
+    has_taken_nothing(order) && order.lines.iter().any(|line| matching::is_outdated(core, line))
+}
+
+/// The same for an `order` that was made under the policies `made_under`, and is about to be answered. It
+/// waits for a change that the pool has already.
+pub async fn is_due_after_change(
+    (core, made_under): (&Core, &ActivePolicies),
+    (order, sights): (&Order<'_>, &[Sight]),
+    deadline: Option<Instant>,
+) -> bool {
+    let pooled = || order.lines.iter().filter(|line| line.is_pooled());
+    if pooled().next().is_none() || !has_taken_nothing(order) {
+        return false;
+    }
+    // With several regions, a change of policies reaches the pool's buckets only as it settles.
+    let in_pool = pooled().any(|line| line.policy.is_sole).then(|| core.pool().version()).flatten();
+    let is_raised = order.lines.iter().zip(sights).any(|(line, sight)| is_denied_below_pool(line, sight));
+    let (began, mut seen) = (Instant::now(), made_under.revision.number());
+    loop {
+        let active = core.active();
+        let is_new = std::mem::replace(&mut seen, active.revision.number()) != seen;
+        if is_new && order.lines.iter().any(|line| matching::is_outdated(core, line)) {
+            return true;
+        }
+        let is_behind = is_raised || in_pool.is_some_and(|version| active.version < version);
+        let has_time = began.elapsed() < ACTIVATION_WAIT_MAX.to_duration()
+            && look::time_left(ACTIVATION_WAIT_MAX, deadline).to_duration() > POLL_INTERVAL + POLL_INTERVAL;
+        if !is_behind || !has_time {
+            return false;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether a quota denies although the pool holds more than its limit leaves there. That has been raised.
+fn is_denied_below_pool(line: &Line<'_>, sight: &Sight) -> bool {
+    let is_larger =
+        |reach: Reach| reach.with_lease() - reach.details().corrected > line.bound() - line.share().cap();
+    line.denies() && line.window().is_some() && sight.reach().is_some_and(is_larger)
+}
+
+fn has_taken_nothing(order: &Order<'_>) -> bool {
+    match order.outcome {
+        Outcome::Denied | Outcome::DeniedForGood => {
+            order.lines.iter().all(|line| line.rule == ChargeRule::Fitting)
+        }
+        // A receipt would make the next attempt look like a retry.
+        Outcome::Admitted => {
+            order.step.is_none() && order.lines.iter().all(|line| line.cost() == Tokens::ZERO)
+        }
+        _ => false,
+    }
+}
+
+/// Until when an order that a change has overtaken may wait.
+pub fn time_after_change(order: &Order<'_>, has_waited: bool, deadline: Option<Instant>) -> Instant {
+    let wait = |line: &Line<'_>| if has_waited { line.policy.local_wait() } else { line.policy.wait() };
+    from_now(order.lines.iter().map(wait).max(), deadline)
+}
+
+/// Prolongs the time `until` for a request's first restart. The lease that it has waited for was of no use,
+/// so one from the region's own disk gets its time anew, within the caller's `deadline`.
+pub fn prolonged(order: &Order<'_>, until: Instant, deadline: Option<Instant>) -> Instant {
+    until.max(from_now(order.denying().map(|line| line.policy.local_wait()).min(), deadline))
+}
+
+fn from_now(wait: Option<Micros>, deadline: Option<Instant>) -> Instant {
+    Instant::now() + look::time_left(wait.unwrap_or_default(), deadline).to_duration()
+}

@@ -1,0 +1,139 @@
+//! Converts lines into a call to the store.
+
+use super::{sources, usage};
+use crate::charge::{ChargeRule, Kind};
+use crate::line::{Line, Source};
+use crate::policy::active::ActivePolicy;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
+use quorate_quota::counted::CountAction;
+use quorate_quota::policy::OnStoreFailure;
+use quorate_store::{
+    CHARGES_MAX, Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
+};
+use quorate_telemetry::trace;
+use quorate_telemetry::trace_span;
+use tracing::Instrument as _;
+
+/// Takes all lines or none, in one traced call.
+pub async fn send<S: Store>(
+    store: &S,
+    lines: &[Line<'_>],
+    step: Option<&ReceiptStep>,
+) -> Result<Taken, StoreError> {
+    let span = trace::child(|| {
+        trace_span!("store take", "otel.kind" = "client", "db.operation.name" = "take", charges = lines.len())
+    });
+    store.take(Take { if_late: if_late(lines), ..build(lines.iter(), step) }).instrument(span).await
+}
+
+/// Late charges stand only if `on_store_failure` neither refuses the request nor counts it by itself.
+fn if_late(lines: &[Line<'_>]) -> IfLate {
+    let passes_uncounted = |line: &Line<'_>| match line.policy.policy.on_store_failure {
+        OnStoreFailure::Allow => true,
+        OnStoreFailure::Deny => !line.is_enforced() || !line.is_limited(),
+        OnStoreFailure::Local | OnStoreFailure::AllowAndCount => false,
+    };
+    if lines.iter().all(|line| passes_uncounted(line) || line.is_idle() && line.is_credit()) {
+        IfLate::Stands
+    } else if lines
+        .iter()
+        .filter(|line| line.charges_always() && !line.is_idle())
+        .all(|line| line.is_deferrable())
+    {
+        IfLate::RefundAll
+    } else {
+        IfLate::RefundFitting
+    }
+}
+
+/// Sends a call about buckets of one `policy`.
+pub async fn for_policy<S: Store>(store: &S, policy: &ActivePolicy, take: Take) -> Result<Taken, StoreError> {
+    store.take(Take { edition: policy.edition, ..take }).await
+}
+
+/// One charge for each of the `lines` that has a limit.
+pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option<&ReceiptStep>) -> Take {
+    let (charges, receipt) = (Vec::with_capacity(lines.size_hint().0), step.map(|step| Box::new(*step)));
+    let mut take = Take { charges, receipt, ..Take::default() };
+    let mut local_counts = Vec::new();
+    for line in lines {
+        if line.portion.is_some() {
+            local_counts.extend(sources::local_counts(line));
+        }
+        // Use the newest edition. A retry updates all lines but overrides, which are the same in every
+        // edition.
+        take.edition = take.edition.max(line.policy.edition);
+        // A `split` quota has an account, because only the store would know its usage otherwise.
+        if let Kind::Quota(current) = &line.kind
+            && !line.policy.pooled
+        {
+            take.accounts.windows.push(line.policy.account(take.charges.len(), current.window, current.now));
+        }
+        take.usage.extend(usage::charge(line, step));
+        if line.has_bucket() {
+            take.charges.push(Charge::Bucket(bucket_charge(line)));
+        } else {
+            take.charges.extend(count_charge(line).map(Charge::Count));
+        }
+    }
+    if !local_counts.is_empty() {
+        let room = CHARGES_MAX.saturating_sub(take.usage.len());
+        take.usage.extend(local_counts.into_iter().take(room));
+    }
+    take
+}
+
+/// The id of a bucket's local bucket. It lies on the same shard under either placement.
+pub fn local_id(BucketId(mut id): BucketId) -> BucketId {
+    id[2] = !id[2];
+    BucketId(id)
+}
+
+pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
+    let (policy, bucket, cost) = (&*line.policy, line.matched.bucket, line.cost_to_take());
+    let (bucket, shape, initial) = match &line.kind {
+        Kind::Quota(current) => {
+            (bucket, line.shape().with_standing(line.standing), Initial::Window(current.for_store))
+        }
+        _ if line.terms.source == Source::LocalBucket => {
+            (local_id(bucket), policy.whole_shape(), Initial::Full)
+        }
+        _ => (bucket, policy.shape, policy.initial_for_store()),
+    };
+    let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
+    let spent_min = line.duty().spent_min();
+    let debt = DebtRule {
+        must_leave: if spent_min.is_some() { Tokens(-EXACT_MAX) } else { line.must_leave() + must_find },
+        spent_min,
+        overdraw: if let Source::Overdraft(overdraw) = line.terms.source { Some(overdraw) } else { None },
+        debt_max: line.debt_max(),
+        refund_age: line.refund_age,
+    };
+    TakeCharge { bucket, shape, initial, cost, enforce: line.is_enforced() || spent_min.is_some(), debt }
+}
+
+fn count_charge(line: &Line<'_>) -> Option<CountCharge> {
+    let Kind::Count(kind, span) = line.kind else { return None };
+    // A usage report only checks whether permits are free.
+    let checks_only = line.is_permits() && line.rule == ChargeRule::Reported;
+    let is_alone = line.terms.source == Source::LocalBucket;
+    let mut allowance =
+        if is_alone { line.policy.allowance_alone(span) } else { line.policy.allowance(span) };
+    allowance.limit = (allowance.limit - line.must_leave().floor()).max(0);
+    let charge = CountCharge {
+        bucket: line.bucket(),
+        kind,
+        allowance,
+        cost: if checks_only { Tokens::ZERO } else { line.cost_to_take() },
+        action: line.action,
+        enforce: line.is_enforced(),
+        debt_max: line.debt_max(),
+    };
+    if charge.cost == Tokens::ZERO && line.least_to_pass().is_positive() {
+        // Nothing is counted: the allowance is empty, and this action holds no permit.
+        let cost = line.least_to_pass();
+        return Some(CountCharge { cost, action: CountAction::Count, debt_max: None, ..charge });
+    }
+    Some(charge)
+}

@@ -1,0 +1,217 @@
+//! Takes all lines of an order from the store, or none.
+
+use super::{demand, store_call};
+use crate::charge::{ChargeRule, Kind, LineCharge};
+use crate::line::{Line, Relief, Source, Terms};
+use crate::order::{Order, Outcome};
+use crate::policy::active::{ActivePolicies, ActivePolicy};
+use crate::state::Core;
+use crate::state::denials::Lookup;
+use crate::state::last_use;
+use crate::state::recovery::SetAside;
+use quorate_clock as clock;
+use quorate_quota::amount::Tokens;
+use quorate_quota::counted::CountAction;
+use quorate_store::{Store, StoreError, Taken};
+
+/// A further attempt at an order that the store has answered.
+pub enum Retake<'c> {
+    /// On the same terms.
+    Same,
+    /// On these terms, one for each line.
+    On(Vec<Terms>),
+    /// On these terms, but the earlier answer stands unless this one admits the request.
+    IfAdmitted(Vec<Terms>, Vec<SetAside<'c>>),
+    /// Only the lines with these indices, which cannot deny. The request stays decided.
+    Apart(Vec<(usize, Terms)>),
+}
+
+/// The first attempt.
+///
+/// # Errors
+/// The store has failed.
+pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> Result<(), StoreError> {
+    let watched = || order.lines.iter().filter(|line| last_use::is_watched(&line.policy.policy));
+    if watched().next().is_some() {
+        order.asking = Some(Box::new(core.fallback().last_use.ask(watched().map(|line| line.bucket()))));
+    }
+    core.fallback().repay(store, || store_call::build(order.lines.iter(), None)).await?;
+    let taken = from_cache_or_store(core, store, order).await?;
+    order.note(taken);
+    Ok(())
+}
+
+/// Calls the store, unless the request is a single charge that the denial cache can answer.
+async fn from_cache_or_store<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &Order<'_>,
+) -> Result<Taken, StoreError> {
+    let denials = core.denials();
+    let ticket = match &order.lines[..] {
+        [only] if order.step.is_none() && is_cacheable(only) => {
+            match denials.lookup(&store_call::bucket_charge(only), clock::now()) {
+                Lookup::Denied(taken) => {
+                    core.metrics().denials_from_memory.inc();
+                    return Ok(taken);
+                }
+                Lookup::Miss(ticket) => Some((only, ticket)),
+            }
+        }
+        _ => None,
+    };
+    let taken = store_call::send(store, &order.lines, order.step.as_deref()).await;
+    for line in order.lines.iter().filter(|line| line.has_bucket()) {
+        if line.cost() < Tokens::ZERO {
+            denials.invalidate(&store_call::bucket_charge(line).bucket);
+        } else if line.cost().is_positive() && ticket.is_none() && has_cached_kind(line) {
+            denials.forget(&line.bucket());
+        }
+    }
+    let taken = taken?;
+    core.fallback().store_is_back();
+    if let Some((only, ticket)) = ticket {
+        denials.insert(ticket, &store_call::bucket_charge(only), &taken, clock::now());
+    }
+    Ok(taken)
+}
+
+fn has_cached_kind(line: &Line<'_>) -> bool {
+    matches!(line.kind, Kind::TokenBucket | Kind::Slots)
+}
+
+fn is_cacheable(line: &Line<'_>) -> bool {
+    has_cached_kind(line)
+        && !line.is_override()
+        && line.is_enforced()
+        && line.rule == ChargeRule::Fitting
+        && line.cost().is_positive()
+        && line.must_leave() == line.overdraft()
+}
+
+/// A further attempt, of which the lease loop is told.
+///
+/// # Errors
+/// See [`quietly`].
+pub async fn again<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &mut Order<'_>,
+    retake: Retake<'_>,
+) -> Result<(), StoreError> {
+    let was_fitting: Vec<_> = order.lines.iter().map(|line| !line.denies()).collect();
+    if quietly(core, store, order, retake).await? {
+        order.lines.iter_mut().for_each(|line| demand::track_if_low(core, line));
+        for (line, was_fitting) in order.lines.iter().zip(was_fitting) {
+            note_level(core, line, order, order.outcome == Outcome::Admitted && was_fitting);
+        }
+    }
+    Ok(())
+}
+
+/// A further attempt, of which the lease loop hears nothing. It goes by the current policies, because the
+/// region may have acknowledged a lower limit meanwhile. The lines get the new terms only with the answer to
+/// them. Returns whether all have a new answer.
+///
+/// # Errors
+/// The store may have charged the request, so the earlier denial does not stand.
+pub async fn quietly<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &mut Order<'_>,
+    retake: Retake<'_>,
+) -> Result<bool, StoreError> {
+    let (terms, if_admitted, _set_aside) = match retake {
+        Retake::Apart(lines) => {
+            apart(core, store, order, lines).await;
+            return Ok(false);
+        }
+        Retake::Same => (order.lines.iter().map(|line| line.terms).collect(), false, Vec::new()),
+        Retake::On(terms) => (terms, false, Vec::new()),
+        Retake::IfAdmitted(terms, set_aside) => (terms, true, set_aside),
+    };
+    let active = core.active();
+    let lines: Option<Vec<_>> =
+        order.lines.iter().zip(&terms).map(|(line, terms)| rebind(line, *terms, &active)).collect();
+    let taken = match lines {
+        Some(lines) => store_call::send(store, &lines, order.step.as_deref()).await.map(Some),
+        None => Ok(None),
+    };
+    let mut overdraws = false;
+    for (line, _) in order.lines.iter().zip(&terms).filter(|(_, t)| matches!(t.source, Source::Overdraft(_)))
+    {
+        // The cached denial has a level that is now too high.
+        core.denials().invalidate(&line.bucket());
+        overdraws = true;
+    }
+    match taken {
+        Ok(Some(taken)) if if_admitted && !taken.allowed => {}
+        Ok(Some(taken)) => {
+            order.lines.iter_mut().zip(terms).for_each(|(line, terms)| line.terms = terms);
+            order.note(taken);
+            return Ok(true);
+        }
+        Err(StoreError::Unknown) => return Err(StoreError::Unknown),
+        // The request was within its limit, so `on_store_failure` decides.
+        Err(error) if overdraws => return Err(error),
+        // The lease cannot arrive either, which is no reason to deny under `allow_and_count`.
+        Err(_) if order.is_served_without_store() => return Err(StoreError::Unknown),
+        Ok(None) | Err(_) if order.outcome == Outcome::Denied => order.outcome = Outcome::DeniedForGood,
+        Ok(None) | Err(_) => {}
+    }
+    Ok(false)
+}
+
+/// The first attempt has counted these lines' usage. A request that is denied holds no permits.
+async fn apart<S: Store>(core: &Core, store: &S, order: &mut Order<'_>, chosen: Vec<(usize, Terms)>) {
+    let (active, is_admitted) = (core.active(), order.outcome == Outcome::Admitted);
+    let alone = |&(index, terms): &(usize, Terms)| {
+        let line = rebind(&order.lines[index], terms, &active)?;
+        let action = if is_admitted { line.action } else { CountAction::Count };
+        Some(line.with(LineCharge { action, counter: None, ..LineCharge::clone(&line) }))
+    };
+    let Some(lines) = chosen.iter().map(alone).collect::<Option<Vec<_>>>() else { return };
+    let Ok(taken) = store_call::send(store, &lines, None).await else { return };
+    order.now = taken.now;
+    for ((index, terms), outcome) in chosen.into_iter().zip(&taken.outcomes) {
+        order.lines[index].terms = terms;
+        order.lines[index].note(Some(outcome));
+        note_level(core, &order.lines[index], order, true);
+    }
+}
+
+/// Tells the lease loop of a line's new level. A debt needs a lease to pay it. A charge `is_late` if the
+/// lease loop has seen its demand, but no request that waited for it.
+fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
+    let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
+    let owing = [Relief::Alone, Relief::Recovery, Relief::Shadow, Relief::Billing];
+    let is_overdrawn =
+        matches!(line.terms.source, Source::Overdraft(_)) && order.outcome == Outcome::Admitted;
+    if is_late || is_overdrawn || owing.into_iter().any(|why| line.terms.has(why)) {
+        if line.cost().is_positive() {
+            demand.mark_used();
+        }
+        demand.count_charged(Tokens::ZERO, stored.level, order.now);
+        core.demand().flag(demand);
+    } else {
+        demand.set_level(stored.level, order.now);
+    }
+}
+
+/// The same line on other `terms`, under the `active` policies. `None` if its own is gone or has other
+/// buckets.
+fn rebind<'n>(line: &Line<'n>, terms: Terms, active: &'n ActivePolicies) -> Option<Line<'n>> {
+    let (start, quota) = (line.window().map(|window| window.start), line.matched.quota());
+    let policy = match line.is_override() {
+        true => line.policy.clone(),
+        false => active.sized(active.policy(line.policy.id)?, line.bucket(), start, quota),
+    };
+    let form = |of: &ActivePolicy| {
+        (of.count, of.period, of.policy.scale, of.policy.plans.is_some(), of.bound().is_some())
+    };
+    (form(&policy) == form(&line.policy)).then(|| {
+        let mut line = line.with(LineCharge { policy, ..LineCharge::clone(line) });
+        line.terms = terms;
+        line
+    })
+}

@@ -1,0 +1,124 @@
+//! Counts what requests use of the policies that keep usage.
+
+use crate::charge::{Kind, LineCharge};
+use crate::line::Line;
+use crate::state::Core;
+use crate::state::counter::Counter;
+use bytes::Bytes;
+use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::bucket::WindowStart;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::matching::{MatchedCharge, Request, bucket_id};
+use quorate_quota::usage::{Label, UsagePeriod, Values};
+use quorate_store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
+use std::sync::Arc;
+
+const OTHER: &str = "(other)";
+
+/// Labels the counts that the request may start. One that only reads starts none, unless it `has_receipt`.
+pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>], has_receipt: bool) {
+    let (redaction, counted) =
+        (core.redaction(), charges.iter_mut().filter(|charge| charge.counter.is_some()));
+    for charge in counted.filter(|charge| charge.cost() != Tokens::ZERO || has_receipt) {
+        let encode = || {
+            let entries = charge.entries(request, redaction).map(|entry| match entry.shared {
+                true => (entry.key, entry.value.into()),
+                false => (entry.key, redaction.display(entry.key, entry.value)),
+            });
+            label_of(charge, Values::of(entries)).unwrap_or_default()
+        };
+        // A bucket's id is a digest of these values, so all its requests have the same.
+        let label = match &charge.resolved {
+            Some(resolved) => resolved.label(encode),
+            None => encode(),
+        };
+        if let Some(counter) = &mut charge.counter {
+            counter.label = label;
+        }
+    }
+}
+
+fn label_of(charge: &LineCharge<'_>, values: Values) -> Option<Bytes> {
+    let (policy, counter) = (&charge.policy.policy, charge.counter.as_deref()?);
+    let period =
+        UsagePeriod { policy: Arc::clone(&policy.name), window: counter.window, keep: policy.keeps_usage? };
+    Some(Label { period, bucket: counter.bucket, values }.encode().into())
+}
+
+/// A meter's charge on the row that takes its place if there is no room for another. That row has [`OTHER`]
+/// for each value, apart from the name of a customer who `is_registered`.
+pub fn as_other<'a>(meter: &LineCharge<'a>, is_registered: bool) -> Option<LineCharge<'a>> {
+    let (policy, counter) = (&meter.policy.policy, meter.counter.as_deref()?);
+    let (label, kept) = (Label::decode(&counter.label)?, policy.customer_key().filter(|_| is_registered));
+    let entries =
+        || label.values.entries().map(|(key, value)| (key, if Some(key) == kept { value } else { OTHER }));
+    let customer = if is_registered { CustomerId::in_bucket(meter.name) } else { CustomerId::of(OTHER) };
+    let name = customer.mark(bucket_id(&policy.bucket_name(), entries()));
+    let bucket = policy.window_bucket(name, counter.window.start)?;
+    let label = Label { period: label.period.clone(), bucket, values: Values::of(entries()) }.encode().into();
+    Some(LineCharge {
+        matched: MatchedCharge { bucket, ..meter.matched },
+        name,
+        counter: Some(Box::new(Counter { bucket, label, ..*counter })),
+        resolved: None,
+        ..meter.clone()
+    })
+}
+
+/// What the store has yet to count for this line.
+pub fn charge(line: &Line<'_>, step: Option<&ReceiptStep>) -> Option<UsageCharge> {
+    let Counter { bucket, ttl, ref label, .. } = *line.counter.as_deref()?;
+    // Usage is exact even where the bucket takes less.
+    let cost = if line.cost_to_take() == Tokens::ZERO { 0 } else { line.scale().count(line.cost()) };
+    let is_settlement = step.is_some_and(|step| step.action == ReceiptAction::Settle);
+    let (is_unconditional, refund) = (line.charges_always(), refund_rule(line, is_settlement));
+    Some(UsageCharge { bucket, cost, is_unconditional, refund, ttl, label: label.clone() })
+}
+
+/// Lets refunds reach the usage that the store has lost in their window. Their buckets have room for the lost
+/// reserve, and the answer calls that much refunded. Settlements of lost receipts may have taken the store's
+/// own count below zero already.
+pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) {
+    for line in lines.iter_mut().filter(|line| line.cost() < Tokens::ZERO) {
+        let Some(counter) = &line.counter else { continue };
+        let has_lost = |at: Micros| match line.kind {
+            Kind::Quota(current) => !matches!(current.for_store.start, WindowStart::At(start) if at < start),
+            _ => core.time().now().is_none_or(|now| clock::now() - at <= now - counter.window.start),
+        };
+        if store.emptied_at().is_some_and(has_lost) {
+            let elsewhere = core.pool().used_elsewhere(counter.bucket).unwrap_or(0);
+            let is_whole = is_in_step(line) || !line.is_limited();
+            let room = if is_whole { i64::MAX } else { line.scale().count(line.share().cap()) };
+            line.lost_usage = room.min(elsewhere).max(0);
+        }
+    }
+}
+
+/// The refund of usage that lost data has counted. It leaves at least 0 beside what the log has `elsewhere`.
+pub fn refund_of_lost(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
+    let Counter { bucket, ttl, .. } = *line.counter.as_deref()?;
+    // The pool's row has its values already.
+    let label = label_of(line, Values::of(std::iter::empty::<(&str, &str)>()))?;
+    let (cost, refund) = (line.scale().count(line.cost()), UsageRefund::DownTo(elsewhere.saturating_neg()));
+    Some(UsageCharge { bucket, cost, is_unconditional: true, refund, ttl, label })
+}
+
+/// A refund counts in the bucket and in the usage, or in neither. It never takes the usage below zero,
+/// although a correction or a loss of data may have made room in the bucket.
+fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
+    // A reset may have filled a `split` bucket, and the estimate must leave the invoice all the same.
+    let follows_bucket = is_in_step(line) && (line.policy.pooled || !is_settlement);
+    match follows_bucket {
+        _ if line.cost() >= Tokens::ZERO || planted(Bug::DroppedRefundCounted) => UsageRefund::Whole,
+        true => UsageRefund::AsBucket(-line.lost_usage),
+        false => UsageRefund::DownTo(-line.lost_usage),
+    }
+}
+
+/// Whether the bucket and the usage count the same. A shadow policy counts what its bucket lacks, and one in
+/// millionths was charged before it kept usage.
+fn is_in_step(line: &Line<'_>) -> bool {
+    !line.policy.policy.shadow && line.scale() == Scale::Whole && !line.is_meter()
+}

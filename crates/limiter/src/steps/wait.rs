@@ -1,0 +1,362 @@
+//! A denied request waits for a lease that is on its way.
+
+use super::{demand, restart};
+use crate::charge::Kind;
+use crate::judge::{self, Sight};
+use crate::line::{Line, Terms, Waited};
+use crate::look;
+use crate::order::{Order, Outcome};
+use crate::state::Core;
+use crate::state::demand::{Queue, RequestState, WaitGuard};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::OnPartition;
+use quorate_telemetry::metrics::WaitOutcome;
+use quorate_telemetry::trace;
+use quorate_telemetry::trace_span;
+use tokio::sync::SemaphorePermit;
+use tokio::time::Instant;
+use tracing::Span;
+use tracing::field::Empty;
+
+/// This long after a window should end by the monotonic clock, it has ended in cluster time too.
+const TURN_MARGIN: Micros = Micros::millis(10);
+/// A cut-off member installs a kept part for its replica within this time.
+const KEPT_WAIT_MAX: Micros = Micros::millis(100);
+/// The longest wait after a failed lease request: the next one probably fails too.
+const BLOCKED_WAIT_MAX: Micros = Micros::millis(250);
+
+/// If a waiting replica hears nothing for this long, its member is gone or stuck, and cannot say so itself.
+const LATE_AFTER: Micros = Micros::millis(750);
+
+/// Counts a request as waiting until it ends.
+pub struct Wait<'c> {
+    _slot: SemaphorePermit<'c>,
+    guards: Vec<WaitGuard>,
+    /// For each line, whether it denied at first.
+    awaited: Vec<bool>,
+    began: Instant,
+    /// The end of the policies' `wait`, and the same unless a quota's window ends first.
+    until: Instant,
+    until_here: Instant,
+    /// See [`installs`].
+    installs_seen: Vec<Option<u64>>,
+    /// See [`decided`].
+    decided_before: Tokens,
+    has_insisted: bool,
+    awaits_others: bool,
+    has_retried: bool,
+    /// Set once the next attempt is the last.
+    ending: Option<WaitOutcome>,
+    pub span: Span,
+}
+
+impl<'c> Wait<'c> {
+    /// Asks for the leases that a denied order lacks. Returns `None` if the request does not wait for them.
+    pub fn begin(
+        core: &'c Core,
+        order: &mut Order<'_>,
+        sights: &[Sight],
+        deadline: Option<Instant>,
+    ) -> Option<Self> {
+        let time = max_wait(core, order, sights).map(|wait| look::time_left(wait, deadline));
+        let is_hasty = time.is_some_and(|time| !order.denying().all(|line| may_fit_within(core, line, time)));
+        let mut is_early = false;
+        let wait = time.filter(|_| !is_hasty).and_then(|time| Self::queue(core, order, time, &mut is_early));
+        let is_crowded_out = time.is_some() && !is_hasty && wait.is_none();
+        for line in order.lines.iter_mut().filter(|line| line.denies()) {
+            // Only now, or the lease request could leave without the cost that waits for it.
+            line.demand.iter().for_each(|demand| core.demand().flag(demand));
+            match &wait {
+                // The pool's tokens would count twice once they arrive.
+                Some(_) => line.terms = Terms::default(),
+                None if is_hasty => line.waited = Waited::TooBriefly,
+                None if is_crowded_out && is_queue_full(line) => line.waited = Waited::Outbid,
+                None => {}
+            }
+        }
+        if is_hasty || is_early && wait.is_some() {
+            core.pool().remote().inspect(|pool| pool.hurry());
+        }
+        wait
+    }
+
+    /// Returns `None` if too many requests wait already. `is_early` if at most one other does for a bucket.
+    fn queue(core: &'c Core, order: &Order<'_>, time: Micros, is_early: &mut bool) -> Option<Self> {
+        let (slot, mut guards) = (core.demand().reserve_wait()?, Vec::new());
+        for line in order.denying() {
+            let (demand, cost) = (line.demand.as_ref()?, cost_to_await(line));
+            let before = demand.waiting();
+            guards.push(demand.wait(cost, line.max_level())?);
+            *is_early |= before <= cost;
+            if before.is_positive() && before <= cost && !core.pool().is_replica() {
+                // The lease request in flight was sized for one request. A second may be the start of a
+                // spike.
+                core.demand().flag_again(demand);
+            }
+        }
+        let began = Instant::now();
+        let in_window = window_left(core, order).map_or(time, |left| time.min(left + TURN_MARGIN));
+        Some(Self {
+            _slot: slot,
+            guards,
+            awaited: order.lines.iter().map(Line::denies).collect(),
+            began,
+            until: began + time.to_duration(),
+            until_here: began + in_window.to_duration(),
+            installs_seen: installs(order),
+            decided_before: decided(order),
+            has_insisted: false,
+            awaits_others: false,
+            has_retried: false,
+            ending: None,
+            span: trace::child(|| trace_span!("wait for lease", outcome = Empty)),
+        })
+    }
+
+    /// Waits until another attempt may pass, no lease is coming, or the time is up. Returns whether to make
+    /// one.
+    pub async fn pause(&mut self, core: &Core, order: &mut Order<'_>) -> bool {
+        if order.outcome != Outcome::Denied || self.ending.is_some() {
+            return false;
+        }
+        // A flood that one limit denies must not draw the tokens of the others into this region.
+        if order.lines.len() > 1 && !self.awaits_others && order.denying().all(may_be_served) {
+            self.await_others(core, order);
+        }
+        self.ending = self.next_change(core, order).await.err();
+        let is_last_answer_final = self.ending == Some(WaitOutcome::Denied) && self.has_retried;
+        self.has_retried = true;
+        !is_last_answer_final && !self.must_start_again(core, order)
+    }
+
+    fn must_start_again(&self, core: &Core, order: &Order<'_>) -> bool {
+        Instant::now() < self.until && restart::is_due(core, order)
+    }
+
+    async fn next_change(&mut self, core: &Core, order: &Order<'_>) -> Result<(), WaitOutcome> {
+        let lacking = self.lacking(order);
+        if lacking.is_empty()
+            || order.denying().any(|line| line.demand.is_none() || !line.policy.wait().is_positive())
+        {
+            return Err(WaitOutcome::Denied);
+        }
+        let lines = || lacking.iter().map(|&at| &order.lines[at]);
+        let demands = || lines().filter_map(|line| line.demand.as_ref());
+        // Subscribe before checking the state, so that no notification is lost in between.
+        let changed = demands().map(|demand| {
+            let mut changed = Box::pin(demand.changed.notified());
+            changed.as_mut().enable();
+            changed
+        });
+        let changed = futures::future::select_all(changed.collect::<Vec<_>>());
+        if demands().all(|demand| demand.request_state() == RequestState::Idle) {
+            let installs = installs(order);
+            if lacking.iter().any(|&at| installs[at] != self.installs_seen[at]) {
+                // A lease was too small, or other requests have used it up. The pool may have more.
+                (self.installs_seen, self.has_insisted) = (installs, false);
+            } else if !self.has_insisted && lines().all(pool_can_supply) {
+                // Answers overtake each other, so the lease loop may have counted tokens that were spent.
+                self.has_insisted = true;
+            } else {
+                return Err(WaitOutcome::Denied);
+            }
+            demands().for_each(|demand| core.demand().flag(demand));
+        }
+        tokio::time::timeout_at(self.until_here, changed).await.map(drop).map_err(|_| WaitOutcome::TimedOut)
+    }
+
+    /// The indices of the lines whose leases decide the wait. By now one bucket may have its lease, and
+    /// another may have run out. Nothing comes for that one while the request is queued only for others.
+    fn lacking(&self, order: &Order<'_>) -> Vec<usize> {
+        let denying = (0..order.lines.len()).filter(|&at| order.lines[at].denies());
+        let (queued, others): (Vec<_>, _) = denying.partition(|&at| self.awaits_others || self.awaited[at]);
+        if queued.is_empty() { others } else { queued }
+    }
+
+    /// Makes a request wait for the pooled buckets that it fitted at first, too.
+    ///
+    /// The request has taken nothing from them. Otherwise the region would return their tokens meanwhile, or
+    /// lease too few for the crowd that retries with it.
+    fn await_others(&mut self, core: &Core, order: &mut Order<'_>) {
+        self.awaits_others = true;
+        for (line, _) in order.lines.iter_mut().zip(&self.awaited).filter(|(_, awaited)| !**awaited) {
+            let (cost, Some(level)) = (line.cost_to_take(), line.stored().map(|stored| stored.level)) else {
+                continue;
+            };
+            if !(line.is_enforced() && line.is_pooled() && cost.is_positive()) {
+                continue;
+            }
+            let is_new = line.demand.is_none() && line.has_bucket();
+            if is_new {
+                demand::track(core, line);
+                line.demand.iter().for_each(|demand| demand.count(cost, true, level, order.now));
+            }
+            let Some(demand) = &line.demand else { continue };
+            self.guards.push(demand.queue(Queue::Here, cost));
+            let missing = demand.waiting() - level;
+            if is_new || missing.is_positive() {
+                core.demand().flag(demand);
+            }
+            if missing > cost && missing <= cost + cost {
+                core.demand().flag_again(demand);
+            }
+        }
+    }
+
+    /// Notes in the lines what became of the wait, and adds the buckets that it was for to `names`.
+    ///
+    /// If the request must start again, returns until when it may wait then.
+    pub fn end(self, core: &Core, order: &mut Order<'_>, names: &mut Vec<BucketId>) -> Option<Instant> {
+        let is_admitted = order.outcome == Outcome::Admitted;
+        let outcome =
+            self.ending.unwrap_or(if is_admitted { WaitOutcome::Granted } else { WaitOutcome::Denied });
+        self.span.record("outcome", outcome.name());
+        for (line, _) in order.lines.iter().zip(&self.awaited).filter(|(_, awaited)| **awaited) {
+            names.push(line.name);
+            line.policy.metrics.waited(outcome, self.began.elapsed());
+        }
+        let has_lasted = outcome == WaitOutcome::TimedOut && self.began.elapsed() >= LATE_AFTER.to_duration();
+        if has_lasted && order.denying().any(|line| is_member_silent(core, line)) {
+            core.faults().note_slowness();
+        }
+        let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == Outcome::DeniedForGood;
+        let is_stopped = order.denying().any(|line| !line.may_wait());
+        let had_rivals = decided(order) != self.decided_before;
+        for line in order.lines.iter_mut().filter(|line| line.denies()) {
+            let Some(demand) = &line.demand else { continue };
+            if line.kind == Kind::TokenBucket {
+                // The region keeps a late lease for the caller's retry.
+                demand.count_denial(line.cost());
+            }
+            // On a replica a bucket is briefly idle after each answer of the member.
+            let is_pending = core.pool().is_replica() || demand.request_state() != RequestState::Idle;
+            line.waited = match had_rivals || demand.waiting() > cost_to_await(line) {
+                _ if is_cut_short && is_pending || is_stopped => Waited::TooBriefly,
+                true => Waited::Outbid,
+                false => Waited::InVain,
+            };
+        }
+        self.must_start_again(core, order).then_some(self.until)
+    }
+}
+
+/// Whether this is a replica without recent news. A sole region's lease depends on nobody else, so there the
+/// bucket's own news counts. Otherwise the member may be waiting for other regions, and any news will do.
+fn is_member_silent(core: &Core, line: &Line<'_>) -> bool {
+    let Some(pool) = core.pool().remote() else { return false };
+    let age =
+        if line.policy.is_sole { pool.news(&line.bucket()).map(|news| news.age) } else { pool.unheard_for() };
+    age.is_none_or(|age| age >= LATE_AFTER)
+}
+
+/// How long the policies let the request wait. `None` unless leases may supply everything that it lacks.
+fn max_wait(core: &Core, order: &Order<'_>, sights: &[Sight]) -> Option<Micros> {
+    let mut lacking = order.lines.iter().zip(sights).filter(|(line, _)| line.denies());
+    if !lacking.all(|(line, sight)| is_worth_a_wait(line, sight)) {
+        return None;
+    }
+    let wait = order.denying().map(allowed).min()?;
+    if core.pool().remote().is_some_and(|pool| !pool.may_lease(wait)) {
+        return None;
+    }
+    if core.pool().outage_outlasts(wait) {
+        return order.denying().all(|line| lacks_kept_part(core, line)).then(|| wait.min(KEPT_WAIT_MAX));
+    }
+    Some(wait)
+}
+
+fn is_worth_a_wait(line: &Line<'_>, sight: &Sight) -> bool {
+    let Some(stored) = line.stored().filter(|_| line.may_wait()) else { return false };
+    // A zero-cost check has counted on the pool already. It waits only if other regions can pay its debt.
+    let funds = judge::funds_of(line, sight);
+    if line.cost() == Tokens::ZERO && !(line.has_bucket() && funds.lease_covers(Tokens::ZERO)) {
+        return false;
+    }
+    // Holders may release permits at any time. A sole region's funds hold wherever its tokens are.
+    line.is_permits()
+        || sight.outside_sole_store(line).is_some() && funds.lease_covers(line.cost_to_take())
+        || line.cost_to_take() - funds.here - funds.overdraft <= sight.at_best(stored.cap - line.shape().cap)
+}
+
+/// How long the policy lets a line wait.
+pub fn allowed(line: &Line<'_>) -> Micros {
+    match line.demand.as_ref().filter(|_| line.may_wait()) {
+        Some(demand) if demand.is_blocked() => line.policy.wait().min(BLOCKED_WAIT_MAX),
+        Some(_) => line.policy.wait(),
+        None => Micros::ZERO,
+    }
+}
+
+/// Whether the line can fit within `time`: by a lease, by refill, or in the next window.
+pub fn may_fit_within(core: &Core, line: &Line<'_>, time: Micros) -> bool {
+    let Some(stored) = line.stored() else { return false };
+    let awaited = line.demand.as_ref().map_or(Micros::ZERO, |demand| demand.awaited_for());
+    let by_lease =
+        if lacks_standing(core, line) { Micros::ZERO } else { core.pool().quickest_lease() - awaited };
+    let by_itself = match line.kind {
+        Kind::Quota(current) => core.time().now().map(|now| current.window.end - now),
+        Kind::TokenBucket => stored.rate.time_for(line.cost_to_take() + line.overdraft() - stored.level),
+        Kind::Count(..) => stored.until_fits,
+        Kind::Slots | Kind::Unlimited | Kind::Refused(_) => None,
+    };
+    time.is_positive() && by_itself.map_or(by_lease, |by_itself| by_itself.min(by_lease)) <= time
+}
+
+/// Whether a replica's member may have a standing allotment at hand.
+fn lacks_standing(core: &Core, line: &Line<'_>) -> bool {
+    let has_no_lease = line.stored().is_some_and(|stored| stored.cap == line.shape().cap);
+    core.pool().is_replica() && line.short_window().is_some() && has_no_lease
+}
+
+/// Whether a replica's member may have a standing allotment for the line even in a partition.
+fn lacks_kept_part(core: &Core, line: &Line<'_>) -> bool {
+    let policy = &*line.policy;
+    // `keep` is the default where only one region serves, and then no other has a reserve.
+    let may_be_alone = policy.share.burst + policy.pool_capacity == line.size();
+    lacks_standing(core, line)
+        && policy.policy.on_partition.map_or(may_be_alone, |chosen| chosen == OnPartition::Keep)
+}
+
+/// The tokens that a waiting line needs. If it has no cost to take, any lease that pays the debt is enough.
+fn cost_to_await(line: &Line<'_>) -> Tokens {
+    line.cost_to_take().max(Tokens(1))
+}
+
+/// The time until the first window of the denying lines ends. The pool grants nothing for it afterwards.
+fn window_left(core: &Core, order: &Order<'_>) -> Option<Micros> {
+    let end = order.denying().filter_map(|line| line.window()).map(|window| window.end).min()?;
+    Some((end - core.time().now()?).or_zero())
+}
+
+/// For each line that denies: how many leases have come for it. Those of the other lines bring the request no
+/// closer.
+fn installs(order: &Order<'_>) -> Vec<Option<u64>> {
+    let of = |line: &Line<'_>| Some(line.demand.as_ref().filter(|_| line.denies())?.installs());
+    order.lines.iter().map(of).collect()
+}
+
+/// The cost of all requests that the order's buckets have decided.
+fn decided(order: &Order<'_>) -> Tokens {
+    let totals = order.lines.iter().filter_map(|line| Some(line.demand.as_ref()?.totals()));
+    totals.map(|(admitted, denied)| admitted + denied).sum()
+}
+
+fn is_queue_full(line: &Line<'_>) -> bool {
+    let waiting = line.demand.as_ref().map(|demand| demand.waiting_in(Queue::Here));
+    waiting.is_some_and(|waiting| waiting + cost_to_await(line) > line.max_level())
+}
+
+/// A sole region's copy of the pool lacks the tokens that are on their way.
+fn pool_can_supply(line: &Line<'_>) -> bool {
+    line.policy.is_sole
+        || line.demand.as_ref().is_some_and(|demand| demand.pool_can_supply(cost_to_await(line), Tokens(1)))
+}
+
+/// Whether the bucket has denied nothing lately, or its pool covers all requests that wait for it.
+fn may_be_served(line: &Line<'_>) -> bool {
+    line.demand.as_ref().is_none_or(|demand| {
+        let obtainable = demand.level().0.or_zero() + demand.pool_level() + demand.incoming();
+        demand.totals().1 == Tokens::ZERO || demand.waiting() <= obtainable
+    })
+}
