@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-pub use crate::raft::fuzz::{log, peer, snapshot};
+pub use quorate_raft::fuzz::{log, peer, snapshot};
 
 const POLICIES: &str = include_str!("../config/policies.yaml");
 

@@ -41,6 +41,5 @@ pub mod fuzz;
 pub mod gateway;
 pub mod leases;
 pub mod node;
-pub mod raft;
 pub mod replicas;
 pub mod server;

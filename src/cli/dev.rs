@@ -391,7 +391,7 @@ fn config(args: &Args, me: u16, regions: Vec<Peer>, store: StoreConfig, data_dir
             name: "dev".into(),
             regions,
             witnesses: if args.witness { vec![WITNESS.into()] } else { Vec::new() },
-            rtt_max: args.wan_rtt.max(crate::raft::RTT_MAX_DEFAULT),
+            rtt_max: args.wan_rtt.max(quorate_raft::RTT_MAX_DEFAULT),
             may_found: true,
         },
         drain_wait: Duration::ZERO,

@@ -2,11 +2,11 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use crate::raft::Log;
 use quorate_clock as clock;
 use quorate_limiter::cluster_time::Anchor;
 use quorate_pool::{COUNTS_EXACTLY, ClockReport, Op};
 use quorate_quota::amount::Micros;
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 use std::collections::VecDeque;
 

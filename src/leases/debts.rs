@@ -2,11 +2,11 @@
 
 use super::pace::ROUND_MAX;
 use super::region::Region;
-use crate::raft::{Changes, Log};
 use quorate_clock as clock;
 use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_raft::{Changes, Log};
 use quorate_store::RegionStore;
 use std::collections::{BTreeSet, HashMap};
 

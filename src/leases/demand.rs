@@ -9,12 +9,12 @@ use super::region::Region;
 use super::request::PROPOSE_WITHIN;
 use super::resets::Resets;
 use super::spec::{BucketSpec, Specs};
-use crate::raft::Log;
 use quorate_limiter::demand::{DemandSample, RequestState};
 use quorate_limiter::{Core, Link};
 use quorate_pool::{Pool, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 
 /// How soon a bucket is considered again while the pool does not answer the region yet.

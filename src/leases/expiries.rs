@@ -5,11 +5,11 @@ use super::borrowed::Borrowed;
 use super::pace::{RETRY_INTERVAL, ROUND_MAX};
 use super::region::Region;
 use super::spec::Specs;
-use crate::raft::Log;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::counted::{Allowance, CountAction, CountKind};
+use quorate_raft::Log;
 use quorate_store::{Charge, ChargeOutcome, CountCharge, RegionStore, StoreError, Take, Taken};
 use tokio::task::JoinSet;
 

@@ -7,9 +7,9 @@
 use super::losses::Withheld;
 use super::pace::Last;
 use super::region::Region;
-use crate::raft::Log;
 use quorate_pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 use std::collections::BTreeSet;
 

@@ -2,9 +2,9 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use crate::raft::Log;
 use quorate_pool::{FEATURE_LEVEL, Op, PEER_LEVEL_MIN};
 use quorate_quota::amount::Micros;
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 
 #[derive(Debug, Default)]

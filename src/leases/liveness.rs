@@ -5,11 +5,11 @@
 
 use super::pace::RETRY_INTERVAL;
 use super::region::Region;
-use crate::raft::Log;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Op, RenewLiveness};
 use quorate_quota::amount::{DRIFT_PPM, Micros};
 use quorate_quota::bucket::Liveness;
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 
 /// A region renews this many times within one length of its liveness.

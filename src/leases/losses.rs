@@ -2,13 +2,13 @@
 
 use super::pace::RETRY_INTERVAL;
 use super::region::Region;
-use crate::raft::Log;
 use quorate_limiter::Core;
 use quorate_limiter::faults::Losses;
 use quorate_pool::{Pool, RegionId, WithheldBy, Withholding};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Fraction;
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 use std::collections::BTreeMap;
 

@@ -10,7 +10,6 @@
 use super::borrowed::{Borrowed, BorrowedBucket};
 use super::pace::Last;
 use super::region::Region;
-use crate::raft::Log;
 use quorate_clock as clock;
 use quorate_limiter::demand::DemandTable;
 use quorate_limiter::faults::LACK_LASTS;
@@ -18,6 +17,7 @@ use quorate_limiter::room::Room;
 use quorate_pool::Pool;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::Tenant;
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 
 /// The time between checks. Under pressure, each one reads all tracked buckets.

@@ -3,11 +3,11 @@
 
 use super::pace::Last;
 use super::region::Region;
-use crate::raft::Log;
 use quorate_clock as clock;
 use quorate_pool::{Join, MemberPhase, OfferDataset, Op};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::STANDBY_SUFFIX;
+use quorate_raft::Log;
 use quorate_store::{RegionStore, Session, Ticket};
 
 #[derive(Debug, Default)]

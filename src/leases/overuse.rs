@@ -7,12 +7,12 @@ use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::memory;
 use super::region::Region;
-use crate::raft::Log;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Change, CustomerId, Keeper};
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 use std::collections::{BTreeMap, BTreeSet};
 

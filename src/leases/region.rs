@@ -1,13 +1,13 @@
 //! The region that the lease loop works for: its log, store and limiter, and who it is to each of them.
 
 use super::standby::Takeover;
-use crate::raft::{Log, PoolGuard, SharedPool};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{Failovers, Pool, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::RegionName;
+use quorate_raft::{Log, PoolGuard, SharedPool};
 use quorate_store::{RegionStore, Session};
 use std::sync::Arc;
 

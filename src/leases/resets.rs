@@ -9,7 +9,6 @@ use super::borrower::Chore;
 use super::install::Installer;
 use super::pace::Last;
 use super::region::Region;
-use crate::raft::Log;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicy;
 use quorate_limiter::{Core, alone};
@@ -18,6 +17,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, EXACT_MAX};
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{CountAction, CountKind};
+use quorate_raft::Log;
 use quorate_store::{Charge, ChargeOutcome, RegionStore, StoreError, Take, Taken};
 use std::collections::BTreeMap;
 

@@ -2,10 +2,10 @@
 
 use super::pace::Last;
 use super::region::Region;
-use crate::raft::Log;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
 use quorate_quota::amount::Micros;
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 
 /// Whether an earlier daemon of the region may have had a session.

@@ -2,7 +2,6 @@
 
 use super::borrower::Kind;
 use super::region::Region;
-use crate::raft::Log;
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::cluster_time::ClusterTime;
@@ -12,6 +11,7 @@ use quorate_quota::bucket::{Bucket, BucketId, DatasetOrigin, Initial, Lease, Mom
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::Allowance;
 use quorate_quota::policy::Share;
+use quorate_raft::Log;
 use quorate_store::{Install, RegionStore};
 use std::sync::Arc;
 

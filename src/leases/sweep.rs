@@ -18,7 +18,6 @@ use super::borrowed::Borrowed;
 use super::borrower::Chore;
 use super::memory::{self, LedgerMemory};
 use super::region::Region;
-use crate::raft::Log;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
 use quorate_quota::amount::Micros;
@@ -26,6 +25,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::Tenant;
 use quorate_quota::lease_times::IDLE_LEASE_MAX;
 use quorate_quota::policy::SHORT_WINDOW_MAX;
+use quorate_raft::Log;
 use quorate_store::RegionStore;
 
 /// The ledgers that one step reads.

@@ -1,8 +1,8 @@
 //! Errors at the start of a region.
 
 use super::credentials::CredentialError;
-use crate::raft::RaftError;
 use crate::server::ServerError;
+use quorate_raft::RaftError;
 use quorate_store::redis::RedisConfigError;
 
 /// Why a region could not start.

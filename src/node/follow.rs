@@ -3,12 +3,12 @@
 use super::member::MemberDaemon;
 use crate::gateway::merge::{self, Proposal, Recorded};
 use crate::gateway::{Followed, Follower, SourceState, blocking};
-use crate::raft::{ENTRY_BYTES_MAX, ProposeError};
 use crate::server::state::GatewayState;
 use quorate_clock as clock;
 use quorate_pool::{
     ChangeNote, FollowGateway, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, Pool, SetPolicies, compress,
 };
+use quorate_raft::{ENTRY_BYTES_MAX, ProposeError};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -4,7 +4,6 @@
 //! reads the result of the last complete walk.
 
 use super::member::MemberDaemon;
-use crate::raft::Role;
 use quorate_clock as clock;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy};
 use quorate_limiter::meter::MeterReading;
@@ -12,6 +11,7 @@ use quorate_pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{Division, RegionName};
+use quorate_raft::Role;
 use quorate_store::RegionStore as _;
 use quorate_telemetry::Metrics;
 use quorate_telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, RegionLabel};

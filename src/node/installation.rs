@@ -10,10 +10,10 @@ use self::memo::{Memo, Unconfirmed};
 use super::error::NodeError;
 use super::parts::{Parts, redis_config};
 use super::wiring::host_name;
-use crate::raft::{self, Log as _, Raft, RaftConfig};
 use quorate_clock as clock;
 use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use quorate_pool::MemberPhase;
+use quorate_raft::{self as raft, Log as _, Raft, RaftConfig};
 use quorate_store::installation::{
     Condition, Finding, Folder, Grounds, Installation, InstallationCheck, MayReplace, Objection, Origin,
     Phase, Record, Refusal, Traces,

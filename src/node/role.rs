@@ -5,13 +5,13 @@ use super::parts::Parts;
 use super::replica::Replica;
 use super::{membership, standalone};
 use crate::leases::LoggedStore;
-use crate::raft::Raft;
 use crate::server::admin::{self, HealthSource, MetricsFormat};
 use crate::server::listen::Listener;
 use crate::server::state::Degradation;
 use crate::server::{Listeners, Server, ServerError};
 use axum::Router;
 use quorate_limiter::{BacklogFile, Limiter};
+use quorate_raft::Raft;
 use std::sync::Arc;
 use tokio::sync::watch;
 

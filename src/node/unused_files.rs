@@ -1,10 +1,10 @@
 //! Warns about edits that have no effect, because the cluster's policies and regions live in its log.
 
 use super::member::MemberDaemon;
-use crate::raft::add_command;
 use quorate_config as config;
 use quorate_pool::MemberPhase;
 use quorate_quota::policy::Policy;
+use quorate_raft::add_command;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! Builds the parts that decide and lease. The simulation builds its daemons with this too.
 
 use crate::leases::LeaseLoop;
-use crate::raft::{LocalPool, Log, RTT_MAX_DEFAULT};
 use crate::replicas::HostConfig;
 use quorate_clock::{self as clock, SteadyClock};
 use quorate_config::region::{CLOCK_HOLD_DEFAULT, DRAIN_WITHIN_DEFAULT};
@@ -13,6 +12,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::RegionName;
 use quorate_quota::redaction::Redaction;
+use quorate_raft::{LocalPool, Log, RTT_MAX_DEFAULT};
 use quorate_store::memory::MemoryStore;
 use quorate_store::{ReceiptLimits, RegionStore, SessionState};
 use quorate_telemetry::Metrics;

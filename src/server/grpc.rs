@@ -185,7 +185,7 @@ pub async fn side_services(
 }
 
 /// Decodes and decides an arbitrary message, for fuzzing.
-#[cfg(any(test, fuzzing))]
+#[cfg(any(test, feature = "fuzz"))]
 pub(crate) async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Result<Vec<u8>, Status> {
     let message = request::decode(unary::message(bytes)?)?;
     let (timeout, metrics) = (Duration::from_secs(1), Arc::new(Metrics::new("fuzz")));

@@ -12,7 +12,7 @@ use crate::support::meter::Bound;
 use crate::support::redis::Redis;
 use crate::support::{eventually, free_address, hold};
 use crate::trouble::observe::{command, degraded};
-use quorate::raft::{RTT_MAX_DEFAULT, Raft, RaftConfig, UPGRADE_ADVICE};
+use quorate_raft::{RTT_MAX_DEFAULT, Raft, RaftConfig, UPGRADE_ADVICE};
 use sales::Sales;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};

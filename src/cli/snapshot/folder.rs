@@ -2,8 +2,8 @@
 
 use super::files::TEMPORARY;
 use crate::cli::client;
-use crate::raft::{SavedHeader, SavedPool};
 use anyhow::Context as _;
+use quorate_raft::{SavedHeader, SavedPool};
 use std::fs;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};

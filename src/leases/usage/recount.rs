@@ -6,11 +6,11 @@ use super::by_period;
 use super::pace::{COUNTS_USUAL, keep_within_budget};
 use crate::leases::region::Region;
 use crate::leases::request::PROPOSE_WITHIN;
-use crate::raft::Log;
 use quorate_clock as clock;
 use quorate_pool::{Op, Recounted, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::usage::Label;
+use quorate_raft::Log;
 use quorate_store::{CountCursor, CountPage, RegionStore, StoredCount};
 
 /// How long one search may hold up the lease loop.

@@ -6,7 +6,6 @@ use super::own_limits;
 use super::proposal::{apply_error, catch_up, check_level, note};
 use crate::gateway::blocking;
 use crate::node::member::MemberDaemon;
-use crate::raft::ENTRY_BYTES_MAX;
 use crate::server::admin::{ApplyError, PolicyChange};
 use crate::server::state::AppliedPolicies;
 use quorate_clock as clock;
@@ -17,6 +16,7 @@ use quorate_pool::{
 };
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Policy, RegionName};
+use quorate_raft::ENTRY_BYTES_MAX;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Tells the operator why a member must not use its Redis, and what to type.
 
-use crate::raft::RaftError;
 use quorate_config::Config;
 use quorate_logging::text::printable;
+use quorate_raft::RaftError;
 use quorate_store::installation::{Installation, Objection, Origin, Refusal};
 
 const SEE: &str = "see docs/operating/recover.md#a-daemon-refuses-its-redis";

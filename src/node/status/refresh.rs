@@ -84,7 +84,7 @@ async fn stopped(stopping: &mut watch::Receiver<bool>) {
 }
 
 /// Fetches a region's report, and dates it by the request rather than the response.
-async fn fetch_report(raft: crate::raft::Raft, region: String) -> (String, Instant, Option<PeerReport>) {
+async fn fetch_report(raft: quorate_raft::Raft, region: String) -> (String, Instant, Option<PeerReport>) {
     let at = Instant::now();
     let query = serde_json::to_vec(&StatusQuery::Report).unwrap_or_default();
     let answer = raft.query_peer(&region, query).await;

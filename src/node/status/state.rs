@@ -104,7 +104,7 @@ fn unfinished_upgrade(pool: &Pool) -> Option<String> {
     pool.is_upgrading().then(|| note.to_owned())
 }
 
-fn voters(status: &crate::raft::RaftStatus, voting: bool) -> Vec<String> {
+fn voters(status: &quorate_raft::RaftStatus, voting: bool) -> Vec<String> {
     let members = status.members.iter().filter(|member| member.voter == voting);
     let mut names: Vec<String> = members.map(|member| member.region.to_string()).collect();
     names.sort();

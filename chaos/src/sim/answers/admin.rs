@@ -6,7 +6,6 @@ use crate::play::{key_number, tenant_name};
 use crate::sim::customers::operator::{self, set_surely};
 use crate::sim::machine::sleep;
 use futures::future::join_all;
-use quorate::raft::Log as _;
 use quorate_pool::{
     ChangeNote, GiveBack, Op, OpenWindow, PolicyOutcome, Pool, ResetBucket, Restart, SetBucket, SetPolicies,
     TopUp,
@@ -16,6 +15,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, Terms};
 use quorate_quota::matching::bucket_id;
 use quorate_quota::policy::{Mode, Policy};
+use quorate_raft::Log as _;
 use std::time::Duration;
 use tokio::time::Instant;
 

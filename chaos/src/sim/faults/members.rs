@@ -3,9 +3,9 @@
 use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::world::{Effect, World};
-use quorate::raft::Log as _;
 use quorate_pool::{AddRegion, Member, MemberPhase, Op, Pool, RemoveRegion};
 use quorate_quota::amount::Micros;
+use quorate_raft::Log as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

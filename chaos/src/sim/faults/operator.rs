@@ -4,9 +4,9 @@ use super::inject::propose_in_background;
 use crate::sim::machine::sleep;
 use crate::sim::phase::Phase;
 use crate::sim::world::{Effect, World};
-use quorate::raft::Log as _;
 use quorate_pool::{ChangeNote, FEATURE_LEVEL, GiveBack, Op};
 use quorate_quota::amount::Micros;
+use quorate_raft::Log as _;
 use std::sync::Arc;
 
 /// Asks one region after another, as `quorate upgrade finish` would, until the cluster has the newest level.

@@ -7,9 +7,9 @@
 use super::proposals::{ProposalCounts, Proposals};
 use crate::sim::lock::lock;
 use crate::sim::machine::TrueTime;
-use quorate::raft::sim::digest;
 use quorate_pool::{Entry, Op, Pool, Stamp};
 use quorate_quota::amount::Micros;
+use quorate_raft::sim::digest;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 

@@ -1,7 +1,7 @@
 //! R3: compares the answer to each numbered proposal with the entries that were applied.
 
-use quorate::raft::ProposeError;
 use quorate_pool::{Entry, Join, Op, RegionId};
+use quorate_raft::ProposeError;
 use std::collections::BTreeMap;
 
 /// All test proposals, by nonce.

@@ -1,8 +1,8 @@
 //! The entries of the small Raft's log.
 
-use quorate::raft::ProposeError;
 use quorate_pool::{Applied, Entry};
 use quorate_quota::amount::Micros;
+use quorate_raft::ProposeError;
 use std::sync::Arc;
 
 pub type ProposeResult = Result<Applied, ProposeError>;

@@ -5,10 +5,10 @@ use super::entry::ProposeResult;
 use super::node::{Message, Reply};
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
-use quorate::raft::{AppliedAt, ChangeFeed, LocalPool, Log, ProposeError, SharedPool};
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Applied, FEATURE_LEVEL, Op};
 use quorate_quota::amount::Micros;
+use quorate_raft::{AppliedAt, ChangeFeed, LocalPool, Log, ProposeError, SharedPool};
 use std::sync::Arc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 

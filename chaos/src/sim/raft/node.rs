@@ -1,9 +1,9 @@
 //! One node's state machine. It reads no clock, draws no random number and sends nothing itself.
 
 use super::entry::{LogEntry, Payload, ProposeResult};
-use quorate::raft::LocalPool;
 use quorate_pool::{Op, Pool, RaftClock};
 use quorate_quota::amount::Micros;
+use quorate_raft::LocalPool;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -1,0 +1,316 @@
+//! Snapshot files, and compatibility with the frozen samples in `tests/formats`.
+
+use super::*;
+use crate::types::{LeaderId, LogId};
+use quorate_pool::{
+    Ack, AddRegion, ChangeNote, ClockReport, Entry, LeaseRequest, LendReserve, NameDataset, Op, RateRequest,
+    RegionId, RenewLiveness, ResetBucket, ResetNote, SetBucket, SetPolicies, Stamp,
+};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::lease_times::stored_ttl;
+use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
+use quorate_quota::policy::{Mode, Policy};
+use quorate_quota::zone::{Calendar, Shift, Zone};
+
+fn meta(index: u64) -> SnapshotMeta {
+    let last_log_id = Some(LogId { leader_id: LeaderId { term: 2, node_id: 1 }, index });
+    SnapshotMeta { last_log_id, ..SnapshotMeta::default() }
+}
+
+fn pool(raft_time: i64) -> Pool {
+    let mut pool = Pool::default();
+    pool.apply(7, &Entry { stamp: Stamp { term: 7, raft_time: Micros(raft_time) }, ops: vec![] });
+    pool
+}
+
+#[test]
+fn the_newest_two_are_kept_and_read_back() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = SnapshotDir::open(temp.path().join("snapshots")).unwrap();
+    let first = dir.write(&meta(9), &pool(9)).unwrap();
+    for index in 10..13 {
+        dir.write(&meta(index), &pool(5)).unwrap();
+    }
+    let paths = dir.list().unwrap();
+    assert_eq!(paths.len(), 2);
+    assert_eq!(dir.get(&paths[0]).unwrap().decode().unwrap(), (meta(12), pool(5)));
+    assert_eq!(first.decode().unwrap(), (meta(9), pool(9)), "an open snapshot stays readable");
+}
+
+#[test]
+fn corruption_and_truncation_are_detected() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = SnapshotDir::open(temp.path().to_owned()).unwrap();
+    dir.write(&meta(3), &pool(9)).unwrap();
+    let path = dir.list().unwrap().remove(0);
+    let good = fs::read(&path).unwrap();
+    for at in 0..good.len() {
+        let mut bad = good.clone();
+        bad[at] ^= 0x10;
+        fs::write(&path, &bad).unwrap();
+        let error = dir.get(&path).unwrap().decode().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData, "byte {at}: {error}");
+        fs::write(&path, &good[..at]).unwrap();
+        assert!(dir.get(&path).unwrap().decode().is_err(), "cut at {at}");
+    }
+}
+
+/// Builds one pool step by step from a frozen log, and compares it with a frozen sample of each format.
+#[test]
+fn every_format_is_read_and_written_byte_for_byte() {
+    let entries: Vec<Entry> =
+        postcard::from_bytes(include_bytes!("../../../../tests/formats/entries-1.bin")).unwrap();
+    let mut replayed = Pool::default();
+    for entry in &entries {
+        assert!(!replayed.apply(65_537, entry).refused);
+    }
+    let pool = &replayed;
+    assert_eq!((pool.regions().len(), pool.version(), pool.is_settled()), (2, 2, false));
+    let nodes: Vec<u64> = pool.members().map(|member| member.node).collect();
+    assert_eq!(nodes, [1, 2]);
+    assert_eq!(pool.epoch(RegionId(1)), (1, 1 << 50));
+    assert_eq!(pool.record(BucketId([7; 16]), RegionId(1)).map(|record| record.seq), Some(9));
+
+    // Format 4: a third region, a reset and cluster time, all at feature level 1.
+    let add = Op::AddRegion(AddRegion { name: "c".into(), previous: 0 });
+    let stamp = Stamp { term: 65_537, raft_time: replayed.raft_time() };
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![add] }).refused);
+    assert_eq!((replayed.regions().len(), replayed.cluster().time(replayed.raft_time())), (3, None));
+    let bucket = BucketId([7; 16]);
+    let reset = ResetBucket { policy: 0, bucket, by: "ops".into(), reason: "ticket 4711".into() };
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![Op::ResetBucket(reset)] }).refused);
+    assert_eq!(replayed.reset(&bucket).map(|reset| &*reset.by), Some("ops"));
+    let report = |region| {
+        Op::ReportClock(ClockReport { region: RegionId(region), wall_clock: Micros::seconds(1 << 30) })
+    };
+    let ops = (0..3).map(report).collect();
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
+    let frozen = sample("pool-4.snapshot", || written(&replayed, 8));
+    assert_eq!(decode(&frozen).unwrap(), (meta(8), replayed.clone()));
+    assert_eq!(written(&replayed, 8), frozen, "older members must be able to read the output");
+
+    // Format 5: a witness.
+    let add = AddRegion { name: "tie".into(), previous: 0 };
+    let ops = vec![Op::RaiseFeatureLevel(2), Op::AddWitness(add)];
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
+    let frozen = sample("pool-5.snapshot", || written(&replayed, 9));
+    let (_, pool) = decode(&frozen).unwrap();
+    assert_eq!((&pool, written(&pool, 9)), (&replayed, frozen));
+    assert!(pool.members().any(|member| member.witness));
+
+    // Format 7: the feature level of reserve loans. The loan itself is void.
+    let loan = LendReserve {
+        request: LeaseRequest { policy: 0, bucket, seq: 1, ..LeaseRequest::default() },
+        ..LendReserve::default()
+    };
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![Op::LendReserve(loan)] }).refused);
+    let frozen = sample("pool-7.snapshot", || written(&replayed, 10));
+    let (_, pool) = decode(&frozen).unwrap();
+    assert_eq!((&pool, written(&pool, 10)), (&replayed, frozen));
+    assert_eq!(pool.cluster().feature_level(), LendReserve::FEATURE_LEVEL);
+
+    // Format 8: a shortened permit TTL.
+    let change = |pool: &mut Pool, ttl| {
+        let limit = Limit::Concurrent(Concurrent { permits: 9, ttl: Micros::seconds(ttl) });
+        let (name, mode) = ("workers".into(), Mode::Split);
+        let permits = Policy { name, limit, mode, ..(**pool.policies().next().unwrap().policy).clone() };
+        let set = Op::SetPolicies(SetPolicies { expected: None, policies: vec![permits] });
+        let version = pool.version() + 1;
+        let acks = (0..3).map(|region| Op::Ack(Ack { region: RegionId(region), version }));
+        let stamp = Stamp { raft_time: pool.raft_time() + Micros::seconds(90), ..stamp };
+        assert!(!pool.apply(65_537, &Entry { stamp, ops: [set].into_iter().chain(acks).collect() }).refused);
+        let (id, raft_time) = (pool.policies().next().unwrap().id, pool.raft_time());
+        pool.limits().permit_lifetime(id, raft_time)
+    };
+    let lifetimes = [60, 10].map(|ttl| change(&mut replayed, ttl));
+    assert_eq!(lifetimes, [stored_ttl(Micros::seconds(60)); 2]);
+    let stamp = Stamp { raft_time: replayed.raft_time() + Micros::seconds(61), ..stamp };
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![] }).refused);
+    let frozen = sample("pool-8.snapshot", || written(&replayed, 11));
+    let (_, pool) = decode(&frozen).unwrap();
+    assert_eq!((&pool, written(&pool, 11)), (&replayed, frozen));
+    let lifetime = |raft_time| pool.limits().permit_lifetime(pool.policies().next().unwrap().id, raft_time);
+    assert_eq!(
+        [lifetime(pool.raft_time()), lifetime(stamp.raft_time + Micros::seconds(1))],
+        [60, 10].map(|ttl| stored_ttl(Micros::seconds(ttl)))
+    );
+
+    // Format 9: a store's identity, a correction, a time zone and the audit trail.
+    let data = NameDataset { region: RegionId(1), nonce: 1 << 50, data: 7 };
+    let limit = Limit::Quota(Quota {
+        quota: 1_000,
+        per: Period::Calendar(Unit::Year),
+        algorithm: Algorithm::FixedWindow,
+    });
+    let (name, mode) = ("plan".into(), Mode::Strict);
+    let plan = Policy { name, limit, mode, ..(**replayed.policies().next().unwrap().policy).clone() };
+    let zone = Zone::new("Somewhere", 0, vec![Shift { at_s: 1 << 31, offset_s: 3_600 }]);
+    let plan = Policy { calendar: Some(Arc::new(Calendar { zone, change: None })), ..plan };
+    let note = ChangeNote { by: "ops".into(), at: Micros(5), restores: Some(2), ..ChangeNote::default() };
+    let set_policies = SetPolicies { expected: None, policies: vec![plan] };
+    let id = replayed.policies().next().unwrap().id + 1;
+    let planned = BucketId([8; 16]);
+    let (by, reason) = ("ops".into(), "ticket 4712".into());
+    let reset = ResetBucket { policy: id, bucket: planned, by, reason };
+    // 2004-01-01T00:00:00Z
+    let (start, left) = (Some(Micros::seconds(1_072_915_200)), Some(Tokens::whole(400)));
+    let set = SetBucket { reset, start, left, spent: vec![(RegionId(1), 1, Tokens::ZERO)] };
+    let ops = vec![
+        Op::RaiseFeatureLevel(NameDataset::FEATURE_LEVEL),
+        Op::NameDataset(data),
+        Op::ChangePolicies(set_policies, Box::new(note.clone())),
+        Op::SetBucket(set),
+        Op::NoteReset(Box::new(ResetNote { bucket: planned, left, note, ..ResetNote::default() })),
+    ];
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
+    let frozen = sample("pool-9.snapshot", || written(&replayed, 12));
+    let (_, pool) = decode(&frozen).unwrap();
+    assert_eq!((&pool, written(&pool, 12)), (&replayed, frozen));
+    assert!(pool.cluster().knows_dataset(RegionId(1)));
+    assert_eq!(pool.correction(&planned).and_then(|correction| correction.left), left);
+
+    // Format 10: the holdings of a raised quota, a liveness, and a lease that stays.
+    let mut raised =
+        Policy { name: "trial".into(), ..(**replayed.policies().next().unwrap().policy).clone() };
+    let mut ops = vec![Op::RaiseFeatureLevel(6)];
+    for quota in [100, 1_000] {
+        let per = Period::Calendar(Unit::Year);
+        raised.limit = Limit::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow });
+        ops.push(Op::SetPolicies(SetPolicies { expected: None, policies: vec![raised.clone()] }));
+    }
+    let limit = Limit::TokenBucket(TokenBucket { amount: 10, per: Unit::Second, burst: 20 });
+    let policies = vec![raised.clone(), Policy { name: "rate".into(), limit, calendar: None, ..raised }];
+    ops.push(Op::SetPolicies(SetPolicies { expected: None, policies }));
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
+    let (region, leased, length) = (RegionId(1), BucketId([9; 16]), Micros::seconds(12));
+    let renewal = RenewLiveness { region, nonce: 1 << 50, sent: length, length, distrusts_leases: false };
+    let (policy, want) = (replayed.policies().last().unwrap().id, Tokens::whole(5));
+    let request = LeaseRequest {
+        region,
+        epoch: 1,
+        policy,
+        bucket: leased,
+        seq: 1,
+        want,
+        seen: stamp,
+        ..LeaseRequest::default()
+    };
+    let ops =
+        vec![Op::RenewLiveness(renewal), Op::RequestRate(RateRequest { request, ..RateRequest::default() })];
+    assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
+    assert_eq!(replayed.lease(leased, region).map(|lease| lease.burst), Some(want));
+    let frozen = sample("pool-10.snapshot", || written(&replayed, 13));
+    assert!(frozen.starts_with(MAGIC_10));
+    let (_, pool) = decode(&frozen).unwrap();
+    assert_eq!((&pool, written(&pool, 13)), (&replayed, frozen));
+}
+
+#[test]
+fn customers_and_usage_match_their_sample() {
+    let shop = quorate_fixtures::customers::busy_shop();
+    let frozen = sample("pool-10-customers.snapshot", || written(&shop, 13));
+    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 13)), (shop, frozen));
+}
+
+#[test]
+fn format_11_begins_with_feature_level_7() {
+    let mut shop = quorate_fixtures::customers::busy_shop();
+    assert!(written(&shop, 14).starts_with(MAGIC_10));
+    let stamp = Stamp { term: 9, raft_time: shop.raft_time() };
+    assert!(!shop.apply(9, &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(7)] }).refused);
+    let file = written(&shop, 14);
+    assert!(file.starts_with(MAGIC_11));
+    assert_eq!(decode(&file).unwrap().1, shop);
+    let kept = quorate_fixtures::kept_standing::kept();
+    assert_eq!(decode(&written(&kept, 14)).unwrap().1, kept);
+
+    let mut restored = shop.restored(&["r0".into()], &[], quorate_pool::AssumeSpent::All).unwrap();
+    let frozen = sample("pool-11.snapshot", || written(&restored, 15));
+    let mut read = decode(&frozen).unwrap().1;
+    assert_eq!(written(&read, 15), frozen);
+    // A restore raises the feature level, which was 7 for the sample.
+    let stamp = Stamp { term: read.term(), raft_time: read.raft_time() };
+    for pool in [&mut read, &mut restored] {
+        pool.apply(
+            stamp.term,
+            &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(quorate_pool::FEATURE_LEVEL)] },
+        );
+    }
+    // The region that is gone has a gap in both, which from level 9 on names its policies.
+    assert_eq!((read.usage().gaps().len(), restored.usage_gaps().all().count()), (1, 1));
+    assert_eq!((read.cluster(), read.limits()), (restored.cluster(), restored.limits()));
+    assert_eq!((read.ledgers(), read.trail()), (restored.ledgers(), restored.trail()));
+    assert_eq!(read.usage().size(), restored.usage().size());
+}
+
+#[test]
+fn former_terms_match_their_sample() {
+    let shop = quorate_fixtures::customers::shop_after_a_downgrade();
+    let frozen = sample("pool-12.snapshot", || written(&shop, 16));
+    assert!(frozen.starts_with(MAGIC_12));
+    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 16)), (shop, frozen));
+}
+
+#[test]
+fn set_backs_match_their_sample() {
+    let pool = quorate_fixtures::set_backs::after_a_set_back();
+    let frozen = sample("pool-13-set-backs.snapshot", || written(&pool, 17));
+    assert!(frozen.starts_with(MAGIC));
+    assert_eq!((decode(&frozen).unwrap().1, written(&pool, 17)), (pool, frozen));
+}
+
+#[test]
+fn gaps_match_their_sample() {
+    let shop = quorate_fixtures::gaps::shop_with_gaps();
+    let frozen = sample("pool-13.snapshot", || written(&shop, 17));
+    assert!(frozen.starts_with(MAGIC));
+    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 17)), (shop, frozen));
+}
+
+#[test]
+fn pre_release_formats_are_refused_by_number() {
+    for format in 1..=3 {
+        let magic = [&b"QRSNAP"[..], &[format]].concat();
+        let error = decode(&file(&magic, &meta(1), &[])).unwrap_err();
+        assert!(error.to_string().starts_with(&format!("snapshot format {format} predates")), "{error}");
+    }
+}
+
+fn written(pool: &Pool, index: u64) -> Vec<u8> {
+    let mut content = Vec::new();
+    write_to(&mut content, &meta(index), pool).unwrap();
+    content
+}
+
+fn file(magic: &[u8], meta: &SnapshotMeta, pool: &[u8]) -> Vec<u8> {
+    let meta = postcard::to_stdvec(meta).unwrap();
+    let length = u32::try_from(meta.len()).unwrap().to_be_bytes();
+    let body = [magic, &length, &meta, pool].concat();
+    [&body, &crc32fast::hash(&body).to_be_bytes()[..]].concat()
+}
+
+/// Reads a frozen sample. With `WRITE_SAMPLES` set, creates it if it is missing.
+fn sample(name: &str, now: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats").join(name);
+    if !path.exists() && std::env::var_os("WRITE_SAMPLES").is_some() {
+        fs::write(&path, now()).unwrap();
+    }
+    fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
+}
+
+#[test]
+fn incomplete_snapshots_are_deleted() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = SnapshotDir::open(temp.path().to_owned()).unwrap();
+    let mut incoming = dir.incoming().unwrap();
+    incoming.write_all(b"half").unwrap();
+    let received = incoming.complete().unwrap();
+    assert!(received.decode().is_err());
+    assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 1);
+    drop(received);
+    assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
+    fs::write(temp.path().join("incoming-7.tmp"), b"crashed").unwrap();
+    SnapshotDir::open(temp.path().to_owned()).unwrap();
+    assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
+}
