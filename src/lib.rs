@@ -39,7 +39,5 @@ pub mod cli;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod gateway;
-pub mod leases;
 pub mod node;
-pub mod replicas;
 pub mod server;

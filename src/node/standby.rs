@@ -6,7 +6,6 @@
 use super::error::NodeError;
 use super::parts::{count_keys, placed_by_log, redis_config, watch_partition};
 use super::wiring::{PoolAccess, Wiring};
-use crate::replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_clock as clock;
 use quorate_clock::SteadyClock;
@@ -14,6 +13,7 @@ use quorate_config::{Config, Role, StoreConfig};
 use quorate_limiter::Core;
 use quorate_quota::policy::RegionName;
 use quorate_raft::{LocalPool, Raft};
+use quorate_replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
 use quorate_store::link::ReplicaLink as _;
 use quorate_store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
 use quorate_store::{AnyStore, Owner};

@@ -1,10 +1,9 @@
 //! Builds the parts that decide and lease. The simulation builds its daemons with this too.
 
-use crate::leases::LeaseLoop;
-use crate::replicas::HostConfig;
 use quorate_clock::{self as clock, SteadyClock};
 use quorate_config::region::{CLOCK_HOLD_DEFAULT, DRAIN_WITHIN_DEFAULT};
 use quorate_config::{CallerLimits, Config, Receipts, Secret, Unmatched};
+use quorate_leases::LeaseLoop;
 use quorate_limiter::Core;
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::new_buckets::NewBucketConfig;
@@ -13,6 +12,7 @@ use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::RegionName;
 use quorate_quota::redaction::Redaction;
 use quorate_raft::{LocalPool, Log, RTT_MAX_DEFAULT};
+use quorate_replicas::HostConfig;
 use quorate_store::memory::MemoryStore;
 use quorate_store::{ReceiptLimits, RegionStore, SessionState};
 use quorate_telemetry::Metrics;
@@ -121,7 +121,7 @@ impl Wiring {
         .live_for(self.liveness)
     }
 
-    /// The settings of the [`Host`](crate::replicas::Host) that runs beside `lease_loop`.
+    /// The settings of the [`Host`](quorate_replicas::Host) that runs beside `lease_loop`.
     #[must_use]
     pub fn host_config<L: Log, S: RegionStore>(
         &self,

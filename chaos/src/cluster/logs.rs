@@ -1,7 +1,7 @@
 //! Extracts warnings, errors and panics from a daemon's log, and the times at which its leases were late.
 
 use crate::oracle::{LogLevel, LogLine};
-use quorate::leases::LATE_LINE;
+use quorate_leases::LATE_LINE;
 use quorate_quota::amount::Micros;
 use quorate_telemetry::repeats;
 use std::collections::BTreeMap;

@@ -3,13 +3,13 @@
 use super::consensus::AnyLog;
 use super::machine::Machine;
 use super::store::client::SimStore;
-use quorate::leases::{AnswerLog, LeaseLoop, LoggedStore};
 use quorate::node::{PoolAccess, Wiring};
-use quorate::replicas::{HostConfig, ReplicaStore};
+use quorate_leases::{AnswerLog, LeaseLoop, LoggedStore};
 use quorate_limiter::{Core, Limiter};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::RegionName;
+use quorate_replicas::{HostConfig, ReplicaStore};
 use quorate_store::accounts::AccountedStore as _;
 use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_telemetry::Metrics;

@@ -7,8 +7,8 @@ use super::store::client::SimStore;
 use super::store::link::Claim;
 use super::store::route::Route;
 use futures::future::join;
-use quorate::replicas::{Follower, Identity};
 use quorate_quota::policy::RegionName;
+use quorate_replicas::{Follower, Identity};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

@@ -2,10 +2,10 @@
 
 use crate::sim::lock::lock;
 use crate::sim::machine::sleep;
-use quorate::replicas::{History, HistoryFile};
 use quorate_limiter::Core;
 use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
 use quorate_quota::amount::Micros;
+use quorate_replicas::{History, HistoryFile};
 use quorate_store::accounts::{Accounts, Saved};
 use std::sync::{Arc, Mutex, MutexGuard};
 

@@ -1,0 +1,434 @@
+//! Decides, for one bucket, when a region sends a lease request and for what. No I/O and no clock.
+//!
+//! The bucket itself is in the region's store. Safety depends on this order:
+//!
+//! 1. [`Borrower::consider`] makes a [`LeasePlan`].
+//! 2. `Store::prepare` *stops using* what the plan gives up, and reads the store's clock.
+//! 3. [`Borrower::request`] builds the lease request from the store's answer.
+//! 4. The local pool applies the entry, and [`Borrower::on_record`] returns a [`LeaseUpdate`].
+//! 5. `Store::install` writes the update. It is idempotent.
+//!
+//! If step 2 fails, drop the plan and consider again. After step 2 the store must not install a lease with an
+//! older `seq`: [`Borrower::next_seq`] is the fence.
+//!
+//! Steps 3 and 4 are in `exchange`, on which the bound depends. The plans come from one planner for each kind
+//! of limit: `rate`, `quota`, `prepaid`, `slots` and `permits`. A bad plan costs waits or throughput, never
+//! the bound.
+
+#![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
+#![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+#![cfg_attr(test, allow(clippy::arithmetic_side_effects, clippy::as_conversions, clippy::unwrap_used))]
+#![cfg_attr(test, allow(clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
+
+mod debts;
+mod denials;
+mod estimate;
+mod exchange;
+mod outlook;
+mod permits;
+mod prepaid;
+mod quota;
+mod rate;
+mod refunds;
+mod report;
+mod slots;
+#[cfg(test)]
+mod tests;
+mod types;
+
+use denials::{Denials, Retry};
+use estimate::DemandEstimate;
+use exchange::Exchange;
+use outlook::{Advice, Outlook};
+use quorate_pool::{LastRequest, LeaseRecord, Op};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{Liveness, Part};
+
+pub(super) use prepaid::is_overstocked;
+use refunds::Refunds;
+pub use types::{
+    Chore, Decision, Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation,
+};
+
+/// A bucket without demand or lease request for this long may be forgotten. Its lease stays.
+const FORGET_AFTER: Micros = Micros::seconds(60);
+/// A tenant with at most this many requests may never come back.
+const PASSING_REQUESTS: u8 = 8;
+/// How often a bucket is considered while requests wait for it.
+const WAITING_GAP: Micros = Micros::millis(20);
+/// How often a bucket is considered while its waiting requests may still outgrow the lease request in flight.
+/// A full pool loses its refill until the larger request arrives.
+const CROWD_GAP: Micros = Micros::millis(10);
+/// Requests wait for a lease request that is held back for at most this long.
+const HELD_BACK_MAX: Micros = Micros::millis(500);
+/// Requests that come after this much silence are a new spike, not the same flood.
+const LULL: Micros = Micros::millis(500);
+
+/// A region's side of one bucket. Times are on the daemon's monotonic clock.
+#[derive(Clone, Debug)]
+pub struct Borrower {
+    demand: DemandEstimate,
+    exchange: Exchange,
+    /// Boxed, because most buckets have none.
+    denials: Option<Box<Denials>>,
+    refunds: Refunds,
+    chore: Option<Chore>,
+    /// See [`Self::doubt_level`].
+    doubts_level: bool,
+    /// About how many requests the bucket has had. The largest number if it had a lease before.
+    requests: u8,
+    /// The lease goes back at a time that may be after [`FORGET_AFTER`].
+    awaits_return: bool,
+}
+
+impl Borrower {
+    /// A borrower without demand. It finds an earlier lease in the pool's record.
+    #[must_use]
+    pub fn new(now: Micros) -> Self {
+        let (demand, exchange) = (DemandEstimate::new(now), Exchange::new(now));
+        Self {
+            demand,
+            exchange,
+            denials: None,
+            refunds: Refunds::default(),
+            chore: None,
+            doubts_level: false,
+            requests: 0,
+            awaits_return: false,
+        }
+    }
+
+    /// Drops the lease and any request in flight, and keeps the demand. Call this in a new epoch or
+    /// incarnation.
+    pub fn restart(&mut self, now: Micros) {
+        if self.exchange.may_be_granted(now) {
+            // The pool would count a lease that the store never gets.
+            self.chore.get_or_insert(Chore::Renew);
+        }
+        self.doubts_level = self.may_have_unreported();
+        self.exchange.restart(now);
+    }
+
+    /// Takes on a lease that an earlier borrower has left, unless this one has asked for its own. A timed one
+    /// ends at about `until`. The pool still counts at `most` this much of it.
+    pub fn adopt(&mut self, record: &LeaseRecord, most: Part, until: Micros) {
+        if !self.exchange.has_asked() {
+            self.requests = u8::MAX;
+        }
+        self.exchange.adopt(record, most, until);
+    }
+
+    /// Makes the next plan a lease request, whatever the demand.
+    pub fn assign(&mut self, chore: Chore) {
+        self.chore = Some(chore);
+    }
+
+    /// Notes that the known level may lack a charge or a refund, until a lease request reads the store again.
+    pub fn doubt_level(&mut self) {
+        self.doubts_level = true;
+    }
+
+    /// Whether a chore is still to be sent or answered.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.chore.is_some() || self.exchange.unanswered().is_some()
+    }
+
+    /// Records the tokens `offered` since the previous call, admitted or not, and the `largest` single cost.
+    /// Replicas report theirs up to `lag` late. Call this before every [`Self::consider`].
+    pub fn observe(&mut self, now: Micros, offered: Tokens, largest: Tokens, lag: Micros) {
+        if now - self.demand.last() > LULL {
+            self.denials.iter_mut().for_each(|denials| denials.resumed_at = now);
+        }
+        self.denials.iter_mut().for_each(|denials| denials.note_request(largest, now - lag));
+        self.demand.add(now, offered, largest, lag);
+        let requests =
+            offered.0.checked_div(self.demand.grain().0).unwrap_or(0).max(offered.is_positive().into());
+        self.requests = self.requests.saturating_add(u8::try_from(requests).unwrap_or(u8::MAX));
+    }
+
+    /// Records refunded tokens that overflowed the region's bucket, so that the pool gets them.
+    pub fn add_refund(&mut self, tokens: Tokens) {
+        self.refunds.add(tokens);
+    }
+
+    /// Drops the refunds that the pool has not heard of. A correction, for one, replaces what came before it.
+    pub fn drop_refunds(&mut self) {
+        self.refunds = Refunds::default();
+    }
+
+    /// Decides whether to send a lease request, and what becomes of the requests that wait.
+    pub fn consider(&mut self, s: &Situation<'_>) -> Decision {
+        let largest_cost = self.demand.largest().max(s.queued_max).max(s.scale().one());
+        let with_retry = self.with_retry(s);
+        let denying_since = self.denials.as_ref().and_then(|denials| denials.since);
+        let denying_for = denying_since.map_or(Micros::ZERO, |since| self.demand.last() - since);
+        let demand = self.demand.rate(s.now);
+        self.exchange.expire(s.now);
+        self.refunds.confirm(s.pool.record(s.bucket, s.region), s.pool.raft_time());
+        let outlook = Outlook {
+            s: &with_retry,
+            exchange: &self.exchange,
+            demand,
+            largest_cost,
+            largest_charge: self.demand.grain(),
+            last_demand: self.demand.last(),
+            is_used_since_request: self.is_used_since_request(),
+            denying_for,
+            denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
+            insisting: self.denials.as_ref().and_then(|denials| denials.insisting(s.now)),
+            retry: self.retry(s.now),
+            busy_for: self
+                .denials
+                .as_ref()
+                .map_or(Micros::ZERO, |denials| denying_for.min(self.demand.last() - denials.resumed_at)),
+            stops_at: self.demand.stops_at(),
+            has_refund: !self.refunds.is_empty() && !s.is_cut_off,
+            doubts_level: self.doubts_level,
+            is_passing: self.requests <= PASSING_REQUESTS,
+            chore: self.chore.or_else(|| self.exchange.has_lost_return(s).then_some(Chore::Renew)),
+        };
+        let advice = match s.kind {
+            Kind::Rate => rate::advise(&outlook),
+            Kind::Slots => slots::advise(&outlook),
+            Kind::Quota => quota::advise(&outlook),
+            Kind::Permits => permits::advise(&outlook),
+        };
+        let has_spare = s.level >= s.queued + largest_cost + demand.during(WAITING_GAP);
+        if has_spare && !self.demand.is_pausing(s.now) && !advice.is_flooded || advice.ends_denials {
+            self.denials.iter_mut().for_each(|denials| denials.since = None);
+        }
+        self.awaits_return = advice.awaits_return;
+        if advice.plan.is_none() {
+            self.chore = None;
+        }
+        if advice.drops_refunds {
+            self.drop_refunds();
+        }
+        if self.exchange.has_unread_push(s) {
+            return self.pace(s, &Advice { plan: None, tokens_may_come: true, ..advice });
+        }
+        self.pace(s, &advice)
+    }
+
+    fn retry(&self, now: Micros) -> Option<Retry> {
+        self.denials.as_ref()?.retry(now)
+    }
+
+    /// A denied caller stays queued until a lease request has left for it, which may have to wait its turn.
+    fn with_retry<'a>(&self, s: &Situation<'a>) -> Situation<'a> {
+        let is_unasked = self.denials.as_ref().is_some_and(|denials| !denials.has_asked);
+        match self.retry(s.now).filter(|_| s.queued == Tokens::ZERO && is_unasked) {
+            Some(Retry { cost, .. }) if cost > s.level => {
+                Situation { queued: cost, denied: cost, queued_max: cost, ..*s }
+            }
+            _ => *s,
+        }
+    }
+
+    /// Holds the advised plan back if it comes too soon after the last lease request.
+    fn pace(&mut self, s: &Situation<'_>, advice: &Advice) -> Decision {
+        let due = advice.plan.map(|plan| self.exchange.next_chance(s, &plan));
+        // A plan that is held back for nobody must leave the next caller able to wake the lease loop.
+        let is_awaited = s.queued.is_positive() || s.falls_short();
+        let leaves_in_time = |due: Micros| due <= s.now || is_awaited && due <= s.now + HELD_BACK_MAX;
+        let may_serve =
+            advice.plan.is_some_and(|plan| plan.serves_waiting) && due.is_some_and(leaves_in_time);
+        let keeps_waiting = advice.tokens_may_come || may_serve || self.exchange.serves_waiting(s);
+        let is_denying = s.denied.is_positive() || !keeps_waiting && s.falls_short();
+        let begins_insisting = self.note_denials(s, advice, is_denying);
+        // Callers cannot wake the lease loop while it keeps requests waiting, so it must look by itself.
+        let must_look =
+            begins_insisting || advice.tokens_may_come || keeps_waiting && s.waiting().is_positive();
+        let gap = if self.exchange.has_just_left(s) { CROWD_GAP } else { WAITING_GAP };
+        let poll = must_look.then_some(s.now + gap);
+        let forget = self.last_use() + FORGET_AFTER + Micros(1);
+        // No event tells that a refund was lost on its way, or what waiting requests have spent.
+        let is_open = !self.refunds.is_empty() || s.waiting().is_positive();
+        let later = is_open.then_some(s.now + outlook::REPORT_WITHIN);
+        let retry = self.retry(s.now).filter(|_| s.kind == Kind::Quota).map(denials::Retry::until);
+        let times =
+            [due, poll, later, retry, advice.again_at, self.exchange.timeout_at()].into_iter().flatten();
+        Decision {
+            plan: advice.plan.filter(|_| due.is_some_and(|due| due <= s.now)),
+            low_water: advice.low_water,
+            least_claim: advice.least_claim,
+            keeps_waiting,
+            has_refilled: advice.has_refilled,
+            again_at: times
+                .filter(|at| *at > s.now)
+                .min()
+                .unwrap_or(forget.max(s.now + FORGET_AFTER.percent(10))),
+        }
+    }
+
+    /// Returns whether the callers have just begun to insist.
+    fn note_denials(&mut self, s: &Situation<'_>, advice: &Advice, is_denying: bool) -> bool {
+        if is_denying {
+            let denials = self.denials.get_or_insert_default();
+            (denials.since, denials.last_at) = (denials.since.or(Some(s.now)), s.now);
+            if s.denied.is_positive() {
+                denials.expect_retry(
+                    self.demand.last(),
+                    s.scale().down(s.queued_max),
+                    s.scale().down(s.denied),
+                );
+            }
+        }
+        let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
+        let insisted = denials.insisting(s.now).is_some();
+        // A denial of less than a token stands for a debt: see `DemandSample::denied`.
+        if is_denying && s.queued_max >= s.scale().one() {
+            denials.add(self.demand.last(), s.queued_max, retry_by);
+        }
+        if advice.awaits_turn {
+            denials.await_turn(retry_by);
+        }
+        !insisted && denials.insisting(s.now).is_some()
+    }
+
+    /// The next request's sequence number. After `prepare`, the store must reject leases with a smaller one.
+    #[must_use]
+    pub fn next_seq(&self) -> u64 {
+        self.exchange.next_seq()
+    }
+
+    /// What the limiter must know of the request after `last`, if it has `returned` these tokens.
+    #[must_use]
+    pub fn next_request(&self, returned: Tokens, last: LastRequest) -> LastRequest {
+        let is_replaced = self.unanswered() == Some(last.seq);
+        let returned_before = if is_replaced { last.returned + last.returned_before } else { Tokens::ZERO };
+        LastRequest {
+            seq: self.next_seq(),
+            returned,
+            returned_before,
+            read: self.exchange.last_read(),
+            ..last
+        }
+    }
+
+    /// Builds the lease request for a plan. The store must already have stopped using what the plan gives up.
+    /// Earlier requests whose tokens may be lost go before it.
+    pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
+        (self.chore, self.doubts_level) = (None, false);
+        // Each request for a token bucket tells of the demand, by which the pool divides the rate.
+        let asks = plan.asks_more || matches!(plan.hold, Holding::Rate(_));
+        self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
+        self.refunds.send(|refund| self.exchange.request(plan, store, refund, context))
+    }
+
+    /// Whether this borrower has sent a lease request.
+    #[must_use]
+    pub fn has_asked(&self) -> bool {
+        self.exchange.has_asked()
+    }
+
+    /// When the newest lease request was sent, or else when this borrower began.
+    #[must_use]
+    pub fn requested_at(&self) -> Micros {
+        self.exchange.requested_at()
+    }
+
+    /// When to consider the bucket again if the request in flight gets no answer.
+    #[must_use]
+    pub fn timeout_at(&self) -> Option<Micros> {
+        self.exchange.timeout_at()
+    }
+
+    /// The sequence number of the newest lease request, unless the pool has answered it.
+    #[must_use]
+    pub fn unanswered(&self) -> Option<u64> {
+        self.exchange.unanswered()
+    }
+
+    /// Whether the pool has answered lease request `seq` or a later one.
+    #[must_use]
+    pub fn is_answered(&self, seq: u64) -> bool {
+        self.exchange.is_answered(seq)
+    }
+
+    /// Marks the request in flight as never sent or refused, so that another may follow soon.
+    pub fn void_request(&mut self) {
+        self.exchange.void();
+        self.unanswered().into_iter().for_each(|seq| self.refunds.void(seq));
+    }
+
+    /// Reads the region's record from the local pool, and returns the lease to install if it is new.
+    /// Idempotent.
+    pub fn on_record(
+        &mut self,
+        record: &LeaseRecord,
+        liveness: Option<Liveness>,
+        now: Micros,
+    ) -> Option<LeaseUpdate> {
+        self.exchange.on_record(record, liveness, now)
+    }
+
+    /// The largest cost of one recent request.
+    #[must_use]
+    pub fn largest_cost(&self) -> Tokens {
+        self.demand.largest()
+    }
+
+    /// The time of the last caller's request, or the distant past.
+    #[must_use]
+    pub fn last_demand(&self) -> Micros {
+        self.demand.last()
+    }
+
+    /// Whether callers may have spent or refunded what the pool has not heard of.
+    #[must_use]
+    pub fn may_have_unreported(&self) -> bool {
+        let is_untold = self.unanswered().is_some() || self.exchange.awaited().is_positive();
+        self.doubts_level || self.is_used_since_request() || is_untold
+    }
+
+    /// Whether callers have come since the last lease request.
+    fn is_used_since_request(&self) -> bool {
+        self.exchange.is_after_request(self.demand.last())
+    }
+
+    fn last_use(&self) -> Micros {
+        self.demand.last().max(self.exchange.requested_at())
+    }
+
+    /// Whether the borrower has a chore to do, or a refund to deliver.
+    #[must_use]
+    pub fn owes_request(&self) -> bool {
+        self.chore.is_some() || !self.refunds.is_empty()
+    }
+
+    /// Whether the bucket has long been unused, and may be forgotten.
+    #[must_use]
+    pub fn is_idle(&self, now: Micros) -> bool {
+        let grace = if self.awaits_return { FORGET_AFTER } else { Micros::ZERO };
+        self.last_use() + FORGET_AFTER + grace < now
+            && !self.owes_request()
+            && !self.has_timed_lease(now)
+            && !self.awaits_answer(now)
+    }
+
+    /// Whether a lease request may still be answered.
+    #[must_use]
+    pub fn awaits_answer(&self, now: Micros) -> bool {
+        self.exchange.awaits_answer(now)
+    }
+
+    /// The undiscounted rate and the burst of the lease. For an allotment: its tokens beyond the reserve.
+    #[must_use]
+    pub fn lease(&self, now: Micros) -> (Rate, Tokens) {
+        self.exchange.held(now)
+    }
+
+    /// Whether the lease ends unless the region renews it by itself.
+    #[must_use]
+    pub fn has_timed_lease(&self, now: Micros) -> bool {
+        self.exchange.timed_until(now).is_some()
+    }
+
+    /// A plan that returns everything beyond the `reserve`.
+    #[must_use]
+    pub fn plan_return(&self, kind: Kind, reserve: Tokens) -> LeasePlan {
+        LeasePlan::holding(Holding::reserve(kind, reserve), self.demand.largest())
+    }
+}

@@ -1,0 +1,491 @@
+//! Builds lease requests, spaces them, and reads the records that answer them.
+//!
+//! The global bound depends on this file. A request reports what the store may still use, and no deadline
+//! counts from later than the request that earned it.
+
+use super::types::{Holding, Kind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext, Situation};
+use quorate_bugs::{Bug, planted};
+use quorate_pool::{
+    LeaseRecord, LeaseRequest, Op, RateRequest, RateTerms, SlotRequest, Tenure, WindowLeaseRequest,
+};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::{Lease, LeaseEnd, Liveness, Part};
+use quorate_quota::lease_times::LEASE_MAX;
+
+/// The least time between two lease requests, unless callers wait for the second.
+const GAP_MIN: Micros = Micros::millis(200);
+/// The longest backoff after lease requests that brought nothing.
+const GAP_MAX: Micros = Micros::seconds(2);
+/// The most lease requests that follow an answer without that spacing, and without a [`PAUSE`] in between.
+const EARLY_MAX: u8 = 4;
+const PAUSE: Micros = Micros::millis(500);
+/// A lease request without an answer is superseded after this time, which doubles up to [`TIMEOUT_MAX`].
+const TIMEOUT_MIN: Micros = Micros::millis(1_500);
+const TIMEOUT_MAX: Micros = Micros::seconds(6);
+
+/// One bucket's exchange with the pool. Times are on the daemon's monotonic clock.
+#[derive(Clone, Debug)]
+pub(super) struct Exchange {
+    /// The newest request's sequence number. It starts from the clock, so it keeps growing when a borrower
+    /// is dropped and recreated.
+    seq: u64,
+    /// The newest request. `None` before the first.
+    sent: Option<Sent>,
+    /// Whether `sent` is unanswered. Until it is answered, the region must ignore pushes of the previous
+    /// record: the pool may have granted to others what the request gave up.
+    is_in_flight: bool,
+    read: ReadRecord,
+    held: Held,
+    /// When this exchange began, or its newest request was sent.
+    requested_at: Micros,
+    /// When the first of the requests that have replaced each other was sent.
+    awaited_since: Micros,
+    answered_at: Micros,
+    /// The wait before asking for more, which doubles while requests bring nothing.
+    gap: Micros,
+    timeout: Micros,
+    /// The recent requests that skipped the spacing.
+    early: u8,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    /// The store's clock before the request was sent.
+    store_time: Micros,
+    /// The region's reserve at the time. The reported level includes it, and leaves out the overdraft.
+    reserve: Tokens,
+    overdraft: Tokens,
+    want: Tokens,
+    /// The cost of the callers that waited when the request left.
+    waiting: Tokens,
+    asks_more: bool,
+    serves_waiting: bool,
+    /// The request gives tokens or permits back to the pool.
+    returns: bool,
+    /// This request, or an unanswered one before it, has given tokens or permits back.
+    has_returned: bool,
+    /// The largest kept part that this request, and the unanswered requests before it, have left in the
+    /// store.
+    kept: Part,
+    /// The request certainly never takes effect.
+    is_void: bool,
+}
+
+/// The lease record that was read last, and the times of its request.
+#[derive(Clone, Copy, Debug, Default)]
+struct ReadRecord {
+    seq: u64,
+    push: u32,
+    granted: Tokens,
+    requested_at: Micros,
+    store_time: Micros,
+}
+
+/// The lease, for planning. For an allotment, `burst` is the amount beyond the reserve.
+#[derive(Clone, Copy, Debug, Default)]
+struct Held {
+    rate: Rate,
+    burst: Tokens,
+    /// The end of a timed lease.
+    timed: Option<Micros>,
+}
+
+impl Exchange {
+    pub(super) fn new(now: Micros) -> Self {
+        let seq = u64::try_from(now.0).unwrap_or(0);
+        Self {
+            seq,
+            sent: None,
+            is_in_flight: false,
+            read: ReadRecord { seq, ..ReadRecord::default() },
+            held: Held::default(),
+            requested_at: now,
+            awaited_since: now,
+            answered_at: now,
+            gap: Micros::ZERO,
+            timeout: TIMEOUT_MIN,
+            early: 0,
+        }
+    }
+
+    /// Starts anew, but remembers the last record read, so that the pool takes back the tokens of answers
+    /// that it now ignores.
+    pub(super) fn restart(&mut self, now: Micros) {
+        let new = Self::new(now);
+        *self = Self { seq: new.seq.max(self.seq), read: self.read, ..new };
+    }
+
+    pub(super) fn adopt(&mut self, record: &LeaseRecord, most: Part, until: Micros) {
+        if self.sent.is_none() {
+            let timed = record.stays_in().is_none().then_some(until);
+            let (rate, burst) = record.offer();
+            self.held = Held { rate: rate.min(most.rate), burst: burst.min(most.burst), timed };
+        }
+    }
+
+    /// Drops a timed lease that has ended, and with it the reason to back off.
+    pub(super) fn expire(&mut self, now: Micros) {
+        if self.held.timed.is_some_and(|until| until <= now) {
+            (self.held, self.gap) = Default::default();
+        }
+    }
+
+    /// The rate and burst of the lease.
+    pub(super) fn held(&self, now: Micros) -> (Rate, Tokens) {
+        let has_ended = self.held.timed.is_some_and(|until| until <= now);
+        if has_ended { Default::default() } else { (self.held.rate, self.held.burst) }
+    }
+
+    /// The end of a timed lease that has not ended.
+    pub(super) fn timed_until(&self, now: Micros) -> Option<Micros> {
+        self.held.timed.filter(|_| self.held(now) != Default::default())
+    }
+
+    /// When a timed lease is half over. One of an earlier daemon is due at once.
+    pub(super) fn renew_at(&self, now: Micros) -> Option<Micros> {
+        let (from, until) = (self.read.requested_at, self.timed_until(now)?);
+        Some(if self.sent.is_some() { from + (until - from).percent(50) } else { now })
+    }
+
+    pub(super) fn next_seq(&self) -> u64 {
+        self.seq.saturating_add(1)
+    }
+
+    /// The `seq` of the record that was read last, and the tokens granted in it.
+    pub(super) fn last_read(&self) -> (u64, Tokens) {
+        (self.read.seq, self.read.granted)
+    }
+
+    pub(super) fn has_asked(&self) -> bool {
+        self.sent.is_some()
+    }
+
+    /// Whether the region's reserve or overdraft has another size than at its last request.
+    pub(super) fn is_resized(&self, s: &Situation<'_>) -> bool {
+        self.sent.is_some_and(|sent| (sent.reserve, sent.overdraft) != (s.share.burst, s.overdraft))
+    }
+
+    pub(super) fn requested_at(&self) -> Micros {
+        self.requested_at
+    }
+
+    /// Whether `time` is later than the newest request, if there is one.
+    pub(super) fn is_after_request(&self, time: Micros) -> bool {
+        time > self.requested_at || self.sent.is_none() && time == self.requested_at
+    }
+
+    pub(super) fn unanswered(&self) -> Option<u64> {
+        self.is_in_flight.then_some(self.seq)
+    }
+
+    /// The cost of the callers that waited for the newest request, once that is answered.
+    pub(super) fn awaited(&self) -> Tokens {
+        self.sent.filter(|_| !self.is_in_flight).map_or(Tokens::ZERO, |sent| sent.waiting)
+    }
+
+    pub(super) fn is_answered(&self, seq: u64) -> bool {
+        self.read.seq >= seq
+    }
+
+    fn in_flight(&self) -> Option<Sent> {
+        self.sent.filter(|sent| self.is_in_flight && !sent.is_void)
+    }
+
+    /// When the request in flight is given up.
+    pub(super) fn timeout_at(&self) -> Option<Micros> {
+        self.in_flight().map(|_| self.requested_at + self.timeout)
+    }
+
+    pub(super) fn awaits_answer(&self, now: Micros) -> bool {
+        self.timeout_at().is_some_and(|at| now < at)
+    }
+
+    /// Whether the request in flight has waited too long for its answer.
+    pub(super) fn is_overdue(&self, now: Micros) -> bool {
+        self.is_in_flight && !self.awaits_answer(now)
+    }
+
+    /// Whether the request in flight may have been granted lately, or may yet be.
+    pub(super) fn may_be_granted(&self, now: Micros) -> bool {
+        self.in_flight().is_some() && now < self.requested_at + TIMEOUT_MAX
+    }
+
+    /// Whether the region has waited so briefly that a larger request may replace the one in flight.
+    pub(super) fn has_just_left(&self, s: &Situation<'_>) -> bool {
+        self.in_flight().is_some() && s.now - self.awaited_since <= s.rtt.percent(50)
+    }
+
+    /// Whether the request in flight may bring tokens for waiting requests. If it has returned some, those
+    /// that wait now can have them back.
+    pub(super) fn serves_waiting(&self, s: &Situation<'_>) -> bool {
+        let serves = |sent: Sent| sent.serves_waiting || sent.returns && s.waiting().is_positive();
+        self.awaits_answer(s.now) && self.sent.is_some_and(serves)
+    }
+
+    /// Whether the region has asked for more, and has got nothing since.
+    pub(super) fn has_asked_in_vain(&self) -> bool {
+        self.gap.is_positive()
+    }
+
+    /// Whether other regions may still give something back in response to the last request. That takes them
+    /// one more round trip, and a new request would void what the pool pushes.
+    pub(super) fn awaits_pushes(&self, s: &Situation<'_>) -> bool {
+        let took = (self.answered_at - self.requested_at).max(s.rtt);
+        self.sent.is_some_and(|sent| sent.asks_more) && s.now < self.answered_at + took + took.max(GAP_MIN)
+    }
+
+    /// Whether such a push has reached the pool since the lease loop read the region's record. Its tokens are
+    /// then neither in other regions nor in the store.
+    pub(super) fn has_unread_push(&self, s: &Situation<'_>) -> bool {
+        !self.is_in_flight
+            && self.awaits_pushes(s)
+            && s.pool.record(s.bucket, s.region).is_some_and(|record| self.accept(record).is_some())
+    }
+
+    /// Whether the pool still counts what a lost request gave up of a lease or its kept part, and could hear
+    /// of it now. The lease would otherwise be of use to nobody. Permits count until it ends.
+    pub(super) fn has_lost_return(&self, s: &Situation<'_>) -> bool {
+        let is_lost = self.is_overdue(s.now) && s.stamp_age < TIMEOUT_MAX;
+        let lease = || s.pool.lease(s.bucket, s.region);
+        let counts_more = |record: &LeaseRecord| {
+            s.pool.cluster().held(record).burst > self.held.burst
+                || self.sent.is_some_and(|sent| record.kept.less(sent.kept).is_any())
+        };
+        is_lost
+            && match s.kind {
+                Kind::Rate | Kind::Slots => {
+                    lease().is_some_and(|record| record.stays_in().is_some() && counts_more(record))
+                }
+                Kind::Permits => lease().is_some_and(counts_more),
+                // Its record need not show the tokens: a refund may have brought them.
+                Kind::Quota => {
+                    self.sent.is_some_and(|sent| sent.has_returned)
+                        && s.pool.record(s.bucket, s.region).is_some()
+                }
+            }
+    }
+
+    pub(super) fn void(&mut self) {
+        self.sent.iter_mut().for_each(|sent| sent.is_void = true);
+    }
+
+    /// The earliest time at which `plan` may be sent.
+    pub(super) fn next_chance(&self, s: &Situation<'_>, plan: &LeasePlan) -> Micros {
+        let Some(sent) = self.sent else { return s.now };
+        let age = s.now - self.requested_at;
+        if let Some(timeout_at) = self.timeout_at() {
+            // The local pool has applied an entry that the request should have preceded.
+            let is_lost = age - s.stamp_age > PAUSE.max(s.rtt.percent(300));
+            return if self.supersedes(s, plan, sent) || is_lost { s.now } else { timeout_at };
+        }
+        if plan.is_urgent && !sent.is_void && (self.early < EARLY_MAX || age >= PAUSE) {
+            return s.now;
+        }
+        self.requested_at + if plan.asks_more { self.gap.max(GAP_MIN) } else { GAP_MIN }
+    }
+
+    /// Whether `plan` should replace the request in flight. That ends by itself: the new request serves
+    /// waiting requests, or is larger and follows within half a round trip of the first.
+    fn supersedes(&self, s: &Situation<'_>, plan: &LeasePlan, sent: Sent) -> bool {
+        let age = (s.now - self.requested_at).max(s.rtt.percent(10));
+        let has_grown = if sent.serves_waiting {
+            let crowd = plan.waiting.mul_div(s.rtt.0, age.0);
+            plan.is_urgent && plan.serves_waiting && plan.waiting > sent.waiting && crowd > sent.want
+        } else {
+            // The first of a flood's requests shows too little of its demand.
+            plan.asks_more && plan.shortfall > sent.want + sent.want
+        };
+        let is_newly_awaited = plan.is_urgent && plan.serves_waiting && !sent.serves_waiting;
+        is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.has_just_left(s)
+    }
+
+    /// Reports what the store has kept, under the next `seq`.
+    pub(super) fn request(
+        &mut self,
+        plan: &LeasePlan,
+        store: &PreparedBucket,
+        refund: Tokens,
+        context: &RequestContext,
+    ) -> Op {
+        let returns = match plan.hold {
+            Holding::Rate(_) | Holding::Slots(_) => store.returned.is_positive(),
+            // The pool may count a standing allotment that the store never had.
+            Holding::Quota(kept) => kept < Tokens::MAX,
+            Holding::Permits(_) => store.burst < self.held.burst,
+        };
+        self.note_request(plan, returns, context);
+        let debt = (-store.level).or_zero();
+        let request = LeaseRequest {
+            region: context.region,
+            epoch: context.epoch,
+            policy: context.policy,
+            bucket: context.bucket,
+            seq: self.seq,
+            read_seq: self.read.seq,
+            read_granted: self.read.granted,
+            held_burst: store.burst,
+            held_rate: store.rate,
+            returned: store.returned,
+            level: store.level - context.share.burst,
+            demand: plan.demand,
+            want: plan.want,
+            shortfall: plan.shortfall,
+            largest_cost: plan.largest_cost,
+            seen: context.seen,
+            age: context.age.or_zero(),
+        };
+        (self.held.rate, self.held.burst) = (store.rate, store.burst);
+        match plan.hold {
+            Holding::Rate(hold) => {
+                let want = if hold.keeps_empty_burst { store.burst } else { plan.want };
+                let request = LeaseRequest { level: request.level - plan.waiting, want, ..request };
+                let &RequestContext { held_in, keeping, .. } = context;
+                let terms = RateTerms { held_in, keeping, booking: plan.booking };
+                Op::RequestTokens(RateRequest { request, debt, refund }, Box::new(terms))
+            }
+            Holding::Quota(_) => {
+                self.held.burst = request.level.or_zero();
+                let request = LeaseRequest { level: store.level, ..request };
+                Op::RequestAllotment(WindowLeaseRequest { start: context.window_start, request })
+            }
+            Holding::Slots(_) => {
+                let lacks =
+                    if plan.shortfall.is_positive() { plan.shortfall - store.level } else { Tokens::ZERO };
+                Op::RequestSlots(Box::new(SlotRequest {
+                    request: LeaseRequest { shortfall: lacks.or_zero(), returned: Tokens::ZERO, ..request },
+                    keeping: context.keeping,
+                    forecast: store.forecast.clone(),
+                    has_reserve: !store.is_reserve_lost,
+                    waiting: plan.waiting,
+                    is_denying: plan.is_denying,
+                }))
+            }
+            Holding::Permits(_) => {
+                let in_use = store.burst - store.level;
+                let request = LeaseRequest { want: (in_use + plan.want).or_zero(), ..request };
+                // If no request lacks permits, all that the plan wants are spares.
+                let lacks_any = plan.shortfall.is_positive();
+                Op::RequestLease(if lacks_any { request } else { request.for_spares(plan.want) })
+            }
+        }
+    }
+
+    fn note_request(&mut self, plan: &LeasePlan, returns: bool, context: &RequestContext) {
+        let unanswered = self.sent.filter(|_| self.is_in_flight);
+        let kept = context.keeping.own.at_most(unanswered.map_or(Part::ALL, |sent| sent.kept));
+        let age = context.now - self.requested_at;
+        if self.in_flight().is_some() && age >= self.timeout {
+            self.timeout = (self.timeout + self.timeout).min(TIMEOUT_MAX);
+        }
+        if !self.in_flight().is_some_and(|sent| sent.asks_more && age < self.timeout) {
+            self.awaited_since = context.now;
+        }
+        let is_early = self.sent.is_some() && self.in_flight().is_none() && age < self.gap.max(GAP_MIN);
+        self.early = if age >= PAUSE { 0 } else { self.early }.saturating_add(is_early.into());
+        let &LeasePlan { want, waiting, asks_more, .. } = plan;
+        // The plan has not seen the tokens that the replaced request returns, and will get them back.
+        let follows_return = self.in_flight().is_some_and(|sent| sent.returns && age < self.timeout);
+        let serves_waiting = plan.serves_waiting || asks_more && follows_return;
+        self.sent = Some(Sent {
+            kept,
+            store_time: context.store_now,
+            reserve: context.share.burst,
+            overdraft: context.overdraft,
+            want,
+            waiting,
+            asks_more,
+            serves_waiting,
+            returns,
+            has_returned: returns || unanswered.is_some_and(|sent| sent.has_returned),
+            is_void: false,
+        });
+        (self.seq, self.is_in_flight, self.requested_at) = (self.next_seq(), true, context.now);
+    }
+
+    /// If the record answers the request in flight, or with none in flight is a later push of the last
+    /// record: what reading it leaves, and the tokens that it adds.
+    fn accept(&self, record: &LeaseRecord) -> Option<(ReadRecord, Tokens)> {
+        let &LeaseRecord { seq, push, granted, .. } = record;
+        let is_awaited = self.is_in_flight && !(planted(Bug::ForgetUnanswered) && seq != self.seq);
+        match self.sent {
+            Some(Sent { store_time, .. }) if is_awaited && seq == self.seq => Some((
+                ReadRecord { seq, push, granted, requested_at: self.requested_at, store_time },
+                granted,
+            )),
+            Some(_) if !is_awaited && seq == self.read.seq && push > self.read.push => {
+                Some((ReadRecord { push, granted, ..self.read }, granted - self.read.granted))
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn on_record(
+        &mut self,
+        record: &LeaseRecord,
+        liveness: Option<Liveness>,
+        now: Micros,
+    ) -> Option<LeaseUpdate> {
+        let (read, tokens) = self.accept(record)?;
+        let is_answer = self.is_in_flight && record.seq == self.seq;
+        let before = self.held;
+        self.read = read;
+        let lease = self.hold(record, tokens, liveness, now);
+        let has_gained =
+            tokens.is_positive() || self.held.burst > before.burst || self.held.rate > before.rate;
+        if has_gained {
+            self.gap = Micros::ZERO;
+        } else if is_answer && self.sent.is_some_and(|sent| sent.asks_more) {
+            self.gap = (self.gap + self.gap).clamp(GAP_MIN, GAP_MAX);
+        }
+        if is_answer {
+            (self.is_in_flight, self.answered_at, self.timeout) = (false, now, TIMEOUT_MIN);
+        }
+        let mut lease = lease.filter(|_| has_gained || !record.is_allotment() && before.is_any())?;
+        if planted(Bug::ForgetUnanswered) && self.seq > lease.seq {
+            // The store's fence would reject the record's own `seq`.
+            (lease.seq, lease.granted) = (self.seq, tokens);
+        }
+        Some(LeaseUpdate { lease, waited: is_answer.then(|| now - self.requested_at) })
+    }
+
+    /// Notes what a record with `tokens` more lets the region hold. Returns that as a lease, unless it has
+    /// ended.
+    fn hold(
+        &mut self,
+        record: &LeaseRecord,
+        tokens: Tokens,
+        liveness: Option<Liveness>,
+        now: Micros,
+    ) -> Option<Lease> {
+        let (before, read) = (std::mem::take(&mut self.held), self.read);
+        let (rate, burst) = record.offer();
+        match record.tenure {
+            Tenure::Allotment(_) => {
+                self.held.burst = before.burst + tokens;
+                Some(record.lease(LeaseEnd::WithWindow))
+            }
+            Tenure::Stays(incarnation) => {
+                let liveness = liveness.filter(|liveness| liveness.incarnation == incarnation)?;
+                self.held = Held { rate, burst, timed: None };
+                // The store's fence must outlast the deadline, or a late install could add its tokens twice.
+                let until = liveness.until.min(read.store_time + LEASE_MAX);
+                let stays = LeaseEnd::WithLiveness(Liveness { until, ..liveness });
+                Some(record.lease(if self.held.is_any() { stays } else { LeaseEnd::At(until) }))
+            }
+            Tenure::Timed(length) => {
+                let lasts = Micros(length.into()).discount(DRIFT_PPM);
+                let (until, deadline) = (read.requested_at + lasts, read.store_time + lasts);
+                (now < until).then(|| {
+                    self.held = Held { rate, burst, timed: Some(until) };
+                    record.lease(LeaseEnd::At(deadline))
+                })
+            }
+        }
+    }
+}
+
+impl Held {
+    fn is_any(self) -> bool {
+        (self.rate, self.burst) != Default::default()
+    }
+}

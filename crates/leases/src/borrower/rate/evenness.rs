@@ -1,0 +1,60 @@
+//! Keeps an idle lease as full as the rest of its bucket.
+//!
+//! Each part of a bucket refills at its own fraction of the rate, and a part that is full loses its refill.
+//! So the parts refill like one bucket only if they become full together.
+
+use super::{Planner, RECORD_ERROR_MAX};
+use crate::borrower::types::LeasePlan;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::lease_times::{UNEVEN_FOR, UNEVEN_PERCENT};
+
+/// A lease that its own refill would even out within this time stays as it is.
+const LATE_MAX: Micros = Micros::seconds(1);
+/// A full lease keeps room for a request that takes at most this part of the pool.
+const SMALL_REQUEST_PERCENT: i64 = 25;
+
+impl Planner<'_> {
+    pub(super) fn even_out(&self) -> Option<LeasePlan> {
+        let (burst, tokens) = self.even_lease().filter(|_| self.o.s.now >= self.uneven_until())?;
+        Some(LeasePlan { demand: Rate::ZERO, ..self.keep(burst, tokens) })
+    }
+
+    /// When [`Self::even_out`] has something to do.
+    pub(super) fn even_at(&self) -> Option<Micros> {
+        self.even_lease().map(|_| self.uneven_until())
+    }
+
+    pub(super) fn uneven_until(&self) -> Micros {
+        self.o.last_demand.max(self.o.exchange.requested_at()) + UNEVEN_FOR
+    }
+
+    /// The burst and the level to keep, unless the lease is even enough.
+    fn even_lease(&self) -> Option<(Tokens, Tokens)> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_promised = o.denial_times.is_some() && s.share.burst + self.burst >= o.largest_cost;
+        // Where demand exceeds the rate, claims move the leases.
+        let is_contended = view.is_contended && view.is_shared && !self.is_slow;
+        if s.is_cut_off || s.debt().is_positive() || is_contended || is_promised && self.is_refilling() {
+            return None;
+        }
+        let all = self.burst + view.free_burst + view.held_elsewhere.1;
+        let in_all = (self.spare() + view.free_tokens + view.spare_elsewhere).min(all);
+        let (even, empty) = (in_all.mul_div(self.burst.0, all.0), self.burst - self.spare());
+        let (low, high) = UNEVEN_PERCENT;
+        let least = o.largest_cost.min(all.percent(high)).max(all.percent(low)).max(RECORD_ERROR_MAX);
+        // What the reserve's rate has added to an idle lease makes up for the refill that it will lose.
+        let extra = s.share.rate.during(s.now + UNEVEN_FOR - self.uneven_until());
+        if (self.spare() - extra - even).max(even - self.spare()) <= least.max(self.rate.during(LATE_MAX)) {
+            return None;
+        }
+        let is_emptier = self.spare() < even;
+        let request = Some(o.largest_cost).filter(|cost| *cost <= all.percent(SMALL_REQUEST_PERCENT));
+        let burst = match is_emptier {
+            true => self.spare().mul_div(all.0, in_all.0),
+            false => empty.mul_div(all.0, (all - in_all).0).max(empty + request.unwrap_or_default()),
+        };
+        let burst = burst.max(self.floor());
+        let level = if is_emptier { Tokens::MAX } else { s.share.burst + burst - empty };
+        (self.burst - burst > least).then_some((burst, level))
+    }
+}

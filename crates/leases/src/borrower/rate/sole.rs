@@ -1,0 +1,105 @@
+//! Plans the lease of a token bucket where [one region serves](quorate_pool::Stock).
+//!
+//! | when | the region |
+//! | --- | --- |
+//! | its bucket runs low, or owes tokens | takes a stock, or more if requests wait |
+//! | its bucket lacks tokens, and the pool has rate or empty burst | asks, and gets all of both |
+//! | it is idle, and has far more than its stock | returns full burst, and no rate |
+
+use super::{FILL_MAX, Planner, REST_PERCENT};
+use crate::borrower::outlook::IDLE_AFTER;
+use crate::borrower::types::{Chore, Holding, LeasePlan};
+use quorate_pool::Stock;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::Hold;
+use quorate_quota::policy::unleased_lack_max;
+
+/// A busy region takes what its demand spends in this time.
+const STOCK_FOR: Micros = Micros::seconds(2);
+
+impl Planner<'_> {
+    /// The plan of the first rule that applies.
+    pub(super) fn plan_alone(&self, stock: Stock) -> Option<LeasePlan> {
+        let (o, s) = (self.o, self.o.s);
+        if o.chore == Some(Chore::Return) && s.now >= o.last_demand + FILL_MAX {
+            return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
+        }
+        let confirm = || (o.has_refund || o.chore.is_some()).then(|| self.hold_all());
+        // A change may have left the pool tokens, which come with the answer or the request after it.
+        let fit = self.fit().map(|plan| {
+            let is_awaited = self.lacks().is_positive();
+            LeasePlan { serves_waiting: is_awaited, is_urgent: is_awaited, ..plan }
+        });
+        let plan = fit.or_else(|| self.restock(stock)).or_else(|| self.return_surplus(stock));
+        plan.or_else(|| self.gather(stock)).or_else(confirm)
+    }
+
+    /// Below this level the bucket needs a lease request.
+    pub(super) fn low_water_alone(&self, stock: Stock) -> Tokens {
+        let low = self.low_level(stock);
+        if stock.is_incomplete { low.max(self.unleased_level()) } else { low }
+    }
+
+    fn low_level(&self, stock: Stock) -> Tokens {
+        (self.o.s.share.burst + stock.usual.min(self.burst)).percent(50).max(self.least())
+    }
+
+    /// Down to this level the reserve's own rate is good enough.
+    fn unleased_level(&self) -> Tokens {
+        let reserve = self.o.s.share.burst;
+        reserve - unleased_lack_max(reserve + self.view.whole.1)
+    }
+
+    fn hold_all(&self) -> LeasePlan {
+        LeasePlan { want: self.burst, ..self.o.plan(Holding::Rate(Hold::ALL), Rate::ZERO) }
+    }
+
+    fn is_first_visit(&self) -> bool {
+        self.o.s.saves_ledgers && !self.burst.is_positive() && !self.o.s.queued.is_positive()
+    }
+
+    fn restock(&self, stock: Stock) -> Option<LeasePlan> {
+        let (o, s, free) = (self.o, self.o.s, self.view.free_tokens);
+        // A caller that the pool cannot serve either must not draw its tokens into the store.
+        let wanted = if s.queued <= s.level + free { s.queued } else { s.waiting() };
+        let has_callers = o.is_used_since_request && s.now < o.last_demand + IDLE_AFTER;
+        let is_used = wanted.is_positive() || has_callers || s.debt().is_positive();
+        let is_low = s.level < self.low_level(stock).max(wanted);
+        let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);
+        if !is_used || !is_low || self.is_first_visit() || !(free.is_positive() || is_doubted) {
+            return None;
+        }
+        let lacks = (wanted - s.level).or_zero();
+        let more = lacks + stock.usual.max(o.crowd()).max(o.demand.during(STOCK_FOR));
+        let leaves_little = !self.fills_slowly && free - more < self.view.whole.1.percent(REST_PERCENT);
+        let serves_waiting = is_doubted || free >= self.needs();
+        Some(LeasePlan {
+            want: self.burst + if leaves_little { free } else { more.min(free) },
+            shortfall: lacks,
+            asks_more: true,
+            serves_waiting,
+            is_urgent: self.lacks().is_positive() && serves_waiting,
+            ..self.hold_all()
+        })
+    }
+
+    fn gather(&self, stock: Stock) -> Option<LeasePlan> {
+        let has_empty_burst = self.view.free_burst > self.view.free_tokens;
+        let is_in_use = self.burst.is_positive() || has_empty_burst || self.o.s.level < self.unleased_level();
+        (stock.is_incomplete && is_in_use && !self.is_first_visit()).then(|| LeasePlan {
+            want: self.burst.max(stock.usual).max(Tokens(1)),
+            asks_more: true,
+            ..self.hold_all()
+        })
+    }
+
+    /// Callers may spend the surplus meanwhile. Its burst then stays, because answers take the pool for full.
+    fn return_surplus(&self, stock: Stock) -> Option<LeasePlan> {
+        let (o, s) = (self.o, self.o.s);
+        let is_idle = s.now >= self.idle_at() || o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
+        let burst = (self.burst - (self.spare() - stock.usual)).max(Tokens(1));
+        let hold = Hold { burst, tokens: s.share.burst + stock.usual, keeps_empty_burst: true, ..Hold::ALL };
+        (is_idle && self.spare() > stock.most && !s.is_cut_off)
+            .then(|| LeasePlan { want: burst, ..o.plan(Holding::Rate(hold), Rate::ZERO) })
+    }
+}

@@ -1,0 +1,182 @@
+//! Tells the log what the member learns about gaps: the fates of replicas, and totals that it has recovered.
+
+use super::last_totals::{LastTotals, Recovered};
+use super::of_replicas::ReplicaUsage;
+use super::pace::{COUNTS_MAX, keep_within_budget};
+use super::{ReportId, UsageReports, by_period, with_row_limit};
+use crate::pace::Last;
+use crate::region::Region;
+use crate::request::PROPOSE_WITHIN;
+use quorate_clock as clock;
+use quorate_pool::{COUNTS_EXACTLY, GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, UsageReport};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_raft::Log;
+use quorate_store::{Listing, RegionStore};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// The most fates in one report.
+const FATES_MAX: usize = 256;
+/// How long a member that stops waits to hear that its replicas have stopped too.
+const REPLICAS_GONE_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(crate) struct GapReports {
+    replicas: Arc<ReplicaUsage>,
+    totals: LastTotals,
+    /// Lost data whose totals are on their way to the log, and the buckets that stay in doubt.
+    recovered: Option<(u64, Vec<BucketId>)>,
+    seq: u64,
+    sent: Option<Sent>,
+    shown: Last,
+}
+
+struct Sent {
+    carrier: Carrier,
+    at: Micros,
+    fates: Vec<(u64, ReplicaFate)>,
+    recovered: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+enum Carrier {
+    Report(ReportId),
+    /// Below feature level 9: the number of one of the daemon's own gaps.
+    OwnGap(u64),
+}
+
+impl GapReports {
+    pub(crate) fn replicas(&self) -> Arc<ReplicaUsage> {
+        Arc::clone(&self.replicas)
+    }
+
+    pub(crate) fn recover_from(&mut self, log: Arc<super::AnswerLog>, found: super::RecordFound) {
+        self.totals = LastTotals::new(log, found);
+    }
+
+    /// Call this before the next report of `usage`.
+    pub(crate) async fn next(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        usage: &mut UsageReports,
+        now: Micros,
+    ) -> Option<Op> {
+        if let Some(Recovered { data, counts, doubted }) = self.totals.step(region, &self.replicas, now).await
+        {
+            quorate_logging::info!(
+                counts = counts.len(),
+                "the daemons remember the usage that Redis has lost"
+            );
+            usage.copies.add_lost(data, &counts);
+            self.recovered = (doubted.len() <= GAP_BUCKETS_MAX).then_some((data, doubted));
+        }
+        self.confirm(region);
+        usage.is_held = self.totals.are_awaited() || self.replicas.is_in_doubt();
+        if self.shown.retry(now) {
+            self.show(region);
+        }
+        let is_awaited = |sent: &Sent| {
+            matches!(sent.carrier, Carrier::OwnGap(_))
+                || now < sent.at + Micros::from_duration(PROPOSE_WITHIN)
+        };
+        let (me, epoch) = region.joined().filter(|_| !self.sent.as_ref().is_some_and(is_awaited))?;
+        let mut fates = self.replicas.untold();
+        fates.truncate(FATES_MAX);
+        let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_data(1).is_none());
+        if fates.is_empty() && recovered.is_none() {
+            return None;
+        }
+        if region.pool().cluster().feature_level() < COUNTS_EXACTLY {
+            let is_lost = fates.iter().any(|(_, fate)| *fate != ReplicaFate::Delivered);
+            let carrier = Carrier::OwnGap(if is_lost { region.core().gaps().add() } else { 0 });
+            self.sent = Some(Sent { carrier, at: now, fates, recovered: None });
+            return None;
+        }
+        self.seq += 1;
+        let (carrier, data) = (Carrier::Report((epoch, self.seq)), recovered.as_ref().map(|(data, _)| *data));
+        self.sent = Some(Sent { carrier, at: now, fates: fates.clone(), recovered: data });
+        Some(Op::ReportGaps(Box::new(GapReport {
+            region: me,
+            epoch,
+            seq: self.seq,
+            replicas: fates,
+            recovered,
+        })))
+    }
+
+    fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>) {
+        let is_applied = |sent: &mut Sent| match sent.carrier {
+            Carrier::Report(id) => {
+                region.id().is_some_and(|me| region.pool().usage_gaps().last_report(me) == id)
+            }
+            Carrier::OwnGap(number) => region.core().gaps().is_logged(number),
+        };
+        if let Some(sent) = self.sent.take_if(is_applied) {
+            self.recovered.take_if(|(data, _)| Some(*data) == sent.recovered);
+            self.show(region);
+            self.replicas.confirm(&sent.fates);
+        }
+    }
+
+    /// Tells the host and the metrics which gaps the log has.
+    fn show(&self, region: &Region<impl Log, impl RegionStore>) {
+        let (core, pool) = (region.core(), region.pool());
+        let own = pool.usage_gaps().all().filter(|gap| gap.region == *region.name());
+        let of_replicas = own.filter_map(|gap| match gap.cause {
+            GapCause::Replica(entry) => Some((entry, gap.is_open())),
+            _ => None,
+        });
+        self.replicas.set_in_log(of_replicas.collect());
+        let open = pool.usage_gaps().all().filter(|gap| gap.is_open()).count();
+        core.metrics().usage_open_gaps.set(i64::try_from(open).unwrap_or(i64::MAX));
+        // A gap that is about to be withdrawn raises no alert.
+        if !self.totals.are_awaited() && self.recovered.is_none() {
+            core.metrics().usage_gap.set(pool.last_gap_at().ceil_seconds());
+        }
+    }
+
+    /// Prepares the last reports of `usage`, for a daemon that serves no more callers.
+    pub(crate) async fn finish(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        usage: &mut UsageReports,
+    ) {
+        let core = region.core();
+        if !core.active().keeps_usage || core.link().is_pool_stale() {
+            return;
+        }
+        if core.replicas().are_expected() && region.is_attached() {
+            usage.are_replicas_gone =
+                timeout(REPLICAS_GONE_WITHIN, self.replicas.are_gone()).await == Ok(true);
+        }
+        let mut ops = Vec::from_iter(self.next(region, usage, clock::now()).await);
+        if region.session_store().unreported(0, Listing::Oldest).await.is_err() {
+            ops.extend(self.last_report(region, usage).into_iter().flat_map(|op| with_row_limit(region, op)));
+        }
+        if !ops.is_empty() {
+            let _ = region.raft().propose(ops, Instant::now() + PROPOSE_WITHIN).await;
+        }
+    }
+
+    /// Reports from memory what a store that is away may never tell.
+    fn last_report(
+        &self,
+        region: &Region<impl Log, impl RegionStore>,
+        usage: &mut UsageReports,
+    ) -> Option<Op> {
+        let (me, epoch) = region.joined()?;
+        let Recovered { data, mut counts, .. } = self.totals.of_present_data(&self.replicas)?;
+        if counts.is_empty() {
+            return None;
+        }
+        counts.truncate(COUNTS_MAX);
+        keep_within_budget(&mut counts);
+        usage.seq += 1;
+        let (seq, periods) = (usage.seq, by_period(&counts));
+        let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
+        usage.copies.follow(data, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
+        Some(Op::ReportFormerUsage(Box::new(report), data))
+    }
+}

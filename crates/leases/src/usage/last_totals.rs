@@ -1,0 +1,225 @@
+//! Recovers the usage that a store had not reported when it lost its data, from the daemons' last answers.
+//!
+//! That needs the member and all replicas to outlive the data, and a single Redis, whose clock orders the
+//! answers. Otherwise the gap stays as it is.
+
+use super::answers::{AnswerLog, Answers, LastAnswer};
+use super::of_replicas::ReplicaUsage;
+use crate::pace::Last;
+use crate::region::Region;
+use quorate_pool::COUNTS_EXACTLY;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_raft::Log;
+use quorate_store::{Listing, RegionStore, Session, StoredCount};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// How often the member asks its store how far the reports have come.
+const LOOK_EVERY: Micros = Micros::seconds(1);
+/// The daemons' estimates of the store's clock agree this well.
+const CLOCK_ERROR: Micros = Micros::millis(50);
+/// A member that finds data has heard of all replicas, running or not, after this time.
+const HEARD_WITHIN: Micros = Micros::seconds(4);
+/// Answers from lost data reach their requests within this time.
+pub const ANSWERED_WITHIN: Micros = Micros::millis(500);
+/// How long the member waits for its replicas' answers.
+const COLLECTED_WITHIN: Micros = Micros::seconds(8);
+/// A store that runs a call late has also run its refund within this time.
+const REFUNDED_WITHIN: Micros = Micros::seconds(1);
+/// A member under traffic renews its record in Redis more often than this.
+const RECORDED_WITHIN: Micros = Micros::millis(1_500);
+
+/// When a session, given by its nonce, wrote the installation's record that Redis has come back with.
+pub type RecordFound = Box<dyn Fn(u64) -> Option<Micros> + Send + Sync>;
+
+/// What the member last knew of a session's dataset, in case the store loses it. Times are on the store's
+/// clock.
+#[derive(Clone, Copy, Debug)]
+struct Watched {
+    session: Session,
+    epoch: u64,
+    /// An earlier daemon has had the answers before this time.
+    since: Micros,
+    /// The log has every count as it was at this time, or later.
+    reported_until: Micros,
+    /// When the store last answered the member's question.
+    alive_at: Micros,
+    /// At `alive_at` the member knew of every replica that could charge.
+    knew_replicas: bool,
+}
+
+/// The last totals of a dataset, as far as the log may lack them.
+#[derive(Debug, Default)]
+pub(super) struct Recovered {
+    pub data: u64,
+    pub counts: Vec<StoredCount>,
+    /// The buckets whose rows may be off all the same.
+    pub doubted: Vec<BucketId>,
+}
+
+#[derive(Default)]
+pub(super) struct LastTotals {
+    log: Option<Arc<AnswerLog>>,
+    record_found: Option<RecordFound>,
+    watched: Option<Watched>,
+    looked: Last,
+    /// Lost data, and when the member noticed that.
+    lost: Option<(Watched, Micros)>,
+}
+
+impl LastTotals {
+    pub(super) fn new(log: Arc<AnswerLog>, record_found: RecordFound) -> Self {
+        Self { log: Some(log), record_found: Some(record_found), ..Self::default() }
+    }
+
+    /// Whether totals of lost data may still come.
+    pub(super) fn are_awaited(&self) -> bool {
+        self.lost.is_some()
+    }
+
+    /// Follows the store's sessions. Returns the totals of lost data once all daemons have told theirs.
+    pub(super) async fn step(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        replicas: &ReplicaUsage,
+        now: Micros,
+    ) -> Option<Recovered> {
+        let session = region.session().filter(|_| self.log.is_some())?;
+        if let Some(former) = self.watched.take_if(|watched| watched.session != session) {
+            self.lost = (former.session.dataset_id != session.dataset_id).then_some((former, now));
+        }
+        let epoch = region.joined().filter(|(me, _)| region.pool().cluster().knows_dataset(*me))?.1;
+        self.watch(region, replicas, (session, epoch), now).await;
+        let (lost, noticed) = self.lost.filter(|(_, noticed)| now >= *noticed + ANSWERED_WITHIN)?;
+        let answers = replicas.answers(lost.session.dataset_id, lost.reported_until);
+        // Another daemon may have had the data in an epoch between the two.
+        let is_successor = lost.epoch + 1 == epoch;
+        if answers.is_some() || !is_successor || now >= noticed + COLLECTED_WITHIN {
+            self.lost = None;
+        }
+        let recorded_at = self.record_found.as_ref().and_then(|found| found(lost.session.nonce));
+        self.recover(&lost, answers.filter(|_| is_successor)?, recorded_at)
+    }
+
+    /// The totals of the present data, for a member that stops while its store is away.
+    pub(super) fn of_present_data(&self, replicas: &ReplicaUsage) -> Option<Recovered> {
+        let watched = self.watched.as_ref()?;
+        self.recover(watched, replicas.answers(watched.session.dataset_id, watched.reported_until)?, None)
+    }
+
+    async fn watch(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        replicas: &ReplicaUsage,
+        (session, epoch): (Session, u64),
+        now: Micros,
+    ) {
+        let (core, store) = (region.core(), region.session_store());
+        let is_ready = {
+            let pool = region.pool();
+            pool.cluster().feature_level() >= COUNTS_EXACTLY
+                && region.id().is_some_and(|me| !pool.awaits_recount(me))
+        };
+        if !is_ready || !core.active().keeps_usage || store.can_fail_over() || store.hides_failovers() {
+            self.watched = None;
+            return;
+        }
+        if self.looked.is_within(LOOK_EVERY, now) {
+            return;
+        }
+        self.looked.set(now);
+        let asked_at = store.now();
+        let Ok(unreported) = store.unreported(0, Listing::Oldest).await else { return };
+        let since = if session.kept { asked_at } else { Micros::ZERO };
+        let since = self.watched.map_or(since, |watched| watched.since);
+        let has_heard = !core.replicas().are_expected() || asked_at >= since + HEARD_WITHIN;
+        let reported_until = asked_at - unreported.backlog - CLOCK_ERROR;
+        let knew_replicas = has_heard && !replicas.is_in_doubt();
+        self.watched =
+            Some(Watched { session, epoch, since, reported_until, alive_at: asked_at, knew_replicas });
+        if self.lost.is_none() {
+            replicas.forget_before(session.dataset_id, reported_until - COLLECTED_WITHIN);
+        }
+    }
+
+    fn recover(&self, of: &Watched, mut all: Vec<Answers>, recorded_at: Option<Micros>) -> Option<Recovered> {
+        all.push(self.log.as_ref()?.of(of.session.dataset_id));
+        let since = all.iter().map(|answers| answers.since).fold(of.since, Ord::max);
+        (of.knew_replicas && since <= of.reported_until).then(|| merge(of, all, recorded_at))
+    }
+}
+
+/// Takes the latest total of each count.
+///
+/// A Redis that crashes may have run a call without answering it, so the rows that were being charged stay in
+/// doubt. One that has stopped in order comes back with the member's latest record, `recorded_at`.
+fn merge(of: &Watched, all: Vec<Answers>, recorded_at: Option<Micros>) -> Recovered {
+    let mut latest = BTreeMap::<BucketId, LastAnswer>::new();
+    let (mut failures, mut answered_at) = (Vec::new(), Micros::ZERO);
+    for (bucket, last) in all.into_iter().flat_map(|answers| answers.counts) {
+        answered_at = answered_at.max(last.at);
+        if last.failed_at.is_positive() && last.failed_at + REFUNDED_WITHIN > of.reported_until {
+            failures.push((bucket, last.failed_at));
+        }
+        if last.at > of.reported_until && latest.get(&bucket).is_none_or(|other| other.at < last.at) {
+            latest.insert(bucket, last);
+        }
+    }
+    // If the store has outlived a failed call, a total may include that, and lack its refund.
+    let alive_at = of.alive_at.max(answered_at);
+    let outlived = failures.iter().filter(|(_, at)| *at + CLOCK_ERROR < alive_at).map(|(bucket, _)| *bucket);
+    let is_unusable = |last: &LastAnswer| last.is_unordered || last.label.is_empty();
+    let unusable = latest.iter().filter(|(_, last)| is_unusable(last)).map(|(bucket, _)| *bucket);
+    let mut doubted: BTreeSet<BucketId> = outlived.chain(unusable).collect();
+    latest.retain(|bucket, _| !doubted.contains(bucket));
+    if recorded_at.is_none_or(|at| at + RECORDED_WITHIN < answered_at) {
+        doubted.extend(latest.keys().copied().chain(failures.iter().map(|(bucket, _)| *bucket)));
+    }
+    let count =
+        |(bucket, last): (_, LastAnswer)| StoredCount { bucket, total: last.total, label: last.label };
+    Recovered {
+        data: of.session.dataset_id,
+        counts: latest.into_iter().map(count).collect(),
+        doubted: doubted.into_iter().collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each count has a bucket, the millisecond of its answer, its total, and the millisecond of a failure.
+    fn answers(counts: &[(u8, i64, i64, i64)]) -> Answers {
+        let count = |&(bucket, at, total, failed_at): &(u8, i64, i64, i64)| {
+            let mut last = LastAnswer::default();
+            (last.at, last.total, last.failed_at) = (Micros::millis(at), total, Micros::millis(failed_at));
+            last.label = "a label".into();
+            (BucketId([bucket; 16]), last)
+        };
+        Answers { counts: counts.iter().map(count).collect(), ..Answers::default() }
+    }
+
+    #[test]
+    fn the_latest_total_counts_unless_it_may_include_a_call_that_failed() {
+        let watched = Watched {
+            session: Session { nonce: 1, kept: false, dataset_id: 7 },
+            epoch: 1,
+            since: Micros::ZERO,
+            reported_until: Micros::millis(9_000),
+            alive_at: Micros::millis(9_500),
+            knew_replicas: true,
+        };
+        let merged = |recorded_at: Option<i64>| {
+            let member = answers(&[(1, 8_000, 5, 0), (2, 9_900, 40, 0), (3, 9_800, 9, 9_600)]);
+            let replica = answers(&[(2, 9_950, 30, 10_000)]);
+            let Recovered { counts, doubted, .. } =
+                merge(&watched, vec![member, replica], recorded_at.map(Micros::millis));
+            let counts: Vec<_> = counts.iter().map(|count| (count.bucket.0[0], count.total)).collect();
+            (counts, doubted.iter().map(|bucket| bucket.0[0]).collect::<Vec<_>>())
+        };
+        assert_eq!(merged(Some(9_400)), (vec![(2, 30)], vec![3]), "Redis has stopped in order");
+        assert_eq!(merged(Some(2_000)), (vec![(2, 30)], vec![2, 3]), "it has come back with an old dump");
+        assert_eq!(merged(None), (vec![(2, 30)], vec![2, 3]));
+    }
+}

@@ -1,0 +1,104 @@
+//! After a restore, searches the store for usage that the backup lacks, and reports it again.
+//!
+//! These reports take the place of the usual ones, and make no window final.
+
+use super::by_period;
+use super::pace::{COUNTS_USUAL, keep_within_budget};
+use crate::region::Region;
+use crate::request::PROPOSE_WITHIN;
+use quorate_clock as clock;
+use quorate_pool::{Op, Recounted, UsageReport};
+use quorate_quota::amount::Micros;
+use quorate_quota::usage::Label;
+use quorate_raft::Log;
+use quorate_store::{CountCursor, CountPage, RegionStore, StoredCount};
+
+/// How long one search may hold up the lease loop.
+const SEARCH_MAX: Micros = Micros::millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct Recount {
+    epoch: u64,
+    /// The pool has every count before this.
+    place: Place,
+    /// The store has dropped counts of windows that are not final in the backup.
+    lacks_counts: bool,
+    sent: Option<Sent>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Place {
+    At(CountCursor),
+    End { is_whole: bool },
+}
+
+impl Default for Place {
+    fn default() -> Self {
+        Self::At(CountCursor::default())
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    seq: u64,
+    at: Micros,
+    reaches: Place,
+}
+
+impl Recount {
+    /// The next report, with the number `seq`, or at the end the operation that says so.
+    pub(super) async fn next(&mut self, region: &Region<impl Log, impl RegionStore>, seq: u64) -> Option<Op> {
+        let ((me, epoch), now) = (region.joined()?, clock::now());
+        if self.epoch != epoch {
+            *self = Self { epoch, ..Self::default() };
+        }
+        let applied = region.pool().usage().last_report(me);
+        match self.sent {
+            Some(sent) if applied == (epoch, sent.seq) => self.place = sent.reaches,
+            Some(sent) if now < sent.at + Micros::from_duration(PROPOSE_WITHIN) => return None,
+            _ => {}
+        }
+        if let Place::End { is_whole } = self.place {
+            return Some(Op::Recounted(Recounted { region: me, is_whole: is_whole && !self.lacks_counts }));
+        }
+        let (mut counts, reached) = search(region, self.place, &mut self.lacks_counts).await?;
+        let reaches = if keep_within_budget(&mut counts) { reached } else { self.place };
+        self.sent = Some(Sent { seq, at: now, reaches });
+        let periods = by_period(&counts);
+        let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
+        Some(Op::ReportUsage(Box::new(report)))
+    }
+}
+
+/// The next counts that the pool lacks, and the place behind them.
+async fn search(
+    region: &Region<impl Log, impl RegionStore>,
+    mut place: Place,
+    lacks_counts: &mut bool,
+) -> Option<(Vec<StoredCount>, Place)> {
+    let (store, source) = (region.session_store(), (region.id()?, region.session()?.dataset_id));
+    let (mut lacking, until) = (Vec::new(), clock::now() + SEARCH_MAX);
+    while let Place::At(cursor) = place
+        && lacking.len() < COUNTS_USUAL
+        && clock::now() < until
+    {
+        let page = store.find_counts(cursor).await;
+        let page =
+            page.inspect_err(|error| quorate_logging::debug!(%error, "usage cannot be searched yet")).ok()?;
+        let CountPage::Found { counts, next, dropped_until } = page else {
+            quorate_logging::warn!(
+                "Redis refuses SCAN, so usage since the snapshot is reported again only for buckets that are used again"
+            );
+            return Some((lacking, Place::End { is_whole: false }));
+        };
+        let pool = region.pool();
+        *lacks_counts |= dropped_until > pool.usage().final_until();
+        lacking.extend(counts.into_iter().filter(|count| {
+            Label::decode(&count.label).is_some_and(|label| {
+                pool.usage().lacks(source, label.bucket, label.period.window, count.total)
+            })
+        }));
+        place = next.map_or(Place::End { is_whole: true }, Place::At);
+    }
+    Some((lacking, place))
+}

@@ -1,0 +1,104 @@
+//! Keeps a replica's copy of the book. It changes in place, so the replica never holds two.
+
+use super::{Digest, Index, Recent, digest};
+use crate::messages::decode;
+use quorate_clock as clock;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::{Book, Cut};
+use quorate_store::StoreError;
+use quorate_store::link::{BookPart, ReplicaLink};
+
+/// How long reading pieces may hold up the replica's next look at the publication.
+const STEP_MAX: Micros = Micros::millis(200);
+
+#[derive(Debug)]
+pub(crate) struct Reader {
+    book: Book,
+    /// The session whose book of that revision `book` is. `None` while it lacks pieces.
+    session: Option<u64>,
+    /// Of the pieces that are as they were read.
+    digests: Vec<Option<Digest>>,
+    /// It has had all customers, although some may be out of date.
+    is_usable: bool,
+    has_changed: bool,
+}
+
+impl Reader {
+    /// Begins with the book that the replica has, if any.
+    pub fn new(book: Option<Book>) -> Self {
+        let (is_usable, book) = (book.is_some(), book.unwrap_or_default());
+        Self { book, session: None, digests: Vec::new(), is_usable, has_changed: false }
+    }
+
+    /// `None` until it has had all customers.
+    pub fn book(&self) -> Option<&Book> {
+        self.is_usable.then_some(&self.book)
+    }
+
+    /// The book, if it has changed since the last call.
+    pub fn changed_book(&mut self) -> Option<&Book> {
+        std::mem::take(&mut self.has_changed).then_some(&self.book).filter(|_| self.is_usable)
+    }
+
+    /// Follows the member as far as the store allows. Returns whether more can be read at once.
+    pub async fn step(&mut self, store: &impl ReplicaLink, recent: &Recent) -> Result<bool, StoreError> {
+        if self.apply(recent) {
+            return Ok(false);
+        }
+        let own = self.book.revision();
+        let is_better =
+            |indexed| self.session != Some(recent.session) || indexed > own || own > recent.revision();
+        if !recent.indexed.is_some_and(is_better) {
+            return Ok(false);
+        }
+        let index = decode::<Index>(&store.read_book(BookPart::Index).await?);
+        let Some(index) = index.filter(|index| index.session == recent.session) else { return Ok(false) };
+        let has_more = self.read_pieces(store, &index).await?;
+        self.apply(recent);
+        Ok(has_more)
+    }
+
+    /// Returns `false` unless the changes go on from the book.
+    fn apply(&mut self, recent: &Recent) -> bool {
+        let known = self.book.revision().checked_sub(recent.since);
+        let known = known.filter(|_| self.session == Some(recent.session));
+        let Some(new) = known.and_then(|known| recent.changes.get(usize::try_from(known).ok()?..)) else {
+            return false;
+        };
+        let cut = Cut::new(self.digests.len());
+        for change in new {
+            if let Some(digest) = cut.piece_of(change).and_then(|piece| self.digests.get_mut(piece)) {
+                *digest = None;
+            }
+            self.book.change(change.clone());
+            self.has_changed = true;
+        }
+        true
+    }
+
+    async fn read_pieces(&mut self, store: &impl ReplicaLink, index: &Index) -> Result<bool, StoreError> {
+        let (cut, until) = (Cut::new(index.digests.len()), clock::now() + STEP_MAX);
+        if self.digests.len() != index.digests.len() {
+            self.digests = vec![None; index.digests.len()];
+        }
+        self.book.set_outline(&index.outline);
+        (self.session, self.has_changed) = (None, true);
+        for (piece, (known, listed)) in self.digests.iter_mut().zip(&index.digests).enumerate() {
+            if *known == Some(*listed) {
+                continue;
+            }
+            if clock::now() > until {
+                return Ok(true);
+            }
+            let bytes = store.read_book(BookPart::Piece(piece)).await?;
+            // Another digest shows that the member is writing the next revision, and will announce it.
+            let Some(content) = (digest(&bytes) == *listed).then(|| decode(&bytes)).flatten() else {
+                return Ok(false);
+            };
+            self.book.set_piece(cut, piece, content);
+            *known = Some(*listed);
+        }
+        (self.session, self.is_usable) = (Some(index.session), true);
+        Ok(false)
+    }
+}

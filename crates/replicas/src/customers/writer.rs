@@ -1,0 +1,150 @@
+//! Keeps the member's book in the store. A *pass* writes the stale pieces of one revision, and their index.
+
+use super::{Digest, Index, Recent, digest};
+use crate::messages::{PERIOD, encode};
+use quorate_clock as clock;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::{Book, Cut};
+use quorate_store::link::{BookPart, Bytes, ReplicaLink};
+use quorate_store::{Session, StoreError};
+
+/// Fewer changes than this only travel in the bulletins.
+const CHANGES_PER_PASS: u64 = 128;
+/// How long a pass may hold the next publication up.
+const STEP_MAX: Micros = Micros::millis(100);
+/// The pause after a pass, for each of its pieces. It keeps an import from filling the network with passes.
+const PAUSE_PER_PIECE: Micros = Micros::millis(4);
+/// How long bulletins repeat the changes that the index has too.
+const REPEAT_FOR: Micros = Micros::seconds(5);
+/// All pieces are written again this often, so that none expires.
+const RENEW_EVERY: Micros = Micros::seconds(86_400);
+
+/// The writer of one session.
+pub(crate) struct Writer {
+    session: Session,
+    cut: Cut,
+    /// Of the pieces that the store is known to hold.
+    digests: Vec<Option<Digest>>,
+    /// The pieces that have changed since the last pass began, up to the revision `seen`.
+    is_stale: Vec<bool>,
+    seen: u64,
+    /// The book of the pass that is under way, and the pieces that remain.
+    pass: Option<(Book, Vec<usize>)>,
+    /// How many pieces that pass began with.
+    pass_size: usize,
+    /// The revision of the last index, and when it was written.
+    indexed: Option<(u64, Micros)>,
+    /// Bulletins have the changes after this revision.
+    since: u64,
+    pauses_until: Micros,
+    renews_at: Micros,
+}
+
+impl Writer {
+    pub fn new(session: Session, book: &Book) -> Self {
+        let (cut, now) = (Cut::of(book), clock::now());
+        Self {
+            session,
+            cut,
+            digests: vec![None; cut.pieces()],
+            is_stale: vec![true; cut.pieces()],
+            seen: book.revision(),
+            pass: None,
+            pass_size: 0,
+            indexed: None,
+            since: book.revision(),
+            pauses_until: now,
+            renews_at: now + RENEW_EVERY,
+        }
+    }
+
+    /// What the next bulletin says of the `book`.
+    pub fn recent(&self, book: &Book) -> Recent {
+        let changes = book.last_changes_since(self.since);
+        Recent {
+            session: self.session.nonce,
+            indexed: self.indexed.map(|(revision, _)| revision),
+            since: book.revision().saturating_sub(u64::try_from(changes.len()).unwrap_or(0)),
+            changes,
+        }
+    }
+
+    /// Goes on with a pass, or begins one if that is due.
+    pub async fn step(&mut self, store: &impl ReplicaLink, book: &Book) {
+        let now = clock::now();
+        self.note_changes(book);
+        if let Some((revision, _)) = self.indexed.filter(|(_, at)| now >= *at + REPEAT_FOR) {
+            self.since = revision;
+        }
+        if now < self.pauses_until {
+            return;
+        }
+        let behind = self.indexed.and_then(|(revision, _)| book.revision().checked_sub(revision));
+        let is_due = behind.is_none_or(|changes| changes >= CHANGES_PER_PASS) || now >= self.renews_at;
+        if self.pass.is_none() && is_due {
+            self.begin_pass(book, now);
+        }
+        if let Err(error) = self.write(store, now + STEP_MAX).await {
+            quorate_logging::debug!(%error, "the customers cannot be written for replicas yet");
+            // By then the store refuses the failed call as late, so it cannot overwrite a later one.
+            self.pauses_until = clock::now() + PERIOD;
+        }
+    }
+
+    /// Frees the store's memory. What a failure leaves there expires.
+    pub async fn remove(self, store: &impl ReplicaLink) -> Result<(), StoreError> {
+        for part in std::iter::once(BookPart::Index).chain((0..self.cut.pieces()).map(BookPart::Piece)) {
+            store.write_book(self.session, part, Bytes::new()).await?;
+        }
+        Ok(())
+    }
+
+    fn note_changes(&mut self, book: &Book) {
+        match book.changes_since(std::mem::replace(&mut self.seen, book.revision())) {
+            Some(changes) => {
+                for piece in changes.iter().filter_map(|change| self.cut.piece_of(change)) {
+                    self.is_stale[piece] = true;
+                }
+            }
+            None => self.is_stale.fill(true),
+        }
+    }
+
+    fn begin_pass(&mut self, book: &Book, now: Micros) {
+        let cut = self.cut.max(Cut::of(book));
+        if cut != self.cut || now >= self.renews_at {
+            (self.cut, self.renews_at) = (cut, now + RENEW_EVERY);
+            (self.digests, self.is_stale) = (vec![None; cut.pieces()], vec![true; cut.pieces()]);
+        }
+        let stale: Vec<usize> = (0..cut.pieces()).rev().filter(|piece| self.is_stale[*piece]).collect();
+        self.is_stale.fill(false);
+        self.pass_size = stale.len();
+        self.pass = Some((book.clone(), stale));
+    }
+
+    async fn write(&mut self, store: &impl ReplicaLink, until: Micros) -> Result<(), StoreError> {
+        let Some((book, stale)) = &mut self.pass else { return Ok(()) };
+        while let Some(&piece) = stale.last() {
+            if clock::now() > until {
+                return Ok(());
+            }
+            let bytes = encode(&book.piece(self.cut, piece));
+            let new = Some(digest(&bytes));
+            if self.digests[piece].take() == new {
+                tokio::task::yield_now().await;
+            } else {
+                store.write_book(self.session, BookPart::Piece(piece), bytes).await?;
+            }
+            self.digests[piece] = new;
+            stale.pop();
+        }
+        let digests = self.digests.iter().map(|digest| digest.unwrap_or_default()).collect();
+        let index = Index { session: self.session.nonce, outline: book.outline(), digests };
+        store.write_book(self.session, BookPart::Index, encode(&index)).await?;
+        let now = clock::now();
+        self.indexed = Some((book.revision(), now));
+        self.pauses_until = now + PAUSE_PER_PIECE.mul_div(i64::try_from(self.pass_size).unwrap_or(0), 1);
+        self.pass = None;
+        Ok(())
+    }
+}

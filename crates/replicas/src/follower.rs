@@ -1,0 +1,420 @@
+//! A replica's task: adopts what the member publishes, and reports its own status.
+
+use super::customers::{Reader, Recent};
+use super::edition::{Edition, LaterChanges};
+use super::messages::{Bulletin, Debt, PERIOD, Report, SILENT_AFTER, Status, decode, encode};
+use super::pulse::Pulse;
+use super::reporter::Reporter;
+use super::roster::take_outcomes;
+use super::signer::Signer;
+use super::store::ReplicaStore;
+use quorate_clock as clock;
+use quorate_leases::AnswerLog;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::denial_log::{Handover, Minute};
+use quorate_limiter::new_buckets::NewBucketConfig;
+use quorate_limiter::remote_pool::RemotePool;
+use quorate_limiter::{Core, alone};
+use quorate_pool::UncoveredDebt;
+use quorate_quota::amount::Micros;
+use quorate_store::StoreError;
+use quorate_store::accounts::RemoteAccounts;
+use quorate_store::link::{Mailbox, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX};
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+/// A member that has not published for this long counts as away.
+const AWAY_AFTER: Micros = Micros::seconds(3);
+/// The first pause of a replica that cannot serve. It doubles up to half a period.
+const RETRY_MIN: Micros = Micros::millis(10);
+/// The most buckets in a status.
+const HOT_BUCKETS_MAX: usize = 32;
+
+/// Statuses fail for a moment whenever the primary changes. For this long they fail only if Redis refuses
+/// them.
+const REFUSED_AFTER: Micros = Micros::seconds(2);
+
+const NO_MESSAGES: &str =
+    "Redis takes no messages for it; is Redis full, or are +rpush +ltrim +lpop +blpop missing?";
+const NOT_REPORTED: &str =
+    "this replica has yet to report to it, which takes a moment after a start or a failover of Redis";
+const NO_EDITION: &str =
+    "it has not published its policies for replicas; is it ready, and new enough to have replicas?";
+const READS_CUSTOMERS: &str = "this replica is still reading its customers";
+const OTHER_FORMAT: &str = "its policies cannot be read; run the same version on all daemons of a region";
+const OTHER_REDACTION: &str = "its `redact` or `redact_key` differs; use the same on all daemons";
+
+/// How a replica appears to its member.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    /// New with each process. See [`Pulse`].
+    pub id: u64,
+    /// For operators.
+    pub name: String,
+}
+
+/// Stands in for the lease loop on a replica.
+#[derive(Debug)]
+pub struct Follower<S> {
+    store: S,
+    core: Arc<Core>,
+    identity: Identity,
+    signer: Signer,
+    pool: Arc<RemotePool>,
+    accounts: Arc<RemoteAccounts>,
+    published: Notify,
+    started_at: Micros,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    gate: Option<ReplicaGate>,
+    /// The dataset of `gate`.
+    dataset_id: u64,
+    /// The number of the edition that was read last.
+    edition: u64,
+    /// Why that edition is not in use.
+    refusal: Option<&'static str>,
+    /// The first edition waits for the customers.
+    reads_customers: bool,
+    admin_url: Option<String>,
+    /// The store accepted the last status. No other call of an idle replica shows that it refuses writes.
+    has_sent: bool,
+    /// The dataset in which statuses fail, and since when.
+    refused_since: Option<(u64, Micros)>,
+    /// The time of the last status, whether it said ready, and the requests decided until then.
+    status: Option<(Micros, bool, [u64; 2])>,
+    /// The new buckets in the last status.
+    new_buckets: u64,
+}
+
+impl<S: ReplicaLink> Follower<S> {
+    /// `core` comes from [`Core::for_replica`].
+    pub fn new(store: S, core: Arc<Core>, identity: Identity) -> Self {
+        let pool = core.pool().remote().cloned().unwrap_or_default();
+        let (accounts, published, state) = Default::default();
+        let signer = Signer::new(identity.id);
+        Self { store, core, identity, signer, pool, accounts, published, started_at: clock::now(), state }
+    }
+
+    /// Lets the member have these `answers` after a loss of data, and watch this `pulse`.
+    #[must_use]
+    pub fn with_answers(mut self, answers: Arc<AnswerLog>, pulse: Option<Arc<Pulse>>) -> Self {
+        (self.signer.answers, self.signer.pulse) = (Some(answers), pulse);
+        self
+    }
+
+    /// Wraps a worker's connection for its limiter.
+    pub fn store(&self, store: S) -> ReplicaStore<S> {
+        ReplicaStore { store, accounts: Arc::clone(&self.accounts), pool: Arc::clone(&self.pool) }
+    }
+
+    /// Runs until it is dropped.
+    pub async fn run(&self) -> Infallible {
+        let Self { store, core, pool, accounts, published, .. } = self;
+        let reporter = Reporter { id: self.identity.id, store, core, pool, accounts, published };
+        // Biased, so that simulations are reproducible.
+        tokio::select! {
+            biased;
+            never = self.follow() => never,
+            never = reporter.run() => never,
+            never = self.hand_back() => never,
+            never = self.signer.run(store, core) => never,
+        }
+    }
+
+    /// Makes the replica look at the store now, for example because it has attached.
+    pub fn wake(&self) {
+        self.published.notify_one();
+    }
+
+    /// Tells the member that this replica has stopped.
+    pub async fn sign_off(&self) {
+        self.signer.sign_off(&self.store, &self.core).await;
+        self.send_status(true).await;
+    }
+
+    /// The member's admin listener, once it is known.
+    pub fn admin_url(&self) -> Option<String> {
+        self.state().admin_url.clone()
+    }
+
+    /// The age of the last publication that the replica has seen.
+    pub fn member_silence(&self) -> Option<Micros> {
+        Some((self.store.shared_clock()?.now() - self.state().gate?.published_at).or_zero())
+    }
+
+    /// What the replica lacks from its member. `None` if it can serve, provided that the store answers.
+    pub fn problem(&self) -> Option<String> {
+        let (state, active) = (self.state(), self.core.active());
+        let dataset_id = self.store.dataset().map(|dataset| dataset.id);
+        if !state.has_sent {
+            let lasts = |(id, since)| Some(id) == dataset_id && clock::now() > since + REFUSED_AFTER;
+            return Some(
+                if state.refused_since.is_some_and(lasts) { NO_MESSAGES } else { NOT_REPORTED }.into(),
+            );
+        }
+        let is_current = dataset_id == Some(state.dataset_id);
+        let Some(gate) = state.gate.filter(|gate| is_current && gate.admits(state.edition, gate.until))
+        else {
+            return Some(if state.reads_customers { READS_CUSTOMERS } else { NO_EDITION }.into());
+        };
+        if let Some(refusal) = state.refusal {
+            return Some(refusal.into());
+        }
+        if self.store.shared_clock().is_none_or(|shared| shared.now() > gate.until) {
+            let limit = UNATTENDED_MAX.to_duration();
+            return Some(format!(
+                "it has been away for over {limit:?}, and this Redis may have been replaced; start it"
+            ));
+        }
+        if !active.is_known() {
+            return Some("the region has been removed from the cluster".into());
+        }
+        let lacks_time = active.has_windows && self.core.time().now().is_none();
+        lacks_time
+            .then(|| "it does not know the cluster time yet, which quotas need; is there a leader?".into())
+    }
+
+    async fn follow(&self) -> Infallible {
+        let (mut retry, mut dataset_id, mut customers) = (RETRY_MIN, None, None);
+        loop {
+            let read = self.read(&mut customers).await;
+            if let Err(error) = read {
+                quorate_logging::debug!(%error, "the member's publication cannot be read");
+            }
+            let silence = self.member_silence().unwrap_or(UNATTENDED_MAX);
+            let is_away = silence > AWAY_AFTER;
+            // The member may have run for another period after its last publication.
+            self.pool.set_member_is_away(is_away, silence - PERIOD);
+            if is_away {
+                self.core.faults().set_pool_stale(true);
+            }
+            self.send_status(false).await;
+            let pause = if read.is_ok() && self.problem().is_none() {
+                retry = RETRY_MIN;
+                // The next look comes when the member would count as silent.
+                if silence < SILENT_AFTER { PERIOD.min(SILENT_AFTER - silence + RETRY_MIN) } else { PERIOD }
+            } else {
+                retry = (retry + retry).min(PERIOD.percent(50));
+                retry
+            };
+            let _ = tokio::time::timeout(pause.to_duration(), self.published.notified()).await;
+            let before = std::mem::replace(&mut dataset_id, self.store.dataset().map(|dataset| dataset.id));
+            if dataset_id != before {
+                // The member is about to publish there.
+                retry = RETRY_MIN;
+            }
+        }
+    }
+
+    async fn hand_back(&self) -> Infallible {
+        let store = self.store(self.store.clone());
+        loop {
+            tokio::time::sleep(PERIOD.percent(50).to_duration()).await;
+            alone::hand_back(&self.core, &store).await;
+        }
+    }
+
+    /// `customers` is set while they travel apart from the editions.
+    async fn read(&self, customers: &mut Option<Reader>) -> Result<(), StoreError> {
+        let dataset_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
+        let board = self.store.read_board().await?;
+        let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
+        let mut gate = board.gate;
+        let mut read = None;
+        if let Some(gate) = &mut gate {
+            let (mut later, mut recent) = (LaterChanges::default(), None);
+            if let Some(mut bulletin) = decode::<Bulletin>(&board.bulletin) {
+                (later, recent) = (std::mem::take(&mut bulletin.customers), bulletin.recent_customers.take());
+                self.apply(bulletin, (shared.now() - gate.published_at).or_zero(), shared);
+            }
+            self.read_customers(customers, recent).await;
+            if gate.newest == self.state().edition {
+                self.core.change_customers(|active| match customers {
+                    Some(reader) => {
+                        reader.changed_book().map(|book| active.customers.book = book.clone()).is_some()
+                    }
+                    None => later.apply_to(active),
+                });
+            } else if customers.as_ref().is_none_or(|reader| reader.book().is_some()) {
+                read =
+                    self.adopt(&self.store.read_edition().await?, (&later, customers), gate.newest, shared);
+                // The member may have published again in between.
+                gate.newest = gate.newest.max(read.map_or(0, |(number, _)| number));
+            }
+        }
+        let mut state = self.state();
+        (state.gate, state.dataset_id) = (gate, dataset_id);
+        state.reads_customers = customers.as_ref().is_some_and(|reader| reader.book().is_none());
+        (state.edition, state.refusal) = read.unwrap_or((state.edition, state.refusal));
+        Ok(())
+    }
+
+    async fn read_customers(&self, customers: &mut Option<Reader>, recent: Option<Recent>) {
+        let Some(recent) = recent else {
+            *customers = None;
+            return;
+        };
+        let reader = customers.get_or_insert_with(|| {
+            let active = self.core.active();
+            Reader::new(active.is_known().then(|| active.customers.book.clone()))
+        });
+        match reader.step(&self.store, &recent).await {
+            Ok(true) => self.wake(),
+            Ok(false) => {}
+            // The gate closes on the old edition, so a new one must not wait for the customers.
+            Err(error) => quorate_logging::debug!(%error, "the customers cannot be read"),
+        }
+    }
+
+    /// Returns the number of the edition, and why it cannot be used. `None` if it is newer than the bulletin,
+    /// and needs that of its own publication.
+    fn adopt(
+        &self,
+        edition: &[u8],
+        (later, customers): (&LaterChanges, &mut Option<Reader>),
+        newest: u64,
+        shared: SharedClock,
+    ) -> Option<(u64, Option<&'static str>)> {
+        let core = &self.core;
+        let refusal = match Edition::decode(edition) {
+            None => OTHER_FORMAT,
+            Some(edition) if edition.redaction != core.redaction().fingerprint() => OTHER_REDACTION,
+            Some(mut edition) => {
+                let number = edition.number;
+                if edition.lacks_customers {
+                    edition = edition.with_customers(customers.as_ref()?.book()?.clone());
+                } else {
+                    *customers = None;
+                }
+                edition.adopt(later, core, shared);
+                return Some((number, None));
+            }
+        };
+        core.activate(ActivePolicies::none(false, core.metrics()));
+        Some((newest, Some(refusal)))
+    }
+
+    fn apply(&self, bulletin: Bulletin, age: Micros, shared: SharedClock) {
+        let (core, mut state) = (&self.core, self.state());
+        state.admin_url = Some(bulletin.admin_url);
+        if let Some(time) = &bulletin.time {
+            core.time().import(time, shared.ahead_of_daemon.0);
+        }
+        core.faults().set_pool_stale(bulletin.is_partitioned || age > AWAY_AFTER);
+        core.faults().set_cut_off(bulletin.faults.is_cut_off || age > SILENT_AFTER);
+        if bulletin.is_slow {
+            core.faults().note_slowness();
+        }
+        if bulletin.lacks_memory {
+            core.faults().note_lack_of_memory();
+        }
+        core.faults().set_openings(bulletin.faults.openings, shared.ahead_of_daemon.0);
+        if let Some(dataset) = self.store.dataset() {
+            core.faults().set_losses(bulletin.faults.losses, dataset.origin);
+        }
+        core.pool().set_lease_times(bulletin.lease_latency, bulletin.quickest_lease);
+        core.replicas().set_alive(usize::try_from(bulletin.replicas).unwrap_or(usize::MAX));
+        let limits = bulletin.new_buckets;
+        let per_second = limits.share(bulletin.replicas.max(1), state.new_buckets);
+        core.new_buckets().set_limits(NewBucketConfig { per_second, stored_max: limits.stored_max });
+        if age <= AWAY_AFTER {
+            core.new_buckets().set_stored(limits.stored);
+            core.new_buckets().set_room_in(bulletin.room_in);
+        }
+        let mut paid: BTreeSet<_> = core.pool().debts().buckets().into_iter().collect();
+        for Debt { bucket, tokens, rate, lasts } in bulletin.debts {
+            paid.remove(&bucket);
+            let debt = UncoveredDebt { tokens: tokens - rate.during(age), rate, lasts: lasts - age };
+            core.pool().debts().set(bucket, Some(debt));
+        }
+        paid.into_iter().for_each(|bucket| core.pool().debts().set(bucket, None));
+    }
+
+    async fn send_status(&self, has_stopped: bool) {
+        let Some(shared) = self.store.shared_clock() else { return };
+        let Some(status) = self.status(has_stopped) else { return };
+        // The member counts the keys while it is there.
+        if self.pool.member_is_away()
+            && status.new_buckets > 0
+            && let Ok((stored, _)) = self.store.contains(Vec::new()).await
+        {
+            self.core.new_buckets().set_stored(stored);
+        }
+        let report = Report {
+            from: self.identity.id,
+            sent_at: shared.now(),
+            status: Some(status),
+            denials: if self.pool.member_is_away() {
+                Handover::default()
+            } else {
+                self.core.denial_log().take()
+            },
+            outcomes: take_outcomes(&self.core),
+            unmatched: self.core.metrics().unmatched_requests.take(),
+            usage: self.signer.status(&self.store, &self.core),
+            ..Report::default()
+        };
+        let sent = self.store.send(Mailbox::Member, encode(&report)).await;
+        if sent != Err(StoreError::Unknown) {
+            self.note_sent(sent.is_ok());
+            if sent.is_err() {
+                self.core.denial_log().merge(
+                    &report.denials,
+                    &self.core.active().customers.book,
+                    Minute::now(),
+                );
+            }
+        }
+    }
+
+    fn note_sent(&self, is_sent: bool) {
+        let refused_in = self.store.dataset().map(|dataset| dataset.id).filter(|_| !is_sent);
+        let mut state = self.state();
+        let earlier = state.refused_since.filter(|(id, _)| Some(*id) == refused_in);
+        state.refused_since = earlier.or(refused_in.map(|id| (id, clock::now())));
+        state.has_sent = is_sent;
+    }
+
+    /// `None` if no status is due.
+    fn status(&self, has_stopped: bool) -> Option<Status> {
+        let (core, now, mut state) = (&self.core, clock::now(), self.state());
+        let is_ready = core.metrics().ready.get() == 1;
+        let (since, was_ready, before) = state.status.unwrap_or((self.started_at, false, [0; 2]));
+        if state.has_sent && !has_stopped && is_ready == was_ready && now < since + PERIOD.percent(90) {
+            return None;
+        }
+        let requests = core.metrics().requests();
+        state.status = Some((now, is_ready, requests));
+        state.new_buckets = core.new_buckets().take_wanted();
+        let mut traffic = core.meter().read();
+        let mut rank = 0;
+        traffic.buckets.retain(|bucket| {
+            rank += 1;
+            // Without its refunds, a bucket that was hot a moment ago would seem to exceed its bound.
+            rank <= HOT_BUCKETS_MAX && bucket.idle == 0 || bucket.refunded.is_positive()
+        });
+        traffic.buckets.truncate(2 * HOT_BUCKETS_MAX);
+        Some(Status {
+            name: self.identity.name.clone(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            is_ready,
+            has_stopped,
+            policies_version: core.active().version,
+            uptime: now - self.started_at,
+            span: now - since,
+            requests: [0, 1].map(|result| requests[result].saturating_sub(before[result])),
+            new_buckets: state.new_buckets,
+            decisions: std::mem::take(&mut traffic.decisions),
+            traffic,
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

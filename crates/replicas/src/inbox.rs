@@ -1,0 +1,337 @@
+//! Reads the replicas' reports on the member. Their demand joins the member's own, so the lease loop sees one
+//! region.
+
+use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, Report, decode, encode};
+use super::roster::{self, Roster};
+use bytes::Bytes;
+use futures::future::{BoxFuture, OptionFuture};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
+use quorate_leases::Progress;
+use quorate_limiter::Core;
+use quorate_limiter::demand::{BucketDemand, Queue, RequestState, WaitGuard};
+use quorate_limiter::denial_log::Minute;
+use quorate_pool::{Known, Reach};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_store::StoreError;
+use quorate_store::accounts::{Accounts, OpenRequest};
+use quorate_store::link::{Mailbox, ReplicaLink, SharedClock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Older reports are dropped, and requests count as waiting for this long after a report.
+const REPORT_LIFETIME: Micros = Micros::seconds(1);
+const RETRY: Duration = Duration::from_millis(250);
+/// The most replies and openings on their way to the store. Replicas ask again for those that are dropped.
+const WRITES_MAX: usize = 4_096;
+/// The most corrected buckets of which a replica is told without asking.
+const CORRECTED_MAX: usize = 64;
+
+/// A replica's id and a bucket.
+type Waiter = (u64, BucketId);
+
+struct Inbox<'a, S> {
+    store: &'a S,
+    core: &'a Core,
+    roster: &'a Roster,
+    accounts: Option<&'a Accounts>,
+    progress: &'a watch::Receiver<Progress>,
+    /// Counts each replica's waiting requests in the member's demand, until the given time.
+    waiting: BTreeMap<Waiter, (WaitGuard, Micros)>,
+    /// The waiters that have a future in `outcomes`.
+    watched: BTreeSet<Waiter>,
+    outcomes: FuturesUnordered<BoxFuture<'a, (Waiter, u32, Option<LeaseOutcome>)>>,
+    unsent: BTreeMap<u64, NewsBatch>,
+    writes: FuturesUnordered<BoxFuture<'a, Result<(), StoreError>>>,
+}
+
+/// Waits for the next messages, and pauses after a failure.
+pub(super) async fn receive(store: &impl ReplicaLink, mailbox: Mailbox) -> Vec<Bytes> {
+    let messages = store.receive(mailbox).await;
+    if messages.is_err() {
+        // Without a dataset nothing was sent to the store, and the first messages are the most urgent.
+        sleep(if store.dataset().is_none() { RETRY / 10 } else { RETRY }).await;
+    }
+    messages.unwrap_or_default()
+}
+
+pub(super) async fn run<S: ReplicaLink>(
+    store: &S,
+    core: &Core,
+    roster: &Roster,
+    accounts: Option<&Accounts>,
+    progress: &watch::Receiver<Progress>,
+) -> Infallible {
+    let (waiting, watched, outcomes, unsent, writes) = Default::default();
+    let mut inbox =
+        Inbox { store, core, roster, accounts, progress, waiting, watched, outcomes, unsent, writes };
+    let mut next = receive(store, Mailbox::Member).boxed();
+    let mut sweeps = tokio::time::interval(RETRY);
+    sweeps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            Some(_) = inbox.writes.next() => {}
+            Some(first) = inbox.outcomes.next() => {
+                inbox.on_outcome(first);
+                // The outcomes of one round share a message.
+                while let Some(Some(next)) = inbox.outcomes.next().now_or_never() {
+                    inbox.on_outcome(next);
+                }
+            }
+            _ = sweeps.tick(), if !inbox.waiting.is_empty() => {
+                let now = clock::now();
+                inbox.waiting.retain(|_, (_, until)| now < *until);
+            }
+            Some(supplemented) = OptionFuture::from(accounts.map(Accounts::next_supplemented)) => {
+                for request in &supplemented {
+                    inbox.open(request);
+                }
+            }
+            messages = &mut next => {
+                messages.iter().for_each(|message| inbox.on_message(message));
+                next = receive(store, Mailbox::Member).boxed();
+            }
+        }
+        for (replica, news) in std::mem::take(&mut inbox.unsent) {
+            inbox.write(store.send(Mailbox::Replica(replica), encode(&news)).boxed());
+        }
+    }
+}
+
+impl<'a, S: ReplicaLink> Inbox<'a, S> {
+    fn on_message(&mut self, message: &[u8]) {
+        let Some(report) = decode::<Report>(message) else {
+            quorate_logging::warn!(
+                "a replica's report cannot be read; run the same version on all daemons of a region"
+            );
+            return;
+        };
+        self.core.denial_log().merge(&report.denials, &self.core.active().customers.book, Minute::now());
+        if let Some(status) = &report.status {
+            self.roster.roll.hear(
+                self.store,
+                (report.from, report.sent_at),
+                report.usage,
+                status.has_stopped,
+            );
+        }
+        let Some(shared) = self.store.shared_clock() else { return };
+        // A backlog from the member's absence would look like a spike.
+        if shared.now() > report.sent_at + REPORT_LIFETIME {
+            return;
+        }
+        if let Some(status) = report.status {
+            self.roster.record(self.core, report.from, status);
+            roster::add_outcomes(self.core, &report.outcomes);
+            self.core.metrics().unmatched_requests.merge(report.unmatched);
+            // A request does not wait for the level of a short window, and its store shows no correction.
+            for (policy, bucket) in self.core.pool().corrected_short_windows(CORRECTED_MAX) {
+                self.reply((report.from, bucket), policy, None);
+            }
+        }
+        for (at, demand) in report.demand.iter().enumerate() {
+            if !self.has_pool(demand) {
+                // The replica is about to learn that, and its requests then start again.
+                continue;
+            }
+            let name = report.names.get(at).copied().flatten();
+            if self.add_demand(report.from, (demand, name), shared).is_none() && demand.awaits_outcome {
+                self.reply((report.from, demand.bucket), demand.policy, Some(LeaseOutcome::Nothing));
+            } else if demand.sample.denied.is_positive() {
+                // With a recent reach, the replica denies a tenant above its limit without a wait.
+                self.reply((report.from, demand.bucket), demand.policy, None);
+            }
+        }
+        let active = self.core.active();
+        // A replica would take the level of a pool that has just gone for spent tokens.
+        let has_news =
+            |id: &u32| active.policy(*id).is_none_or(|of| of.pooled || of.policy.window_period().is_some());
+        for (policy, bucket) in report.inquiries.into_iter().filter(|(policy, _)| has_news(policy)) {
+            self.reply((report.from, bucket), policy, None);
+        }
+        for (at, request) in report.open.into_iter().enumerate() {
+            let (scale, past) = report.windows.get(at).copied().unwrap_or_default();
+            self.open(&OpenRequest { scale, past, ..request });
+        }
+        for resize in report.resizes {
+            self.core.resizes().add(resize);
+            self.core.demand().wake();
+        }
+    }
+
+    fn has_pool(&self, &Demand { policy, bucket, window, .. }: &Demand) -> bool {
+        let active = self.core.active();
+        let policy = active.policy_of(policy, bucket, window.map(|window| window.start));
+        !active.is_known() || policy.is_some_and(|policy| policy.pooled)
+    }
+
+    /// Does what the limiter does for a request of its own. `None` if the bucket gets no lease.
+    fn add_demand(
+        &mut self,
+        replica: u64,
+        (reported, name): (&Demand, Option<BucketId>),
+        shared: SharedClock,
+    ) -> Option<()> {
+        let &Demand { bucket, window, sample, level: (level, seen_at), .. } = reported;
+        let (core, waiter) = (self.core, (replica, bucket));
+        let earlier = self.waiting.remove(&waiter);
+        let active = core.active();
+        let policy = &*active
+            .policy_of(reported.policy, bucket, window.map(|window| window.start))
+            .filter(|policy| policy.pooled)?;
+        let lacks = sample.denied.is_positive() || sample.queued.is_positive();
+        let (demand, is_new) = match core.demand().get(policy.id, &bucket) {
+            Some(demand) => (demand, false),
+            // Replicas report all use of permits, because they cannot tell which buckets have a lease.
+            None if policy.count.is_some() && !lacks && level > policy.shape.cap.percent(50) => return None,
+            None => (core.track_demand(policy, bucket, window)?, true),
+        };
+        if policy.count.is_some() {
+            demand.mark_permits();
+        }
+        name.into_iter().for_each(|name| demand.set_name(name));
+        demand.add_sample(&sample);
+        if planted(Bug::DemandCountedTwice) {
+            demand.add_sample(&sample);
+        }
+        let seen_at = seen_at - shared.ahead_of_store.0;
+        // Of two levels of one moment, the lower is likely to be the later.
+        let (known, known_at) = demand.level();
+        let is_later = (seen_at, known) >= (known_at, level);
+        // But a refund may have raised it, and a replica's time is an estimate.
+        let is_doubted = !is_later && level > known;
+        if is_later {
+            demand.set_level(level, seen_at);
+        } else if is_doubted {
+            demand.doubt_level();
+        }
+        let before = demand.waiting();
+        drop(earlier);
+        if sample.queued.is_positive() {
+            let guard = demand.queue(Queue::Reported, sample.queued);
+            self.waiting.insert(waiter, (guard, clock::now() + REPORT_LIFETIME));
+            if before <= sample.largest && demand.waiting() > sample.largest {
+                core.demand().flag_again(&demand);
+            }
+        }
+        let installs = demand.installs();
+        // A report without a cost tells of a refund or a release.
+        if is_new
+            || is_doubted
+            || lacks
+            || demand.is_low(level)
+            || sample.refunded.is_positive()
+            || sample.cost == Tokens::ZERO
+        {
+            core.demand().flag(&demand);
+        }
+        // A lease that came between the replica's attempt and its report is followed by no further install.
+        let has_missed_lease = !is_later && known > level && known - policy.share.overdraft >= sample.queued;
+        if reported.awaits_outcome && has_missed_lease {
+            self.reply(waiter, policy.id, Some(LeaseOutcome::Installed));
+        } else if reported.awaits_outcome && self.watched.insert(waiter) {
+            let mut progress = self.progress.clone();
+            self.outcomes.push(Box::pin(async move {
+                let outcome = async {
+                    // Before its join the lease loop gives up in every round, and each such answer would
+                    // make all waiting requests retry.
+                    if progress.borrow().epoch.is_none() {
+                        let _ = progress.wait_for(|progress| progress.epoch.is_some()).await;
+                        core.demand().flag(&demand);
+                    }
+                    outcome(&demand, installs).await
+                };
+                let outcome = timeout(REPORT_LIFETIME.to_duration(), outcome).await;
+                (waiter, demand.policy, outcome.ok())
+            }));
+        }
+        Some(())
+    }
+
+    fn on_outcome(&mut self, (waiter, policy, outcome): (Waiter, u32, Option<LeaseOutcome>)) {
+        self.watched.remove(&waiter);
+        if outcome == Some(LeaseOutcome::Nothing) {
+            // Its requests give up or ask again.
+            self.waiting.remove(&waiter);
+        }
+        self.reply(waiter, policy, outcome);
+    }
+
+    fn reply(&mut self, (replica, bucket): Waiter, policy: u32, outcome: Option<LeaseOutcome>) {
+        let demand = self.core.demand().get(policy, &bucket);
+        let window =
+            demand.as_ref().map_or_else(|| self.running_window(policy, bucket), |demand| demand.window);
+        let mut reach = self.core.pool().reach(policy, bucket, Known::only(window));
+        if let Some(demand) = &demand {
+            reach = reach.map(|reach| reach.claiming(demand.least_claim()).returning(demand.last_request()));
+        }
+        let pool_level = reach.map(Reach::level).or(demand.as_ref().map(|d| d.pool_level()));
+        // A meter has no pool, but a replica may need its usage.
+        let is_meter = || self.core.active().policy(policy).is_some_and(|of| of.policy.meter.is_some());
+        let Some(pool_level) = pool_level.or_else(|| is_meter().then_some(Tokens::ZERO)) else { return };
+        let (incoming, is_blocked) = demand.map(|d| (d.incoming(), d.is_blocked())).unwrap_or_default();
+        let news = BucketNews { policy, bucket, pool_level, incoming, is_blocked, outcome };
+        let unsent = self.unsent.entry(replica).or_default();
+        unsent.buckets.push(news);
+        unsent.reaches.push(reach);
+        unsent.prospects.extend(self.core.pool().prospect(policy, bucket).map(|prospect| (bucket, prospect)));
+        unsent.turns.push(reach.and_then(Reach::turn));
+        let details = reach.map(Reach::details).unwrap_or_default();
+        unsent.details.push(details);
+        unsent.unseen_reserves.push(details.unseen_reserves);
+        unsent.moves.push(self.core.pool().moves(policy));
+        unsent.used_elsewhere.extend(self.core.pool().used_elsewhere(bucket));
+    }
+
+    /// An inquiry names no window, and the pool's clock may still be in the one before.
+    fn running_window(&self, policy: u32, bucket: BucketId) -> Option<Window> {
+        let active = self.core.active();
+        active.window_at(
+            active.policy(policy).filter(|of| of.period.is_some())?,
+            bucket,
+            self.core.time().now()?,
+        )
+    }
+
+    fn open(&mut self, request: &OpenRequest) -> Option<()> {
+        let time =
+            (self.core.time().now()?, self.core.time().for_store(request.past.counted(request.window))?);
+        let opened = self.accounts?.open_for_replicas(request, time, &self.store.dataset()?);
+        self.write(self.store.write_opened(request.bucket, encode(&opened), opened.lifetime).boxed());
+        Some(())
+    }
+
+    fn write(&mut self, write: BoxFuture<'a, Result<(), StoreError>>) {
+        if self.writes.len() < WRITES_MAX {
+            self.writes.push(write);
+        }
+    }
+}
+
+/// Waits until the lease loop has installed a lease after the first `installs`, or has given up.
+async fn outcome(demand: &Arc<BucketDemand>, installs: u64) -> LeaseOutcome {
+    loop {
+        let changed = demand.changed.notified();
+        let is_idle = demand.request_state() == RequestState::Idle;
+        if demand.installs() != installs {
+            return LeaseOutcome::Installed;
+        }
+        if is_idle {
+            return LeaseOutcome::Nothing;
+        }
+        changed.await;
+        // Another request may have flagged the bucket again since it became idle.
+        if demand.installs() == installs {
+            return LeaseOutcome::Nothing;
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! What a member and its replicas tell each other. Times are on the
+//! [`SharedClock`](quorate_store::link::SharedClock).
+//!
+//! A reader ignores bytes behind the fields that it knows, so a later version may append to a message. Any
+//! other change needs a new [`FORMAT`].
+
+use super::customers::Recent;
+use super::edition::LaterChanges;
+use bytes::Bytes;
+use quorate_leases::Answers;
+use quorate_limiter::cluster_time::Agreed;
+use quorate_limiter::demand::DemandSample;
+use quorate_limiter::denial_log::Handover;
+use quorate_limiter::faults::{Losses, Openings};
+use quorate_limiter::meter::{Decisions, MeterReading};
+use quorate_pool::{Details, Reach, Resize, SlotProspect, Turn};
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::lease_times::PUBLISH_EVERY;
+use quorate_store::WindowPast;
+use quorate_store::accounts::OpenRequest;
+use quorate_telemetry::metrics::{Outcomes, UnmatchedKind};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+
+/// The first byte of every message.
+const FORMAT: u8 = 1;
+/// How often the member publishes, and how often a replica reads that and sends its status.
+pub(super) const PERIOD: Micros = PUBLISH_EVERY;
+/// Replicas count as cut off once their member has not published for this long.
+pub(super) const SILENT_AFTER: Micros = Micros::millis(1_500);
+
+pub(super) fn encode(message: &impl Serialize) -> Bytes {
+    // Encoding these types into a vector does not fail.
+    postcard::to_extend(message, vec![FORMAT]).unwrap_or_default().into()
+}
+
+/// `None` if the bytes are empty, damaged or in another format.
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
+}
+
+/// The member's state that changes too often for the edition.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Bulletin {
+    /// The policy version of the newest edition.
+    pub version: u64,
+    pub admin_url: String,
+    pub time: Option<Agreed>,
+    pub is_partitioned: bool,
+    pub lease_latency: Micros,
+    pub replicas: u32,
+    pub new_buckets: NewBuckets,
+    pub debts: Vec<Debt>,
+    #[serde(deserialize_with = "if_present")]
+    pub quickest_lease: Micros,
+    /// Empty. It keeps the layout that 0.5.0 reads.
+    #[serde(deserialize_with = "if_present")]
+    pub unused: Vec<Tokens>,
+    #[serde(deserialize_with = "if_present")]
+    pub customers: LaterChanges,
+    #[serde(deserialize_with = "if_present")]
+    pub faults: KnownFaults,
+    /// Keeps `is_slow` where 0.5.0 reads and writes it.
+    #[serde(deserialize_with = "if_present")]
+    pub unused_flag: bool,
+    /// See [`Progress::is_slow`](quorate_leases::Progress::is_slow).
+    #[serde(deserialize_with = "if_present")]
+    pub is_slow: bool,
+    /// Set if the edition lacks the customers. It then takes the place of `customers`.
+    #[serde(deserialize_with = "if_present")]
+    pub recent_customers: Option<Recent>,
+    /// Tells the next member of replicas of 0.5.0, before it has heard them.
+    #[serde(deserialize_with = "if_present")]
+    pub has_older_replicas: bool,
+    /// See [`Faults::lacks_memory`](quorate_limiter::faults::Faults::lacks_memory).
+    #[serde(deserialize_with = "if_present")]
+    pub lacks_memory: bool,
+    /// See [`NewBucketLimit::room_in`](quorate_limiter::new_buckets::NewBucketLimit::room_in).
+    #[serde(deserialize_with = "if_present")]
+    pub room_in: Option<Micros>,
+}
+
+/// See [`Faults`](quorate_limiter::faults::Faults).
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct KnownFaults {
+    pub is_cut_off: bool,
+    pub losses: Losses,
+    pub openings: Openings,
+}
+
+/// Reads an appended field, which the messages of an earlier release lack.
+pub(super) fn if_present<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
+    input: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(input).unwrap_or_default())
+}
+
+/// The region's limits on new buckets, and their use.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct NewBuckets {
+    pub per_second: u32,
+    pub stored_max: u64,
+    pub stored: u64,
+    /// How many the callers of all daemons brought in the last second.
+    pub wanted: u64,
+}
+
+impl NewBuckets {
+    /// One daemon's part of the rate, if its callers brought `wanted` new buckets. Half of the rate is
+    /// divided equally, and half by demand.
+    pub fn share(&self, replicas: u32, wanted: u64) -> u32 {
+        let rate = u64::from(self.per_second);
+        let equal = rate / (u64::from(replicas) + 1);
+        let by_demand =
+            rate.saturating_mul(wanted.min(self.wanted)).checked_div(self.wanted).unwrap_or(equal);
+        u32::try_from(equal.midpoint(by_demand)).unwrap_or(u32::MAX).max(1)
+    }
+}
+
+/// An [`UncoveredDebt`](quorate_pool::UncoveredDebt) at the time of the publication.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Debt {
+    pub bucket: BucketId,
+    pub tokens: Tokens,
+    pub rate: Rate,
+    pub lasts: Micros,
+}
+
+/// From a replica to the member.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Report {
+    pub from: u64,
+    pub sent_at: Micros,
+    pub demand: Vec<Demand>,
+    /// The policies and buckets whose pool levels the replica needs.
+    pub inquiries: Vec<(u32, BucketId)>,
+    pub open: Vec<OpenRequest>,
+    pub status: Option<Status>,
+    /// The [name](quorate_limiter::demand::BucketDemand::name) of each bucket in `demand`.
+    pub names: Vec<Option<BucketId>>,
+    /// The rest of each of `open`.
+    pub windows: Vec<(Scale, WindowPast)>,
+    pub resizes: Vec<Resize>,
+    #[serde(deserialize_with = "if_present")]
+    pub denials: Handover,
+    /// By policy id, since the last status.
+    #[serde(deserialize_with = "if_present")]
+    pub outcomes: Vec<(u32, Outcomes)>,
+    #[serde(deserialize_with = "if_present")]
+    pub unmatched: Vec<UnmatchedKind>,
+    /// Goes with a status, while a policy has usage.
+    #[serde(deserialize_with = "if_present")]
+    pub usage: Option<UsageStatus>,
+}
+
+/// What a replica knows of usage that the log may lack.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct UsageStatus {
+    /// Its entry on the roll.
+    pub entry: u64,
+    pub has_backlog: bool,
+    /// Its last answers from data that was just lost.
+    pub answers: Option<Answers>,
+}
+
+/// A replica's demand on one bucket since its last report.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Demand {
+    pub policy: u32,
+    pub bucket: BucketId,
+    pub window: Option<Window>,
+    pub sample: DemandSample,
+    /// The last level that the replica saw, and when.
+    pub level: (Tokens, Micros),
+    /// Requests wait for a [`LeaseOutcome`].
+    pub awaits_outcome: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Status {
+    pub name: String,
+    pub version: String,
+    pub is_ready: bool,
+    /// This is its last status.
+    pub has_stopped: bool,
+    pub policies_version: u64,
+    pub uptime: Micros,
+    /// The time since the previous status, which the following counts cover.
+    pub span: Micros,
+    /// Requests allowed and denied.
+    pub requests: [u64; 2],
+    pub new_buckets: u64,
+    pub traffic: MeterReading,
+    /// See [`MeterReading::decisions`].
+    pub decisions: HashMap<u32, Decisions>,
+}
+
+/// From the member to one replica.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct NewsBatch {
+    /// There is a publication that should not wait for the replica's next look.
+    pub has_published: bool,
+    pub buckets: Vec<BucketNews>,
+    /// What waiting could bring each of `buckets`.
+    pub reaches: Vec<Option<Reach>>,
+    /// What the log has of the usage of each, apart from the count in the store.
+    pub used_elsewhere: Vec<i64>,
+    /// Of those that are sliding limits.
+    #[serde(deserialize_with = "if_present")]
+    pub prospects: Vec<(BucketId, SlotProspect)>,
+    /// The [`Reach::turn`] of each.
+    #[serde(deserialize_with = "if_present")]
+    pub turns: Vec<Option<Turn>>,
+    /// The [`Reach::details`] of each.
+    #[serde(deserialize_with = "if_present")]
+    pub details: Vec<Details>,
+    /// The [`Details::unseen_reserves`] of each.
+    #[serde(deserialize_with = "if_present")]
+    pub unseen_reserves: Vec<Tokens>,
+    /// The [`Policy::moves`](quorate_quota::policy::Policy::moves) of each, as the pool has them.
+    #[serde(deserialize_with = "if_present")]
+    pub moves: Vec<Option<u32>>,
+}
+
+/// See [`BucketDemand`](quorate_limiter::demand::BucketDemand).
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct BucketNews {
+    pub policy: u32,
+    pub bucket: BucketId,
+    pub pool_level: Tokens,
+    pub incoming: Tokens,
+    #[serde(rename = "is_partitioned")]
+    pub is_blocked: bool,
+    pub outcome: Option<LeaseOutcome>,
+}
+
+/// How the lease loop has answered waiting requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum LeaseOutcome {
+    Installed,
+    Nothing,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn appended_fields_are_ignored_and_other_formats_are_refused() {
+        let news = encode(&(NewsBatch { has_published: true, ..NewsBatch::default() }, "a later field"));
+        assert!(decode::<NewsBatch>(&news).unwrap().has_published);
+        assert!(decode::<NewsBatch>(&[&[FORMAT + 1], &news[1..]].concat()).is_none());
+        assert!(decode::<NewsBatch>(&news[..2]).is_none());
+        assert!(decode::<NewsBatch>(&[]).is_none());
+    }
+
+    #[test]
+    fn the_shares_of_new_buckets_sum_to_the_rate_of_the_region() {
+        for (wanted, shares) in [([0, 0, 0], [200, 200, 200]), ([9_000, 0, 0], [400, 100, 100])] {
+            let region = NewBuckets { per_second: 600, wanted: wanted.iter().sum(), ..NewBuckets::default() };
+            assert_eq!(wanted.map(|wanted| region.share(2, wanted)), shares);
+        }
+    }
+
+    #[test]
+    fn a_bulletin_without_its_last_fields_is_read() {
+        let bytes = encode(&Bulletin { version: 7, quickest_lease: Micros(5), ..Bulletin::default() });
+        let read = |bytes| decode::<Bulletin>(bytes).map(|read| (read.version, read.quickest_lease));
+        assert_eq!(read(&bytes), Some((7, Micros(5))));
+        let last_set = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+        assert_eq!(read(&bytes[..last_set]), Some((7, Micros::ZERO)));
+    }
+}

@@ -1,0 +1,417 @@
+//! Publishes the member's edition and bulletin, and shuts older editions out.
+//!
+//! A change takes three steps. The store admits the new edition beside the old. Replicas get [`ADOPT_WITHIN`]
+//! to read it. Then the gate excludes the old edition, and the lease loop may acknowledge the change.
+
+#[cfg(test)]
+mod tests;
+
+use super::customers::Writer;
+use super::edition::{Edition, LaterChanges};
+use super::history::{History, HistoryFile};
+use super::messages::{
+    Bulletin, Debt, KnownFaults, NewBuckets, NewsBatch, PERIOD, SILENT_AFTER, decode, encode,
+};
+use super::roster::{Roster, SILENCE_MAX};
+use futures::future::join_all;
+use quorate_clock as clock;
+use quorate_leases::{Progress, ReplicaUsage};
+use quorate_limiter::Core;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::new_buckets::NewBucketConfig;
+use quorate_limiter::replica_state::Enforced;
+use quorate_pool::UncoveredDebt;
+use quorate_quota::amount::Micros;
+use quorate_store::accounts::Accounts;
+use quorate_store::link::{
+    Company, Mailbox, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
+};
+use quorate_store::{Session, SessionState, StoreError};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// How long a replaced edition stays valid. It exceeds [`PERIOD`].
+const ADOPT_WITHIN: Micros = Micros::millis(2_000);
+/// If an edition has all customers and only they have changed, the next comes this much later for each.
+const GAP_PER_CUSTOMER: Micros = Micros(30);
+/// A region that has had no replica for this long is treated as a single daemon again.
+const RETIRE_AFTER: Micros = Micros::seconds(600);
+/// Up to this many replicas are told of a change at once. More would hold Redis up by reading together.
+const NOTIFIED_MAX: usize = 32;
+/// The most debts in a bulletin. A replica that misses one spends only its region's own tokens and overdraft.
+const DEBTS_MAX: usize = 1_024;
+
+/// The member's settings that concern its replicas.
+#[derive(Clone, Debug)]
+pub struct HostConfig {
+    /// Where replicas send operators.
+    pub admin_url: String,
+    /// For all daemons of the region together.
+    pub new_buckets: NewBucketConfig,
+    /// The lease loop's progress.
+    pub progress: watch::Receiver<Progress>,
+    /// See [`RegionStore::session`](quorate_store::RegionStore::session).
+    pub sessions: watch::Receiver<SessionState>,
+    pub usage: Arc<ReplicaUsage>,
+}
+
+pub(super) struct Publisher<S, H> {
+    pub store: S,
+    pub core: Arc<Core>,
+    pub accounts: Option<Arc<Accounts>>,
+    pub roster: Arc<Roster>,
+    history: H,
+    /// What `history` holds.
+    known: History,
+    pub config: HostConfig,
+    /// `None` before the first publication of a session.
+    published: Option<Published>,
+    /// Policies that become unknown after this mean that the region was removed.
+    had_policies: bool,
+    /// Since when the member has published without hearing a replica.
+    alone_since: Option<Micros>,
+    /// The new buckets that the member's own callers brought in a period, and its end.
+    new_buckets: (u64, Micros),
+}
+
+/// What the store holds.
+struct Published {
+    session: Session,
+    /// The number of the oldest edition that it admits, if any.
+    oldest: Option<u64>,
+    newest: u64,
+    /// The policies of the newest edition. `None` if another session wrote it, or a publication failed.
+    active: Option<Arc<ActivePolicies>>,
+    bulletin: Bulletin,
+    debt_changes: u64,
+    at: Micros,
+    /// When the newest edition was made.
+    edition_at: Micros,
+    /// Published editions, each with the time from which the gate excludes all older ones.
+    maturing: VecDeque<(Micros, u64, Enforced)>,
+    /// `None` while the editions have all customers.
+    customers: Option<Writer>,
+    /// Until when replicas of 0.5.0 may be running.
+    older_replicas_until: Micros,
+}
+
+impl Published {
+    /// What turns the newest edition into `active`. `None` if that takes a new edition.
+    fn changes_to(&self, active: &ActivePolicies, now: Micros) -> Option<LaterChanges> {
+        let (book, edition) =
+            (&active.customers.book, self.active.as_ref().filter(|last| last.has_policies_of(active))?);
+        if self.customers.is_some() {
+            return Some(LaterChanges::default());
+        }
+        let since = edition.customers.book.revision();
+        let gap = GAP_PER_CUSTOMER.mul_div(i64::try_from(book.size() + book.adjusted()).unwrap_or(0), 1);
+        match book.changes_since(since) {
+            Some(changes) => Some(LaterChanges { edition: self.newest, since, changes }),
+            None => (now < self.edition_at + gap).then(|| self.bulletin.customers.clone()),
+        }
+    }
+}
+
+impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
+    pub fn new(
+        store: S,
+        core: Arc<Core>,
+        accounts: Option<Arc<Accounts>>,
+        history: H,
+        config: HostConfig,
+    ) -> Self {
+        let known = history.read();
+        let mut publisher = Self {
+            store,
+            core,
+            accounts,
+            roster: Arc::new(Roster::new(Arc::clone(&config.usage))),
+            history,
+            known,
+            config,
+            published: None,
+            had_policies: false,
+            alone_since: None,
+            new_buckets: (0, clock::now()),
+        };
+        publisher.apply(known);
+        publisher
+    }
+
+    fn apply(&mut self, history: History) {
+        self.known = history;
+        self.store.expect(history.company());
+        self.core.expect_replicas(history.company() != Company::None);
+        if let Some(accounts) = self.accounts.as_ref().filter(|_| history != History::Never) {
+            accounts.grant_advances();
+        }
+    }
+
+    /// Returns once the region has replicas, and that is on disk.
+    pub async fn wait_for_replicas(&mut self) {
+        let mut is_recorded = self.core.replicas().are_expected();
+        let mut sessions = self.config.sessions.clone();
+        while !is_recorded {
+            if self.store.read_board().await.is_ok_and(|board| board.has_mail || board.gate.is_some()) {
+                self.apply(History::Present);
+                match self.history.write(History::Present).await {
+                    Ok(()) => {
+                        quorate_logging::info!(
+                            "this region has replicas, so `on_store_failure: local` now means `deny`"
+                        );
+                        is_recorded = true;
+                        continue;
+                    }
+                    Err(error) => {
+                        quorate_logging::warn!(%error, "replicas cannot start until data_dir is writable")
+                    }
+                }
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = sessions.changed() => {}
+                () = tokio::time::sleep(PERIOD.to_duration()) => {}
+            }
+        }
+    }
+
+    /// Notes on disk whether the region has a standby. Only then may the lease loop offer it the data.
+    async fn follow_standby(&mut self) {
+        let has_standby = self.config.progress.borrow().has_standby;
+        let history = has_standby.map(|has| if has { History::Standby } else { History::Present });
+        if let Some(history) = history.filter(|history| *history != self.known)
+            && self.history.write(history).await.is_ok()
+        {
+            self.apply(history);
+        }
+    }
+
+    /// Publishes if something has changed or the last publication is a period old.
+    pub async fn step(&mut self) -> Result<(), StoreError> {
+        self.follow_standby().await;
+        let alone_since = self.alone_since.take().filter(|_| self.known != History::Standby);
+        let session = self.config.sessions.borrow().session().ok_or(StoreError::Unavailable)?;
+        let mut published = match self.published.take().filter(|published| published.session == session) {
+            Some(published) => published,
+            None => self.read(session).await?,
+        };
+        let result = self.publish(&mut published).await;
+        self.published = Some(published);
+        result?;
+        let now = clock::now();
+        self.alone_since = alone_since.or(Some(now)).filter(|_| self.core.replicas().alive() == 0);
+        if self.alone_since.is_some_and(|since| now >= since + RETIRE_AFTER) {
+            let customers = self.published.take().and_then(|published| published.customers);
+            self.alone_since = None;
+            self.store.publish(session, None).await?;
+            if self.history.write(History::Past).await.is_ok() {
+                quorate_logging::info!("this region no longer has replicas");
+            }
+            self.apply(History::Past);
+            self.core.time().set_published(None, Micros::ZERO);
+            self.core.new_buckets().set_limits(self.config.new_buckets);
+            if let Some(customers) = customers {
+                customers.remove(&self.store).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Shuts out replicas that start before the next member, unless a standby may need them. Returns whether
+    /// it has.
+    pub async fn withdraw(&mut self) -> bool {
+        let session = self.config.sessions.borrow().session().filter(|_| self.known != History::Standby);
+        let Some(session) = session.filter(|_| self.config.progress.borrow().has_standby == Some(false))
+        else {
+            return false;
+        };
+        self.published = None;
+        self.store.publish(session, None).await.is_ok()
+    }
+
+    async fn read(&self, session: Session) -> Result<Published, StoreError> {
+        // Replicas must not find tokens in the store that the member has spent during an outage.
+        self.core.repay_fallback(&self.store).await?;
+        let board = self.store.read_board().await?;
+        let bulletin: Bulletin = decode(&board.bulletin).unwrap_or_default();
+        let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
+        self.core.time().set_published(bulletin.time.as_ref(), shared.ahead_of_daemon.0);
+        self.core.replicas().set_found_version(session, bulletin.version);
+        self.core.faults().merge_openings(bulletin.faults.openings.clone(), shared.ahead_of_daemon.0);
+        let absence = board.gate.map_or(Micros::ZERO, |gate| shared.now() - gate.published_at);
+        if absence > SILENT_AFTER {
+            self.core.faults().note_absence(absence - SILENT_AFTER);
+        }
+        let older_replicas_for = if bulletin.has_older_replicas { SILENCE_MAX } else { Micros::ZERO };
+        Ok(Published {
+            session,
+            oldest: board.gate.map(|ReplicaGate { oldest, .. }| oldest),
+            newest: board.gate.map_or(0, |ReplicaGate { newest, .. }| newest),
+            active: None,
+            bulletin,
+            debt_changes: 0,
+            at: Micros::ZERO,
+            edition_at: Micros::ZERO,
+            maturing: VecDeque::new(),
+            customers: None,
+            older_replicas_until: clock::now() + older_replicas_for,
+        })
+    }
+
+    /// A starting member keeps the stored edition until it has joined, or its policies are at least as new.
+    fn may_publish(&mut self, active: &ActivePolicies, published: &Published) -> bool {
+        self.had_policies |= active.is_known();
+        if !active.is_known() {
+            return self.had_policies;
+        }
+        let has_caught_up = self.config.progress.borrow().epoch.is_some();
+        !active.awaits_store && (has_caught_up || active.version >= published.bulletin.version)
+    }
+
+    /// Customers travel apart from the editions once no daemon of 0.5.0 needs them there.
+    async fn write_customers(&mut self, published: &mut Published) -> Result<(), StoreError> {
+        let (active, now) = (self.core.active(), clock::now());
+        let Progress { policies, is_upgraded, .. } = *self.config.progress.borrow();
+        // The lease loop tells its progress just after it has activated the first policies.
+        if !self.may_publish(&active, published) || active.is_known() && policies == 0 {
+            return Err(StoreError::Unavailable);
+        }
+        if self.roster.has_older() {
+            published.older_replicas_until = now + SILENCE_MAX;
+        }
+        let (book, are_apart) =
+            (&active.customers.book, is_upgraded && now >= published.older_replicas_until);
+        if are_apart != published.customers.is_some() {
+            (published.customers, published.active) =
+                (are_apart.then(|| Writer::new(published.session, book)), None);
+        }
+        if let Some(customers) = &mut published.customers {
+            customers.step(&self.store, book).await;
+        }
+        Ok(())
+    }
+
+    async fn publish(&mut self, published: &mut Published) -> Result<(), StoreError> {
+        self.write_customers(published).await?;
+        let now = clock::now();
+        let active = self.core.active();
+        let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
+        let vouched = self.config.progress.borrow().vouches_until;
+        let lasts = vouched.map_or(UNATTENDED_MAX, |until| (until - now).min(UNATTENDED_MAX));
+        if !self.may_publish(&active, published) || !lasts.is_positive() {
+            return Err(StoreError::Unavailable);
+        }
+        let later = published.changes_to(&active, now);
+        let is_new = later.is_none();
+        let later = later.unwrap_or_default();
+        let recent = published.customers.as_ref().map(|customers| customers.recent(&active.customers.book));
+        let active = published.active.clone().filter(|_| !is_new && recent.is_none()).unwrap_or(active);
+        let has_changes = match &recent {
+            Some(recent) => recent.is_news(published.bulletin.recent_customers.as_ref()),
+            None => later.changes.len() != published.bulletin.customers.changes.len(),
+        };
+        let debt_changes = self.core.pool().debts().changes();
+        let has_first_time = published.bulletin.time.is_none() && self.core.time().now().is_some();
+        let (faults, told) = (self.core.faults(), &published.bulletin.faults);
+        let has_faults = faults.link().is_cut_off() != told.is_cut_off
+            || self.config.progress.borrow().is_slow != published.bulletin.is_slow
+            || faults.openings(Micros::ZERO).revision != told.openings.revision
+            || !faults.losses().withheld.keys().eq(told.losses.withheld.keys());
+        let is_news =
+            is_new || has_faults || has_changes || has_first_time || debt_changes != published.debt_changes;
+        let matured = published.maturing.iter().rfind(|(at, ..)| *at <= now).copied();
+        let moves_gate = matured.is_some_and(|(_, number, _)| Some(number) != published.oldest);
+        if !is_news && !moves_gate && now < published.at + PERIOD {
+            return Ok(());
+        }
+        let session = published.session;
+        if is_new {
+            // The clock keeps numbers growing across sessions, and the id keeps those of two datasets apart.
+            let by_clock = session.dataset_id / 2 + shared.now().0.unsigned_abs();
+            (published.newest, published.edition_at) = (by_clock.max(published.newest + 1), now);
+        }
+        let newest = published.newest;
+        let oldest = matured.map(|(_, number, _)| number).or(published.oldest).unwrap_or(newest);
+        let edition = is_new.then(|| Edition::of(newest, &active, &self.core, shared));
+        let edition =
+            edition.map(
+                |edition| {
+                    if recent.is_some() { edition.encode_without_customers() } else { encode(&edition) }
+                },
+            );
+        self.core.time().set_published(published.bulletin.time.as_ref(), shared.ahead_of_daemon.0);
+        let bulletin = Bulletin {
+            customers: later,
+            recent_customers: recent,
+            has_older_replicas: now < published.older_replicas_until,
+            ..self.bulletin(active.version, shared, &published.bulletin)
+        };
+        (published.oldest, published.active) = (Some(oldest), None);
+        self.store
+            .publish(
+                session,
+                Some(Publication { oldest, newest, edition, bulletin: encode(&bulletin), lasts }),
+            )
+            .await?;
+
+        // Until the dataset starts, replicas on a replaced server may use any edition.
+        let has_started = self.store.dataset().is_some_and(|d| now + d.clock_offset >= d.origin.start);
+        if let Some((.., enforced)) = matured.filter(|_| has_started) {
+            self.core.replicas().set_enforced(enforced);
+        }
+        published.maturing.retain(|(at, ..)| *at > now);
+        let enforced = Enforced { session, version: active.version };
+        published.maturing.push_back((clock::now() + ADOPT_WITHIN, newest, enforced));
+        (published.active, published.bulletin) = (Some(active), bulletin);
+        (published.debt_changes, published.at) = (debt_changes, now);
+        if is_news && self.core.replicas().alive() <= NOTIFIED_MAX {
+            let news = encode(&NewsBatch { has_published: true, ..NewsBatch::default() });
+            let ids = self.roster.ids().into_iter();
+            join_all(ids.map(|id| self.store.send(Mailbox::Replica(id), news.clone()))).await;
+        }
+        Ok(())
+    }
+
+    /// Also gives the member its own part of the new buckets.
+    fn bulletin(&mut self, version: u64, shared: SharedClock, before: &Bulletin) -> Bulletin {
+        let (core, now) = (&self.core, clock::now());
+        if now >= self.new_buckets.1 + PERIOD {
+            self.new_buckets = (core.new_buckets().take_wanted(), now);
+            core.new_buckets().add_brought(self.roster.new_buckets());
+        }
+        let replicas = u32::try_from(core.replicas().alive()).unwrap_or(u32::MAX);
+        let NewBucketConfig { per_second, stored_max } = self.config.new_buckets;
+        let wanted = self.roster.new_buckets().saturating_add(self.new_buckets.0);
+        let new_buckets = NewBuckets { per_second, stored_max, stored: core.new_buckets().stored(), wanted };
+        let per_second = new_buckets.share(replicas, self.new_buckets.0);
+        core.new_buckets().set_limits(NewBucketConfig { per_second, stored_max });
+        let debt = |(bucket, UncoveredDebt { tokens, rate, lasts })| Debt { bucket, tokens, rate, lasts };
+        let debts = core.pool().debts().list(DEBTS_MAX).into_iter().map(debt).collect();
+        Bulletin {
+            version,
+            admin_url: self.config.admin_url.clone(),
+            // A restarted member needs a quorum to learn the time. The store's clock has kept it meanwhile.
+            time: core.time().export(shared.ahead_of_daemon.0).or_else(|| before.time.clone()),
+            is_partitioned: core.link().is_pool_stale(),
+            lease_latency: core.pool().lease_latency(),
+            quickest_lease: core.pool().quickest_lease(),
+            replicas,
+            new_buckets,
+            debts,
+            unused: Vec::new(),
+            customers: LaterChanges::default(),
+            recent_customers: None,
+            has_older_replicas: false,
+            unused_flag: false,
+            is_slow: self.config.progress.borrow().is_slow,
+            lacks_memory: core.faults().lacks_memory(),
+            room_in: core.new_buckets().room_in(),
+            faults: KnownFaults {
+                is_cut_off: core.link().is_cut_off(),
+                losses: Arc::unwrap_or_clone(core.faults().losses()),
+                openings: core.faults().openings(shared.ahead_of_daemon.0),
+            },
+        }
+    }
+}

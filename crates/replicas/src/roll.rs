@@ -1,0 +1,241 @@
+//! Finds replicas that may have gone with usage in their memory.
+//!
+//! A replica has no disk for its backlog. So while a policy has usage, it [signs](super::signer) a roll in
+//! the store every second with the time at which its backlog was last empty, and takes itself off when it
+//! stops with an empty one. The member also remembers their statuses, since the store may lose the roll.
+//!
+//! | the member finds that a replica | the log gets |
+//! | --- | --- |
+//! | has ended with an empty backlog, by its last status or its [pulse] | nothing |
+//! | has ended otherwise, has dropped usage, or has a successor at its place | a gap that ends now |
+//! | is only silent | a gap without an end |
+//! | is heard again with an empty backlog | the withdrawal of that gap |
+
+use super::messages::{PERIOD, UsageStatus};
+use super::pulse::{self, Watcher};
+use quorate_clock as clock;
+use quorate_leases::ReplicaUsage;
+use quorate_pool::ReplicaFate;
+use quorate_quota::amount::Micros;
+use quorate_store::StoreError;
+use quorate_store::link::ReplicaLink;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::time::sleep;
+
+/// A replica that has not signed for this long is late, and keeps windows from becoming final.
+const LATE_AFTER: Micros = Micros::seconds(3);
+/// How long a replica may fail to sign while the store answers its member.
+const ABSENT_AFTER: Micros = Micros::seconds(15);
+/// A replica that can charge the store sends a status within this time.
+const STATUS_WITHIN: Micros = Micros::seconds(5);
+/// The most replicas whose statuses are remembered. The roll has the others.
+const HEARD_MAX: usize = 10_000;
+
+/// The member's side.
+#[derive(Debug, Default)]
+pub(super) struct Roll {
+    usage: Arc<ReplicaUsage>,
+    /// By id.
+    heard: Mutex<BTreeMap<u64, Heard>>,
+}
+
+/// A replica, as of its last status.
+#[derive(Debug)]
+struct Heard {
+    entry: u64,
+    /// The dataset that it used.
+    data: u64,
+    at: Micros,
+    /// When its backlog was last empty.
+    empty_at: Micros,
+    has_backlog: bool,
+    /// Once it has ended: whether usage may have ended with it.
+    end: Option<bool>,
+    watcher: Option<Watcher>,
+    /// The log has a gap for its silence.
+    is_in_log: bool,
+}
+
+/// What the store and the statuses say at one time.
+struct Call {
+    late: BTreeSet<u64>,
+    absent: BTreeSet<u64>,
+}
+
+impl Roll {
+    pub(super) fn new(usage: Arc<ReplicaUsage>) -> Self {
+        Self { usage, heard: Mutex::default() }
+    }
+
+    /// Notes what the replica `id` has sent with a status, at this time on the store's clock.
+    pub(super) fn hear(
+        &self,
+        store: &impl ReplicaLink,
+        (id, sent_at): (u64, Micros),
+        status: Option<UsageStatus>,
+        has_stopped: bool,
+    ) {
+        let Some((dataset, shared)) = store.dataset().zip(store.shared_clock()) else { return };
+        let until = if has_stopped { sent_at } else { sent_at + STATUS_WITHIN };
+        self.usage.may_charge(dataset.id, id, until);
+        let mut all = self.heard();
+        let before = all.remove(&id);
+        let Some(UsageStatus { entry, has_backlog, answers }) = status else { return };
+        answers.into_iter().for_each(|answers| self.usage.add_answers(id, answers));
+        if let Some(abandoned) = before.as_ref().filter(|before| before.entry != entry) {
+            self.usage.tell(abandoned.entry, ReplicaFate::Ended);
+        }
+        // A status may have waited for the member.
+        let at = clock::now() - (shared.now() - sent_at).or_zero();
+        let empty_at = before.as_ref().filter(|_| has_backlog).map_or(at, |before| before.empty_at);
+        let watcher = before.map_or_else(|| Watcher::of(id), |before| before.watcher);
+        let end = has_stopped.then_some(has_backlog);
+        if all.len() < HEARD_MAX {
+            let (data, is_in_log) = (dataset.id, false);
+            all.insert(id, Heard { entry, data, at, empty_at, has_backlog, end, watcher, is_in_log });
+        }
+    }
+
+    /// Runs until it is dropped.
+    pub(super) async fn run(&self, store: &impl ReplicaLink) -> Infallible {
+        let (mut answers_since, mut judged) = (clock::now(), BTreeMap::new());
+        loop {
+            sleep(PERIOD.to_duration()).await;
+            self.watch(store);
+            let asked = clock::now();
+            // A slow answer may come from a store that was frozen, and has yet to hear the replicas.
+            let Some(call) = self.call(store).await.ok().filter(|_| clock::now() < asked + PERIOD) else {
+                answers_since = clock::now();
+                continue;
+            };
+            for (entry, fate) in self.judge(&call, asked - answers_since) {
+                let has_gap = self.usage.in_log().get(&entry).copied();
+                let is_known = match fate {
+                    ReplicaFate::Silent => has_gap == Some(true),
+                    ReplicaFate::Ended => has_gap == Some(false),
+                    ReplicaFate::Delivered => has_gap.is_none(),
+                };
+                if judged.insert(entry, fate) != Some(fate) && !(is_known && self.usage.is_told(entry)) {
+                    log(fate);
+                    self.usage.tell(entry, fate);
+                }
+            }
+            // The roll keeps them until the log knows, in case the member stops too.
+            for entry in judged.keys().copied().filter(|entry| self.usage.is_told(*entry)).collect::<Vec<_>>()
+            {
+                judged.remove(&entry);
+                if self.forget(entry) {
+                    let _ = store.sign_roll(entry, None).await;
+                }
+            }
+            self.usage.set_in_doubt(!call.late.is_empty());
+        }
+    }
+
+    /// Returns whether the entry can leave the roll. A replica on this host stays in view until it ends.
+    fn forget(&self, entry: u64) -> bool {
+        let mut all = self.heard();
+        let Some((id, heard)) = all.iter_mut().find(|(_, heard)| heard.entry == entry) else { return true };
+        let (id, is_running) = (*id, heard.is_running());
+        heard.is_in_log = !is_running;
+        if !is_running && (heard.end.is_some() || heard.watcher.is_none()) {
+            all.remove(&id);
+        }
+        !is_running
+    }
+
+    /// Notes which replicas on this host have ended.
+    fn watch(&self, store: &impl ReplicaLink) {
+        for (id, heard) in self.heard().iter_mut().filter(|(_, heard)| heard.end.is_none()) {
+            heard.end = heard.watcher.as_mut().and_then(Watcher::end);
+            if let Some(shared) = store.shared_clock().filter(|_| heard.end.is_some()) {
+                self.usage.may_charge(heard.data, *id, shared.now());
+            }
+        }
+    }
+
+    async fn call(&self, store: &impl ReplicaLink) -> Result<Call, StoreError> {
+        let time = store.shared_clock().ok_or(StoreError::Unavailable)?.now();
+        let mut late = BTreeSet::from_iter(store.absent_since(time - LATE_AFTER).await?);
+        let mut absent = match late.is_empty() {
+            true => BTreeSet::new(),
+            false => BTreeSet::from_iter(store.absent_since(time - ABSENT_AFTER).await?),
+        };
+        let now = clock::now();
+        for heard in self.heard().values().filter(|heard| !heard.is_in_log) {
+            late.extend((now >= heard.empty_at + LATE_AFTER).then_some(heard.entry));
+            absent.extend((now >= heard.empty_at + ABSENT_AFTER).then_some(heard.entry));
+        }
+        Ok(Call { late, absent })
+    }
+
+    /// What the log should know. The store has been answering for this long.
+    fn judge(&self, call: &Call, answering: Micros) -> BTreeMap<u64, ReplicaFate> {
+        let (all, in_log, mut fates) = (self.heard(), self.usage.in_log(), BTreeMap::new());
+        let running = || all.values().filter(|heard| heard.is_running());
+        let has_ended = |entry: u64| {
+            let is_watched = all.values().any(|heard| heard.entry == entry && heard.watcher.is_some());
+            let has_successor = || running().any(|heard| pulse::have_one_place(heard.entry, entry));
+            !is_watched
+                && !running().any(|heard| heard.entry == entry)
+                && (has_successor() || pulse::is_gone(entry))
+        };
+        if answering >= ABSENT_AFTER {
+            fates.extend(call.absent.iter().map(|entry| (*entry, ReplicaFate::Silent)));
+        }
+        // The statuses that have waited for the member come first.
+        if answering >= LATE_AFTER {
+            let open = in_log.iter().filter(|(_, is_open)| **is_open).map(|(entry, _)| entry);
+            let ended = call.late.iter().chain(open).filter(|entry| has_ended(**entry));
+            fates.extend(ended.map(|entry| (*entry, ReplicaFate::Ended)));
+        }
+        for heard in all.values() {
+            let is_back = heard.is_running() && !heard.has_backlog && in_log.contains_key(&heard.entry);
+            match heard.end {
+                Some(true) => fates.insert(heard.entry, ReplicaFate::Ended),
+                Some(false) => fates.insert(heard.entry, ReplicaFate::Delivered),
+                None if is_back => fates.insert(heard.entry, ReplicaFate::Delivered),
+                None => None,
+            };
+        }
+        fates
+    }
+
+    /// Whether no replica is running, and the log knows of all that have ended.
+    pub(super) async fn is_empty(&self, store: &impl ReplicaLink) -> bool {
+        self.watch(store);
+        let ended = |heard: &Heard| (heard.end == Some(false)).then_some(heard.entry);
+        let Some(ended): Option<Vec<u64>> = self.heard().values().map(ended).collect() else { return false };
+        let Some(shared) = store.shared_clock() else { return false };
+        let listed = store.absent_since(shared.now() + ABSENT_AFTER).await;
+        listed.is_ok_and(|listed| listed.iter().all(|entry| ended.contains(entry)))
+    }
+
+    /// Whether all these replicas tell of their usage. Those of 0.5.0 do not.
+    pub(super) fn knows_all(&self, ids: &[u64]) -> bool {
+        let all = self.heard();
+        ids.iter().all(|id| all.contains_key(id))
+    }
+
+    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, Heard>> {
+        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Heard {
+    fn is_running(&self) -> bool {
+        self.end.is_none() && clock::now() < self.at + LATE_AFTER
+    }
+}
+
+fn log(fate: ReplicaFate) {
+    match fate {
+        ReplicaFate::Silent => {
+            quorate_logging::warn!("a replica is silent or behind, and may hold usage that Redis lacks")
+        }
+        ReplicaFate::Ended => quorate_logging::warn!("a replica has ended, and usage may have gone with it"),
+        ReplicaFate::Delivered => quorate_logging::info!("a replica that was silent has lost no usage"),
+    }
+}

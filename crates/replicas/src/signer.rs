@@ -1,0 +1,100 @@
+//! A replica's side of the [roll](super::roll): it says until when the store has all its usage.
+
+use super::messages::{PERIOD, UsageStatus};
+use super::pulse::Pulse;
+use quorate_clock as clock;
+use quorate_leases::{ANSWERED_WITHIN, AnswerLog, Answers};
+use quorate_limiter::Core;
+use quorate_quota::amount::Micros;
+use quorate_store::link::ReplicaLink;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::time::sleep;
+
+/// For this long after a loss of data, each status has the last answers. One of them may get lost.
+const REPEATED_FOR: Micros = Micros::seconds(4);
+/// The most answers in a status.
+const ANSWERS_MAX: usize = 8_192;
+
+#[derive(Debug)]
+pub(super) struct Signer {
+    id: u64,
+    pub pulse: Option<Arc<Pulse>>,
+    pub answers: Option<Arc<AnswerLog>>,
+    datasets: Mutex<Datasets>,
+}
+
+#[derive(Debug, Default)]
+struct Datasets {
+    present: Option<u64>,
+    /// The one before it, and when the replica noticed its loss.
+    lost: Option<(u64, Micros)>,
+}
+
+impl Signer {
+    pub(super) fn new(id: u64) -> Self {
+        Self { id, pulse: None, answers: None, datasets: Mutex::default() }
+    }
+
+    /// A replica that drops usage abandons its entry, so that the member finds a gap.
+    fn entry(&self, core: &Core) -> u64 {
+        self.id.wrapping_add(core.gaps().found())
+    }
+
+    /// Runs until it is dropped.
+    pub(super) async fn run(&self, store: &impl ReplicaLink, core: &Core) -> Infallible {
+        let Some(pulse) = &self.pulse else { return self.sign(store, core).await };
+        tokio::select! {
+            biased;
+            never = self.sign(store, core) => never,
+            never = pulse.run() => never,
+        }
+    }
+
+    async fn sign(&self, store: &impl ReplicaLink, core: &Core) -> Infallible {
+        let (mut may_be_listed, mut empty_at) = (false, clock::now());
+        loop {
+            let (now, has_backlog) = (clock::now(), core.has_backlog());
+            empty_at = if has_backlog { empty_at } else { now };
+            self.pulse.iter().for_each(|pulse| pulse.update(|| core.has_backlog()));
+            let must_sign = has_backlog || core.active().keeps_usage;
+            if let Some(shared) = store.shared_clock().filter(|_| must_sign) {
+                may_be_listed = true;
+                let _ = store.sign_roll(self.entry(core), Some(shared.now() - (now - empty_at))).await;
+            } else if may_be_listed && !must_sign {
+                may_be_listed = store.sign_roll(self.entry(core), None).await.is_err();
+            }
+            // The first signature follows the first policies closely.
+            sleep(PERIOD.percent(if core.active().is_known() { 100 } else { 10 }).to_duration()).await;
+        }
+    }
+
+    /// Takes a replica that stops off the roll, unless usage ends with it.
+    pub(super) async fn sign_off(&self, store: &impl ReplicaLink, core: &Core) {
+        if !core.has_backlog() {
+            self.pulse.iter().for_each(|pulse| pulse.finish());
+            let _ = store.sign_roll(self.entry(core), None).await;
+        }
+    }
+
+    /// What goes with a status. `None` while no policy has usage.
+    pub(super) fn status(&self, store: &impl ReplicaLink, core: &Core) -> Option<UsageStatus> {
+        let (has_backlog, answers) = (core.has_backlog(), self.lost_answers(store));
+        (has_backlog || core.active().keeps_usage).then(|| UsageStatus {
+            entry: self.entry(core),
+            has_backlog,
+            answers,
+        })
+    }
+
+    fn lost_answers(&self, store: &impl ReplicaLink) -> Option<Answers> {
+        let (log, data, now) = (self.answers.as_ref()?, store.dataset()?.id, clock::now());
+        let mut datasets = self.datasets.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(former) = datasets.present.replace(data).filter(|former| *former != data) {
+            datasets.lost = Some((former, now));
+        }
+        let (lost, _) =
+            datasets.lost.filter(|(_, at)| (ANSWERED_WITHIN..REPEATED_FOR).contains(&(now - *at)))?;
+        Some(log.of(lost).latest(ANSWERS_MAX))
+    }
+}
