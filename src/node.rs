@@ -35,11 +35,9 @@ mod standby;
 mod status;
 mod tasks;
 mod unused_files;
-mod wiring;
 
 pub use error::NodeError;
 pub use membership::raft_config;
-pub use wiring::{PoolAccess, Wiring};
 
 use crate::server::admin::HealthSource as _;
 use crate::server::listen::{bind, bind_for_callers};

@@ -9,7 +9,6 @@ mod refusal;
 use self::memo::{Memo, Unconfirmed};
 use super::error::NodeError;
 use super::parts::{Parts, redis_config};
-use super::wiring::host_name;
 use quorate_clock as clock;
 use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use quorate_pool::MemberPhase;
@@ -19,6 +18,7 @@ use quorate_store::installation::{
     Phase, Record, Refusal, Traces,
 };
 use quorate_store::redis::RedisStore;
+use quorate_wiring::host_name;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

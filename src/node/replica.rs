@@ -4,12 +4,12 @@ use super::error::NodeError;
 use super::health::{Episode, QUORUM_AFTER};
 use super::parts::Parts;
 use super::tasks::Tasks;
-use super::wiring::host_name;
 use crate::server::state::Degradation;
 use quorate_quota::amount::Micros;
 use quorate_replicas::{Follower, Identity, ReplicaStore};
 use quorate_store::AnyStore;
 use quorate_store::redis::{RedisConfigError, RedisStore};
+use quorate_wiring::host_name;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -5,7 +5,6 @@
 
 use super::error::NodeError;
 use super::parts::{count_keys, placed_by_log, redis_config, watch_partition};
-use super::wiring::{PoolAccess, Wiring};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_clock as clock;
 use quorate_clock::SteadyClock;
@@ -18,6 +17,7 @@ use quorate_store::link::ReplicaLink as _;
 use quorate_store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
 use quorate_store::{AnyStore, Owner};
 use quorate_telemetry::Metrics;
+use quorate_wiring::{PoolAccess, Wiring};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;

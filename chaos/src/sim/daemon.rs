@@ -3,7 +3,6 @@
 use super::consensus::AnyLog;
 use super::machine::Machine;
 use super::store::client::SimStore;
-use quorate::node::{PoolAccess, Wiring};
 use quorate_leases::{AnswerLog, LeaseLoop, LoggedStore};
 use quorate_limiter::{Core, Limiter};
 use quorate_quota::amount::{Micros, Tokens};
@@ -13,6 +12,7 @@ use quorate_replicas::{HostConfig, ReplicaStore};
 use quorate_store::accounts::AccountedStore as _;
 use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_telemetry::Metrics;
+use quorate_wiring::{PoolAccess, Wiring};
 use std::sync::Arc;
 
 #[derive(Clone)]

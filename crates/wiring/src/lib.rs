@@ -62,7 +62,7 @@ impl Wiring {
         }
     }
 
-    pub(super) fn of(config: &Config) -> Self {
+    pub fn of(config: &Config) -> Self {
         Self {
             region: config.region.clone(),
             unmatched_allowed: config.unmatched == Unmatched::Allow,
@@ -77,11 +77,11 @@ impl Wiring {
         }
     }
 
-    pub(super) fn region(&self) -> &RegionName {
+    pub fn region(&self) -> &RegionName {
         &self.region
     }
 
-    pub(super) fn admin_url(&self) -> &str {
+    pub fn admin_url(&self) -> &str {
         &self.admin_url
     }
 
@@ -145,7 +145,7 @@ impl Wiring {
 
 /// Without `redact_key_file` the key is the cluster's name, so anyone who knows that can guess redacted
 /// values.
-pub(super) fn redaction(config: &Config) -> Redaction {
+pub fn redaction(config: &Config) -> Redaction {
     let secret = config.redact_key.as_ref().map(Secret::expose);
     Redaction::new(config.redact.clone(), secret.unwrap_or(&config.cluster.name))
 }
@@ -159,7 +159,7 @@ fn admin_url(config: &Config) -> String {
     })
 }
 
-pub(super) fn host_name() -> String {
+pub fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").or_else(|_| std::env::var("HOSTNAME"));
     name.map_or_else(|_| "localhost".into(), |name| name.trim().into())
 }
