@@ -4,7 +4,6 @@
 //! closes. Load it with any client, and read its CPU time from `/proc/PID/stat`.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
-use quorate::server::{self, Decide, Listeners, Options, listen};
 use quorate_limiter::Funds;
 use quorate_limiter::calls::{Answer, Call, CallError};
 use quorate_quota::amount::{Rate, Scale, Tokens};
@@ -12,6 +11,7 @@ use quorate_quota::limit::{TokenBucket, Unit};
 use quorate_quota::matching::Request;
 use quorate_quota::policy::Mode;
 use quorate_quota::verdict::{ReportedLimit, Verdict};
+use quorate_server::{self as server, Decide, Listeners, Options, listen};
 use quorate_telemetry::Metrics;
 use std::io::Read as _;
 use std::net::SocketAddr;

@@ -4,7 +4,6 @@
 //! this module.
 #![allow(clippy::panic, reason = "a fuzz target reports a finding by panicking")]
 
-use crate::server::{grpc, http};
 use quorate_config as config;
 use quorate_limiter::Decide;
 use quorate_limiter::Funds;
@@ -14,6 +13,7 @@ use quorate_quota::customers::{Catalogue, Terms};
 use quorate_quota::matching::{Matcher, Request};
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_quota::verdict::Verdict;
+use quorate_server::{grpc, http};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -68,8 +68,9 @@ pub fn ratelimit(data: &[u8]) {
     let loaded = config::ratelimit_env::load(None, &variables.collect::<Vec<_>>());
     let Some(options) = loaded.ok().and_then(|(config, _)| config.ratelimit) else { return };
     let ready = tokio::sync::watch::channel(true).1;
-    let dialect = crate::server::ratelimit::Dialect::new(options, ready, Arc::default(), Arc::default());
-    let _ = futures::executor::block_on(crate::server::ratelimit::json::decide(&dialect, &StubLimiter, data));
+    let dialect = quorate_server::ratelimit::Dialect::new(options, ready, Arc::default(), Arc::default());
+    let _ =
+        futures::executor::block_on(quorate_server::ratelimit::json::decide(&dialect, &StubLimiter, data));
 }
 
 /// Reads a file of customers. Accepted limits must survive printing and parsing unchanged.
@@ -91,7 +92,7 @@ pub fn grpc(data: &[u8]) {
 
 /// Masks `:authority` in HTTP/2 frames. The result must not depend on how the bytes arrive.
 pub fn authority(data: &[u8]) {
-    use crate::server::authority::read_all;
+    use quorate_server::authority::read_all;
     let whole = read_all(data, data.len() + 100);
     assert!([1, 10, 37].into_iter().all(|step| read_all(data, step) == whole));
 }

@@ -38,6 +38,4 @@
 pub mod cli;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-pub mod gateway;
 pub mod node;
-pub mod server;

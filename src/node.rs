@@ -39,15 +39,15 @@ mod unused_files;
 pub use error::NodeError;
 pub use membership::raft_config;
 
-use crate::server::admin::HealthSource as _;
-use crate::server::listen::{bind, bind_for_callers};
-use crate::server::{self, Listeners, Server};
 use credentials::Credentials;
 use installation::InstallationGuard;
 use member::MemberDaemon;
 use parts::{Kind, Parts};
 use quorate_config::Config;
 use quorate_quota::policy::Policy;
+use quorate_server::admin::HealthSource as _;
+use quorate_server::listen::{bind, bind_for_callers};
+use quorate_server::{self as server, Listeners, Server};
 use replica::Replica;
 use role::Role;
 use standby::Standby;

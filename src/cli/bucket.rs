@@ -2,8 +2,8 @@
 
 use super::client::{self, Admin};
 use super::table::escaped;
-use crate::server::state::{BucketRegion, BucketReset, BucketView, ToppedUp};
 use quorate_quota::amount::Tokens;
+use quorate_server::state::{BucketRegion, BucketReset, BucketView, ToppedUp};
 use reqwest::{Method, RequestBuilder};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -1,8 +1,8 @@
 //! The HTTP client and shared flags of commands that talk to a daemon.
 
-use crate::server::admin::OPERATOR_HEADER;
 use anyhow::{Context as _, bail};
 use quorate_config::ConfigError;
+use quorate_server::admin::OPERATOR_HEADER;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::fmt::Write as _;

@@ -1,7 +1,7 @@
 //! `quorate clock`: sets cluster time back after a wrong clock.
 
 use super::client;
-use crate::server::state::{TimeSetBack, offset_text, span_text};
+use quorate_server::state::{TimeSetBack, offset_text, span_text};
 use reqwest::Method;
 use serde_json::json;
 use std::process::ExitCode;

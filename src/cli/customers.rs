@@ -7,7 +7,7 @@ pub mod offline;
 
 use super::client::{self, Admin};
 use super::table::{escaped, table};
-use crate::server::state::{CustomerActivity, CustomerPage, CustomerState, CustomersChanged};
+use quorate_server::state::{CustomerActivity, CustomerPage, CustomerState, CustomersChanged};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;

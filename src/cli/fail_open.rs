@@ -1,9 +1,9 @@
 //! `quorate fail-open`: lets one region decide alone while it is cut off.
 
 use super::client;
-use crate::server::admin::FAIL_OPEN_MAX;
-use crate::server::state::FailOpenState;
 use quorate_config::decode::duration;
+use quorate_server::admin::FAIL_OPEN_MAX;
+use quorate_server::state::FailOpenState;
 use reqwest::Method;
 use serde_json::json;
 use std::process::ExitCode;

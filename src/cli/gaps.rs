@@ -1,7 +1,7 @@
 //! `quorate gaps`: lists the times for which usage may be missing, and ends those that have no end.
 
 use super::client;
-use crate::server::state::{GapsEnded, UsageGap, UsagePage};
+use quorate_server::state::{GapsEnded, UsageGap, UsagePage};
 use reqwest::Method;
 use serde_json::json;
 use std::process::ExitCode;

@@ -2,11 +2,11 @@
 
 use super::client;
 use super::out::EXIT_NO;
-use crate::server::state::{RegionState, RegionStep, RegionsState, State};
 use anyhow::{Context as _, bail};
 use quorate_config as config;
 use quorate_quota::policy::STANDBY_SUFFIX;
 use quorate_raft::VOTERS_MAX;
+use quorate_server::state::{RegionState, RegionStep, RegionsState, State};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Polls `/v1/state` and prints it: in place on a terminal, otherwise one update after another.
 
 use super::client;
-use crate::server::state::State;
 use anyhow::{Context as _, bail};
+use quorate_server::state::State;
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
 use std::time::Duration;
 

@@ -3,12 +3,12 @@
 use super::client;
 use super::out::EXIT_NO;
 use super::screen::{self, Polling, rate};
-use crate::server::state::{
-    AMBIGUOUS_VERSION, CapState, PolicyState, RegionView, State, TrafficState, release_after_first,
-};
 use quorate_logging::text::printable;
 use quorate_quota::policy::STANDBY_SUFFIX;
 use quorate_raft::VOTERS_MAX;
+use quorate_server::state::{
+    AMBIGUOUS_VERSION, CapState, PolicyState, RegionView, State, TrafficState, release_after_first,
+};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::iter::repeat;

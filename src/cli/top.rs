@@ -2,8 +2,8 @@
 
 use super::client;
 use super::screen::{self, Polling, rate};
-use crate::server::state::{HotBucket, RegionView, State};
 use quorate_logging::text::printable;
+use quorate_server::state::{HotBucket, RegionView, State};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -147,7 +147,7 @@ fn truncate(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::state::HotRegion;
+    use quorate_server::state::HotRegion;
 
     fn state() -> State {
         let view = |reachable, age_ms| RegionView { reachable, age_ms, ..RegionView::default() };

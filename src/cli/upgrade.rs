@@ -2,7 +2,7 @@
 
 use super::client;
 use super::out::EXIT_NO;
-use crate::server::state::UpgradeStep;
+use quorate_server::state::UpgradeStep;
 use reqwest::{Method, StatusCode};
 use std::process::ExitCode;
 use std::time::Duration;

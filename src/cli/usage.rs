@@ -3,9 +3,9 @@
 use super::client::{self, Admin};
 use super::out::Stdout;
 use super::table::table;
-use crate::server::admin::{GAPS_HEADER, STALE_HEADER, UsageQuery};
-use crate::server::state::{UsageGap, UsagePage, UsageState};
 use anyhow::Context as _;
+use quorate_server::admin::{GAPS_HEADER, STALE_HEADER, UsageQuery};
+use quorate_server::state::{UsageGap, UsagePage, UsageState};
 use reqwest::Method;
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;

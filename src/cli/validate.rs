@@ -165,7 +165,7 @@ fn with_policies(file: &Path, root: &YamlNode, config: Config) -> Result<Content
         }
     }
     for problem in
-        config.gateway.iter().flat_map(|gateway| crate::gateway::check(gateway, &config.cluster.serving()))
+        config.gateway.iter().flat_map(|gateway| quorate_gateway::check(gateway, &config.cluster.serving()))
     {
         errors.push(&mark, "`policies` names a file that cannot be used", problem);
     }

@@ -2,7 +2,7 @@
 
 use super::client;
 use super::out::EXIT_NO;
-use crate::server::state::{GivenBack, WithheldList, WithholdingState};
+use quorate_server::state::{GivenBack, WithheldList, WithholdingState};
 use reqwest::Method;
 use serde_json::json;
 use std::process::ExitCode;

@@ -21,14 +21,6 @@ use super::member::MemberDaemon;
 use super::status::bucket::{bucket_view, find_bucket, parse_bucket_id, policy_id};
 use super::status::state::describe;
 use super::status::withheld::withheld_with_plans;
-use crate::server::admin::{
-    AdminSource, ApplyError, BucketError, EndGapsRequest, Feed, GiveBackRequest, PolicyChange, RegionAction,
-    ResetError, ResetRequest, SetBackRequest,
-};
-use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, GapsEnded, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
-    RegionsState, State, TimeSetBack, UpgradeStep, WithholdingState,
-};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -36,6 +28,14 @@ use futures::stream::BoxStream;
 use history::InForce;
 use policies::apply_policies;
 use quorate_config::former_wait;
+use quorate_server::admin::{
+    AdminSource, ApplyError, BucketError, EndGapsRequest, Feed, GiveBackRequest, PolicyChange, RegionAction,
+    ResetError, ResetRequest, SetBackRequest,
+};
+use quorate_server::state::{
+    AppliedPolicies, BucketReset, BucketView, GapsEnded, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
+    RegionsState, State, TimeSetBack, UpgradeStep, WithholdingState,
+};
 use regions::{list_regions, step_region};
 use resets::commit_reset;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! How full the caps are, for `quorate status` and the metrics.
 
-use crate::server::state::CapState;
 use arc_swap::ArcSwap;
 use quorate_config::CallerLimits;
 use quorate_limiter::Core;
 use quorate_pool::{CUSTOMERS_MAX, Pool};
 use quorate_raft::SharedPool;
+use quorate_server::state::CapState;
 use quorate_telemetry::metrics::CapLabel;
 use std::collections::VecDeque;
 use std::convert::Infallible;

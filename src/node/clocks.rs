@@ -8,11 +8,11 @@ pub mod file;
 use super::health::list;
 use super::member::MemberDaemon;
 use super::overview::STALE_AFTER;
-use crate::server::state::{ClockState, offset_text, span_text};
 use quorate_clock as clock;
 use quorate_pool::MemberPhase;
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::FAR_OFF;
+use quorate_server::state::{ClockState, offset_text, span_text};
 use std::collections::BTreeMap;
 
 /// This region's wall clock. `None` while it does not know cluster time.

@@ -1,11 +1,11 @@
 //! Certificates and tokens, which the daemon reloads when their files change and on SIGHUP.
 
 use super::expiries::Expiries;
-use crate::server::admin::Access;
-use crate::server::callers::{BearerTokens, CallerAuth, CallerTls};
 use quorate_config::{self as config, Config};
 use quorate_os::tls::{TlsError, TlsFiles, WatchedFiles};
 use quorate_raft::Raft;
+use quorate_server::admin::Access;
+use quorate_server::callers::{BearerTokens, CallerAuth, CallerTls};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;

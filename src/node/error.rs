@@ -1,8 +1,8 @@
 //! Errors at the start of a region.
 
 use super::credentials::CredentialError;
-use crate::server::ServerError;
 use quorate_raft::RaftError;
+use quorate_server::ServerError;
 use quorate_store::redis::RedisConfigError;
 
 /// Why a region could not start.

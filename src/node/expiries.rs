@@ -1,9 +1,9 @@
 //! When the certificates in use end.
 
-use crate::server::state::rfc3339;
 use quorate_clock as clock;
 use quorate_config::{Config, StoreConfig};
 use quorate_os::tls;
+use quorate_server::state::rfc3339;
 use quorate_telemetry::metrics::CertificateLabel;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -2,12 +2,12 @@
 
 use super::member::MemberDaemon;
 use super::overview::now_ms;
-use crate::server::state::FailOpenOrder;
 use quorate_clock as clock;
 use quorate_limiter::faults::{Opening, Openings};
 use quorate_os::durable;
 use quorate_pool::{Op, ResetNote};
 use quorate_quota::amount::Micros;
+use quorate_server::state::FailOpenOrder;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};

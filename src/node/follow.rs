@@ -1,14 +1,14 @@
 //! A member follows its gateway: it proposes the gateway's changes, and reports how regions differ.
 
 use super::member::MemberDaemon;
-use crate::gateway::merge::{self, Proposal, Recorded};
-use crate::gateway::{Followed, Follower, SourceState, blocking};
-use crate::server::state::GatewayState;
 use quorate_clock as clock;
+use quorate_gateway::merge::{self, Proposal, Recorded};
+use quorate_gateway::{Followed, Follower, SourceState, blocking};
 use quorate_pool::{
     ChangeNote, FollowGateway, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, Pool, SetPolicies, compress,
 };
 use quorate_raft::{ENTRY_BYTES_MAX, ProposeError};
+use quorate_server::state::GatewayState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

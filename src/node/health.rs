@@ -5,10 +5,10 @@
 
 use super::clocks::{self, WallClocks};
 use super::member::MemberDaemon;
-use crate::server::state::Degradation;
 use quorate_pool::{FEATURE_LEVEL, MemberPhase, PEER_LEVEL_MIN, WithheldBy};
 use quorate_quota::policy::OnStoreFailure;
 use quorate_raft::{PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
+use quorate_server::state::Degradation;
 use quorate_telemetry::metrics::CauseLabel;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,12 +2,12 @@
 
 use super::credentials::Credentials;
 use super::error::NodeError;
-use crate::server::listen::bind;
-use crate::server::{ServerError, admin};
 use quorate_config::Config;
 use quorate_pool::FEATURE_LEVEL;
 use quorate_quota::policy::Policy;
 use quorate_raft::{self as raft, Raft, RaftConfig, Role};
+use quorate_server::listen::bind;
+use quorate_server::{ServerError, admin};
 use quorate_wiring as wiring;
 use std::cmp::Reverse;
 use std::net::{SocketAddr, TcpListener};

@@ -9,10 +9,10 @@ pub mod journal;
 mod outcomes;
 pub mod report;
 
-use crate::server::admin::Feed;
-use crate::server::state::{Event, HistoriesState, PeerReport};
 use history::History;
 use journal::EventLog;
+use quorate_server::admin::Feed;
+use quorate_server::state::{Event, HistoriesState, PeerReport};
 use quorate_telemetry::wall_clock;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Publishes and logs whether the daemon is ready.
 
 use super::role::Role;
-use crate::server::FIRST_ACCEPT_DELAY_MAX;
-use crate::server::admin::HealthSource as _;
+use quorate_server::FIRST_ACCEPT_DELAY_MAX;
+use quorate_server::admin::HealthSource as _;
 use quorate_store::AnyStore;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -4,14 +4,14 @@ use super::member::MemberDaemon;
 use super::parts::Parts;
 use super::replica::Replica;
 use super::{membership, standalone};
-use crate::server::admin::{self, HealthSource, MetricsFormat};
-use crate::server::listen::Listener;
-use crate::server::state::Degradation;
-use crate::server::{Listeners, Server, ServerError};
 use axum::Router;
 use quorate_leases::LoggedStore;
 use quorate_limiter::{BacklogFile, Limiter};
 use quorate_raft::Raft;
+use quorate_server::admin::{self, HealthSource, MetricsFormat};
+use quorate_server::listen::Listener;
+use quorate_server::state::Degradation;
+use quorate_server::{Listeners, Server, ServerError};
 use std::sync::Arc;
 use tokio::sync::watch;
 

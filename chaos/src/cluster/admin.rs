@@ -2,8 +2,8 @@
 
 use crate::workload::{Load, client};
 use anyhow::{Context as _, bail};
-use quorate::server::admin::BATCH_MAX;
-use quorate::server::state::{AppliedPolicies, BucketView, RegionStep, RegionsState, State};
+use quorate_server::admin::BATCH_MAX;
+use quorate_server::state::{AppliedPolicies, BucketView, RegionStep, RegionsState, State};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::time::Duration;

@@ -4,8 +4,8 @@ use super::admin::Admin;
 use super::sync::lock;
 use crate::oracle::PoolSample;
 use crate::workload::{Load, Recorder};
-use quorate::server::state::{BucketView, State};
 use quorate_quota::amount::{Rate, Tokens};
+use quorate_server::state::{BucketView, State};
 use std::sync::Mutex;
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use crate::invariants::usage_exact;
 use crate::judge::AGREE_WITHIN;
 use crate::oracle::{Account, History, Usage};
 use anyhow::Context as _;
-use quorate::server::state::UsageState;
+use quorate_server::state::UsageState;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;

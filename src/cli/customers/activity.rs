@@ -1,7 +1,7 @@
 //! A customer's balances and denials, for a terminal.
 
 use crate::cli::table::{escaped, table};
-use crate::server::state::{Balance, CustomerActivity, DenialCount};
+use quorate_server::state::{Balance, CustomerActivity, DenialCount};
 
 pub(super) const LAST_HOUR: &str = "in the last hour";
 

@@ -2,8 +2,8 @@
 
 use crate::cli::client;
 use crate::cli::out::{EXIT_ERROR, EXIT_NO};
-use crate::server::state::AppliedPolicies;
 use anyhow::{Context as _, bail};
+use quorate_server::state::AppliedPolicies;
 use reqwest::StatusCode;
 use serde_json::Value;
 use std::io::{self, IsTerminal as _};
@@ -209,7 +209,7 @@ fn refusals(file: &Path, body: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::state::PolicyChangeState;
+    use quorate_server::state::PolicyChangeState;
 
     #[test]
     fn the_summary_names_changed_policies() {

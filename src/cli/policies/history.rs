@@ -2,9 +2,9 @@
 
 use super::change::names;
 use crate::cli::client;
-use crate::server::state::{HistoryEntry, PolicyHistory, PolicyVersion};
 use anyhow::{Context as _, bail};
 use quorate_logging::text::printable;
+use quorate_server::state::{HistoryEntry, PolicyHistory, PolicyVersion};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 

@@ -4,16 +4,16 @@ use super::customers::time_text;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{bucket_view, size};
 use crate::node::status::denials;
-use quorate_pool::{Pool, UsageRow};
-use crate::server::admin::TimeRange;
-use crate::server::state::{Balance, CustomerActivity};
 use futures::future::join_all;
+use quorate_pool::{Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::bucket_of;
 use quorate_quota::policy::{Policy, ValueMatch};
 use quorate_quota::redaction::Redaction;
+use quorate_server::admin::TimeRange;
+use quorate_server::state::{Balance, CustomerActivity};
 use std::collections::BTreeMap;
 
 /// The most buckets of one policy in an answer.

@@ -6,27 +6,27 @@ use super::usage::Selection;
 use super::{activity, subscriptions};
 use crate::node::member::MemberDaemon;
 use crate::node::status::denials;
-use quorate_pool::{
-    CUSTOMERS_MAX, CustomerChange, CustomerEvent, CustomerEventKind, CustomerRefusal, Op, PolicyOutcome,
-    SetCustomers,
-};
-use crate::server::admin::{
-    ApplyError, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, Expected, ResetError,
-    SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
-};
-use crate::server::state::{
-    CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, ToppedUp, rfc3339,
-};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_config::ValueError;
 use quorate_config::customers::{FieldError, patched, to_json, to_text};
 use quorate_config::error::excerpt;
+use quorate_pool::{
+    CUSTOMERS_MAX, CustomerChange, CustomerEvent, CustomerEventKind, CustomerRefusal, Op, PolicyOutcome,
+    SetCustomers,
+};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Terms};
 use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
+use quorate_server::admin::{
+    ApplyError, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, Expected, ResetError,
+    SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
+};
+use quorate_server::state::{
+    CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, ToppedUp, rfc3339,
+};
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use tokio::time::Instant;

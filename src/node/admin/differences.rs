@@ -2,12 +2,12 @@
 
 use crate::node::status::layouts;
 use crate::node::status::text::guarantee_text;
-use quorate_pool::{LayoutChange, Withholding};
-use crate::server::state::{LayoutChangeState, PolicyChangeState, WithheldState};
 use quorate_config as config;
+use quorate_pool::{LayoutChange, Withholding};
 use quorate_quota::amount::{Scale, TOKENS_MAX};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{KeyMatch, Policy};
+use quorate_server::state::{LayoutChangeState, PolicyChangeState, WithheldState};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 

@@ -5,14 +5,14 @@ use crate::node::fail_open::{OrderBook, enforce, inherit};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
-use crate::server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
-use crate::server::state::{FailOpenOrder, FailOpenState, rfc3339};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_config::error::excerpt;
 use quorate_limiter::Core;
 use quorate_pool::ResetNote;
 use quorate_quota::policy::{Mode, Policy};
+use quorate_server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
+use quorate_server::state::{FailOpenOrder, FailOpenState, rfc3339};
 
 /// The most orders at a time. Replicas read them every second.
 const ORDERS_MAX: usize = 64;

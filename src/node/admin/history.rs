@@ -2,11 +2,11 @@
 
 use super::differences::Differences;
 use crate::node::member::MemberDaemon;
-use quorate_pool::{GatewayConfig, Trail};
-use crate::server::admin::ApplyError;
-use crate::server::state::{HistoryEntry, PolicyHistory, PolicyVersion, rfc3339};
 use quorate_config::{self as config, former_wait};
+use quorate_pool::{GatewayConfig, Trail};
 use quorate_quota::policy::Policy;
+use quorate_server::admin::ApplyError;
+use quorate_server::state::{HistoryEntry, PolicyHistory, PolicyVersion, rfc3339};
 use std::collections::HashMap;
 use std::sync::Arc;
 

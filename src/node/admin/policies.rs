@@ -4,12 +4,10 @@ use super::differences::Differences;
 use super::history::InForce;
 use super::own_limits;
 use super::proposal::{apply_error, catch_up, check_level, note};
-use crate::gateway::blocking;
 use crate::node::member::MemberDaemon;
-use crate::server::admin::{ApplyError, PolicyChange};
-use crate::server::state::AppliedPolicies;
 use quorate_clock as clock;
 use quorate_config as config;
+use quorate_gateway::blocking;
 use quorate_pool::{
     ChangeNote, ChangePreview, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies,
     Withholding, compress,
@@ -17,6 +15,8 @@ use quorate_pool::{
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_raft::ENTRY_BYTES_MAX;
+use quorate_server::admin::{ApplyError, PolicyChange};
+use quorate_server::state::AppliedPolicies;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! Helpers for the admin operations that go through the log.
 
 use crate::node::member::MemberDaemon;
-use crate::server::admin::ApplyError;
 use quorate_clock as clock;
 use quorate_pool::{ChangeNote, Op, PEER_LEVEL_MIN};
 use quorate_raft::ProposeError;
+use quorate_server::admin::ApplyError;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -4,10 +4,10 @@ use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::policy_id;
 use crate::node::status::withheld::withheld_with_plans;
-use crate::server::admin::{ApplyError, GiveBackRequest};
-use crate::server::state::{GivenBack, UpgradeStep};
 use quorate_pool::{FEATURE_LEVEL, GiveBack, Op, PolicyOutcome};
 use quorate_raft::ProposeError;
+use quorate_server::admin::{ApplyError, GiveBackRequest};
+use quorate_server::state::{GivenBack, UpgradeStep};
 use tokio::time::Instant;
 
 pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Result<GivenBack, ApplyError> {

@@ -6,13 +6,13 @@
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up};
 use crate::node::member::MemberDaemon;
 use crate::node::status::text::standing;
-use crate::server::admin::{ApplyError, RegionAction};
-use crate::server::state::{RegionState, RegionStep, RegionsState};
 use quorate_config as config;
 use quorate_pool::{AddRegion, Member, MemberPhase, NAMES_MAX, Op, PolicyOutcome, REGIONS_MAX, RemoveRegion};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::RegionName;
 use quorate_raft::{MemberError, MemberStatus, RaftStatus};
+use quorate_server::admin::{ApplyError, RegionAction};
+use quorate_server::state::{RegionState, RegionStep, RegionsState};
 use tokio::time::Instant;
 
 /// The members, with the progress of any pending change.

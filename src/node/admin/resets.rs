@@ -4,14 +4,14 @@ use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
 use quorate_pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
-use crate::server::admin::{ApplyError, ResetError, ResetRequest};
-use crate::server::state::BucketReset;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::bucket_of;
 use quorate_quota::policy::{Mode, Policy};
+use quorate_server::admin::{ApplyError, ResetError, ResetRequest};
+use quorate_server::state::BucketReset;
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -1,12 +1,12 @@
 //! Finds customers by a part of their name, and ranks them. Free users are known by their usage.
 
 use quorate_pool::{Usage, UsageRow};
-use crate::server::admin::{CustomerSearch, SearchOrder};
-use crate::server::state::{CustomerMatch, CustomerMatches, QuotaUse};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, CustomerId, Plan, Terms};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::Policy;
+use quorate_server::admin::{CustomerSearch, SearchOrder};
+use quorate_server::state::{CustomerMatch, CustomerMatches, QuotaUse};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

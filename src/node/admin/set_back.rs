@@ -4,12 +4,12 @@ use super::customers::time_text;
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
 use crate::node::clocks::WallClocks;
 use crate::node::member::MemberDaemon;
-use crate::server::admin::{ApplyError, SetBackRequest};
-use crate::server::state::TimeSetBack;
 use quorate_clock as clock;
 use quorate_pool::{Op, PolicyOutcome, Pool, SetBack, WrongTime};
 use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;
+use quorate_server::admin::{ApplyError, SetBackRequest};
+use quorate_server::state::TimeSetBack;
 use tokio::time::Instant;
 
 pub async fn set_back(daemon: &MemberDaemon, request: SetBackRequest) -> Result<TimeSetBack, ApplyError> {

@@ -1,6 +1,6 @@
 //! The last five minutes of traffic of the busiest policies, by region.
 
-use crate::server::state::{HistoriesState, HistoryState, RateState, SeriesState};
+use quorate_server::state::{HistoriesState, HistoryState, RateState, SeriesState};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Samples per step. Samples are a second apart.

@@ -1,6 +1,6 @@
 //! The event journal: the differences between successive observations of the cluster, as messages.
 
-use crate::server::state::{Event, rfc3339};
+use quorate_server::state::{Event, rfc3339};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -53,7 +53,7 @@ pub struct Observed {
 pub struct ObservedRegion {
     /// True for the observing region.
     pub me: bool,
-    /// See [`crate::server::state::RegionView::standing`].
+    /// See [`quorate_server::state::RegionView::standing`].
     pub standing: String,
     pub epoch: u64,
     /// True if the region answers pings.

@@ -1,7 +1,7 @@
 //! The lawful requests that each policy has lately denied.
 
-use crate::server::state::RateState;
 use quorate_quota::amount::Micros;
+use quorate_server::state::RateState;
 use quorate_telemetry::metrics::Outcomes;
 use std::collections::{BTreeMap, VecDeque};
 

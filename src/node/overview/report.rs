@@ -2,12 +2,12 @@
 
 use super::decisions::RecentDecisions;
 use super::outcomes::RecentOutcomes;
-use crate::server::state::{
-    PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RequestRates,
-};
 use quorate_limiter::meter::{MeterReading, per_second};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_server::state::{
+    PEER_REPORT_BYTES_MAX, PeerBucket, PeerHotBucket, PeerReport, RateState, RegionReport, RequestRates,
+};
 use quorate_telemetry::metrics::Outcomes;
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,8 +1,8 @@
 //! Gives a standalone daemon's limiter its policies, as the lease loop does for a member.
 
 use super::time::RedisTime;
-use crate::gateway::{Followed, Follower};
 use quorate_config::{Config, GatewaySource, Unmatched};
+use quorate_gateway::{Followed, Follower};
 use quorate_limiter::Core;
 use quorate_limiter::active::{ActivePolicies, ActivePolicy};
 use quorate_limiter::overrides::upgraded_at;

@@ -3,8 +3,6 @@
 use super::ledger::{PoolAtTime, ledger_state, window_state};
 use crate::node::member::MemberDaemon;
 use crate::node::overview::report::BUCKETS_MAX;
-use crate::server::admin::BucketError;
-use crate::server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
 use quorate_clock as clock;
 use quorate_limiter::active::ActivePolicy;
 use quorate_limiter::meter::MeterReading;
@@ -15,6 +13,8 @@ use quorate_quota::calendar::Window;
 use quorate_quota::limit::Amount;
 use quorate_quota::matching::{CHARGES_MAX, bucket_of};
 use quorate_quota::policy::RegionName;
+use quorate_server::admin::BucketError;
+use quorate_server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
 use quorate_store::{Charge, ChargeWindow, RegionStore as _, Store as _, Take};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, HashMap};

@@ -5,14 +5,14 @@ use super::ledger::{PoolAtTime, ledger_state};
 use super::text::standing;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::{OverviewData, STALE_AFTER};
-use crate::server::state::{
-    HotBucket, HotRegion, LeasedState, LedgerState, OwnLimit, PeerHotBucket, PeerReport, RegionReport,
-    RegionView, ShareState, State, TrafficState, release_after_first,
-};
 use quorate_pool::{Member, MemberPhase, PolicyView, Pool, RegionId};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Share;
 use quorate_raft::RaftStatus;
+use quorate_server::state::{
+    HotBucket, HotRegion, LeasedState, LedgerState, OwnLimit, PeerHotBucket, PeerReport, RegionReport,
+    RegionView, ShareState, State, TrafficState, release_after_first,
+};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// This many of the busiest buckets are always listed.

@@ -1,8 +1,8 @@
 //! Says where lawful requests are being denied, and what an operator can do about it.
 
 use crate::node::health::list;
-use crate::server::state::{LawfulDenials, RegionView, State};
 use quorate_quota::verdict::Reason;
+use quorate_server::state::{LawfulDenials, RegionView, State};
 use std::collections::BTreeMap;
 
 /// A smaller share of a policy's lawful requests is only counted.

@@ -2,7 +2,7 @@
 
 use crate::node::member::MemberDaemon;
 use quorate_pool::LayoutChange;
-use crate::server::state::LayoutChangeState;
+use quorate_server::state::LayoutChangeState;
 
 /// The most that `/v1/state` names.
 const SHOWN: usize = 20;

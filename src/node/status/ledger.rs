@@ -1,11 +1,11 @@
 //! Converts the pool's ledgers and lease records into admin types.
 
 use quorate_pool::{LeaseRecord, LedgerBalance, Pool, RegionId};
-use crate::server::state::{LeaseState, LeasedState, LedgerState, WindowState};
 use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::policy::RegionName;
+use quorate_server::state::{LeaseState, LeasedState, LedgerState, WindowState};
 
 /// The pool at an estimated Raft time.
 pub struct PoolAtTime<'a> {

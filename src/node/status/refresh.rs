@@ -10,13 +10,13 @@ use crate::node::gauges;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::history::Sample;
 use crate::node::overview::{OverviewData, STALE_AFTER, now_ms, report};
-use crate::server::state::{PeerReport, RateState, StatusQuery};
 use quorate_clock as clock;
 use quorate_limiter::denial_log::Minute;
 use quorate_limiter::meter::MeterReading;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
 use quorate_replicas::take_outcomes;
+use quorate_server::state::{PeerReport, RateState, StatusQuery};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +68,7 @@ pub async fn run(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>)
                 update_journal(&daemon);
                 saver.step(&daemon).await;
                 if due && daemon.overview().feed.has_readers() {
-                    daemon.overview().feed.publish(crate::server::admin::document(&describe(&daemon)));
+                    daemon.overview().feed.publish(quorate_server::admin::document(&describe(&daemon)));
                 }
             }
         }

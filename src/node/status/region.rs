@@ -3,8 +3,8 @@
 use crate::node::clocks;
 use crate::node::member::MemberDaemon;
 use crate::node::standby::StandbyStore;
-use crate::server::state::{RegionReport, ReplicaView, StoreState};
 use quorate_replicas::KnownReplica;
+use quorate_server::state::{RegionReport, ReplicaView, StoreState};
 use quorate_store::{AnyStore, RegionStore as _};
 
 /// The most replicas that a report lists. Reports travel between regions every second.

@@ -7,12 +7,12 @@ use super::text::{guarantee_text, on_store_failure};
 use super::withheld::withheld;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
-use crate::server::state::{BucketState, PeerState, PolicyState, RaftState, State};
 use quorate_clock as clock;
 use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Tokens;
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::Policy;
+use quorate_server::state::{BucketState, PeerState, PolicyState, RaftState, State};
 use std::collections::BTreeMap;
 
 /// The most buckets in `/v1/state`.

@@ -1,9 +1,9 @@
 //! Describes the pool's recent changes of policies and customers, and its resets, for the event journal.
 
 use crate::node::overview::now_ms;
-use crate::server::state::rfc3339;
 use quorate_config::error::excerpt;
 use quorate_pool::{ChangeNote, CustomerEvent, CustomerEventKind, Pool, ResetNote};
+use quorate_server::state::rfc3339;
 use std::collections::BTreeMap;
 
 /// An event that a region notices later than this says when it happened.

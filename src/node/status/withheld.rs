@@ -1,9 +1,9 @@
 //! What the quotas withhold, as operators read it.
 
 use crate::node::member::MemberDaemon;
-use crate::server::state::{WithheldOfPlan, WithholdingCause, WithholdingState};
 use quorate_pool::{PlanWithholding, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
+use quorate_server::state::{WithheldOfPlan, WithholdingCause, WithholdingState};
 use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::{BTreeMap, BTreeSet};
 

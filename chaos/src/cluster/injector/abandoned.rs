@@ -6,7 +6,7 @@ use super::reconfigure::Reconfigurer;
 use crate::cluster::scenario::MemberChange;
 use crate::cluster::testbed::Testbed;
 use anyhow::ensure;
-use quorate::server::state::RegionState;
+use quorate_server::state::RegionState;
 use rustix::process::Signal;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

@@ -3,11 +3,11 @@
 use crate::node::admin::customers::time_text;
 use crate::node::admin::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
-use quorate_pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
-use crate::server::admin::{ApplyError, EndGapsRequest, UsageQuery};
-use crate::server::state::{GapsEnded, UsageGap};
 use quorate_config::error::excerpt;
+use quorate_pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
 use quorate_quota::amount::Micros;
+use quorate_server::admin::{ApplyError, EndGapsRequest, UsageQuery};
+use quorate_server::state::{GapsEnded, UsageGap};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 

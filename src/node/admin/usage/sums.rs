@@ -1,8 +1,8 @@
 //! Adds rows of usage up, by policy and by chosen keys.
 
 use quorate_pool::UsageRow;
-use crate::server::state::UsageState;
 use quorate_quota::bucket::BucketId;
+use quorate_server::state::UsageState;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 

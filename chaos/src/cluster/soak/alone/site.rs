@@ -7,7 +7,7 @@ use crate::cluster::redis::Redis;
 use crate::cluster::scenario::{Persistence, RestartWith};
 use crate::workload::client;
 use anyhow::{Context as _, bail, ensure};
-use quorate::server::state::UsagePage;
+use quorate_server::state::UsagePage;
 use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

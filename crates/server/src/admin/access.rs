@@ -1,0 +1,180 @@
+//! Authorizes requests to the admin listener: changes by bearer token or else by a local origin, and reads by
+//! the host that they name, or by token too.
+
+use crate::browser;
+use crate::callers::bearer;
+use crate::problem::Problem;
+use arc_swap::ArcSwapOption;
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::Response;
+use quorate_config::{Config, Secret};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// Authorizes requests. Clones share one token, which can be replaced at run time.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    token: Arc<ArcSwapOption<Secret>>,
+    back_office: Arc<ArcSwapOption<Secret>>,
+    hosts: Arc<BTreeSet<Arc<str>>>,
+    redacted_keys: Arc<BTreeSet<Arc<str>>>,
+    has_tls: bool,
+    reads_need_token: bool,
+}
+
+impl Access {
+    /// Requires this bearer token. Without one, only clients on this machine may make changes.
+    #[must_use]
+    pub fn new(token: Option<Secret>) -> Self {
+        Self { token: Arc::new(ArcSwapOption::from_pointee(token)), ..Self::default() }
+    }
+
+    /// The rules of a region file.
+    #[must_use]
+    pub fn of(config: &Config) -> Self {
+        Self {
+            hosts: Arc::new(config.admin_hosts.clone()),
+            redacted_keys: Arc::new(config.redact.clone()),
+            has_tls: config.admin_tls.is_some(),
+            reads_need_token: config.admin_reads_need_token,
+            ..Self::new(config.admin_token.clone())
+        }
+    }
+
+    /// Checks that the client may look a bucket up. The answer has the bucket's id, which would confirm a
+    /// guess of a redacted value.
+    pub(super) fn check_lookup(
+        &self,
+        peer: IpAddr,
+        headers: &HeaderMap,
+        values: &[(String, String)],
+    ) -> Result<(), Problem> {
+        let redacted = values.iter().find(|(key, _)| self.redacted_keys.contains(key.as_str()));
+        let Some((key, _)) = redacted else { return Ok(()) };
+        self.check(peer, headers).map_err(|problem| {
+            let hint = "give it with --token-file, or under \"Allow changes\" in the console";
+            Problem::new(
+                problem.status(),
+                format!("`{key}` is redacted, so a lookup needs the admin token; {hint}"),
+            )
+        })
+    }
+
+    /// Whether the request's host rules out DNS rebinding. Under TLS, the browser checks the name itself.
+    /// Other machines use names that the daemon cannot know, unless `admin_hosts` lists them.
+    fn allows_host(&self, peer: IpAddr, headers: &HeaderMap) -> bool {
+        let is_checked = !self.hosts.is_empty() || !self.has_tls && peer.to_canonical().is_loopback();
+        !is_checked
+            || browser::host_is(headers, |name| browser::is_private(name) || self.hosts.contains(name))
+            || self.check_back_office(peer, headers).is_ok()
+    }
+
+    /// Replaces the token.
+    pub fn set(&self, token: Secret) {
+        self.token.store(Some(Arc::new(token)));
+    }
+
+    /// Replaces the token that is good only for customers and usage.
+    pub fn set_back_office(&self, token: Option<Secret>) {
+        self.back_office.store(token.map(Arc::new));
+    }
+
+    pub(super) fn is_back_office(&self, headers: &HeaderMap) -> bool {
+        let token = self.back_office.load();
+        token
+            .as_deref()
+            .zip(bearer(headers))
+            .is_some_and(|(token, sent)| constant_time_eq(sent, token.expose().as_bytes()))
+    }
+
+    /// Checks that the client may change customers.
+    pub(super) fn check_back_office(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
+        if self.is_back_office(headers) { Ok(()) } else { self.check(peer, headers) }
+    }
+
+    /// Checks that the client may read customers and usage.
+    pub(super) fn check_reader(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
+        if self.requires_token() { self.check_back_office(peer, headers) } else { Ok(()) }
+    }
+
+    pub(super) fn requires_token(&self) -> bool {
+        self.token.load().is_some()
+    }
+
+    /// Checks that the client may make changes.
+    pub(super) fn check(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
+        let token = self.token.load();
+        let Some(token) = token.as_deref() else {
+            // A loopback peer may be a browser that runs a foreign page.
+            let is_local =
+                peer.to_canonical().is_loopback() && browser::host_is(headers, browser::is_loopback);
+            if is_local && browser::is_same_origin(headers) {
+                return Ok(());
+            }
+            let detail = "changes from other machines need a token: set `admin_token_file`, or make them on the daemon's own host or in its container";
+            return Err(Problem::new(StatusCode::FORBIDDEN, detail));
+        };
+        match bearer(headers) {
+            Some(sent) if constant_time_eq(sent, token.expose().as_bytes()) => Ok(()),
+            Some(_) if self.is_back_office(headers) => Err(Problem::new(
+                StatusCode::FORBIDDEN,
+                "the back office's token is only for customers and usage; send the admin token",
+            )),
+            Some(_) => Err(Problem::new(StatusCode::UNAUTHORIZED, "the bearer token is not the right one")),
+            None => Err(Problem::new(
+                StatusCode::UNAUTHORIZED,
+                "send `Authorization: Bearer <admin token>`, or give the command --token-file",
+            )),
+        }
+    }
+}
+
+/// Refuses requests for a foreign host. Probes are exempt, because load balancers send any name.
+pub(super) async fn check_host(
+    State(access): State<Access>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    // HTTP/2 has `:authority` in place of `Host`.
+    if let Some(Ok(host)) = request.uri().authority().map(|host| HeaderValue::from_str(host.as_str())) {
+        request.headers_mut().entry(header::HOST).or_insert(host);
+    }
+    // A local agent may scrape under the machine's public name. Unlike a browser, it names no language.
+    let is_scrape =
+        request.uri().path() == "/metrics" && !request.headers().contains_key(header::ACCEPT_LANGUAGE);
+    if matches!(request.uri().path(), "/healthz" | "/readyz")
+        || is_scrape && access.hosts.is_empty()
+        || access.allows_host(peer.ip(), request.headers())
+    {
+        return Ok(next.run(request).await);
+    }
+    let detail =
+        "Host: this listener does not know that name; use its address, or add the name to `admin_hosts`";
+    Err(Problem::new(StatusCode::FORBIDDEN, detail))
+}
+
+/// With `admin_reads_need_token`, only probes and the console's own files are served without a token.
+pub(super) async fn check_reading(
+    State(access): State<Access>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let path = request.uri().path();
+    let is_public =
+        matches!(path, "/healthz" | "/readyz" | "/" | "/console") || path.starts_with("/console/");
+    if access.reads_need_token && !is_public {
+        access.check_back_office(peer.ip(), request.headers())?;
+    }
+    Ok(next.run(request).await)
+}
+
+/// The time does not depend on where the inputs differ, so a token cannot be guessed byte by byte.
+fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
+    let differences = a.iter().zip(b).fold(0, |all, (x, y)| std::hint::black_box(all | (x ^ y)));
+    a.len() == b.len() && differences == 0
+}

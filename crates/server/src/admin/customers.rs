@@ -1,0 +1,368 @@
+//! `/v1/customers`. With the search, top-ups and `/v1/usage` it is all that the back office's token may use.
+
+use super::access::Access;
+use super::handler::{bad_request, checked_reason, expected_version, flag, read, refusal, requester};
+use super::search::{self, CustomerSearch, SearchWalk};
+use super::source::{ApplyError, ResetError};
+use super::subscriptions;
+use super::usage::{self, UsageQuery, UsageScan};
+use crate::problem::{BodyError, Problem, child};
+use crate::state::{CustomerActivity, CustomerPage, CustomerState, CustomersChanged, ToppedUp};
+use axum::extract::{ConnectInfo, Path, Query, State};
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use quorate_config::customers::{FieldError, Fields, time};
+use quorate_config::error::{did_you_mean, excerpt};
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::NAME_BYTES_MAX;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::Value;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// The most customers in one request.
+pub const BATCH_MAX: usize = 2_000;
+pub(super) const PAGE_DEFAULT: usize = 1_000;
+pub(super) const PAGE_MAX: usize = 10_000;
+/// How many walks over a whole table may run at once. Each takes a core.
+const SCANS_MAX: usize = 1;
+
+/// The customers and their usage, as a member's admin listener sees them.
+pub trait CustomerSource: Send + Sync + 'static {
+    /// # Errors
+    /// There is no such customer.
+    fn customer(&self, name: &str) -> Result<CustomerState, ApplyError>;
+
+    /// Up to `limit` customers that follow the cursor `after`. It may take as long as a walk over all.
+    ///
+    /// # Errors
+    /// The cursor is invalid.
+    fn customers(
+        &self,
+        plan: Option<&str>,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<CustomerPage, ApplyError>;
+
+    /// Asks all regions for their denials, and copies what the search needs.
+    fn search(&self, search: CustomerSearch) -> BoxFuture<'_, SearchWalk>;
+
+    /// Makes all changes or none.
+    fn edit(
+        &self,
+        edits: Vec<CustomerEdit>,
+        options: WriteOptions,
+    ) -> BoxFuture<'_, Result<CustomersChanged, CustomerError>>;
+
+    fn top_up(&self, request: TopUpRequest) -> BoxFuture<'_, Result<ToppedUp, ResetError>>;
+
+    /// Ends the customer's running calendar windows and anchors new ones now, once for an `id`.
+    fn restart<'a>(
+        &'a self,
+        name: &'a str,
+        id: String,
+        options: WriteOptions,
+    ) -> BoxFuture<'a, Result<(), ApplyError>>;
+
+    /// Asks all regions about a name, which need not be registered. An open `range` means the last hour.
+    fn activity<'a>(
+        &'a self,
+        name: &'a str,
+        range: TimeRange,
+    ) -> BoxFuture<'a, Result<CustomerActivity, ApplyError>>;
+
+    /// A copy of the usage that the query selects.
+    ///
+    /// # Errors
+    /// The query names something that has no usage.
+    fn usage(&self, query: UsageQuery) -> Result<Box<dyn UsageScan>, ApplyError>;
+}
+
+/// The parameters `from` and `to`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TimeRange {
+    pub from: Option<Micros>,
+    pub to: Option<Micros>,
+}
+
+impl TimeRange {
+    pub(super) fn of(query: &[(String, String)]) -> Result<Self, Problem> {
+        let time = |name| {
+            parameter(query, name)
+                .map(time)
+                .transpose()
+                .map_err(|error| bad_request(format!("{name}: {error}")))
+        };
+        let (from, to) = (time("from")?, time("to")?);
+        if from.zip(to).is_some_and(|(from, to)| from > to) {
+            return Err(bad_request("from: is later than `to`; swap them".to_owned()));
+        }
+        Ok(Self { from, to })
+    }
+
+    /// Whether neither is given.
+    #[must_use]
+    pub fn is_open(self) -> bool {
+        self.from.or(self.to).is_none()
+    }
+}
+
+/// A change of one customer.
+#[derive(Clone, Debug)]
+pub struct CustomerEdit {
+    pub name: String,
+    /// The fields to set. `None` removes the customer.
+    pub fields: Option<Value>,
+    /// The other fields stay as they are.
+    pub keeps_others: bool,
+    pub expected: Expected,
+}
+
+/// The state in which a customer must be for a change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expected {
+    Any,
+    Present,
+    /// That of an unknown customer is 0.
+    Revision(u64),
+}
+
+#[derive(Clone, Debug)]
+pub struct WriteOptions {
+    pub by: String,
+    pub reason: String,
+    pub dry_run: bool,
+}
+
+/// Why customers were not changed.
+#[derive(Debug)]
+pub enum CustomerError {
+    /// Each fault with the index of its edit.
+    Invalid(Vec<(usize, FieldError)>),
+    /// The customer has this revision, and not the expected one.
+    Changed(u64),
+    Apply(ApplyError),
+}
+
+#[derive(Clone, Debug)]
+pub struct TopUpRequest {
+    pub policy: String,
+    /// The descriptor's entries.
+    pub values: Vec<(String, String)>,
+    /// A negative one takes top-ups back.
+    pub amount: i64,
+    pub id: String,
+    pub by: String,
+    pub reason: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Batch {
+    #[schemars(with = "Vec<Fields>", length(max = BATCH_MAX), transform = require_names)]
+    customers: Vec<Value>,
+}
+
+fn require_names(customers: &mut schemars::Schema) {
+    let named = serde_json::json!({ "required": ["name"], "properties": { "name": Fields::name_schema() } });
+    if let Some(items) = customers.get_mut("items") {
+        *items = serde_json::json!({ "allOf": [items.take(), named] });
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct BackOffice {
+    pub source: Arc<dyn CustomerSource>,
+    pub access: Access,
+    scans: Arc<Semaphore>,
+}
+
+pub(super) type Parameters = Query<Vec<(String, String)>>;
+
+/// More routes of a member, for [`router`](super::router).
+pub fn routes(source: Arc<dyn CustomerSource>, access: Access) -> Router {
+    Router::new()
+        .route("/v1/customers", get(list).post(change_many))
+        .route("/v1/customer-search", get(search::find))
+        .route("/v1/customers/{name}", get(show).put(change).patch(change).delete(change))
+        .route("/v1/customers/{name}/activity", get(activity))
+        .route("/v1/customers/{name}/restart", post(subscriptions::restart))
+        .route("/v1/buckets/{policy}/add", post(subscriptions::top_up))
+        .route("/v1/usage", get(usage::list))
+        .with_state(BackOffice { source, access, scans: Arc::new(Semaphore::new(SCANS_MAX)) })
+}
+
+impl BackOffice {
+    /// Runs a walk over a table beside the runtime, which also leases.
+    pub(super) async fn scan<T: Send + 'static>(
+        &self,
+        walk: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        let turn = Arc::clone(&self.scans).acquire_owned().await;
+        let done = tokio::task::spawn_blocking(move || (walk(), drop(turn)).0).await;
+        done.map_err(|_| {
+            Problem::new(StatusCode::SERVICE_UNAVAILABLE, "the daemon is stopping; ask another region")
+        })
+    }
+
+    pub(super) fn write_options(
+        &self,
+        peer: SocketAddr,
+        query: &[(String, String)],
+        headers: &HeaderMap,
+    ) -> Result<WriteOptions, Problem> {
+        self.access.check_back_office(peer.ip(), headers)?;
+        only(query, &["dry_run", "reason"])?;
+        let flags: Vec<_> = query.iter().filter(|(key, _)| key == "dry_run").cloned().collect();
+        let reason =
+            parameter(query, "reason").filter(|reason| !reason.trim().is_empty()).map(checked_reason);
+        let (by, reason) = (requester(&self.access, peer, headers), reason.transpose()?.unwrap_or_default());
+        Ok(WriteOptions { by, reason, dry_run: flag(&flags, "dry_run")? })
+    }
+}
+
+pub(super) fn parameter<'q>(query: &'q [(String, String)], name: &str) -> Option<&'q str> {
+    query.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str())
+}
+
+pub(super) fn only(query: &[(String, String)], known: &[&str]) -> Result<(), Problem> {
+    let other = query.iter().find(|(key, _)| !known.contains(&key.as_str()));
+    other.map_or(Ok(()), |(key, _)| {
+        Err(bad_request(format!("{} is no parameter; {}", excerpt(key), did_you_mean(key, known))))
+    })
+}
+
+pub(super) fn page_size(query: &[(String, String)]) -> Result<usize, Problem> {
+    let size = parameter(query, "limit").map_or(Some(PAGE_DEFAULT), |text| text.parse().ok());
+    size.filter(|size| (1..=PAGE_MAX).contains(size)).ok_or_else(|| {
+        bad_request(format!("limit: is no size of a page; write 1 to {PAGE_MAX}, and follow `next`"))
+    })
+}
+
+/// Like [`refusal`], but the one fault of a query is the whole message.
+pub(super) fn query_problem(error: &ApplyError) -> Problem {
+    if let ApplyError::Invalid(faults) = error { bad_request(faults.join("; ")) } else { refusal(error) }
+}
+
+async fn list(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Query(query): Parameters,
+    headers: HeaderMap,
+) -> Result<Json<CustomerPage>, Problem> {
+    office.access.check_reader(peer.ip(), &headers)?;
+    only(&query, &["plan", "after", "limit"])?;
+    let (limit, source) = (page_size(&query)?, Arc::clone(&office.source));
+    let page =
+        office.scan(move || source.customers(parameter(&query, "plan"), parameter(&query, "after"), limit));
+    page.await?.map(Json).map_err(|error| query_problem(&error))
+}
+
+async fn show(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Path(name): Path<String>,
+    Query(query): Parameters,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    office.access.check_reader(peer.ip(), &headers)?;
+    let customer = office.source.customer(&name).map_err(|error| refusal(&error))?;
+    let CustomerActivity { balances, denials, incomplete, .. } =
+        office.source.activity(&name, TimeRange::of(&query)?).await.map_err(|error| refusal(&error))?;
+    let (balances, denials, incomplete) = (Some(balances), Some(denials), Some(incomplete));
+    Ok(with_etag(CustomerState { balances, denials, incomplete, ..customer }))
+}
+
+async fn activity(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Path(name): Path<String>,
+    Query(query): Parameters,
+    headers: HeaderMap,
+) -> Result<Json<CustomerActivity>, Problem> {
+    office.access.check_reader(peer.ip(), &headers)?;
+    if name.len() > NAME_BYTES_MAX {
+        let problem = format!("name: has {} bytes; a customer's has at most {NAME_BYTES_MAX}", name.len());
+        return Err(Problem::new(StatusCode::BAD_REQUEST, problem));
+    }
+    office.source.activity(&name, TimeRange::of(&query)?).await.map(Json).map_err(|error| refusal(&error))
+}
+
+pub(super) fn with_etag(customer: CustomerState) -> Response {
+    ([(header::ETAG, format!("\"{}\"", customer.revision))], Json(customer)).into_response()
+}
+
+async fn change(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Path(name): Path<String>,
+    Query(query): Parameters,
+    (method, headers): (Method, HeaderMap),
+    body: Bytes,
+) -> Result<Response, Problem> {
+    let options = office.write_options(peer, &query, &headers)?;
+    let fields = (method != Method::DELETE).then(|| read(&body, r#"{"plan": "pro"}"#)).transpose()?;
+    let expected = match expected_version(&headers, "/v1/customers/NAME")? {
+        Some(revision) => Expected::Revision(revision),
+        None if headers.get(header::IF_NONE_MATCH).is_some_and(|tag| tag == "*") => Expected::Revision(0),
+        None if method != Method::PUT || headers.contains_key(header::IF_MATCH) => Expected::Present,
+        None => Expected::Any,
+    };
+    let edit = CustomerEdit { name: name.clone(), fields, keeps_others: method == Method::PATCH, expected };
+    let changed =
+        office.source.edit(vec![edit], options).await.map_err(|error| problem(error, |_| "#".into()))?;
+    // A region that lags behind the log cannot show the customer yet.
+    let shown = office.source.customer(&name).ok().filter(|_| !changed.dry_run && method != Method::DELETE);
+    Ok(shown.map_or_else(|| Json(changed).into_response(), with_etag))
+}
+
+async fn change_many(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Query(query): Parameters,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<CustomersChanged>, Problem> {
+    let options = office.write_options(peer, &query, &headers)?;
+    let Batch { customers } = read(&body, r#"{"customers": [{"name": "acme", "plan": "pro"}]}"#)?;
+    if customers.len() > BATCH_MAX {
+        return Err(Problem::at(
+            "#/customers",
+            format!("has {}; send at most {BATCH_MAX} at a time", customers.len()),
+        ));
+    }
+    let edit = |fields: Value| {
+        let name = fields.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
+        CustomerEdit { name, fields: Some(fields), keeps_others: true, expected: Expected::Any }
+    };
+    let changed = office.source.edit(customers.into_iter().map(edit).collect(), options).await;
+    changed.map(Json).map_err(|error| problem(error, |index| format!("#/customers/{index}")))
+}
+
+/// `pointer` leads to the edit with an index.
+fn problem(error: CustomerError, pointer: impl Fn(usize) -> String) -> Problem {
+    let faults = match error {
+        CustomerError::Invalid(faults) => faults,
+        CustomerError::Apply(error) => return refusal(&error),
+        CustomerError::Changed(revision) => {
+            let detail = format!(
+                "the customer has revision {revision}, not the expected one; read it and apply your change to that"
+            );
+            return Problem::new(StatusCode::PRECONDITION_FAILED, detail);
+        }
+    };
+    let describe = |(index, FieldError { path, error }): (usize, FieldError)| {
+        let pointer = path.iter().fold(pointer(index), |pointer, name| child(pointer, name));
+        BodyError { pointer: Some(pointer), detail: error.to_string() }
+    };
+    let errors: Vec<BodyError> = faults.into_iter().map(describe).collect();
+    let first =
+        errors.first().map(|first| format!("{}: {}", first.pointer.as_deref().unwrap_or("#"), first.detail));
+    bad_request(first.unwrap_or_default()).with_errors(errors)
+}

@@ -1,0 +1,50 @@
+//! `/v1/events`: server-sent events.
+
+use super::handler::AdminState;
+use crate::problem::Problem;
+use crate::state::State as DaemonState;
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures::StreamExt as _;
+use serde_json::Value;
+use std::convert::Infallible;
+
+/// The document that the feed publishes: the state without counters, local buckets, events and history.
+/// Events are separate messages, and the rest is in `/v1/state`.
+#[must_use]
+pub fn document(state: &DaemonState) -> Value {
+    let mut document = serde_json::to_value(state).unwrap_or_default();
+    if let Some(fields) = document.as_object_mut() {
+        for omitted in ["events", "history", "buckets", "buckets_more", "uptime_ms"] {
+            fields.remove(omitted);
+        }
+        let policies = fields.get_mut("policies").and_then(Value::as_array_mut);
+        for policy in policies.into_iter().flatten().filter_map(Value::as_object_mut) {
+            policy.remove("admitted");
+            policy.remove("denied");
+        }
+    }
+    document
+}
+
+pub(super) async fn stream(State(admin): State<AdminState>, headers: HeaderMap) -> Result<Response, Problem> {
+    let feed = admin.source.feed();
+    let last = headers.get("last-event-id").and_then(|id| id.to_str().ok());
+    let Some(stream) = feed.subscribe(last) else {
+        let detail =
+            format!("{} consoles are open on this daemon already; close one", super::feed::STREAMS_MAX);
+        return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail));
+    };
+    // The daemon publishes nothing while there are no readers, so the document may be stale.
+    feed.publish(document(&admin.source.state().await));
+    let fields = [
+        (header::CONTENT_TYPE, "text/event-stream"),
+        (header::CACHE_CONTROL, "no-store"),
+        // Otherwise nginx buffers events until it has a full page.
+        (header::HeaderName::from_static("x-accel-buffering"), "no"),
+    ];
+    let body = Body::from_stream(stream.map(Ok::<Bytes, Infallible>));
+    Ok((fields, body).into_response())
+}

@@ -1,0 +1,134 @@
+//! The state and helpers that the admin handlers share.
+
+use super::access::Access;
+use super::source::{AdminSource, ApplyError};
+use crate::json::Object;
+use crate::problem::{BodyError, Problem, child};
+use axum::http::{HeaderMap, StatusCode, header};
+use schemars::{Schema, SchemaGenerator, json_schema};
+use serde::Deserialize;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// The header in which a client names its user. The daemon records the name, but cannot verify it.
+pub const OPERATOR_HEADER: &str = "quorate-operator";
+const OPERATOR_CHARS_MAX: usize = 100;
+/// The longest reason, in bytes.
+pub const REASON_MAX: usize = 400;
+
+#[derive(Clone)]
+pub struct AdminState {
+    pub source: Arc<dyn AdminSource>,
+    pub access: Access,
+    /// Allows one snapshot at a time, since each holds a copy of the pool.
+    pub saving: Arc<Semaphore>,
+}
+
+/// Describes who sent a request, for the audit trail.
+pub fn requester(access: &Access, peer: SocketAddr, headers: &HeaderMap) -> String {
+    let name = headers.get(OPERATOR_HEADER).map(|name| String::from_utf8_lossy(name.as_bytes()));
+    let name: String = one_line(&name.unwrap_or_default()).take(OPERATOR_CHARS_MAX).collect();
+    let at = if name.is_empty() { "" } else { " at " };
+    let with = match access.requires_token() {
+        _ if access.is_back_office(headers) => " with the back office's token",
+        true => " with the admin token",
+        false => "",
+    };
+    format!("{name}{at}{}{with}", peer.ip().to_canonical())
+}
+
+/// Puts an operator's reason on one line, and checks its length.
+pub fn checked_reason(reason: &str) -> Result<String, Problem> {
+    let reason: String = one_line(reason).collect();
+    if reason.is_empty() || reason.len() > REASON_MAX {
+        let detail = format!("reason: has {} bytes; say why in 1 to {REASON_MAX}", reason.len());
+        return Err(Problem::new(StatusCode::BAD_REQUEST, detail));
+    }
+    Ok(reason)
+}
+
+/// Describes a field that must pass [`checked_reason`].
+pub fn reason_schema(_: &mut SchemaGenerator) -> Schema {
+    let description = "Why, for the audit trail. Its length counts in bytes.";
+    // U+0085 is white space, but not to a schema's `\s`.
+    let pattern = r"[^\s\u0085]";
+    json_schema!({ "type": "string", "pattern": pattern, "maxLength": REASON_MAX, "description": description })
+}
+
+fn one_line(text: &str) -> impl Iterator<Item = char> {
+    text.trim().chars().map(|c| if c.is_control() { ' ' } else { c })
+}
+
+pub fn refusal(error: &ApplyError) -> Problem {
+    let status = match error {
+        ApplyError::Invalid(_) => StatusCode::BAD_REQUEST,
+        ApplyError::Conflict(_) => StatusCode::PRECONDITION_FAILED,
+        ApplyError::NotFound(_) => StatusCode::NOT_FOUND,
+        ApplyError::Refused(_) => StatusCode::CONFLICT,
+        ApplyError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+        ApplyError::Unknown(_) => StatusCode::GATEWAY_TIMEOUT,
+    };
+    let problem = Problem::new(status, error.to_string());
+    match error {
+        ApplyError::Invalid(errors) => {
+            let invalid = |detail: &String| BodyError { pointer: None, detail: detail.clone() };
+            problem.with_errors(errors.iter().map(invalid).collect())
+        }
+        _ => problem,
+    }
+}
+
+/// Parses `If-Match` (RFC 9110, section 13.1.1) for a version that `read` answers with. Returns `None` if it
+/// is absent or `*`.
+pub fn expected_version(headers: &HeaderMap, read: &str) -> Result<Option<u64>, Problem> {
+    let Some(value) = headers.get(header::IF_MATCH) else { return Ok(None) };
+    let text = value.to_str().unwrap_or_default().trim();
+    if text == "*" {
+        return Ok(None);
+    }
+    let digits = text.strip_prefix('"').and_then(|t| t.strip_suffix('"')).unwrap_or(text);
+    let invalid = |_| bad_request(format!("If-Match: is not a version; send the ETag of GET {read}"));
+    digits.parse().map(Some).map_err(invalid)
+}
+
+pub fn bad_request(detail: String) -> Problem {
+    Problem::new(StatusCode::BAD_REQUEST, detail)
+}
+
+/// Reads a JSON object, of which `example` shows the form.
+pub fn read<'a, T: Deserialize<'a>>(body: &'a [u8], example: &str) -> Result<T, Problem> {
+    let object = serde_json::from_slice(body).map(|Object(fields)| fields);
+    object.map_err(|error| bad_request(format!("the body: {error}; send `{example}`")))
+}
+
+/// Like [`read`], for an object without nested ones. The error points to the field at fault.
+pub fn read_fields<'a, T: Deserialize<'a>>(body: &'a [u8], example: &str) -> Result<T, Problem> {
+    read(body, example).map_err(|problem| {
+        match serde_path_to_error::deserialize::<_, Object<T>>(&mut serde_json::Deserializer::from_slice(
+            body,
+        )) {
+            Err(error) if error.inner().is_data() && error.path().iter().next().is_some() => Problem::at(
+                child("#".into(), &error.path().to_string()),
+                format!("{}; send `{example}`", error.inner()),
+            ),
+            _ => problem,
+        }
+    })
+}
+
+/// Parses a query whose only allowed parameter is the boolean `name`, false by default.
+pub fn flag(query: &[(String, String)], name: &str) -> Result<bool, Problem> {
+    let invalid = |what: String| Err(Problem::new(StatusCode::BAD_REQUEST, what));
+    let mut flag = false;
+    for (key, value) in query {
+        flag = match (key == name, value.as_str()) {
+            (true, "" | "1" | "true") => true,
+            (true, "0" | "false") => false,
+            // A misspelt `dry_run` must not apply the change.
+            (true, _) => return invalid(format!("{name}: is `{value}`; write 1 or 0")),
+            (false, _) => return invalid(format!("`{key}` is no parameter; the only one is {name}")),
+        };
+    }
+    Ok(flag)
+}

@@ -1,0 +1,65 @@
+//! `/v1/customer-search`: customers and free users by a part of their name, or by how they fare.
+
+use super::customers::{BackOffice, PAGE_MAX, Parameters, only, page_size, parameter, query_problem};
+use super::handler::bad_request;
+use super::source::ApplyError;
+use crate::problem::Problem;
+use crate::state::CustomerMatches;
+use axum::Json;
+use axum::extract::{ConnectInfo, Query, State};
+use axum::http::HeaderMap;
+use std::net::SocketAddr;
+
+#[derive(Clone, Debug)]
+pub struct CustomerSearch {
+    /// A part of the name, in any case.
+    pub name: String,
+    pub plan: Option<String>,
+    pub order: SearchOrder,
+    /// How many matches the earlier pages had.
+    pub skip: usize,
+    pub limit: usize,
+}
+
+impl CustomerSearch {
+    /// No page begins after this many matches.
+    pub const DEPTH_MAX: usize = PAGE_MAX;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SearchOrder {
+    /// The name that was asked for comes first.
+    Name,
+    /// The largest share of a running quota comes first.
+    Used,
+    /// The most denials in the last 24 hours come first.
+    Denied,
+}
+
+/// A search that has its data. It may take as long as a walk over all customers and all usage.
+pub type SearchWalk = Box<dyn FnOnce() -> Result<CustomerMatches, ApplyError> + Send>;
+
+pub(super) async fn find(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Query(query): Parameters,
+    headers: HeaderMap,
+) -> Result<Json<CustomerMatches>, Problem> {
+    office.access.check_reader(peer.ip(), &headers)?;
+    only(&query, &["name", "plan", "sort", "after", "limit"])?;
+    let order = match parameter(&query, "sort") {
+        None | Some("name") => SearchOrder::Name,
+        Some("used") => SearchOrder::Used,
+        Some("denied") => SearchOrder::Denied,
+        Some(_) => return Err(bad_request("sort: is unknown; write name, used or denied".into())),
+    };
+    let skip = parameter(&query, "after").map_or(Some(0), |after| after.parse().ok());
+    let skip = skip
+        .filter(|skip| *skip < CustomerSearch::DEPTH_MAX)
+        .ok_or_else(|| bad_request("after: is no cursor; send the `next` of the last page".into()))?;
+    let [name, plan] = ["name", "plan"].map(|key| parameter(&query, key).map(str::to_owned));
+    let search =
+        CustomerSearch { name: name.unwrap_or_default(), plan, order, skip, limit: page_size(&query)? };
+    let walk = office.source.search(search).await;
+    office.scan(walk).await?.map(Json).map_err(|error| query_problem(&error))
+}

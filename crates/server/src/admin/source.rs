@@ -1,0 +1,288 @@
+//! The interface between the admin listener and the daemon.
+
+use super::feed::Feed;
+use crate::state::{
+    AppliedPolicies, BucketReset, BucketView, Degradation, GapsEnded, GivenBack, PolicyHistory,
+    PolicyVersion, RegionStep, RegionsState, State as DaemonState, TimeSetBack, UpgradeStep,
+    WithholdingState,
+};
+use axum::http::{HeaderMap, header};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// What the admin listener of any daemon shows.
+pub trait HealthSource: Send + Sync + 'static {
+    /// The reasons why the daemon is not ready; empty if it is ready.
+    fn not_ready(&self) -> Vec<String>;
+
+    /// Whether the daemon answers as its policies say, if only by their rules for faults. It need not be
+    /// ready.
+    fn is_serving(&self) -> bool {
+        false
+    }
+
+    /// What the region lacks, gravest first.
+    fn degraded(&self) -> Vec<Degradation> {
+        Vec::new()
+    }
+
+    /// True if this member votes but serves no callers.
+    fn is_witness(&self) -> bool {
+        false
+    }
+
+    /// Encodes the current metrics.
+    ///
+    /// # Errors
+    /// Encoding failed, which is a bug.
+    fn metrics(&self, format: MetricsFormat) -> Result<String, std::fmt::Error>;
+}
+
+/// A member as its admin listener sees it.
+pub trait AdminSource: Send + Sync + 'static {
+    /// Everything that the console shows.
+    fn state(&self) -> BoxFuture<'_, DaemonState>;
+
+    /// The version of the policies in force, and the policies as YAML.
+    fn policies(&self) -> (u64, String);
+
+    /// Replaces all policies atomically.
+    fn apply(&self, change: PolicyChange) -> BoxFuture<'_, Result<AppliedPolicies, ApplyError>>;
+
+    /// The recorded changes of the policies.
+    fn history(&self) -> PolicyHistory {
+        PolicyHistory::default()
+    }
+
+    /// One version from the history.
+    ///
+    /// # Errors
+    /// The history does not have it.
+    fn policy_version(&self, version: u64) -> Result<PolicyVersion, ApplyError> {
+        Err(ApplyError::NotFound(format!("the history has no version {version}")))
+    }
+
+    /// The cluster's members.
+    fn regions(&self) -> RegionsState;
+
+    /// Takes the next step of a membership change. The client repeats the call until the step reports `done`.
+    fn change_region(
+        &self,
+        region: String,
+        action: RegionAction,
+    ) -> BoxFuture<'_, Result<RegionStep, ApplyError>>;
+
+    /// One bucket in every region; `values` are the descriptor's entries.
+    fn bucket<'a>(
+        &'a self,
+        policy: &'a str,
+        values: Vec<(String, String)>,
+    ) -> BoxFuture<'a, Result<BucketView, BucketError>>;
+
+    /// Like [`Self::bucket`], for a bucket id in hex.
+    fn bucket_by_id<'a>(
+        &'a self,
+        policy: &'a str,
+        id: &'a str,
+    ) -> BoxFuture<'a, Result<BucketView, BucketError>>;
+
+    /// The feed behind `/v1/events`.
+    fn feed(&self) -> Arc<Feed>;
+
+    /// Streams a snapshot of the pool for `quorate snapshot save`. Holds `permit` while it needs a copy of
+    /// the pool.
+    fn save(&self, permit: OwnedSemaphorePermit) -> BoxStream<'static, std::io::Result<Bytes>> {
+        drop(permit);
+        stream::once(async { Err(std::io::ErrorKind::Unsupported.into()) }).boxed()
+    }
+
+    /// Resets or sets one bucket in every region.
+    fn reset_bucket(&self, request: ResetRequest) -> BoxFuture<'_, Result<BucketReset, ResetError>>;
+
+    /// What the quotas withhold, the largest part first.
+    fn withheld(&self) -> Vec<WithholdingState>;
+
+    fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>>;
+
+    /// Sets cluster time back to that of most wall clocks.
+    fn set_back(&self, _: SetBackRequest) -> BoxFuture<'_, Result<TimeSetBack, ApplyError>> {
+        Box::pin(async { Err(ApplyError::Unavailable("this daemon has no cluster time".into())) })
+    }
+
+    /// Ends a region's gaps in usage that have no end.
+    fn end_gaps(&self, request: EndGapsRequest) -> BoxFuture<'_, Result<GapsEnded, ApplyError>>;
+
+    /// Ends the way back to the previous release, for the requester `by`. The client repeats the call until
+    /// the step reports `done`.
+    fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>>;
+}
+
+/// The exposition format of `/metrics`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetricsFormat {
+    /// OpenMetrics 1.0, the default.
+    OpenMetrics,
+    /// Prometheus text format 0.0.4, for clients that accept `text/plain` but not OpenMetrics.
+    Prometheus,
+}
+
+impl MetricsFormat {
+    pub(super) fn wanted(headers: &HeaderMap) -> Self {
+        let accepts: Vec<&str> =
+            headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect();
+        let accepts = accepts.join(",").to_ascii_lowercase();
+        if accepts.contains("text/plain") && !accepts.contains("application/openmetrics-text") {
+            Self::Prometheus
+        } else {
+            Self::OpenMetrics
+        }
+    }
+
+    pub(super) fn content_type(self) -> &'static str {
+        match self {
+            Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+            Self::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
+        }
+    }
+}
+
+/// A request to replace the policies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PolicyChange {
+    /// The policy file's text.
+    pub yaml: String,
+    /// A version from the history, to restore in place of `yaml`.
+    pub restores: Option<u64>,
+    /// The requester, for the history.
+    pub by: String,
+    /// The operator's reason; may be empty.
+    pub reason: String,
+    /// If set, the change applies only while this version is in force.
+    pub expected: Option<u64>,
+    /// Checks the change without applying it.
+    pub dry_run: bool,
+}
+
+/// A membership change for one region.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RegionAction {
+    /// Adds the region as a learner.
+    Add {
+        /// The URL of its peer listener.
+        url: String,
+        /// A witness has no share of any limit and serves no callers.
+        witness: bool,
+    },
+    /// Removes the region.
+    Remove {
+        /// The operator promises that the region's daemon has stopped permanently.
+        presume_dead: bool,
+    },
+    /// Changes the URL at which the other regions reach it.
+    SetUrl {
+        /// The URL of its peer listener.
+        url: String,
+    },
+    /// Lets this standby take the region over. The operator promises that its member has stopped.
+    TakeOver,
+    /// Makes a learner a voter.
+    Promote,
+    /// Makes a voter a learner.
+    Demote,
+    /// Transfers leadership to the region.
+    Lead,
+}
+
+/// An operator's request to reset or set a bucket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ResetRequest {
+    /// The policy's name.
+    pub policy: String,
+    /// The descriptor's entries.
+    pub values: Vec<(String, String)>,
+    /// The whole tokens to leave across all regions; `None` fills the bucket.
+    pub left: Option<u64>,
+    /// The requester, for the logs.
+    pub by: String,
+    /// The operator's reason; never empty.
+    pub reason: String,
+}
+
+/// An operator's word that the silent replicas of a region have stopped.
+#[derive(Clone, Debug)]
+pub struct EndGapsRequest {
+    pub region: String,
+    pub by: String,
+    pub reason: String,
+}
+
+/// An operator's request to give back what quotas withhold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GiveBackRequest {
+    /// `None` means all.
+    pub policy: Option<String>,
+    /// Says what it would give back, and changes nothing.
+    pub dry_run: bool,
+    /// The requester and the reason, for the audit trail.
+    pub by: String,
+    pub reason: String,
+}
+
+/// An operator's request to set cluster time back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SetBackRequest {
+    /// Says what would happen, and changes nothing.
+    pub dry_run: bool,
+    /// The requester and the reason, for the audit trail.
+    pub by: String,
+    pub reason: String,
+}
+
+/// Why a change to policies, members or a bucket failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ApplyError {
+    /// The input is invalid. Each message has the location and a hint.
+    #[error("it has {} fault{}", .0.len(), if .0.len() == 1 { "" } else { "s" })]
+    Invalid(Vec<String>),
+    /// The version in force is not the expected one.
+    #[error("version {0} is in force, not the one that was expected; read it and apply your change to it")]
+    Conflict(u64),
+    /// The history does not have this version.
+    #[error("{0}")]
+    NotFound(String),
+    /// The input is valid, but the cluster cannot accept it in its current state.
+    #[error("{0}")]
+    Refused(String),
+    /// The cluster cannot take the change at the moment; a retry is safe.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The change may have been committed, or may still be.
+    #[error("the outcome is not known: {0}; look at what is in force before you try again")]
+    Unknown(String),
+}
+
+/// Why a bucket cannot be shown.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BucketError {
+    /// No such policy.
+    #[error("there is no policy `{0}`")]
+    NoPolicy(String),
+    /// The policy has no bucket for these values.
+    #[error("{0}")]
+    NoMatch(String),
+}
+
+/// Why a bucket was not reset.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ResetError {
+    /// There is no such bucket.
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    /// The change failed, or its outcome is unknown.
+    #[error(transparent)]
+    Apply(#[from] ApplyError),
+}

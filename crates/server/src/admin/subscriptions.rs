@@ -1,0 +1,101 @@
+//! Top-ups and restarts: what happens to a customer once for each id.
+
+use super::buckets::bucket_problem;
+use super::customers::{BackOffice, Parameters, TopUpRequest, with_etag};
+use super::handler::{REASON_MAX, bad_request, checked_reason, flag, read_fields, refusal, requester};
+use super::source::ResetError;
+use crate::json::Whole;
+use crate::problem::Problem;
+use crate::state::ToppedUp;
+use axum::Json;
+use axum::extract::{ConnectInfo, Path, Query, State};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use bytes::Bytes;
+use quorate_quota::amount::QUOTA_MAX;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use std::net::SocketAddr;
+
+const ID_BYTES_MAX: usize = 256;
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct TopUp {
+    /// Not 0. A negative amount takes back that much of the running window's top-ups.
+    #[schemars(with = "i64", range(min = -QUOTA_MAX, max = QUOTA_MAX))]
+    amount: Whole,
+    /// Makes the top-up count once, such as an invoice's number. Its length counts in bytes.
+    #[schemars(length(min = 1, max = ID_BYTES_MAX))]
+    id: String,
+    /// Why, for the audit trail.
+    #[serde(default)]
+    #[schemars(length(max = REASON_MAX))]
+    reason: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Restart {
+    /// Makes the restart happen once, such as a subscription's number. Its length counts in bytes.
+    #[schemars(length(min = 1, max = ID_BYTES_MAX))]
+    id: String,
+    /// Why, for the audit trail.
+    #[serde(default)]
+    #[schemars(length(max = REASON_MAX))]
+    reason: String,
+}
+
+pub(super) async fn top_up(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Path(policy): Path<String>,
+    Query(values): Parameters,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<ToppedUp>, Problem> {
+    office.access.check_back_office(peer.ip(), &headers)?;
+    let TopUp { amount: Whole(amount), id, reason } =
+        read_fields(&body, r#"{"amount": 500000, "id": "invoice-7", "reason": "why"}"#)?;
+    if !(1..=QUOTA_MAX).contains(&amount.saturating_abs()) {
+        let mend = format!("it may be from 1 to {QUOTA_MAX}, or negative to take a top-up back");
+        return Err(Problem::at("#/amount", format!("is out of range; {mend}")));
+    }
+    if values.chunks(1).any(|parameter| flag(parameter, "dry_run") == Ok(true)) {
+        return Err(bad_request("dry_run: a top-up has no dry run; leave it out".into()));
+    }
+    let (id, reason) = (checked_id(id, "invoice")?, optional_reason(&reason)?.unwrap_or_default());
+    let by = requester(&office.access, peer, &headers);
+    match office.source.top_up(TopUpRequest { policy, values, amount, id, by, reason }).await {
+        Ok(added) => Ok(Json(added)),
+        Err(ResetError::Bucket(error)) => Err(bucket_problem(&error)),
+        Err(ResetError::Apply(error)) => Err(refusal(&error)),
+    }
+}
+
+pub(super) async fn restart(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Path(name): Path<String>,
+    Query(query): Parameters,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Response, Problem> {
+    let mut options = office.write_options(peer, &query, &headers)?;
+    let Restart { id, reason } = read_fields(&body, r#"{"id": "sub-81", "reason": "why"}"#)?;
+    options.reason = optional_reason(&reason)?.unwrap_or(options.reason);
+    let restarted = office.source.restart(&name, checked_id(id, "subscription")?, options).await;
+    restarted.and_then(|()| office.source.customer(&name)).map(with_etag).map_err(|error| refusal(&error))
+}
+
+fn checked_id(id: String, example: &str) -> Result<String, Problem> {
+    if (1..=ID_BYTES_MAX).contains(&id.len()) && !id.contains(char::is_control) {
+        return Ok(id);
+    }
+    let mend = format!("use 1 to {ID_BYTES_MAX} bytes of text, such as the {example}'s number");
+    Err(Problem::at("#/id", format!("is empty or too long, or has a control character; {mend}")))
+}
+
+fn optional_reason(reason: &str) -> Result<Option<String>, Problem> {
+    (!reason.trim().is_empty()).then(|| checked_reason(reason)).transpose()
+}

@@ -1,0 +1,182 @@
+//! `/v1/usage`: what buckets have used in running and past windows, as JSON or CSV.
+
+use super::customers::{BackOffice, Parameters, TimeRange, page_size, parameter, query_problem};
+use super::handler::bad_request;
+use crate::problem::Problem;
+use crate::state::{UsagePage, UsageState};
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Query, State};
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::{IntoResponse as _, Response};
+use futures::StreamExt as _;
+use futures::stream;
+use quorate_config::spreadsheet::to_cell;
+use quorate_quota::amount::Micros;
+use std::borrow::Cow;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// The parameters that are no key of a policy.
+const OWN: &[&str] = &["policy", "customer", "from", "to", "after", "limit", "format"];
+/// The columns that follow the policy and its keys.
+const COLUMNS: [&str; 7] = ["start", "end", "used", "limit", "final", "lost", "incomplete"];
+/// The last column, and its name where a key has the first.
+const PLAN_COLUMN: [&str; 2] = ["plan", "customer.plan"];
+/// The header with the number of gaps, for which CSV has no room.
+pub const GAPS_HEADER: &str = "usage-gaps";
+/// The header that says, in place of [`UsagePage::stale`], that open rows may be out of date.
+pub const STALE_HEADER: &str = "usage-stale";
+
+/// Selects rows of usage.
+#[derive(Clone, Debug, Default)]
+pub struct UsageQuery {
+    pub policy: Option<String>,
+    /// The value of a policy's `customer_key`, or else of its key `customer`.
+    pub customer: Option<String>,
+    /// Other keys and their values.
+    pub values: Vec<(String, String)>,
+    /// Only windows that overlap the time between these.
+    pub from: Option<Micros>,
+    pub to: Option<Micros>,
+}
+
+impl UsageQuery {
+    /// The names of the parameter that selects rows near their limit. A policy's key has the right to each,
+    /// so they arrive among the [values](Self::values), as do those of the next two.
+    pub const ABOVE: [&str; 2] = ["above", "used.above"];
+    /// Selects rows with less than an amount left.
+    pub const LEFT_BELOW: [&str; 2] = ["left_below", "used.left_below"];
+    /// Adds up the rows that agree in some keys.
+    pub const SUM_BY: [&str; 2] = ["sum_by", "used.sum_by"];
+}
+
+/// The selected usage at one moment. Each call may take as long as a walk over all rows.
+pub trait UsageScan: Send + Sync {
+    /// Up to `limit` rows that follow the cursor `after`. `None` if that is invalid.
+    fn page(&self, after: Option<&str>, limit: usize) -> Option<UsagePage>;
+
+    /// The keys that its rows have, or that the selected policies would give them.
+    fn keys(&self) -> Vec<String>;
+
+    /// The rows that an export encodes at a time.
+    fn chunk(&self) -> usize;
+}
+
+pub(super) async fn list(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Query(query): Parameters,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    office.access.check_reader(peer.ip(), &headers)?;
+    let accepts_csv =
+        headers.get(header::ACCEPT).is_some_and(|kinds| kinds.as_bytes().starts_with(b"text/csv"));
+    let is_csv = match parameter(&query, "format") {
+        None => accepts_csv,
+        Some(format @ ("csv" | "json")) => format == "csv",
+        Some(_) => return Err(bad_request("format: is unknown; write json or csv".into())),
+    };
+    let (selected, source) = (selection(&query)?, Arc::clone(&office.source));
+    let scan: Arc<dyn UsageScan> =
+        office.scan(move || source.usage(selected)).await?.map_err(|error| query_problem(&error))?.into();
+    // An export that ended after one page would make invoices go missing.
+    let is_whole = is_csv && parameter(&query, "limit").is_none();
+    let (after, size) = (
+        parameter(&query, "after").map(str::to_owned),
+        if is_whole { scan.chunk() } else { page_size(&query)? },
+    );
+    let first = page(&office, &scan, after, size).await?;
+    if !is_csv {
+        return Ok(Json(first).into_response());
+    }
+    let keys = Arc::new(
+        office
+            .scan({
+                let scan = Arc::clone(&scan);
+                move || scan.keys()
+            })
+            .await?,
+    );
+    let (head, next) = (csv(&first.usage, &keys, true), first.next);
+    let mut fields =
+        HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/csv; charset=utf-8"))]);
+    fields.insert(GAPS_HEADER, first.gaps.len().into());
+    if !first.stale.is_empty() {
+        fields.insert(STALE_HEADER, HeaderValue::from_static("true"));
+    }
+    fields.extend(
+        next.as_ref()
+            .filter(|_| !is_whole)
+            .and_then(|next| link(&query, next))
+            .map(|link| (header::LINK, link)),
+    );
+    let rest = stream::try_unfold(next.filter(|_| is_whole), move |after| {
+        let (office, scan, keys) = (office.clone(), Arc::clone(&scan), Arc::clone(&keys));
+        async move {
+            let Some(after) = after else { return Ok(None) };
+            let chunk = move || {
+                scan.page(Some(&after), scan.chunk()).map(|page| (csv(&page.usage, &keys, false), page.next))
+            };
+            office.scan(chunk).await.map_err(|_| std::io::Error::from(std::io::ErrorKind::Interrupted))
+        }
+    });
+    Ok((fields, Body::from_stream(stream::iter([Ok(head)]).chain(rest))).into_response())
+}
+
+fn selection(query: &[(String, String)]) -> Result<UsageQuery, Problem> {
+    let text = |name| parameter(query, name).map(str::to_owned);
+    let values = query.iter().filter(|(key, _)| !OWN.contains(&key.as_str())).cloned().collect();
+    let TimeRange { from, to } = TimeRange::of(query)?;
+    Ok(UsageQuery { policy: text("policy"), customer: text("customer"), values, from, to })
+}
+
+async fn page(
+    office: &BackOffice,
+    scan: &Arc<dyn UsageScan>,
+    after: Option<String>,
+    size: usize,
+) -> Result<UsagePage, Problem> {
+    let scan = Arc::clone(scan);
+    let page = office.scan(move || scan.page(after.as_deref(), size)).await?;
+    page.ok_or_else(|| bad_request("after: is no cursor; send the `next` of the last page".into()))
+}
+
+/// The `Link` to the page after `next` (RFC 8288).
+fn link(query: &[(String, String)], next: &str) -> Option<HeaderValue> {
+    let mut link = url::form_urlencoded::Serializer::new(String::new());
+    link.extend_pairs(query.iter().filter(|(key, _)| key != "after")).append_pair("after", next);
+    HeaderValue::from_str(&format!("<?{}>; rel=\"next\"", link.finish())).ok()
+}
+
+/// RFC 4180, with a column for each of `keys`.
+fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
+    let mut out = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(Vec::new());
+    // Writing rows of equal length to memory does not fail.
+    if has_header {
+        let plan = PLAN_COLUMN[usize::from(keys.iter().any(|key| key == PLAN_COLUMN[0]))];
+        let is_taken = |key: &str| key == "policy" || key == plan || COLUMNS.contains(&key);
+        let keys = keys
+            .iter()
+            .map(|key| if is_taken(key) { format!("values.{key}") } else { to_cell(key).into_owned() });
+        let rest = COLUMNS.into_iter().chain([plan]).map(str::to_owned);
+        let _ = out.write_record(["policy".to_owned()].into_iter().chain(keys).chain(rest));
+    }
+    for row in rows {
+        let values = keys.iter().map(|key| row.values.get(key).map_or("", String::as_str));
+        let texts = [&*row.policy].into_iter().chain(values).map(to_cell);
+        let times = [&row.start, &row.end].map(|time| time.clone().unwrap_or_default());
+        let lost = to_cell(&row.lost.join(" ")).into_owned();
+        let rest = [
+            row.used.to_string(),
+            row.limit.map(|limit| limit.to_string()).unwrap_or_default(),
+            row.is_final.to_string(),
+            lost,
+            row.incomplete.to_string(),
+            to_cell(row.plan.as_deref().unwrap_or_default()).into_owned(),
+        ];
+        let _ =
+            out.write_record(texts.chain(times.into_iter().chain(rest).map(Cow::Owned)).map(Cow::into_owned));
+    }
+    out.into_inner().unwrap_or_default()
+}

@@ -1,0 +1,423 @@
+//! The HTTP front end: `POST /v1/check`, `/v1/report`, `/v1/settle`, `/v1/acquire`, `/v1/renew` and
+//! `/v1/release`, `/v1/forward-auth` for proxies, and their OpenAPI document.
+//!
+//! Every body is parsed as JSON regardless of its content type, so that a plain `curl -d` works.
+
+mod answer;
+mod forward_auth;
+mod operations;
+mod path;
+mod request;
+mod response;
+
+use super::body_limits::{BODY_MAX, BodyReservation};
+use super::browser;
+use super::callers::ConnectionIdentity;
+use super::openapi;
+use super::problem::Problem;
+use super::ratelimit::{self, Dialect};
+use super::span::record_verdict;
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Body as _, Incoming};
+use quorate_config::ForwardAuth;
+use quorate_limiter::Decide;
+use quorate_limiter::calls::{Call, Operation};
+use quorate_limiter::new_buckets::Caller;
+use quorate_limiter::permits::PermitError;
+use quorate_quota::matching::{Request, Subject};
+use quorate_quota::verdict::{HeaderChoice, Verdict};
+use quorate_telemetry::metrics::{Protocol, RequestOutcome};
+use quorate_telemetry::trace_span;
+use quorate_telemetry::{Metrics, trace};
+use request::{DecisionBody, PermitBody, SettleBody, parse, receipt_wanted};
+use response::{
+    answer_response, json, permit_json, permit_problem, released_json, report_response, settlement_response,
+    too_large, undecided, verdict_head,
+};
+use std::convert::Infallible;
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::field::Empty;
+use tracing::{Instrument as _, Span};
+
+/// The largest request head where forward-auth is configured, because proxies pass on their clients' headers.
+pub(super) const FORWARDED_HEAD_MAX: usize = 128 * 1024;
+/// The most header fields in such a head.
+pub(super) const FORWARDED_FIELDS_MAX: usize = 1024;
+/// An oversized body is read and discarded up to this many bytes. Closing the connection while the caller
+/// still sends would lose the response.
+const DISCARD_MAX: usize = 16 * BODY_MAX;
+/// The most memory allocated for a body before its first byte arrives.
+const INITIAL_BUFFER_BYTES: usize = 4 * 1024;
+
+/// Serves the connections of the HTTP listener.
+#[derive(Clone, Debug)]
+pub struct Http<D> {
+    /// Bound to `caller`, the identity of the connection. A request with a bearer token gets its own copy.
+    endpoints: Arc<Endpoints<D>>,
+    caller: Caller,
+    identity: Option<ConnectionIdentity>,
+}
+
+#[derive(Debug)]
+struct Endpoints<D> {
+    decide: D,
+    dialect: Option<Arc<Dialect>>,
+    forward_auth: Option<Arc<ForwardAuth>>,
+    fields: HeaderChoice,
+    timeout: Duration,
+    metrics: Arc<Metrics>,
+}
+
+impl<D: Decide> Http<D> {
+    /// Creates the service. `fields` selects the rate limit headers. `timeout` applies once to reading the
+    /// body and once to the decision.
+    #[must_use]
+    pub fn new(
+        decide: D,
+        forward_auth: Option<Arc<ForwardAuth>>,
+        fields: HeaderChoice,
+        timeout: Duration,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let endpoints = Endpoints { decide, dialect: None, forward_auth, fields, timeout, metrics };
+        Self { endpoints: Arc::new(endpoints), caller: Caller::ANYONE, identity: None }
+    }
+
+    /// With a `dialect`, also serves `/json` and `/healthcheck`.
+    pub(super) fn speaking(self, dialect: Option<Arc<Dialect>>) -> Self {
+        Self {
+            endpoints: Arc::new(Endpoints { dialect, ..self.endpoints.on_behalf_of(self.caller) }),
+            ..self
+        }
+    }
+
+    /// Binds the service to one connection's identity.
+    #[must_use]
+    pub fn for_connection(self, identity: ConnectionIdentity) -> Self {
+        let caller = identity.caller();
+        let endpoints = Arc::new(self.endpoints.on_behalf_of(caller));
+        Self { endpoints, caller, identity: Some(identity) }
+    }
+}
+
+impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Http<D> {
+    type Response = Response<Full<Bytes>>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn call(&self, mut request: http::Request<Incoming>) -> Self::Future {
+        // Health probes carry no bearer token.
+        if let Some(dialect) =
+            self.endpoints.dialect.as_ref().filter(|_| request.uri().path() == "/healthcheck")
+        {
+            return std::future::ready(Ok(dialect.health())).boxed();
+        }
+        let caller = self.identity.as_ref().map_or(Ok(Caller::ANYONE), |c| c.authenticate(request.headers()));
+        let peer = self.identity.as_ref().map_or(Ipv4Addr::UNSPECIFIED.into(), ConnectionIdentity::address);
+        match caller {
+            Ok(caller) => {
+                let endpoints = if caller == self.caller {
+                    Arc::clone(&self.endpoints)
+                } else {
+                    // A caller with a token is no foreign page, and may just pass on its client's headers.
+                    if request.uri().path() != "/v1/forward-auth" {
+                        request.headers_mut().remove(header::ORIGIN);
+                    }
+                    Arc::new(self.endpoints.on_behalf_of(caller))
+                };
+                async move { Ok(endpoints.route(request, peer).await) }.boxed()
+            }
+            Err(why) => {
+                self.endpoints.metrics.unauthenticated(Protocol::Http);
+                let mut response = Problem::new(StatusCode::UNAUTHORIZED, why).response();
+                let bearer = HeaderValue::from_static("Bearer");
+                response.headers_mut().insert(header::WWW_AUTHENTICATE, bearer);
+                std::future::ready(Ok(response)).boxed()
+            }
+        }
+    }
+}
+
+impl<D: Decide> Endpoints<D> {
+    fn on_behalf_of(&self, caller: Caller) -> Self {
+        Self {
+            decide: self.decide.on_behalf_of(caller),
+            forward_auth: self.forward_auth.clone(),
+            dialect: self.dialect.clone(),
+            fields: self.fields.clone(),
+            timeout: self.timeout,
+            metrics: Arc::clone(&self.metrics),
+        }
+    }
+
+    async fn route(&self, request: http::Request<Incoming>, peer: IpAddr) -> Response<Full<Bytes>> {
+        let began = Instant::now();
+        let result = match (request.uri().path(), request.method()) {
+            ("/v1/check", &Method::POST) => {
+                let span = span(request.headers(), "POST /v1/check");
+                self.decision(request, Operation::Check).instrument(span).await
+            }
+            ("/v1/report", &Method::POST) => {
+                let span = span(request.headers(), "POST /v1/report");
+                self.decision(request, Operation::Report).instrument(span).await
+            }
+            ("/v1/forward-auth", _) => {
+                let span = span(request.headers(), "/v1/forward-auth");
+                self.forward_auth(request.headers(), peer).instrument(span).await
+            }
+            ("/v1/acquire", &Method::POST) => {
+                let span = span(request.headers(), "POST /v1/acquire");
+                self.decision(request, Operation::Acquire).instrument(span).await
+            }
+            ("/json", _) if self.dialect.is_some() => {
+                let span = span(request.headers(), "/json");
+                Box::pin(self.envoy_json(request)).instrument(span).await
+            }
+            ("/v1/settle", &Method::POST) => {
+                let span = span(request.headers(), "POST /v1/settle");
+                Box::pin(self.settle(request)).instrument(span).await
+            }
+            ("/v1/renew", &Method::POST) => self.renew(request).await,
+            ("/v1/release", &Method::POST) => self.release(request).await,
+            ("/v1/check" | "/v1/report" | "/v1/settle" | "/v1/acquire" | "/v1/renew" | "/v1/release", _) => {
+                return not_allowed("POST", "use POST with a JSON body");
+            }
+            (openapi::PATH, &Method::GET) => {
+                Ok(json(Response::default(), operations::DOCUMENT.as_bytes().into()))
+            }
+            (openapi::PATH, _) => return not_allowed("GET", "use GET"),
+            _ => Err(Problem::new(
+                StatusCode::NOT_FOUND,
+                "there is nothing here; decisions are at POST /v1/check and /v1/forward-auth, usage is reported to POST /v1/report or /v1/settle, permits at POST /v1/acquire, \
+                 /v1/renew and /v1/release",
+            )),
+        };
+        result.unwrap_or_else(|problem| {
+            let lost = [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&problem.status());
+            if problem.status().is_client_error() && !lost {
+                self.metrics.bad_request(Protocol::Http);
+                self.metrics.decided(Protocol::Http, RequestOutcome::Refused, began.elapsed());
+            }
+            problem.response()
+        })
+    }
+
+    /// `POST /v1/check`, `/v1/report` and `/v1/acquire`.
+    async fn decision(
+        &self,
+        request: http::Request<Incoming>,
+        operation: Operation,
+    ) -> Result<Response<Full<Bytes>>, Problem> {
+        let receipt = receipt_wanted(request.uri().query())?;
+        let bytes = self.read_body(request).await?;
+        let began = Instant::now();
+        let body: DecisionBody<'_> = parse(&bytes)?;
+        // Pinned in place, because each wrapper would copy this large future.
+        let answer = self.with_timeout(pin!(body.decide(&self.decide, operation, receipt))).await?;
+        let verdict = &answer.verdict;
+        record_verdict(body.domain(), verdict);
+        let response = match (operation, &answer.permits) {
+            (Operation::Acquire, _) if verdict.undecided => {
+                return Err(permit_problem(&PermitError::Undecided));
+            }
+            _ if verdict.undecided => return Err(undecided()),
+            (Operation::Report, _) => {
+                self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
+                return Ok(report_response(&answer, &self.fields));
+            }
+            (_, Some(permits)) if answer.is_remembered.is_none() => {
+                json(verdict_head(verdict, &self.fields), permit_json(&permits.token, permits.expires))
+            }
+            _ => answer_response(&answer, &self.fields),
+        };
+        self.record_decision(verdict, began);
+        Ok(response)
+    }
+
+    /// `POST /v1/settle`: replaces the estimate of an admitted request with what it cost.
+    async fn settle(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
+        let bytes = self.read_body(request).await?;
+        let began = Instant::now();
+        let body: SettleBody<'_> = parse(&bytes)?;
+        let settlement = self.with_timeout(body.settle(&self.decide)).await?;
+        self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
+        Ok(settlement_response(&settlement))
+    }
+
+    async fn envoy_json(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
+        let dialect = self.dialect.as_ref().ok_or_else(undecided)?;
+        let bytes = self.read_body(request).await?;
+        let began = Instant::now();
+        let (verdict, status, body) =
+            self.with_timeout(ratelimit::json::decide(dialect, &self.decide, &bytes)).await?;
+        self.record_decision(&verdict, began);
+        let mut response = json(Response::default(), body);
+        *response.status_mut() = status;
+        Ok(response)
+    }
+
+    async fn renew(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
+        let bytes = self.read_body(request).await?;
+        let PermitBody { lease } = parse(&bytes)?;
+        let renewed =
+            async { self.decide.renew(lease.as_str()).await.map_err(|error| permit_problem(&error)) };
+        let expires = self.with_timeout(renewed).await?;
+        Ok(json(Response::default(), permit_json(lease.as_str(), expires)))
+    }
+
+    async fn release(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
+        let bytes = self.read_body(request).await?;
+        let PermitBody { lease } = parse(&bytes)?;
+        let released =
+            async { self.decide.release(lease.as_str()).await.map_err(|error| permit_problem(&error)) };
+        self.with_timeout(released).await?;
+        Ok(json(Response::default(), released_json()))
+    }
+
+    /// Does not read the body, because nginx announces one but never sends it.
+    async fn forward_auth(
+        &self,
+        headers: &HeaderMap,
+        peer: IpAddr,
+    ) -> Result<Response<Full<Bytes>>, Problem> {
+        let began = Instant::now();
+        let Some(config) = &self.forward_auth else {
+            let hint = "set `forward_auth: { domain: …, attributes: { … } }` in the region file: it says what to ask about";
+            return Err(Problem::new(
+                StatusCode::NOT_FOUND,
+                format!("/v1/forward-auth is not served here; {hint}"),
+            ));
+        };
+        let attributes = forward_auth::attributes(config, headers, peer)?;
+        let readings = forward_auth::readings(&attributes)?;
+        let subject = match &readings[..] {
+            [only] => Subject::Attributes(only),
+            several => Subject::Readings(several),
+        };
+        let request = Request { domain: &config.domain, subject, cost: 1 };
+        let decided = pin!(self.decide.call(&request, Call::CHECK));
+        let decided =
+            decided.map(|decided| decided.map_err(|f| Problem::new(StatusCode::BAD_REQUEST, f.to_string())));
+        let verdict = match self.with_timeout(decided).await {
+            Ok(answer) => answer.verdict,
+            Err(problem) if problem.status() == StatusCode::SERVICE_UNAVAILABLE => {
+                return Ok(verdict_head(&Verdict::undecided(1), &self.fields));
+            }
+            Err(problem) => return Err(problem),
+        };
+        record_verdict(&config.domain, &verdict);
+        let response = verdict_head(&verdict, &self.fields);
+        self.record_decision(&verdict, began);
+        Ok(response)
+    }
+
+    fn record_decision(&self, verdict: &Verdict, began: Instant) {
+        let outcome = if verdict.allowed { RequestOutcome::Allowed } else { RequestOutcome::Denied };
+        self.metrics.decided(Protocol::Http, outcome, began.elapsed());
+    }
+
+    fn with_timeout<T>(
+        &self,
+        decided: impl Future<Output = Result<T, Problem>>,
+    ) -> impl Future<Output = Result<T, Problem>> {
+        tokio::time::timeout(self.timeout, decided).map(|decided| {
+            decided.unwrap_or_else(|_| {
+                self.metrics.timed_out(Protocol::Http);
+                Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no decision in time; try again"))
+            })
+        })
+    }
+
+    async fn read_body(&self, request: http::Request<Incoming>) -> Result<Bytes, Problem> {
+        refuse_foreign_pages(request.headers())?;
+        let expects_continue = request.headers().contains_key(header::EXPECT);
+        let mut body = request.into_body();
+        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+        if announced > DISCARD_MAX || (announced > BODY_MAX && expects_continue) {
+            return Err(too_large());
+        }
+        let all = async {
+            let mut all = Vec::with_capacity(announced.min(INITIAL_BUFFER_BYTES));
+            let mut length = 0_usize;
+            let mut reservation = BodyReservation::empty();
+            while let Some(frame) = body.frame().await {
+                let broken = |_| Problem::new(StatusCode::BAD_REQUEST, "the body broke off");
+                let Ok(data) = frame.map_err(broken)?.into_data() else { continue };
+                length = length.saturating_add(data.len());
+                if length > DISCARD_MAX {
+                    break;
+                }
+                if length <= BODY_MAX {
+                    if !body.is_end_stream() && !reservation.grow(data.len()) {
+                        return Err(Problem::new(
+                            StatusCode::SERVICE_UNAVAILABLE,
+                            "too many bodies arrive in pieces; try again",
+                        ));
+                    }
+                    all.extend_from_slice(&data);
+                }
+            }
+            if length > BODY_MAX { Err(too_large()) } else { Ok(Bytes::from(all)) }
+        };
+        tokio::time::timeout(self.timeout, all).await.unwrap_or_else(|_| {
+            self.metrics.timed_out(Protocol::Http);
+            Err(Problem::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time"))
+        })
+    }
+}
+
+fn not_allowed(method: &'static str, detail: &str) -> Response<Full<Bytes>> {
+    let mut response = Problem::new(StatusCode::METHOD_NOT_ALLOWED, detail).response();
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(method));
+    response
+}
+
+/// Any web page can make its visitor's browser send a POST. Forward-auth is not checked, because there the
+/// `Origin` belongs to the proxy's client.
+fn refuse_foreign_pages(headers: &HeaderMap) -> Result<(), Problem> {
+    let is_own = || browser::is_same_origin(headers) && browser::host_is(headers, browser::is_private);
+    if !headers.contains_key(header::ORIGIN) || is_own() {
+        return Ok(());
+    }
+    let detail = "Origin: web pages may not ask for decisions; ask from a server, without this header";
+    Err(Problem::new(StatusCode::FORBIDDEN, detail))
+}
+
+/// The span of a request, if it is traced.
+fn span(headers: &HeaderMap, name: &'static str) -> Span {
+    trace::request(headers, || {
+        trace_span!(
+            "http",
+            "otel.name" = name,
+            "otel.kind" = "server",
+            "otel.status_code" = Empty,
+            domain = Empty,
+            allowed = Empty,
+            policy = Empty,
+            reason = Empty,
+        )
+    })
+}
+
+/// Parses and decides an arbitrary body, for fuzzing.
+#[cfg(any(test, feature = "fuzz"))]
+pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Response<Full<Bytes>> {
+    // The same bytes also serve as a forwarded path.
+    drop(path::spellings(&super::text::from_bytes(bytes)));
+    let decided = match parse::<DecisionBody<'_>>(bytes) {
+        Ok(body) => body.decide(decide, Operation::Check, Call::CHECK.receipt).await,
+        Err(problem) => Err(problem),
+    };
+    decided.map_or_else(
+        |problem| problem.response(),
+        |answer| answer_response(&answer, &HeaderChoice::default()),
+    )
+}

@@ -1,0 +1,137 @@
+//! The OpenAPI document of the decision listener.
+
+use super::answer::AnswerJson;
+use super::request::{DecisionBody, PermitBody, SettleBody};
+use super::response::{Granted, Released};
+use crate::openapi::{Document, JSON, Operation};
+use schemars::JsonSchema;
+use serde_json::json;
+use std::sync::LazyLock;
+
+const ABOUT: &str = "Asks a region whether a request may pass, on its `listen.http`. Ignore fields that you do \
+                     not know: answers may gain some. `listen.admin` has a document of its own.";
+const UNAUTHORIZED: (u16, &str) = (401, "The region requires a caller's token, and this is none.");
+const NO_DECISION: &str = "No decision: the region is starting, or its Redis did not answer.";
+const ID_IN_USE: (u16, &str) = (409, "The id belongs to another request, or is too old to be repeated.");
+const NO_HANDLE: (u16, &str) = (404, "The handle has expired, was released, or is another region's.");
+const SEND_AGAIN: (u16, &str) = (503, "The outcome is unknown. Send the request again.");
+const LIMIT_HEADERS: [((&str, &str), &str); 5] = [
+    (("RateLimit-Policy", "string"), "The tightest limit and its window in seconds."),
+    (
+        ("RateLimit", "string"),
+        "What is left of it, and the seconds until there is more. Absent if that is unknown.",
+    ),
+    (("X-RateLimit-Limit", "integer"), "The tightest limit, or the one that the region has chosen."),
+    (("X-RateLimit-Remaining", "integer"), "What is left of it. Absent if that is unknown."),
+    (("X-RateLimit-Reset", "integer"), "The seconds until there is more. Absent if that is unknown."),
+];
+
+pub static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
+    let token = ("caller", "Needed if the region file has `caller_tokens_file`.");
+    let mut api = Document::new("Quorate: decisions", ABOUT, &[token]);
+    charges(&mut api);
+    permits(&mut api);
+    forward_auth(&mut api);
+    api.operation("GET /v1/openapi.json", "getOpenApi", "Get this document")
+        .answers_as(200, "This document.", (JSON, json!({ "type": "object" })))
+        .fails(&[UNAUTHORIZED]);
+    api.into_json()
+});
+
+/// With an `id` or `costs`, it is a decision too.
+#[derive(JsonSchema)]
+#[serde(untagged)]
+#[expect(dead_code, reason = "only its schema is used")]
+enum Acquired<'a> {
+    Granted(Granted<'a>),
+    Answer(AnswerJson<'a>),
+}
+
+fn charges(api: &mut Document) {
+    let request =
+        json!({ "domain": "llm", "attributes": { "customer": "acme" }, "costs": { "tokens": 4000 } });
+    let check = post(api, "check", "Charge a request to every matching limit, or to none")
+        .takes::<DecisionBody<'_>>(request.clone())
+        .answers::<AnswerJson<'_>>(200, "Admitted.");
+    may_deny(with_receipt(check));
+    let report = post(api, "report", "Charge what was used, even if it does not fit")
+        .takes::<DecisionBody<'_>>(request)
+        .answers::<AnswerJson<'_>>(200, "Charged.")
+        .answers::<AnswerJson<'_>>(503, NO_DECISION)
+        .fails(&[ID_IN_USE, (503, NO_DECISION)]);
+    with_limit_headers(report, 200);
+    post(api, "settle", "Replace an admitted request's estimate with what it cost")
+        .takes::<SettleBody<'_>>(json!({ "receipt": "from-the-check", "costs": { "tokens": 2650 } }))
+        .answers::<AnswerJson<'_>>(200, "Settled now or earlier, unless `settled` is false.")
+        .fails(&[(409, "It was settled with other costs."), (421, "It is another region's."), SEND_AGAIN]);
+}
+
+fn with_receipt(operation: Operation<'_>) -> Operation<'_> {
+    let schema = json!({ "type": "string", "enum": ["always", "named_costs", "never"], "default": "always" });
+    let about = "When the admission needs a receipt; `named_costs` means if a matching policy names a cost. \
+                 Without one, its id may be forgotten after 60 s.";
+    operation.parameter(("query", "receipt"), schema, about)
+}
+
+fn permits(api: &mut Document) {
+    let acquire = post(api, "acquire", "Check a request, and take as many permits as its `cost`")
+        .takes::<DecisionBody<'_>>(json!({ "domain": "api", "attributes": { "tenant": "7" } }))
+        .narrowed(json!({
+            "properties": { "cost": { "minimum": 1 }, "costs": { "additionalProperties": { "minimum": 0 } } },
+        }))
+        .answers::<Acquired<'_>>(200, "Admitted.");
+    may_deny(with_receipt(acquire));
+    let handle = json!({ "lease": "from-the-acquisition" });
+    post(api, "renew", "Keep permits for another `ttl`")
+        .takes::<PermitBody<'_>>(handle.clone())
+        .answers::<Granted<'_>>(200, "Renewed.")
+        .fails(&[NO_HANDLE, (409, "A lowered `split` limit is exceeded."), SEND_AGAIN]);
+    post(api, "release", "Give permits back")
+        .takes::<PermitBody<'_>>(handle)
+        .answers::<Released>(200, "Released.")
+        .fails(&[NO_HANDLE, SEND_AGAIN]);
+}
+
+fn forward_auth(api: &mut Document) {
+    let about =
+        "It takes any method. `forward_auth` in the region file says which headers become attributes.";
+    let ask = api
+        .operation("GET /v1/forward-auth", "forwardAuth", "Decide about a request that a proxy describes")
+        .with("description", about.into())
+        .answers_empty(200, "Admitted.")
+        .answers_empty(429, "Denied.")
+        .answers_empty(503, NO_DECISION)
+        .fails(&[
+            (400, "The forwarded headers contradict each other, or have too many readings."),
+            UNAUTHORIZED,
+            (404, "The region file has no `forward_auth`."),
+        ]);
+    with_denial_headers(ask);
+}
+
+fn post<'d>(api: &'d mut Document, name: &str, summary: &str) -> Operation<'d> {
+    api.operation(&format!("POST /v1/{name}"), name, summary).fails(&[
+        (400, "The body is invalid. `errors` points to the place."),
+        UNAUTHORIZED,
+        (403, "The request comes from a web page."),
+        (408, "The body did not arrive in time."),
+        (413, "The body is too large."),
+    ])
+}
+
+fn may_deny(operation: Operation<'_>) {
+    let operation = operation
+        .answers::<AnswerJson<'_>>(429, "Denied. Nothing is charged.")
+        .answers::<AnswerJson<'_>>(503, NO_DECISION)
+        .fails(&[ID_IN_USE, (503, NO_DECISION)]);
+    with_denial_headers(operation);
+}
+
+fn with_denial_headers(operation: Operation<'_>) {
+    let retry = "The seconds until the cost fits. Absent if it never can.";
+    with_limit_headers(with_limit_headers(operation, 200), 429).sends(429, ("Retry-After", "integer"), retry);
+}
+
+fn with_limit_headers(operation: Operation<'_>, status: u16) -> Operation<'_> {
+    LIMIT_HEADERS.iter().fold(operation, |operation, &(header, about)| operation.sends(status, header, about))
+}

@@ -1,0 +1,363 @@
+//! Parses JSON request bodies and passes them to the limiter. Errors carry a JSON pointer.
+
+use super::response::permit_problem;
+use crate::json::{Object, Whole};
+use crate::problem::{Problem, child, push_escaped};
+use http::StatusCode;
+use quorate_limiter::Decide;
+use quorate_limiter::calls::{Answer, Call, CallError, Operation, ReceiptWanted};
+use quorate_limiter::receipt::{ActualCosts, SettleError, Settlement};
+use quorate_quota::amount::QUOTA_MAX;
+use quorate_quota::matching::{
+    ATTRIBUTES_MAX, CHARGES_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX, Request,
+    RequestError, RequestPart, Subject,
+};
+use schemars::JsonSchema;
+use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
+use serde_path_to_error::{Path, Segment};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::marker::PhantomData;
+
+/// The largest cost or refund of one request.
+const COST_MAX: i64 = QUOTA_MAX;
+const ID_BYTES_MAX: usize = 255;
+
+/// Parses a JSON object. On failure, a second, slower pass locates the error.
+pub fn parse<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
+    serde_json::from_slice(bytes).map(|Object(body)| body).map_err(|error| {
+        let mut json = serde_json::Deserializer::from_slice(bytes);
+        let read: Result<Object<T>, _> = serde_path_to_error::deserialize(&mut json);
+        match read {
+            Err(again) => Problem::at(pointer(again.path()), again.inner().to_string()),
+            // The object is valid, but has trailing data.
+            Ok(_) => Problem::at("#", error.to_string()),
+        }
+    })
+}
+
+/// Reads the query's `receipt`.
+pub fn receipt_wanted(query: Option<&str>) -> Result<ReceiptWanted, Problem> {
+    match query.and_then(|query| query.split('&').find_map(|pair| pair.strip_prefix("receipt="))) {
+        None | Some("always") => Ok(ReceiptWanted::Always),
+        Some("named_costs") => Ok(ReceiptWanted::ForNamedCosts),
+        Some("never") => Ok(ReceiptWanted::Never),
+        Some(_) => Err(Problem::new(
+            StatusCode::BAD_REQUEST,
+            "`receipt` in the query is unknown; use always, named_costs or never",
+        )),
+    }
+}
+
+/// The body of `/v1/check`, `/v1/report` and `/v1/acquire`. It has either `attributes` or `descriptors`.
+#[derive(serde::Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+// As `oneOf`, this would make generators of clients drop the fields.
+#[schemars(rename = "Charge", extend(
+    "if" = { "required": ["descriptors"], "properties": { "descriptors": { "type": "array" } } },
+    "then" = { "properties": { "attributes": { "type": "null" } } },
+    "else" = { "required": ["attributes"], "properties": { "attributes": { "type": "object" } } },
+))]
+pub struct DecisionBody<'a> {
+    /// The domain of the policies to check. Its length counts in bytes.
+    #[serde(borrow)]
+    #[schemars(with = "String", length(min = 1, max = DOMAIN_BYTES_MAX))]
+    domain: Option<Text<'a>>,
+    /// Each policy picks the keys that it matches.
+    #[serde(borrow)]
+    #[schemars(with = "Option<BTreeMap<String, String>>")]
+    #[schemars(extend("minProperties" = 1, "maxProperties" = ATTRIBUTES_MAX, "propertyNames" = { "minLength": 1 }))]
+    attributes: Option<Members<'a, Text<'a>>>,
+    /// Each is matched as Envoy's are: with all of its entries, in their order.
+    #[serde(borrow)]
+    #[schemars(with = "Option<Vec<Vec<Entry>>>")]
+    #[schemars(length(min = 1, max = DESCRIPTORS_MAX), inner(length(min = 1, max = ENTRIES_MAX)))]
+    descriptors: Option<Vec<Vec<Object<Entry<'a>>>>>,
+    /// 1 by default, but 0 in a report with `costs`. 0 asks without spending, and a negative cost is a
+    /// refund.
+    #[schemars(with = "Option<i64>", range(min = -COST_MAX, max = COST_MAX))]
+    cost: Option<Cost>,
+    /// What the policies that name a `cost` charge. One whose name is left out charges nothing.
+    #[serde(borrow)]
+    #[schemars(with = "Option<BTreeMap<String, i64>>")]
+    #[schemars(extend("maxProperties" = CHARGES_MAX, "additionalProperties" = cost_schema(-COST_MAX)))]
+    costs: Option<Members<'a, Cost>>,
+    /// Makes a retry safe. It is unique for its domain and endpoint, and its length counts in bytes.
+    #[serde(borrow)]
+    #[schemars(with = "Option<String>", length(min = 1, max = ID_BYTES_MAX))]
+    id: Option<Text<'a>>,
+}
+
+impl DecisionBody<'_> {
+    pub fn domain(&self) -> &str {
+        self.domain.as_ref().map_or("", Text::as_str)
+    }
+
+    pub async fn decide<D: Decide>(
+        &self,
+        decide: &D,
+        operation: Operation,
+        receipt: ReceiptWanted,
+    ) -> Result<Answer, Problem> {
+        let (domain, cost, id) = (self.domain(), self.cost(operation)?, self.id.as_ref().map(Text::as_str));
+        if id.is_some_and(|id| !(1..=ID_BYTES_MAX).contains(&id.len())) {
+            let error = format!("is empty or too long; use 1 to {ID_BYTES_MAX} bytes, such as a UUID");
+            return Err(Problem::at("#/id", error));
+        }
+        let least = if operation == Operation::Acquire { 0 } else { -COST_MAX };
+        let costs = self.costs.as_ref().map(|costs| named_costs(costs, least)).transpose()?;
+        let call = Call { operation, id, costs: costs.as_deref(), receipt, deadline: None };
+        let checked = match (&self.attributes, &self.descriptors) {
+            (Some(Members(none)), None) if none.is_empty() && !domain.is_empty() => {
+                Err(RequestError::NoEntries { place: RequestPart::Attributes }.into())
+            }
+            (Some(Members(attributes)), None) => {
+                let attributes: Vec<_> = attributes.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
+                let request = Request { domain, subject: Subject::Attributes(&attributes), cost };
+                decide.call(&request, call).await
+            }
+            (None, Some(wire)) if wire.iter().any(Vec::is_empty) && !domain.is_empty() => {
+                let index = wire.iter().take_while(|entries| !entries.is_empty()).count();
+                Err(RequestError::NoEntries { place: RequestPart::Descriptor(index) }.into())
+            }
+            (None, Some(wire)) => {
+                let entries: Vec<_> =
+                    wire.iter().flatten().map(|Object(e)| (e.key.as_str(), e.value.as_str())).collect();
+                let mut rest = &entries[..];
+                let descriptor = |own: &Vec<Object<Entry<'_>>>| {
+                    let (entries, others) = rest.split_at_checked(own.len()).unwrap_or_default();
+                    rest = others;
+                    Descriptor { entries, cost: None, limit: None }
+                };
+                let descriptors: Vec<_> = wire.iter().map(descriptor).collect();
+                let request = Request { domain, subject: Subject::Descriptors(&descriptors), cost };
+                decide.call(&request, call).await
+            }
+            (Some(_), Some(_)) => {
+                return Err(Problem::at("#/attributes", "stands beside `descriptors`; send one of them"));
+            }
+            (None, None) if domain.is_empty() => Err(RequestError::EmptyDomain.into()),
+            (None, None) => Err(RequestError::NoDescriptors.into()),
+        };
+        checked.map_err(|error| match &error {
+            CallError::Request(invalid) => Problem::at(error_pointer(invalid), error.to_string()),
+            CallError::Conflict(_) => Problem::new(StatusCode::CONFLICT, error.to_string()),
+            CallError::Permits(error) => permit_problem(error),
+        })
+    }
+
+    /// The cost at the limits that name none. A report with named costs does not count as a request again.
+    fn cost(&self, operation: Operation) -> Result<i64, Problem> {
+        match &self.cost {
+            None if operation == Operation::Report && self.costs.is_some() => Ok(0),
+            None => Ok(1),
+            Some(Cost(Whole(..1))) if operation == Operation::Acquire => {
+                Err(Problem::at("#/cost", "is less than 1; say how many permits to take"))
+            }
+            Some(cost) => cost.tokens(-COST_MAX).map_err(|error| Problem::at("#/cost", error)),
+        }
+    }
+}
+
+/// What an admitted request really cost. Whatever is left out keeps its estimate.
+#[derive(serde::Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Settlement")]
+pub struct SettleBody<'a> {
+    /// From the answer that admitted the request.
+    #[serde(borrow)]
+    #[schemars(with = "String")]
+    receipt: Text<'a>,
+    /// Replaces what was charged as `cost`.
+    #[schemars(with = "Option<i64>", range(min = 0, max = COST_MAX))]
+    cost: Option<Cost>,
+    #[serde(borrow)]
+    #[schemars(with = "Option<BTreeMap<String, i64>>")]
+    #[schemars(extend("maxProperties" = CHARGES_MAX, "additionalProperties" = cost_schema(0)))]
+    costs: Option<Members<'a, Cost>>,
+}
+
+impl SettleBody<'_> {
+    pub async fn settle<D: Decide>(&self, decide: &D) -> Result<Settlement, Problem> {
+        let cost = self.cost.as_ref().map(|cost| cost.tokens(0)).transpose();
+        let cost = cost.map_err(|error| Problem::at("#/cost", error))?;
+        let costs = self.costs.as_ref().map(|costs| named_costs(costs, 0)).transpose()?.unwrap_or_default();
+        decide.settle(self.receipt.as_str(), ActualCosts { cost, costs: &costs }).await.map_err(|error| {
+            let status = match error {
+                SettleError::Malformed => return Problem::at("#/receipt", error.to_string()),
+                SettleError::OtherRegion { .. } => StatusCode::MISDIRECTED_REQUEST,
+                SettleError::OtherCosts => StatusCode::CONFLICT,
+                SettleError::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            };
+            Problem::new(status, error.to_string())
+        })
+    }
+}
+
+fn cost_schema(least: i64) -> serde_json::Value {
+    serde_json::json!({ "type": "integer", "format": "int64", "minimum": least, "maximum": COST_MAX })
+}
+
+/// Checks the members of `costs`, of which none may be below `least`.
+fn named_costs<'m>(
+    Members(members): &'m Members<'_, Cost>,
+    least: i64,
+) -> Result<Vec<(&'m str, i64)>, Problem> {
+    if members.len() > CHARGES_MAX {
+        return Err(Problem::at(
+            "#/costs",
+            format!("has {} names; at most {CHARGES_MAX} are possible", members.len()),
+        ));
+    }
+    let mut costs: Vec<(&str, i64)> = Vec::with_capacity(members.len());
+    for (name, cost) in members {
+        let problem = |error: String| Problem::at(child("#/costs".into(), name.as_str()), error);
+        if costs.iter().any(|(earlier, _)| *earlier == name.as_str()) {
+            return Err(problem("is there twice; give every cost once".to_owned()));
+        }
+        costs.push((name.as_str(), cost.tokens(least).map_err(problem)?));
+    }
+    Ok(costs)
+}
+
+#[derive(serde::Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Entry<'a> {
+    #[serde(borrow)]
+    #[schemars(with = "String", length(min = 1))]
+    key: Text<'a>,
+    #[serde(borrow)]
+    #[schemars(with = "String")]
+    value: Text<'a>,
+}
+
+/// The body of `/v1/renew` and `/v1/release`.
+#[derive(serde::Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Handle")]
+pub struct PermitBody<'a> {
+    /// The handle from `/v1/acquire`.
+    #[serde(borrow)]
+    #[schemars(with = "String")]
+    pub lease: Text<'a>,
+}
+
+/// The JSON pointer to the invalid part of the body.
+fn error_pointer(error: &RequestError) -> String {
+    let of = |place: &RequestPart| match place {
+        RequestPart::Request => "#".to_owned(),
+        RequestPart::Attributes => "#/attributes".to_owned(),
+        RequestPart::Descriptor(index) => format!("#/descriptors/{index}"),
+    };
+    match error {
+        RequestError::EmptyDomain | RequestError::DomainTooLong { .. } => "#/domain".into(),
+        RequestError::NoDescriptors | RequestError::TooManyDescriptors { .. } => "#/descriptors".into(),
+        RequestError::CostTooLarge { .. } => "#/cost".into(),
+        RequestError::NoEntries { place } | RequestError::TooManyEntries { place, .. } => of(place),
+        RequestError::EmptyKey { place, entry } | RequestError::DuplicateKey { place, entry } => {
+            match place {
+                RequestPart::Descriptor(index) => format!("#/descriptors/{index}/{entry}/key"),
+                // Members of an object have no index.
+                RequestPart::Attributes | RequestPart::Request => of(place),
+            }
+        }
+        RequestError::TooManyCharges => "#".into(),
+    }
+}
+
+/// A cost whose range is not checked yet.
+#[derive(serde::Deserialize)]
+#[serde(transparent)]
+struct Cost(Whole);
+
+impl Cost {
+    fn tokens(&self, least: i64) -> Result<i64, String> {
+        let Self(Whole(cost)) = *self;
+        (least..=COST_MAX)
+            .contains(&cost)
+            .then_some(cost)
+            .ok_or_else(|| format!("is out of range; it may be from {least} to {COST_MAX}"))
+    }
+}
+
+/// A flat map in the order sent. It keeps duplicate keys, so that they can be rejected.
+struct Members<'a, T>(Vec<(Text<'a>, T)>);
+
+/// The values of [`Members`].
+trait Member {
+    /// Describes a map of them in errors.
+    const MAP: &'static str;
+}
+
+impl Member for Text<'_> {
+    const MAP: &'static str = "an object of strings";
+}
+
+impl Member for Cost {
+    const MAP: &'static str = "an object of whole numbers";
+}
+
+impl<'de: 'a, 'a, T: Member + Deserialize<'de>> Deserialize<'de> for Members<'a, T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Pairs<'a, T>(PhantomData<(Text<'a>, T)>);
+        impl<'de: 'a, 'a, T: Member + Deserialize<'de>> Visitor<'de> for Pairs<'a, T> {
+            type Value = Members<'a, T>;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(T::MAP)
+            }
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+                let mut pairs = Vec::new();
+                while let Some(pair) = map.next_entry()? {
+                    pairs.push(pair);
+                }
+                Ok(Members(pairs))
+            }
+        }
+        deserializer.deserialize_map(Pairs(PhantomData))
+    }
+}
+
+/// A string: borrowed from the body unless it has escapes.
+pub struct Text<'a>(Cow<'a, str>);
+
+impl Text<'_> {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Str;
+        impl<'de> Visitor<'de> for Str {
+            type Value = Text<'de>;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a string")
+            }
+            fn visit_borrowed_str<E: de::Error>(self, text: &'de str) -> Result<Self::Value, E> {
+                Ok(Text(Cow::Borrowed(text)))
+            }
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
+                Ok(Text(Cow::Owned(text.to_owned())))
+            }
+        }
+        deserializer.deserialize_str(Str)
+    }
+}
+
+/// A JSON pointer as a URI fragment (RFC 6901, section 6).
+fn pointer(path: &Path) -> String {
+    let mut out = String::from("#");
+    for segment in path {
+        out.push('/');
+        match segment {
+            Segment::Seq { index } => drop(write!(out, "{index}")),
+            Segment::Map { key } | Segment::Enum { variant: key } => push_escaped(&mut out, key),
+            Segment::Unknown => {
+                out.pop();
+            }
+        }
+    }
+    out
+}

@@ -1,0 +1,143 @@
+//! Renders verdicts, permit handles and errors as HTTP responses.
+
+use super::answer::AnswerJson;
+use crate::body_limits::BODY_MAX;
+use crate::problem::Problem;
+use bytes::{Bytes, BytesMut};
+use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use http_body_util::Full;
+use itoa::Integer as _;
+use quorate_limiter::calls::Answer;
+use quorate_limiter::permits::PermitError;
+use quorate_limiter::receipt::Settlement;
+use quorate_quota::amount::Micros;
+use quorate_quota::verdict::{HeaderChoice, HeaderFields, LimitVerdict, Reason, Verdict};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+/// The full response for a decision.
+pub fn answer_response(answer: &Answer, fields: &HeaderChoice) -> Response<Full<Bytes>> {
+    let (verdict, permits) = (&answer.verdict, answer.permits.as_ref());
+    let body = AnswerJson {
+        remembered: answer.is_remembered,
+        receipt: answer.receipt.as_deref(),
+        lease: permits.map(|permits| &*permits.token),
+        expires_ms: permits.map(|permits| permits.expires.ceil_millis()),
+        ..AnswerJson::of(verdict, &answer.unknown_costs)
+    };
+    json(verdict_head(verdict, fields), body.to_vec())
+}
+
+/// The body says whether a request would pass afterwards, and the status whether the usage is counted.
+pub fn report_response(answer: &Answer, fields: &HeaderChoice) -> Response<Full<Bytes>> {
+    let mut response = answer_response(answer, fields);
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    if is_counted(&answer.verdict) {
+        *response.status_mut() = StatusCode::OK;
+        response.headers_mut().remove(HeaderFields::RETRY_AFTER);
+    }
+    response
+}
+
+/// True if at least one limit counted the reported usage, or no limit applies.
+fn is_counted(verdict: &Verdict) -> bool {
+    let mut limits = verdict.limits.iter().filter(|limit| !limit.unlimited).peekable();
+    let has_counted = |limit: &LimitVerdict| !limit.is_undecided() && limit.reason != Reason::TooManyBuckets;
+    verdict.is_deferred || limits.peek().is_none() || limits.any(has_counted)
+}
+
+pub fn settlement_response(settlement: &Settlement) -> Response<Full<Bytes>> {
+    let body = AnswerJson {
+        settled: Some(settlement.is_settled),
+        ..AnswerJson::of(&settlement.verdict, &settlement.unknown_costs)
+    };
+    json(Response::default(), body.to_vec())
+}
+
+/// Attaches a JSON body to `head`.
+pub fn json(head: Response<Full<Bytes>>, body: Vec<u8>) -> Response<Full<Bytes>> {
+    let mut response = head.map(|_| Full::new(Bytes::from(body)));
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(header::CONTENT_TYPE, json);
+    response
+}
+
+/// The status and rate limit headers for a verdict, without a body.
+pub fn verdict_head(verdict: &Verdict, choice: &HeaderChoice) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::default());
+    *response.status_mut() =
+        StatusCode::from_u16(verdict.status().code()).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
+    let headers = response.headers_mut();
+    headers.reserve(6);
+    if let Some(fields) = verdict.header_fields_of(&choice.x_ratelimit_of) {
+        // All values share one allocation.
+        let state_length = fields.state.as_ref().map_or(0, String::len);
+        let mut values = BytesMut::with_capacity(fields.policy.len() + state_length + 4 * u64::MAX_STR_LEN);
+        let mut insert = |name: HeaderName, value: &str| {
+            values.extend_from_slice(value.as_bytes());
+            if let Ok(value) = HeaderValue::from_maybe_shared(values.split().freeze()) {
+                headers.insert(name, value);
+            }
+        };
+        if choice.families.ratelimit {
+            insert(const { HeaderName::from_static(HeaderFields::POLICY) }, &fields.policy);
+            if let Some(state) = &fields.state {
+                insert(const { HeaderName::from_static(HeaderFields::STATE) }, state);
+            }
+        }
+        let mut number = |name, n: u64| insert(name, itoa::Buffer::new().format(n));
+        if choice.families.x_ratelimit {
+            number(const { HeaderName::from_static(HeaderFields::X_LIMIT) }, fields.limit);
+            if let Some((remaining, reset)) = fields.remaining_and_reset {
+                number(const { HeaderName::from_static(HeaderFields::X_REMAINING) }, remaining);
+                number(const { HeaderName::from_static(HeaderFields::X_RESET) }, reset);
+            }
+        }
+        if let Some(seconds) = fields.retry_after {
+            number(header::RETRY_AFTER, seconds);
+        }
+    }
+    response
+}
+
+/// The response body for a permit handle and the time until it expires.
+pub fn permit_json(lease: &str, expires: Micros) -> Vec<u8> {
+    // Serializing a string and an integer cannot fail.
+    serde_json::to_vec(&Granted { lease, expires_ms: expires.ceil_millis() }).unwrap_or_default()
+}
+
+pub fn released_json() -> Vec<u8> {
+    serde_json::to_vec(&Released { released: true }).unwrap_or_default()
+}
+
+pub fn permit_problem(error: &PermitError) -> Problem {
+    let status = match error {
+        PermitError::Unknown | PermitError::OtherRegion { .. } => StatusCode::NOT_FOUND,
+        PermitError::TooMany { .. } => StatusCode::CONFLICT,
+        PermitError::Unavailable | PermitError::Undecided => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    Problem::new(status, error.to_string())
+}
+
+pub fn undecided() -> Problem {
+    let why = "the policies are not known yet; /readyz on the admin listener says what the region waits for";
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
+}
+
+pub fn too_large() -> Problem {
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body is larger than {BODY_MAX} bytes"))
+}
+
+/// Permits that are held.
+#[derive(Serialize, JsonSchema)]
+pub struct Granted<'a> {
+    /// The handle to renew and release them with. It is empty if no `concurrent` limit matches.
+    lease: &'a str,
+    /// They are free again after this time, unless they are renewed.
+    expires_ms: i64,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Released {
+    released: bool,
+}
