@@ -32,7 +32,7 @@ mod shards;
 mod size;
 
 #[allow(unused, reason = "the judge of answers uses more of it")]
-#[path = "../../chaos/src/reference.rs"]
+#[path = "../../chaos/checks/src/reference.rs"]
 mod reference;
 
 #[allow(dead_code, reason = "the tests use more of it")]

@@ -2,9 +2,9 @@
 
 use clap::{Parser, Subcommand};
 use quorate_chaos::cluster;
-use quorate_chaos::judge::command::JudgeArgs;
-use quorate_chaos::sim::RehearseArgs;
-use quorate_chaos::sim::command::{self, BugsArgs, SimArgs};
+use quorate_chaos::rehearse::RehearseArgs;
+use quorate_checks::judge::command::JudgeArgs;
+use quorate_sim::command::{self, BugsArgs, SimArgs};
 use std::process::ExitCode;
 use tokio::time::Instant;
 use tracing_subscriber::fmt::{format::Writer, time::FormatTime};

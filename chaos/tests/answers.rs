@@ -1,11 +1,11 @@
 //! One region has no untrue answer, in fixed simulated histories and with real daemons. Several regions have
 //! few, of the open classes.
 
-use quorate_chaos::judge::Kind::{self, Bucket, Permits, Prepaid, Quota, Sliding};
-use quorate_chaos::judge::history::{Call, History};
-use quorate_chaos::judge::{Rule, Survey};
-use quorate_chaos::sim::{Options, run};
+use quorate_checks::judge::Kind::{self, Bucket, Permits, Prepaid, Quota, Sliding};
+use quorate_checks::judge::history::{Call, History};
+use quorate_checks::judge::{Rule, Survey};
 use quorate_quota::amount::Micros;
+use quorate_sim::{Options, run};
 use std::collections::BTreeSet;
 use std::process::Command;
 

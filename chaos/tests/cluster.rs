@@ -58,7 +58,7 @@ fn the_bound_holds_when_stores_are_flushed_during_a_spike() {
     let report = std::fs::read_to_string(folder.path().join("report.html")).expect("a report");
     assert!(report.contains("FLUSHALL") && report.contains("p k=x"));
     let history = std::fs::read(kept.join("history.json")).expect("a history");
-    let history: quorate_chaos::oracle::History = serde_json::from_slice(&history).expect("a history");
+    let history: quorate_checks::oracle::History = serde_json::from_slice(&history).expect("a history");
     assert!(history.requests.len() > 300, "{} requests", history.requests.len());
     assert!(history.samples.len() > 20, "{} samples", history.samples.len());
     assert_eq!(history.faults.len(), 1, "{:?}", history.faults);

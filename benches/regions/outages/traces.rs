@@ -1,7 +1,7 @@
 //! When each tenant asks, and for how much.
 
 #[allow(dead_code, reason = "the simulation uses more of it")]
-#[path = "../../../chaos/src/sim/replay/long_tail/shapes.rs"]
+#[path = "../../../chaos/sim/src/replay/long_tail/shapes.rs"]
 mod shapes;
 
 use anyhow::Context as _;

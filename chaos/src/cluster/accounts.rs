@@ -1,8 +1,8 @@
 //! Finds the buckets that a scenario's loads charge, with the daemon's own matcher.
 
 use super::versions::ConfigChange;
-use crate::oracle::Account;
 use crate::workload::Load;
+use quorate_checks::oracle::Account;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::limit_of;
 use quorate_quota::matching::{Descriptor, Matcher, Request, Subject};
@@ -66,7 +66,7 @@ pub fn keep_their_rows(policies: &[Policy], changes: &[ConfigChange]) -> bool {
 mod tests {
     use super::*;
     use crate::cluster::scenario::parse;
-    use crate::judge::size_of;
+    use quorate_checks::judge::size_of;
     use std::path::Path;
 
     #[test]

@@ -1,6 +1,6 @@
 //! Extracts warnings, errors and panics from a daemon's log, and the times at which its leases were late.
 
-use crate::oracle::{LogLevel, LogLine};
+use quorate_checks::oracle::{LogLevel, LogLine};
 use quorate_leases::LATE_LINE;
 use quorate_quota::amount::Micros;
 use quorate_telemetry::repeats;

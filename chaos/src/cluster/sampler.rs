@@ -2,8 +2,8 @@
 
 use super::admin::Admin;
 use super::sync::lock;
-use crate::oracle::PoolSample;
 use crate::workload::{Load, Recorder};
+use quorate_checks::oracle::PoolSample;
 use quorate_quota::amount::{Rate, Tokens};
 use quorate_server::state::{BucketView, State};
 use std::sync::Mutex;

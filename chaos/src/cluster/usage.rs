@@ -1,10 +1,10 @@
 //! Reads the rows of usage once the callers have stopped.
 
 use super::testbed::Testbed;
-use crate::invariants::usage_exact;
-use crate::judge::AGREE_WITHIN;
-use crate::oracle::{Account, History, Usage};
 use anyhow::Context as _;
+use quorate_checks::invariants::usage_exact;
+use quorate_checks::judge::AGREE_WITHIN;
+use quorate_checks::oracle::{Account, History, Usage};
 use quorate_server::state::UsageState;
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -97,7 +97,7 @@ impl Export {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::synthetic::account;
+    use quorate_checks::invariants::synthetic::account;
     use serde_json::{Value, json};
 
     fn since(now: Value, before: Value) -> (i64, String, bool) {

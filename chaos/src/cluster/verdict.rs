@@ -1,9 +1,9 @@
 //! Turns a history into verdicts, a report and an exit code.
 
 use super::scenario::Expect;
-use crate::invariants::{self, Judgement, Overall, Verdict};
-use crate::oracle::History;
-use crate::report;
+use quorate_checks::invariants::{self, Judgement, Overall, Verdict};
+use quorate_checks::oracle::History;
+use quorate_checks::report;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 

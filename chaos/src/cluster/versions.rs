@@ -1,7 +1,7 @@
 //! Derives the versions of a bucket's limit from the run's policy and membership changes.
 
-use crate::oracle::{LimitVersion, Renewal};
 use crate::workload::Load;
+use quorate_checks::oracle::{LimitVersion, Renewal};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Book, Customer, CustomerId, limit_of};

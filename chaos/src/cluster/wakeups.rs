@@ -2,7 +2,7 @@
 //! nothing.
 
 use super::sync::lock;
-use crate::oracle::LateWakeups;
+use quorate_checks::oracle::LateWakeups;
 use quorate_quota::amount::Micros;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -2,13 +2,13 @@
 
 use super::load::{Load, Pace, Transport};
 use super::recorder::{NO_CONNECTION, Recorder, Reply};
-use crate::oracle::{Objection, Outcome};
 use anyhow::Context as _;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::Entry;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::RateLimitServiceClient;
+use quorate_checks::oracle::{Objection, Outcome};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::verdict::Reason;
 use rand::{Rng as _, SeedableRng as _};

@@ -1,6 +1,6 @@
 //! Records every request, and keeps running totals for the progress display.
 
-use crate::oracle::{History, LimitVersion, Objection, Outcome, Request};
+use quorate_checks::oracle::{History, LimitVersion, Objection, Outcome, Request};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use std::collections::{BTreeMap, BTreeSet};

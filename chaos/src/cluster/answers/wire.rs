@@ -1,9 +1,9 @@
 //! The calls and actions of a history as HTTP requests, and their answers as the judge reads them.
 
-use crate::judge::history::{Action, Answer, Bill, Change, Said};
-use crate::play::{self, Decision, Question, Response};
 use crate::workload::client;
 use anyhow::Context as _;
+use quorate_checks::judge::history::{Action, Answer, Bill, Change, Said};
+use quorate_checks::play::{self, Decision, Question, Response};
 use quorate_limiter::calls::Operation;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::Policy;

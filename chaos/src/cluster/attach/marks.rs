@@ -1,9 +1,9 @@
 //! Faults that the operator announces on standard input or with SIGUSR1.
 
 use crate::cluster::sync::lock;
-use crate::oracle::FaultSpan;
 use crate::workload::Recorder;
 use anyhow::Context as _;
+use quorate_checks::oracle::FaultSpan;
 use std::io::BufRead as _;
 use std::sync::{Arc, Mutex};
 use tokio::signal::unix::{SignalKind, signal};

@@ -2,8 +2,8 @@
 
 use crate::cluster::sync::lock;
 use crate::cluster::testbed::Testbed;
-use crate::oracle::FaultSpan;
 use crate::workload::Recorder;
+use quorate_checks::oracle::FaultSpan;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 

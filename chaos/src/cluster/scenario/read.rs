@@ -270,7 +270,7 @@ impl Reader<'_> {
 
 /// Accepts only the name of a known invariant.
 fn invariant(name: &str) -> Result<String, ValueError> {
-    let names = crate::invariants::ALL.map(|invariant| invariant.name());
+    let names = quorate_checks::invariants::ALL.map(|invariant| invariant.name());
     if names.contains(&name) {
         return Ok(name.to_owned());
     }

@@ -10,7 +10,7 @@ pub use accident::Accident;
 
 use self::callers::{Callers, Count};
 use self::site::Site;
-use crate::rng::SimRng;
+use quorate_checks::rng::SimRng;
 use quorate_quota::amount::Micros;
 use quorate_server::state::UsagePage;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! What the judge of a round must know of earlier rounds.
 
-use crate::judge::size_of;
-use crate::oracle::{EarlierCharge, FaultSpan, History, Outcome};
+use quorate_checks::judge::size_of;
+use quorate_checks::oracle::{EarlierCharge, FaultSpan, History, Outcome};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::Charging;
@@ -91,7 +91,7 @@ impl Carry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariants::synthetic::*;
+    use quorate_checks::invariants::synthetic::*;
 
     /// What the last of so many rounds of a minute is told. Each admits one request and denies one.
     fn earlier(limit: &str, rounds: i64) -> Vec<EarlierCharge> {

@@ -5,9 +5,9 @@
 use crate::cluster::scenario::{
     Event, Fault, LinkSpeed, Links, PartitionKind, RestartWith, Role, STARVED, Selector,
 };
-use crate::judge::AGREE_WITHIN;
-use crate::rng::SimRng;
 use clap::ValueEnum;
+use quorate_checks::judge::AGREE_WITHIN;
+use quorate_checks::rng::SimRng;
 use quorate_quota::policy::RegionName;
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -7,9 +7,9 @@
 use super::carry::memory_of;
 use super::schedule::ROUND_MIN;
 use crate::cluster::accounts::charged;
-use crate::judge::size_of;
 use crate::workload::{Load, Pace, Transport};
 use anyhow::{bail, ensure};
+use quorate_checks::judge::size_of;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate_quota::customers::{Terms, limit_of};
 use quorate_quota::limit::{Amount, Limit};

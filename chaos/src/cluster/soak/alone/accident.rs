@@ -2,8 +2,8 @@
 
 use super::site::Site;
 use crate::cluster::scenario::RestartWith;
-use crate::rng::SimRng;
 use clap::ValueEnum;
+use quorate_checks::rng::SimRng;
 use quorate_quota::amount::Micros;
 use rustix::process::Signal;
 use tokio::time::sleep;

@@ -2,8 +2,8 @@
 
 use super::site::{SERVED, STRICT};
 use crate::cluster::sync::lock;
-use crate::rng::SimRng;
 use crate::workload::client;
+use quorate_checks::rng::SimRng;
 use quorate_quota::amount::Micros;
 use serde_json::json;
 use std::collections::BTreeMap;

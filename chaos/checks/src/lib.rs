@@ -1,0 +1,24 @@
+//! Holds the history of a simulated or real cluster against the guarantees, and reports what it finds.
+//!
+//! Both kinds of cluster produce a [`History`](oracle::History), which the same invariants check.
+//! `docs/design/testing.md` describes the checks.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`oracle`] | defines the history: the callers' requests and the injected faults |
+//! | [`invariants`] | checks a history against the guarantees |
+//! | [`reference`](mod@reference) | the one ideal limiter |
+//! | [`play`] | plays random histories of tenants on either kind of cluster |
+//! | [`judge`] | holds every answer of a history against that limiter |
+//! | [`tally`] | sums up the histories of a soak, in bounded memory |
+//! | [`report`] | renders a history and its verdicts as one HTML file |
+//! | [`rng`] | the seeded source of all randomness |
+
+pub mod invariants;
+pub mod judge;
+pub mod oracle;
+pub mod play;
+pub mod reference;
+pub mod report;
+pub mod rng;
+pub mod tally;

@@ -1,0 +1,17 @@
+//! `quorate-chaos rehearse`: what faults cost an operator's own policies, and what other settings would cost.
+//!
+//! Each policy gets its `traffic` and its `variants`. A `run` replays that traffic against one variant
+//! through one `fault`, in a cluster of its own. Its `cost` comes from the callers' answers alone.
+
+mod cost;
+pub mod customers;
+pub mod fault;
+pub mod findings;
+pub mod generated;
+mod run;
+pub mod text;
+pub mod traffic;
+pub mod variants;
+
+#[cfg(test)]
+mod tests;

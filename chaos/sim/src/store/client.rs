@@ -1,0 +1,266 @@
+//! The daemon's store traits, implemented on the simulated store.
+
+use super::route::Route;
+use super::spent::{Fill, Spent};
+use super::state::{FOLLOWS, StoreState};
+use crate::lock::lock;
+use crate::machine::sleep;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness};
+use quorate_store::accounts::{self, AccountedStore, Accounts};
+use quorate_store::{
+    Charge, Consent, Install, Listing, Mark, Prepare, Prepared, RegionStore, Session, SessionState, Store,
+    StoreError, StoredCount, Take, Taken, Unreported,
+};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
+
+/// The connection of one incarnation of a daemon.
+#[derive(Clone, Debug)]
+pub struct SimStore {
+    pub route: Arc<Route>,
+    /// Only a member has accounts.
+    pub accounts: Option<Arc<Accounts>>,
+    /// The last session, which calls use even while the daemon is detached.
+    session: Arc<Mutex<Option<Session>>>,
+    /// That of the last session's dataset. The real client still knows it when Redis has lost the data.
+    origin: Arc<Mutex<DatasetOrigin>>,
+    pub(super) reported: Arc<watch::Sender<SessionState>>,
+    /// A copy of `reported` for the host of replicas, because one channel wakes its readers in random order.
+    pub reported_to_host: Arc<watch::Sender<SessionState>>,
+    pub(super) expects_replicas: Arc<AtomicBool>,
+    pub(super) consent: Arc<Consent>,
+    /// See [`RegionStore::read_note`].
+    pub(super) must_read_note: Arc<AtomicBool>,
+}
+
+impl SimStore {
+    /// Creates a detached connection. [`Self::supervise`] attaches it.
+    #[must_use]
+    pub fn new(route: Arc<Route>, accounts: Option<Arc<Accounts>>) -> Self {
+        let [reported, reported_to_host] =
+            [(); 2].map(|()| Arc::new(watch::Sender::new(SessionState::Detached { why: "not yet".into() })));
+        let (session, origin, expects_replicas, consent, must_read_note) = Default::default();
+        Self {
+            route,
+            accounts,
+            session,
+            origin,
+            reported,
+            reported_to_host,
+            expects_replicas,
+            consent,
+            must_read_note,
+        }
+    }
+
+    /// Attaches a region's only daemon, and reattaches whenever the store loses the session.
+    pub async fn supervise(self) {
+        let server = self.route.server();
+        loop {
+            let mine = self.attached();
+            let current = server.state().session;
+            if mine.is_none() || mine != current {
+                sleep(server.rng.time(Micros::ZERO, Micros::millis(300))).await;
+                match server.attach(false) {
+                    Some(session) => {
+                        self.set_attached(session);
+                        self.reported.send_replace(SessionState::Attached(session));
+                    }
+                    None => sleep(Micros::millis(50)).await,
+                }
+                continue;
+            }
+            server.changed.notified().await;
+        }
+    }
+
+    /// The store's time minus the machine's monotonic time.
+    pub(super) fn clock_offset(&self) -> Micros {
+        self.route.server().now() - quorate_clock::now()
+    }
+
+    pub(super) fn attached(&self) -> Option<Session> {
+        *lock(&self.session)
+    }
+
+    pub(super) fn set_attached(&self, session: Session) {
+        *lock(&self.session) = Some(session);
+        let origin = self.dataset_origin();
+        *lock(&self.origin) = origin;
+    }
+
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        session: Option<Session>,
+        work: impl FnOnce(&mut StoreState, Session, Micros) -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        self.route.server().call(session.filter(|_| !self.route.is_cut()), work).await
+    }
+}
+
+impl AccountedStore for SimStore {
+    fn dataset(&self) -> Option<accounts::Dataset> {
+        let (id, dataset_origin) = (self.attached()?.dataset_id, self.dataset_origin());
+        Some(accounts::Dataset { id, origin: dataset_origin, clock_offset: self.clock_offset() })
+    }
+
+    async fn take_direct(&self, mut take: Take) -> Result<Taken, StoreError> {
+        let clock_offset = self.clock_offset();
+        for charge in &mut take.charges {
+            let Charge::Bucket(charge) = charge else { continue };
+            charge.initial = charge.initial.on_store_clock(clock_offset);
+        }
+        let (server, on_spent) = (self.route.server(), Arc::clone(&self.route.server().on_spent));
+        let attached = self.attached().filter(|_| !self.must_read_note.load(Ordering::Relaxed));
+        let is_replica = attached.is_some_and(|session| session.nonce == FOLLOWS);
+        let route = Arc::clone(&self.route);
+        let work = move |state: &mut StoreState, session, now| {
+            if is_replica && !state.admits(take.edition, now) {
+                return Err(StoreError::Unavailable);
+            }
+            let taken = state.take(&take, session, now);
+            let spent = Spent::of(&take.charges, &taken, session.dataset_id);
+            spent.iter().for_each(|spent| on_spent(server.time.now(), spent));
+            route.report_take(&take, &spent);
+            state.replica_spends += u64::from(is_replica && taken.allowed);
+            Ok(taken)
+        };
+        self.call(attached, work).await?
+    }
+}
+
+impl Store for SimStore {
+    async fn take(&self, take: Take) -> Result<Taken, StoreError> {
+        let fill = Fill::of(&take, self.attached().map_or(0, |session| session.dataset_id));
+        self.route.report(fill);
+        let taken = match self.accounts.as_ref().filter(|_| !take.accounts.windows.is_empty()) {
+            Some(accounts) => {
+                self.route.server().disk.sync(self.route.server().time.now());
+                Box::pin(accounts::take(self, accounts, take)).await
+            }
+            None => self.take_direct(take).await,
+        };
+        if matches!(taken, Err(StoreError::Unavailable)) {
+            self.route.report(fill.map(|fill| Fill { is_refused: true, ..fill }));
+        }
+        taken
+    }
+
+    async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {
+        let work = move |state: &mut StoreState, _: Session, _: Micros| {
+            let held = &state.data.buckets;
+            (held.len() as u64, buckets.iter().map(|id| held.contains_key(id)).collect())
+        };
+        self.call(self.attached(), work).await
+    }
+
+    async fn prepare(&self, mut requests: Vec<Prepare>) -> Result<(Micros, Vec<Prepared>), StoreError> {
+        let clock_offset = self.clock_offset();
+        for request in &mut requests {
+            request.initial = request.initial.on_store_clock(clock_offset);
+        }
+        let numbers: Vec<_> = requests.iter().map(|request| (request.bucket, request.seq)).collect();
+        let work = move |state: &mut StoreState, session, now| {
+            (now, requests.iter().map(|request| state.prepare(request, session, now)).collect())
+        };
+        let prepared = self.call(self.attached(), work).await;
+        if let Ok((now, _)) = &prepared {
+            self.route
+                .server()
+                .state()
+                .prepared
+                .extend(numbers.into_iter().map(|(id, seq)| (id, (seq, *now))));
+        }
+        prepared
+    }
+
+    async fn install(&self, mut records: Vec<Install>) -> Result<Vec<Tokens>, StoreError> {
+        let clock_offset = self.clock_offset();
+        for record in &mut records {
+            record.initial = record.initial.on_store_clock(clock_offset);
+        }
+        let work = move |state: &mut StoreState, session, now| {
+            records.iter().map(|record| state.install(record, session, now)).collect()
+        };
+        self.call(self.attached(), work).await
+    }
+}
+
+impl RegionStore for SimStore {
+    fn session(&self) -> watch::Receiver<SessionState> {
+        self.reported.subscribe()
+    }
+
+    fn only_in(&self, session: Session) -> Self {
+        Self { session: Arc::new(Mutex::new(Some(session))), ..self.clone() }
+    }
+
+    fn dataset_origin(&self) -> DatasetOrigin {
+        let known = self.attached().and_then(|_| self.route.server().state().data.dataset_origin);
+        known.unwrap_or_else(|| *lock(&self.origin))
+    }
+
+    async fn mark_full(&self, session: Session) -> Result<(), StoreError> {
+        let work = move |state: &mut StoreState, _: Session, _: Micros| {
+            if let Some(dataset_origin) = state.data.dataset_origin.as_mut().filter(|_| !session.kept) {
+                dataset_origin.full = true;
+            }
+        };
+        self.call(Some(session), work).await?;
+        self.accounts.iter().for_each(|accounts| accounts.mark_nothing_spent());
+        Ok(())
+    }
+
+    async fn renew(&self, session: Session, liveness: Option<Liveness>) -> Result<Micros, StoreError> {
+        let work = move |state: &mut StoreState, _: Session, now| {
+            state.data.liveness = liveness.or(state.data.liveness);
+            now
+        };
+        self.call(Some(session), work).await
+    }
+
+    fn consent(&self) -> Option<&Consent> {
+        Some(&self.consent)
+    }
+
+    fn accounts_coverage(&self) -> Option<(Micros, bool)> {
+        self.accounts.as_ref().map(|accounts| accounts.coverage())
+    }
+
+    fn can_fail_over(&self) -> bool {
+        self.route.server().can_fail_over()
+    }
+
+    fn hides_failovers(&self) -> bool {
+        false
+    }
+
+    async fn write_note(&self, note: Vec<u8>) -> Result<(), StoreError> {
+        self.call(self.attached(), move |state: &mut StoreState, _: Session, _| state.data.note = note).await
+    }
+
+    async fn read_note(&self) -> Result<Vec<u8>, StoreError> {
+        self.must_read_note.store(false, Ordering::Relaxed);
+        self.call(self.attached(), |state: &mut StoreState, _: Session, _| state.data.note.clone()).await
+    }
+
+    async fn unreported(&self, max: usize, listing: Listing) -> Result<Unreported, StoreError> {
+        self.call(self.attached(), move |state: &mut StoreState, _: Session, now| {
+            state.data.usage.unreported(max, listing, now)
+        })
+        .await
+    }
+
+    async fn mark_counts(&self, counts: Vec<StoredCount>, mark: Mark) -> Result<(), StoreError> {
+        let work =
+            move |state: &mut StoreState, _: Session, now| drop(state.data.usage.mark(&counts, mark, now));
+        self.call(self.attached(), work).await
+    }
+
+    fn now(&self) -> Micros {
+        // A daemon that was never attached has not read the store's clock.
+        if self.attached().is_none() { Micros::ZERO } else { self.route.server().now() }
+    }
+}

@@ -1,0 +1,97 @@
+//! The disk on which a daemon keeps its accounts of `split` quotas, and its record of replicas.
+
+use crate::lock::lock;
+use crate::machine::sleep;
+use quorate_limiter::Core;
+use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
+use quorate_quota::amount::Micros;
+use quorate_replicas::{History, HistoryFile};
+use quorate_store::accounts::{Accounts, Saved};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+/// The interval between syncs.
+const SYNCED_AFTER: Micros = Micros::seconds(1);
+
+#[derive(Clone, Debug, Default)]
+pub struct AccountsDisk(Arc<Mutex<Inner>>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    accounts: Option<Arc<Accounts>>,
+    synced: Saved,
+    synced_at: Micros,
+    /// The power has failed since the last daemon started.
+    power_failed: bool,
+    history: History,
+    horizon: Micros,
+    anchors: Option<Agreed>,
+}
+
+impl AccountsDisk {
+    /// Loads the accounts for a starting daemon.
+    pub fn read(&self) -> Arc<Accounts> {
+        let mut inner = self.inner();
+        let power_failed = std::mem::take(&mut inner.power_failed);
+        let accounts = match &inner.accounts {
+            Some(_) if power_failed => Accounts::reading(&inner.synced, false),
+            Some(last) => Accounts::reading(&last.saved(), true),
+            None => Accounts::reading(&Saved::default(), true),
+        };
+        let accounts = Arc::new(accounts);
+        (inner.synced, inner.accounts) = (accounts.saved(), Some(Arc::clone(&accounts)));
+        accounts
+    }
+
+    /// Syncs the accounts if a sync is due.
+    pub fn sync(&self, now: Micros) {
+        let mut inner = self.inner();
+        if now >= inner.synced_at + SYNCED_AFTER
+            && let Some(saved) = inner.accounts.as_ref().map(|accounts| accounts.saved())
+        {
+            (inner.synced, inner.synced_at) = (saved, now);
+        }
+    }
+
+    /// Tells a starting daemon the cluster time that its predecessor has saved. The task goes on saving.
+    pub fn keep_horizon(&self, core: Arc<Core>) -> impl Future<Output = ()> + use<> {
+        core.time().inherit(self.inner().horizon);
+        if let Some(anchors) = &self.inner().anchors {
+            core.time().resume(anchors, Micros::ZERO);
+        }
+        let disk = self.clone();
+        async move {
+            loop {
+                if let Some(horizon) = core.time().horizon() {
+                    let mut inner = disk.inner();
+                    (inner.horizon, inner.anchors) = (horizon, core.time().export(Micros::ZERO));
+                }
+                sleep(SAVE_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Loses the writes since the last sync.
+    pub fn fail_power(&self) {
+        self.inner().power_failed = true;
+    }
+
+    /// Replaces the disk with an empty one.
+    pub fn lose(&self) {
+        *self.inner() = Inner::default();
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        lock(&self.0)
+    }
+}
+
+impl HistoryFile for AccountsDisk {
+    fn read(&self) -> History {
+        self.inner().history
+    }
+
+    async fn write(&self, history: History) -> std::io::Result<()> {
+        self.inner().history = history;
+        Ok(())
+    }
+}

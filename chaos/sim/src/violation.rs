@@ -1,0 +1,92 @@
+//! Failed checks and their descriptions.
+
+use quorate_bugs::Bug;
+use quorate_checks::invariants::{Breach, Judgement, Verdict};
+use quorate_quota::amount::Micros;
+
+/// A failed check.
+#[derive(Clone, Debug)]
+pub struct Violation {
+    /// True time of the failure.
+    pub at: Micros,
+    /// Starts with the check's name, such as `S2`.
+    pub message: String,
+}
+
+impl Violation {
+    /// Whether this is the kind of failure that `bug` should cause. A safety bug that trips a liveness check
+    /// proves nothing.
+    #[must_use]
+    pub fn exposes(&self, bug: Bug) -> bool {
+        match bug {
+            // This bug can stop the Raft clock, so that the cluster never settles.
+            Bug::LeaderWallClock => true,
+            // The region uses capacity that it has returned.
+            Bug::ForgetUnanswered => self.message.starts_with("S3"),
+            // Demand is advisory, so this bug cannot break the bound.
+            Bug::DemandCountedTwice => self.message.starts_with("L4"),
+            _ => !self.message.starts_with('L'),
+        }
+    }
+
+    /// A short description for the README's bug table.
+    #[must_use]
+    pub fn summary(&self) -> &'static str {
+        const SUMMARIES: &[(&str, &str)] = &[
+            ("S1", "spending exceeds the bound (S1)"),
+            ("S2", "spendable tokens exceed the bound (S2)"),
+            ("S3", "a lease exceeds its record (S3)"),
+            ("S4", "a ledger does not balance (S4)"),
+            ("S5", "a lease outlasts its deadline in the pool (S5)"),
+            ("S6", "reserves and leases exceed the limit (S6)"),
+            ("B1", "a reset creates more than a burst (B1)"),
+            ("B2", "a region refills more than its share of a reset (B2)"),
+            ("C1", "a correction hands out too much (C1)"),
+            ("C2", "a region fills more than a correction gave it (C2)"),
+            ("M1", "a removed region uses a reserve (M1)"),
+            ("M2", "a region uses policies from before it joined (M2)"),
+            ("T1", "a daemon can spend under policies older than acknowledged (T1)"),
+            ("T2", "a region has its reserves on two servers (T2)"),
+            ("Q1", "a window exceeds its quota (Q1)"),
+            ("Q2", "cluster time is ahead of the majority (Q2)"),
+            ("Q3", "reported usage is not counted (Q3)"),
+            ("P1", "too many permits are held (P1)"),
+            ("W1", "a sliding window exceeds its limit (W1)"),
+            ("W2", "free slots exceed a sliding limit (W2)"),
+            ("U1", "a customer's window exceeds its quota (U1)"),
+            ("U2", "a customer gets a second quota (U2)"),
+            ("U3", "a customer exceeds its rate (U3)"),
+            ("U4", "a customer holds too many permits (U4)"),
+            ("U5", "usage differs from the callers' count (U5)"),
+            ("U6", "leases stay above a lowered limit (U6)"),
+            ("U7", "a suspended customer is served (U7)"),
+            ("D1", "a request is denied although enough is left (D1)"),
+            ("D2", "an overdrawn quota admits a request (D2)"),
+            ("D3", "a retry after `Retry-After` is denied (D3)"),
+            ("N1", "a decision differs from one counter's (N1)"),
+            ("N2", "`remaining` differs from one counter's (N2)"),
+            ("N3", "`used` differs from one counter's (N3)"),
+            ("N4", "what can be spent differs from one counter's (N4)"),
+            ("L1", "the healed cluster does not settle (L1)"),
+            ("L2", "the healed cluster underuses a limit (L2)"),
+            ("L3", "an idle pool keeps a ledger (L3)"),
+            ("L4", "regions overstate their demand (L4)"),
+            ("L5", "an idle lease is renewed or stays large (L5)"),
+            ("L6", "the healed cluster withholds slots (L6)"),
+            ("strict-bound", "callers exceed the limit (strict-bound)"),
+            ("approximate-bound", "callers exceed the limit (approximate-bound)"),
+            ("split-bound", "callers exceed a region's share (split-bound)"),
+        ];
+        let found = SUMMARIES.iter().find(|(check, _)| self.message.starts_with(check));
+        found.map_or("the log itself is broken", |(_, summary)| summary)
+    }
+
+    pub fn into_report(self) -> Judgement {
+        let breach = Breach { detail: self.message, span: (self.at, self.at), limit: None, region: None };
+        Judgement {
+            name: "simulation".into(),
+            promise: "The bound holds at every instant, and the healed cluster uses its limits.".into(),
+            verdict: Verdict::Broken { breaches: vec![breach] },
+        }
+    }
+}
