@@ -22,8 +22,7 @@ mod sliding_bound;
 mod spans;
 mod split_bound;
 mod strict_bound;
-#[cfg(test)]
-pub(crate) mod synthetic;
+pub mod synthetic;
 pub mod true_reasons;
 pub mod usage_exact;
 mod verdict;

@@ -2,8 +2,8 @@
 
 use super::openraft::checker::RaftCounts;
 use super::violation::Violation;
-use crate::{judge, oracle};
 use quorate_checks::invariants::PROVES_NOTHING;
+use quorate_checks::{judge, oracle};
 use quorate_quota::amount::{Micros, Tokens};
 use std::process::ExitCode;
 

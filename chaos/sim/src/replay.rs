@@ -3,11 +3,11 @@
 
 pub(super) mod answer;
 pub(super) mod cluster;
-pub(super) mod command;
+pub mod command;
 pub(super) mod figures;
 pub(super) mod ideal;
 pub(super) mod limit;
 pub(super) mod long_tail;
 mod passes;
 pub(super) mod script;
-pub(super) mod trace;
+pub mod trace;

@@ -245,7 +245,7 @@ pub(super) const ORDERS_CORRECTIONS: u32 = 8;
 
 /// From this feature level on, short windows get lost allotments back, and a correction takes a lost
 /// overdraft for no debt. A loss can be given back even if it is told late, or only larger limits feel it.
-pub(super) const RECOVERS_LOSSES: u32 = 8;
+pub const RECOVERS_LOSSES: u32 = 8;
 
 /// From this feature level on, the regions of a short quota share what may be kept. Before, the first has it.
 pub(super) const SHARES_KEPT_PARTS: u32 = 8;
@@ -258,7 +258,7 @@ pub(super) const REPORTS_GAPS: u32 = 8;
 
 /// From this feature level on, a token bucket's record tells that requests have waited for it, and that its
 /// region has lost a lease. A record of permits tells how many of them are spare.
-pub(super) const EXPLAINS_LACKS: u32 = 8;
+pub const EXPLAINS_LACKS: u32 = 8;
 
 /// From this feature level on, a refund pays another region's debt.
 pub(super) const REFUNDS_PAY_DEBTS: u32 = 8;
@@ -273,7 +273,7 @@ pub(super) const SETTLES_LAYOUTS_APART: u32 = 8;
 pub(super) const KEEPS_FULLER_LEDGERS: u32 = 8;
 
 /// From this feature level on, `max_overshoot` has a default.
-pub(super) const OVERSHOOTS_BY_DEFAULT: u32 = 8;
+pub const OVERSHOOTS_BY_DEFAULT: u32 = 8;
 
 /// The feature level from which one region counts like a plain counter, and permits can be `approximate`.
 pub const COUNTS_EXACTLY: u32 = 9;

@@ -183,7 +183,8 @@ impl LeaseRecord {
     }
 
     /// Of a timed lease: the burst that the region should hold after reading this, at most the liability.
-    pub(super) fn timed_offer(&self) -> Tokens {
+    #[must_use]
+    pub fn timed_offer(&self) -> Tokens {
         self.offer_or_balance
     }
 

@@ -189,7 +189,8 @@ impl Usage {
         self.rows.range((from, bound(u8::MAX))).filter_map(|(key, row)| self.view(key.bucket(), row))
     }
 
-    pub(super) fn row(&self, bucket: BucketId) -> Option<UsageRow<'_>> {
+    #[must_use]
+    pub fn row(&self, bucket: BucketId) -> Option<UsageRow<'_>> {
         self.view(bucket, self.rows.get(&RowKey::of(bucket))?)
     }
 

@@ -28,7 +28,7 @@ use windows::Bridge;
 pub type SharedMap<K, V> = immutable_chunkmap::map::Map<K, V, 32>;
 
 /// The most changes that [`Book::changes_since`] can tell.
-const JOURNAL_MAX: u64 = 1_024;
+pub const JOURNAL_MAX: u64 = 1_024;
 
 /// A hash of a customer's name. It must be the same in every region and every version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -182,7 +182,8 @@ impl MemoryStore {
         (self.inner.clock)()
     }
 
-    pub(crate) fn usage(&self) -> MutexGuard<'_, UsageCounts> {
+    /// The counts of usage that the store holds.
+    pub fn usage(&self) -> MutexGuard<'_, UsageCounts> {
         self.inner.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

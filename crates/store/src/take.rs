@@ -122,7 +122,8 @@ impl Take {
     }
 
     /// A request without a receipt that only reads the same limits.
-    pub(crate) fn as_reading(&self) -> Self {
+    #[must_use]
+    pub fn as_reading(&self) -> Self {
         let (cost, enforce) = (Tokens::ZERO, false);
         let read = |charge: &Charge| match *charge {
             Charge::Bucket(charge) => {

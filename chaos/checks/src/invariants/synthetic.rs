@@ -1,16 +1,16 @@
 //! Builders of synthetic histories, for tests.
 
-pub(crate) use crate::oracle::LimitVersion;
+pub use crate::oracle::LimitVersion;
 use crate::oracle::{Account, FaultSpan, History, Mode, Objection, Outcome, Request, WatchedLimit};
-pub(crate) use quorate_quota::amount::{Micros, Rate, Tokens};
+pub use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::verdict::Reason;
 
-pub(crate) fn ms(ms: i64) -> Micros {
+pub fn ms(ms: i64) -> Micros {
     Micros::millis(ms)
 }
 
 /// A limit without reserves. `rate` is in tokens per second.
-pub(crate) fn version(from_ms: i64, mode: Mode, rate: i64, burst: i64) -> LimitVersion {
+pub fn version(from_ms: i64, mode: Mode, rate: i64, burst: i64) -> LimitVersion {
     LimitVersion {
         from: ms(from_ms),
         mode,
@@ -21,7 +21,7 @@ pub(crate) fn version(from_ms: i64, mode: Mode, rate: i64, burst: i64) -> LimitV
 }
 
 /// A history of 60 s with one limit and no requests.
-pub(crate) fn history_of(regions: usize, editions: Vec<LimitVersion>) -> History {
+pub fn history_of(regions: usize, editions: Vec<LimitVersion>) -> History {
     History {
         regions: ["us-east", "eu-west", "ap-south"].into_iter().take(regions).map(Into::into).collect(),
         limits: vec![WatchedLimit { name: "tenant-requests tenant=42".into(), editions }],
@@ -31,7 +31,7 @@ pub(crate) fn history_of(regions: usize, editions: Vec<LimitVersion>) -> History
 }
 
 /// The first limit's bucket `k=x` under a policy `p` with these keys.
-pub(crate) fn account(keys: &str) -> Account {
+pub fn account(keys: &str) -> Account {
     let text = format!("policies: [{{ name: p, domain: d, match: [{{ key: k }}], {keys} }}]");
     let policies = quorate_config::policies::parse(std::path::Path::new("test"), &text, None);
     Account {
@@ -47,21 +47,21 @@ pub(crate) fn account(keys: &str) -> Account {
 
 impl History {
     /// Gives the answer to a request this reason under the policy `p`.
-    pub(crate) fn object(&mut self, request: usize, reason: Reason) {
+    pub fn object(&mut self, request: usize, reason: Reason) {
         let allowed = self.requests[request].outcome == Outcome::Allowed;
         let objection = Objection { policy: "p".into(), reason, allowed, is_split: false, retry: None };
         self.objections.insert(request, vec![objection]);
     }
 
     /// Adds a request for one token of the first limit.
-    pub(crate) fn add_request(&mut self, region: i64, sent: Micros, answered: Micros, outcome: Outcome) {
+    pub fn add_request(&mut self, region: i64, sent: Micros, answered: Micros, outcome: Outcome) {
         let region = usize::try_from(region).unwrap();
         let cost = Tokens::whole(1);
         self.requests.push(Request { region, limit: 0, cost, sent, answered, outcome });
     }
 
     /// Adds a fault in one region.
-    pub(crate) fn fault(&mut self, region: usize, from: Micros, to: Micros, what: &str) -> &mut FaultSpan {
+    pub fn fault(&mut self, region: usize, from: Micros, to: Micros, what: &str) -> &mut FaultSpan {
         let span = FaultSpan {
             from,
             to: Some(to),

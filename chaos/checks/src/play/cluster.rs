@@ -5,6 +5,7 @@ use quorate_limiter::calls::Operation;
 use quorate_quota::amount::Micros;
 
 /// Simulated or real daemons, as their callers and operators reach them.
+#[expect(async_fn_in_trait, reason = "a history is played on one thread")]
 pub trait Cluster {
     /// True time since the run began.
     fn now(&self) -> Micros;

@@ -135,11 +135,7 @@ fn allot(record: &mut LeaseRecord, more: Tokens) {
 
 /// The tokens available to `region` once the others' debts are paid, or without one, to pay them. If a region
 /// returned its reserve and the reserve then shrank, the pool withholds the excess.
-pub(crate) fn left_for(
-    capacity: &PoolCapacity<'_>,
-    ledger: &Ledger,
-    region: Option<RegionId>,
-) -> Tokens {
+pub(crate) fn left_for(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: Option<RegionId>) -> Tokens {
     let missing = |r: &LeaseRecord| {
         let (excess, debt) =
             (-(capacity.share_of(r.region).cap() + r.burst), (-r.stated_balance()).or_zero());

@@ -5,9 +5,7 @@
 //! store drops what exceeds its capacity, so a wrong guess at its room cannot break the bound.
 
 use crate::capacity::PoolCapacity;
-use crate::entry::{
-    LeaseRequest, ORDERS_CORRECTIONS, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS,
-};
+use crate::entry::{LeaseRequest, ORDERS_CORRECTIONS, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS};
 use crate::ledger::{Ledger, PendingCorrection, Released, Sender};
 use crate::query::views;
 use crate::record::LeaseRecord;

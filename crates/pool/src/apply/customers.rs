@@ -2,9 +2,7 @@
 
 use crate::Pool;
 use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
-use crate::entry::{
-    CustomerChange, CustomerRefusal, KEEPS_ROOM, Resize, SetCustomers, TopUp, UsageReport,
-};
+use crate::entry::{CustomerChange, CustomerRefusal, KEEPS_ROOM, Resize, SetCustomers, TopUp, UsageReport};
 use crate::gaps::{End, GapCause};
 use crate::resets::RESET_TEXT_MAX;
 use crate::usage::{NO_LIMIT, Owner, Room};

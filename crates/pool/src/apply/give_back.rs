@@ -152,11 +152,7 @@ impl Pool {
     }
 
     /// What has left a bucket's pool for stores that have since lost their data.
-    pub(crate) fn allotted_to_lost_data(
-        &self,
-        capacity: &PoolCapacity<'_>,
-        ledger: &Ledger,
-    ) -> Tokens {
+    pub(crate) fn allotted_to_lost_data(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
         let live = ledger.records.iter().filter(|record| self.cluster.can_spend(record));
         capacity.burst - ledger.level.tokens - live.map(|record| record.burst).sum()
     }

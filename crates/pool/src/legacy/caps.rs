@@ -33,10 +33,7 @@ pub(crate) struct Caps {
 
 impl Caps {
     /// Captures the quotas without a schedule before policies or members change, for [`Self::after_change`].
-    pub(crate) fn before_change(
-        policies: &Policies,
-        schedules: &Schedules,
-    ) -> Vec<QuotaBeforeChange> {
+    pub(crate) fn before_change(policies: &Policies, schedules: &Schedules) -> Vec<QuotaBeforeChange> {
         let before = policies.iter().filter_map(|(id, policy, division)| {
             let slot = policies.slot(id).filter(|slot| slot.has_windows() && !schedules.governs(id))?;
             let (division, shares) = (division?.clone(), slot.all_usable().to_vec());
@@ -141,11 +138,7 @@ impl Limits {
 
     /// What the holders of a capped quota have of the window that begins at `start`, and in which
     /// windows.
-    pub(crate) fn capped_holdings(
-        &self,
-        slot: &PolicySlot,
-        start: Micros,
-    ) -> Option<(Holdings, Until)> {
+    pub(crate) fn capped_holdings(&self, slot: &PolicySlot, start: Micros) -> Option<(Holdings, Until)> {
         let (id, caps) = (slot.id, &self.caps.windows);
         let lack = Some(self.caps.lack(id));
         let before = caps.capped_before(id).filter(|before| start < *before);

@@ -1,16 +1,13 @@
 //! Customers, top-ups and usage in the pool.
 
-use quorate_config::customers::time;
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::customers::*;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::{CustomerId, Terms};
 use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
 use quorate_quota::policy::{Policy, Reserve};
-use quorate_quota::usage::{UsagePeriod, Values};
 
 #[test]
 fn a_batch_changes_all_customers_or_none() {
@@ -273,7 +270,7 @@ fn an_ended_row_keeps_its_plan_until_it_is_dropped() {
     let before = pool.usage().clone();
     tell(&mut pool, 100, (A, 2), 70);
     assert_eq!(tell(&mut pool, 100, (B, 2), 5), []);
-    assert!(pool.former_terms().follows_customer(&before.row(bucket(0)).unwrap()));
+    assert!(probes::follows_customer(&pool, &before.row(bucket(0)).unwrap()));
 }
 
 #[test]

@@ -1,20 +1,10 @@
 //! Which rows a gap in usage marks.
 
 use quorate_fixtures::cluster::*;
-use quorate_pool::*;
-use quorate_config::customers::time;
-use quorate_quota::amount::Micros;
-use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{CustomerId, Terms};
-use quorate_quota::policy::Policy;
-use quorate_quota::usage::{UsagePeriod, Values};
 use quorate_fixtures::gaps::*;
-
-policies:
-  - { <<: *sold, name: served, limit: { quota: 1000, per: day }, mode: approximate, on_fault: serve }
-  - { <<: *sold, name: strict, limit: { quota: 1000, per: day }, mode: strict }
-  - { <<: *sold, name: credit, limit: { quota: 0, per: never }, mode: approximate, on_fault: serve }
-";
+use quorate_pool::*;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Policy;
 
 fn hear(pool: &mut Pool, hours: i64, fate: ReplicaFate) {
     let report = tell(pool, &[(7, fate)], None);
@@ -156,7 +146,8 @@ fn a_count_that_comes_after_its_window_is_final_marks_its_row() {
 
 #[test]
 fn after_a_restore_a_customer_that_is_registered_again_is_marked_too() {
-    let mut pool = shop(FEATURE_LEVEL).restored(&quorate_fixtures::support::regions(2), &[], AssumeSpent::All).unwrap();
+    let mut pool =
+        shop(FEATURE_LEVEL).restored(&quorate_fixtures::support::regions(2), &[], AssumeSpent::All).unwrap();
     let ops = new_data(&pool);
     at(&mut pool, 14, ops);
     register(&mut pool, 15, "again");

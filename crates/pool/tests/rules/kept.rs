@@ -1,12 +1,12 @@
 //! The kept parts of leases.
 
 use quorate_fixtures::cluster::*;
+use quorate_fixtures::kept::*;
 use quorate_fixtures::staying::{keeping, live};
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::KEPT_IN_POOL;
 use quorate_quota::policy::{OnPartition, Policy};
-use quorate_fixtures::kept::*;
 
 /// The free burst, which a snapshot must preserve.
 fn free(pool: &Pool) -> i64 {

@@ -1,11 +1,11 @@
 //! The kept parts of standing allotments: how long they last, and when a reduced one is free.
 
 use quorate_fixtures::cluster::{A, B, ack, apply, set};
+use quorate_fixtures::kept_standing::*;
 use quorate_fixtures::standing::{ask, live, live_cluster, obtains, quota, usable_in, window};
 use quorate_pool::*;
 use quorate_quota::amount::Micros;
-use quorate_quota::policy::{Mode, OnPartition, Policy};
-use quorate_fixtures::kept_standing::*;
+use quorate_quota::policy::Mode;
 
 /// What `A` has of the running window by its `copy` of the pool, and what `B` could get.
 fn shares(copy: &Pool, pool: &Pool) -> (i64, i64) {

@@ -1,7 +1,7 @@
 //! The rules for the loans of idle reserve in the logs of 0.2.0.
 
 use quorate_fixtures::cluster::{A, B, BUCKET, ack, apply, cluster, limit, request, request_ops, set};
-use quorate_pool::legacy::loans::LOAN_LENGTH;
+use quorate_pool::probes::LOAN_LENGTH;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Rate};
 use quorate_quota::policy::{Mode, Policy};
@@ -27,14 +27,7 @@ fn lend(pool: &Pool, seq: u64, rate: i64) -> LendReserve {
 }
 
 fn lent(pool: &Pool) -> Option<Rate> {
-    let id = pool.policies().next()?.id;
-    let loan = pool
-        .limits
-        .loans
-        .of(BUCKET, id, pool.cluster.term)
-        .kept(pool.raft_time())
-        .find(|loan| loan.region == B);
-    loan.map(|loan| loan.rate).filter(|rate| rate.is_positive())
+    probes::lent(pool, BUCKET, B)
 }
 
 /// The rate offered to region A.

@@ -1,15 +1,14 @@
 //! The rules for leasing permits.
 
 use quorate_fixtures::cluster::{A, B, ack, apply, cluster, cluster_at, set};
+use quorate_fixtures::permits::*;
 use quorate_fixtures::standing::{live, live_cluster};
 use quorate_fixtures::support::*;
 use quorate_pool::*;
-use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::BucketId;
+use quorate_quota::amount::{Rate, Tokens};
 use quorate_quota::lease_times::{permit_lease_length, stored_ttl};
-use quorate_quota::limit::{Concurrent, Limit, Unit};
+use quorate_quota::limit::Unit;
 use quorate_quota::policy::*;
-use quorate_fixtures::permits::*;
 
 #[test]
 fn returned_permits_go_to_a_waiting_region() {
@@ -32,7 +31,7 @@ fn returned_permits_go_to_a_waiting_region() {
 /// A log of 0.4.0 must replay to the record that it had.
 #[test]
 fn spare_permits_show_elsewhere_only_from_feature_level_8_on() {
-    for (level, spare) in [(entry::EXPLAINS_LACKS - 1, 0), (entry::EXPLAINS_LACKS, 3)] {
+    for (level, spare) in [(EXPLAINS_LACKS - 1, 0), (EXPLAINS_LACKS, 3)] {
         let mut pool = cluster_at(level, permits(10, 0, [1, 1]));
         let request = LeaseRequest {
             region: A,

@@ -1,7 +1,7 @@
 //! Prepaid credit in the pool.
 
-use quorate_fixtures::cluster::*;
 use super::recovery::{NOON, at, give_back, lose_data};
+use quorate_fixtures::cluster::*;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::customers::{CustomerId, Terms};

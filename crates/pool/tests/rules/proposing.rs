@@ -1,8 +1,9 @@
 //! The feature level that a proposal needs.
 
 use quorate_fixtures::support::policy;
-use quorate_pool::entry::{OVERSHOOTS_BY_DEFAULT, SERVES_THROUGH_FAULTS};
-use quorate_pool::{ChangeNote, FollowGateway, Op, SetPolicies, compress};
+use quorate_pool::{
+    ChangeNote, FollowGateway, OVERSHOOTS_BY_DEFAULT, Op, SERVES_THROUGH_FAULTS, SetPolicies, compress,
+};
 use quorate_quota::limit::Unit;
 use quorate_quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
 

@@ -2,7 +2,6 @@
 
 use quorate_fixtures::cluster::{A, B, BUCKET};
 use quorate_fixtures::support::*;
-use quorate_pool::entry::RECOVERS_LOSSES;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};

@@ -1,9 +1,9 @@
 //! Below feature level 7, a raised quota takes effect in its window, or the pool predicts what it withholds.
 
+use proptest::prelude::*;
 use quorate_fixtures::cluster::{A, B, BUCKET, ack, apply, set};
 use quorate_fixtures::support::{policy, regions};
 use quorate_pool::*;
-use proptest::prelude::*;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
 use quorate_quota::policy::*;
@@ -110,7 +110,7 @@ fn a_raise_that_moves_shares_withholds_only_what_may_be_spent() {
     change(&mut pool, split(1_000));
     apply(&mut pool, 1, clocks(MIDNIGHT));
     assert_eq!(holdings(&pool), [0, 334, 333, 333]);
-    assert_eq!(pool.limits.caps.peaks, quorate_pool::legacy::peaks::Peaks::default());
+    assert!(!probes::has_peaks(&pool));
 }
 
 #[test]

@@ -84,12 +84,12 @@ fn ledgers_that_outlive_their_window_balance_without_what_was_given_back() {
     lose_data(&mut pool, A);
     assert!(give_back(&mut pool, 5_000, 1));
     for bucket in 0..1_000_u128 {
-        pool.ledger_mut(0, BucketId(bucket.to_be_bytes()), daily().window_at(NOON));
+        probes::open_ledger(&mut pool, 0, BucketId(bucket.to_be_bytes()), daily().window_at(NOON));
     }
 
     at(&mut pool, MIDNIGHT + Micros::seconds(60));
 
-    assert!(pool.ledgers.buckets.len() > 0, "one entry evicts only a few");
+    assert!(pool.bucket_count() > 0, "one entry evicts only a few");
     assert_eq!(pool.check(), Ok(()));
 }
 

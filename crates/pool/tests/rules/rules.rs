@@ -3,7 +3,7 @@
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::support::*;
 use quorate_pool::*;
-use quorate_quota::amount::{Level, Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::*;
@@ -267,7 +267,7 @@ fn an_unbalanced_ledger_is_frozen_until_its_records_expire() {
     let mut pool = cluster(vec![limit(100, 100, 10)]);
     let op = request_ops(&pool, request(A, 1));
     apply(&mut pool, 1, op);
-    pool.ledgers.buckets.get_mut(&BUCKET).unwrap().records[0].offer_or_balance = Tokens::whole(500);
+    probes::corrupt_offer(&mut pool, BUCKET, Tokens::whole(500));
     assert_eq!(pool.check(), Err((BUCKET, Breach::Offer)));
     let op = request_ops(&pool, request(B, 1));
     let entry = Entry { stamp: Stamp { term: 1, raft_time: pool.raft_time() }, ops: op };

@@ -1,10 +1,10 @@
 //! A window keeps the layout that it began with.
 
-use quorate_fixtures::cluster::{A, B, ack, apply, set};
 use super::raises::{MIDNIGHT, any_quota, clocks, cluster, quota, settle, split, weighed};
 use super::recovery::give_back;
-use quorate_pool::*;
 use proptest::prelude::*;
+use quorate_fixtures::cluster::{A, B, ack, apply, set};
+use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
 
 /// The start of a day. The cluster is founded on day 0.

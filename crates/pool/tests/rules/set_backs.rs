@@ -1,16 +1,13 @@
 //! Cluster time jumps ahead, and is set back.
 
 use quorate_fixtures::cluster::*;
+use quorate_fixtures::set_backs::*;
 use quorate_pool::*;
-use quorate_config::customers::time;
 use quorate_quota::amount::Micros;
-use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::customers::{CustomerId, Terms};
+use quorate_quota::customers::Terms;
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::{Mode, Policy};
-use quorate_quota::usage::{UsagePeriod, Values};
-use quorate_fixtures::set_backs::*;
 
 /// A day's usage, whether it is final, and whether it is marked.
 fn row(pool: &Pool, number: i64) -> Option<(i64, bool, bool)> {

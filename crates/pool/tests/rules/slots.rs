@@ -2,13 +2,12 @@
 
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::kept::lose_data;
+use quorate_fixtures::slots::*;
 use quorate_fixtures::staying::live;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::Forecast;
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
 use quorate_quota::policy::{Mode, Policy};
-use quorate_fixtures::slots::*;
 
 fn returning(seq: u64) -> LeaseRequest {
     LeaseRequest { want: Tokens::ZERO, ..request(A, seq) }

@@ -1,15 +1,13 @@
 //! Standing allotments of short quotas: their size, their cover, and what ends them.
 
-use quorate_fixtures::cluster::{A, B, BUCKET, ack, apply, live_cluster_of, renewal, request, set};
-use quorate_fixtures::support::policy;
+use quorate_fixtures::cluster::{A, B, BUCKET, ack, apply, set};
+use quorate_fixtures::standing::*;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::calendar::Window;
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
 use quorate_quota::matching::window_bucket;
 use quorate_quota::policy::*;
-use quorate_fixtures::standing::*;
 
 /// `A` has asked once of a quota of 100, and the next window has begun.
 fn warm() -> Pool {

@@ -1,12 +1,12 @@
 //! Leases that stay, the liveness that they hang on, and the reserve's floor.
 
 use quorate_fixtures::cluster::*;
+use quorate_fixtures::staying::*;
 use quorate_fixtures::support::{policy, regions};
 use quorate_pool::*;
-use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::Unit;
 use quorate_quota::policy::*;
-use quorate_fixtures::staying::*;
 
 /// The log of an older release must replay as it did.
 #[test]

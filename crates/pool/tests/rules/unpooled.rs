@@ -70,9 +70,7 @@ fn the_pools_begin_empty_when_a_region_is_added() {
     apply(&mut pool, 600_000, vec![Op::AddRegion(AddRegion { name: "new".into(), previous: 0 })]);
     assert_eq!(unpooled(&pool), [""; 0]);
     let level = |policy: u32, seconds: i64| {
-        let (_, ledger) =
-            pool.ledger_at(policy, BUCKET, pool.raft_time() + Micros::seconds(seconds)).unwrap();
-        ledger.level.tokens
+        probes::ledger_level(&pool, policy, BUCKET, pool.raft_time() + Micros::seconds(seconds)).unwrap()
     };
     for policy in [0, 1] {
         assert_eq!(level(policy, 0), Tokens::ZERO);

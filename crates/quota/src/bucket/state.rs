@@ -328,15 +328,13 @@ impl Bucket {
         self.lease.is_some_and(|lease| lease.end.stays()) && self.leased() != Default::default()
     }
 
-    /// The bucket with a reserve that does not refill before `time`.
-    #[cfg(test)]
+    /// The bucket with a reserve that does not refill before `time`. Only the store's tests need it.
     #[must_use]
     pub fn paused_until(self, time: Micros) -> Self {
         Self { refills_from: self.refills_from.max(time), ..self }
     }
 
-    /// The session that last wrote the lease.
-    #[cfg(test)]
+    /// The session that last wrote the lease. Only the store's tests need it.
     #[must_use]
     pub fn lease_session(&self) -> Option<u64> {
         self.lease.map(|lease| lease.session)

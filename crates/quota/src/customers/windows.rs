@@ -105,7 +105,9 @@ impl Customer {
         self.bridges.iter().find(is_its).into_iter().flat_map(|bridge| &bridge.windows).copied()
     }
 
-    pub(super) fn window_at(&self, policy: &Policy, wall: Micros) -> Option<Window> {
+    /// The window of the policy's quota that contains `wall`, by this customer's anchor.
+    #[must_use]
+    pub fn window_at(&self, policy: &Policy, wall: Micros) -> Option<Window> {
         let period = policy.window_period()?;
         if let Some(window) = self.bridged(policy).find(|window| wall < window.end) {
             return Some(window);

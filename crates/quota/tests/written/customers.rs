@@ -3,8 +3,9 @@
 use quorate_config::customers::time;
 use quorate_config::policies;
 use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::*;
-use quorate_quota::limit::{Amount, Limit, Period, Unit};
+use quorate_quota::limit::{Amount, Period, Unit};
 use quorate_quota::policy::Policy;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -28,6 +29,12 @@ fn at(text: &str) -> Micros {
 
 fn anchored(anchor: Option<Micros>) -> Option<Terms> {
     Some(Terms { anchor, ..Terms::default() })
+}
+
+fn registered(name: &str, terms: Option<Terms>) -> Customer {
+    let mut customer = Customer::unknown(name);
+    customer.terms = terms;
+    customer
 }
 
 fn window(customer: &Customer, policy: &Policy, wall: &str) -> [Micros; 2] {
@@ -58,7 +65,7 @@ fn only_registered_customers_have_prepaid_credit() {
 
 #[test]
 fn an_anchor_s_day_is_the_last_of_shorter_months() {
-    let customer = Customer { terms: anchored(Some(at("2026-01-31T09:00Z"))), ..Customer::unknown("c") };
+    let customer = registered("c", anchored(Some(at("2026-01-31T09:00Z"))));
     for (wall, start, end) in [
         ("2026-02-10", "2026-01-31T09:00Z", "2026-02-28T09:00Z"),
         ("2026-03-30", "2026-02-28T09:00Z", "2026-03-31T09:00Z"),
@@ -77,7 +84,7 @@ fn an_anchor_s_day_is_the_last_of_shorter_months() {
 #[test]
 fn an_anchor_keeps_its_hour_in_the_policy_s_time_zone() {
     let policy = sold("limit: { quota: 100, per: month, time_zone: Europe/Berlin }");
-    let customer = Customer { terms: anchored(Some(at("2027-03-01T00:00+01:00"))), ..Customer::unknown("c") };
+    let customer = registered("c", anchored(Some(at("2027-03-01T00:00+01:00"))));
     assert_eq!(
         window(&customer, &policy, "2027-03-20"),
         [at("2027-03-01T00:00+01:00"), at("2027-04-01T00:00+02:00")]
@@ -117,7 +124,7 @@ fn no_series_of_anchors_gives_a_short_window_or_moves_a_running_one() {
 
 #[test]
 fn a_copy_of_the_book_catches_up_from_its_last_changes() {
-    let named = |number: u64| Customer { terms: anchored(None), ..Customer::unknown(&number.to_string()) };
+    let named = |number: u64| registered(&number.to_string(), anchored(None));
     let mut book = Book::default();
     (0..10).for_each(|number| book.put(named(number)));
     let mut copy = book.clone();

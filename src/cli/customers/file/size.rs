@@ -1,7 +1,7 @@
 //! Refuses a file that is too large before it is parsed, which takes several times its size in memory.
 
-use quorate_pool::CUSTOMERS_MAX;
 use anyhow::ensure;
+use quorate_pool::CUSTOMERS_MAX;
 
 /// A header, and a line that names the delimiter.
 const HEADERS_MAX: usize = 2;

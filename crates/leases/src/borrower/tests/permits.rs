@@ -1,15 +1,10 @@
 //! When a borrower requests and returns permits.
 
 use crate::borrower::{Borrower, Holding, Kind, PreparedBucket, RequestContext, Situation};
-use quorate_fixtures::cluster::{A, B, ack, apply, cluster, cluster_at, set};
+use quorate_fixtures::cluster::{A, B, apply, cluster};
 use quorate_fixtures::permits::*;
-use quorate_fixtures::standing::{live, live_cluster};
-use quorate_fixtures::support::*;
 use quorate_pool::*;
-use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::bucket::BucketId;
-use quorate_quota::lease_times::{permit_lease_length, stored_ttl};
-use quorate_quota::limit::{Concurrent, Limit, Unit};
+use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::policy::*;
 
 /// Runs A's borrower after `later` milliseconds, with idle permits and `queued` waiting callers. Returns the

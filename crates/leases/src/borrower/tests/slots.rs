@@ -2,14 +2,10 @@
 
 use crate::borrower::{Borrower, Kind, LeasePlan, Situation};
 use quorate_fixtures::cluster::*;
-use quorate_fixtures::kept::lose_data;
 use quorate_fixtures::slots::*;
 use quorate_fixtures::staying::live;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::Forecast;
-use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
-use quorate_quota::policy::{Mode, Policy};
 
 /// What `B` plans two seconds later at this `level`, when requests for one slot each wait or were denied.
 fn plan(

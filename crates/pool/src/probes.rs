@@ -1,0 +1,62 @@
+//! What tests read of a pool's private state, and the damage that they do to it.
+
+use crate::legacy::peaks::Peaks;
+use crate::{LeaseRecord, Pool, RegionId, UsageRow};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+
+/// How long a loan of 0.2.0 lasts.
+pub const LOAN_LENGTH: Micros = crate::legacy::loans::LOAN_LENGTH;
+
+/// The rate that `region` lends of its reserve, under the first policy.
+#[must_use]
+pub fn lent(pool: &Pool, bucket: BucketId, region: RegionId) -> Option<Rate> {
+    let loans = pool.limits.loans.of(bucket, pool.policies().next()?.id, pool.cluster.term);
+    let loan = loans.kept(pool.raft_time()).find(|loan| loan.region == region);
+    loan.map(|loan| loan.rate).filter(|rate| rate.is_positive())
+}
+
+/// Whether the pool remembers a former size of any quota.
+#[must_use]
+pub fn has_peaks(pool: &Pool) -> bool {
+    pool.limits.caps.peaks != Peaks::default()
+}
+
+/// The tokens in a bucket's ledger at `raft_time`, also if the policy has no pool.
+#[must_use]
+pub fn ledger_level(pool: &Pool, policy: u32, bucket: BucketId, raft_time: Micros) -> Option<Tokens> {
+    pool.ledger_at(policy, bucket, raft_time).map(|(_, ledger)| ledger.level.tokens)
+}
+
+/// The offer of a timed lease, or the stated balance of any other.
+#[must_use]
+pub fn offer_or_balance(record: &LeaseRecord) -> Tokens {
+    record.offer_or_balance
+}
+
+/// Whether a row of usage still goes by its customer's present plan.
+#[must_use]
+pub fn follows_customer(pool: &Pool, row: &UsageRow<'_>) -> bool {
+    pool.former_terms.follows_customer(row)
+}
+
+/// Gives a bucket a ledger that no region has asked for.
+pub fn open_ledger(pool: &mut Pool, policy: u32, bucket: BucketId, window: Option<Window>) {
+    pool.ledger_mut(policy, bucket, window);
+}
+
+/// Overwrites the offer in a bucket's first record, which unbalances its ledger.
+pub fn corrupt_offer(pool: &mut Pool, bucket: BucketId, offer: Tokens) {
+    if let Some(record) = pool.ledgers.buckets.get_mut(&bucket).and_then(|ledger| ledger.records.first_mut())
+    {
+        record.offer_or_balance = offer;
+    }
+}
+
+/// Sets a region's epoch back to none.
+pub fn forget_epoch(pool: &mut Pool, region: RegionId) {
+    if let Some(state) = pool.cluster.members.states.get_mut(usize::from(region.0)) {
+        state.epoch = (0, 0);
+    }
+}
