@@ -4,15 +4,15 @@
 //! closes. Load it with any client, and read its CPU time from `/proc/PID/stat`.
 #![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
-use quorate::limiter::Funds;
-use quorate::limiter::calls::{Answer, Call, CallError};
-use quorate::quota::amount::{Rate, Scale, Tokens};
-use quorate::quota::limit::{TokenBucket, Unit};
-use quorate::quota::matching::Request;
-use quorate::quota::policy::Mode;
-use quorate::quota::verdict::{ReportedLimit, Verdict};
-use quorate::server::{self, Decide, Listeners, Options, listen};
-use quorate::telemetry::Metrics;
+use quorate_limiter::Funds;
+use quorate_limiter::calls::{Answer, Call, CallError};
+use quorate_quota::amount::{Rate, Scale, Tokens};
+use quorate_quota::limit::{TokenBucket, Unit};
+use quorate_quota::matching::Request;
+use quorate_quota::policy::Mode;
+use quorate_quota::verdict::{ReportedLimit, Verdict};
+use quorate_server::{self as server, Decide, Listeners, Options, listen};
+use quorate_telemetry::Metrics;
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -35,24 +35,7 @@
     )
 )]
 
-pub mod bugs;
 pub mod cli;
-pub mod clock;
-pub mod config;
-pub mod dns;
-mod durable;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-pub mod gateway;
-pub mod leases;
-pub mod limiter;
 pub mod node;
-pub mod pool;
-pub mod quota;
-pub mod raft;
-pub mod replicas;
-pub mod server;
-pub mod store;
-pub mod telemetry;
-pub mod tls;
-pub mod wan;

@@ -2,11 +2,14 @@
 
 use clap::CommandFactory as _;
 use quorate::cli::{self, Cli, Command};
-use quorate::config::{ConfigError, Diagnostics};
+use quorate_config::{ConfigError, Diagnostics};
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOC: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+// A second guard beside the feature `daemon`.
+const _: () = assert!(!quorate_bugs::CAN_PLANT || cfg!(debug_assertions), "the daemon has deliberate bugs");
 
 fn main() -> ExitCode {
     #[cfg(target_os = "linux")]

@@ -5,14 +5,14 @@ mod ports;
 mod redis;
 
 use super::serve;
-use crate::config::{
-    self, Cluster, Config, Listen, Peer, PeerUrl, RedisConfig, RedisUrl, StoreConfig, Unmatched,
-};
 use crate::node::Node;
-use crate::quota::policy::{KeyMatch, Policy, RegionName, ValueMatch};
-use crate::telemetry;
 use anyhow::{Context as _, bail};
 use network::DevNetwork;
+use quorate_config::{
+    self as config, Cluster, Config, Listen, Peer, PeerUrl, RedisConfig, RedisUrl, StoreConfig, Unmatched,
+};
+use quorate_quota::policy::{KeyMatch, Policy, RegionName, ValueMatch};
+use quorate_telemetry as telemetry;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};
@@ -391,12 +391,12 @@ fn config(args: &Args, me: u16, regions: Vec<Peer>, store: StoreConfig, data_dir
             name: "dev".into(),
             regions,
             witnesses: if args.witness { vec![WITNESS.into()] } else { Vec::new() },
-            rtt_max: args.wan_rtt.max(crate::raft::RTT_MAX_DEFAULT),
+            rtt_max: args.wan_rtt.max(quorate_raft::RTT_MAX_DEFAULT),
             may_found: true,
         },
         drain_wait: Duration::ZERO,
         drain_within: config::region::DRAIN_WITHIN_DEFAULT,
-        liveness: crate::quota::lease_times::LIVENESS_DEFAULT.to_duration(),
+        liveness: quorate_quota::lease_times::LIVENESS_DEFAULT.to_duration(),
         clock_hold: config::region::CLOCK_HOLD_DEFAULT,
         policies: None,
         gateway: None,
@@ -490,7 +490,7 @@ impl Drop for TempDir {
 
 fn remove(dir: &Path) {
     if let Err(error) = std::fs::remove_dir_all(dir) {
-        tracing::warn!(dir = %dir.display(), %error, "could not remove the temporary folder");
+        quorate_logging::warn!(dir = %dir.display(), %error, "could not remove the temporary folder");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::out::EXIT_NO;
 use super::{client, serve};
-use crate::config::{Config, ConfigError, ratelimit_env};
+use quorate_config::{Config, ConfigError, ratelimit_env};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -70,7 +70,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 }
 
 fn probe(config: &Config) -> anyhow::Result<ExitCode> {
-    let tls = crate::tls::client(None)?;
+    let tls = quorate_os::tls::client(None)?;
     let http = reqwest::Client::builder()
         .no_proxy()
         .tls_backend_preconfigured(tls)

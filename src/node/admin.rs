@@ -21,21 +21,21 @@ use super::member::MemberDaemon;
 use super::status::bucket::{bucket_view, find_bucket, parse_bucket_id, policy_id};
 use super::status::state::describe;
 use super::status::withheld::withheld_with_plans;
-use crate::config::former_wait;
-use crate::server::admin::{
-    AdminSource, ApplyError, BucketError, EndGapsRequest, Feed, GiveBackRequest, PolicyChange, RegionAction,
-    ResetError, ResetRequest, SetBackRequest,
-};
-use crate::server::state::{
-    AppliedPolicies, BucketReset, BucketView, GapsEnded, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
-    RegionsState, State, TimeSetBack, UpgradeStep, WithholdingState,
-};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use history::InForce;
 use policies::apply_policies;
+use quorate_config::former_wait;
+use quorate_server::admin::{
+    AdminSource, ApplyError, BucketError, EndGapsRequest, Feed, GiveBackRequest, PolicyChange, RegionAction,
+    ResetError, ResetRequest, SetBackRequest,
+};
+use quorate_server::state::{
+    AppliedPolicies, BucketReset, BucketView, GapsEnded, GivenBack, PolicyHistory, PolicyVersion, RegionStep,
+    RegionsState, State, TimeSetBack, UpgradeStep, WithholdingState,
+};
 use regions::{list_regions, step_region};
 use resets::commit_reset;
 use std::sync::Arc;
@@ -78,14 +78,16 @@ impl AdminSource for MemberDaemon {
         async move {
             let step = step_region(self, &region, action.clone()).await;
             match &step {
-                Ok(step) => tracing::info!(
+                Ok(step) => quorate_logging::info!(
                     region,
                     ?action,
                     done = step.done,
                     waits_for = step.waits_for,
                     "a region is changed through the admin listener"
                 ),
-                Err(error) => tracing::info!(region, ?action, %error, "a change of a region was not made"),
+                Err(error) => {
+                    quorate_logging::info!(region, ?action, %error, "a change of a region was not made")
+                }
             }
             step
         }

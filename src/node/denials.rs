@@ -11,7 +11,7 @@ mod hour;
 pub use history::{History, KEPT_MINUTES, Span, Spans};
 
 use super::member::MemberDaemon;
-use crate::limiter::denial_log::{Minute, Tally};
+use quorate_limiter::denial_log::{Minute, Tally};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +68,7 @@ pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>
             () = too_late => return,
         };
         if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
-            tracing::warn!(%error, "cannot save denials in `data_dir`; they stay in memory until it works");
+            quorate_logging::warn!(%error, "cannot save denials in `data_dir`; they stay in memory until it works");
         }
         is_failing = failure.is_some();
         if is_last {

@@ -1,9 +1,9 @@
 //! Errors at the start of a region.
 
 use super::credentials::CredentialError;
-use crate::raft::RaftError;
-use crate::server::ServerError;
-use crate::store::redis::RedisConfigError;
+use quorate_raft::RaftError;
+use quorate_server::ServerError;
+use quorate_store::redis::RedisConfigError;
 
 /// Why a region could not start.
 #[derive(Debug, thiserror::Error)]

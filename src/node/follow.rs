@@ -1,14 +1,14 @@
 //! A member follows its gateway: it proposes the gateway's changes, and reports how regions differ.
 
 use super::member::MemberDaemon;
-use crate::clock;
-use crate::gateway::merge::{self, Proposal, Recorded};
-use crate::gateway::{Followed, Follower, SourceState, blocking};
-use crate::pool::{
+use quorate_clock as clock;
+use quorate_gateway::merge::{self, Proposal, Recorded};
+use quorate_gateway::{Followed, Follower, SourceState, blocking};
+use quorate_pool::{
     ChangeNote, FollowGateway, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, Pool, SetPolicies, compress,
 };
-use crate::raft::{ENTRY_BYTES_MAX, ProposeError};
-use crate::server::state::GatewayState;
+use quorate_raft::{ENTRY_BYTES_MAX, ProposeError};
+use quorate_server::state::GatewayState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -47,7 +47,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
         let is_serving = regions.contains(&config.region);
         if let Some(next) = follower.poll(is_serving.then_some(regions)) {
             if config.ratelimit.is_none() && has_value_stats(&next) && !has_value_stats(&followed) {
-                tracing::warn!(
+                quorate_logging::warn!(
                     "`detailed_metric` and `value_to_metric` apply only in pods that run as /bin/ratelimit; \
                      this daemon's metrics are per limit"
                 );
@@ -69,9 +69,9 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
             None => None,
         };
         if outcome != failure {
-            outcome
-                .iter()
-                .for_each(|why| tracing::warn!(why, "the gateway's configuration is not in force yet"));
+            outcome.iter().for_each(|why| {
+                quorate_logging::warn!(why, "the gateway's configuration is not in force yet")
+            });
             failure = outcome;
             publish(&daemon, &recorded, &followed, failure.as_ref());
         }

@@ -4,17 +4,17 @@
 //! reads the result of the last complete walk.
 
 use super::member::MemberDaemon;
-use crate::clock;
-use crate::limiter::active::{ActivePolicies, ActivePolicy};
-use crate::limiter::meter::MeterReading;
-use crate::pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
-use crate::quota::amount::{Level, Micros, Rate, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::quota::policy::{Division, RegionName};
-use crate::raft::Role;
-use crate::store::RegionStore as _;
-use crate::telemetry::Metrics;
-use crate::telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, RegionLabel};
+use quorate_clock as clock;
+use quorate_limiter::active::{ActivePolicies, ActivePolicy};
+use quorate_limiter::meter::MeterReading;
+use quorate_pool::{LedgerBalance, Pool, REQUEST_AGE_MAX};
+use quorate_quota::amount::{Level, Micros, Rate, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::{Division, RegionName};
+use quorate_raft::Role;
+use quorate_store::RegionStore as _;
+use quorate_telemetry::Metrics;
+use quorate_telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, RegionLabel};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +53,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
                 daemon.core().metrics().raft_leader_changes.inc();
             }
             if let Some(leader) = &now {
-                tracing::info!(%leader, "a leader is known");
+                quorate_logging::info!(%leader, "a leader is known");
             }
             leader = now;
         }
@@ -171,7 +171,7 @@ impl PoolWalk {
             if over && !balance.is_own && change_is_over(policy) {
                 daemon.core().metrics().breached(InvariantCheck::Committed);
                 let policy = active.policy(policy).map_or("", |policy| &*policy.policy.name);
-                tracing::error!(policy, %bucket, "regions may hold more of a bucket than its limit");
+                quorate_logging::error!(policy, %bucket, "regions may hold more of a bucket than its limit");
             }
         }
         let ended = scanned < BUCKETS_PER_LOCK;

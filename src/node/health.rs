@@ -5,11 +5,11 @@
 
 use super::clocks::{self, WallClocks};
 use super::member::MemberDaemon;
-use crate::pool::{MemberPhase, PEER_LEVEL_MIN, WithheldBy};
-use crate::quota::policy::OnStoreFailure;
-use crate::raft::{PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
-use crate::server::state::Degradation;
-use crate::telemetry::metrics::CauseLabel;
+use quorate_pool::{MemberPhase, PEER_LEVEL_MIN, WithheldBy};
+use quorate_quota::policy::OnStoreFailure;
+use quorate_raft::{PeerStatus, RaftStatus, UPGRADE_ADVICE, add_command};
+use quorate_server::state::Degradation;
+use quorate_telemetry::metrics::CauseLabel;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -60,7 +60,7 @@ impl Episode {
     pub fn update(&mut self, cause: &str, after: Duration, found: Option<String>) -> Option<Degradation> {
         let Some(detail) = found else {
             if std::mem::take(self).logged.is_some() {
-                tracing::info!(cause, "recovered");
+                quorate_logging::info!(cause, "recovered");
             }
             return None;
         };
@@ -71,7 +71,7 @@ impl Episode {
             at.elapsed() >= if *logged == detail { REMIND_INTERVAL } else { REMIND_INTERVAL / 10 }
         };
         if self.logged.as_ref().is_none_or(is_due) {
-            tracing::warn!(cause, why = detail, "degraded");
+            quorate_logging::warn!(cause, why = detail, "degraded");
             self.logged = Some((Instant::now(), detail.clone()));
         }
         Some(Degradation { cause: cause.into(), detail })

@@ -1,12 +1,12 @@
 //! Keeps the member's cluster time in its data folder, so that the next daemon knows how far it has got and
-//! can go on without a quorum: see [`cluster_time`](crate::limiter::cluster_time).
+//! can go on without a quorum: see [`cluster_time`](quorate_limiter::cluster_time).
 
-use crate::clock;
-use crate::limiter::Core;
-use crate::limiter::cluster_time::{Agreed, SAVE_INTERVAL};
-use crate::quota::amount::Micros;
-use crate::store::AnyStore;
-use crate::store::link::ReplicaLink as _;
+use quorate_clock as clock;
+use quorate_limiter::Core;
+use quorate_limiter::cluster_time::{Agreed, SAVE_INTERVAL};
+use quorate_quota::amount::Micros;
+use quorate_store::AnyStore;
+use quorate_store::link::ReplicaLink as _;
 use serde::{Deserialize, Serialize};
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -70,7 +70,7 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
             saved.iter().for_each(|saved| core.time().inherit_set_backs(&saved.agreed));
         }
         Some(None) => {
-            tracing::warn!(path = %path.display(), "the saved cluster time is damaged, and is ignored")
+            quorate_logging::warn!(path = %path.display(), "the saved cluster time is damaged, and is ignored")
         }
         None => {}
     }
@@ -85,7 +85,7 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
                 let (path, saved) = (path.clone(), Saved { horizon, agreed, at: Clocks::read() });
                 let write = move || save(&path, &saved);
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-                    tracing::debug!(%error, "the cluster time cannot be saved");
+                    quorate_logging::debug!(%error, "the cluster time cannot be saved");
                 }
             }
             tokio::time::sleep(SAVE_INTERVAL.to_duration()).await;
@@ -144,7 +144,7 @@ fn decode_anchors(bytes: &[u8]) -> Option<Saved> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::cluster_time::{Anchor, ClusterTime};
+    use quorate_limiter::cluster_time::{Anchor, ClusterTime};
 
     const NOON: Micros = Micros::seconds(1_800_014_400);
 

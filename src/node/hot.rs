@@ -1,17 +1,17 @@
 //! Per-bucket metrics for the hottest buckets, as a bounded and stable set of series.
 //!
-//! The meter ([`crate::limiter::meter`]) finds the candidates. This file chooses which to export and sums
+//! The meter ([`quorate_limiter::meter`]) finds the candidates. This file chooses which to export and sums
 //! their tokens.
 
 mod bound;
 
-use crate::limiter::active::ActivePolicies;
-use crate::limiter::meter::{BucketReading, MeterReading};
-use crate::quota::amount::{Level, Micros, Tokens};
-use crate::quota::bucket::BucketId;
-use crate::telemetry::Metrics;
-use crate::telemetry::metrics::{BucketLabel, BucketResult, InvariantCheck};
 use bound::MinuteBound;
+use quorate_limiter::active::ActivePolicies;
+use quorate_limiter::meter::{BucketReading, MeterReading};
+use quorate_quota::amount::{Level, Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_telemetry::Metrics;
+use quorate_telemetry::metrics::{BucketLabel, BucketResult, InvariantCheck};
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -78,7 +78,7 @@ impl HotBuckets {
                 metrics.breached(InvariantCheck::Admitted);
                 let (policy, bucket) =
                     (active.policy(key.0).map_or("", |policy| &*policy.policy.name), key.1);
-                tracing::error!(policy, %bucket, "this region has admitted more of a bucket than the whole limit allows");
+                quorate_logging::error!(policy, %bucket, "this region has admitted more of a bucket than the whole limit allows");
             }
         }
         ranking.choose();
@@ -178,10 +178,10 @@ impl Ranked {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limiter::active::ActivePolicy;
-    use crate::limiter::meter::{Decisions, Meter, MeteredCharge};
-    use crate::quota::limit::{Limit, TokenBucket, Unit};
-    use crate::quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Share};
+    use quorate_limiter::active::ActivePolicy;
+    use quorate_limiter::meter::{Decisions, Meter, MeteredCharge};
+    use quorate_quota::limit::{Limit, TokenBucket, Unit};
+    use quorate_quota::policy::{Charging, Mode, OnStoreFailure, Policy, Reserve, Share};
     use std::collections::BTreeMap;
     use std::sync::Arc;
 

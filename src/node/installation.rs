@@ -1,4 +1,4 @@
-//! A member's side of the [check whose Redis it has](crate::store::installation).
+//! A member's side of the [check whose Redis it has](quorate_store::installation).
 //!
 //! An empty data folder is checked before Raft fills it, so that a refusal leaves it empty for a restore.
 //! Every folder is checked again before each session.
@@ -9,16 +9,16 @@ mod refusal;
 use self::memo::{Memo, Unconfirmed};
 use super::error::NodeError;
 use super::parts::{Parts, redis_config};
-use super::wiring::host_name;
-use crate::clock;
-use crate::config::{Config, ReplaceInstallation, StoreConfig};
-use crate::pool::MemberPhase;
-use crate::raft::{self, Log as _, Raft, RaftConfig};
-use crate::store::installation::{
+use quorate_clock as clock;
+use quorate_config::{Config, ReplaceInstallation, StoreConfig};
+use quorate_pool::MemberPhase;
+use quorate_raft::{self as raft, Log as _, Raft, RaftConfig};
+use quorate_store::installation::{
     Condition, Finding, Folder, Grounds, Installation, InstallationCheck, MayReplace, Objection, Origin,
     Phase, Record, Refusal, Traces,
 };
-use crate::store::redis::RedisStore;
+use quorate_store::redis::RedisStore;
+use quorate_wiring::host_name;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -214,19 +214,19 @@ impl InstallationGuard {
         match grounds {
             Grounds::Own | Grounds::Unrecorded => {}
             Grounds::Successor => {
-                tracing::info!(owner, "this installation continues its predecessor's data in Redis")
+                quorate_logging::info!(owner, "this installation continues its predecessor's data in Redis")
             }
-            Grounds::NothingToLose => tracing::warn!(
+            Grounds::NothingToLose => quorate_logging::warn!(
                 owner,
                 "this Redis belonged to another installation, which had no customers or usage; if this data_dir should have been that one's, stop the daemon and mount it"
             ),
-            Grounds::Allowed => tracing::warn!(
+            Grounds::Allowed => quorate_logging::warn!(
                 owner,
                 "`store.redis.replace_installation` lets this installation start without the customers and usage of another"
             ),
             Grounds::Reclaimed => {
                 parts.core().metrics().redis_contested.set(clock::wall().ceil_seconds());
-                tracing::warn!(owner, "this installation takes its Redis back from another")
+                quorate_logging::warn!(owner, "this installation takes its Redis back from another")
             }
         }
         let former = former.map(|record| record.condition).unwrap_or_default();
@@ -234,13 +234,13 @@ impl InstallationGuard {
             self.start.origin == Origin::Restored && former.last_gap > self.raft.pool().read().last_gap_at();
         let is_successor = grounds == Grounds::Successor;
         if is_successor && former.phase != Phase::Stopped {
-            tracing::warn!(
+            quorate_logging::warn!(
                 "the last daemon did not stop in order, so charges that waited for Redis in its data_dir may be missing"
             );
         } else if is_successor && is_forgotten
             || former.has_unlogged_gap && (is_successor || grounds == Grounds::Own)
         {
-            tracing::warn!("Redis knows of missing usage, which the rows will now name");
+            quorate_logging::warn!("Redis knows of missing usage, which the rows will now name");
         } else {
             return;
         }

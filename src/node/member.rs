@@ -8,18 +8,18 @@ use super::overview::Overview;
 use super::parts::{Parts, count_keys, watch_partition};
 use super::standby::Standby;
 use super::tasks::Tasks;
-use super::wiring::Wiring;
 use super::{follow, gauges, health, slow_leader, status, unused_files};
-use crate::config::Config;
-use crate::leases::Progress;
-use crate::limiter::Core;
-use crate::pool::MemberPhase;
-use crate::raft::{Raft, RaftStatus, add_command};
-use crate::replicas::{HistoryOnDisk, Host, KnownReplica, Roster};
-use crate::server::state::GatewayState;
-use crate::store::AnyStore;
-use crate::store::redis::OwnerWatch;
 use arc_swap::ArcSwap;
+use quorate_config::Config;
+use quorate_leases::Progress;
+use quorate_limiter::Core;
+use quorate_pool::MemberPhase;
+use quorate_raft::{Raft, RaftStatus, add_command};
+use quorate_replicas::{HistoryOnDisk, Host, KnownReplica, Roster};
+use quorate_server::state::GatewayState;
+use quorate_store::AnyStore;
+use quorate_store::redis::OwnerWatch;
+use quorate_wiring::Wiring;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
@@ -95,7 +95,7 @@ impl MemberDaemon {
             standby.use_clock(core.time().steady_clock());
             leasing.spawn_graceful(|stop| standby.run(owner, raft.clone(), Arc::clone(core.metrics()), stop));
         } else if config.is_witness() {
-            tracing::info!("this is a witness: it votes, and serves nobody");
+            quorate_logging::info!("this is a witness: it votes, and serves nobody");
         }
         tasks.spawn(count_keys(store.clone(), Arc::clone(core)));
         let caps = Arc::clone(&daemon.caps);

@@ -5,19 +5,19 @@
 
 use super::error::NodeError;
 use super::parts::{count_keys, redis_config, watch_partition};
-use super::wiring::{PoolAccess, Wiring};
-use crate::clock;
-use crate::clock::SteadyClock;
-use crate::config::{Config, Role, StoreConfig};
-use crate::limiter::Core;
-use crate::quota::policy::RegionName;
-use crate::raft::{LocalPool, Raft};
-use crate::replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
-use crate::store::link::ReplicaLink as _;
-use crate::store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
-use crate::store::{AnyStore, Owner};
-use crate::telemetry::Metrics;
 use arc_swap::{ArcSwap, ArcSwapOption};
+use quorate_clock as clock;
+use quorate_clock::SteadyClock;
+use quorate_config::{Config, Role, StoreConfig};
+use quorate_limiter::Core;
+use quorate_quota::policy::RegionName;
+use quorate_raft::{LocalPool, Raft};
+use quorate_replicas::{Duty, Host, KnownReplica, Lookout, Roster, StandbyHistory};
+use quorate_store::link::ReplicaLink as _;
+use quorate_store::redis::{OwnerWatch, RedisConfig, RedisStore, Sighting};
+use quorate_store::{AnyStore, Owner};
+use quorate_telemetry::Metrics;
+use quorate_wiring::{PoolAccess, Wiring};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -162,7 +162,7 @@ impl Standby {
                 _ = stop.wait_for(|stop| *stop) => return,
                 due = self.watch(&mut owner, &raft) => due,
             };
-            tracing::warn!(region = %self.region(), "the member is silent: the standby takes over");
+            quorate_logging::warn!(region = %self.region(), "the member is silent: the standby takes over");
             match RedisStore::take_over(&self.redis, due.node, seen) {
                 Ok(store) => {
                     self.stand_in(&store, due, &raft, &metrics, stop.clone()).await;
@@ -172,7 +172,7 @@ impl Standby {
                     }
                     store.close().await;
                 }
-                Err(error) => tracing::error!(%error, "the standby cannot take over"),
+                Err(error) => quorate_logging::error!(%error, "the standby cannot take over"),
             }
             *self.state() = State::Watching;
         }
@@ -241,7 +241,7 @@ impl Standby {
         if let State::AwaitsOperator(why) = &next
             && *state != next
         {
-            tracing::error!(%region, why, "the standby needs an operator");
+            quorate_logging::error!(%region, why, "the standby needs an operator");
         }
         *state = next;
         None
@@ -287,7 +287,7 @@ impl Standby {
         if let Some(session) = session
             && let Err(error) = store.publish(session, None).await
         {
-            tracing::warn!(%error, "the region was removed, but its replicas cannot be fenced off; stop them");
+            quorate_logging::warn!(%error, "the region was removed, but its replicas cannot be fenced off; stop them");
         }
     }
 
@@ -306,14 +306,14 @@ impl Standby {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config;
-    use crate::pool::{
+    use quorate_config as config;
+    use quorate_pool::{
         Entry, FEATURE_LEVEL, Join, LeaseRequest, NameDataset, Op, Pool, RateRequest, RegionId,
         RenewLiveness, Stamp,
     };
-    use crate::quota::amount::{Micros, Rate, Tokens};
-    use crate::quota::bucket::BucketId;
-    use crate::quota::lease_times::LEASE_MAX;
+    use quorate_quota::amount::{Micros, Rate, Tokens};
+    use quorate_quota::bucket::BucketId;
+    use quorate_quota::lease_times::LEASE_MAX;
     use std::path::Path;
 
     const REGION_FILE: &str = "

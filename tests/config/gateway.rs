@@ -1,8 +1,8 @@
 //! The environment of envoyproxy/ratelimit's container, `policies` as a mapping, and the defaults file.
 
-use quorate::config::envoy_ratelimit::{Defaults, from_files};
-use quorate::config::{Config, StoreConfig, ratelimit_env};
-use quorate::quota::policy::{OnStoreFailure, Policy};
+use quorate_config::envoy_ratelimit::{Defaults, from_files};
+use quorate_config::{Config, StoreConfig, ratelimit_env};
+use quorate_quota::policy::{OnStoreFailure, Policy};
 use std::path::Path;
 
 const REGION: &str = "region: a\ncluster: { name: c, regions: { a: 'http://127.0.0.1:1' } }\n";
@@ -126,8 +126,8 @@ fn names_are_unique_and_independent_of_the_order() {
     let forward = policies(&descriptors.join(", "));
     descriptors.reverse();
     assert_eq!(policies(&descriptors.join(", ")), forward);
-    let text = quorate::config::print::policies(&forward);
-    assert_eq!(quorate::config::policies::parse(Path::new("p"), &text, None).unwrap().len(), 6);
+    let text = quorate_config::print::policies(&forward);
+    assert_eq!(quorate_config::policies::parse(Path::new("p"), &text, None).unwrap().len(), 6);
 }
 
 #[test]

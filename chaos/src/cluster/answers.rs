@@ -10,13 +10,13 @@ use super::options::Options;
 use super::run::register;
 use super::scenario::{PartitionKind, Persistence, RedisSetup, Scenario, Topology};
 use super::testbed::Testbed;
-use crate::judge::history::{Action, Bill, Change, History, Trouble};
-use crate::play::{self, Cluster, Place, Policies, Question, Response};
-use crate::rng::SimRng;
 use anyhow::{Context as _, bail};
-use quorate::config::print;
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::Policy;
+use quorate_checks::judge::history::{Action, Bill, Change, History, Trouble};
+use quorate_checks::play::{self, Cluster, Place, Policies, Question, Response};
+use quorate_checks::rng::SimRng;
+use quorate_config::print;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Policy;
 use serde_json::json;
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ pub async fn run(layout: Layout, is_plain: bool, options: &Options) -> anyhow::R
         let settings = site.daemon.lock().await.settings.clone();
         replicas.push(start_replica(settings).await?);
     }
-    let wall_start = Micros::from_duration(quorate::telemetry::wall_clock().duration_since(UNIX_EPOCH)?);
+    let wall_start = Micros::from_duration(quorate_telemetry::wall_clock().duration_since(UNIX_EPOCH)?);
     let began = Instant::now();
     let history = History {
         regions: scenario.topology.regions,

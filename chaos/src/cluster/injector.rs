@@ -13,7 +13,7 @@ use super::testbed::Testbed;
 use crate::workload::Recorder;
 use anyhow::{Context as _, bail};
 use journal::FaultJournal;
-use quorate::quota::policy::Policy;
+use quorate_quota::policy::Policy;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use reconfigure::Reconfigurer;
@@ -501,8 +501,8 @@ impl FaultInjector {
     }
 }
 
-fn set_speed(link: &quorate::wan::Link, slow: &LinkSpeed) {
-    use quorate::wan::Direction;
+fn set_speed(link: &quorate_wan::Link, slow: &LinkSpeed) {
+    use quorate_wan::Direction;
     for direction in [Direction::ToTarget, Direction::FromTarget] {
         link.set_delay_one_way(direction, slow.rtt.unwrap_or_default() / 2);
         link.set_jitter_one_way(direction, slow.jitter.unwrap_or_default());

@@ -5,10 +5,10 @@ use super::progress::Progress;
 use super::sampler::Sampler;
 use super::versions::{ClusterConfig, ConfigChange, renewal, version, versions};
 use super::wakeups::WakeupMonitor;
-use crate::oracle::{FaultSpan, History, LimitVersion, WatchedLimit};
 use crate::workload::{Load, Recorder, Target, Workload};
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::RegionName;
+use quorate_checks::oracle::{FaultSpan, History, LimitVersion, WatchedLimit};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::RegionName;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -57,7 +57,7 @@ impl<'r> Recording<'r> {
         Self {
             recorder,
             began,
-            began_wall: quorate::clock::wall(),
+            began_wall: quorate_clock::wall(),
             background,
             regions,
             initial,

@@ -3,9 +3,9 @@
 use super::file::{self, Fault};
 use super::import::{self, FAULTS_MAX};
 use crate::cli::table::escaped;
-use crate::config::customers::{FieldError, patched};
-use crate::quota::customers::{Catalogue, Terms};
-use crate::quota::policy::Policy;
+use quorate_config::customers::{FieldError, patched};
+use quorate_quota::customers::{Catalogue, Terms};
+use quorate_quota::policy::Policy;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -2,8 +2,8 @@
 
 use crate::cli::client;
 use crate::cli::out::{EXIT_ERROR, EXIT_NO};
-use crate::server::state::AppliedPolicies;
 use anyhow::{Context as _, bail};
+use quorate_server::state::AppliedPolicies;
 use reqwest::StatusCode;
 use serde_json::Value;
 use std::io::{self, IsTerminal as _};
@@ -116,7 +116,7 @@ fn warn(change: &AppliedPolicies) {
     }
     // The command has told of similar plans already, with their lines.
     let untold =
-        change.warnings.iter().filter(|warning| !warning.ends_with(crate::config::warnings::PLANS_HINT));
+        change.warnings.iter().filter(|warning| !warning.ends_with(quorate_config::warnings::PLANS_HINT));
     untold.for_each(|warning| errln!("warning: {warning}"));
 }
 
@@ -209,7 +209,7 @@ fn refusals(file: &Path, body: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::state::PolicyChangeState;
+    use quorate_server::state::PolicyChangeState;
 
     #[test]
     fn the_summary_names_changed_policies() {

@@ -4,29 +4,29 @@ use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_err
 use super::search::Directory;
 use super::usage::Selection;
 use super::{activity, subscriptions};
-use crate::config::ValueError;
-use crate::config::customers::{FieldError, patched, to_json, to_text};
-use crate::config::error::excerpt;
 use crate::node::member::MemberDaemon;
 use crate::node::status::denials;
-use crate::pool::{
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use quorate_config::ValueError;
+use quorate_config::customers::{FieldError, patched, to_json, to_text};
+use quorate_config::error::excerpt;
+use quorate_pool::{
     CUSTOMERS_MAX, CustomerChange, CustomerEvent, CustomerEventKind, CustomerRefusal, Op, PolicyOutcome,
     SetCustomers,
 };
-use crate::quota::amount::Micros;
-use crate::quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Terms};
-use crate::quota::limit::Period;
-use crate::quota::policy::Policy;
-use crate::quota::redaction::Redaction;
-use crate::server::admin::{
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Terms};
+use quorate_quota::limit::Period;
+use quorate_quota::policy::Policy;
+use quorate_quota::redaction::Redaction;
+use quorate_server::admin::{
     ApplyError, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, Expected, ResetError,
     SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
 };
-use crate::server::state::{
+use quorate_server::state::{
     CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, ToppedUp, rfc3339,
 };
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -263,7 +263,7 @@ async fn edit(
         let set = SetCustomers { changes, note: note(daemon, by.clone(), reason.clone()) };
         match commit(daemon, Op::SetCustomers(Box::new(set)), deadline).await.map_err(CustomerError::Apply)? {
             Ok(()) => {
-                tracing::info!(
+                quorate_logging::info!(
                     counts.added,
                     counts.changed,
                     by,

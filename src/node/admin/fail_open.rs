@@ -1,18 +1,18 @@
 //! Begins and ends a region's `fail-open` orders.
 
 use super::proposal::note;
-use crate::config::error::excerpt;
-use crate::limiter::Core;
 use crate::node::fail_open::{OrderBook, enforce, inherit};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
-use crate::pool::ResetNote;
-use crate::quota::policy::{Mode, Policy};
-use crate::server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
-use crate::server::state::{FailOpenOrder, FailOpenState, rfc3339};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use quorate_config::error::excerpt;
+use quorate_limiter::Core;
+use quorate_pool::ResetNote;
+use quorate_quota::policy::{Mode, Policy};
+use quorate_server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
+use quorate_server::state::{FailOpenOrder, FailOpenState, rfc3339};
 
 /// The most orders at a time. Replicas read them every second.
 const ORDERS_MAX: usize = 64;
@@ -57,7 +57,7 @@ fn record(daemon: &MemberDaemon, request: FailOpenRequest) -> Result<(), ApplyEr
     } else {
         return Ok(());
     };
-    tracing::warn!(by = order.by, reason = order.reason, "audit: {what}");
+    quorate_logging::warn!(by = order.by, reason = order.reason, "audit: {what}");
     book.note(ResetNote::of_order(what, note(daemon, order.by, order.reason)));
     Ok(())
 }

@@ -4,19 +4,19 @@ use super::differences::Differences;
 use super::history::InForce;
 use super::own_limits;
 use super::proposal::{apply_error, catch_up, check_level, note};
-use crate::clock;
-use crate::config;
-use crate::gateway::blocking;
 use crate::node::member::MemberDaemon;
-use crate::pool::{
+use quorate_clock as clock;
+use quorate_config as config;
+use quorate_gateway::blocking;
+use quorate_pool::{
     ChangeNote, ChangePreview, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies,
     Withholding, compress,
 };
-use crate::quota::limit::Limit;
-use crate::quota::policy::{Policy, RegionName};
-use crate::raft::ENTRY_BYTES_MAX;
-use crate::server::admin::{ApplyError, PolicyChange};
-use crate::server::state::AppliedPolicies;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{Policy, RegionName};
+use quorate_raft::ENTRY_BYTES_MAX;
+use quorate_server::admin::{ApplyError, PolicyChange};
+use quorate_server::state::AppliedPolicies;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub async fn apply_policies(
     let regions = region_names(daemon);
     let own = requested(&in_force, &change, &regions)?;
     if let Some(expected) = change.expected.filter(|expected| *expected != in_force.version) {
-        tracing::debug!(expected, version = in_force.version, "a change of policies came too late");
+        quorate_logging::debug!(expected, version = in_force.version, "a change of policies came too late");
         return Err(ApplyError::Conflict(in_force.version));
     }
     let policies = with_followed(&in_force, own).map_err(ApplyError::Refused)?;
@@ -53,7 +53,7 @@ pub async fn apply_policies(
     let (withheld, layout_changes) = (differences.withheld(withheld), differences.layout_changes(layouts));
     let mut warnings = differences.warnings(&withheld, &layout_changes);
     warnings.extend(lost_own_limits(daemon, in_force.policies.clone(), policies.clone()).await?);
-    warnings.extend(crate::config::warnings::of_plans(&written));
+    warnings.extend(quorate_config::warnings::of_plans(&written));
     if regions.len() > 1 {
         warnings.extend(config::unchosen::of_policies(
             written.iter().filter(|policy| !in_force.is_followed(policy)),
@@ -80,7 +80,7 @@ pub async fn apply_policies(
     match daemon.raft().propose(vec![op], Instant::now() + APPLY_TIMEOUT).await.map_err(apply_error)?.policies
     {
         Some(PolicyOutcome::Set(version)) => {
-            tracing::info!(version, by, reason, "policies were changed through the admin listener");
+            quorate_logging::info!(version, by, reason, "policies were changed through the admin listener");
             // The client's next request should see its own change.
             reach(daemon, version).await;
             Ok(answer)

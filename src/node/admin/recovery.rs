@@ -5,10 +5,10 @@ use crate::clock;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::policy_id;
 use crate::node::status::withheld::withheld_with_plans;
-use crate::pool::{FEATURE_LEVEL, GiveBack, Op, PolicyOutcome};
-use crate::raft::ProposeError;
-use crate::server::admin::{ApplyError, GiveBackRequest};
-use crate::server::state::{GivenBack, UpgradeStep};
+use quorate_pool::{FEATURE_LEVEL, GiveBack, Op, PolicyOutcome};
+use quorate_raft::ProposeError;
+use quorate_server::admin::{ApplyError, GiveBackRequest};
+use quorate_server::state::{GivenBack, UpgradeStep};
 use tokio::time::Instant;
 
 pub async fn give_back(daemon: &MemberDaemon, request: GiveBackRequest) -> Result<GivenBack, ApplyError> {
@@ -68,7 +68,10 @@ pub async fn finish_upgrade(daemon: &MemberDaemon, by: String) -> Result<Upgrade
     }
     match raft.propose(vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], Instant::now() + COMMIT_TIMEOUT).await {
         Ok(_) => {
-            tracing::info!(by, "audit: the upgrade is finished, and the cluster refuses earlier releases");
+            quorate_logging::info!(
+                by,
+                "audit: the upgrade is finished, and the cluster refuses earlier releases"
+            );
             catch_up(|| daemon.raft().pool().read().cluster().feature_level() >= FEATURE_LEVEL).await;
             Ok(done)
         }

@@ -4,15 +4,15 @@
 //! its request until the change is complete.
 
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up};
-use crate::config;
 use crate::node::member::MemberDaemon;
 use crate::node::status::text::standing;
-use crate::pool::{AddRegion, Member, MemberPhase, NAMES_MAX, Op, PolicyOutcome, REGIONS_MAX, RemoveRegion};
-use crate::quota::amount::Micros;
-use crate::quota::policy::RegionName;
-use crate::raft::{MemberError, MemberStatus, RaftStatus};
-use crate::server::admin::{ApplyError, RegionAction};
-use crate::server::state::{RegionState, RegionStep, RegionsState};
+use quorate_config as config;
+use quorate_pool::{AddRegion, Member, MemberPhase, NAMES_MAX, Op, PolicyOutcome, REGIONS_MAX, RemoveRegion};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::RegionName;
+use quorate_raft::{MemberError, MemberStatus, RaftStatus};
+use quorate_server::admin::{ApplyError, RegionAction};
+use quorate_server::state::{RegionState, RegionStep, RegionsState};
 use tokio::time::Instant;
 
 /// The members, with the progress of any pending change.

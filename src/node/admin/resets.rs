@@ -3,15 +3,15 @@
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
-use crate::pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::limit::Limit;
-use crate::quota::matching::bucket_of;
-use crate::quota::policy::{Mode, Policy};
-use crate::server::admin::{ApplyError, ResetError, ResetRequest};
-use crate::server::state::BucketReset;
+use quorate_pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::limit::Limit;
+use quorate_quota::matching::bucket_of;
+use quorate_quota::policy::{Mode, Policy};
+use quorate_server::admin::{ApplyError, ResetError, ResetRequest};
+use quorate_server::state::BucketReset;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -45,7 +45,7 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
             return Err(ApplyError::Unavailable(message.into()).into());
         }
     };
-    tracing::info!(policy, %bucket, number, left, by, reason, "a bucket's reset was decided here");
+    quorate_logging::info!(policy, %bucket, number, left, by, reason, "a bucket's reset was decided here");
     // Acknowledging takes a few round trips. The answer lists the regions that take longer.
     catch_up(|| unacknowledged(daemon, bucket, number).is_empty()).await;
     let waits_for = unacknowledged(daemon, bucket, number);

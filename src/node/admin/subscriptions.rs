@@ -2,15 +2,15 @@
 
 use super::customers::{commit, refused, time_text, unknown};
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
-use crate::config::error::excerpt;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id};
-use crate::pool::{CustomerRefusal, Op, Restart, TopUp};
-use crate::quota::customers::{Customer, CustomerId};
-use crate::quota::limit::Amount;
-use crate::quota::matching::bucket_of;
-use crate::server::admin::{ApplyError, ResetError, TopUpRequest, WriteOptions};
-use crate::server::state::ToppedUp;
+use quorate_config::error::excerpt;
+use quorate_pool::{CustomerRefusal, Op, Restart, TopUp};
+use quorate_quota::customers::{Customer, CustomerId};
+use quorate_quota::limit::Amount;
+use quorate_quota::matching::bucket_of;
+use quorate_server::admin::{ApplyError, ResetError, TopUpRequest, WriteOptions};
+use quorate_server::state::ToppedUp;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -42,7 +42,7 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
     let op = if amount < 0 { Op::TakeBack(top_up) } else { Op::TopUp(top_up) };
     commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
     let (bucket, window) = find_bucket(daemon, &name, &values)?;
-    tracing::info!(policy = name, %bucket, amount, id, by, reason, "a bucket was topped up through the admin listener");
+    quorate_logging::info!(policy = name, %bucket, amount, id, by, reason, "a bucket was topped up through the admin listener");
     let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
     let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
     let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
@@ -80,7 +80,12 @@ pub(super) async fn restart(
             _ => return Err(refused(refusal)),
         }
     }
-    tracing::info!(id = restart.id, by, reason, "a customer was restarted through the admin listener");
+    quorate_logging::info!(
+        id = restart.id,
+        by,
+        reason,
+        "a customer was restarted through the admin listener"
+    );
     let anchor = daemon
         .core()
         .active()

@@ -1,9 +1,9 @@
 //! Keeps a member's steady clock in its data folder, so that a restart does not end the hold of a step.
 
-use crate::clock::{self, SteadyState};
-use crate::durable;
-use crate::limiter::Core;
-use crate::store::AnyStore;
+use quorate_clock::{self as clock, SteadyState};
+use quorate_limiter::Core;
+use quorate_os::durable;
+use quorate_store::AnyStore;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub fn keep(core: Arc<Core>, store: AnyStore, data_dir: &Path) -> impl Future<Ou
             let path = path.clone();
             let write = move || durable::replace(&path, &serde_json::to_vec(&Saved { boot, clock: state })?);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-                tracing::debug!(%error, "the wall clock's offset cannot be saved");
+                quorate_logging::debug!(%error, "the wall clock's offset cannot be saved");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             } else {
                 saved = Some(state);

@@ -1,7 +1,7 @@
 //! What a data folder remembers of the check. Most folders never need this file.
 
-use crate::durable;
-use crate::store::installation::{Origin, Record, Replaced};
+use quorate_os::durable;
+use quorate_store::installation::{Origin, Record, Replaced};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
@@ -34,7 +34,7 @@ impl Memo {
         let read = std::fs::read(&path).and_then(|content| Ok(serde_json::from_slice(&content)?));
         read.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %path.display(), %error, "this file cannot be read, and is ignored");
+                quorate_logging::warn!(path = %path.display(), %error, "this file cannot be read, and is ignored");
             }
             Self::default()
         })

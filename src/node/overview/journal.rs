@@ -1,6 +1,6 @@
 //! The event journal: the differences between successive observations of the cluster, as messages.
 
-use crate::server::state::{Event, rfc3339};
+use quorate_server::state::{Event, rfc3339};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -53,7 +53,7 @@ pub struct Observed {
 pub struct ObservedRegion {
     /// True for the observing region.
     pub me: bool,
-    /// See [`crate::server::state::RegionView::standing`].
+    /// See [`quorate_server::state::RegionView::standing`].
     pub standing: String,
     pub epoch: u64,
     /// True if the region answers pings.
@@ -82,7 +82,7 @@ impl EventLog {
         }
         if self.redaction.replace(now.redaction).is_some_and(|before| before != now.redaction) {
             let text = "`redact` or `redact_key` has changed: buckets and customers with such values start anew, so their callers get a second quota; restore the settings to keep the counts";
-            tracing::warn!("{text}");
+            quorate_logging::warn!("{text}");
             drafts.push(draft("policies", "warn", None, text.into()));
         }
         drafts.extend(now.changes.values().map(|text| draft("policies", "info", None, text.clone())));

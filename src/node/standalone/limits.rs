@@ -1,14 +1,14 @@
 //! Gives a standalone daemon's limiter its policies, as the lease loop does for a member.
 
 use super::time::RedisTime;
-use crate::config::{Config, GatewaySource, Unmatched};
-use crate::gateway::{Followed, Follower};
-use crate::limiter::Core;
-use crate::limiter::active::{ActivePolicies, ActivePolicy};
-use crate::limiter::overrides::upgraded_at;
-use crate::quota::amount::Micros;
-use crate::quota::policy::{Mode, OnStoreFailure, Policy, share_counts};
-use crate::store::{AnyStore, RegionStore as _, StoreError};
+use quorate_config::{Config, GatewaySource, Unmatched};
+use quorate_gateway::{Followed, Follower};
+use quorate_limiter::Core;
+use quorate_limiter::active::{ActivePolicies, ActivePolicy};
+use quorate_limiter::overrides::upgraded_at;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Mode, OnStoreFailure, Policy, share_counts};
+use quorate_store::{AnyStore, RegionStore as _, StoreError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -167,5 +167,5 @@ fn activate(config: &Config, core: &Core, (policies, upgraded_at): &(Vec<Policy>
         core.metrics().remove_policy(&gone.policy.name);
     }
     core.metrics().policies_version.set(version.try_into().unwrap_or(i64::MAX));
-    tracing::info!(version, policies = policies.len(), "policies are in use");
+    quorate_logging::info!(version, policies = policies.len(), "policies are in use");
 }

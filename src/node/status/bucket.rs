@@ -1,21 +1,21 @@
 //! Finds a bucket and reads it from the pool and from the regions' stores, without charging it.
 
 use super::ledger::{PoolAtTime, ledger_state, window_state};
-use crate::clock;
-use crate::limiter::active::ActivePolicy;
-use crate::limiter::meter::MeterReading;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::report::BUCKETS_MAX;
-use crate::pool::{Member, MemberPhase, Pool};
-use crate::quota::amount::Tokens;
-use crate::quota::bucket::BucketId;
-use crate::quota::calendar::Window;
-use crate::quota::limit::Amount;
-use crate::quota::matching::{CHARGES_MAX, bucket_of};
-use crate::quota::policy::RegionName;
-use crate::server::admin::BucketError;
-use crate::server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
-use crate::store::{Charge, ChargeWindow, RegionStore as _, Store as _, Take};
+use quorate_clock as clock;
+use quorate_limiter::active::ActivePolicy;
+use quorate_limiter::meter::MeterReading;
+use quorate_pool::{Member, MemberPhase, Pool};
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::limit::Amount;
+use quorate_quota::matching::{CHARGES_MAX, bucket_of};
+use quorate_quota::policy::RegionName;
+use quorate_server::admin::BucketError;
+use quorate_server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery};
+use quorate_store::{Charge, ChargeWindow, RegionStore as _, Store as _, Take};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;

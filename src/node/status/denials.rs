@@ -2,15 +2,15 @@
 
 use super::bucket::ask_peers;
 use super::cluster::present;
-use crate::limiter::denial_log::Minute;
 use crate::node::denials::{self, KEPT_MINUTES, Span, Spans};
 use crate::node::member::MemberDaemon;
-use crate::quota::amount::Micros;
-use crate::quota::customers::CustomerId;
-use crate::quota::policy::{RegionName, STANDBY_SUFFIX};
-use crate::quota::verdict::Reason;
-use crate::server::admin::TimeRange;
-use crate::server::state::{DenialCount, StatusQuery, rfc3339};
+use quorate_limiter::denial_log::Minute;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::policy::{RegionName, STANDBY_SUFFIX};
+use quorate_quota::verdict::Reason;
+use quorate_server::admin::TimeRange;
+use quorate_server::state::{DenialCount, StatusQuery, rfc3339};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};

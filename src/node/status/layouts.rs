@@ -1,8 +1,8 @@
 //! The layouts that have yet to begin, as operators read them.
 
 use crate::node::member::MemberDaemon;
-use crate::pool::LayoutChange;
-use crate::server::state::LayoutChangeState;
+use quorate_pool::LayoutChange;
+use quorate_server::state::LayoutChangeState;
 
 /// The most that `/v1/state` names.
 const SHOWN: usize = 20;

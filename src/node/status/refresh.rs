@@ -6,17 +6,17 @@ use super::keep_events::EventSaver;
 use super::observe::observe;
 use super::region::report_region;
 use super::state::describe;
-use crate::clock;
-use crate::limiter::denial_log::Minute;
-use crate::limiter::meter::MeterReading;
 use crate::node::gauges;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::history::Sample;
 use crate::node::overview::{OverviewData, STALE_AFTER, now_ms, report};
-use crate::quota::amount::Micros;
-use crate::quota::customers::CustomerId;
-use crate::replicas::take_outcomes;
-use crate::server::state::{PeerReport, RateState, StatusQuery};
+use quorate_clock as clock;
+use quorate_limiter::denial_log::Minute;
+use quorate_limiter::meter::MeterReading;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::CustomerId;
+use quorate_replicas::take_outcomes;
+use quorate_server::state::{PeerReport, RateState, StatusQuery};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +68,7 @@ pub async fn run(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>)
                 update_journal(&daemon);
                 saver.step(&daemon).await;
                 if due && daemon.overview().feed.has_readers() {
-                    daemon.overview().feed.publish(crate::server::admin::document(&describe(&daemon)));
+                    daemon.overview().feed.publish(quorate_server::admin::document(&describe(&daemon)));
                 }
             }
         }
@@ -84,7 +84,7 @@ async fn stopped(stopping: &mut watch::Receiver<bool>) {
 }
 
 /// Fetches a region's report, and dates it by the request rather than the response.
-async fn fetch_report(raft: crate::raft::Raft, region: String) -> (String, Instant, Option<PeerReport>) {
+async fn fetch_report(raft: quorate_raft::Raft, region: String) -> (String, Instant, Option<PeerReport>) {
     let at = Instant::now();
     let query = serde_json::to_vec(&StatusQuery::Report).unwrap_or_default();
     let answer = raft.query_peer(&region, query).await;
@@ -159,13 +159,13 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
 fn update_journal(daemon: &MemberDaemon) {
     let observed = observe(daemon);
     for (version, what) in &observed.changes {
-        tracing::info!(version, what, "audit: policy change");
+        quorate_logging::info!(version, what, "audit: policy change");
     }
     for (number, what) in &observed.resets {
-        tracing::info!(number, what, "audit: bucket reset");
+        quorate_logging::info!(number, what, "audit: bucket reset");
     }
     for (revision, what) in &observed.customers {
-        tracing::info!(revision, what, "audit: customer change");
+        quorate_logging::info!(revision, what, "audit: customer change");
     }
     let new = daemon.overview().data().journal.record(observed, now_ms());
     if !new.is_empty() {

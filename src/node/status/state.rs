@@ -5,14 +5,14 @@ use super::ledger::{PoolAtTime, window_state};
 use super::region::{report_region, store_state};
 use super::text::{guarantee_text, on_store_failure};
 use super::withheld::withheld;
-use crate::clock;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::now_ms;
-use crate::pool::{MemberPhase, Pool};
-use crate::quota::amount::Tokens;
-use crate::quota::limit::Limit;
-use crate::quota::policy::Policy;
-use crate::server::state::{BucketState, PeerState, PolicyState, RaftState, State};
+use quorate_clock as clock;
+use quorate_pool::{MemberPhase, Pool};
+use quorate_quota::amount::Tokens;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::Policy;
+use quorate_server::state::{BucketState, PeerState, PolicyState, RaftState, State};
 use std::collections::BTreeMap;
 
 /// The most buckets in `/v1/state`.
@@ -104,7 +104,7 @@ fn unfinished_upgrade(pool: &Pool) -> Option<String> {
     pool.is_upgrading().then(|| note.to_owned())
 }
 
-fn voters(status: &crate::raft::RaftStatus, voting: bool) -> Vec<String> {
+fn voters(status: &quorate_raft::RaftStatus, voting: bool) -> Vec<String> {
     let members = status.members.iter().filter(|member| member.voter == voting);
     let mut names: Vec<String> = members.map(|member| member.region.to_string()).collect();
     names.sort();

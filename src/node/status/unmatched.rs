@@ -1,11 +1,11 @@
 //! Warns of the requests that have matched no policy in this region, and guesses why.
 
-use crate::config::Unmatched;
-use crate::config::error::{excerpt, nearest};
 use crate::node::health::list;
 use crate::node::member::MemberDaemon;
-use crate::quota::policy::Policy;
-use crate::telemetry::metrics::UnmatchedKind;
+use quorate_config::Unmatched;
+use quorate_config::error::{excerpt, nearest};
+use quorate_quota::policy::Policy;
+use quorate_telemetry::metrics::UnmatchedKind;
 use std::collections::BTreeSet;
 
 /// The most kinds that get a line.

@@ -1,13 +1,13 @@
 //! The calls and actions of a history as HTTP requests, and their answers as the judge reads them.
 
-use crate::judge::history::{Action, Answer, Bill, Change, Said};
-use crate::play::{self, Decision, Question, Response};
 use crate::workload::client;
 use anyhow::Context as _;
-use quorate::limiter::calls::Operation;
-use quorate::quota::amount::Micros;
-use quorate::quota::policy::Policy;
-use quorate::quota::verdict::Reason;
+use quorate_checks::judge::history::{Action, Answer, Bill, Change, Said};
+use quorate_checks::play::{self, Decision, Question, Response};
+use quorate_limiter::calls::Operation;
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Policy;
+use quorate_quota::verdict::Reason;
 use reqwest::{Method, Url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -9,11 +9,11 @@ mod values;
 use super::model::{Expect, Scenario, Topology};
 use crate::workload::{Load, Pace, Transport};
 use customers::Customers;
-use quorate::config::decode::{self, Mapping};
-use quorate::config::error::{did_you_mean, excerpt};
-use quorate::config::yaml::{self, Value, YamlNode};
-use quorate::config::{Diagnostics, ValueError};
-use quorate::quota::policy::Policy;
+use quorate_config::decode::{self, Mapping};
+use quorate_config::error::{did_you_mean, excerpt};
+use quorate_config::yaml::{self, Value, YamlNode};
+use quorate_config::{Diagnostics, ValueError};
+use quorate_quota::policy::Policy;
 use std::path::Path;
 use std::time::Duration;
 use values::{ScenarioContext, choice, read_policies, time};
@@ -270,7 +270,7 @@ impl Reader<'_> {
 
 /// Accepts only the name of a known invariant.
 fn invariant(name: &str) -> Result<String, ValueError> {
-    let names = crate::invariants::ALL.map(|invariant| invariant.name());
+    let names = quorate_checks::invariants::ALL.map(|invariant| invariant.name());
     if names.contains(&name) {
         return Ok(name.to_owned());
     }

@@ -10,9 +10,9 @@ pub use accident::Accident;
 
 use self::callers::{Callers, Count};
 use self::site::Site;
-use crate::rng::SimRng;
-use quorate::quota::amount::Micros;
-use quorate::server::state::UsagePage;
+use quorate_checks::rng::SimRng;
+use quorate_quota::amount::Micros;
+use quorate_server::state::UsagePage;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

@@ -7,13 +7,13 @@
 use super::carry::memory_of;
 use super::schedule::ROUND_MIN;
 use crate::cluster::accounts::charged;
-use crate::judge::size_of;
 use crate::workload::{Load, Pace, Transport};
 use anyhow::{bail, ensure};
-use quorate::quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
-use quorate::quota::customers::{Terms, limit_of};
-use quorate::quota::limit::{Amount, Limit};
-use quorate::quota::policy::{Mode, Policy, ValueMatch};
+use quorate_checks::judge::size_of;
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate_quota::customers::{Terms, limit_of};
+use quorate_quota::limit::{Amount, Limit};
+use quorate_quota::policy::{Mode, Policy, ValueMatch};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -286,7 +286,7 @@ mod tests {
     use std::path::Path;
 
     fn tenants(yaml: &str, chosen: &[&str]) -> anyhow::Result<Tenants> {
-        let policies = quorate::config::policies::parse(Path::new("p"), yaml, None)?;
+        let policies = quorate_config::policies::parse(Path::new("p"), yaml, None)?;
         let chosen = Vec::from_iter(chosen.iter().map(|&name| name.to_owned()));
         Tenants::new(&policies, &chosen, 3, Duration::from_secs(7_200))
     }

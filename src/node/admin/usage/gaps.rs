@@ -1,13 +1,13 @@
 //! Lists the gaps in usage, and ends those that only an operator can.
 
-use crate::config::error::excerpt;
 use crate::node::admin::customers::time_text;
 use crate::node::admin::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
 use crate::node::member::MemberDaemon;
-use crate::pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
-use crate::quota::amount::Micros;
-use crate::server::admin::{ApplyError, EndGapsRequest, UsageQuery};
-use crate::server::state::{GapsEnded, UsageGap};
+use quorate_config::error::excerpt;
+use quorate_pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
+use quorate_quota::amount::Micros;
+use quorate_server::admin::{ApplyError, EndGapsRequest, UsageQuery};
+use quorate_server::state::{GapsEnded, UsageGap};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 

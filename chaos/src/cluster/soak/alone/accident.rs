@@ -2,9 +2,9 @@
 
 use super::site::Site;
 use crate::cluster::scenario::RestartWith;
-use crate::rng::SimRng;
 use clap::ValueEnum;
-use quorate::quota::amount::Micros;
+use quorate_checks::rng::SimRng;
+use quorate_quota::amount::Micros;
 use rustix::process::Signal;
 use tokio::time::sleep;
 

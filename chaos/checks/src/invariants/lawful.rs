@@ -1,0 +1,146 @@
+//! Counts the requests within the limit that a cluster did not admit. A request is within the limit if one
+//! ideal limiter admits it.
+
+use super::figures::count;
+use crate::oracle::{History, LimitVersion, Outcome, Renewal, Request};
+use crate::reference::Reference;
+use quorate_quota::amount::Micros;
+use std::fmt;
+
+/// The requests of one limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lawful {
+    /// The requests within the limit.
+    pub lawful: usize,
+    /// Those of them that were denied, undecided or unanswered.
+    pub denied: usize,
+    /// Those of them that got no answer.
+    pub unanswered: usize,
+    /// Those of them that were sent before the first fault.
+    pub denied_before_faults: usize,
+    /// Above its limit, a cluster may admit other requests than the ideal limiter does.
+    pub admitted_instead: usize,
+}
+
+/// The name and the counts of each limit that was asked for. The newcomers of a policy share one entry.
+#[must_use]
+pub fn of(history: &History) -> Vec<(String, Lawful)> {
+    let mut entries = Vec::<(String, Lawful)>::new();
+    for (limit, counts) in by_limit(history) {
+        let (watched, is_newcomer) = (&history.limits[limit], history.newcomers.contains(&limit));
+        let name =
+            if is_newcomer { format!("{} (newcomers)", watched.policy()) } else { watched.name.clone() };
+        match entries.iter_mut().find(|(known, _)| is_newcomer && *known == name) {
+            Some((_, sum)) => *sum += counts,
+            None => entries.push((name, counts)),
+        }
+    }
+    entries
+}
+
+/// The index and the counts of each limit that was asked for.
+#[must_use]
+pub fn by_limit(history: &History) -> Vec<(usize, Lawful)> {
+    let first_fault = history.faults.iter().map(|fault| fault.from).min().unwrap_or(Micros::MAX);
+    let mut requests = Vec::from_iter(&history.requests);
+    requests.sort_by_key(|request| (request.limit, request.sent));
+    let of_limit = |requests: &[&Request]| {
+        let limit = requests.first()?.limit;
+        let watched = history.limits.get(limit)?;
+        let (mut ideal, mut counts) = (Reference::default(), None);
+        for request in requests {
+            let Some(version) = watched.version_at(request.sent).filter(|version| !version.is_unlimited())
+            else {
+                continue;
+            };
+            let (is_lawful, is_admitted) =
+                (admits(&mut ideal, version, request), request.outcome == Outcome::Allowed);
+            let counts: &mut Lawful = counts.get_or_insert_default();
+            counts.lawful += usize::from(is_lawful);
+            counts.denied += usize::from(is_lawful && !is_admitted);
+            counts.unanswered += usize::from(is_lawful && request.outcome == Outcome::Unknown);
+            counts.denied_before_faults +=
+                usize::from(is_lawful && !is_admitted && request.sent < first_fault);
+            counts.admitted_instead += usize::from(is_admitted && !is_lawful);
+        }
+        Some((limit, counts?))
+    };
+    requests.chunk_by(|a, b| a.limit == b.limit).filter_map(of_limit).collect()
+}
+
+impl std::ops::AddAssign for Lawful {
+    fn add_assign(&mut self, other: Self) {
+        self.lawful += other.lawful;
+        self.denied += other.denied;
+        self.unanswered += other.unanswered;
+        self.denied_before_faults += other.denied_before_faults;
+        self.admitted_instead += other.admitted_instead;
+    }
+}
+
+impl fmt::Display for Lawful {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} within the limit denied", self.denied, count(self.lawful, "request"))?;
+        if self.denied > 0 {
+            let percent = 100.0 * self.denied as f64 / self.lawful as f64;
+            write!(f, " ({percent:.1}%), {} before any fault", self.denied_before_faults)?;
+        }
+        match self.admitted_instead {
+            0 => Ok(()),
+            others => write!(f, "; {} admitted", count(others, "other")),
+        }
+    }
+}
+
+/// Whether the `ideal` limiter admits a request, under the limit then in force.
+fn admits(ideal: &mut Reference, version: &LimitVersion, &Request { sent, cost, .. }: &Request) -> bool {
+    (ideal.size, ideal.rate) = (version.burst, version.rate);
+    let until = version.renewal.map(|renewal| match renewal {
+        Renewal::Sliding { length } => sent + length,
+        Renewal::Fixed { first, length } => {
+            first + length.mul_div((sent - first).0.div_euclid(length.0) + 1, 1)
+        }
+    });
+    ideal.advance(sent).admit(cost, until)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::synthetic::*;
+    use super::*;
+    use crate::oracle::Mode;
+    use Outcome::{Allowed, Denied, Unavailable, Unknown};
+
+    #[test]
+    fn only_requests_that_an_ideal_limiter_admits_count_as_within_the_limit() {
+        let mut history = history_of(1, vec![version(0, Mode::Strict, 1, 2)]);
+        history.fault(0, ms(500), ms(600), "a fault");
+        for (at, outcome) in [
+            (0, Denied),
+            (1, Allowed),
+            (2, Allowed),
+            (3, Denied),
+            (9_000, Unavailable),
+            (9_001, Unknown),
+            (9_002, Denied),
+        ] {
+            history.add_request(0, ms(at), ms(at), outcome);
+        }
+        assert_eq!(
+            of(&history)[0].1.to_string(),
+            "3 of 4 requests within the limit denied (75.0%), 1 before any fault; 1 other admitted"
+        );
+    }
+
+    #[test]
+    fn a_quota_comes_back_by_its_kind() {
+        let (first, length) = (ms(1_000), ms(4_000));
+        for (renewal, lawful) in
+            [(None, 1), (Some(Renewal::Sliding { length }), 2), (Some(Renewal::Fixed { first, length }), 3)]
+        {
+            let mut history = history_of(1, vec![LimitVersion { renewal, ..version(0, Mode::Strict, 0, 1) }]);
+            (0..7).for_each(|second| history.add_request(0, ms(second * 1_000), ms(second * 1_000), Denied));
+            assert_eq!(of(&history)[0].1.lawful, lawful, "{renewal:?}");
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! A replica: the real [`Follower`] and limiter on a machine of their own.
+
+use super::daemon::{Daemon, new_answer_log, new_core};
+use super::lock::lock;
+use super::machine::Machine;
+use super::store::client::SimStore;
+use super::store::link::Claim;
+use super::store::route::Route;
+use futures::future::join;
+use quorate_quota::policy::RegionName;
+use quorate_replicas::{Follower, Identity};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+pub struct Replica {
+    /// Unique in its region.
+    number: u64,
+    pub machine: Arc<Machine>,
+    /// Runs the follower under the machine's clocks. Pausing it alone leaves the limiter with an old edition.
+    pub control_thread: Arc<Machine>,
+    pub route: Arc<Route>,
+    pub keeps_answers: bool,
+    daemon: Mutex<Option<(Daemon, Arc<Follower<SimStore>>)>>,
+}
+
+impl Replica {
+    pub fn new(number: u64, machine: Arc<Machine>, control_thread: Arc<Machine>, route: Arc<Route>) -> Self {
+        Self { number, machine, control_thread, route, keeps_answers: false, daemon: Mutex::default() }
+    }
+
+    /// Starts the daemon, unless it runs already.
+    pub fn start(&self, region: &RegionName) {
+        lock(&self.daemon).get_or_insert_with(|| self.machine.with_clocks(|| self.build(region)));
+    }
+
+    fn build(&self, region: &RegionName) -> (Daemon, Arc<Follower<SimStore>>) {
+        let store = SimStore::new(Arc::clone(&self.route), None);
+        let core = new_core(&self.machine, region, None);
+        let id = self.number << 32 | self.machine.incarnation();
+        let mut follower =
+            Follower::new(store.clone(), Arc::clone(&core), Identity { id, name: id.to_string() });
+        let answers = self.keeps_answers.then(|| new_answer_log(&store));
+        if let Some(answers) = answers.clone() {
+            follower = follower.with_answers(answers, None);
+        }
+        let daemon = Daemon::new(&self.machine, &core, &store, Some(follower.store(store.clone())), answers);
+        let follower = Arc::new(follower);
+        let running = Arc::clone(&follower);
+        let control = async move { join(store.supervise_as(Claim::Replica), running.run()).await };
+        tokio::spawn(self.control_thread.run(self.machine.run(control)));
+        (daemon, follower)
+    }
+
+    /// Stops the daemon in order.
+    pub async fn stop(&self) {
+        let Some((_, follower)) = lock(&self.daemon).take() else { return };
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        self.control_thread.crash();
+        self.machine.run(async move { follower.sign_off().await }).await;
+        self.machine.crash();
+    }
+
+    pub fn crash(&self) {
+        self.machine.crash();
+        self.control_thread.crash();
+        *lock(&self.daemon) = None;
+    }
+
+    pub fn daemon(&self) -> Option<Daemon> {
+        lock(&self.daemon).as_ref().map(|(daemon, _)| daemon.clone())
+    }
+}

@@ -1,0 +1,111 @@
+//! The machine's clocks: the only source of time for leases, bucket levels and Raft time.
+//!
+//! Deadlines of calls and waits use tokio's clock instead, which tests can pause.
+
+mod steady;
+
+use quorate_quota::amount::Micros;
+use std::sync::LazyLock;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+#[cfg(feature = "sim")]
+pub use simulated::{ClockReading, simulate};
+pub use steady::{SteadyClock, SteadyState};
+
+/// Reads the monotonic clock, whose origin is arbitrary.
+///
+/// It includes time spent suspended, so that a suspend cannot extend a lease: that is `CLOCK_BOOTTIME` on
+/// Linux, and `CLOCK_MONOTONIC` on macOS.
+#[must_use]
+pub fn now() -> Micros {
+    #[cfg(feature = "sim")]
+    if let Some(reading) = simulated::reading() {
+        return reading.monotonic;
+    }
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    let id = rustix::time::ClockId::Boottime;
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    let id = rustix::time::ClockId::Monotonic;
+    read(id)
+}
+
+/// Reads the wall clock, as time since the Unix epoch.
+///
+/// It can step, so the protocol never trusts one machine's reading. Quota windows follow cluster time, which
+/// a majority of the regions agrees on. Each reports a [`SteadyClock`].
+#[must_use]
+#[expect(clippy::disallowed_methods, reason = "tests skew this clock in libc, which rustix would bypass")]
+pub fn wall() -> Micros {
+    #[cfg(feature = "sim")]
+    if let Some(reading) = simulated::reading() {
+        return reading.wall;
+    }
+    Micros::from_duration(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+/// Identifies the current boot, if the system reports it, as only Linux does. Readings of [`now`] from
+/// different boots are not comparable. Without an id, every crash of the daemon counts as the machine's.
+#[must_use]
+pub fn boot_id() -> Option<u128> {
+    static BOOT: LazyLock<Option<u128>> = LazyLock::new(|| {
+        let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        u128::from_str_radix(&id.trim().replace('-', ""), 16).ok()
+    });
+    *BOOT
+}
+
+/// Whether the simulation overrides the clocks on this thread.
+#[must_use]
+pub fn is_simulated() -> bool {
+    #[cfg(feature = "sim")]
+    return simulated::reading().is_some();
+    #[cfg(not(feature = "sim"))]
+    false
+}
+
+fn read(id: rustix::time::ClockId) -> Micros {
+    let time = rustix::time::clock_gettime(id);
+    Micros::seconds(time.tv_sec) + Micros(time.tv_nsec.div_euclid(1_000))
+}
+
+/// Clocks that `quorate-chaos` sets.
+#[cfg(feature = "sim")]
+mod simulated {
+    use quorate_quota::amount::Micros;
+    use std::cell::Cell;
+
+    /// The readings of a simulated machine's clocks.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct ClockReading {
+        /// See [`super::now`].
+        pub monotonic: Micros,
+        /// Time since the Unix epoch.
+        pub wall: Micros,
+    }
+
+    thread_local! {
+        static READING: Cell<Option<ClockReading>> = const { Cell::new(None) };
+    }
+
+    /// Overrides the clocks on this thread, or restores the real ones with `None`. Returns the previous
+    /// override.
+    pub fn simulate(reading: Option<ClockReading>) -> Option<ClockReading> {
+        READING.replace(reading)
+    }
+
+    pub(super) fn reading() -> Option<ClockReading> {
+        READING.get()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_real_clocks_return_plausible_readings() {
+        let (a, b) = (now(), now());
+        assert!(a > Micros::ZERO && b >= a);
+        assert!(wall() > Micros::seconds(1_700_000_000));
+    }
+}

@@ -1,0 +1,306 @@
+//! Keeps the [level of absent buckets](AbsentLevel) for each token bucket policy, and notes it in the store.
+//!
+//! The pool has an estimate too, but it must presume the worst of every change. A daemon uses that only if it
+//! has neither seen the change nor found a note of it.
+
+use quorate_limiter::overrides::upgraded_at;
+use quorate_pool::{MemberPhase, PolicyView, Pool, RegionId};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{AbsentLevel, Change, InitialLevel, ReserveShape};
+use quorate_quota::policy::Fraction;
+use quorate_store::RegionStore;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Decisions under older policies reach the store within this time. It exceeds the queueing time, a usual
+/// store timeout and the commands' slack together.
+pub(super) const IN_FLIGHT_MAX: Micros = Micros::seconds(3);
+
+#[derive(Debug, Default)]
+pub(super) struct AbsentLevels {
+    /// By policy id. Empty while the daemon does not know the store.
+    by_policy: BTreeMap<u32, AbsentLevel>,
+    /// The note in the store, or `None` until it is read.
+    noted: Option<Note>,
+    /// The note that the store should hold. `None` until the daemon has caught up with the policies and read
+    /// the stored note, which it must not erase before.
+    to_note: Option<Note>,
+    /// See [`upgraded_at`].
+    upgraded_at: Micros,
+}
+
+/// The levels after each change that the pool still remembers, on the store's clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+struct Note {
+    levels: Vec<(Option<InitialLevel>, ShareChange)>,
+    /// For each of them: the region's part of the rate, and the level if that falls. 0.2.0 wrote none,
+    /// because its levels held for any part.
+    if_moved: Vec<(Fraction, Option<InitialLevel>)>,
+    /// 0.2.0 wrote none.
+    upgraded_at: Option<Micros>,
+    /// The newest policy version under which the store was used. 0.4.0 wrote none.
+    version: u64,
+    /// The rate and capacity of each token bucket's reserve under that version, by policy.
+    reserves: BTreeMap<u32, (Rate, Tokens)>,
+}
+
+/// Identifies a change of the region's share. A later daemon trusts the note if all fields still match.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct ShareChange {
+    policy: u32,
+    rate: Rate,
+    cap: Tokens,
+    /// The pool's [estimate](Pool::initial_level). Its time identifies the change.
+    in_pool: InitialLevel,
+}
+
+impl AbsentLevels {
+    /// The level of a token bucket policy's absent buckets. `None` means full.
+    pub(super) fn level(&self, policy: u32) -> Option<InitialLevel> {
+        let [level, _] = self.by_policy.get(&policy)?.levels();
+        level
+    }
+
+    /// Follows the pool's policies, as region `me` may use them. The pool's clock shows `raft_time`.
+    pub(super) fn update(&mut self, pool: &Pool, me: RegionId, raft_time: Micros, store: &impl RegionStore) {
+        let before = std::mem::take(&mut self.by_policy);
+        let version = self.noted.as_ref().map_or(0, |noted| noted.version).max(pool.version());
+        let mut note = Note { upgraded_at: Some(self.upgraded_at), version, ..Note::default() };
+        let (dataset_origin, now) = (store.dataset_origin(), store.now());
+        // A restart may have lost changes, under which used buckets have expired early.
+        let later = self.noted.as_ref().filter(|_| version > pool.version());
+        for view in pool.policies().filter(|view| view.policy.is_token_bucket()) {
+            let (policy, part) = (view.id, part_of_rate(pool, view, me));
+            let shape = pool.limits().usable_reserve(policy, me).unwrap_or_default().shape();
+            let in_pool = pool.initial_level(policy, me);
+            let key =
+                in_pool.map(|in_pool| ShareChange { policy, rate: shape.rate(), cap: shape.cap, in_pool });
+            let presumed = || {
+                // After a data loss, nothing says at which rates the lost buckets have refilled.
+                let empty = InitialLevel { level: Tokens::ZERO, at: now };
+                let is_changed = later.is_some_and(|later| !later.is_unchanged(policy, shape, key));
+                let level = is_changed.then_some(empty).or(in_pool
+                    .map(|level| if dataset_origin.full { level.on_clock(raft_time, now) } else { empty }));
+                AbsentLevel::new(shape, part, [level; 2])
+            };
+            let known = before.get(&policy).copied().or_else(|| self.noted.as_ref()?.find(key?));
+            let known = known.filter(|_| !is_given_back(pool, policy, me));
+            let change = Change {
+                dataset_origin,
+                now,
+                delay: IN_FLIGHT_MAX,
+                is_part_held: pool.cluster().leases_stay(),
+            };
+            let absent = known.unwrap_or_else(presumed).changed(shape, part, change);
+            if let (Some(key), [level, if_moved]) = (key, absent.levels()) {
+                note.levels.push((level, key));
+                note.if_moved.push((part, if_moved));
+            }
+            if later.is_none_or(|later| later.is_unchanged(policy, shape, key)) {
+                note.reserves.insert(policy, (shape.rate(), shape.cap));
+            }
+            self.by_policy.insert(policy, absent);
+        }
+        self.to_note = Some(note);
+    }
+
+    /// Whether an operator has made absent buckets full, and [`Self::update`] has yet to follow.
+    pub(super) fn lacks_gift(&self, pool: &Pool, me: RegionId) -> bool {
+        let mut short = self.by_policy.iter().filter(|(_, absent)| absent.levels() != [None; 2]);
+        short.any(|(policy, _)| is_given_back(pool, *policy, me))
+    }
+
+    /// Forgets the levels, because the daemon no longer knows under which policies the store has been used.
+    pub(super) fn forget_levels(&mut self) {
+        (self.by_policy, self.to_note) = Default::default();
+    }
+
+    pub(super) fn upgraded_at(&self) -> Micros {
+        self.upgraded_at
+    }
+
+    pub(super) fn is_note_read(&self) -> bool {
+        self.noted.is_some()
+    }
+
+    /// Call this when another daemon may have written the note.
+    pub(super) fn forget_note(&mut self) {
+        (self.noted, self.to_note) = (None, None);
+    }
+
+    /// Call this when the store has lost its data.
+    pub(super) fn clear_note(&mut self) {
+        (self.noted, self.upgraded_at) = (Some(Note::default()), Micros::ZERO);
+    }
+
+    /// Reads the note of an earlier daemon, which the limiter waits for. Returns whether this call read it.
+    pub(super) async fn read_note(&mut self, store: &impl RegionStore) -> bool {
+        if self.is_note_read() {
+            return false;
+        }
+        match store.read_note().await {
+            Ok(bytes) => {
+                let noted = self.noted.insert(Note::decode(&bytes).unwrap_or_default());
+                self.upgraded_at = noted.upgraded_at.unwrap_or_else(|| upgraded_at(store));
+            }
+            Err(error) => quorate_logging::debug!(%error, "what an earlier daemon noted cannot be read yet"),
+        }
+        self.is_note_read()
+    }
+
+    /// Whether the note names another policy version.
+    pub(super) fn is_note_outdated_by(&self, version: u64) -> bool {
+        self.to_note.as_ref().is_some_and(|note| note.version != version)
+    }
+
+    /// Call this once the region has joined. It then has the newest `version`, which a restore may lower.
+    pub(super) fn confirm_version(&mut self, version: u64) {
+        self.to_note.iter_mut().for_each(|note| note.version = version);
+    }
+
+    /// Writes the note for later daemons if it has changed.
+    pub(super) async fn write_note(&mut self, store: &impl RegionStore) {
+        let (Some(noted), Some(to_note)) = (&self.noted, &self.to_note) else { return };
+        if noted == to_note {
+            return;
+        }
+        let Ok(bytes) = postcard::to_stdvec(to_note) else { return };
+        match store.write_note(bytes).await {
+            Ok(()) => self.noted.clone_from(&self.to_note),
+            Err(error) => quorate_logging::debug!(%error, "nothing can be noted for later daemons yet"),
+        }
+    }
+}
+
+impl Note {
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (levels, rest) = postcard::take_from_bytes(bytes).ok()?;
+        let ((if_moved, upgraded_at), rest) =
+            if rest.is_empty() { Default::default() } else { postcard::take_from_bytes(rest).ok()? };
+        let (version, reserves) =
+            if rest.is_empty() { Default::default() } else { postcard::from_bytes(rest).ok()? };
+        Some(Self { levels, if_moved, upgraded_at, version, reserves })
+    }
+
+    /// Whether the policy's reserve has this `shape` in the note, and no later change than the `known` one.
+    fn is_unchanged(&self, policy: u32, shape: ReserveShape, known: Option<ShareChange>) -> bool {
+        let mut changes =
+            self.levels.iter().map(|(_, change)| change).filter(|change| change.policy == policy);
+        self.reserves.get(&policy) == Some(&(shape.rate(), shape.cap))
+            && changes.all(|change| Some(*change) == known)
+    }
+
+    fn find(&self, key: ShareChange) -> Option<AbsentLevel> {
+        let at = self.levels.iter().position(|(_, noted)| *noted == key)?;
+        let (level, _) = self.levels[at];
+        let (part, if_moved) = self.if_moved.get(at).copied().unwrap_or((Fraction::NONE, level));
+        Some(AbsentLevel::new(ReserveShape::refilling(key.rate, key.cap), part, [level, if_moved]))
+    }
+}
+
+/// Whether an operator or a move in a sole region has filled the policy's absent buckets, and no change has
+/// lowered them since.
+fn is_given_back(pool: &Pool, policy: u32, me: RegionId) -> bool {
+    (pool.limits().given_back_at(policy).is_some() || pool.cluster().has_one_holder())
+        && pool.initial_level(policy, me).is_none()
+}
+
+/// The region's part of a token bucket's rate. It comes from the weights, because rates are rounded.
+fn part_of_rate(pool: &Pool, view: PolicyView<'_>, me: RegionId) -> Fraction {
+    let share = view.division.and_then(|division| division.shares.get(usize::from(me.0)));
+    let Some(own) = pool.member(me).filter(|_| share.is_some_and(|share| share.rate.is_positive())) else {
+        return Fraction::NONE;
+    };
+    let serving = pool.members().filter(|member| member.phase == MemberPhase::Active && !member.witness);
+    let total: u64 = serving.map(|member| u64::from(view.policy.weight(&member.name))).sum();
+    let part =
+        u64::from(view.policy.reserved_rate().0) * u64::from(view.policy.weight(&own.name)) / total.max(1);
+    u32::try_from(part).map_or(Fraction::NONE, Fraction)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_fixtures::cluster::{A, ack, apply, cluster, limit, set};
+    use quorate_pool::{FEATURE_LEVEL, Op};
+    use quorate_quota::policy::Policy;
+    use quorate_store::AnyStore;
+    use quorate_store::memory::MemoryStore;
+
+    /// Region `A` of two, which has reserved half of 100/s, and has just read a reduction to 10/s.
+    async fn reduced(feature_level: u32) -> (Pool, AbsentLevels, AnyStore) {
+        let store = AnyStore::Memory(MemoryStore::new(|| Micros::seconds(1_000)));
+        let session = store.session().borrow().session().unwrap();
+        store.mark_full(session).await.unwrap();
+        let (mut pool, mut levels) = (cluster(vec![limit(100, 100, 100)]), AbsentLevels::default());
+        apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(feature_level)]);
+        tokens(&mut levels, &pool, &store);
+        apply(&mut pool, 1, set(vec![limit(10, 100, 100)]));
+        tokens(&mut levels, &pool, &store);
+        (pool, levels, store)
+    }
+
+    fn tokens(levels: &mut AbsentLevels, pool: &Pool, store: &AnyStore) -> Option<i64> {
+        levels.update(pool, A, pool.raft_time(), store);
+        levels.level(0).map(|initial| initial.level.floor())
+    }
+
+    fn restarted(note: &[u8]) -> AbsentLevels {
+        AbsentLevels { noted: Note::decode(note), ..AbsentLevels::default() }
+    }
+
+    #[tokio::test]
+    async fn absent_buckets_are_full_after_a_reduction_until_the_regions_part_falls() {
+        let (mut pool, mut levels, store) = reduced(FEATURE_LEVEL).await;
+        assert_eq!(tokens(&mut levels, &pool, &store), None);
+        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        assert_eq!(tokens(&mut restarted(&note), &pool, &store), None);
+        assert_eq!(tokens(&mut restarted(&[]), &pool, &store), Some(5), "the pool presumes the worst");
+
+        // The region keeps its rate and capacity, while the pool gets the former rate.
+        let mut moved = limit(100, 100, 100);
+        moved.reserve.rate = Fraction::percent(10);
+        apply(&mut pool, 1, [vec![ack(A, 2)], set(vec![moved])].concat());
+        assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
+        assert_eq!(tokens(&mut restarted(&note), &pool, &store), Some(5));
+    }
+
+    #[tokio::test]
+    async fn absent_buckets_are_empty_if_a_restart_has_lost_a_change_that_was_in_use() {
+        let (_, levels, store) = reduced(FEATURE_LEVEL).await;
+        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        let (earlier, mut levels) = (cluster(vec![limit(100, 100, 100)]), restarted(&note));
+        assert_eq!(tokens(&mut restarted(&[]), &earlier, &store), None);
+        assert_eq!(tokens(&mut levels, &earlier, &store), Some(0));
+        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        assert_eq!(tokens(&mut restarted(&note), &earlier, &store), Some(0), "after a second restart");
+    }
+
+    #[tokio::test]
+    async fn a_lost_change_of_one_policy_leaves_the_absent_buckets_of_another_full() {
+        let (mut pool, mut levels, store) = reduced(FEATURE_LEVEL).await;
+        let (earlier, other) = (pool.clone(), Policy { name: "other".into(), ..limit(5, 5, 100) });
+        apply(&mut pool, 2, set(vec![limit(10, 100, 100), other]));
+        tokens(&mut levels, &pool, &store);
+        for _restart in 0..2 {
+            levels = restarted(&postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap());
+            assert_eq!(tokens(&mut levels, &earlier, &store), None);
+        }
+
+        let (mut pool, mut levels) = (cluster(vec![limit(100, 100, 100)]), AbsentLevels::default());
+        let (earlier, other) = (pool.clone(), Policy { name: "other".into(), ..limit(5, 5, 100) });
+        apply(&mut pool, 1, set(vec![limit(100, 100, 100), other]));
+        tokens(&mut levels, &pool, &store);
+        let note = postcard::to_stdvec(levels.to_note.as_ref().unwrap()).unwrap();
+        assert_eq!(tokens(&mut restarted(&note), &earlier, &store), None, "a policy that has never changed");
+    }
+
+    #[tokio::test]
+    async fn in_an_older_log_only_a_note_makes_absent_buckets_full() {
+        let (pool, mut levels, store) = reduced(quorate_pool::LEASES_STAY - 1).await;
+        assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
+        let (_, key) = levels.to_note.unwrap().levels[0];
+        let note = postcard::to_stdvec(&vec![(None::<InitialLevel>, key)]).unwrap();
+        assert_eq!(tokens(&mut restarted(&note), &pool, &store), None);
+    }
+}

@@ -1,0 +1,115 @@
+//! What a bucket's recent denials say about its callers.
+
+use quorate_quota::amount::{Micros, Tokens};
+
+/// Callers insist once they have come back after this many denials in a row, and for this long.
+const INSISTING_DENIALS: u8 = 3;
+const INSISTING_FOR: Micros = Micros::seconds(2);
+/// [`INSISTING_FOR`] doubles up to this whenever callers stay away from their first turn, which served
+/// nobody.
+const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
+/// A caller who could not wait for its lease is back within this time: `Retry-After` has whole seconds.
+const BACK_WITHIN: Micros = Micros::millis(2_500);
+
+#[derive(Clone, Debug)]
+pub(super) struct Denials {
+    /// When the bucket first denied a request after it last had a token to spare.
+    pub(super) since: Option<Micros>,
+    /// When it last denied one.
+    pub(super) last_at: Micros,
+    /// The request that was denied last. `None` once it may have been repeated.
+    retry: Option<Retry>,
+    /// Whether a lease request has asked for more since.
+    pub(super) has_asked: bool,
+    /// When requests last resumed after a lull.
+    pub(super) resumed_at: Micros,
+    streak: Streak,
+    /// How long a streak must last.
+    required: Micros,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Retry {
+    pub(super) cost: Tokens,
+    /// Smaller requests may have been denied with it. Only the largest cost is known.
+    may_hide_smaller: bool,
+    denied_at: Micros,
+}
+
+impl Retry {
+    /// The callers are back by then.
+    pub(super) fn until(self) -> Micros {
+        self.denied_at + BACK_WITHIN
+    }
+
+    /// Whether these `tokens` may be enough for one of the denied callers.
+    pub(super) fn may_be_served_by(self, tokens: Tokens) -> bool {
+        self.cost <= tokens || self.may_hide_smaller && tokens.is_positive()
+    }
+}
+
+/// Denials, each of which came by the time that a retry of the one before was due.
+#[derive(Clone, Copy, Debug, Default)]
+struct Streak {
+    count: u8,
+    first_at: Micros,
+    last_at: Micros,
+    retry_by: Micros,
+    /// Of the last denial.
+    cost: Tokens,
+    has_booked: bool,
+}
+
+impl Default for Denials {
+    fn default() -> Self {
+        let (since, last_at, retry, resumed_at, streak) = Default::default();
+        Self { since, last_at, retry, has_asked: false, resumed_at, streak, required: INSISTING_FOR }
+    }
+}
+
+impl Denials {
+    /// Counts the denial of a request that came `at` this time. One large request among small ones begins a
+    /// streak of its own.
+    pub(super) fn add(&mut self, at: Micros, cost: Tokens, retry_by: Micros) {
+        let before = self.streak;
+        if at > before.retry_by && before.has_booked {
+            let has_used_turns = before.last_at - before.first_at > self.required + INSISTING_FOR_MAX;
+            let doubled = (self.required + self.required).min(INSISTING_FOR_MAX);
+            self.required = if has_used_turns { INSISTING_FOR } else { doubled };
+        }
+        if at > before.retry_by || cost > before.cost + before.cost && !before.has_booked {
+            self.streak = Streak { first_at: at, ..Streak::default() };
+        }
+        let count = self.streak.count.saturating_add(u8::from(at != self.streak.last_at));
+        self.streak = Streak { count, last_at: at, retry_by, cost, ..self.streak };
+    }
+
+    /// Expects the callers back who were denied `at` this time: the largest `cost`, and `all` of them
+    /// together.
+    pub(super) fn expect_retry(&mut self, at: Micros, cost: Tokens, all: Tokens) {
+        let retry = Retry { cost, may_hide_smaller: all > cost, denied_at: at };
+        (self.retry, self.has_asked) = (Some(retry), false);
+    }
+
+    /// Notes that the callers have a turn, and need not be back before `retry_by`.
+    pub(super) fn await_turn(&mut self, retry_by: Micros) {
+        (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
+    }
+
+    /// Notes requests of at most this cost, which came `since` then. One that follows the last denied one,
+    /// and is as large, may be its retry.
+    pub(super) fn note_request(&mut self, largest: Tokens, since: Micros) {
+        self.retry.take_if(|retry| largest >= retry.cost && since >= retry.denied_at);
+    }
+
+    /// The denied caller who is expected back.
+    pub(super) fn retry(&self, now: Micros) -> Option<Retry> {
+        self.retry.filter(|retry| retry.cost.is_positive() && now < retry.until())
+    }
+
+    /// The cost of callers that keep coming back, and would use all the refill that they could get.
+    pub(super) fn insisting(&self, now: Micros) -> Option<Tokens> {
+        let Streak { count, first_at, last_at, retry_by, cost, .. } = self.streak;
+        (count >= INSISTING_DENIALS && last_at - first_at >= self.required && now <= retry_by).then_some(cost)
+    }
+}

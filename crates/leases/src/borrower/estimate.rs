@@ -1,0 +1,238 @@
+//! Estimates a bucket's demand from the tokens offered, admitted or not.
+//!
+//! The estimate is the average over the last few dozen requests, so its error is the same at any rate. It
+//! starts over after a silence in which many requests were due, and after many where none was.
+
+use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+
+/// The average covers this many requests, but no less than [`SPAN_MIN`] and no more than [`SPAN_MAX`].
+const REQUESTS: i64 = 40;
+const SPAN_MIN: Micros = Micros::millis(500);
+const SPAN_MAX: Micros = Micros::seconds(60);
+/// Fewer requests than this show no rate, and the absence of fewer no stop.
+const FEW_REQUESTS: i64 = 8;
+/// Each sample with a request leaves this much of the longest pause, and of a cost older than [`LARGE_FOR`].
+const DECAY_PERCENT: i64 = 90;
+const LARGE_FOR: Micros = Micros::seconds(2);
+/// A pause that was taken for a stop does not decay for this long. Each such mistake costs a round trip's
+/// refill.
+const MISTAKEN_FOR: Micros = Micros::seconds(10);
+/// Samples are at least this far apart.
+const SAMPLE_GAP: Micros = Micros::millis(10);
+
+/// The demand on one bucket in one region. Time is the daemon's monotonic clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct DemandEstimate {
+    /// The tokens offered during `span`, which ends at `last`.
+    tokens: Tokens,
+    span: Micros,
+    /// The time of the last sample with a request.
+    last: Micros,
+    /// The time of the last sample.
+    sampled_at: Micros,
+    /// The largest cost of one recent request.
+    largest: Tokens,
+    /// Like `largest`, but also counts usage that callers report afterwards.
+    grain: Tokens,
+    /// When a request of about `grain` last came.
+    large_at: Micros,
+    /// The longest recent pause between requests, which may come in batches.
+    pause: Micros,
+    /// When a pause was last taken for a stop, or such a pause came again.
+    mistaken_at: Micros,
+    /// How late a request may enter the samples.
+    lag: Micros,
+}
+
+impl DemandEstimate {
+    /// No demand, as of `now`.
+    pub(super) fn new(now: Micros) -> Self {
+        let (tokens, span, largest, grain, pause, lag) = Default::default();
+        Self {
+            tokens,
+            span,
+            last: Micros(i64::MIN),
+            sampled_at: now,
+            largest,
+            grain,
+            large_at: now,
+            pause,
+            mistaken_at: Micros(i64::MIN),
+            lag,
+        }
+    }
+
+    /// Adds a sample: the tokens `offered` since the previous one, and the `largest` single cost.
+    pub(super) fn add(&mut self, now: Micros, offered: Tokens, largest: Tokens, lag: Micros) {
+        let previous = std::mem::replace(&mut self.sampled_at, now);
+        self.lag = lag;
+        if !offered.is_positive() {
+            return;
+        }
+        // The requests may have come at any time since the previous sample.
+        let has_stopped = self.has_stopped(previous);
+        let is_rise = offered >= largest.mul_div(FEW_REQUESTS, 1).max(self.requests(FEW_REQUESTS))
+            && offered > self.average().during(now - previous).mul_div(FEW_REQUESTS, 1);
+        let silence = now - self.last;
+        let pause = Some(silence).filter(|pause| *pause < SPAN_MIN);
+        let is_remembered = now < self.mistaken_at + MISTAKEN_FOR;
+        if pause.is_some_and(|pause| has_stopped || is_remembered && pause >= self.pause.percent(50)) {
+            self.mistaken_at = now;
+        }
+        let kept = if is_remembered { self.pause } else { self.pause.percent(DECAY_PERCENT) };
+        self.pause = kept.max(pause.unwrap_or_default());
+        if is_rise || has_stopped && pause.is_none() {
+            *self = Self {
+                lag,
+                pause: self.pause,
+                mistaken_at: self.mistaken_at,
+                span: now - previous,
+                ..Self::new(now)
+            };
+        } else if has_stopped {
+            (self.tokens, self.span) = (self.requests(FEW_REQUESTS), silence + silence);
+        } else {
+            self.span += silence;
+        }
+        self.tokens += offered;
+        self.last = now;
+        self.note_cost(now, largest, offered);
+        let enough = self.span.mul_div(self.requests(REQUESTS).0, self.tokens.0);
+        let span = enough.clamp(SPAN_MIN, SPAN_MAX).min(self.span);
+        if span < self.span {
+            (self.tokens, self.span) = (self.tokens.mul_div(span.0, self.span.0), span);
+        }
+    }
+
+    fn note_cost(&mut self, now: Micros, largest: Tokens, offered: Tokens) {
+        let grain = if largest.is_positive() { largest } else { offered };
+        if grain >= self.grain.percent(50) {
+            self.large_at = now;
+        } else if now >= self.large_at + LARGE_FOR {
+            (self.largest, self.grain) =
+                (self.largest.percent(DECAY_PERCENT), self.grain.percent(DECAY_PERCENT));
+        }
+        (self.largest, self.grain) = (self.largest.max(largest), self.grain.max(grain));
+    }
+
+    /// The demand at `now`.
+    pub(super) fn rate(&self, now: Micros) -> Rate {
+        match now - self.last {
+            _ if !self.has_stopped(now) => self.average(),
+            // A short silence may be chance at a lower rate.
+            silence if silence < SPAN_MIN => {
+                Rate(self.requests(FEW_REQUESTS / 2).mul_div(MICROS_PER_SECOND, silence.0).0)
+            }
+            _ => Rate::ZERO,
+        }
+    }
+
+    fn average(&self) -> Rate {
+        let span =
+            if self.tokens < self.requests(FEW_REQUESTS) { SPAN_MAX } else { self.span.max(SAMPLE_GAP) };
+        Rate(self.tokens.mul_div(MICROS_PER_SECOND, span.0).0)
+    }
+
+    fn has_stopped(&self, now: Micros) -> bool {
+        now >= self.stops_at()
+    }
+
+    /// Whether the last sample had no request, although the demand has not stopped.
+    pub(super) fn is_pausing(&self, now: Micros) -> bool {
+        self.last < self.sampled_at && !self.has_stopped(now)
+    }
+
+    /// When the demand counts as stopped, unless a request comes first.
+    pub(super) fn stops_at(&self) -> Micros {
+        let silence = self.average().time_for(self.requests(FEW_REQUESTS)).unwrap_or(SPAN_MAX);
+        self.last + silence.clamp(self.pause + self.pause, SPAN_MAX) + self.lag + SAMPLE_GAP
+    }
+
+    fn requests(&self, count: i64) -> Tokens {
+        self.grain.mul_div(count, 1)
+    }
+
+    /// The largest cost of one recent request.
+    pub(super) fn largest(&self) -> Tokens {
+        self.largest
+    }
+
+    /// Like [`Self::largest`], but also counts usage that callers report afterwards.
+    pub(super) fn grain(&self) -> Tokens {
+        self.grain
+    }
+
+    /// The time of the last request, or the distant past.
+    pub(super) fn last(&self) -> Micros {
+        self.last
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE: Tokens = Tokens::whole(1);
+
+    /// Offers `per_second` requests from `from` on for `seconds`, sampled every 10 ms.
+    fn offer(estimate: &mut DemandEstimate, from: i64, seconds: i64, per_second: i64) -> Micros {
+        for step in 1..=seconds * 100 {
+            let count = step * per_second / 100 - (step - 1) * per_second / 100;
+            let now = Micros::seconds(from) + Micros::millis(step * 10);
+            estimate.add(now, Tokens::whole(count), ONE.min(Tokens::whole(count)), Micros::ZERO);
+        }
+        Micros::seconds(from + seconds)
+    }
+
+    #[test]
+    fn steady_demand_is_found_at_any_rate() {
+        for per_second in [1, 10, 300, 50_000] {
+            let mut estimate = DemandEstimate::new(Micros::ZERO);
+            let now = offer(&mut estimate, 0, 30, per_second);
+            let (rate, truth) = (estimate.rate(now), Rate::per_second(per_second));
+            assert!(rate >= truth.percent(97) && rate <= truth.percent(105), "{per_second}: {rate:?}");
+        }
+    }
+
+    #[test]
+    fn a_few_requests_at_once_are_no_high_rate() {
+        let mut estimate = DemandEstimate::new(Micros::ZERO);
+        estimate.add(Micros::millis(10), Tokens::whole(3), ONE, Micros::ZERO);
+        assert!(estimate.rate(Micros::millis(10)) < Rate::per_second(1));
+    }
+
+    #[test]
+    fn a_stop_shows_as_soon_as_a_few_requests_are_missing() {
+        let mut estimate = DemandEstimate::new(Micros::ZERO);
+        let now = offer(&mut estimate, 0, 5, 1_000);
+        assert!(estimate.rate(now + Micros::millis(15)) > Rate::per_second(900));
+        assert!(estimate.rate(now + Micros::millis(35)) < Rate::per_second(120));
+        assert_eq!(estimate.rate(now + SPAN_MIN), Rate::ZERO);
+    }
+
+    #[test]
+    fn a_replica_that_reports_late_is_no_stop() {
+        let mut estimate = DemandEstimate::new(Micros::ZERO);
+        let now = offer(&mut estimate, 0, 5, 1_000);
+        estimate.add(now, Tokens::ZERO, Tokens::ZERO, Micros::millis(100));
+        assert!(estimate.rate(now + Micros::millis(100)) > Rate::per_second(900));
+    }
+
+    #[test]
+    fn one_large_request_is_forgotten_among_many_small_ones() {
+        let mut estimate = DemandEstimate::new(Micros::ZERO);
+        estimate.add(Micros::ZERO, Tokens::whole(90), Tokens::whole(90), Micros::ZERO);
+        offer(&mut estimate, 0, 1, 100);
+        assert_eq!(estimate.largest(), Tokens::whole(90));
+        offer(&mut estimate, 1, 2, 100);
+        assert!(estimate.largest() <= ONE + ONE);
+    }
+
+    #[test]
+    fn a_fall_shows_within_seconds() {
+        let mut estimate = DemandEstimate::new(Micros::ZERO);
+        offer(&mut estimate, 0, 5, 1_000);
+        let now = offer(&mut estimate, 5, 2, 200);
+        assert!(estimate.rate(now) < Rate::per_second(230), "{:?}", estimate.rate(now));
+    }
+}

@@ -1,0 +1,156 @@
+//! What a planner knows of a bucket, and what it answers.
+
+use super::denials::Retry;
+use super::exchange::Exchange;
+use super::types::{Chore, Holding, LeasePlan, Situation};
+use quorate_pool::QuotaView;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+pub(super) use quorate_quota::lease_times::IDLE_AFTER;
+
+/// A lease request takes this part of the usual round trip, to be safe.
+const ROUND_TRIP_PERCENT: i64 = 150;
+/// A crowd may grow by this factor before the pool answers.
+const CROWD_GROWTH: i64 = 16;
+/// Each charge that leaves a debt adds the smallest amount to what is queued, as a signal. So up to this part
+/// of a request beside the largest one is no second request.
+const DEBT_SIGNALS_PERCENT: i64 = 1;
+/// Other regions' `remaining`, and what is given back after a loss, lag by at most this.
+pub(super) const REPORT_WITHIN: Micros = Micros::seconds(2);
+/// No event tells that waiting requests have taken what has come for them, so the region looks this often.
+pub(super) const SERVED_WITHIN: Micros = Micros::millis(50);
+/// Data loss destroys a lease's tokens. So of a limit that takes long to refill, an idle region keeps only
+/// this part, or [`IDLE_REQUESTS`].
+const IDLE_PERCENT: i64 = 2;
+const IDLE_REQUESTS: i64 = 2;
+
+/// A planner's input.
+pub(super) struct Outlook<'a> {
+    pub(super) s: &'a Situation<'a>,
+    pub(super) exchange: &'a Exchange,
+    pub(super) demand: Rate,
+    /// The largest cost of one request, and at least one token.
+    pub(super) largest_cost: Tokens,
+    /// The largest recent cost, or sum of usage that callers have reported afterwards.
+    pub(super) largest_charge: Tokens,
+    pub(super) last_demand: Micros,
+    /// A caller has come since the last lease request.
+    pub(super) is_used_since_request: bool,
+    /// How long the bucket has been denying requests, without a token to spare in between.
+    pub(super) denying_for: Micros,
+    /// When the first and the last of those denials were.
+    pub(super) denial_times: Option<(Micros, Micros)>,
+    /// The cost of callers that keep coming back after denials.
+    pub(super) insisting: Option<Tokens>,
+    /// A denied caller who is expected back.
+    pub(super) retry: Option<Retry>,
+    /// The part of `denying_for` since the last lull in the requests.
+    pub(super) busy_for: Micros,
+    /// When the demand counts as stopped, unless a request comes first.
+    pub(super) stops_at: Micros,
+    pub(super) has_refund: bool,
+    /// The level may be out of date, so it does not show that the region's record is right.
+    pub(super) doubts_level: bool,
+    /// The bucket is new to the region, and has had only a few requests.
+    pub(super) is_passing: bool,
+    pub(super) chore: Option<Chore>,
+}
+
+/// A planner's output.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Advice {
+    pub(super) plan: Option<LeasePlan>,
+    /// See [`Decision`](super::Decision).
+    pub(super) low_water: Tokens,
+    pub(super) least_claim: Tokens,
+    pub(super) has_refilled: bool,
+    /// Tokens to spare are no sign that the denials are over.
+    pub(super) is_flooded: bool,
+    /// No denied caller is expected back, so the borrower forgets the denials.
+    pub(super) ends_denials: bool,
+    /// The pool need not hear of the refunds.
+    pub(super) drops_refunds: bool,
+    /// Waiting requests may be served without a further lease request.
+    pub(super) tokens_may_come: bool,
+    /// When a token bucket's caller who is denied now should be back.
+    pub(super) retry_by: Option<Micros>,
+    pub(super) awaits_turn: bool,
+    /// The lease goes back unless callers come, so the bucket must not be forgotten yet.
+    pub(super) awaits_return: bool,
+    pub(super) again_at: Option<Micros>,
+}
+
+impl Outlook<'_> {
+    /// A plan that keeps `hold`, reports `demand`, and asks for nothing.
+    pub(super) fn plan(&self, hold: Holding, demand: Rate) -> LeasePlan {
+        LeasePlan { demand, waiting: self.s.waiting(), ..LeasePlan::holding(hold, self.largest_cost) }
+    }
+
+    /// The cost of `count` requests.
+    pub(super) fn requests(&self, count: i64) -> Tokens {
+        self.largest_cost.mul_div(count, 1)
+    }
+
+    /// The tokens that `rate` spends before a lease request is answered.
+    pub(super) fn ahead(&self, rate: Rate) -> Tokens {
+        rate.during(self.s.rtt.percent(ROUND_TRIP_PERCENT))
+    }
+
+    /// The tokens that a crowd may need, if several requests wait. They wait for only one or two round trips,
+    /// so the region asks generously at once.
+    pub(super) fn crowd(&self) -> Tokens {
+        let others = self.s.queued - self.s.queued_max;
+        let is_crowd =
+            others > self.s.queued_max.percent(DEBT_SIGNALS_PERCENT) && self.s.queued > self.s.level;
+        if is_crowd { self.s.queued.mul_div(CROWD_GROWTH, 1) } else { Tokens::ZERO }
+    }
+
+    /// What an idle region keeps of a `limit` that takes long to refill.
+    pub(super) fn idle_stock(&self, limit: Tokens) -> Tokens {
+        limit.percent(IDLE_PERCENT).max(self.requests(IDLE_REQUESTS))
+    }
+
+    /// The region's overdraft, unless it has begun to use that.
+    pub(super) fn unused_overdraft(&self) -> Tokens {
+        if self.s.debt().is_positive() { Tokens::ZERO } else { self.s.overdraft }
+    }
+
+    /// Whether the region keeps a quota's tokens, and those that are still to come, for a caller's retry.
+    pub(super) fn keeps_for_retry(&self, view: &QuotaView) -> bool {
+        let obtainable =
+            self.s.level.max(view.unspent_here) + view.left + view.elsewhere + self.unused_overdraft();
+        !view.others_wait && self.retry.is_some_and(|retry| retry.may_be_served_by(obtainable))
+    }
+
+    /// The cost of the caller who is expected back.
+    pub(super) fn retry_cost(&self) -> Option<Tokens> {
+        self.retry.map(|retry| retry.cost)
+    }
+}
+
+/// What a region keeps of its `own` lease, once a lowered limit has only this `whole`. Holders shrink in
+/// proportion, each by its own view of the `others`. None keeps more than an equal part unless all fit, so
+/// one request of each is enough.
+pub(super) fn fitted(own: Tokens, others: Tokens, whole: Tokens, regions: usize) -> Tokens {
+    let (all, equal) = (own + others, whole.mul_div(1, i64::try_from(regions).unwrap_or(i64::MAX)));
+    own.mul_div(whole.min(all).0, all.0).min(equal.max(whole - others))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leases_fit_once_each_has_shrunk_whatever_it_saw_of_the_others() {
+        let (whole, before) = (Tokens::whole(20), [600, 200, 50].map(Tokens::whole));
+        // Each bit says whether a region sees what an earlier one has kept.
+        for sees in 0..8 {
+            let mut after = before;
+            for (me, earlier) in [(0, &[][..]), (1, &[(0, 1)]), (2, &[(0, 2), (1, 4)])] {
+                let mut seen = before;
+                earlier.iter().filter(|(_, bit)| sees & bit != 0).for_each(|(of, _)| seen[*of] = after[*of]);
+                after[me] = fitted(before[me], seen.into_iter().sum::<Tokens>() - before[me], whole, 3);
+            }
+            assert!(after.into_iter().sum::<Tokens>() <= whole, "{sees:03b}: {after:?}");
+        }
+    }
+}

@@ -1,0 +1,689 @@
+//! Plans the lease of a token bucket, which is one fraction of the pool.
+//!
+//! | a region that | does |
+//! | --- | --- |
+//! | holds more than a lowered limit has | shrinks its lease to fit |
+//! | shares a bucket that is too small to divide | takes `turns` |
+//! | was flooded until a moment ago | returns its lease, but for the kept part |
+//! | sees a claim of another | gives back what exceeds its fair share, and spare tokens; everything if it is idle |
+//! | is below half of its bucket | takes half of what is free, or more if requests wait |
+//! | has used some of its lease, beside a full pool | swaps its empty burst for twice as much full burst |
+//! | is about to run out, and finds nothing free | claims spare tokens and its fair share |
+//! | is idle | shrinks its lease to half of the pool or to one request, or less if the bucket refills slowly |
+//! | is idle, and emptier or fuller than the rest of the bucket | restores `evenness` |
+//! | has got tokens for waiting requests that another limit then denied | says so |
+//! | is idle, and holds other tokens of a slow bucket than its record shows | says so |
+//! | shares a bucket with `keep`, and is busy for the size of its kept part | reports its demand |
+//! | may be cut off | returns nothing of its kept part |
+//!
+//! A cluster in which one region serves has rules of its own: see `sole`.
+
+mod evenness;
+mod sole;
+mod turns;
+
+use super::debts;
+use super::outlook::{Advice, IDLE_AFTER, Outlook, SERVED_WITHIN, fitted};
+use super::types::{Chore, Holding, LeasePlan};
+use quorate_pool::{RateView, Stock, TurnsView};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::Hold;
+use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
+use quorate_quota::policy::empty_burst_max;
+
+/// A bucket that takes longer than this to fill is slow.
+const FILL_MAX: Micros = Micros::seconds(60);
+/// A slow bucket gives up its empty burst this soon. A refund in another region needs that room in the pool.
+const SLOW_IDLE_AFTER: Micros = UNEVEN_FOR;
+/// An idle region's lease of a slow bucket keeps at most this part of the pool empty.
+const IDLE_EMPTY_PERCENT: i64 = 1;
+/// A record that is off by less than this tenth of a token needs no report.
+const RECORD_ERROR_MAX: Tokens = Tokens(100_000);
+/// A region leaves nothing free rather than less than this part of the pool.
+const REST_PERCENT: i64 = 10;
+/// A lease that holds this part of its burst is nearly full.
+const NEARLY_FULL_PERCENT: i64 = 75;
+/// A lease that is nearly full needs at most this part of itself, whatever its demand's average says.
+const NEEDED_IF_FULL_PERCENT: i64 = 75;
+/// A lease is too small to use unless, with the reserve, it holds this part of a request.
+const ROOM_PERCENT: i64 = 150;
+/// A lease changes only by more than this part of its size.
+const SLACK_PERCENT: i64 = 10;
+/// A region that wants more than it has says so this often, or the pool would forget its demand.
+const REPORT_EVERY: Micros = Micros::seconds(4);
+/// With `keep`, so does one whose demand exceeds this part of what it would have in a partition.
+const KEPT_BUSY_PERCENT: i64 = 50;
+/// A lease is swapped only at this age. Before, other regions may be about to ask for the full pool.
+const SWAP_AFTER: Micros = Micros::millis(500);
+/// A region without callers asks this often for tokens to pay its debt.
+const DEBT_EVERY: Micros = Micros::seconds(1);
+/// A bucket that has been denying for this long is overloaded: its requests no longer wait.
+const OVERLOADED_AFTER: Micros = Micros::seconds(1);
+/// An overloaded bucket's demand must amount to this many of its largest requests in [`OVERLOADED_AFTER`].
+/// Fewer are each worth a claim.
+const OVERLOAD_REQUESTS: i64 = 4;
+/// Demand is a flood if this much silence shows that it has stopped.
+const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);
+/// Requests wait for the region's own refill if it serves them within this time.
+const REFILL_WAIT_MAX: Micros = Micros::seconds(1);
+/// A claim takes a whole lease from its region's callers only once they have had this long to use it.
+const GRACE: Micros = Micros::seconds(1);
+
+/// One evaluation of a bucket.
+struct Planner<'a> {
+    o: &'a Outlook<'a>,
+    view: RateView,
+    /// `None` unless other regions use the bucket.
+    turns: Option<TurnsView>,
+    /// `None` unless the region is the only one that serves.
+    stock: Option<Stock>,
+    /// The lease's rate and burst.
+    rate: Rate,
+    burst: Tokens,
+    /// The demand to report.
+    demand: Rate,
+    /// The tokens that callers spend before a lease request is answered.
+    ahead: Tokens,
+    fills_slowly: bool,
+    /// The region takes small leases, and gives up their empty burst.
+    is_slow: bool,
+    /// Several regions use the bucket, and a request takes seconds to refill. Leased rate would gather parts
+    /// of one in each region, so regions take only tokens.
+    is_scattered: bool,
+}
+
+pub(super) fn advise(o: &Outlook<'_>) -> Advice {
+    let Some(p) = Planner::new(o) else { return Advice::default() };
+    let (wanted, turn) = (p.plan(), p.turn());
+    let plan = wanted.and_then(|plan| p.sparing_kept(plan));
+    // Only buckets with new callers are told that their region is heard again.
+    let postponed_to = (wanted != plan).then_some(o.s.now + IDLE_AFTER);
+    let refill = p.awaited_refill();
+    let idle_at = if p.is_refilling() { p.idle_at().max(o.s.now + IDLE_AFTER) } else { p.idle_at() };
+    let stops_at = p.is_overloaded().then_some(o.stops_at);
+    // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
+    let debt_at = p.debt_due_at().map(|at| if at > o.s.now { at } else { o.s.now + IDLE_AFTER });
+    let turn_at = turn.map(|turn| p.follow_at(turn));
+    let is_served = o.s.waiting().is_positive() && o.exchange.awaited().is_positive();
+    let served_at = is_served.then_some(o.s.now + SERVED_WITHIN);
+    let timers = [
+        refill,
+        turn_at,
+        Some(idle_at),
+        stops_at,
+        debt_at,
+        postponed_to,
+        served_at,
+        p.even_at(),
+        p.update_at(),
+    ];
+    let promised = if p.is_record_stale() { None } else { p.promised() };
+    let shared_low_water = || p.half().max(p.least()).max(promised.max(p.swap_below()).unwrap_or_default());
+    Advice {
+        is_flooded: false,
+        plan,
+        low_water: p.stock.map_or_else(shared_low_water, |stock| p.low_water_alone(stock)),
+        least_claim: p.least_claim(),
+        has_refilled: refill.is_some() && o.s.level >= o.largest_cost.min(o.s.waiting()),
+        ends_denials: false,
+        drops_refunds: false,
+        tokens_may_come: refill.is_some() || p.awaits_returns(),
+        retry_by: p.retry_by(),
+        awaits_turn: p.awaited_turn().is_some(),
+        awaits_return: false,
+        again_at: timers.into_iter().flatten().filter(|at| *at > o.s.now).min(),
+    }
+}
+
+impl<'a> Planner<'a> {
+    fn new(o: &'a Outlook<'a>) -> Option<Self> {
+        let s = o.s;
+        let division = s.pool.division_of(s.policy, s.bucket)?;
+        let view = |demand| s.pool.rate(s.policy, s.bucket, s.raft_time(), s.region, demand);
+        let is_scattered = division.rate.during(TURNS_WITHIN) < o.largest_cost && view(Rate::ZERO)?.is_shared;
+        let fills_slowly = division.rate.during(FILL_MAX).percent(101) < division.burst;
+        // A slow bucket's small leases would leave nothing to keep.
+        let is_slow = is_scattered || fills_slowly && !s.pool.chooses_keep(s.policy);
+        // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
+        let has_tokens = || s.pool.free(s.policy, s.bucket, s.raft_time()) >= o.largest_cost;
+        let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
+        let (view, ahead) = (view(demand)?, Tokens::whole(o.ahead(o.demand.min(division.rate)).floor()));
+        let (rate, burst) = o.exchange.held(s.now);
+        let turns = || s.pool.turns(s.policy, s.bucket, s.raft_time(), (s.region, o.largest_cost));
+        let turns = view.is_shared.then(turns).flatten();
+        let stock = s.pool.stock(s.policy, s.bucket, s.raft_time(), o.largest_cost);
+        Some(Self { o, view, turns, stock, rate, burst, demand, ahead, fills_slowly, is_slow, is_scattered })
+    }
+
+    /// The plan of the first rule that applies.
+    fn plan(&self) -> Option<LeasePlan> {
+        if let Some(stock) = self.stock {
+            return self.plan_alone(stock);
+        }
+        if let Some(turn) = self.turn() {
+            return self.follow(turn);
+        }
+        let rules = [
+            Self::fit,
+            Self::book_turn,
+            Self::stand_aside,
+            Self::pass_on,
+            Self::give,
+            Self::take,
+            Self::swap,
+            Self::report,
+            Self::rest,
+            Self::even_out,
+            Self::update_record,
+        ];
+        rules.iter().find_map(|rule| rule(self))
+    }
+
+    /// The burst of the smallest fraction of the lease that holds its kept part. That part is what other
+    /// regions have left, so its rate and burst need not be in proportion.
+    fn kept(&self) -> Tokens {
+        let s = self.o.s;
+        let Some(kept) = s.pool.lease(s.bucket, s.region).map(|record| record.kept) else {
+            return Tokens::ZERO;
+        };
+        kept.burst.max(self.burst.mul_div_up(kept.rate.0, self.rate.0)).min(self.burst)
+    }
+
+    /// The burst that only a claim or a chore takes from the region, since a partition may just have begun.
+    fn floor(&self) -> Tokens {
+        let s = self.o.s;
+        if s.pool.chooses_keep(s.policy) {
+            self.kept().min(self.view.whole.1.percent(50))
+        } else {
+            Tokens::ZERO
+        }
+    }
+
+    /// A return that never arrives would take from a region what it lives on in a partition. So while one may
+    /// be lost, the plan gives up nothing, and only finds out whether the pool answers.
+    fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
+        let (s, exchange) = (self.o.s, self.o.exchange);
+        let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(s.now);
+        let returns = matches!(plan.hold, Holding::Rate(hold) if hold.burst < self.burst);
+        if !(s.is_cut_off || is_unanswered) || !returns || !self.kept().is_positive() {
+            return Some(plan);
+        }
+        (plan.asks_more || !s.is_cut_off).then(|| LeasePlan { hold: plan.hold.everything(), ..plan })
+    }
+
+    /// Half of what the bucket holds.
+    fn half(&self) -> Tokens {
+        (self.o.s.share.burst + self.burst).percent(50)
+    }
+
+    /// Below this level, callers may have to wait.
+    fn least(&self) -> Tokens {
+        self.ahead + self.o.largest_cost
+    }
+
+    /// The tokens beyond the reserve that no request waits for.
+    fn spare(&self) -> Tokens {
+        let s = self.o.s;
+        (s.level - s.share.burst - s.waiting()).min(self.burst).or_zero()
+    }
+
+    /// The tokens that waiting requests lack.
+    fn lacks(&self) -> Tokens {
+        let s = self.o.s;
+        if s.waiting().is_positive() { (s.waiting() - s.level).or_zero() } else { Tokens::ZERO }
+    }
+
+    /// The tokens that would serve one more of them.
+    fn needs(&self) -> Tokens {
+        let cost = self.o.largest_cost;
+        let begun = Tokens(self.o.s.level.or_zero().0.checked_rem(cost.0).unwrap_or(0));
+        self.lacks().min(cost - begun)
+    }
+
+    /// The tokens that the next request lacks, whether it waits or is expected to retry.
+    fn needs_next(&self) -> Tokens {
+        let s = self.o.s;
+        match self.lacks().is_positive() {
+            true => self.needs(),
+            false if s.denied.is_positive() && s.queued_max >= s.scale().one() => {
+                (s.queued_max - s.level).or_zero()
+            }
+            false => Tokens::ZERO,
+        }
+    }
+
+    fn is_overloaded(&self) -> bool {
+        let is_frequent = self.o.demand.during(OVERLOADED_AFTER) >= self.o.requests(OVERLOAD_REQUESTS);
+        self.o.denying_for > OVERLOADED_AFTER && self.view.is_contended && is_frequent
+    }
+
+    /// A plan that keeps the fraction with this `burst`, and returns the tokens above `level`.
+    fn keep(&self, burst: Tokens, level: Tokens) -> LeasePlan {
+        let burst = burst.clamp(Tokens::ZERO, self.burst);
+        let rate = if burst < self.burst { self.rate.mul_div(burst.0, self.burst.0) } else { Rate::MAX };
+        let hold = Holding::Rate(Hold { burst, rate, tokens: level, ..Hold::ALL });
+        LeasePlan { want: burst, ..self.o.plan(hold, self.demand) }
+    }
+
+    fn keep_all(&self) -> LeasePlan {
+        self.keep(self.burst, Tokens::MAX)
+    }
+
+    /// Like [`Self::keep`], and leaves the bucket as full as it was. Lease and pool then fill together, and
+    /// neither loses refill.
+    fn shrink_to(&self, burst: Tokens) -> LeasePlan {
+        let s = self.o.s;
+        let kept = self.spare().mul_div(burst.0, self.burst.0);
+        let request = Some(self.o.largest_cost).filter(|cost| *cost <= s.level).unwrap_or_default();
+        self.keep(burst, (s.share.burst + kept).max(request) + s.waiting())
+    }
+
+    /// Shrinks the lease after a limit is lowered.
+    fn fit(&self) -> Option<LeasePlan> {
+        let ((rate, burst), (other_rate, other_burst)) = (self.view.whole, self.view.held_elsewhere);
+        let ([own, others, whole], regions) =
+            ([self.rate, other_rate, rate].map(|rate| Tokens(rate.0)), self.o.s.pool.regions().len());
+        let mut hold = Hold {
+            burst: fitted(self.burst, other_burst, burst, regions),
+            rate: Rate(fitted(own, others, whole, regions).0),
+            ..Hold::ALL
+        };
+        // A region that has served alone gives up the rate beyond its fraction.
+        if self.stock.is_none() && hold.rate == rate && hold.burst < burst {
+            hold.rate = rate.mul_div(hold.burst.0, burst.0);
+        }
+        (hold.burst < self.burst || hold.rate < self.rate)
+            .then(|| LeasePlan { want: hold.burst, ..self.o.plan(Holding::Rate(hold), self.demand) })
+    }
+
+    /// A flood that stops at once has probably moved to another region.
+    fn pass_on(&self) -> Option<LeasePlan> {
+        let o = self.o;
+        let was_flood = o.denying_for > OVERLOADED_AFTER && o.stops_at < o.last_demand + FLOOD_STOPS_WITHIN;
+        (was_flood && o.s.now >= o.stops_at && self.burst > self.kept() && !self.is_slow).then(|| LeasePlan {
+            is_urgent: true,
+            demand: Rate::ZERO,
+            ..self.keep(self.kept(), Tokens::MAX)
+        })
+    }
+
+    /// Answers the claims of other regions.
+    fn give(&self) -> Option<LeasePlan> {
+        if !self.view.is_claimed() || self.view.is_booked_elsewhere || !self.burst.is_positive() {
+            return None;
+        }
+        let is_urgent = self.view.lacked_elsewhere.is_positive();
+        if is_urgent && self.is_unused() || self.must_make_room() {
+            return Some(LeasePlan { is_urgent, ..self.o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO) });
+        }
+        let tokens = self.tokens_to_give();
+        let released = tokens.max(self.burst_above_share());
+        let plan = self.keep(self.burst - released, self.o.s.level - tokens);
+        released.is_positive().then_some(LeasePlan { is_urgent: tokens.is_positive(), ..plan })
+    }
+
+    /// Whether callers have stopped, or come too rarely to need a lease, and have left no debt for it to pay.
+    fn is_unused(&self) -> bool {
+        let o = self.o;
+        let usual = o.largest_cost.max(o.largest_charge);
+        let is_rare = o.demand.during(GRACE) < usual.percent(25) && o.s.now >= o.last_demand + GRACE;
+        o.s.queued == Tokens::ZERO && !o.s.debt().is_positive() && (is_rare || o.demand == Rate::ZERO)
+    }
+
+    /// The smallest leased burst that is of use.
+    fn room(&self) -> Tokens {
+        self.o.largest_cost.percent(ROOM_PERCENT) - self.o.s.share.burst
+    }
+
+    /// Whether the burst is too small to share, and a request elsewhere needs it.
+    fn must_make_room(&self) -> bool {
+        let (o, view) = (self.o, &self.view);
+        let is_too_small = view.room_lacked_elsewhere > view.free_burst && view.due < self.room();
+        is_too_small && (o.s.queued == Tokens::ZERO || o.s.now >= o.exchange.requested_at() + GRACE)
+    }
+
+    /// The spare tokens for callers in other regions, unless they are too few to help.
+    fn tokens_to_give(&self) -> Tokens {
+        let (o, lacked) = (self.o, self.view.lacked_elsewhere);
+        let spare = (self.spare() - self.ahead).or_zero();
+        let kept = if o.s.now < o.stops_at { spare.percent(50) } else { Tokens::ZERO };
+        let tokens = self.whole_if_scattered(spare - kept).max(lacked).min(spare);
+        let missing = lacked.min(o.largest_cost) - self.view.free_tokens;
+        if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
+    }
+
+    /// The burst beyond the region's fair share, if another region is short of its own.
+    fn burst_above_share(&self) -> Tokens {
+        let view = &self.view;
+        let is_nearly_full = self.spare() >= self.burst.percent(NEARLY_FULL_PERCENT);
+        let needed = if is_nearly_full { self.burst.percent(NEEDED_IF_FULL_PERCENT) } else { Tokens::MAX };
+        // Tokens that have just arrived for waiting requests would leave with their burst.
+        let awaited = self.o.s.waiting().min(self.o.s.level);
+        let above = self.burst - view.due_of_rest.min(needed).max(self.room()).max(awaited);
+        let is_unfair = view.is_short_elsewhere && above > self.burst.percent(SLACK_PERCENT).min(view.due);
+        if is_unfair { above } else { Tokens::ZERO }
+    }
+
+    /// Asks for more when the bucket runs low.
+    fn take(&self) -> Option<LeasePlan> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_debt_due = self.debt_due_at().is_some_and(|at| at <= s.now);
+        let has_callers = o.is_used_since_request && s.now < o.last_demand + IDLE_AFTER;
+        let is_used = s.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
+        let is_first_visit = s.saves_ledgers && !self.burst.is_positive() && !s.queued.is_positive();
+        if !is_used || is_first_visit || s.level >= self.half().max(self.least()).max(s.queued) {
+            return None;
+        }
+        let shortfall = self.shortfall();
+        let from_pool = self.is_pool_useful(shortfall);
+        let from_others = shortfall.is_positive() && self.are_others_useful();
+        let is_short =
+            view.due > self.burst.percent(100 + SLACK_PERCENT) + Tokens(1) && shortfall.is_positive();
+        let is_doubted = s.pool.lease(s.bucket, s.region).is_some_and(|r| r.requested_at < s.doubted_before);
+        let is_claimed = o.exchange.awaits_pushes(s) && view.lacked_here >= self.needs();
+        if !(from_pool || is_doubted || (from_others || is_short) && !is_claimed) {
+            return None;
+        }
+        // The empty burst of a slow bucket refills sooner in the pool.
+        let kept = if self.is_slow { (s.level - s.share.burst).max(view.due) } else { self.burst };
+        let plan = self.keep(kept.max(self.floor()), Tokens::MAX);
+        let obtainable = view.free_tokens + if from_others { view.spare_elsewhere } else { Tokens::ZERO };
+        let serves_waiting =
+            is_doubted || obtainable >= (self.needs() - self.o.unused_overdraft()).max(Tokens(1));
+        Some(LeasePlan {
+            want: (plan.want + self.increase(shortfall)).min(view.whole.1),
+            shortfall: if from_others || s.queued.is_positive() { shortfall } else { Tokens::ZERO },
+            asks_more: true,
+            serves_waiting,
+            is_urgent: self.lacks().is_positive() && serves_waiting && !self.is_overloaded(),
+            ..plan
+        })
+    }
+
+    /// Whether other regions have given something for a denied caller, who has yet to retry.
+    fn is_pushed_for_retry(&self) -> bool {
+        let s = self.o.s;
+        self.o.retry_cost().is_some()
+            && s.pool.lease(s.bucket, s.region).is_some_and(|record| record.push > 0)
+    }
+
+    /// A full pool loses its refill, which one bucket for all regions would add to what this one has spent.
+    /// So the empty burst goes to the pool. The lease grows by as much, until its own rate keeps it full.
+    fn swap(&self) -> Option<LeasePlan> {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_low = s.level < self.swap_below()? && o.is_used_since_request;
+        let is_heard = !s.is_cut_off && o.exchange.unanswered().is_none();
+        let is_soon_full = view.free_tokens + o.ahead(view.whole.0) >= view.free_burst;
+        let is_new = o.exchange.has_asked() && s.now < o.exchange.requested_at() + SWAP_AFTER;
+        if !is_low || !is_heard || !is_soon_full || is_new {
+            return None;
+        }
+        let empty = (self.burst - self.spare()).min(view.free_burst);
+        let plan = self.keep((self.burst - empty).max(self.floor()), Tokens::MAX);
+        Some(LeasePlan { want: self.burst + empty, asks_more: true, ..plan })
+    }
+
+    /// The level below which [`Self::swap`] is worth a lease request, if it ever is.
+    fn swap_below(&self) -> Option<Tokens> {
+        let empty = empty_burst_max(self.view.whole.1, self.o.largest_cost);
+        let is_divided = self.burst.min(self.view.free_burst) > empty;
+        (is_divided && !self.fills_slowly && !self.is_slow).then(|| self.o.s.share.burst + self.burst - empty)
+    }
+
+    /// The tokens to claim. A scattered bucket's claim is served whole or not at all, so a large request of
+    /// the past must not stand in the way of a small one that waits.
+    fn shortfall(&self) -> Tokens {
+        if self.is_scattered && self.o.s.debt().is_positive() {
+            // The pool counts a served claim as spent, so other regions would not see a token claimed ahead.
+            return self.lacks().max(self.o.s.debt());
+        }
+        let usual = (self.o.s.queued.max(self.least()) - self.o.s.level).or_zero();
+        if self.is_scattered && self.needs_next().is_positive() {
+            let (lacks, free) = (self.lacks().max(self.needs_next()), self.view.free_tokens);
+            let (beside_overdraft, obtainable) =
+                (lacks - self.o.unused_overdraft(), free + self.view.spare_elsewhere);
+            let needs_overdraft = free >= beside_overdraft || (beside_overdraft..lacks).contains(&obtainable);
+            return usual.min(free.max(if needs_overdraft { beside_overdraft } else { lacks }));
+        }
+        usual
+    }
+
+    /// When a debt makes the region ask again, if no caller does.
+    fn debt_due_at(&self) -> Option<Micros> {
+        let (exchange, now) = (self.o.exchange, self.o.s.now);
+        let at = if exchange.has_asked() { exchange.requested_at() + DEBT_EVERY } else { now };
+        self.o.s.debt().is_positive().then_some(at)
+    }
+
+    /// The burst to add to a lease that is `shortfall` tokens short.
+    fn increase(&self, shortfall: Tokens) -> Tokens {
+        let (o, whole) = (self.o, self.view.whole.1);
+        let free = if self.is_scattered { self.view.free_tokens } else { self.view.free_burst };
+        let half = free.percent(50);
+        let usual = if self.is_slow { half.min(o.idle_stock(whole).max(self.burst)) } else { half };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { o.crowd() };
+        let debt = if o.s.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
+        let more = self.whole_if_scattered(usual).max(crowd).max(debt).max(shortfall + shortfall);
+        let leaves_little = free - more < whole.percent(REST_PERCENT) && !self.is_slow;
+        if leaves_little { free } else { more.min(free) }.max(shortfall)
+    }
+
+    /// Rounds a scattered bucket's `tokens` up to whole ones. A part of one would end in a reserve, which no
+    /// claim reaches and refill is slow to complete.
+    fn whole_if_scattered(&self, tokens: Tokens) -> Tokens {
+        if self.is_scattered { self.o.s.scale().up(tokens) } else { tokens }
+    }
+
+    /// Whether the pool has tokens or a fraction that is worth a lease request.
+    fn is_pool_useful(&self, shortfall: Tokens) -> bool {
+        let (o, view) = (self.o, &self.view);
+        let needs = self.needs_next();
+        let serves_next =
+            needs.is_positive() && view.free_tokens >= (needs - self.o.unused_overdraft()).max(Tokens(1));
+        if self.is_scattered {
+            // A pool that fills beside a debt would lose its refill.
+            let due = o.s.debt().min(view.free_burst.percent(50));
+            return serves_next
+                || view.free_tokens
+                    >= if due.is_positive() { due.min(o.largest_cost) } else { o.largest_cost };
+        }
+        let is_fraction = view.free_burst > self.burst.percent(1).max(Tokens(1_000));
+        if serves_next {
+            return true;
+        }
+        let needs_rate = !self.is_slow || shortfall.is_positive() && view.due > self.burst;
+        is_fraction && (needs_rate || view.free_tokens >= o.largest_cost)
+    }
+
+    /// An overloaded region claims only tokens that would otherwise overflow.
+    fn least_claim(&self) -> Tokens {
+        let overflowing = self.view.held_elsewhere.1.percent(50).max(self.o.largest_cost);
+        if self.is_overloaded() { overflowing } else { Tokens::ZERO }
+    }
+
+    /// Whether other regions probably have tokens that are worth a claim.
+    fn are_others_useful(&self) -> bool {
+        let view = &self.view;
+        let least = if self.is_overloaded() {
+            self.least_claim()
+        } else if self.is_slow && self.needs_next().is_positive() && !self.lacks().is_positive() {
+            // A denied caller was promised the refill that their full leases lose.
+            Tokens(1)
+        } else if self.needs_next().is_positive() {
+            (self.needs_next() - self.o.unused_overdraft() - view.free_tokens).max(Tokens(1))
+        } else {
+            self.least() + self.least()
+        };
+        view.spare_elsewhere >= least
+    }
+
+    /// Tells the pool what other regions need to know, or does a chore.
+    fn report(&self) -> Option<LeasePlan> {
+        let (o, s) = (self.o, self.o.s);
+        let is_in_use = s.now < o.last_demand + FILL_MAX;
+        if o.chore == Some(Chore::Return) && !is_in_use {
+            return Some(o.plan(Holding::Rate(Hold::RESERVE), Rate::ZERO));
+        }
+        let is_low = s.level < self.least() && o.is_used_since_request && self.burst.is_positive();
+        let is_hungry = self.demand > self.rate && s.now >= o.exchange.requested_at() + REPORT_EVERY;
+        let error_max = self.burst.percent(50).max(o.requests(2)).min(self.error_max(REPORT_EVERY));
+        let is_overrated = self.view.spare_on_record - self.spare() > error_max;
+        let is_due = is_low && (is_hungry || is_overrated)
+            || self.is_underrated()
+            || self.must_claim_kept_part()
+            || o.has_refund
+            || o.chore.is_some();
+        // Stale demand would get an idle lease back what it has given up.
+        let is_idle = o.chore.is_some() && s.now >= o.last_demand + IDLE_AFTER;
+        let keep = LeasePlan { demand: if is_idle { Rate::ZERO } else { self.demand }, ..self.keep_all() };
+        let has_new_debt = debts::must_report(s, self.awaits_returns());
+        (is_due || has_new_debt).then_some(keep)
+    }
+
+    /// Whether the record counts tokens as spent that came for callers who have not taken them: they have yet
+    /// to retry, or another limit has denied them.
+    fn is_underrated(&self) -> bool {
+        let (o, s) = (self.o, self.o.s);
+        let has_waited = !s.waiting().is_positive() && !o.is_used_since_request && self.is_read();
+        let waited = Some(o.exchange.awaited()).filter(|cost| has_waited && cost.is_positive());
+        let cost = o.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
+        // Refill is no such token, although the record presumes that demand has used it.
+        let refill = self.demand.min(self.rate).during(s.now - o.exchange.requested_at());
+        cost.is_some_and(|cost| self.spare() - refill - self.view.spare_on_record > cost.percent(50))
+    }
+
+    /// Whether to repeat the demand by which regions divide their kept parts. A region that stays quiet may
+    /// be left with half of an even share.
+    fn must_claim_kept_part(&self) -> bool {
+        let (o, s, view) = (self.o, self.o.s, &self.view);
+        let is_scarce = self.burst + view.held_elsewhere.1 > view.whole.1.percent(50);
+        let is_due = o.is_used_since_request && s.now >= o.exchange.requested_at() + REPORT_EVERY;
+        let kept_rate = || self.rate.mul_div(self.kept().0, self.burst.0);
+        is_due
+            && is_scarce
+            && view.held_elsewhere.1.is_positive()
+            && self.burst.is_positive()
+            && !s.is_cut_off
+            && s.pool.chooses_keep(s.policy)
+            && self.demand > (s.share.rate + kept_rate()).percent(KEPT_BUSY_PERCENT)
+    }
+
+    /// Leaves enough in the pool for a request that lands in another region.
+    fn rest(&self) -> Option<LeasePlan> {
+        let (o, whole) = (self.o, self.view.whole.1);
+        let most = if self.is_slow { self.slow_idle_lease() } else { whole };
+        let most = most.min(self.idle_lease());
+        // A small lease is soon full, and would lose the refill that a denied caller was promised.
+        let is_promised = self.is_slow && o.denial_times.is_some() && o.s.level < o.largest_cost;
+        let is_useless = is_promised || self.is_scattered && self.spare() < o.largest_cost;
+        let most = if is_useless { Tokens::ZERO } else { most }.max(self.floor());
+        let is_idle = o.s.now >= self.idle_at() && !o.s.debt().is_positive() && !self.is_refilling();
+        let shrunk = || if self.is_slow { self.keep(most, Tokens::MAX) } else { self.shrink_to(most) };
+        (is_idle && self.burst > most.percent(100 + SLACK_PERCENT))
+            .then(|| LeasePlan { demand: Rate::ZERO, ..shrunk() })
+    }
+
+    /// The tokens that other regions count on this one to have, if refill does not soon make that true.
+    fn promised(&self) -> Option<Tokens> {
+        (self.is_read() && self.fills_slowly).then_some(self.view.spare_on_record)
+    }
+
+    /// Whether other regions go by the record of this one's lease.
+    fn is_read(&self) -> bool {
+        let s = self.o.s;
+        s.pool.regions().len() > 1 && !s.is_cut_off && self.burst.is_positive()
+    }
+
+    /// The error of a record that the lease's refill makes up for within this `time`.
+    fn error_max(&self, time: Micros) -> Tokens {
+        self.rate.during(time).max(RECORD_ERROR_MAX)
+    }
+
+    /// Whether their `remaining` is too high, or lacks more than this region's reserve.
+    fn is_record_stale(&self) -> bool {
+        let s = self.o.s;
+        // A record does not count on the reserve's refill, so reports of that would never end.
+        let spare = self.spare() - s.share.rate.during(s.now - self.o.exchange.requested_at());
+        let error = |promised: Tokens| (promised - s.level.or_zero()).max(spare - promised);
+        let error_max = self.error_max(IDLE_AFTER);
+        match self.promised() {
+            Some(promised) => self.o.doubts_level || error(promised) > error_max,
+            // They presume that the last demand has gone on, and would deny for it. Above the rate they
+            // claim.
+            None => {
+                self.is_read()
+                    && !self.view.is_contended
+                    && spare - self.view.spare_on_record
+                        > self.error_max(UNEVEN_FOR).max(self.o.largest_charge.min(self.burst.percent(5)))
+            }
+        }
+    }
+
+    /// Once callers have paused, reports the level that other regions' answers go by.
+    fn update_record(&self) -> Option<LeasePlan> {
+        self.update_at().filter(|at| *at <= self.o.s.now)?;
+        Some(LeasePlan { demand: Rate::ZERO, ..self.keep_all() })
+    }
+
+    /// When [`Self::update_record`] has something to do.
+    fn update_at(&self) -> Option<Micros> {
+        let owes_more = self.o.is_used_since_request && debts::is_understated(self.o.s);
+        let is_debt_stale = self.fills_slowly && (owes_more || debts::is_overstated(self.o.s));
+        (is_debt_stale || self.is_record_stale()).then(|| self.uneven_until())
+    }
+
+    /// What an idle region keeps of a slow bucket. After a minute no refund in another region can reach its
+    /// empty burst, so little of that stays.
+    fn slow_idle_lease(&self) -> Tokens {
+        let whole = self.view.whole.1;
+        self.o.idle_stock(whole).min(self.spare() + whole.percent(IDLE_EMPTY_PERCENT))
+    }
+
+    /// The most burst that an idle region keeps: half of the pool, or one request. Empty burst would keep
+    /// refunds out of a slow bucket's pool, so there a lease goes back unless half holds a request.
+    fn idle_lease(&self) -> Tokens {
+        let (whole, cost) = (self.view.whole.1, self.o.largest_cost);
+        let (half, request) = (whole.percent(50), cost - self.o.s.share.burst);
+        let is_too_large = request > half && (self.is_slow || cost >= whole);
+        if is_too_large { Tokens::ZERO } else { half.max(request) }
+    }
+
+    /// When the bucket is idle, unless a request comes first.
+    fn idle_at(&self) -> Micros {
+        let after = if self.is_slow { SLOW_IDLE_AFTER } else { IDLE_AFTER };
+        self.o.last_demand.max(self.o.exchange.requested_at()) + after
+    }
+
+    /// Whether the lease is about to bring the request that a denied caller was promised.
+    fn is_refilling(&self) -> bool {
+        let lacks = self.o.largest_cost - self.o.s.level;
+        let is_coming = lacks.is_positive() && (self.o.s.share.rate + self.rate).during(FILL_MAX) >= lacks;
+        self.idle_lease().is_positive()
+            && !self.is_slow
+            && !self.fills_slowly
+            && self.rate.is_positive()
+            && is_coming
+    }
+
+    /// Whether other regions may still return tokens for the requests that wait.
+    fn awaits_returns(&self) -> bool {
+        let is_claimed = self.o.exchange.awaits_pushes(self.o.s) && self.view.lacked_here.is_positive();
+        is_claimed && !self.is_overloaded() && self.are_others_useful()
+    }
+
+    /// When the region's own refill serves the next waiting request, if requests should wait for that.
+    ///
+    /// Regions that share a bucket each hold a part of its burst. By chance one part runs empty while the
+    /// whole is not. Its rate then brings a token sooner than another region could return one.
+    fn awaited_refill(&self) -> Option<Micros> {
+        let (o, s) = (self.o, self.o.s);
+        let is_elsewhere =
+            self.view.spare_elsewhere + self.view.free_tokens >= s.waiting().min(o.largest_cost);
+        if !s.waiting().is_positive() || self.is_overloaded() || !is_elsewhere {
+            return None;
+        }
+        let rate = s.share.rate + self.rate;
+        rate.time_for(self.lacks()).filter(|all| *all <= REFILL_WAIT_MAX)?;
+        Some(s.now + rate.time_for((o.largest_cost.min(s.waiting()) - s.level).or_zero())?)
+    }
+}

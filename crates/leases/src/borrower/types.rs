@@ -1,0 +1,249 @@
+//! The borrower's inputs and outputs, in the order of the protocol.
+
+use quorate_pool::{Booking, Keeping, Pool, RegionId, Stamp};
+use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
+use quorate_quota::bucket::{BucketId, Forecast, Hold, Incarnation, Lease};
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::Share;
+
+/// What a region leases of a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A fraction of a token bucket.
+    Rate,
+    /// An allotment of one window.
+    Quota,
+    /// Slots of a sliding limit.
+    Slots,
+    Permits,
+}
+
+/// A lease request that demand does not call for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Chore {
+    /// Confirms the lease, and fits it to the policy in force.
+    Renew,
+    /// Returns the lease, unless it is in use.
+    Return,
+}
+
+/// The input of [`Borrower::consider`](super::Borrower::consider).
+#[derive(Clone, Copy, Debug)]
+pub struct Situation<'a> {
+    /// The local pool.
+    pub pool: &'a Pool,
+    pub policy: u32,
+    pub bucket: BucketId,
+    /// A quota's window, which the pool's clock may have yet to reach.
+    pub window: Option<Window>,
+    pub kind: Kind,
+    /// This region.
+    pub region: RegionId,
+    /// The region's usable reserve: see [`quorate_pool::Limits::usable_reserve`].
+    pub share: Share,
+    /// The daemon's monotonic clock.
+    pub now: Micros,
+    /// The estimated level in the store. A negative level is a debt.
+    pub level: Tokens,
+    /// The overdraft below that. Plans ask for the same with and without it, but it may let a request pass.
+    pub overdraft: Tokens,
+    /// The cost of all requests that are waiting or were just denied.
+    pub queued: Tokens,
+    /// The denied part of `queued`. Those callers are likely to retry.
+    pub denied: Tokens,
+    /// The largest cost of one queued request.
+    pub queued_max: Tokens,
+    /// The time from sending a lease request to reading its record.
+    pub rtt: Micros,
+    /// The time since the local pool applied its newest stamp.
+    pub stamp_age: Micros,
+    /// The store may have dropped a lease that was requested before this Raft time, because the region's
+    /// deadline passed there while the pool stood still.
+    pub doubted_before: Micros,
+    /// The region reaches no majority, as far as it knows.
+    pub is_cut_off: bool,
+    /// Ledgers are running out, so a bucket gets its first lease only for a request that needs it.
+    pub saves_ledgers: bool,
+}
+
+impl Situation<'_> {
+    /// The pool's estimate of the current Raft time.
+    pub(super) fn raft_time(&self) -> Micros {
+        self.pool.raft_time() + self.stamp_age.or_zero()
+    }
+
+    /// Whether the bucket counts whole tokens or millionths.
+    pub(super) fn scale(&self) -> Scale {
+        self.pool.scale(self.policy)
+    }
+
+    /// The cost of the requests that wait.
+    pub(super) fn waiting(&self) -> Tokens {
+        (self.queued - self.denied).or_zero()
+    }
+
+    /// Whether callers want more than the bucket has. A debt of slots is no sign of that: it lasts a whole
+    /// window, and giving up occupied slots leaves one too.
+    pub(super) fn falls_short(&self) -> bool {
+        self.waiting() > if self.kind == Kind::Slots { self.level.or_zero() } else { self.level }
+    }
+
+    /// The region's debt on the bucket.
+    pub(super) fn debt(&self) -> Tokens {
+        (-self.level).or_zero()
+    }
+}
+
+/// The result of [`Borrower::consider`](super::Borrower::consider).
+#[derive(Clone, Copy, Debug)]
+pub struct Decision {
+    pub plan: Option<LeasePlan>,
+    /// The level below which the bucket should be considered again.
+    pub low_water: Tokens,
+    /// Requests need not wait for other regions' tokens unless those have this many to spare.
+    pub least_claim: Tokens,
+    /// Tokens may be on their way to the waiting requests.
+    pub keeps_waiting: bool,
+    /// The bucket's own refill has enough for a waiting request.
+    pub has_refilled: bool,
+    /// When to consider the bucket again if nothing else prompts it.
+    pub again_at: Micros,
+}
+
+/// The most that a region keeps. Rates are undiscounted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Holding {
+    Rate(Hold),
+    /// The level of a quota's bucket, reserve included.
+    Quota(Tokens),
+    /// The lease, and the free slots with those of the reserve.
+    Slots(Hold),
+    /// Leased permits. The store keeps those in use regardless.
+    Permits(Tokens),
+}
+
+impl Holding {
+    /// Nothing beyond the `reserve`.
+    #[must_use]
+    pub fn reserve(kind: Kind, reserve: Tokens) -> Self {
+        match kind {
+            Kind::Rate => Self::Rate(Hold::RESERVE),
+            Kind::Slots => Self::Slots(Hold::RESERVE),
+            Kind::Quota => Self::Quota(reserve),
+            Kind::Permits => Self::Permits(Tokens::ZERO),
+        }
+    }
+
+    /// Gives up nothing.
+    #[must_use]
+    pub fn everything(self) -> Self {
+        match self {
+            Self::Rate(_) => Self::Rate(Hold::ALL),
+            Self::Slots(_) => Self::Slots(Hold::ALL),
+            Self::Quota(_) => Self::Quota(Tokens::MAX),
+            Self::Permits(_) => Self::Permits(Tokens::MAX),
+        }
+    }
+}
+
+/// The decision to send a lease request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeasePlan {
+    pub hold: Holding,
+    /// The demand to report.
+    pub demand: Rate,
+    /// The burst to lease, the level of a quota or sliding limit to reach, or the permits to have beyond
+    /// those in use.
+    pub want: Tokens,
+    /// The tokens that the region lacks. Of slots, only the store knows that, so this is the level that it
+    /// needs.
+    pub shortfall: Tokens,
+    /// The largest cost of one request.
+    pub largest_cost: Tokens,
+    /// The cost of the requests that wait. Those tokens are as good as spent.
+    pub waiting: Tokens,
+    /// The request asks for more than the region holds, so an empty answer is a reason to back off.
+    pub asks_more: bool,
+    /// The answer may bring tokens for requests that wait, or soon will.
+    pub serves_waiting: bool,
+    /// The request moves tokens to callers that wait, here or elsewhere, and skips the usual spacing.
+    pub is_urgent: bool,
+    /// See [`SlotRequest::is_denying`](quorate_pool::SlotRequest::is_denying).
+    pub is_denying: bool,
+    pub booking: Option<Booking>,
+}
+
+impl LeasePlan {
+    /// A plan that asks for nothing.
+    #[must_use]
+    pub fn holding(hold: Holding, largest_cost: Tokens) -> Self {
+        let (demand, want, shortfall, waiting, asks_more, serves_waiting, is_urgent) = Default::default();
+        Self {
+            hold,
+            demand,
+            want,
+            shortfall,
+            largest_cost,
+            waiting,
+            asks_more,
+            serves_waiting,
+            is_urgent,
+            is_denying: false,
+            booking: None,
+        }
+    }
+}
+
+/// The store's answer after it has stopped using what the plan gives up.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PreparedBucket {
+    /// The level after shrinking.
+    pub level: Tokens,
+    /// Tokens that the store removed, which the region may return.
+    pub returned: Tokens,
+    /// The leased burst that the store still uses. For an allotment: its total. For permits: those that the
+    /// region must report as held.
+    pub burst: Tokens,
+    /// The undiscounted leased rate that the store still uses.
+    pub rate: Rate,
+    /// A sliding limit's occupied slots.
+    pub forecast: Forecast,
+    /// A sliding limit's reserve counts as occupied too, because the store has lost its data.
+    pub is_reserve_lost: bool,
+}
+
+/// The sender, bucket and time of a lease request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RequestContext {
+    pub region: RegionId,
+    pub epoch: u64,
+    pub policy: u32,
+    pub bucket: BucketId,
+    /// The start of a quota's window.
+    pub window_start: Micros,
+    /// The kept parts. The region's own was passed to `Store::prepare`.
+    pub keeping: Keeping,
+    /// See [`RateTerms::held_in`](quorate_pool::RateTerms::held_in).
+    pub held_in: Option<Incarnation>,
+    /// The reserve that was passed to `Store::prepare`.
+    pub share: Share,
+    /// See [`Situation::overdraft`].
+    pub overdraft: Tokens,
+    /// The daemon's clock, before anything is sent.
+    pub now: Micros,
+    /// The store's time as `prepare` read it.
+    pub store_now: Micros,
+    /// The newest stamp that the local pool has applied.
+    pub seen: Stamp,
+    /// The time since the local pool applied `seen`.
+    pub age: Micros,
+}
+
+/// A new or changed lease for the store to install.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseUpdate {
+    /// The lease, with its rate discounted for drift.
+    pub lease: Lease,
+    /// The request's round trip, for the region's average. `None` for a later push.
+    pub waited: Option<Micros>,
+}

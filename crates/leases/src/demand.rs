@@ -1,0 +1,238 @@
+//! The demand step: lets the borrowers of due buckets plan lease requests.
+
+use super::borrowed::{Borrowed, BorrowedBucket, Eviction};
+use super::borrower::{Decision, Kind, LeasePlan, Situation};
+use super::expiries::READ_AFTER;
+use super::memory::LedgerMemory;
+use super::pace::RETRY_INTERVAL;
+use super::region::Region;
+use super::request::PROPOSE_WITHIN;
+use super::resets::Resets;
+use super::spec::{BucketSpec, Specs};
+use quorate_limiter::demand::{DemandSample, RequestState};
+use quorate_limiter::{Core, Link};
+use quorate_pool::{Pool, RegionId};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_raft::Log;
+use quorate_store::RegionStore;
+
+/// How soon a bucket is considered again while the pool does not answer the region yet.
+const RETRY_JOINING: Micros = Micros::millis(50);
+
+/// What all buckets of a batch are planned with.
+pub(super) struct Planner<'a> {
+    core: &'a Core,
+    pool: &'a Pool,
+    resets: &'a Resets,
+    memory: &'a LedgerMemory,
+    specs: Specs<'a>,
+    /// Known before the join too, which a member that restarts in a partition cannot make.
+    me: Option<RegionId>,
+    joined: Option<(RegionId, u64)>,
+    has_started: bool,
+    now: Micros,
+    store_now: Micros,
+    raft_time: Micros,
+    rtt: Micros,
+    doubted_before: Micros,
+}
+
+/// What becomes of one bucket.
+struct Step {
+    plan: Option<LeasePlan>,
+    again_at: Micros,
+    /// The loop need not track the bucket any more.
+    is_over: bool,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn new(
+        region: &'a Region<impl Log, impl RegionStore>,
+        pool: &'a Pool,
+        resets: &'a Resets,
+        memory: &'a LedgerMemory,
+        rtt: Micros,
+        doubted_before: Micros,
+        now: Micros,
+    ) -> Self {
+        let (core, joined, has_started) = (&**region.core(), region.joined(), region.has_dataset_started());
+        let (specs, store_now, raft_time) =
+            (Specs::new(region), region.store().now(), region.raft_time(pool, now));
+        Self {
+            core,
+            pool,
+            resets,
+            memory,
+            specs,
+            me: region.id(),
+            joined,
+            has_started,
+            now,
+            store_now,
+            raft_time,
+            rtt,
+            doubted_before,
+        }
+    }
+
+    /// Feeds each bucket's demand to its borrower, reschedules it, and collects the plans.
+    pub(super) fn plan(&self, borrowed: &mut Borrowed, buckets: &[BucketId]) -> Vec<(BucketId, LeasePlan)> {
+        let plan = |&bucket: &BucketId| {
+            let tracked = borrowed.get_mut(&bucket)?;
+            let spec = self.specs.of(&tracked.demand);
+            if let Some((me, spec)) = self.me.zip(spec.as_ref())
+                && let Some(update) = tracked.take_standing(self.pool, spec, me)
+            {
+                // The install makes the bucket due again.
+                borrowed.queue_install(bucket, update, self.now);
+                borrowed.reschedule(bucket, self.now + RETRY_INTERVAL, self.now);
+                return None;
+            }
+            let Step { plan, again_at, is_over } = self.step(tracked, spec);
+            borrowed.reschedule(bucket, again_at, self.now);
+            if is_over {
+                borrowed.forget(&bucket, self.core.demand());
+            }
+            Some((bucket, plan?))
+        };
+        buckets.iter().filter_map(plan).collect()
+    }
+
+    fn step(&self, tracked: &mut BorrowedBucket, spec: Option<BucketSpec>) -> Step {
+        let (&Self { core, pool, now, .. }, bucket) = (self, tracked.demand.bucket);
+        let sample = tracked.demand.take_sample();
+        tracked.borrower.observe(now, sample.cost, sample.largest, core.replicas().demand_lag());
+        tracked.borrower.add_refund(sample.refunded);
+        if tracked.demand.take_doubt() {
+            tracked.borrower.doubt_level();
+        }
+        if sample.cost.is_positive() {
+            tracked.read_permits_at = now + READ_AFTER;
+        }
+        let eviction = tracked.next_eviction_step(&sample, now);
+        let needs_lease = sample.queued.is_positive() && spec.as_ref().is_some_and(|spec| spec.is_pooled);
+        if needs_lease && self.joined.is_none() {
+            return self.await_pool(tracked, &sample);
+        }
+        let (Some(spec), Some((me, epoch))) = (spec, self.joined) else {
+            let is_over = tracked.is_window_over(core.time()) || tracked.borrower.is_idle(now);
+            return self.rest(tracked, is_over || eviction.is_some());
+        };
+        if let Some(record) = pool.lease(bucket, me) {
+            tracked.borrower.adopt(
+                record,
+                pool.cluster().held(record),
+                now + (record.expires - self.raft_time),
+            );
+        }
+        let return_all = tracked.borrower.plan_return(spec.kind, spec.share.burst);
+        let is_answered = match spec.kind {
+            Kind::Rate | Kind::Slots => pool.cluster().liveness(me, epoch).is_some(),
+            _ => pool.cluster().knows_dataset(me),
+        };
+        if !spec.is_pooled {
+            let stays = pool.lease(bucket, me).is_some_and(|record| record.stays_in().is_some());
+            let may_return = stays && is_answered && !tracked.borrower.awaits_answer(now);
+            return Step { plan: may_return.then_some(return_all), ..self.rest(tracked, !stays) };
+        }
+        if !is_answered {
+            return self.await_pool(tracked, &sample);
+        }
+        match eviction.filter(|_| !self.resets.holds_lease(pool, &bucket, me, epoch)) {
+            Some(Eviction::Forget) => self.rest(tracked, true),
+            // A partitioned region would lose what it returns.
+            Some(Eviction::Return) if !core.link().is_pool_stale() => {
+                Step { plan: Some(return_all), ..self.rest(tracked, false) }
+            }
+            _ if !self.memory.has_room_for(tracked, pool, core.time().now()) => {
+                tracked.demand.set_blocked(true);
+                self.rest(tracked, tracked.borrower.is_idle(now))
+            }
+            _ => self.consider(tracked, &spec, (me, epoch), &sample),
+        }
+    }
+
+    /// A failed lease request marks its bucket as blocked. An answer removes the mark, but the bucket may
+    /// have nothing more to ask, so the region's own contact does too. Returns whether the mark stays.
+    fn is_still_blocked(&self, tracked: &BorrowedBucket) -> bool {
+        if !tracked.demand.is_blocked() {
+            return false;
+        }
+        // A region notices only after some time that it is cut off.
+        let is_recent = self.now < tracked.borrower.requested_at() + Micros::from_duration(PROPOSE_WITHIN);
+        let stays = self.core.link() != Link::Up || is_recent || tracked.borrower.awaits_answer(self.now);
+        tracked.demand.set_blocked(stays);
+        stays
+    }
+
+    /// The region's join or renewal is on its way, and requests wait for that.
+    fn await_pool(&self, tracked: &BorrowedBucket, sample: &DemandSample) -> Step {
+        if self.core.link().is_pool_stale() {
+            return self.rest(tracked, false);
+        }
+        let pause = if sample.queued.is_positive() { RETRY_JOINING } else { RETRY_INTERVAL };
+        Step { plan: None, again_at: self.now + pause, is_over: false }
+    }
+
+    /// Ends the waits for a bucket that gets no tokens.
+    fn rest(&self, tracked: &BorrowedBucket, is_over: bool) -> Step {
+        tracked.demand.set_request_state(RequestState::Idle);
+        Step { plan: None, again_at: self.now + RETRY_INTERVAL, is_over }
+    }
+
+    /// Asks the bucket's borrower, and passes its decision on to the limiter.
+    fn consider(
+        &self,
+        tracked: &mut BorrowedBucket,
+        spec: &BucketSpec,
+        (me, epoch): (RegionId, u64),
+        sample: &DemandSample,
+    ) -> Step {
+        let (&Self { pool, now, raft_time, .. }, bucket) = (self, tracked.demand.bucket);
+        let pending_fill = self.resets.pending_fill(pool, &bucket, me, epoch);
+        let queued = sample.queued + sample.denied;
+        // A request that waits for another bucket is queued here too, although it did fit.
+        let largest_unfit = tracked.demand.take_largest_unfit().unwrap_or(queued);
+        let situation = Situation {
+            pool,
+            policy: tracked.demand.policy,
+            bucket,
+            window: tracked.demand.window,
+            kind: spec.kind,
+            region: me,
+            share: spec.share_if(self.has_started),
+            now,
+            level: tracked.level(spec, self.store_now, now) - spec.overdraft + pending_fill,
+            overdraft: spec.overdraft,
+            queued,
+            denied: sample.denied,
+            queued_max: tracked.borrower.largest_cost().min(largest_unfit).min(queued),
+            rtt: self.rtt,
+            stamp_age: raft_time - pool.raft_time(),
+            doubted_before: self.doubted_before,
+            is_cut_off: self.core.link().is_cut_off(),
+            saves_ledgers: self.memory.is_short(),
+        };
+        let decision = tracked.borrower.consider(&situation);
+        quorate_logging::trace!(%bucket, region = me.0, level = ?situation.level, ?sample, ?decision, "considered");
+        let Decision { plan, low_water, least_claim, keeps_waiting, has_refilled, again_at } = decision;
+        tracked.demand.set_marks(low_water + spec.overdraft, least_claim);
+        tracked.publish_pool_level(pool, raft_time, me);
+        if has_refilled {
+            tracked.demand.notify_installed();
+        }
+        let again_at =
+            if self.is_still_blocked(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
+        // A region that is cut off has yet to tell what its callers have used or refunded.
+        let is_over = plan.is_none() && tracked.borrower.is_idle(now) && !situation.is_cut_off;
+        if self.resets.holds_lease(pool, &bucket, me, epoch) {
+            let plan = plan.map(|plan| LeasePlan { hold: plan.hold.everything(), ..plan });
+            return Step { plan, again_at: again_at.min(now + RETRY_INTERVAL), is_over };
+        }
+        if !keeps_waiting && !tracked.is_installing() {
+            tracked.demand.set_request_state(RequestState::Idle);
+        }
+        Step { plan, again_at, is_over }
+    }
+}

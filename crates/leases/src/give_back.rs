@@ -1,0 +1,87 @@
+//! Gives back what data loss has taken from policies with `on_store_failure: allow_and_count`.
+//!
+//! Such a policy admits everything while its store is away, so it prefers a token that passes twice to one
+//! that a tenant lacks. A restore or a change is an operator's act, and what it withholds stays their choice.
+//! The pool refuses a proposal that finds nothing to give back, so it is safe to repeat.
+
+use super::losses::Withheld;
+use super::pace::Last;
+use super::region::Region;
+use quorate_pool::{ChangeNote, GiveBack, Op, Pool, WithheldBy, Withholding};
+use quorate_quota::amount::Micros;
+use quorate_raft::Log;
+use quorate_store::RegionStore;
+use std::collections::BTreeSet;
+
+/// The least time between two proposals.
+const RETRY_AFTER: Micros = Micros::seconds(2);
+/// Other regions leave it to the leader for this long. The leader may be waiting for its own store.
+const FOLLOWERS_AFTER: Micros = Micros::seconds(4);
+
+#[derive(Debug, Default)]
+pub(super) struct GivingBack {
+    proposed: Last,
+    due_since: Option<Micros>,
+}
+
+impl GivingBack {
+    pub(super) fn next(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        withheld: Option<&Withheld>,
+        now: Micros,
+    ) -> Option<Op> {
+        if self.proposed.is_within(RETRY_AFTER, now) {
+            return None;
+        }
+        let is_current = region.id().is_some() && !region.core().link().is_cut_off();
+        let Some(give) = withheld.filter(|_| is_current).and_then(|withheld| proposal(region, withheld))
+        else {
+            self.due_since = None;
+            return None;
+        };
+        if now < *self.due_since.get_or_insert(now) + FOLLOWERS_AFTER && !region.raft().is_leader() {
+            return None;
+        }
+        self.proposed.set(now);
+        Some(Op::GiveBack(Box::new(give)))
+    }
+}
+
+fn proposal(region: &Region<impl Log, impl RegionStore>, withheld: &Withheld) -> Option<GiveBack> {
+    let (pool, at) = (region.pool(), withheld.at);
+    let due = due(&pool, withheld);
+    if due.is_empty() {
+        return None;
+    }
+    let lost: BTreeSet<&str> = due.iter().copied().flat_map(lost_in).collect();
+    let reason = format!("`allow_and_count`, after data loss in {}", Vec::from_iter(lost).join(", "));
+    let note =
+        ChangeNote { by: "quorate".into(), region: region.name().to_string(), at, reason, restores: None };
+    Some(GiveBack { policies: due.iter().map(|part| part.id).collect(), version: pool.version(), note })
+}
+
+/// The withheld amounts that may go back without an operator now.
+fn due<'a>(pool: &Pool, withheld: &'a Withheld) -> Vec<&'a Withholding> {
+    let is_settled = pool.unsettled_restore().is_none();
+    let serving = pool.policies().filter(|view| {
+        Withholding::ends_by_itself(view.policy) && (is_settled || view.policy.serves_through_faults())
+    });
+    let serving: BTreeSet<u32> = serving.map(|view| view.id).collect();
+    // A restored pool lacks usage until the regions have reported it again.
+    if serving.is_empty() || pool.members().any(|member| pool.awaits_recount(member.id)) {
+        return Vec::new();
+    }
+    let is_due = |part: &&Withholding| {
+        let is_loss = lost_in(part).next().is_some() && !part.causes.contains(&WithheldBy::Restore);
+        serving.contains(&part.id) && is_loss && part.can_be_given_back && part.lasts(withheld.at)
+    };
+    withheld.parts.iter().filter(is_due).collect()
+}
+
+fn lost_in(part: &Withholding) -> impl Iterator<Item = &str> {
+    part.causes.iter().filter_map(|cause| match cause {
+        WithheldBy::DataLoss(region) => Some(&**region),
+        WithheldBy::Change | WithheldBy::Restore => None,
+    })
+}

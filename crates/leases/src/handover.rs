@@ -1,0 +1,128 @@
+//! Passes the region's leases from one daemon to the next, so that replicas keep spending them in between.
+//!
+//! The leases stay in the store. A daemon that stops renews its liveness and its timed leases. A daemon that
+//! starts finds the timed ones in the pool's records, and renews them under its own epoch.
+
+use super::borrowed::Borrowed;
+use super::borrower::Chore;
+use super::liveness::Renewals;
+use super::pace::Last;
+use super::region::Region;
+use quorate_clock as clock;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_raft::Log;
+use quorate_store::RegionStore;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A daemon has heard all live replicas this long after its join.
+const HEARD_WITHIN: Micros = Micros::seconds(2);
+/// A bucket is in use for this long after a request.
+const IN_USE: Micros = Micros::seconds(10);
+/// A stopping daemon waits this long for the next renewal.
+const STALL_TIMEOUT: Micros = Micros::seconds(2);
+
+/// The epoch in which the loop last resumed the leases of earlier ones.
+#[derive(Debug, Default)]
+pub(super) struct Resumption(Option<u64>);
+
+impl Resumption {
+    /// Resumes the timed leases of earlier daemons, once the pool knows that the store has kept its data.
+    pub(super) fn run(&mut self, region: &Region<impl Log, impl RegionStore>, borrowed: &mut Borrowed) {
+        let Some((me, epoch)) = region.joined().filter(|_| self.0 != region.epoch()) else { return };
+        let (now, pool, mut leases) = (clock::now(), region.pool(), 0_usize);
+        if !region.core().active().is_known() || !pool.cluster().knows_dataset(me) {
+            return;
+        }
+        self.0 = Some(epoch);
+        for (bucket, policy) in pool.resumable_leases(me) {
+            let Some(tracked) = borrowed.track_unflagged(region.core(), &pool, me, (policy, bucket), now)
+            else {
+                continue;
+            };
+            if pool.leases_permits(policy) {
+                tracked.demand.mark_permits();
+            }
+            tracked.borrower.assign(Chore::Renew);
+            leases += 1;
+        }
+        if leases > 0 {
+            quorate_logging::info!(leases, "resuming the leases of the previous daemon");
+        }
+    }
+}
+
+/// The last renewals of a daemon that stops. The lease loop keeps running until they are installed.
+pub(super) struct LastRenewals {
+    kept: BTreeSet<BucketId>,
+    pending: Vec<BucketId>,
+    renews_liveness: bool,
+    progress_at: Micros,
+    until: Micros,
+}
+
+impl LastRenewals {
+    /// Renews the leases that replicas need. A region without live replicas keeps none.
+    pub(super) fn begin(
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        liveness: &mut Renewals,
+        joined: Last,
+        within: Duration,
+    ) -> Self {
+        let (now, replicas) = (clock::now(), region.core().replicas());
+        let may_be_unheard = replicas.are_expected() && joined.is_within(HEARD_WITHIN, now);
+        let has_replicas = (replicas.alive() > 0 || may_be_unheard) && region.epoch().is_some();
+        let (mut kept, mut pending) = (BTreeSet::new(), Vec::new());
+        for bucket in borrowed.buckets().filter(|_| has_replicas).collect::<BTreeSet<_>>() {
+            let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
+            let is_in_use = now < tracked.borrower.last_demand() + IN_USE;
+            let is_timed = tracked.borrower.has_timed_lease(now);
+            // An allotment does not expire, but it runs out.
+            let is_allotted =
+                tracked.demand.window.is_some() && !tracked.is_window_over(region.core().time());
+            if is_in_use && (is_timed || is_allotted) {
+                tracked.borrower.assign(Chore::Renew);
+                borrowed.wake(bucket, now);
+                pending.push(bucket);
+            }
+            if is_in_use || !is_timed {
+                kept.insert(bucket);
+            }
+        }
+        let renews_liveness = has_replicas && region.needs_liveness();
+        if renews_liveness {
+            liveness.hurry();
+        }
+        Self { kept, pending, renews_liveness, progress_at: now, until: now + Micros::from_duration(within) }
+    }
+
+    /// Whether all renewals are installed, they have stalled, or the time is up.
+    pub(super) fn are_over(&mut self, borrowed: &Borrowed, liveness: &Renewals) -> bool {
+        let now = clock::now();
+        let is_renewed = |bucket: &mut BucketId| {
+            let tracked = borrowed.get(bucket);
+            tracked.is_none_or(|tracked| !tracked.borrower.is_busy() && !tracked.is_installing())
+        };
+        while self.pending.pop_if(is_renewed).is_some() {
+            self.progress_at = now;
+        }
+        let is_done = self.pending.is_empty() && (!self.renews_liveness || liveness.is_stored());
+        let is_over = is_done || now >= self.until.min(self.progress_at + STALL_TIMEOUT);
+        if is_over && !self.kept.is_empty() {
+            let (leases, unconfirmed) = (self.kept.len(), self.pending.len());
+            quorate_logging::info!(leases, unconfirmed, "renewed leases for the replicas");
+        }
+        is_over
+    }
+
+    /// The buckets whose leases stay in the store.
+    pub(super) fn kept(&self) -> &BTreeSet<BucketId> {
+        &self.kept
+    }
+
+    pub(super) fn time_left(&self) -> Duration {
+        (self.until - clock::now()).or_zero().to_duration()
+    }
+}

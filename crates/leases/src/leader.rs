@@ -1,0 +1,46 @@
+//! What the lease loop proposes for the whole cluster while its region is the Raft leader.
+
+use super::pace::{Last, RETRY_INTERVAL};
+use super::region::Region;
+use quorate_pool::{FEATURE_LEVEL, Op, PEER_LEVEL_MIN};
+use quorate_quota::amount::Micros;
+use quorate_raft::Log;
+use quorate_store::RegionStore;
+
+#[derive(Debug, Default)]
+pub(super) struct Leader {
+    ticked: Last,
+    raised_level: Last,
+}
+
+impl Leader {
+    /// Whether to propose an entry, even an empty one: see
+    /// [`Pool::needs_ticks`](quorate_pool::Pool::needs_ticks).
+    pub(super) fn ticks(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
+        // An election loses the Raft time since the last entry. Regions notice that only from a new stamp.
+        // Until they report their clocks again, the pool may refuse requests for the current window.
+        let has_lost_time = || region.raft().is_clock_new() && region.core().active().has_windows;
+        !self.ticked.is_within(RETRY_INTERVAL, now)
+            && (has_lost_time() || region.pool().needs_ticks())
+            && region.raft().is_leader()
+            && self.ticked.retry(now)
+    }
+
+    /// Brings the log of an older release to the level that leases need, once every member supports this
+    /// release's level and the loans in the log have ended.
+    pub(super) fn raise_level(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        now: Micros,
+    ) -> Option<Op> {
+        let is_below = {
+            let pool = region.pool();
+            !pool.regions().is_empty()
+                && !pool.cluster().can_lease()
+                && !pool.has_loans(region.raft_time(&pool, now))
+        };
+        let is_due =
+            is_below && region.raft().is_leader() && region.raft().all_members_support(FEATURE_LEVEL);
+        (is_due && self.raised_level.retry(now)).then_some(Op::RaiseFeatureLevel(PEER_LEVEL_MIN))
+    }
+}

@@ -1,0 +1,122 @@
+//! Renews the region's liveness, which keeps all its leases of token buckets.
+//!
+//! A renewal begins with a write to every shard of the store. A region that could not return a lease, because
+//! its store is full or a shard is dead, therefore stops renewing, and its leases end.
+
+use super::pace::RETRY_INTERVAL;
+use super::region::Region;
+use quorate_bugs::{Bug, planted};
+use quorate_pool::{Op, RenewLiveness};
+use quorate_quota::amount::{DRIFT_PPM, Micros};
+use quorate_quota::bucket::Liveness;
+use quorate_raft::Log;
+use quorate_store::RegionStore;
+
+/// A region renews this many times within one length of its liveness.
+const RENEWALS: i64 = 6;
+
+/// The renewals of one daemon. Times are on its monotonic clock.
+#[derive(Debug)]
+pub(super) struct Renewals {
+    length: Micros,
+    /// The store's time before the oldest renewal that the pool has not applied.
+    unanswered: Option<Micros>,
+    proposed_at: Option<Micros>,
+    /// What the store holds, as far as this session has written it.
+    stored: Option<Liveness>,
+    write_at: Micros,
+    doubted_before: Micros,
+    /// When the last renewal that has committed was sent.
+    renewed_at: Option<Micros>,
+}
+
+impl Renewals {
+    pub(super) fn new(length: Micros) -> Self {
+        let (unanswered, proposed_at, stored, write_at, doubted_before, renewed_at) = Default::default();
+        Self { length, unanswered, proposed_at, stored, write_at, doubted_before, renewed_at }
+    }
+
+    /// Starts over under a new session.
+    pub(super) fn restart(&mut self) {
+        *self = Self::new(self.length);
+    }
+
+    /// Makes a renewal due at once.
+    pub(super) fn hurry(&mut self) {
+        (self.proposed_at, self.unanswered) = (None, None);
+    }
+
+    /// Whether the store has the result of every renewal, and none is overdue.
+    pub(super) fn is_stored(&self) -> bool {
+        self.proposed_at.is_some() && self.unanswered.is_none()
+    }
+
+    /// See [`Situation::doubted_before`](super::borrower::Situation::doubted_before).
+    pub(super) fn doubted_before(&self) -> Micros {
+        self.doubted_before
+    }
+
+    /// A time at which no later epoch of the region had begun.
+    pub(super) fn renewed_at(&self) -> Option<Micros> {
+        self.renewed_at
+    }
+
+    /// The next renewal, if it is due and the store takes writes.
+    pub(super) async fn next(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        now: Micros,
+    ) -> Option<Op> {
+        let (store, me, session) =
+            (region.store(), region.id()?, region.session().filter(|_| region.needs_liveness())?);
+        let gap = if self.unanswered.is_some() || self.stored.is_none() {
+            RETRY_INTERVAL
+        } else {
+            self.length.mul_div(1, RENEWALS)
+        };
+        if self.proposed_at.is_some_and(|at| now < at + gap) {
+            return None;
+        }
+        self.proposed_at = Some(now);
+        self.unanswered.get_or_insert(store.now());
+        let written = store.renew(session, None).await;
+        let sent = written
+            .inspect_err(|error| quorate_logging::debug!(%error, "the region cannot renew its liveness"))
+            .ok()?;
+        let distrusts_leases = session.kept && store.hides_failovers();
+        let (nonce, length) = (session.nonce, self.length);
+        Some(Op::RenewLiveness(RenewLiveness { region: me, nonce, sent, length, distrusts_leases }))
+    }
+
+    /// Passes the region's newest deadline from the pool to the store. Returns true if leases that the region
+    /// held may have ended.
+    pub(super) async fn store(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
+        let (Some((me, epoch)), Some(session)) = (region.joined(), region.session()) else { return false };
+        let (store, granted, raft_time) = {
+            let pool = region.pool();
+            (region.store(), pool.cluster().liveness(me, epoch), pool.raft_time())
+        };
+        let Some(granted) = granted.filter(|_| self.stored != granted && now >= self.write_at) else {
+            return false;
+        };
+        let until = if planted(Bug::LivenessFromReply) { store.now() + self.length } else { granted.until };
+        let written_at = match store.renew(session, Some(Liveness { until, ..granted })).await {
+            Ok(written_at) => written_at,
+            Err(error) => {
+                quorate_logging::debug!(%error, "the region's deadline cannot be stored yet");
+                self.write_at = now + RETRY_INTERVAL;
+                return false;
+            }
+        };
+        self.unanswered
+            .take_if(|sent| granted.until + RETRY_INTERVAL >= *sent + self.length.discount(DRIFT_PPM));
+        self.renewed_at = Some(now - (written_at - (granted.until - self.length.discount(DRIFT_PPM))));
+        let before = self.stored.replace(granted);
+        // An earlier daemon may have been away for longer than its last renewal lasted.
+        let had_gap = before.is_none_or(|before| before.until <= written_at);
+        if had_gap {
+            self.doubted_before = raft_time;
+        }
+        before.is_some_and(|before| had_gap || before.incarnation != granted.incarnation)
+    }
+}

@@ -1,0 +1,91 @@
+//! Tells the limiter what lost data has taken from the limits, so that its denials can say so.
+
+use super::pace::RETRY_INTERVAL;
+use super::region::Region;
+use quorate_limiter::Core;
+use quorate_limiter::faults::Losses;
+use quorate_pool::{Pool, RegionId, WithheldBy, Withholding};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::Fraction;
+use quorate_raft::Log;
+use quorate_store::RegionStore;
+use std::collections::BTreeMap;
+
+/// The most policies in the list, which replicas read every second.
+const POLICIES_MAX: usize = 4_096;
+
+/// The time between two looks. It grows beyond 2,000 policies, because each look reads them all.
+pub(super) fn interval(core: &Core) -> Micros {
+    let (policies, _) = core.active().policies().size_hint();
+    RETRY_INTERVAL.mul_div(i64::try_from(policies).unwrap_or(0), 2_000).max(RETRY_INTERVAL)
+}
+
+/// What the limits withhold at one moment.
+pub(super) struct Withheld {
+    /// The cluster time.
+    pub(super) at: Micros,
+    pub(super) parts: Vec<Withholding>,
+}
+
+/// `None` while the region does not know the cluster time.
+pub(super) fn look(region: &Region<impl Log, impl RegionStore>) -> Option<Withheld> {
+    let at = region.core().time().now()?;
+    Some(Withheld { at, parts: region.pool().withheld(at) })
+}
+
+/// The pool does not keep when a change has settled. This has, by policy id, the last cluster time at which
+/// the lease loop saw its shares move.
+#[derive(Debug, Default)]
+pub(super) struct Moves(BTreeMap<u32, Micros>);
+
+impl Moves {
+    /// See [`Pool::moved_of_customers`].
+    fn lacking(&mut self, pool: &Pool, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
+        self.0.retain(|id, _| pool.division(*id).is_some());
+        self.0.extend(pool.moving_of_customers().map(|id| (id, now)));
+        pool.moved_of_customers(now, &self.0)
+    }
+}
+
+pub(super) fn publish(
+    region: &Region<impl Log, impl RegionStore>,
+    withheld: Option<&Withheld>,
+    moves: &mut Moves,
+    now: Micros,
+) {
+    let (Some(me), Some(session)) = (region.id(), region.session()) else { return };
+    let (core, pool) = (region.core(), region.pool());
+    let is_felt = |part: &&Withholding| {
+        let is_elsewhere = |by: &WithheldBy| matches!(by, WithheldBy::DataLoss(of) if of != region.name());
+        pool.division_of(part.id, BucketId::default()).is_some_and(|division| division.pooled)
+            || !part.causes.iter().all(is_elsewhere)
+    };
+    let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(is_felt);
+    let moved = withheld.map(|withheld| moves.lacking(&pool, withheld.at)).unwrap_or_default();
+    // The limiter takes a token bucket's part of its burst, which is without the overshoot.
+    let burst = |id| pool.division(id).filter(|of| of.rate.is_positive()).map(|of| of.burst);
+    let all = listed.map(|of| (of.id, of.tokens, burst(of.id).unwrap_or(of.whole))).chain(moved);
+    let all = all.map(|(id, tokens, whole)| (id, part(tokens, whole)));
+    let withheld = all.chain(of_rates(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
+    // From here on, the usage of the lost data counts as being elsewhere.
+    core.pool().set_usage(pool.usage(), Some((me, session.dataset_id)));
+    let is_untold = pool.cluster().dataset_id(me) != Some(session.dataset_id);
+    let losses = Losses { is_untold, withheld: withheld.collect() };
+    core.faults().set_losses(losses, region.store().dataset_origin());
+}
+
+/// The token buckets whose pools start below their capacity after a restore.
+fn of_rates(pool: &Pool, me: RegionId, raft_time: Micros) -> impl Iterator<Item = (u32, Fraction)> {
+    pool.policies().filter(|view| pool.is_restored() && view.policy.leases_rate()).filter_map(move |view| {
+        let (division, unused) = (view.division?, pool.reach(view.id, BucketId::default(), raft_time, me));
+        let lacking = division.pool().1 - unused.level();
+        lacking.is_positive().then(|| (view.id, part(lacking, division.burst)))
+    })
+}
+
+/// `tokens` as a fraction of `whole`, rounded up.
+fn part(tokens: Tokens, whole: Tokens) -> Fraction {
+    let rest = (whole - tokens).or_zero().mul_div(Fraction::ALL.0.into(), whole.0);
+    Fraction(Fraction::ALL.0.saturating_sub(u32::try_from(rest.0).unwrap_or(0)))
+}

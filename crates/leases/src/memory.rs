@@ -1,0 +1,126 @@
+//! Keeps the tracked buckets and the pool's ledgers within `caller_limits.lease_memory_mib`.
+//!
+//! When the demand table runs full, the region forgets the buckets that were used longest ago. Their leases
+//! stay. It returns timed ones first, because the tokens of an expired lease count as spent.
+//!
+//! A ledger records spending, so it cannot be evicted early. Above half of their memory the region opens
+//! fewer, and [returns old leases](super::sweep). When ledgers run full, it opens them only for
+//! registered customers, whose further keys share a [`Room`].
+
+use super::borrowed::{Borrowed, BorrowedBucket};
+use super::pace::Last;
+use super::region::Region;
+use quorate_clock as clock;
+use quorate_limiter::demand::DemandTable;
+use quorate_limiter::faults::LACK_LASTS;
+use quorate_limiter::room::Room;
+use quorate_pool::Pool;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::Tenant;
+use quorate_raft::Log;
+use quorate_store::RegionStore;
+
+/// The time between checks. Under pressure, each one reads all tracked buckets.
+const CHECK_INTERVAL: Micros = Micros::millis(200);
+/// Eviction keeps the demand table this full. The rest takes new buckets while leases are on their way back.
+const FILL_PERCENT: usize = 75;
+/// Work that no caller waits for pauses while the demand table is this full. Eviction begins earlier, and
+/// makes room.
+const CHORES_PERCENT: usize = 80;
+/// Replicas hear of it a second later, so they are told of ledgers that are this full.
+const WARNING_PERCENT: usize = 98;
+/// Further keys have this part of the ledgers' number on top, while the ledgers take less than twice their
+/// memory. One without a window counts for [`LEDGER_LASTS`].
+const ROOM_PART: usize = 4;
+const LEDGER_LASTS: Micros = Micros::seconds(3_600);
+
+/// The result of the last check.
+#[derive(Debug, Default)]
+pub(super) struct LedgerMemory {
+    checked: Last,
+    /// How much of their memory the ledgers took.
+    percent: usize,
+    lacked: Last,
+    is_lacking: bool,
+    beyond_cap: Room,
+}
+
+impl LedgerMemory {
+    pub(super) fn is_short(&self) -> bool {
+        self.percent >= 50
+    }
+
+    fn is_full(&self) -> bool {
+        self.percent >= 100
+    }
+
+    /// Whether the bucket has a ledger, or may get one. `time` is the cluster time.
+    pub(super) fn has_room_for(
+        &self,
+        tracked: &mut BorrowedBucket,
+        pool: &Pool,
+        time: Option<Micros>,
+    ) -> bool {
+        let (policy, bucket) = (tracked.demand.policy, tracked.demand.bucket);
+        if !self.is_full() || tracked.has_room || pool.ledgers().policy_of(bucket).is_some() {
+            return true;
+        }
+        match pool.tenant(policy, bucket) {
+            Tenant::Stranger => false,
+            Tenant::Customer => true,
+            Tenant::FurtherKey(customer) => {
+                let size = if self.percent < 200 { pool.ledgers().count() / ROOM_PART } else { 0 };
+                let lasts =
+                    tracked.demand.window.zip(time).map_or(LEDGER_LASTS, |(window, now)| window.end - now);
+                tracked.has_room =
+                    self.beyond_cap.take((customer, policy), size, lasts, clock::now()).is_ok();
+                tracked.has_room
+            }
+        }
+    }
+
+    /// Whether further buckets get no lease.
+    pub(super) fn is_lacking(&self) -> bool {
+        self.is_lacking
+    }
+
+    /// Measures the ledgers, and marks buckets for eviction.
+    pub(super) fn check(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        now: Micros,
+    ) {
+        if self.checked.is_within(CHECK_INTERVAL, now) {
+            return;
+        }
+        self.checked.set(now);
+        self.percent = {
+            let pool = region.pool();
+            region
+                .core()
+                .ledger_percent(pool.ledgers().bytes())
+                .max(pool.ledgers().count() * 100 / pool.ledgers_max())
+        };
+        if self.percent >= WARNING_PERCENT {
+            region.core().faults().note_lack_of_memory();
+        }
+        let (len, capacity) = (region.core().demand().len(), region.core().demand().capacity());
+        if region.core().demand().take_refusal() || len >= capacity || self.is_full() {
+            self.lacked.set(now);
+            quorate_logging::warn!(
+                full = if self.is_full() { "ledgers" } else { "tracked buckets" },
+                "the memory for leases is full, so unregistered names get no more leases; raise caller_limits.lease_memory_mib"
+            );
+        }
+        self.is_lacking = self.lacked.is_within(LACK_LASTS, now);
+        if let excess @ 1.. = len.saturating_sub(capacity * FILL_PERCENT / 100) {
+            borrowed.evict_oldest(excess, now);
+        }
+    }
+}
+
+/// Whether the demand table has room for a bucket that no caller has flagged.
+pub(super) fn has_room_for_chores(table: &DemandTable) -> bool {
+    table.len() * 100 < table.capacity() * CHORES_PERCENT
+}

@@ -1,0 +1,527 @@
+//! The lease loop's task: waits for an event, then runs its parts.
+
+use super::borrowed::Borrowed;
+use super::clock_reports::ClockReports;
+use super::debts::Debts;
+use super::demand::Planner;
+use super::drain::{self, Drain};
+use super::expiries::Expiries;
+use super::give_back::GivingBack;
+use super::handover::{LastRenewals, Resumption};
+use super::install::{self, Installer};
+use super::leader::Leader;
+use super::liveness::Renewals;
+use super::losses::{self, Moves};
+use super::memory::LedgerMemory;
+use super::offer::Offer;
+use super::overuse::Overuse;
+use super::pace::{BATCH, Last, RETRY_INTERVAL, ROUND_GAP};
+use super::policies::Policies;
+use super::region::Region;
+use super::request::{Proposals, Proposed, Round};
+use super::resets::Resets;
+use super::session::{self, Joining};
+use super::standby::Takeover;
+use super::sweep::Sweep;
+use super::usage::{AnswerLog, GapReports, RecordFound, ReplicaUsage, UsageReports};
+use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
+use quorate_limiter::{Core, alone};
+use quorate_pool::{Gaps, Op, RegionId};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::lease_times::LIVENESS_DEFAULT;
+use quorate_quota::policy::RegionName;
+use quorate_raft::{Changes, Log};
+use quorate_store::link::UNATTENDED_MAX;
+use quorate_store::{RegionStore, Session};
+use quorate_telemetry::metrics::InvariantCheck;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+/// A cluster's first election looks like a partition, and the region hears of its end within this time.
+const FOUNDED_WITHIN: Micros = Micros::seconds(2);
+
+/// What a region logs when the log begins to be slow.
+pub const LATE_LINE: &str =
+    "a lease request is late, so policies with `on_partition: local`, if any, are decided alone";
+
+/// The lease loop's condition, for readiness and health.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The policy version in use, or 0 until the cluster is founded and its policies are read.
+    pub policies: u64,
+    /// The region's epoch, once it has joined under the current store session.
+    pub epoch: Option<u64>,
+    /// A new region has joined, and has yet to mark its buckets as full.
+    pub is_filling: bool,
+    /// The memory for leases is full, so further buckets get no lease.
+    pub lacks_memory: bool,
+    /// The log answers too late, so `on_partition: local` applies.
+    pub is_slow: bool,
+    /// Whether a standby may continue the region's data. `None` until the member has caught up with the log.
+    pub has_standby: Option<bool>,
+    /// On a standby: the latest that it may keep replicas spending, on its monotonic clock. The member can
+    /// start other data only later.
+    pub vouches_until: Option<Micros>,
+}
+
+/// The lease loop of one region. It owns the parts, and hands each what it needs of the others.
+pub struct LeaseLoop<L, S> {
+    region: Region<L, S>,
+    borrowed: Borrowed,
+    proposals: Proposals,
+    expiries: Expiries,
+    installer: Installer,
+    joining: Joining,
+    offer: Offer,
+    /// This daemon or another of the region may have had a session with a store.
+    had_session: bool,
+    liveness: Renewals,
+    policies: Policies,
+    sweep: Sweep,
+    overuse: Overuse,
+    memory: LedgerMemory,
+    resets: Resets,
+    clock_reports: ClockReports,
+    resumption: Resumption,
+    leader: Leader,
+    giving_back: GivingBack,
+    /// When the region last had no policies, because the cluster was not founded or had not added it.
+    unfounded: Last,
+    losses: Last,
+    moves: Moves,
+    debts: Debts,
+    /// What the region's data lacked at the last look.
+    gaps: Option<Gaps>,
+    handed_back: Last,
+    usage: UsageReports,
+    gap_reports: GapReports,
+    progress: watch::Sender<Progress>,
+    drain_within: Duration,
+}
+
+impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
+    /// A loop that does nothing until [`Self::run`]. The longest round trip between regions, `rtt_max`, says
+    /// when the log is slow.
+    #[must_use]
+    pub fn new(
+        raft: L,
+        store: S,
+        core: Arc<Core>,
+        region: RegionName,
+        unmatched_allowed: bool,
+        rtt_max: Duration,
+    ) -> Self {
+        Self {
+            had_session: session::may_have_had_session(&raft),
+            region: Region::new(raft, store, core, region),
+            borrowed: Borrowed::default(),
+            proposals: Proposals::new(Micros::from_duration(rtt_max)),
+            expiries: Expiries::default(),
+            installer: Installer::default(),
+            joining: Joining::default(),
+            offer: Offer::default(),
+            liveness: Renewals::new(LIVENESS_DEFAULT),
+            policies: Policies::new(unmatched_allowed),
+            sweep: Sweep::default(),
+            overuse: Overuse::default(),
+            memory: LedgerMemory::default(),
+            resets: Resets::default(),
+            clock_reports: ClockReports::default(),
+            resumption: Resumption::default(),
+            leader: Leader::default(),
+            giving_back: GivingBack::default(),
+            unfounded: Last::default(),
+            losses: Last::default(),
+            moves: Moves::default(),
+            debts: Debts::default(),
+            gaps: None,
+            handed_back: Last::default(),
+            usage: UsageReports::default(),
+            gap_reports: GapReports::default(),
+            progress: watch::Sender::default(),
+            drain_within: drain::WITHIN_DEFAULT,
+        }
+    }
+
+    /// Limits the time spent returning leases at shutdown.
+    #[must_use]
+    pub fn draining_within(self, drain_within: Duration) -> Self {
+        Self { drain_within, ..self }
+    }
+
+    /// Sets how long one renewal keeps the region live.
+    #[must_use]
+    pub fn live_for(self, length: Duration) -> Self {
+        Self { liveness: Renewals::new(Micros::from_duration(length)), ..self }
+    }
+
+    /// Keeps usage that the log cannot take yet in this folder.
+    #[must_use]
+    pub fn with_data_dir(mut self, data_dir: &Path) -> Self {
+        self.usage.keep_in(data_dir);
+        self
+    }
+
+    /// Recovers from these `answers` the usage that a store loses with its data.
+    #[must_use]
+    pub fn with_answers(mut self, answers: Arc<AnswerLog>, record_found: RecordFound) -> Self {
+        self.gap_reports.recover_from(answers, record_found);
+        self
+    }
+
+    /// Where the host of the region's replicas tells the loop of their usage.
+    #[must_use]
+    pub fn replica_usage(&self) -> Arc<ReplicaUsage> {
+        self.gap_reports.replicas()
+    }
+
+    /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`. A
+    /// takeover `on_offer` lasts only as long as the member's [offer](quorate_pool::OfferDataset).
+    #[must_use]
+    pub fn standing_in_for(mut self, node: u64, own_id: RegionId, on_offer: bool) -> Self {
+        self.region.take_over(Takeover::new(node, own_id, on_offer, clock::now()));
+        self.had_session = true;
+        self.publish();
+        self
+    }
+
+    /// Says whether the region has a standby that the pool does not know.
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub fn presuming_standby(self, has_standby: bool) -> Self {
+        Self { offer: Offer::presuming_standby(has_standby), ..self }
+    }
+
+    /// Keeps the note of an orderly stop there, in place of a data folder.
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub fn with_stop_note(mut self, note: Arc<std::sync::Mutex<Option<u64>>>) -> Self {
+        self.usage.keep_stop_note_in(note);
+        self
+    }
+
+    /// Subscribes to the loop's progress.
+    #[must_use]
+    pub fn progress(&self) -> watch::Receiver<Progress> {
+        self.progress.subscribe()
+    }
+
+    /// Runs until `stop` is set, then renews or returns the region's leases, and reports the rest of its
+    /// usage. A standby's loop also ends with its takeover.
+    pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
+        let (mut feed, mut sessions) = (self.region.raft().changes(), self.region.store().session());
+        self.on_applied(&Changes { everything: true, policies: true, ..Changes::default() });
+        self.on_session(sessions.borrow_and_update().session());
+        let (mut stops, mut renewals) = (*stop.borrow(), None);
+        loop {
+            if stops {
+                let last = renewals.get_or_insert_with(|| {
+                    let joined = self.joining.joined();
+                    LastRenewals::begin(
+                        &self.region,
+                        &mut self.borrowed,
+                        &mut self.liveness,
+                        joined,
+                        self.drain_within,
+                    )
+                });
+                if last.are_over(&self.borrowed, &self.liveness) {
+                    let drain = Drain::new(&self.region, &mut self.borrowed, &self.resets, last.time_left());
+                    drain.run(last.kept(), &mut self.proposals).await;
+                    self.gap_reports.finish(&self.region, &mut self.usage).await;
+                    return self.usage.finish(&self.region, last.time_left()).await;
+                }
+            }
+            if self.region.session().is_some() {
+                session::remember_session(self.region.raft()).await;
+                if self.policies.absent().read_note(self.region.store()).await {
+                    self.read_policies();
+                }
+            }
+            let pause = self.pause();
+            // Biased, so that simulations are reproducible. All parts run after every event anyway.
+            tokio::select! {
+                biased;
+                _ = stop.changed(), if !stops => {
+                    stops = true;
+                    continue;
+                }
+                Ok(()) = sessions.changed() => self.on_session(sessions.borrow_and_update().session()),
+                changes = feed.next() => self.on_applied(&changes),
+                () = self.region.core().demand().flagged() => {}
+                Some(done) = self.proposals.next() => self.on_proposed(&done),
+                Some(reading) = self.expiries.next() => reading.note(&mut self.borrowed),
+                Some(()) = self.usage.store_call() => {}
+                () = sleep(pause) => {}
+            }
+            // Under a flood, the log and the callers win every time.
+            while let Some(done) = self.proposals.try_next() {
+                self.on_proposed(&done);
+            }
+            while let Some(reading) = self.expiries.try_next() {
+                reading.note(&mut self.borrowed);
+            }
+            let current = sessions.borrow().session();
+            if let Some(why) = self.region.takeover_end(current) {
+                quorate_logging::info!(why, "the standby is no longer in charge");
+                return;
+            }
+            self.keep_up().await;
+            self.watch_faults().await;
+            if self.progress.borrow().is_filling {
+                self.publish();
+            }
+            // Leases from earlier rounds go in first, so that this round plans with their tokens.
+            install::write_queued(&self.region, &mut self.borrowed).await;
+            self.run_round().await;
+        }
+    }
+
+    fn on_proposed(&mut self, done: &Proposed) {
+        // Requests that wake to a failure may then decide alone.
+        self.watch_contact(clock::now());
+        done.report(self.region.core(), &mut self.borrowed);
+    }
+
+    /// How long the loop may sleep if no event wakes it.
+    fn pause(&self) -> Duration {
+        let now = clock::now();
+        let at =
+            self.sweep.next_at().min(self.usage.next_at(now)).clamp(now + ROUND_GAP, now + RETRY_INTERVAL);
+        let at = self.proposals.contact().next_deadline(now).map_or(at, |deadline| deadline.min(at));
+        (self.borrowed.next_work().map_or(at, |work| work.min(at)) - now).or_zero().to_duration()
+    }
+
+    /// Plans the due buckets and proposes their lease requests.
+    async fn run_round(&mut self) {
+        let (region, now, mut round) = (&self.region, clock::now(), Round::new(self.memory.is_short()));
+        let mut due = self.borrowed.take_due(region.core().demand(), now);
+        self.expiries.divert(region, &mut self.borrowed, &mut due, now);
+        if due.is_empty() {
+            return;
+        }
+        for batch in due.chunks(BATCH) {
+            // A plan for a newer pool would return burst that the store's older shape still needs.
+            if region.pool().version() != self.policies.version() {
+                self.policies.read(region);
+            }
+            let plans = {
+                let (pool, rtt, doubted_before) =
+                    (region.pool(), self.installer.rtt(), self.liveness.doubted_before());
+                let planner =
+                    Planner::new(region, &pool, &self.resets, &self.memory, rtt, doubted_before, now);
+                planner.plan(&mut self.borrowed, batch)
+            };
+            if !plans.is_empty() {
+                // On an error, `prepare` has already rescheduled the buckets.
+                let _ = round.prepare(region, &mut self.borrowed, &self.resets, &plans).await;
+            }
+        }
+        if !round.is_empty() {
+            self.proposals.send(region, round);
+        }
+        region.core().metrics().buckets.set(i64::try_from(self.borrowed.len()).unwrap_or(i64::MAX));
+    }
+
+    /// Whether the lease loop should declare an outage.
+    fn finds_outage(&self, now: Micros) -> bool {
+        let is_silent = self.proposals.contact().lost_at().is_some_and(|at| at <= now);
+        let is_partitioned =
+            self.region.core().link().is_pool_stale() && !self.unfounded.is_within(FOUNDED_WITHIN, now);
+        self.policies.version() > 0 && (is_silent || is_partitioned)
+    }
+
+    /// Tells the limiter when the log is silent or slow.
+    fn watch_contact(&mut self, now: Micros) {
+        let faults = self.region.core().faults();
+        self.proposals.contact().follow_term(self.region.raft().term(), faults.link().is_cut_off(), now);
+        if self.policies.version() == 0 {
+            self.unfounded.set(now);
+            self.proposals.contact().forget_slowness();
+        }
+        let is_cut_off = self.finds_outage(now);
+        if faults.link().is_cut_off() && !is_cut_off {
+            self.borrowed.wake_unreported(now);
+        }
+        faults.set_cut_off(is_cut_off);
+        if self.proposals.contact().finds_late(now) {
+            faults.note_slowness();
+        }
+        let is_slow = self.proposals.contact().is_slow(now);
+        if self.progress.borrow().is_slow != is_slow {
+            if is_slow {
+                quorate_logging::info!("{LATE_LINE}");
+            }
+            self.publish();
+        }
+    }
+
+    /// Tells the limiter of outages and losses, and the pool of what the region has admitted alone.
+    async fn watch_faults(&mut self) {
+        let now = clock::now();
+        self.watch_contact(now);
+        let core = self.region.core();
+        // A new region marks its first data as complete right after its join.
+        let is_stale = core.faults().has_lost_data() == self.region.store().dataset_origin().full;
+        // The pool knows what a loss withholds only once the region has described its new data.
+        let gaps = self.region.id().and_then(|me| self.region.pool().cluster().gaps(me));
+        let is_stale = std::mem::replace(&mut self.gaps, gaps) != gaps || is_stale;
+        if is_stale || !self.losses.is_within(losses::interval(core), now) {
+            self.losses.set(now);
+            let withheld = losses::look(&self.region);
+            losses::publish(&self.region, withheld.as_ref(), &mut self.moves, now);
+            if let Some(op) = self.giving_back.next(&self.region, withheld.as_ref(), now) {
+                self.proposals.send(&self.region, Round::of(vec![op]));
+            }
+        }
+        if self.handed_back.retry(now) {
+            alone::hand_back(core, self.region.store()).await;
+        }
+    }
+
+    /// Follows the policies, proposes operations that have not taken effect, and updates the store.
+    async fn keep_up(&mut self) {
+        let now = clock::now();
+        if self.region.has_other_node() || self.policies.await_replicas(self.region.core()) {
+            self.read_policies();
+        }
+        self.policies.follow_settling(&self.region);
+        self.memory.check(&self.region, &mut self.borrowed, now);
+        self.publish();
+        let (region, borrowed) = (&self.region, &mut self.borrowed);
+        self.resumption.run(region, borrowed);
+        if self.liveness.store(region, now).await {
+            quorate_logging::info!(
+                "the region could not renew its liveness in time, so its buckets ask for new leases"
+            );
+            borrowed.lapse(now);
+        }
+        self.sweep.run(region, borrowed, &self.memory, self.proposals.len(), now);
+        self.overuse.run(region, borrowed, now);
+        self.debts.renew(region, now);
+        let mut ops = Vec::new();
+        ops.extend(self.joining.join(region, now));
+        ops.extend(self.joining.report_data(region, self.usage.reported_epoch(), now));
+        ops.extend(self.joining.describe_data(region, now));
+        ops.extend(self.offer.next(region, now));
+        ops.extend(self.liveness.next(region, now).await);
+        ops.extend(self.clock_reports.sync(region, self.installer.rtt(), now));
+        ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
+        ops.extend(self.policies.acknowledge_kept(region, now));
+        ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
+        ops.extend(self.leader.raise_level(region, now));
+        ops.extend(Some(region.core().resizes().take()).filter(|due| !due.is_empty()).map(Op::Resize));
+        let probes = self.proposals.contact().needs_probe(now);
+        if self.leader.ticks(region, now) || probes || !ops.is_empty() {
+            self.proposals.send(region, Round::of(ops));
+        }
+        self.joining.mark_full(region).await;
+        self.resets.fill(region, borrowed).await;
+        self.policies.write_note(region).await;
+        if let Some(report) = self.gap_reports.next(region, &mut self.usage, clock::now()).await {
+            self.proposals.send(region, Round::of(vec![report]));
+        }
+        if let Some(report) = self.usage.next(region, clock::now()).await {
+            self.proposals.send(region, Round::of(report));
+        }
+    }
+
+    /// Handles entries that the local pool has applied.
+    fn on_applied(&mut self, changes: &Changes) {
+        let has_joined = self.region.id().is_some_and(|me| changes.joined.contains(&me));
+        if changes.policies || changes.acknowledged || changes.everything || has_joined {
+            self.read_policies();
+        }
+        if changes.everything || has_joined {
+            self.region.read_epoch();
+            self.publish();
+        }
+        for bucket in &changes.breached {
+            quorate_logging::error!(%bucket, "a bucket's ledger does not balance, so it is frozen and grants no leases");
+            self.region.core().metrics().breached(InvariantCheck::Ledger);
+        }
+        for (_, policy, bucket, tokens) in changes.refunds.iter().filter(|r| Some(r.0) != self.region.id()) {
+            self.region.core().meter().refund(*policy, bucket, *tokens);
+        }
+        let buckets: BTreeSet<BucketId> = if changes.everything {
+            self.borrowed.buckets().collect()
+        } else {
+            changes.records.iter().map(|(_, bucket)| *bucket).collect()
+        };
+        self.debts.follow(&self.region, changes);
+        self.borrowed.track_claimed(&self.region, &buckets);
+        self.installer.read_records(&self.region, &mut self.borrowed, buckets);
+    }
+
+    /// Handles the store's session. In a new one the loop forgets its leases, and resumes those that the
+    /// store kept.
+    fn on_session(&mut self, session: Option<Session>) {
+        let before = self.region.session();
+        let Some(session) = session.filter(|new| before.is_none_or(|old| old.nonce != new.nonce)) else {
+            return;
+        };
+        quorate_logging::info!(kept = session.kept, "a new session with the store");
+        self.region.core().metrics().store_sessions.inc();
+        self.region.core().denials().invalidate_all();
+        self.region.set_session(session);
+        losses::publish(&self.region, losses::look(&self.region).as_ref(), &mut self.moves, clock::now());
+        self.joining = Joining::new(std::mem::replace(&mut self.had_session, true));
+        self.liveness.restart();
+        if before.is_some() || session.kept {
+            self.usage.forget_stop();
+        }
+        // Another daemon had the store in between, so this one knows no more of it than after a restart.
+        let is_regained = before.is_some() && session.kept;
+        if is_regained {
+            self.policies.absent().forget_note();
+        } else if !session.kept {
+            self.policies.absent().clear_note();
+        }
+        // Policies that were read before the store's clock was known lack their initial levels.
+        if is_regained || self.region.core().active().awaits_store {
+            self.read_policies();
+        }
+        self.publish();
+    }
+
+    /// Reads the region's membership and the policies from the local pool.
+    fn read_policies(&mut self) {
+        if self.region.read_id() {
+            // Clock reports belong to one membership.
+            self.clock_reports = ClockReports::default();
+            if self.region.id().is_none() {
+                self.region.core().time().set_anchor(None);
+                self.policies.leave(self.region.core());
+            }
+        }
+        self.policies.read(&self.region);
+        self.publish();
+    }
+
+    /// Publishes the loop's progress. If the epoch is new, the buckets first forget their leases.
+    fn publish(&mut self) {
+        let (policies, epoch) = (self.policies.version(), self.region.epoch());
+        if self.progress.borrow().epoch != epoch {
+            self.borrowed.restart(clock::now());
+        }
+        let vouched = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
+        let is_slow = self.proposals.contact().is_slow(clock::now());
+        let next = Progress {
+            policies,
+            epoch,
+            is_filling: self.joining.may_become_full(&self.region),
+            lacks_memory: self.memory.is_lacking(),
+            is_slow,
+            has_standby: self.offer.has_standby(&self.region),
+            vouches_until: Some(vouched)
+                .filter(|_| self.region.is_on_offer() && !planted(Bug::GateWithoutLiveness)),
+        };
+        self.progress.send_if_modified(|progress| std::mem::replace(progress, next.clone()) != next);
+    }
+}

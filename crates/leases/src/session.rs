@@ -1,0 +1,144 @@
+//! Joins under a new epoch for each store session, and tells the store what to presume about absent buckets.
+
+use super::pace::Last;
+use super::region::Region;
+use quorate_bugs::{Bug, planted};
+use quorate_pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
+use quorate_quota::amount::Micros;
+use quorate_raft::Log;
+use quorate_store::RegionStore;
+
+/// Whether an earlier daemon of the region may have had a session.
+pub(super) fn may_have_had_session(raft: &impl Log) -> bool {
+    raft.acknowledged_version() > 0
+}
+
+/// Tells later daemons of a session, by acknowledging the first version on disk. That promises nothing else.
+pub(super) async fn remember_session(raft: &impl Log) {
+    if !may_have_had_session(raft)
+        && let Err(error) = raft.acknowledge(1).await
+    {
+        quorate_logging::debug!(%error, "the first session with the store cannot be noted yet");
+    }
+}
+
+/// The pool ignores the clock of a region that leaves, so that one goes by its local pool.
+fn cluster_time(region: &Region<impl Log, impl RegionStore>, me: RegionId, now: Micros) -> Option<Micros> {
+    region.core().time().now().or_else(|| {
+        let pool = region.pool();
+        let is_leaving = pool.members().any(|member| member.id == me && member.phase != MemberPhase::Active);
+        if is_leaving { pool.cluster().time(region.raft_time(&pool, now)) } else { None }
+    })
+}
+
+/// How far the region is with one session.
+#[derive(Debug, Default)]
+pub(super) struct Joining {
+    joined: Last,
+    reported_data: Last,
+    described: Last,
+    /// Absent buckets are marked as full, or must not be.
+    marked_full: bool,
+}
+
+impl Joining {
+    /// A region that `had_session` may have spent its reserves, even without joining.
+    pub(super) fn new(had_session: bool) -> Self {
+        let forgets = planted(Bug::FullAfterLoss) || planted(Bug::NoEpoch);
+        Self { marked_full: had_session && !forgets, ..Self::default() }
+    }
+
+    /// When the join was last proposed.
+    pub(super) fn joined(&self) -> Last {
+        self.joined
+    }
+
+    /// The operation that joins under the current session, until the pool has applied it.
+    pub(super) fn join(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> Option<Op> {
+        let (me, session) = (region.id()?, region.session()?);
+        let (previous, nonce) = region.pool().epoch(me);
+        if nonce == session.nonce || planted(Bug::TwoSessions) && region.epoch().is_some() {
+            return None;
+        }
+        // A daemon that has lost the store must not end the epoch of one that has taken it over.
+        if !region.is_attached() || !self.joined.retry(now) {
+            return None;
+        }
+        let join = Join { region: me, previous, nonce: session.nonce };
+        Some(if region.is_on_offer() {
+            Op::TakeOver(TakeOver { join, data: session.dataset_id })
+        } else {
+            Op::Join(join)
+        })
+    }
+
+    /// Reports the store's data id with or after the join. Every lease needs it, so a region leases nothing
+    /// from the log of an older release. All usage of the former data is reported if the last daemon stopped
+    /// in the epoch `reported`.
+    pub(super) fn report_data(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        reported: Option<u64>,
+        now: Micros,
+    ) -> Option<Op> {
+        let (me, session, pool) = (region.id()?, region.session()?, region.pool());
+        let is_known = pool.epoch(me).1 == session.nonce && pool.cluster().knows_dataset(me);
+        let is_due = pool.cluster().can_lease() && !is_known && self.reported_data.retry(now);
+        let name = NameDataset { region: me, nonce: session.nonce, data: session.dataset_id };
+        let after_stop = reported.map(|epoch| Op::NameDatasetAfterStop(name, epoch));
+        is_due.then(|| after_stop.unwrap_or(Op::NameDataset(name)))
+    }
+
+    /// Tells the pool which windows the store and the accounts know nothing about, so that operators see what
+    /// that withholds.
+    pub(super) fn describe_data(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        now: Micros,
+    ) -> Option<Op> {
+        let ((me, _), session, store) = (region.joined()?, region.session()?, region.store());
+        let known = {
+            let pool = region.pool();
+            (pool.cluster().can_lease() && pool.cluster().knows_dataset(me) && !self.may_become_full(region))
+                .then(|| pool.cluster().gaps(me))?
+        };
+        let (origin, time) = (store.dataset_origin(), cluster_time(region, me, now)?);
+        let starts_in = origin.start - store.now();
+        let lost_until = || region.core().time().last_start_lost(now + starts_in).unwrap_or(time + starts_in);
+        let until = known.map_or_else(|| (!origin.full).then(lost_until), |known| known.store);
+        // A standby has no accounts to ask.
+        let accounts = store.accounts_coverage().or(known.map(|known| (known.accounts, known.has_advances)));
+        let (accounts, has_advances) = accounts.unwrap_or((Micros::MAX, true));
+        let gaps = Gaps { store: until, accounts: accounts.min(until.unwrap_or_default()), has_advances };
+        let is_due = known != Some(gaps) && region.is_attached() && self.described.retry(now);
+        let starts_in = known.is_none().then_some(starts_in);
+        is_due.then_some(Op::DescribeDataset(DescribeDataset {
+            region: me,
+            nonce: session.nonce,
+            gaps,
+            starts_in,
+        }))
+    }
+
+    /// Whether the region has joined for the first time, and its buckets are still empty.
+    pub(super) fn may_become_full(&self, region: &Region<impl Log, impl RegionStore>) -> bool {
+        region.epoch() == Some(1)
+            && !self.marked_full
+            && region.session().is_some_and(|session| !session.kept)
+    }
+
+    /// Marks absent buckets as full on the region's first join. An earlier session rules that out.
+    pub(super) async fn mark_full(&mut self, region: &Region<impl Log, impl RegionStore>) {
+        let (Some(session), Some(epoch)) = (region.session(), region.epoch()) else { return };
+        if self.marked_full || session.kept || epoch != 1 && !planted(Bug::FullAfterLoss) {
+            return;
+        }
+        region.core().store_is_new();
+        let marked = region.store().mark_full(session).await;
+        region.core().denials().invalidate_all();
+        match marked {
+            Ok(()) => self.marked_full = true,
+            Err(error) => quorate_logging::debug!(%error, "buckets cannot be marked as full yet"),
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! How the lease loop differs on a standby that has taken a region over.
+//!
+//! - It uses no policies until it has applied its own join, which follows all that the member acknowledged.
+//! - It acknowledges nothing, so the member may return with whatever its own disk allows.
+//! - It runs for one session, and ends without touching the leases once another daemon has the region.
+//! - On a store that can fail over, it keeps replicas spending only as long as the log renews its liveness.
+
+use quorate_pool::{MemberPhase, Pool, RegionId};
+use quorate_quota::amount::Micros;
+use quorate_store::Session;
+
+/// A standby gives up after this long without its session. A broken connection is usually replaced sooner.
+const DETACHED_MAX: Micros = Micros::seconds(3);
+
+/// A standby's lease loop in place of its member's.
+#[derive(Debug)]
+pub(super) struct Takeover {
+    /// The Raft node id of the region's member.
+    member: u64,
+    /// The standby's own id, under which its wall clock counts.
+    own_id: RegionId,
+    /// The takeover rests on the member's [offer](quorate_pool::OfferDataset).
+    on_offer: bool,
+    session: Option<Session>,
+    attached_at: Micros,
+    has_joined: bool,
+}
+
+impl Takeover {
+    pub(super) fn new(member: u64, own_id: RegionId, on_offer: bool, now: Micros) -> Self {
+        Self { member, own_id, on_offer, session: None, attached_at: now, has_joined: false }
+    }
+
+    pub(super) fn member(&self) -> u64 {
+        self.member
+    }
+
+    pub(super) fn own_id(&self) -> RegionId {
+        self.own_id
+    }
+
+    pub(super) fn is_on_offer(&self) -> bool {
+        self.on_offer
+    }
+
+    /// Why the takeover has ended, if it has.
+    pub(super) fn end(
+        &mut self,
+        pool: &Pool,
+        region: Option<RegionId>,
+        current: Option<Session>,
+        now: Micros,
+    ) -> Option<&'static str> {
+        // A removal completes by time, which does not make the loop read its membership again.
+        let region = region.filter(|id| pool.member(*id).is_some_and(|m| m.phase != MemberPhase::Removed));
+        let Some(region) = region else { return Some("the region or its standby has left the cluster") };
+        let Some(current) = current else {
+            return (now > self.attached_at + DETACHED_MAX)
+                .then_some("the member is back, or Redis has failed");
+        };
+        self.attached_at = now;
+        if *self.session.get_or_insert(current) != current {
+            return Some("its session with Redis has ended");
+        }
+        if self.on_offer && pool.cluster().offered_dataset(region) != Some(current.dataset_id) {
+            return Some("the member is back");
+        }
+        let is_same_data = pool.cluster().dataset_id(region) == Some(current.dataset_id);
+        self.has_joined |= is_same_data;
+        (self.has_joined && !is_same_data).then_some("the member is back on another Redis server")
+    }
+}

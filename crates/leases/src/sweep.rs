@@ -1,0 +1,221 @@
+//! Walks over the pool's ledgers to find leases that no caller makes the region look at.
+//!
+//! | it finds | pace | the region then |
+//! | --- | --- | --- |
+//! | leases of a policy that has shrunk or gone | as fast as the loop keeps up | fits or returns them, before it acknowledges |
+//! | leases above a customer's lowered limit | the same | fits them |
+//! | windows that a lowered quota has overdrawn | the same, once after each change | returns its allotment and reserve |
+//! | the kept parts of a region that leaves | the same | gives them up, before it acknowledges |
+//! | the oldest leases but customers' own, while ledgers take half of their memory or the store is nearly full | [`PAGE`] ledgers five times a second | returns them |
+//! | leases without a request for [`IDLE_LEASE_MAX`] | [`PAGE`] ledgers a second | returns them |
+//! | those of a long sliding window, a minute after it | the same | returns them |
+//! | kept parts that their policy or demand wants larger or smaller | the same | renews them |
+//! | a sole region's leases that lack rate, or have too many tokens | the same | renews them |
+//!
+//! The bound depends on the first: a lease stays at its old size until its region changes it.
+
+use super::borrowed::Borrowed;
+use super::borrower::Chore;
+use super::memory::{self, LedgerMemory};
+use super::region::Region;
+use quorate_bugs::{Bug, planted};
+use quorate_pool::{Failovers, MemberPhase, Pool, RateLease, RegionId};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Tenant;
+use quorate_quota::lease_times::IDLE_LEASE_MAX;
+use quorate_quota::policy::SHORT_WINDOW_MAX;
+use quorate_raft::Log;
+use quorate_store::RegionStore;
+
+/// The ledgers that one step reads.
+const PAGE: usize = 512;
+/// The sweep pauses while more proposals than this are in flight.
+const PROPOSALS_MAX: usize = 32;
+const GAP_IDLE: Micros = Micros::seconds(1);
+const GAP_SHORT_OF_MEMORY: Micros = Micros::millis(200);
+const GAP_FITTING: Micros = Micros::millis(10);
+/// Short of memory, a region returns the oldest of this many leases, unless it is younger than [`YOUNG`].
+const ONE_IN: usize = 4;
+const YOUNG: Micros = Micros::seconds(30);
+/// The lease of a long sliding window stays for this long beyond it.
+const AFTER_WINDOW: Micros = Micros::seconds(60);
+
+#[derive(Debug, Default)]
+pub(super) struct Sweep {
+    /// The next step begins after this bucket.
+    after: Option<BucketId>,
+    /// On the daemon's clock.
+    next_at: Micros,
+    /// The newest policy version that the region uses.
+    version: u64,
+    /// Set until all leases fit that version.
+    fitting: Option<Fitting>,
+    /// Set until a pass has looked for the windows and sliding limits that this version overdraws.
+    seeks_overdrawn: bool,
+    /// [`Pool::customer_reductions`] when the last such pass began.
+    reductions: u64,
+}
+
+#[derive(Debug)]
+struct Fitting {
+    /// The sorted ids of the policies that have shrunk or gone.
+    policies: Vec<u32>,
+    /// Leases requested until this Raft time were made for an earlier version. `None` if only customers have
+    /// changed, which no acknowledgement waits for.
+    changed_at: Option<Micros>,
+    /// No later change waits for a region that has left, so it must keep nothing.
+    is_leaving: bool,
+    /// The current pass has found a lease that does not fit.
+    has_found: bool,
+}
+
+impl Sweep {
+    /// Assigns chores to the next buckets that need one, unless the loop has enough to do.
+    pub(super) fn run(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        borrowed: &mut Borrowed,
+        memory: &LedgerMemory,
+        proposals: usize,
+        now: Micros,
+    ) {
+        let (core, pool) = (region.core(), region.pool());
+        if let Some(me) = region.id() {
+            self.note_version(&pool, me, core.active().version);
+        }
+        let is_lowered = self.reductions != pool.customer_reductions() && !planted(Bug::ReductionNotSearched);
+        if is_lowered && !self.seeks_overdrawn && self.fitting.is_none() {
+            (self.reductions, self.seeks_overdrawn) = (pool.customer_reductions(), true);
+            let sized = pool.policies().filter(|view| view.policy.is_sized() && view.policy.leases_stay());
+            let mut policies: Vec<u32> = sized.map(|view| view.id).collect();
+            policies.sort_unstable();
+            let fitting = Fitting { policies, changed_at: None, is_leaving: false, has_found: false };
+            self.fitting = Some(fitting).filter(|fitting| !fitting.policies.is_empty());
+            (self.after, self.next_at) = (None, now);
+        }
+        if now < self.next_at {
+            return;
+        }
+        let is_busy = borrowed.is_behind(now)
+            || proposals > PROPOSALS_MAX
+            || !memory::has_room_for_chores(core.demand());
+        // Until then the pool does not know which of its records the store holds.
+        let Some((me, _)) = region.joined().filter(|(me, _)| pool.cluster().knows_dataset(*me) && !is_busy)
+        else {
+            self.next_at = now + GAP_SHORT_OF_MEMORY;
+            return;
+        };
+        let is_short = memory.is_short() || core.new_buckets().is_nearly_full();
+        for (bucket, policy, chore) in self.step(&pool, (me, region.failovers()), is_short, now) {
+            let tracked = borrowed.track_unflagged(core, &pool, me, (policy, bucket), now);
+            if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
+                tracked.borrower.assign(chore);
+            }
+        }
+    }
+
+    /// Starts a pass if the region has yet to acknowledge `version`, and that outdates leases.
+    fn note_version(&mut self, pool: &Pool, me: RegionId, version: u64) {
+        if version == self.version || version != pool.version() {
+            return;
+        }
+        let is_awaited = pool.cluster().leases_stay() && pool.unacked(version).any(|region| region == me);
+        let policies = if is_awaited { pool.outdated_policies() } else { Vec::new() };
+        let is_leaving = is_awaited && pool.members().any(|m| m.id == me && m.phase != MemberPhase::Active);
+        let fitting = Fitting { policies, changed_at: Some(pool.raft_time()), is_leaving, has_found: false };
+        let fitting = Some(fitting).filter(|fitting| is_leaving || !fitting.policies.is_empty());
+        let has_quotas =
+            pool.policies().any(|view| view.policy.period().is_some() || view.policy.slides_over().is_some());
+        let seeks_overdrawn = version > 1 && has_quotas && !planted(Bug::LoweringNotSearched);
+        // A pass for customers may have been under way, so it is repeated.
+        *self = Self { version, fitting, seeks_overdrawn, ..Self::default() };
+    }
+
+    /// Whether a whole pass has found that the region's leases fit `version`.
+    pub(super) fn has_fitted(&self, version: u64) -> bool {
+        self.version == version
+            && (self.fitting.as_ref().is_none_or(|fitting| fitting.changed_at.is_none())
+                || planted(Bug::AckBeforeShrinking))
+    }
+
+    pub(super) fn next_at(&self) -> Micros {
+        self.next_at
+    }
+
+    /// Reads the next page. Returns the buckets that need a lease request, each with its policy.
+    fn step(
+        &mut self,
+        pool: &Pool,
+        (me, failovers): (RegionId, Failovers),
+        is_short_of_memory: bool,
+        now: Micros,
+    ) -> Vec<(BucketId, u32, Chore)> {
+        if self.fitting.is_none() && self.seeks_overdrawn {
+            let page: Vec<_> = pool.ledgers().buckets_after(self.after).take(PAGE).collect();
+            self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
+            (self.seeks_overdrawn, self.next_at) = (self.after.is_some(), now + GAP_FITTING);
+            let overdrawn = page.into_iter().filter(|&(bucket, policy)| {
+                pool.overdrawn_window(policy, bucket).is_some() || pool.has_overdrawn_slots(policy, bucket)
+            });
+            return overdrawn.map(|(bucket, policy)| (bucket, policy, Chore::Renew)).collect();
+        }
+        let page: Vec<_> = pool.rate_leases(me, failovers, self.after).take(PAGE).collect();
+        self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
+        let mut leases: Vec<(BucketId, RateLease)> =
+            page.into_iter().filter_map(|(b, lease)| Some((b, lease?))).collect();
+        let (chore, gap) = if let Some(fitting) = &mut self.fitting {
+            leases.retain(|(_, lease)| fitting.is_outdated(lease) && !planted(Bug::AckBeforeShrinking));
+            // No request can shrink the leases of an ended incarnation, so they must run out.
+            fitting.has_found |= !leases.is_empty() || pool.cluster().has_former_leases(me);
+            if self.after.is_none() && !std::mem::take(&mut fitting.has_found) {
+                self.fitting = None;
+            }
+            // The answers to one pass are in before the next.
+            (Chore::Renew, if self.after.is_some() { GAP_FITTING } else { GAP_SHORT_OF_MEMORY })
+        } else if is_short_of_memory {
+            // A customer's own lease goes only when it would anyway.
+            leases.retain(|(bucket, lease)| {
+                pool.tenant(lease.policy, *bucket) != Tenant::Customer
+                    || routine(lease, pool.raft_time()) == Some(Chore::Return)
+            });
+            leases.sort_unstable_by_key(|(bucket, lease)| (lease.requested_at, *bucket));
+            leases.truncate(leases.len().div_ceil(ONE_IN));
+            leases.retain(|(_, lease)| lease.requested_at + YOUNG < pool.raft_time());
+            (Chore::Return, GAP_SHORT_OF_MEMORY)
+        } else {
+            self.next_at = now + GAP_IDLE;
+            let due = |(bucket, lease): (_, RateLease)| {
+                Some((bucket, lease.policy, routine(&lease, pool.raft_time())?))
+            };
+            return leases.into_iter().filter_map(due).collect();
+        };
+        self.next_at = now + gap;
+        leases.into_iter().map(|(bucket, lease)| (bucket, lease.policy, chore)).collect()
+    }
+}
+
+/// What a lease needs while no policy changes.
+fn routine(lease: &RateLease, raft_time: Micros) -> Option<Chore> {
+    let long_window = lease.unkept_window.filter(|window| *window > SHORT_WINDOW_MAX);
+    let lasts = long_window.map_or(IDLE_LEASE_MAX, |window| (window + AFTER_WINDOW).min(IDLE_LEASE_MAX));
+    if lease.requested_at + lasts < raft_time {
+        return Some(Chore::Return);
+    }
+    (lease.is_miskept || lease.is_misstocked).then_some(Chore::Renew)
+}
+
+impl Fitting {
+    /// A lease that fits needs a request too: its stored bucket may hold the tokens of a larger reserve, and
+    /// would still hold them if that reserve came back.
+    fn is_outdated(&self, lease: &RateLease) -> bool {
+        if self.is_leaving && lease.is_miskept {
+            return true;
+        }
+        (lease.is_oversized || Some(lease.requested_at) <= self.changed_at)
+            && self.policies.binary_search(&lease.policy).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,514 @@
+//! Tells the log the region's counts of usage, one report at a time.
+//!
+//! The store is called in the background, so that no lease waits for it. There is one such call at a time,
+//! so each reads later totals than the one before.
+
+mod answers;
+mod copies;
+mod ended;
+mod gaps;
+mod last_totals;
+mod of_replicas;
+mod pace;
+mod recount;
+mod stop_note;
+
+pub use self::answers::{AnswerLog, Answers, LoggedStore};
+pub(super) use self::gaps::GapReports;
+pub use self::last_totals::{ANSWERED_WITHIN, RecordFound};
+pub use self::of_replicas::ReplicaUsage;
+
+use self::copies::Copies;
+use self::ended::{EndedKeys, Pass};
+use self::pace::{COUNTS_MAX, Pace, REPORT_GAP};
+use self::recount::Recount;
+use self::stop_note::StopNote;
+use super::pace::{Last, RETRY_INTERVAL, ROUND_GAP};
+use super::region::Region;
+use super::request::PROPOSE_WITHIN;
+use quorate_clock as clock;
+use quorate_pool::{KEEPS_ROOM, Op, RegionId, USAGE_ROWS_MAX, Usage, UsageCount, UsageReport};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::OnStoreFailure;
+use quorate_quota::usage::{Label, UsagePeriod};
+use quorate_raft::Log;
+use quorate_store::{Listing, Mark, RegionStore, Session, StoreError, StoredCount, Unreported};
+use std::path::Path;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The longest that a report waits for the disk, which must know of it to use a copy after a crash.
+const DISK_WAIT_MAX: Micros = Micros::millis(250);
+/// The copies may take half as much memory as the ledgers, and at least this.
+const COPY_BYTES_MIN: usize = 32 << 20;
+/// The time between two pages of a copy, if the store cannot mark what is copied.
+const PAGE_GAP: Micros = Micros::millis(100);
+/// Covers requests in flight at a window's end, and the error of cluster time.
+const LATE_MAX: Micros = Micros::seconds(10);
+/// How long after an outage the region's daemons may still report what they have admitted during it.
+const DEFERRED_WITHIN: Micros = Micros::seconds(60);
+
+/// The least time that a stopping daemon has for its last reports.
+const LAST_REPORTS_MIN: Duration = Duration::from_secs(2);
+
+/// A report's epoch and number.
+type ReportId = (u64, u64);
+
+#[derive(Debug, Default)]
+pub(super) struct UsageReports {
+    seq: u64,
+    pace: Pace,
+    /// The call to the store that is under way, and its result until the next step.
+    call: JoinSet<Result<Called, StoreError>>,
+    called: Option<Called>,
+    unsent: Option<Unsent>,
+    /// When the store last answered, and when it first did after an outage.
+    answered: Last,
+    resumed: Last,
+    sent: Option<Sent>,
+    /// Since when the pool has confirmed nothing that was sent.
+    unconfirmed_since: Option<Micros>,
+    copies: Copies,
+    /// When to copy next, and which page.
+    copy_next: (Micros, usize),
+    ended: EndedKeys,
+    recount: Recount,
+    stop_note: StopNote,
+    /// Usage of past windows may still come, so none must become final.
+    is_held: bool,
+    /// No replica can charge the store before the next daemon.
+    are_replicas_gone: bool,
+    /// [`Usage::dropped`] at the last look.
+    dropped: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Sent {
+    id: ReportId,
+    about: About,
+    counts: Vec<StoredCount>,
+    read_at: Micros,
+    sent_at: Micros,
+}
+
+/// A report that waits until the disk has the copies' change with this number, or until that time.
+#[derive(Debug)]
+struct Unsent {
+    report: Op,
+    change: u64,
+    until: Micros,
+}
+
+/// The data whose counts a report of usage carries.
+#[derive(Clone, Copy, Debug)]
+enum About {
+    /// The counts of the store's dataset, and perhaps the gaps up to this number.
+    Store { data: u64, gap: Option<u64> },
+    /// The copied counts of this dataset.
+    LostData(u64),
+}
+
+/// The result of a call to the store.
+#[derive(Debug)]
+enum Called {
+    /// The store has read counts for a report of this epoch, at this cluster time.
+    Read {
+        read: Reading,
+        epoch: u64,
+        cluster_time: Micros,
+    },
+    /// The store has read counts for the copy, after this report. Unless it `has_marked` them, it lists them
+    /// again.
+    Copied {
+        read: Reading,
+        last_read: ReportId,
+        has_marked: bool,
+    },
+    Confirmed,
+    Dropped(Pass),
+}
+
+#[derive(Debug)]
+struct Reading {
+    session: Session,
+    at: Micros,
+    found: Unreported,
+}
+
+impl UsageReports {
+    /// Keeps in this folder what the log cannot take yet.
+    pub(super) fn keep_in(&mut self, data_dir: &Path) {
+        self.copies = Copies::open(data_dir);
+        self.stop_note = StopNote::take(data_dir);
+    }
+
+    #[cfg(feature = "sim")]
+    pub(super) fn keep_stop_note_in(&mut self, note: stop_note::Simulated) {
+        self.stop_note = StopNote::take_simulated(note);
+    }
+
+    /// The epoch at whose end the last daemon had reported all usage, if no later data can have been lost.
+    pub(super) fn reported_epoch(&self) -> Option<u64> {
+        self.stop_note.epoch()
+    }
+
+    /// Call this once the daemon has had a session whose data may be lost.
+    pub(super) fn forget_stop(&mut self) {
+        self.stop_note.forget();
+    }
+
+    /// Reports the rest for a daemon that serves no more callers, and notes it if that is all.
+    pub(super) async fn finish(&mut self, region: &Region<impl Log, impl RegionStore>, within: Duration) {
+        let reported = match region.session() {
+            Some(_) => timeout(within.max(LAST_REPORTS_MIN), self.report_rest(region)).await.ok().flatten(),
+            None => self.stop_note.epoch(),
+        };
+        if let Some(epoch) = reported {
+            self.stop_note.leave(epoch).await;
+        }
+    }
+
+    /// Returns the epoch if the log has all usage, and nobody can charge the store before the next daemon.
+    async fn report_rest(&mut self, region: &Region<impl Log, impl RegionStore>) -> Option<u64> {
+        let core = region.core();
+        let (me, epoch) =
+            region.joined().filter(|_| core.active().keeps_usage && !core.link().is_pool_stale())?;
+        let mut is_last = false;
+        loop {
+            self.store_call().await;
+            // The backlog may still reach the store, so it is looked at first.
+            let is_alone = !core.has_backlog() && (self.are_replicas_gone || !core.replicas().are_expected());
+            let is_empty =
+                region.session_store().unreported(1, Listing::Oldest).await.ok()?.counts.is_empty();
+            let is_owed = core.gaps().unlogged().is_some() || self.copies.of_lost_data(1).is_some();
+            let is_complete = is_empty && !is_owed && !region.pool().awaits_recount(me);
+            if is_complete || is_last && !is_alone {
+                return (is_complete && is_alone).then_some(epoch);
+            }
+            self.pace.hurry();
+            match self.next(region, clock::now()).await {
+                Some(report) => {
+                    is_last = !self.pace.has_more();
+                    region.raft().propose(report, Instant::now() + PROPOSE_WITHIN).await.ok()?;
+                }
+                None if self.call.is_empty() => sleep(ROUND_GAP.to_duration()).await,
+                None => {}
+            }
+        }
+    }
+
+    /// Waits for the call to the store that is under way. `None` at once if there is none.
+    pub(super) async fn store_call(&mut self) -> Option<()> {
+        let called = self.call.join_next().await?.ok()?;
+        self.keep_result(called);
+        Some(())
+    }
+
+    fn keep_result(&mut self, called: Result<Called, StoreError>) {
+        self.called =
+            called.inspect_err(|error| quorate_logging::debug!(%error, "a call for usage has failed")).ok();
+    }
+
+    /// When a backlog needs the next step.
+    pub(super) fn next_at(&self, now: Micros) -> Micros {
+        // No event tells of the disk's progress, or that the local pool has a report.
+        let expects = |sent: &Sent| self.pace.has_more() && now < sent.sent_at + REPORT_GAP;
+        if self.unsent.is_some() || self.sent.as_ref().is_some_and(expects) {
+            return now;
+        }
+        let report = self.pace.has_more().then(|| self.pace.due());
+        let times = [report, Some(self.copy_next.0), self.ended.next_at()].into_iter().flatten();
+        times.filter(|at| *at > now).min().unwrap_or(Micros::MAX)
+    }
+
+    /// Shows the limiter what the pool has, begins the next call to the store, and returns a report that is
+    /// ready.
+    pub(super) async fn next(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        now: Micros,
+    ) -> Option<Vec<Op>> {
+        let (core, me) = (region.core(), region.id()?);
+        let data = region.session().map(|session| session.dataset_id);
+        let (last, epoch, is_counted) = {
+            let pool = region.pool();
+            core.pool().set_usage(pool.usage(), data.map(|data| (me, data)));
+            self.show(region, pool.usage());
+            let is_counted =
+                core.active().keeps_usage || pool.usage().revision() > 0 || pool.awaits_recount(me);
+            let epoch = region.epoch().filter(|_| pool.cluster().knows_dataset(me));
+            (pool.usage().last_report(me), epoch, is_counted)
+        };
+        if !is_counted {
+            // Without an epoch the policies may not be known yet.
+            epoch.inspect(|_| core.gaps().set_logged(core.gaps().found()));
+            return None;
+        }
+        let session = region.session()?;
+        // A loop that leases keep busy never gets to wait for the call.
+        if let Some(Ok(called)) = self.call.try_join_next() {
+            self.keep_result(called);
+        }
+        let read = self.called.take().and_then(|called| self.note(region, called, now));
+        if epoch.is_some() {
+            self.copies.review(last, session);
+        }
+        if let Some((read, read_in, cluster_time)) = read.filter(|read| Some(read.1) == epoch) {
+            self.report_read(region, (me, read_in), read, cluster_time, now);
+        }
+        if self.call.is_empty()
+            && let Some(sent) = self.sent.take_if(|sent| sent.id == last)
+        {
+            self.confirm(region, sent, now);
+        }
+        let is_awaited =
+            self.sent.as_ref().is_some_and(|sent| now < sent.sent_at + Micros::from_duration(PROPOSE_WITHIN));
+        if let Some(epoch) = epoch.filter(|_| self.call.is_empty() && !is_awaited && self.pace.due() <= now) {
+            self.begin_report(region, (me, epoch), session, now).await;
+        }
+        let is_unheard = self.unconfirmed_since.is_some_and(|since| now >= since + REPORT_GAP);
+        if self.call.is_empty() && (epoch.is_none() || is_unheard || self.pace.is_behind(now)) {
+            // An earlier daemon's reports may still be on their way, until this one has joined.
+            let last_read = epoch.map_or((region.pool().epoch(me).0, u64::MAX), |epoch| (epoch, self.seq));
+            self.copy(region, session, last_read, now);
+        }
+        if self.call.is_empty() && epoch.is_some() {
+            self.drop_ended(region, (me, session.dataset_id), now);
+        }
+        self.ready_report(region, now)
+    }
+
+    /// Takes in what the store has done. Returns counts for a report, with their epoch and cluster time.
+    fn note(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        called: Called,
+        now: Micros,
+    ) -> Option<(Reading, u64, Micros)> {
+        match called {
+            Called::Read { read, epoch, cluster_time } => return Some((read, epoch, cluster_time)),
+            Called::Copied { read: Reading { session, at, found }, last_read, has_marked } => {
+                self.copies.add(session, last_read, &found.counts, has_marked || self.has_room(region));
+                self.copy_next = match (found.backlog.is_positive(), has_marked) {
+                    (false, _) => (at + RETRY_INTERVAL, 0),
+                    (true, true) => (at - found.backlog + REPORT_GAP, 0),
+                    (true, false) => (at + PAGE_GAP, self.copy_next.1 + 1),
+                };
+            }
+            Called::Dropped(pass) => self.ended.advance(pass, now),
+            Called::Confirmed => {}
+        }
+        None
+    }
+
+    /// Makes the next report, or has the store read its counts.
+    async fn begin_report(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        (me, epoch): (RegionId, u64),
+        session: Session,
+        now: Micros,
+    ) {
+        let (max, awaits_recount) = (self.pace.begin(now), region.pool().awaits_recount(me));
+        if awaits_recount {
+            self.seq += 1;
+            if let Some(op) = self.recount.next(region, self.seq).await {
+                self.hold(op, session, now);
+            }
+        } else if let Some((data, mut counts)) = self.copies.of_lost_data(max) {
+            self.pace.fit(&mut counts, REPORT_GAP, now);
+            self.report((me, epoch), session, (About::LostData(data), counts, now), Micros::ZERO, now);
+        } else {
+            let (store, cluster_time) =
+                (region.session_store(), region.core().time().now().unwrap_or_default());
+            self.call.spawn(async move {
+                let found = store.unreported(max, Listing::Oldest).await?;
+                Ok(Called::Read { read: Reading { session, at: now, found }, epoch, cluster_time })
+            });
+        }
+    }
+
+    /// Makes a report of what the store has `read` at this `cluster_time`, unless that would tell nothing.
+    fn report_read(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        (me, epoch): (RegionId, u64),
+        Reading { session, at, found: Unreported { mut counts, backlog } }: Reading,
+        cluster_time: Micros,
+        now: Micros,
+    ) {
+        let (core, data) = (region.core(), session.dataset_id);
+        core.metrics().usage_backlog.set(backlog.ceil_seconds());
+        let awaits_deferred = self.awaits_deferred(region, now) || self.is_held;
+        let complete_until = match self.pace.fit(&mut counts, backlog, at) && !awaits_deferred {
+            true => cluster_time - backlog - core.receipt_limits().lifetime - LATE_MAX,
+            false => Micros::ZERO,
+        };
+        if !self.pace.has_more() {
+            self.copies.keep_only(data, &counts);
+        }
+        let gap = core.gaps().unlogged();
+        if !counts.is_empty() || gap.is_some() || region.pool().usage().awaits(me, complete_until) {
+            self.report((me, epoch), session, (About::Store { data, gap }, counts, at), complete_until, now);
+        }
+    }
+
+    /// With this report, the region's usage is complete `until` that cluster time.
+    fn report(
+        &mut self,
+        (me, epoch): (RegionId, u64),
+        session: Session,
+        (about, counts, read_at): (About, Vec<StoredCount>, Micros),
+        until: Micros,
+        now: Micros,
+    ) {
+        self.seq += 1;
+        let (seq, periods) = (self.seq, by_period(&counts));
+        let report = Box::new(UsageReport { region: me, epoch, seq, periods, complete_until: until });
+        self.sent = Some(Sent { id: (epoch, seq), about, counts, read_at, sent_at: now });
+        self.unconfirmed_since.get_or_insert(now);
+        let report = match about {
+            About::Store { gap: None, .. } => Op::ReportUsage(report),
+            About::Store { gap: Some(_), .. } => Op::ReportGap(report),
+            About::LostData(data) => Op::ReportFormerUsage(report, data),
+        };
+        self.hold(report, session, now);
+    }
+
+    /// Lets the copies follow a `report`, which then waits until the disk knows that.
+    fn hold(&mut self, report: Op, session: Session, now: Micros) {
+        if let Op::ReportUsage(told) | Op::ReportGap(told) | Op::ReportFormerUsage(told, _) = &report {
+            let of_store = told.periods.iter().filter(|_| !matches!(report, Op::ReportFormerUsage(..)));
+            let totals = of_store.flat_map(|(_, counts)| counts).map(|count| (count.bucket, count.total));
+            self.copies.follow(session.dataset_id, (told.epoch, told.seq), totals);
+        }
+        self.unsent = Some(Unsent { report, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
+    }
+
+    fn ready_report(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> Option<Vec<Op>> {
+        let written = self.copies.changes().1;
+        let ready = self.unsent.take_if(|unsent| unsent.change <= written || unsent.until <= now)?;
+        Some(with_row_limit(region, ready.report))
+    }
+
+    /// The pool has applied this report.
+    fn confirm(&mut self, region: &Region<impl Log, impl RegionStore>, sent: Sent, now: Micros) {
+        self.unconfirmed_since = None;
+        self.pace.confirm(now - sent.sent_at);
+        let (About::Store { data, .. } | About::LostData(data)) = sent.about;
+        self.copies.confirm(data, &sent.counts);
+        if let About::Store { gap, .. } = sent.about {
+            region.core().gaps().set_logged(gap.unwrap_or(0));
+            let store = region.session_store();
+            // If this fails, the counts are reported again.
+            self.call.spawn(async move {
+                let mark = Mark::Reported { ago: clock::now() - sent.read_at };
+                store.mark_counts(sent.counts, mark).await.map(|()| Called::Confirmed)
+            });
+        }
+    }
+
+    /// Has the store read the next counts for the copy. No report after `last_read` exists.
+    fn copy(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        session: Session,
+        last_read: ReportId,
+        now: Micros,
+    ) {
+        if now < self.copy_next.0 {
+            return;
+        }
+        self.copy_next.0 = now + RETRY_INTERVAL;
+        // Until its log is raised, an older release may start on it again, and would miss marked counts.
+        let marks = keeps_room(region) && self.has_room(region);
+        let (store, page) = (region.session_store(), if marks { 0 } else { self.copy_next.1 });
+        self.call.spawn(async move {
+            let found = store.unreported(COUNTS_MAX, Listing::Uncopied { page }).await?;
+            let mark = Mark::Copied { ago: clock::now() - now };
+            // The last page is cheaper to read again.
+            let has_marked = marks
+                && found.backlog.is_positive()
+                && store.mark_counts(found.counts.clone(), mark).await.is_ok();
+            Ok(Called::Copied { read: Reading { session, at: now, found }, last_read, has_marked })
+        });
+    }
+
+    fn has_room(&self, region: &Region<impl Log, impl RegionStore>) -> bool {
+        self.copies.bytes() < (region.core().ledger_bytes_max() / 2).max(COPY_BYTES_MIN)
+    }
+
+    /// Has the store drop the next keys of final windows.
+    fn drop_ended(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        source: (RegionId, u64),
+        now: Micros,
+    ) {
+        let is_short = region.core().new_buckets().is_half_full();
+        let step = {
+            let pool = region.pool();
+            // Until then, the counts have what the restored pool lacks.
+            let is_whole = !pool.awaits_recount(source.0);
+            is_whole.then(|| self.ended.step(pool.usage(), source, is_short, now)).flatten()
+        };
+        let Some((counts, mark, pass)) = step else { return };
+        let store = region.session_store();
+        self.call.spawn(async move { store.mark_counts(counts, mark).await.map(|()| Called::Dropped(pass)) });
+    }
+
+    /// Notes an answer of the store. Returns whether usage of past windows may still be on its way there.
+    fn awaits_deferred(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
+        if !self.answered.is_within(LATE_MAX, now) {
+            self.resumed.set(now);
+        }
+        self.answered.set(now);
+        let active = region.core().active();
+        self.resumed.is_within(DEFERRED_WITHIN, now)
+            && active.policies().any(|p| p.policy.on_store_failure == OnStoreFailure::AllowAndCount)
+    }
+
+    fn show(&mut self, region: &Region<impl Log, impl RegionStore>, usage: &Usage) {
+        let metrics = region.core().metrics();
+        metrics.usage_rows.set(i64::try_from(usage.size()).unwrap_or(i64::MAX));
+        let dropped = usage.dropped().saturating_sub(self.dropped.unwrap_or(u64::MAX));
+        // A log that is replayed drops nothing anew.
+        self.dropped = region.epoch().map(|_| usage.dropped());
+        if dropped > 0 {
+            metrics.usage_dropped.inc_by(dropped);
+            quorate_logging::error!(
+                dropped,
+                "usage is lost: its table is full, or a count came after its window was final"
+            );
+        }
+    }
+}
+
+/// A `report`, after the region's own limit of rows if it has one.
+fn with_row_limit(region: &Region<impl Log, impl RegionStore>, report: Op) -> Vec<Op> {
+    let rows = region.core().usage_rows_max();
+    let has_own_limit = usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && keeps_room(region);
+    has_own_limit.then_some(Op::LimitUsage(rows)).into_iter().chain([report]).collect()
+}
+
+fn keeps_room(region: &Region<impl Log, impl RegionStore>) -> bool {
+    region.pool().cluster().feature_level() >= KEEPS_ROOM
+}
+
+fn by_period(counts: &[StoredCount]) -> Vec<(UsagePeriod, Vec<UsageCount>)> {
+    let mut labelled: Vec<(Label, i64)> =
+        counts.iter().filter_map(|count| Some((Label::decode(&count.label)?, count.total))).collect();
+    labelled.sort_by(|(a, _), (b, _)| {
+        (a.period.window, &a.period.policy).cmp(&(b.period.window, &b.period.policy))
+    });
+    let mut periods: Vec<(UsagePeriod, Vec<UsageCount>)> = Vec::new();
+    for (Label { period, bucket, values }, total) in labelled {
+        let count = UsageCount { bucket, values, total };
+        match periods.last_mut().filter(|(last, _)| *last == period) {
+            Some((_, counts)) => counts.push(count),
+            None => periods.push((period, vec![count])),
+        }
+    }
+    periods
+}

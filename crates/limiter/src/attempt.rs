@@ -1,0 +1,74 @@
+//! The first attempt at an order, which decisions, settlements and the backlog share.
+
+use super::look;
+use super::order::Order;
+use super::policy::active::ActivePolicies;
+use super::relief::{alone, debts, overshoot, unsent_permits};
+use super::state::Core;
+use super::steps::take::Retake;
+use super::steps::{demand, store_call, take, usage};
+use quorate_store::{Store, StoreError, Take};
+use tokio::time::Instant;
+
+/// Sets the terms that are known beforehand, takes, and tells the lease loop. What the overdraft admits by
+/// the caller's `deadline` is no denial to the lease loop.
+///
+/// # Errors
+/// The store has failed.
+pub async fn first<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &mut Order<'_>,
+    deadline: Option<Instant>,
+) -> Result<(), StoreError> {
+    if alone::may_apply(core) {
+        // Boxed, because this path is rare and would enlarge every request's future.
+        let terms = Box::pin(alone::terms(core, store, order, &[])).await?;
+        order.lines.iter_mut().zip(terms).for_each(|(line, terms)| line.terms = terms);
+    }
+    if core.pool().is_replica() {
+        look::await_levels(core, &order.lines).await;
+    }
+    if core.unsent_permits().has_any() {
+        let buckets = order.lines.iter().filter(|line| line.is_permits()).map(|line| line.bucket()).collect();
+        Box::pin(unsent_permits::send_for(core, store, buckets)).await?;
+    }
+    debts::prepare(core, order);
+    usage::find_lost_usage(core, store, &mut order.lines);
+    take::first(core, store, order).await?;
+    if overshoot::applies(order) {
+        Box::pin(overdraw(core, store, order, deadline)).await?;
+    }
+    if !order.is_skipped() {
+        demand::report(core, order);
+    }
+    Ok(())
+}
+
+async fn overdraw<S: Store>(
+    core: &Core,
+    store: &S,
+    order: &mut Order<'_>,
+    deadline: Option<Instant>,
+) -> Result<(), StoreError> {
+    let mut sights = look::at_all(core, order);
+    look::again_if_stale(core, order, &mut sights, deadline).await;
+    let Some(terms) = overshoot::terms(order, &sights) else { return Ok(()) };
+    take::quietly(core, store, order, Retake::On(terms)).await.map(drop)
+}
+
+/// Like [`first`], for an order that has only a receipt's step, and perhaps usage.
+///
+/// # Errors
+/// The store has failed.
+pub async fn without_limits<S: Store>(
+    core: &Core,
+    store: &S,
+    active: &ActivePolicies,
+    order: &mut Order<'_>,
+) -> Result<(), StoreError> {
+    usage::find_lost_usage(core, store, &mut order.lines);
+    let take = store_call::build(order.lines.iter(), order.step.as_deref());
+    order.note(store.take(Take { edition: active.overrides.edition, ..take }).await?);
+    Ok(())
+}

@@ -1,0 +1,145 @@
+//! The call that decides a request, and its answer.
+
+use quorate_quota::amount::Micros;
+use quorate_quota::matching::RequestError;
+use quorate_quota::policy::RegionName;
+use quorate_quota::verdict::Verdict;
+use quorate_store::ReceiptStep;
+use std::time::Duration;
+
+/// A retry repeats an admission for this long. Later the id would be a free pass.
+pub const REPEAT_WITHIN: Micros = ReceiptStep::BRIEF_LIFETIME;
+
+/// Whole tokens by the name that policies give in `cost`. Each name occurs once.
+pub type Costs<'a> = &'a [(&'a str, i64)];
+
+/// What a caller wants done with a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    Check,
+    /// Charges past usage to every matching limit, even beyond what remains. The verdict says whether a
+    /// request would pass afterwards.
+    Report,
+    /// Also takes permits of the `concurrent` limits. A denied request gets no handle, and one that matches
+    /// no such limit an empty one.
+    Acquire,
+}
+
+/// When the caller may settle an admission. Without a receipt, its id is kept only for retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReceiptWanted {
+    Always,
+    /// If a matching policy names a cost.
+    ForNamedCosts,
+    Never,
+}
+
+/// What a request brings beside its subject and its plain cost.
+#[derive(Clone, Copy, Debug)]
+pub struct Call<'a> {
+    pub operation: Operation,
+    /// Makes a retry safe.
+    pub id: Option<&'a str>,
+    pub costs: Option<Costs<'a>>,
+    /// A report ignores it.
+    pub receipt: ReceiptWanted,
+    /// Waiting for a lease ends after this time, since the caller has no use for a later answer.
+    pub deadline: Option<Duration>,
+}
+
+impl Call<'_> {
+    pub const CHECK: Self = Self {
+        operation: Operation::Check,
+        id: None,
+        costs: None,
+        receipt: ReceiptWanted::Always,
+        deadline: None,
+    };
+    pub const REPORT: Self = Self { operation: Operation::Report, ..Self::CHECK };
+    pub const ACQUIRE: Self = Self { operation: Operation::Acquire, ..Self::CHECK };
+}
+
+/// The answer to a [`Call`].
+#[derive(Clone, Debug, Default)]
+pub struct Answer {
+    pub verdict: Verdict,
+    pub permits: Option<PermitHandle>,
+    /// Whether a retry is safe, and an estimate can be settled. `None` if nothing was to be remembered.
+    pub is_remembered: Option<bool>,
+    /// Settles the estimate of an admitted request.
+    pub receipt: Option<String>,
+    /// The names in [`Call::costs`] that no matching policy charges.
+    pub unknown_costs: Vec<String>,
+}
+
+impl From<Verdict> for Answer {
+    fn from(verdict: Verdict) -> Self {
+        (verdict, None).into()
+    }
+}
+
+impl From<(Verdict, Option<PermitHandle>)> for Answer {
+    fn from((verdict, permits): (Verdict, Option<PermitHandle>)) -> Self {
+        Self { verdict, permits, is_remembered: None, receipt: None, unknown_costs: Vec::new() }
+    }
+}
+
+/// Why a [`Call`] got no decision.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("{0}; give each request an id of its own")]
+    Conflict(#[from] IdConflict),
+    /// The permits of a repeated request could not be renewed.
+    #[error(transparent)]
+    Permits(PermitError),
+}
+
+/// Why a request with a known id is no retry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdConflict {
+    #[error("this id was used with other values or costs")]
+    OtherContent,
+    #[error("the request with this id is settled")]
+    Settled,
+    #[error("the request with this id was admitted over {} s ago", REPEAT_WITHIN.ceil_seconds())]
+    TooLate,
+    #[error("the permits of the request with this id have ended")]
+    Released,
+}
+
+/// A caller's hold on permits. The HTTP API calls it a `lease`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PermitHandle {
+    /// The opaque token for renewal and release.
+    pub token: String,
+    /// The time until the permits expire, unless the caller renews them.
+    pub expires: Micros,
+}
+
+/// Why permits were not renewed or released.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PermitError {
+    /// The handle expired, was released, was lost with the store's data, or never existed.
+    #[error("there is no such lease: it has ended, was released, or never was")]
+    Unknown,
+    /// Only the region that issued a handle can act on it.
+    #[error("the lease is one of region `{region}`; send it there")]
+    OtherRegion {
+        /// The issuing region.
+        region: RegionName,
+    },
+    /// More permits are in use than a lowered limit allows.
+    #[error("the limit was lowered and too many permits are in use: the lease is not renewed, and ends in {} ms", left.ceil_millis())]
+    TooMany {
+        /// The time until the permits expire.
+        left: Micros,
+    },
+    /// The region's store does not answer.
+    #[error("the region's store gives no answer; try again")]
+    Unavailable,
+    /// The region has no policies yet.
+    #[error("the policies are not known yet; /readyz on the admin listener says what the region waits for")]
+    Undecided,
+}

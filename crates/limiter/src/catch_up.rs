@@ -1,0 +1,277 @@
+//! Reports the backlog of `allow_and_count` to the store.
+
+mod file;
+
+pub use file::BacklogFile;
+
+use self::file::Inherited;
+use super::charge::{ChargeRule, Kind, LineCharge};
+use super::line::Line;
+use super::order::Order;
+use super::policy::active::ActivePolicies;
+use super::relief::{alone, lost_receipts};
+use super::state::Core;
+use super::state::backlog::{Report, new_receipt};
+use super::state::deferred_cost::DeferredCost;
+use super::steps::{matching, store_call};
+use super::{attempt, look};
+use futures::future::join_all;
+use quorate_clock as clock;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_store::{ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep, Store, StoreError};
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The most reports in flight.
+const ROUND_MAX: usize = 64;
+/// The pause after a round in which nothing was done.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// The pause before the file of an empty backlog is looked at again.
+const REMOVE_AFTER: Duration = Duration::from_secs(1);
+/// How long a settlement waits for its estimate, which may be in another daemon's backlog.
+const ESTIMATE_WITHIN: Micros = Micros::seconds(3);
+/// The reports of a round reach the store within this time, or are refused as late.
+const SENT_WITHIN: Micros = Micros::seconds(15);
+
+/// What came of some reports, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Delivery {
+    Done,
+    /// The store answers, but lacks the estimates that they settle.
+    Waiting,
+    StoreAway,
+}
+
+/// Runs until `stop` is ready, and then leaves the rest in the `file`.
+pub async fn run(core: &Core, store: &impl Store, mut file: BacklogFile, stop: impl Future) {
+    tokio::select! {
+        biased;
+        _ = stop => {}
+        never = deliver_all(core, store, &mut file) => match never {},
+    }
+    file.close(core).await;
+}
+
+async fn deliver_all(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Infallible {
+    loop {
+        while core.has_backlog() {
+            match step(core, store, file).await {
+                Delivery::Done => tokio::task::yield_now().await,
+                Delivery::Waiting => sleep(RETRY_AFTER).await,
+                Delivery::StoreAway => {
+                    file.save(core).await;
+                    sleep(RETRY_AFTER).await;
+                }
+            }
+        }
+        core.backlog().is_unsaved.store(false, Ordering::Relaxed);
+        if file.exists() {
+            file.remove(core).await;
+        }
+        tokio::select! {
+            biased;
+            () = core.backlog().has_grown.notified() => {}
+            () = sleep(REMOVE_AFTER), if file.exists() => {}
+        }
+    }
+}
+
+/// A round, unless its costs are on disk without their receipts.
+async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delivery {
+    if file.is_sending() {
+        file.seal_sums(core).await;
+    } else if !file.holds_costs() {
+        file.empty().await;
+    } else if file.may_begin_sending() {
+        let witness = new_receipt(core.receipt_limits());
+        match send(core, store, &[], witness).await {
+            Ok(Some(ReceiptOutcome::Applied)) => file.begin_sending(core, witness.id).await,
+            Ok(_) => file.empty().await,
+            Err(_) => {}
+        }
+    }
+    if file.holds_costs() {
+        core.recovery().note_backlog(store);
+        return Delivery::StoreAway;
+    }
+    let Ok(may_count_twice) = doubts(core, store, file.inherited()).await else { return Delivery::StoreAway };
+    let lacked_room = AtomicBool::new(false);
+    let delivery = round_without(core, store, may_count_twice, &lacked_room).await;
+    if lacked_room.into_inner() {
+        file.empty().await;
+    }
+    delivery
+}
+
+/// Finds the reports that an earlier daemon may have sent, and whose receipts the store may have forgotten.
+async fn doubts<'a>(
+    core: &Core,
+    store: &impl Store,
+    inherited: Option<&'a Inherited>,
+) -> Result<impl Fn(&Report) -> bool + Sync + 'a, StoreError> {
+    let mut sent_within = None;
+    if let Some(Inherited { witness, .. }) = inherited {
+        let read =
+            ReceiptStep { id: *witness, action: ReceiptAction::Read, ..new_receipt(core.receipt_limits()) };
+        if let Some(ReceiptOutcome::Found(found)) = send(core, store, &[], read).await? {
+            sent_within = Some(found.age);
+        }
+    }
+    let cluster_time = core.time().now();
+    Ok(move |Report { step, .. }: &Report| {
+        let lifetime = if step.is_brief { ReceiptStep::BRIEF_LIFETIME } else { step.limits.lifetime };
+        // A settlement's receipt is as old as its estimate.
+        let age = match step.action {
+            ReceiptAction::Settle => {
+                sent_within.zip(cluster_time).map(|(age, now)| age.max(now - step.windows_at))
+            }
+            _ => sent_within,
+        };
+        let is_remembered = age.is_some_and(|age| age + SENT_WITHIN < lifetime);
+        !is_remembered && inherited.is_some_and(|inherited| inherited.reports.contains(&step.id))
+    })
+}
+
+/// Sends some reports, and returns the best that came of them.
+#[cfg(test)]
+pub async fn round(core: &Core, store: &impl Store) -> Delivery {
+    round_without(core, store, |_| false, &AtomicBool::new(false)).await
+}
+
+/// Sends some reports, and returns the best that came of them. It drops those that `may_count_twice`, and
+/// notes if the store `lacked_room` for a receipt.
+async fn round_without(
+    core: &Core,
+    store: &impl Store,
+    may_count_twice: impl Fn(&Report) -> bool,
+    lacked_room: &AtomicBool,
+) -> Delivery {
+    let reports = core.backlog().update(|backlog| backlog.lend(ROUND_MAX, core.receipt_limits()));
+    let (dropped, reports): (Vec<_>, Vec<_>) = reports.into_iter().partition(may_count_twice);
+    drop_reports(core, &dropped);
+    core.recovery().note_backlog(store);
+    let sent = reports.into_iter().map(|mut report| async move {
+        let delivery = deliver(core, store, &mut report, lacked_room).await.unwrap_or(Delivery::StoreAway);
+        let is_done = delivery == Delivery::Done;
+        core.backlog().update(|backlog| if is_done { backlog.done(&report) } else { backlog.again(report) });
+        delivery
+    });
+    let idle = if dropped.is_empty() { Delivery::Waiting } else { Delivery::Done };
+    join_all(sent).await.into_iter().min().unwrap_or(idle)
+}
+
+fn drop_reports(core: &Core, reports: &[Report]) {
+    if reports.iter().flat_map(|report| &report.costs).any(|cost| cost.counter.is_some()) {
+        quorate_logging::warn!(
+            "deferred charges are dropped, because Redis no longer knows whether the last daemon sent them"
+        );
+        core.gaps().add();
+    }
+    for report in reports {
+        core.metrics().deferred_dropped.inc();
+        core.backlog().update(|backlog| backlog.done(report));
+    }
+}
+
+async fn deliver(
+    core: &Core,
+    store: &impl Store,
+    report: &mut Report,
+    lacked_room: &AtomicBool,
+) -> Result<Delivery, StoreError> {
+    let done = |outcome| {
+        lacked_room.fetch_or(outcome == Some(ReceiptOutcome::NoRoom), Ordering::Relaxed);
+        Delivery::Done
+    };
+    let outcome = send(core, store, &report.costs, report.step).await?;
+    if outcome != Some(ReceiptOutcome::Absent) {
+        return Ok(done(outcome));
+    }
+    let now = clock::now();
+    if now < *report.absent_since.get_or_insert(now) + ESTIMATE_WITHIN {
+        return Ok(Delivery::Waiting);
+    }
+    // The receipt was lost with the store's data. One under a related id lets the difference count once.
+    let id = ReceiptId(report.step.id.0.map(|byte| !byte));
+    let step = ReceiptStep { id, action: ReceiptAction::Issue, ..report.step };
+    let mut costs = report.costs.clone();
+    if refund_lost_usage(core, store, report).await? {
+        costs.iter_mut().for_each(DeferredCost::keep_refund_out_of_usage);
+    }
+    send(core, store, &costs, step).await.map(done)
+}
+
+/// Returns whether a settlement's refunds have left the usage that lost data had counted.
+async fn refund_lost_usage(core: &Core, store: &impl Store, report: &Report) -> Result<bool, StoreError> {
+    let active = core.active();
+    let order = Order::of(as_reports(core, &active, &report.costs)?);
+    let settled = lost_receipts::settle(core, store, &order.lines, report.step).await;
+    Ok(settled.map_err(|_| StoreError::Unavailable)?.is_some())
+}
+
+/// The reports of these costs under the `active` policies, unless their own is gone.
+fn as_reports<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    costs: &[DeferredCost],
+) -> Result<Vec<LineCharge<'a>>, StoreError> {
+    let (now, mut charges) = (clock::now(), Vec::with_capacity(costs.len()));
+    for cost in costs.iter().filter(|cost| cost.charge.policy().is_none_or(|id| active.policy(id).is_some()))
+    {
+        let charge = matching::resolve(core, active, cost.charge).ok_or(StoreError::Unavailable)?;
+        let mut charge = LineCharge { rule: ChargeRule::Reported, counter: cost.counter.clone(), ..charge };
+        charge.matched.cost = match cost.owed(now) {
+            owed if charge.scale() == cost.scale => owed,
+            owed => charge.scale().tokens(cost.scale.count(owed)),
+        };
+        if cost.bucket != Some(charge.bucket()) {
+            // The window has ended, so only its usage changes.
+            charge.kind = Kind::Unlimited;
+        }
+        charges.push(charge);
+    }
+    Ok(charges)
+}
+
+async fn send(
+    core: &Core,
+    store: &impl Store,
+    costs: &[DeferredCost],
+    step: ReceiptStep,
+) -> Result<Option<ReceiptOutcome>, StoreError> {
+    let active = core.active();
+    if !active.is_known() || active.awaits_store {
+        return Err(StoreError::Unavailable);
+    }
+    let mut charges = as_reports(core, &active, costs)?;
+    for charge in &mut charges {
+        spare_debt(core, store, charge).await?;
+    }
+    let mut order = Order { step: Some(Box::new(step)), ..Order::of(charges) };
+    if order.has_limits() {
+        attempt::first(core, store, &mut order, None).await?;
+    } else {
+        attempt::without_limits(core, store, &active, &mut order).await?;
+    }
+    if alone::has_debts(&order) {
+        let sights = look::at_all(core, &order);
+        alone::allow_debts(core, &mut order, &sights);
+    }
+    Ok(order.receipt)
+}
+
+/// Lowers the cost on a limit that refills to what it has. A store that has lost its data presumes the rest
+/// spent already, and a debt would deny the tenant for it a second time.
+async fn spare_debt(core: &Core, store: &impl Store, charge: &mut LineCharge<'_>) -> Result<(), StoreError> {
+    if charge.window().is_some() || !charge.is_limited() || !charge.cost().is_positive() {
+        return Ok(());
+    }
+    let lines = [Line::new(charge.clone())];
+    let read = store.take(store_call::build(lines.iter(), None).as_reading()).await?;
+    look::await_levels(core, &lines).await;
+    let stored: Tokens = read.outcomes.iter().map(|outcome| outcome.level()).sum();
+    charge.matched.cost = charge.cost().min((stored + look::obtainable(core, &lines[0])).or_zero());
+    Ok(())
+}

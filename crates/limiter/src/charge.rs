@@ -1,0 +1,284 @@
+//! What a request asks of one limit. It is fixed before the store is asked.
+
+use super::policy::cluster_time::CurrentWindow;
+use super::policy::customers::PolicyRef;
+use super::state::counter::Counter;
+use super::state::meter::MatchedEntry;
+use super::state::resolved::Resolved;
+use quorate_quota::amount::{Micros, Scale, Tokens};
+use quorate_quota::bucket::{BucketId, ReserveShape};
+use quorate_quota::calendar::Window;
+use quorate_quota::counted::{CountAction, CountKind};
+use quorate_quota::matching::{ChargeLimit, MatchedCharge, Request, Subject, bucket_of};
+use quorate_quota::policy::{GatewayRule, OnStoreFailure, Share};
+use quorate_quota::redaction::Redaction;
+use quorate_quota::verdict::ReportedLimit;
+use std::sync::Arc;
+
+#[derive(Clone)]
+pub struct LineCharge<'a> {
+    pub matched: MatchedCharge,
+    /// The bucket's id without a window, so that it is the same in all windows of a quota.
+    pub name: BucketId,
+    pub policy: PolicyRef<'a>,
+    pub kind: Kind,
+    /// The action on a counted limit.
+    pub action: CountAction,
+    pub rule: ChargeRule,
+    /// The standing allotment, which the store adds to the window's bucket unless it has done so.
+    pub standing: Tokens,
+    /// A refund to a sliding limit frees the slots that were occupied this long ago.
+    pub refund_age: Micros,
+    /// Set if the policy keeps usage.
+    pub counter: Option<Box<Counter>>,
+    pub is_suspended: bool,
+    /// Set if later requests may share it.
+    pub resolved: Option<Arc<Resolved>>,
+    /// Set for a quota with `then`, and for its credit, whose charge follows it.
+    pub portion: Option<Box<Portion>>,
+}
+
+/// The part that a quota, or the credit behind it, has in a request.
+#[derive(Clone, Debug, Default)]
+pub struct Portion {
+    pub is_credit: bool,
+    /// The cost of both together.
+    pub whole: Tokens,
+    pub duty: Duty,
+    /// The cost is a refund that the store has failed to divide, so no `on_store_failure` serves it.
+    pub is_undivided: bool,
+    /// For credit: the local counts of what it has paid in the quota's window, and for this request's id.
+    /// Each has its lifetime.
+    pub paid_in_window: Option<(BucketId, Micros)>,
+    pub paid_for_id: Option<(BucketId, Micros)>,
+}
+
+/// Whether a quota or its credit pays for a request. In every state but `Pays` its line is *idle*.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Duty {
+    #[default]
+    Pays,
+    /// The line pays nothing, and is only read.
+    Idle,
+    /// The quota seems used up. The store admits the request only if the region has still spent this much.
+    IdleIfSpent(Tokens),
+    /// The quota is used up, and this credit is too little for the rest.
+    TooLittle,
+}
+
+impl Duty {
+    pub fn idle_if(is_idle: bool) -> Self {
+        if is_idle { Self::Idle } else { Self::Pays }
+    }
+
+    /// The amount of [`Self::IdleIfSpent`].
+    pub fn spent_min(self) -> Option<Tokens> {
+        if let Self::IdleIfSpent(tokens) = self { Some(tokens) } else { None }
+    }
+}
+
+/// How the store keeps a limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// No limit applies. The charge may still count as usage.
+    Unlimited,
+    /// The caller may not create the bucket before this time has passed, if ever.
+    Refused(Option<Micros>),
+    TokenBucket,
+    /// A fixed window, or prepaid credit. The charge goes to the bucket of the current window.
+    Quota(CurrentWindow),
+    /// A pooled sliding limit.
+    Slots,
+    /// Permits, or a sliding limit in `split`, with their span.
+    Count(CountKind, Micros),
+}
+
+/// How a cost is charged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChargeRule {
+    /// Only if it fits.
+    Fitting,
+    /// Unconditionally, because the policy says `charge: always`.
+    Always,
+    /// Unconditionally, because the caller reports past usage.
+    Reported,
+}
+
+impl<'a> LineCharge<'a> {
+    pub fn cost(&self) -> Tokens {
+        self.matched.cost
+    }
+
+    /// The request's cost before it is divided between a quota and its credit.
+    pub fn whole_cost(&self) -> Tokens {
+        self.portion.as_ref().map_or(self.cost(), |portion| portion.whole)
+    }
+
+    /// A limit without `then` always pays.
+    pub fn duty(&self) -> Duty {
+        self.portion.as_ref().map_or(Duty::Pays, |portion| portion.duty)
+    }
+
+    /// Whether the line pays nothing, and is only read.
+    pub fn is_idle(&self) -> bool {
+        self.duty() != Duty::Pays
+    }
+
+    /// See [`Portion::is_undivided`].
+    pub fn is_undivided(&self) -> bool {
+        self.portion.as_ref().is_some_and(|portion| portion.is_undivided)
+    }
+
+    pub fn is_credit(&self) -> bool {
+        self.portion.as_ref().is_some_and(|portion| portion.is_credit)
+    }
+
+    pub fn is_meter(&self) -> bool {
+        self.policy.policy.meter.is_some()
+    }
+
+    /// The window of a quota or of a meter.
+    pub fn counted_window(&self) -> Option<Window> {
+        self.window().or_else(|| self.counter.as_ref().map(|counter| counter.window))
+    }
+
+    pub fn bucket(&self) -> BucketId {
+        match self.kind {
+            Kind::Count(kind, span) => kind.bucket_id(self.matched.bucket, span),
+            _ => self.matched.bucket,
+        }
+    }
+
+    /// The window of a quota charge.
+    pub fn window(&self) -> Option<Window> {
+        if let Kind::Quota(current) = &self.kind { Some(current.window) } else { None }
+    }
+
+    /// For how long a quota's window runs after the request.
+    pub fn window_left(&self) -> Option<Micros> {
+        if let Kind::Quota(current) = &self.kind { Some(current.window.end - current.now) } else { None }
+    }
+
+    /// The window, if regions may have standing allotments in it.
+    pub fn short_window(&self) -> Option<Window> {
+        self.window().filter(|_| self.policy.policy.has_standing_allotments())
+    }
+
+    /// The region's reserve: what it has without a lease.
+    pub fn share(&self) -> Share {
+        self.window().map_or(self.policy.share, |window| self.policy.share_in(window))
+    }
+
+    /// The region's reserve as a bucket.
+    pub fn shape(&self) -> ReserveShape {
+        self.window().map_or(self.policy.shape, |window| self.policy.shape_in(window))
+    }
+
+    /// Whether the store is asked about this charge.
+    pub fn is_limited(&self) -> bool {
+        !matches!(self.kind, Kind::Unlimited | Kind::Refused(_))
+    }
+
+    /// Whether the store keeps the limit as a bucket of tokens.
+    pub fn has_bucket(&self) -> bool {
+        matches!(self.kind, Kind::TokenBucket | Kind::Quota(_) | Kind::Slots)
+    }
+
+    pub fn slides(&self) -> bool {
+        matches!(self.kind, Kind::Slots)
+    }
+
+    pub fn is_permits(&self) -> bool {
+        matches!(self.kind, Kind::Count(CountKind::Permits, _))
+    }
+
+    /// Whether the descriptor brought its own limit (an Envoy override), which is local to the region.
+    pub fn is_override(&self) -> bool {
+        matches!(self.matched.limit, ChargeLimit::Override { .. })
+    }
+
+    /// Whether the charge waits in the backlog if the store fails.
+    pub fn is_deferrable(&self) -> bool {
+        self.is_counted_later() && self.policy.policy.permits().is_none()
+    }
+
+    /// Whether the policy says `allow_and_count`. Its permits wait for the store too, but not in the backlog.
+    pub fn is_counted_later(&self) -> bool {
+        self.policy.policy.on_store_failure == OnStoreFailure::AllowAndCount
+    }
+
+    /// Set if the policy comes from a gateway.
+    pub fn gateway_rule(&self) -> Option<&'a GatewayRule> {
+        self.policy.shared.policy.gateway.as_deref()
+    }
+
+    /// The whole limit with its overshoot, or the region's share in `split`.
+    pub fn bound(&self) -> Tokens {
+        match self.policy.pooled {
+            true => self.policy.bound().map_or(Tokens::ZERO, |(_, burst)| burst),
+            false => self.shape().cap,
+        }
+    }
+
+    /// The cost that the verdict refers to. A usage report is answered like a zero-cost check.
+    pub fn cost_to_judge(&self) -> Tokens {
+        let is_check = self.rule == ChargeRule::Reported || self.cost() == Tokens::ZERO;
+        if is_check { self.least_to_pass() } else { self.cost() }
+    }
+
+    /// The tokens that a zero-cost check must find.
+    ///
+    /// Usually none, because the debt of later usage denies the next check. A limit of 0, or a `split` share
+    /// below one token, has no room for that debt and would pass every check.
+    pub fn least_to_pass(&self) -> Tokens {
+        let one = self.scale().one();
+        if self.is_limited() && self.bound() < one { one } else { Tokens::ZERO }
+    }
+
+    /// Whether a limit of 0 refuses this charge, which is known without the store.
+    pub fn meets_zero_limit(&self) -> bool {
+        self.cost_to_judge().is_positive() && self.reported_limit().cost_max() == Tokens::ZERO
+    }
+
+    /// The limit to report to the caller.
+    pub fn reported_limit(&self) -> ReportedLimit<'_> {
+        ReportedLimit::from(&*self.policy.policy)
+    }
+
+    /// The burst, the quota or the permits, without the overshoot.
+    pub fn size(&self) -> Tokens {
+        self.reported_limit().size()
+    }
+
+    pub fn scale(&self) -> Scale {
+        self.policy.policy.scale
+    }
+
+    /// The cost in micro-tokens, for metrics.
+    pub fn shown_cost(&self) -> Tokens {
+        self.scale().shown(self.cost())
+    }
+
+    /// The descriptor entries that selected the bucket.
+    pub fn entries<'r>(
+        &'r self,
+        request: &Request<'r>,
+        redaction: &Redaction,
+    ) -> impl Iterator<Item = MatchedEntry<'r>> + use<'r> {
+        let all = match request.subject {
+            Subject::Attributes(attributes) => attributes,
+            Subject::Readings(all) => all
+                .iter()
+                .find(|reading| bucket_of(redaction, &self.policy.policy, reading) == Some(self.name))
+                .map_or(&[][..], Vec::as_slice),
+            Subject::Descriptors(all) => all.get(self.matched.descriptor).map_or(&[][..], |d| d.entries),
+        };
+        let value = |key: &str| all.iter().find(|(k, _)| *k == key).map(|(_, value)| *value);
+        self.policy.policy.matches.iter().filter_map(move |m| {
+            Some(match m.value.shared_as() {
+                Some(all) => MatchedEntry { key: &m.key, value: all, shared: true },
+                None => MatchedEntry { key: &m.key, value: value(&m.key)?, shared: false },
+            })
+        })
+    }
+}

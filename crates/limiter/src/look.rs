@@ -1,0 +1,294 @@
+//! Reads what the region knows of a bucket beyond its store: the pool, other regions' debts, and faults.
+//!
+//! Every verdict and every wait goes by one [`Sight`], which is filled here once for each answer of the
+//! store.
+
+use super::charge::{ChargeRule, Kind};
+use super::judge::{BucketLosses, Sight};
+use super::line::Line;
+use super::order::Order;
+use super::state::Core;
+use super::state::demand::{BucketDemand, PoolCopy};
+use super::state::last_use;
+use quorate_clock as clock;
+use quorate_pool::{Known, News, Reach};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{BucketId, Initial};
+use tokio::time::Instant;
+
+/// A copy of a bucket's level serves for this long.
+pub const LEVEL_AGE_MAX: Micros = Micros::millis(100);
+/// A replica waits for a long quota's level only if its copy is this old.
+pub const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
+/// The longest wait for a local pool that is applying an entry.
+const BUSY_WAIT_MAX: Micros = Micros::millis(20);
+
+/// What the answer to a plainly admitted request needs.
+pub fn glance(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
+    let mut sight = outline(core, line, now);
+    if line.is_pooled() && line.stored().is_some() && !sight.is_blocked {
+        let copy = recent_copy(core, line, line.demand.as_deref());
+        (sight.level, sight.with_lease) =
+            (copy.map(|copy| copy.level), copy.and_then(|copy| copy.with_lease));
+    }
+    with_usage(core, line, sight)
+}
+
+/// The part of a sight that needs no lock.
+fn outline(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
+    let (pool, demand) = (core.pool(), line.demand.as_deref());
+    Sight {
+        is_blocked: line.is_pooled() && pool.is_blocked(demand),
+        is_replica: pool.is_replica(),
+        old_level: demand.map(BucketDemand::pool_level),
+        lost_overdraft: lost_overdraft(core, line, now).unwrap_or_default(),
+        ..Sight::default()
+    }
+}
+
+fn lost_overdraft(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
+    let Kind::Quota(current) = &line.kind else { return None };
+    Some(core.faults().lost_overdraft(line.shape(), Initial::Window(current.for_store), now))
+}
+
+/// Adds the usage where the answer tells it, or where it must stand in for the pool's level.
+fn with_usage(core: &Core, line: &Line<'_>, mut sight: Sight) -> Sight {
+    let is_guessed = sight.level.is_none() && line.window().is_some() && line.is_pooled();
+    let counted = line.counter.as_ref().map(|counter| counter.bucket).or(is_guessed.then(|| line.bucket()));
+    sight.used_elsewhere = counted.and_then(|bucket| core.pool().used_elsewhere(bucket));
+    sight
+}
+
+/// Whether a [`glance`] will not do for a line that the store has admitted.
+pub fn needs_more(core: &Core, line: &Line<'_>) -> bool {
+    // Callers read a balance with a check without a cost, and a prepaid one with any.
+    let reads_balance = || {
+        !line.whole_cost().is_positive()
+            || line.policy.policy.is_prepaid() && core.pool().is_blocked(line.demand.as_deref())
+    };
+    !line.passes() || line.terms.is_alone() || line.is_pooled() && reads_balance()
+}
+
+/// The full sight of each line of the `order`.
+pub fn at_all(core: &Core, order: &Order<'_>) -> Vec<Sight> {
+    let one = |line: &Line<'_>| match order.is_store_down() {
+        true => {
+            let sliding = last_use::is_watched(&line.policy.policy).then(|| line.bucket());
+            let may_lack_customer = line.policy.policy.plans.is_some() && core.faults().is_unconfirmed();
+            Sight {
+                fallback_for: Some(core.fallback().served_for(sliding)),
+                may_lack_customer,
+                ..Sight::default()
+            }
+        }
+        false => in_order(core, line, order),
+    };
+    order.lines.iter().map(one).collect()
+}
+
+fn in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> Sight {
+    Sight { is_stacked: order.lines.len() > 1, ..at(core, line, order.now) }
+}
+
+/// The full sight of a line that the store has answered at time `now` of its clock.
+pub fn at(core: &Core, line: &Line<'_>, now: Micros) -> Sight {
+    let (pool, faults, policy) = (core.pool(), core.faults(), &*line.policy);
+    let time = line.window().and_then(|_| core.time().now());
+    let mut sight = Sight { losses: losses(core, line, now), time, ..outline(core, line, now) };
+    if !line.is_pooled() {
+        return with_usage(core, line, sight);
+    }
+    let (id, bucket) = (policy.id, line.bucket());
+    let demand = line.demand.clone().or_else(|| core.demand().get(id, &bucket));
+    sight.last_request = demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default();
+    if !is_behind_move(core, line) {
+        add_news(core, line, &mut sight);
+    }
+    if let Some(demand) = demand {
+        sight.level.inspect(|level| demand.set_pool_copy(PoolCopy::of(*level, sight.reach())));
+        let (level, at) = demand.level();
+        sight.last_level = at.is_positive().then_some((level, now - at));
+        (sight.old_level, sight.allottable) = (Some(demand.pool_level()), demand.allottable());
+        (sight.incoming, sight.least_claim) = (demand.incoming(), demand.least_claim());
+    }
+    (sight.lease_time, sight.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
+    (sight.cut_off_for, sight.lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
+    (sight.passes_refunds, sight.split_share) = (!core.link().is_pool_stale(), split_share(core, line));
+    with_usage(core, line, sight)
+}
+
+fn add_news(core: &Core, line: &Line<'_>, sight: &mut Sight) {
+    let (pool, id, bucket) = (core.pool(), line.policy.id, line.bucket());
+    // The pool may be ahead of the policies in force, and a denial must go by the pool.
+    sight.news = pool.news(id, bucket, Known::only(line.window()));
+    if let Some(remote) = pool.remote() {
+        (sight.level, sight.prospect) = (remote.level(id, bucket), remote.prospect(&bucket));
+    } else if let Some(reach) = sight.reach() {
+        sight.level = Some(reach.level());
+        sight.prospect =
+            line.slides().then(|| pool.prospect(id, bucket)).flatten().map(|all| (all, Micros::ZERO));
+    }
+    let stored = line.stored().filter(|_| line.policy.is_sole && line.kind == Kind::TokenBucket);
+    let leased = stored.map(|stored| stored.cap - line.shape().cap);
+    sight.with_lease = sight.recent_reach().map(|reach| {
+        let empty = leased.map(|leased| reach.empty_on_its_way(leased, sight.last_request));
+        reach.with_lease() - empty.unwrap_or_default()
+    });
+}
+
+/// Whether the daemon knows of a later [move](quorate_quota::bucket::Moves) than the line does. A replica's
+/// news follows its policies.
+fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
+    let (id, pool) = (line.policy.id, core.pool());
+    line.policy.differs_in_moves(|| match pool.is_replica() {
+        true => core.active().policy(id).map(|newest| newest.policy.moves),
+        false => pool.moves(id),
+    })
+}
+
+/// See [`Sight::split_share`].
+fn split_share(core: &Core, line: &Line<'_>) -> Option<Tokens> {
+    let shared = line.policy.shared;
+    let start = line.window().filter(|_| !shared.pooled)?.end;
+    let bucket = shared.policy.window_bucket(line.name, start)?;
+    Some(core.active().sized(shared, bucket, Some(start), line.matched.quota()).settled_share.cap())
+}
+
+fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
+    let (faults, policy) = (core.faults(), &*line.policy);
+    let lack_of = |shape, initial| faults.lack_of(shape, initial, now);
+    let (of_reserve, of_whole) = match line.kind {
+        Kind::TokenBucket => {
+            (lack_of(policy.shape, policy.initial.into()), lack_of(policy.whole_shape(), Initial::Full))
+        }
+        Kind::Quota(current) => (lack_of(line.shape(), Initial::Window(current.for_store)), Tokens::ZERO),
+        _ => {
+            let capped = policy.initial.and(policy.count).map(|(_, span)| policy.allowance(span));
+            let unmoved = capped.filter(|of| now < of.capped_until).map_or(0, |of| of.limit - of.cap);
+            (Tokens::whole(unmoved).or_zero(), Tokens::ZERO)
+        }
+    };
+    BucketLosses {
+        part: faults.losses().withheld.get(&policy.id).copied(),
+        age: faults.lost_at().map(|at| now - at),
+        of_reserve,
+        of_whole,
+    }
+}
+
+/// Looks again where waiting briefly brings what a sight lacks: a member's pool that was busy, or a replica's
+/// news from its member.
+pub async fn again_if_stale(core: &Core, order: &Order<'_>, sights: &mut [Sight], deadline: Option<Instant>) {
+    let until = |most: Micros| Instant::now() + time_to_spare(most, deadline).to_duration();
+    let stale = order.lines.iter().zip(&*sights).filter(|(line, sight)| is_stale(line, sight));
+    let all: Vec<_> =
+        stale.map(|(line, _)| core.pool().refresh(line.policy.id, line.bucket(), Micros::ZERO)).collect();
+    if order.is_answered() && !all.is_empty() {
+        // Without an answer the last news serves.
+        let _ = tokio::time::timeout_at(until(LEVEL_AGE_MAX), futures::future::join_all(all)).await;
+        sights.clone_from_slice(&at_all(core, order));
+    }
+    let until = until(BUSY_WAIT_MAX);
+    for (line, sight) in order.lines.iter().zip(sights).filter(|(line, _)| line.is_pooled()) {
+        let is_whole = |sight: &Sight| sight.news.is_some() && (sight.prospect.is_some() || !line.slides());
+        while order.is_answered() && core.pool().is_local() && !is_whole(sight) && Instant::now() < until {
+            tokio::time::sleep(Micros::millis(1).to_duration()).await;
+            *sight = in_order(core, line, order);
+        }
+    }
+}
+
+/// Whether a replica's news is old, or tells of another lease than its store has.
+fn is_stale(line: &Line<'_>, sight: &Sight) -> bool {
+    let leased = line.stored().and_then(|got| match line.kind {
+        Kind::TokenBucket => Some(got.cap - line.shape().cap),
+        Kind::Count(..) => got.level.is_positive().then(|| got.level + got.in_use - line.share().burst),
+        _ => None,
+    });
+    let is_current =
+        |news: News| news.age <= LEVEL_AGE_MAX && leased.is_none_or(|leased| leased == news.reach.counted());
+    line.is_pooled() && sight.is_replica && !sight.news.is_some_and(is_current)
+}
+
+/// What the pool says after this call has begun. `None` if it cannot be had soon.
+pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option<Reach> {
+    core.pool().refresh(policy, bucket, Micros::ZERO).await;
+    let until = Instant::now() + BUSY_WAIT_MAX.to_duration();
+    loop {
+        let news =
+            core.pool().news(policy, bucket, Known::default()).filter(|news| news.age <= LEVEL_AGE_MAX);
+        if news.is_some() || !core.pool().is_local() || Instant::now() >= until {
+            return news.map(|news| news.reach);
+        }
+        tokio::time::sleep(Micros::millis(1).to_duration()).await;
+    }
+}
+
+/// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt denies, or
+/// that callers budget by.
+pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
+    let Some(pool) = core.pool().remote() else { return };
+    let mut all = Vec::new();
+    for line in lines.iter().filter(|line| line.is_pooled() || line.counter.is_some() && !line.is_meter()) {
+        // Only the pool knows a quota's corrections, so what is forgotten of one must be heard again.
+        let is_forgotten = pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
+        let needs_level = line.window().is_some_and(|window| is_forgotten || window.is_budget());
+        let minds_debt = line.whole_cost() <= Tokens::ZERO || line.rule != ChargeRule::Fitting;
+        let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { needs_level.then_some(BUDGET_AGE_MAX) };
+        all.extend(age_max.map(|age_max| pool.refresh(line.policy.id, line.bucket(), age_max)));
+    }
+    if !all.is_empty() {
+        Box::pin(futures::future::join_all(all)).await;
+    }
+}
+
+/// See [`Line::owed`]. `None` if no other region has a debt.
+pub fn owed(core: &Core, line: &Line<'_>) -> Option<Tokens> {
+    core.pool()
+        .debts()
+        .get(&line.bucket(), clock::now())
+        .filter(|_| line.policy.pooled)
+        .map(|debt| debt.tokens)
+}
+
+/// Tokens that the region could lease, plus those granted but not yet installed.
+pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
+    if !line.is_pooled() {
+        return Tokens::ZERO;
+    }
+    let demand = core.demand().get(line.policy.id, &line.bucket());
+    let (demand, guess) = (demand.as_deref(), demand.as_ref().map(|demand| demand.pool_level()));
+    let incoming = demand.map_or(Tokens::ZERO, BucketDemand::incoming);
+    if demand.is_some_and(BucketDemand::is_blocked) {
+        return incoming;
+    }
+    let level = recent_copy(core, line, demand).map(|copy| copy.level);
+    let level = level.or(guess).unwrap_or(line.policy.pool_capacity) - line.standing;
+    // A lowered quota leaves the pool below zero. Other regions would pay that first.
+    (if line.policy.is_sole && line.standing == Tokens::ZERO { level } else { level.or_zero() }) + incoming
+}
+
+/// Where one region serves: what a token bucket could take of a refund, outside a store that has answered at
+/// time `now` of its clock.
+pub fn room_in_sole_pool(core: &Core, line: &Line<'_>, now: Micros) -> Option<Tokens> {
+    let with_lease = line.policy.is_sole.then(|| at(core, line, now).with_lease)?;
+    Some(with_lease.map_or(Tokens::ZERO, |tokens| (line.policy.pool_capacity - tokens).or_zero()))
+}
+
+/// A young copy keeps a busy bucket off the pool's lock.
+fn recent_copy(core: &Core, line: &Line<'_>, demand: Option<&BucketDemand>) -> Option<PoolCopy> {
+    let copy = demand.and_then(|demand| demand.pool_copy_within(LEVEL_AGE_MAX, line.policy.pool_capacity));
+    copy.or_else(|| core.pool().read_level(&line.policy, line.bucket(), line.window(), demand))
+}
+
+/// How long a request may wait, if its policies allow `wait` and its caller has this `deadline`.
+pub fn time_left(wait: Micros, deadline: Option<Instant>) -> Micros {
+    let left = |deadline: Instant| Micros::from_duration(deadline.saturating_duration_since(Instant::now()));
+    deadline.map_or(wait, |deadline| wait.min(left(deadline)))
+}
+
+/// How long an optional step may take: at `most` this, and half of the time until the `deadline`. The answer
+/// needs the other half.
+pub fn time_to_spare(most: Micros, deadline: Option<Instant>) -> Micros {
+    time_left(most + most, deadline).percent(50)
+}

@@ -1,0 +1,135 @@
+//! The lines of one request, which the store takes together or not at all.
+
+use super::charge::{ChargeRule, LineCharge};
+use super::line::Line;
+use super::state::last_use::Asking;
+use quorate_quota::amount::Micros;
+use quorate_store::{ReceiptAction, ReceiptOutcome, ReceiptStep, StoreError, Taken};
+use smallvec::SmallVec;
+use thin_vec::ThinVec;
+
+pub struct Order<'a> {
+    /// In the order of the verdict's limits.
+    pub lines: Vec<Line<'a>>,
+    /// Makes the store take the lines only once.
+    pub step: Option<Box<ReceiptStep>>,
+    pub outcome: Outcome,
+    /// What the store has made of the step.
+    pub receipt: Option<ReceiptOutcome>,
+    /// The time of the store's last answer, on its clock.
+    pub now: Micros,
+    /// What the store has counted: for each line with a counter, and then for the local counts of credit.
+    pub used: ThinVec<i64>,
+    /// Keeps the fallback from the order's sliding limits, until the store has failed or the order ends.
+    pub asking: Option<Box<Asking>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The store has not been called. If no line has a limit, it need not be.
+    Unasked,
+    Admitted,
+    Denied,
+    /// Denied, and a further attempt did not reach the buckets.
+    DeniedForGood,
+    /// Each policy's `on_store_failure` decides.
+    StoreDown(StoreError),
+}
+
+impl<'a> Order<'a> {
+    pub fn of(charges: impl IntoIterator<Item = LineCharge<'a>>) -> Self {
+        let (lines, used) = (charges.into_iter().map(Line::new).collect(), ThinVec::new());
+        Self {
+            lines,
+            step: None,
+            outcome: Outcome::Unasked,
+            receipt: None,
+            now: Micros::ZERO,
+            used,
+            asking: None,
+        }
+    }
+
+    /// The lines that the store is asked about.
+    pub fn limited(&self) -> impl Iterator<Item = &Line<'a>> + Clone {
+        self.lines.iter().filter(|line| line.is_limited())
+    }
+
+    pub fn limited_mut(&mut self) -> impl Iterator<Item = &mut Line<'a>> {
+        self.lines.iter_mut().filter(|line| line.is_limited())
+    }
+
+    pub fn has_limits(&self) -> bool {
+        self.limited().next().is_some()
+    }
+
+    /// Whether the order has a limit or a meter.
+    pub fn needs_store(&self) -> bool {
+        self.lines.iter().any(|line| line.is_limited() || line.is_meter())
+    }
+
+    /// The indices of the quotas that have their credit in the next line.
+    pub fn with_credit(&self) -> SmallVec<[usize; 2]> {
+        (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(|at| at - 1).collect()
+    }
+
+    /// The store's count of the usage of the line with this index.
+    pub fn used_of(&self, index: usize) -> Option<i64> {
+        self.lines[index].counter.as_ref()?;
+        self.used.get(self.lines[..index].iter().filter(|line| line.counter.is_some()).count()).copied()
+    }
+
+    pub fn denying(&self) -> impl Iterator<Item = &Line<'a>> + Clone {
+        self.lines.iter().filter(|line| line.denies())
+    }
+
+    /// Keeps the store's answer to all lines.
+    pub fn note(&mut self, taken: Taken) {
+        debug_assert_eq!(self.limited().count(), taken.outcomes.len());
+        // Without its receipt, a settlement has changed nothing.
+        let note =
+            if taken.receipt == Some(ReceiptOutcome::Absent) { Line::note_reading } else { Line::note };
+        self.limited_mut().zip(&taken.outcomes).for_each(|(line, outcome)| note(line, Some(outcome)));
+        if !taken.used.is_empty() && taken.receipt != Some(ReceiptOutcome::Absent) {
+            self.lines.iter_mut().filter(|line| !line.is_limited()).for_each(Line::note_paid);
+        }
+        self.outcome = if taken.allowed { Outcome::Admitted } else { Outcome::Denied };
+        self.asking.iter_mut().for_each(|asking| asking.is_admitted |= taken.allowed);
+        (self.receipt, self.now, self.used) = (taken.receipt.or(self.receipt), taken.now, taken.used);
+    }
+
+    /// Whether the lines have the answer of the region's store.
+    pub fn is_answered(&self) -> bool {
+        matches!(self.outcome, Outcome::Admitted | Outcome::Denied | Outcome::DeniedForGood)
+    }
+
+    pub fn is_store_down(&self) -> bool {
+        matches!(self.outcome, Outcome::StoreDown(_))
+    }
+
+    /// Whether a receipt made the store leave the charges out.
+    pub fn is_skipped(&self) -> bool {
+        self.receipt.is_some_and(ReceiptOutcome::skips_charges)
+    }
+
+    pub fn is_settlement(&self) -> bool {
+        self.step.as_ref().is_some_and(|step| step.action == ReceiptAction::Settle)
+    }
+
+    pub fn is_report(&self) -> bool {
+        self.lines.iter().any(|line| line.rule == ChargeRule::Reported)
+    }
+
+    /// Whether a report or a settlement is complete once it is deferred. Otherwise its caller must repeat it.
+    pub fn completes_in_backlog(&self) -> bool {
+        self.lines.iter().any(|line| line.is_deferrable()) && self.is_served_without_store()
+    }
+
+    /// Whether the request passes without the store, and some of it is counted afterwards.
+    pub fn is_served_without_store(&self) -> bool {
+        let is_open =
+            |line: &Line<'_>| line.policy.policy.shadow || line.policy.policy.on_store_failure.allows();
+        let paying = || self.lines.iter().filter(|line| !line.is_idle());
+        paying().any(|line| line.is_counted_later()) && paying().filter(|line| line.is_limited()).all(is_open)
+    }
+}

@@ -1,0 +1,265 @@
+//! Receipts as callers hold them.
+//!
+//! A receipt lists the charges. The store knows only its id, and lets it settle once. A checksum ties the
+//! charges to the id. It needs no signature: a forged one could do no more than a report.
+
+use super::calls::Costs;
+use super::policy::active::ActivePolicies;
+use super::state::Core;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::matching::{CHARGES_MAX, Subject};
+use quorate_quota::policy::RegionName;
+use quorate_quota::verdict::Verdict;
+use quorate_store::{ReceiptHome, ReceiptId};
+use serde::{Deserialize, Serialize};
+
+/// The first byte of an encoded receipt.
+const VERSION: u8 = 1;
+/// The checksum travels as a first estimate under this id, which no policy has.
+const CHECKSUM_POLICY: u32 = u32::MAX - 1;
+/// An estimate's `window_start` follows it under this id, as a cost in seconds.
+const WINDOW_POLICY: u32 = u32::MAX - 2;
+/// The receipt's home ends the estimates under this id.
+const HOME_POLICY: u32 = u32::MAX - 3;
+/// An entry under this id says that the estimate before it [is credit](Estimate::is_credit).
+const CREDIT_POLICY: u32 = u32::MAX - 4;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Receipt {
+    pub(super) id: ReceiptId,
+    #[serde(skip)]
+    pub(super) home: ReceiptHome,
+    pub(super) region: RegionName,
+    /// See [`ReceiptStep::windows_at`](quorate_store::ReceiptStep::windows_at).
+    pub(super) windows_at: Micros,
+    pub(super) estimates: Vec<Estimate>,
+}
+
+/// What a request was charged at one limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Estimate {
+    pub(super) policy: u32,
+    /// The bucket's id without a window.
+    pub(super) name: BucketId,
+    /// In whole tokens.
+    pub(super) cost: i64,
+    /// The estimate came from the request's named costs, so its plain cost does not replace it.
+    pub(super) is_named: bool,
+    /// The estimate did not fit a shadow policy, so only the usage has it.
+    pub(super) is_only_counted: bool,
+    /// Credit has paid this part of a cost. The previous estimate has the quota's part.
+    #[serde(skip)]
+    pub(super) is_credit: bool,
+    /// Names a customer's window that began before `windows_at`. A restart can end it before that time too,
+    /// since it is dated to a whole second and takes a while to reach the region.
+    #[serde(skip)]
+    pub(super) window_start: Option<Micros>,
+}
+
+/// What a request really cost. An estimate stays unless this replaces it.
+#[derive(Clone, Copy, Debug)]
+pub struct ActualCosts<'a> {
+    pub cost: Option<i64>,
+    pub costs: Costs<'a>,
+}
+
+/// The result of settling a receipt.
+#[derive(Clone, Debug, Default)]
+pub struct Settlement {
+    /// False if the store has forgotten the receipt. Its estimate then stays.
+    pub is_settled: bool,
+    /// As for a report. It leaves out the limits of which only the usage has changed.
+    pub verdict: Verdict,
+    /// The names in [`ActualCosts::costs`] that no policy of the receipt charges.
+    pub unknown_costs: Vec<String>,
+}
+
+/// Why a receipt was not settled.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SettleError {
+    #[error("is no receipt; send it as the check's answer had it")]
+    Malformed,
+    #[error("the receipt is one of region `{region}`; send it there")]
+    OtherRegion { region: RegionName },
+    #[error("the receipt is settled already, with other costs; send the difference to /v1/report")]
+    OtherCosts,
+    #[error("the region cannot settle the receipt now, or does not know whether it did; send it again")]
+    Unavailable,
+}
+
+impl Receipt {
+    pub(super) fn encode(mut self) -> String {
+        let with_notes = |estimate: Estimate| {
+            let start = estimate.window_start.map(Micros::ceil_seconds);
+            [
+                Some(estimate),
+                start.map(|cost| Estimate { policy: WINDOW_POLICY, cost, ..Estimate::default() }),
+                estimate.is_credit.then(|| Estimate { policy: CREDIT_POLICY, ..Estimate::default() }),
+            ]
+        };
+        self.estimates = self.estimates.into_iter().flat_map(with_notes).flatten().collect();
+        if !self.estimates.is_empty() {
+            self.estimates.extend(self.home.customer().map(|customer| Estimate {
+                policy: HOME_POLICY,
+                name: customer.mark(BucketId([0; 16])),
+                is_named: self.home == ReceiptHome::Alone(customer),
+                ..Estimate::default()
+            }));
+            self.estimates.insert(0, self.checksum(&self.estimates));
+        }
+        URL_SAFE_NO_PAD.encode(to_bytes(&(VERSION, self)))
+    }
+
+    fn checksum(&self, estimates: &[Estimate]) -> Estimate {
+        let content = to_bytes(&(self.id, &self.region, self.windows_at, estimates));
+        let name = BucketId(short_hash(&content));
+        Estimate { policy: CHECKSUM_POLICY, name, ..Estimate::default() }
+    }
+
+    /// Removes the checksum, or returns `None` if it is wrong. A receipt of 0.3.0 has none.
+    fn verified(mut self) -> Option<Self> {
+        let Some((&first, rest)) = self.estimates.split_first() else { return Some(self) };
+        let expected = self.checksum(rest);
+        if first.policy != expected.policy && first.name != expected.name {
+            return Some(self);
+        }
+        self.estimates.remove(0);
+        (first == expected).then_some(self)
+    }
+
+    pub(super) fn decode(text: &str) -> Option<Self> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let ((version, receipt), rest): ((u8, Self), _) = postcard::take_from_bytes(&bytes).ok()?;
+        let mut receipt = receipt.verified()?;
+        for entry in std::mem::take(&mut receipt.estimates) {
+            if entry.policy == WINDOW_POLICY {
+                let start = Some(Micros::seconds(entry.cost))
+                    .filter(|start| (Micros::ZERO..=receipt.windows_at).contains(start));
+                receipt.estimates.last_mut()?.window_start = Some(start?);
+            } else if entry.policy == CREDIT_POLICY {
+                receipt.estimates.last_mut()?.is_credit = true;
+            } else if entry.policy == HOME_POLICY {
+                let home = if entry.is_named { ReceiptHome::Alone } else { ReceiptHome::Shared };
+                receipt.home = home(CustomerId::in_bucket(entry.name));
+            } else {
+                receipt.estimates.push(entry);
+            }
+        }
+        (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
+    }
+
+    pub(super) fn unknown_costs(&self, active: &ActivePolicies, costs: Costs<'_>) -> Vec<String> {
+        let known = || {
+            self.estimates
+                .iter()
+                .filter_map(|estimate| active.policy(estimate.policy)?.policy.cost.as_deref())
+        };
+        let unknown = costs.iter().filter(|(name, _)| known().all(|known| known != *name));
+        unknown.map(|(name, _)| (*name).to_owned()).collect()
+    }
+}
+
+pub(super) fn cost_of(costs: Costs<'_>, name: &str) -> Option<i64> {
+    costs.iter().find(|(of, _)| *of == name).map(|(_, cost)| *cost)
+}
+
+/// Identifies a request's content, whatever the order of its attributes and costs.
+pub(super) fn digest(
+    core: &Core,
+    subject: Option<Subject<'_>>,
+    cost: Option<i64>,
+    costs: Option<Costs<'_>>,
+) -> [u8; 16] {
+    let of = |entries: &[(&str, &str)]| core.redaction().bucket_id("", entries.iter().copied()).0;
+    let sorted = |attributes: &[(&str, &str)]| {
+        let mut attributes = attributes.to_vec();
+        attributes.sort_unstable();
+        of(&attributes)
+    };
+    let parts: Vec<[u8; 16]> = match subject {
+        Some(Subject::Attributes(attributes)) => vec![sorted(attributes)],
+        Some(Subject::Descriptors(all)) => all.iter().map(|descriptor| of(descriptor.entries)).collect(),
+        Some(Subject::Readings(all)) => all.iter().map(|reading| sorted(reading)).collect(),
+        None => Vec::new(),
+    };
+    let mut costs = costs.map(<[_]>::to_vec);
+    costs.iter_mut().for_each(|costs| costs.sort_unstable());
+    short_hash(&to_bytes(&(parts, cost, costs)))
+}
+
+fn to_bytes(value: &impl Serialize) -> Vec<u8> {
+    // Serializing to memory cannot fail.
+    postcard::to_extend(value, Vec::with_capacity(256)).unwrap_or_default()
+}
+
+fn short_hash(bytes: &[u8]) -> [u8; 16] {
+    blake3::hash(bytes).as_bytes().first_chunk().copied().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn receipt(n: u8) -> Receipt {
+        let estimate = Estimate {
+            policy: 3,
+            name: BucketId([n; 16]),
+            cost: 4_000,
+            is_named: true,
+            ..Estimate::default()
+        };
+        Receipt {
+            id: ReceiptId([n; 16]),
+            home: ReceiptHome::None,
+            region: "eu".into(),
+            windows_at: Micros(1 << 50),
+            estimates: vec![estimate; 2],
+        }
+    }
+
+    #[test]
+    fn a_receipt_keeps_the_windows_of_its_estimates() {
+        let mut with_window = receipt(1);
+        with_window.estimates[0].window_start = Some(Micros::seconds(1 << 29));
+        assert_eq!(Receipt::decode(&with_window.clone().encode()), Some(with_window));
+    }
+
+    #[test]
+    fn a_receipt_keeps_its_home_which_is_the_same_in_any_order_of_limits() {
+        let [a, b] = [1, 2].map(CustomerId);
+        for (mut customers, home) in [
+            (vec![None, None], ReceiptHome::None),
+            (vec![Some(a), Some(a)], ReceiptHome::Alone(a)),
+            (vec![None, Some(b), Some(b)], ReceiptHome::Shared(b)),
+            (vec![Some(b), Some(a), Some(a)], ReceiptHome::Shared(a)),
+        ] {
+            assert_eq!(ReceiptHome::of(customers.clone()), home);
+            customers.reverse();
+            assert_eq!(ReceiptHome::of(customers), home);
+            let with_home = Receipt { home, ..receipt(1) };
+            assert_eq!(Receipt::decode(&with_home.clone().encode()), Some(with_home));
+        }
+    }
+
+    #[test]
+    fn a_damaged_or_joined_receipt_is_refused() {
+        let [own, other] = [1, 2].map(|n| URL_SAFE_NO_PAD.decode(receipt(n).encode()).unwrap());
+        let decode = |bytes: &[u8]| Receipt::decode(&URL_SAFE_NO_PAD.encode(bytes));
+        assert_eq!(decode(&own), Some(receipt(1)));
+        for at in 0..own.len() {
+            let joined = [&own[..at], &other[at..]].concat();
+            assert!(joined == own || joined == other || decode(&joined).is_none(), "joined at {at}");
+            for bit in 0..8 {
+                let mut flipped = own.clone();
+                flipped[at] ^= 1 << bit;
+                assert_eq!(decode(&flipped), None, "bit {bit} of byte {at}");
+            }
+        }
+        let without_checksum = postcard::to_stdvec(&(VERSION, receipt(1))).unwrap();
+        assert_eq!(decode(&without_checksum), Some(receipt(1)));
+    }
+}

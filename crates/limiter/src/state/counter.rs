@@ -1,0 +1,24 @@
+//! The count of usage that a charge goes to.
+
+use bytes::Bytes;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::usage::REPORT_WITHIN;
+
+#[derive(Clone, Debug)]
+pub struct Counter {
+    pub bucket: BucketId,
+    pub window: Window,
+    pub ttl: Micros,
+    /// Empty unless the charge may start the count.
+    pub label: Bytes,
+}
+
+impl Counter {
+    /// The count of a window's `bucket`, at cluster time `now`.
+    pub fn new(bucket: BucketId, window: Window, now: Micros) -> Box<Self> {
+        let ttl = (window.end - now).or_zero() + REPORT_WITHIN;
+        Box::new(Self { bucket, window, ttl, label: Bytes::new() })
+    }
+}

@@ -1,0 +1,11 @@
+//! Decisions against the memory store, in a region without a lease loop.
+
+mod alone;
+mod debts;
+mod deferred;
+mod numbers;
+mod reasons;
+mod shadow;
+mod verdicts;
+mod wait;
+mod zero_limit;

@@ -1,0 +1,44 @@
+//! Callers' text where operators read it.
+
+/// Sanitizes callers' text for a terminal, by replacing what [`misleads`].
+#[must_use]
+pub fn printable(text: &str) -> String {
+    text.chars().map(|c| if misleads(c) { '\u{fffd}' } else { c }).collect()
+}
+
+/// Whether it is a control, invisible or bidirectional character.
+#[must_use]
+pub fn misleads(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+}
+
+/// Quotes a value for a message, truncated and escaped to one line. Hides a URL that may have a password.
+#[must_use]
+pub fn excerpt(value: &str) -> String {
+    const CHARS_MAX: usize = 40;
+    if let Some((scheme, rest)) = value.split_once("://")
+        && (rest.contains('@') || rest.contains("Password="))
+    {
+        return excerpt(&format!("{scheme}://…"));
+    }
+    let mut short: String = value.chars().take(CHARS_MAX).flat_map(char::escape_debug).collect();
+    if value.chars().nth(CHARS_MAX).is_some() {
+        short.push('…');
+    }
+    format!("`{short}`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_are_replaced() {
+        assert_eq!(
+            printable("tenant=\x1b[2J\x07evil\u{202e}txt"),
+            "tenant=\u{fffd}[2J\u{fffd}evil\u{fffd}txt"
+        );
+        assert_eq!(printable("tenant=Zoë 42"), "tenant=Zoë 42");
+    }
+}

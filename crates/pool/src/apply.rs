@@ -1,0 +1,210 @@
+//! Applies a log entry: checks its stamp, dispatches its operations, and does a bounded amount of cleanup.
+
+mod changes;
+mod corrections;
+mod customers;
+mod datasets;
+mod former_terms;
+mod gaps;
+mod gateways;
+mod give_back;
+mod leases;
+mod set_back;
+mod slots;
+mod standing;
+mod subscriptions;
+
+use super::Pool;
+use super::compression;
+use super::customers::Direction;
+use super::entry::{
+    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, FoundWithWitnesses, Keeping, Op, PolicyOutcome,
+    ResetRefusal, WindowLeaseRequest,
+};
+use super::members::MemberPhase;
+use super::usage::USAGE_ROWS_MAX;
+use quorate_bugs::{Bug, planted};
+
+/// The most operations applied from one entry. The pool ignores the rest, and their proposers retry.
+pub const APPLIED_OPS_MAX: usize = 16_384;
+
+/// Each entry examines this many buckets for eviction, plus one for each of its operations.
+const EVICT_STEP: usize = 16;
+
+impl Pool {
+    /// Applies one committed log entry of Raft term `term`. Nothing else changes a running cluster's state.
+    pub fn apply(&mut self, term: u64, entry: &Entry) -> Applied {
+        let mut applied = Applied::default();
+        if std::mem::replace(&mut self.cluster.term, term) != term {
+            self.cluster.lead.forget_reports();
+        }
+        let stale = entry.stamp.term != term;
+        if stale && !planted(Bug::StaleStampAccepted) && !planted(Bug::StaleStampOpsApplied) {
+            // The node stamped this entry in an earlier term, so the stamp may be ahead of this term's clock.
+            // A lease needs a valid start time, so the region must retry.
+            applied.refused = true;
+            return applied;
+        }
+        let previous_time = self.cluster.raft_time;
+        if !(stale && planted(Bug::StaleStampOpsApplied)) {
+            self.cluster.raft_time = self.cluster.raft_time.max(entry.stamp.raft_time);
+        }
+        let elapsed = self.cluster.raft_time - previous_time;
+        self.cluster.liveness.lapse(self.cluster.raft_time);
+        self.settle(&mut applied);
+        let mut rows_max = USAGE_ROWS_MAX;
+        for op in entry.ops.iter().take(APPLIED_OPS_MAX) {
+            self.apply_op(self.without_future(op).as_ref().unwrap_or(op), rows_max, &mut applied);
+            rows_max = match op {
+                Op::LimitUsage(rows) => usize::try_from(*rows).unwrap_or(usize::MAX),
+                _ => USAGE_ROWS_MAX,
+            };
+        }
+        if self.cluster.feature_level() >= ChangeNote::FEATURE_LEVEL {
+            self.trail.start(self.limits.policies.version());
+        }
+        self.cluster.clocks.advance(&self.cluster.members, self.cluster.raft_time);
+        let step = EVICT_STEP.saturating_add(entry.ops.len().min(APPLIED_OPS_MAX));
+        let due = self.ledgers.evictions_due(&self.cluster, elapsed);
+        self.ledgers.evict(&mut self.limits, &self.cluster, step.max(due));
+        self.sweep_standing(elapsed);
+        self.limits.loans.sweep(step, self.cluster.raft_time);
+        self.limits.former_ttls.sweep(self.cluster.raft_time);
+        applied
+    }
+
+    fn apply_op(&mut self, op: &Op, rows_max: usize, applied: &mut Applied) {
+        if op.declares_level() {
+            self.raise_level_for(op, applied);
+        }
+        match op {
+            Op::Found { regions, policies } => {
+                applied.policies = self.found(regions, &[], policies).or(applied.policies);
+                self.raise_level_for(op, applied);
+            }
+            Op::FoundWithWitnesses(FoundWithWitnesses { members, witnesses, policies }) => {
+                applied.policies = self.found(members, witnesses, policies).or(applied.policies);
+                self.raise_level_for(op, applied);
+            }
+            Op::RaiseFeatureLevel(level) => self.declare_feature_level(*level, applied),
+            Op::AddWitness(add) => applied.policies = Some(self.add_witness(add)),
+            Op::RenewLiveness(renewal) => self.renew_liveness(renewal),
+            Op::RequestTokens(request, terms) => self.request_rate(request, **terms, applied),
+            Op::RequestRate(request) => {
+                self.request_without_incarnation(request, (Keeping::default(), None), applied)
+            }
+            Op::RequestKept(request, keeping) => {
+                self.request_without_incarnation(request, (**keeping, None), applied)
+            }
+            Op::RequestTurn(request, turn) => {
+                self.request_without_incarnation(request, (turn.0, Some(turn.1)), applied)
+            }
+            Op::RequestSlots(request) => self.request_slots(request, applied),
+            Op::AckKept(ack) => self.ack_kept(ack),
+            Op::OpenWindow(open) => self.open_short_window(open),
+            Op::RequestLease(request) => self.request_timed(request, None, applied),
+            // Allotments replace window leases once all members support them.
+            Op::RequestWindowLease(_) if self.cluster.allots_quotas() => {}
+            Op::RequestWindowLease(WindowLeaseRequest { start, request }) => {
+                self.request_timed(request, Some(*start), applied)
+            }
+            Op::RequestAllotment(request) => self.request_allotment(request, applied),
+            Op::NameDataset(name) => self.name_dataset(name, None),
+            Op::NameDatasetAfterStop(name, epoch) => self.name_dataset(name, Some(*epoch)),
+            Op::DescribeDataset(describe) => self.describe_dataset(describe),
+            Op::OfferDataset(offer) => self.cluster.offer_dataset(offer),
+            Op::TakeOver(take_over) => self.cluster.take_over(take_over, applied),
+            Op::GiveBack(give) => applied.policies = Some(self.give_back(give, applied)),
+            Op::Recounted(recounted) => self.note_recount(*recounted),
+            Op::NoteOrder(order) if self.trail.has_reset(order) => {}
+            Op::NoteOrder(order) => self.trail.add_reset(self.ledgers.resets.next_number(), order),
+            Op::ReportClock(report) => self.report_clock(report),
+            Op::ReportSteadyClock(report, set_backs) => self.report_steady_clock(report, *set_backs),
+            Op::SetBack(set_back) => applied.policies = Some(self.set_back(set_back, applied)),
+            Op::LendReserve(lend) => {
+                self.lend_reserve(lend);
+                self.request_timed(&lend.request, None, applied);
+            }
+            Op::Join(op) => self.cluster.join(op, applied),
+            Op::SetPolicies(set) => self.change_policies(set, &ChangeNote::default(), applied),
+            Op::ChangePolicies(set, note) => self.change_policies(set, note, applied),
+            Op::FollowGateway(follow) => self.follow_gateway(follow, applied),
+            Op::Compressed(bytes) => match compression::expand(bytes) {
+                Some(op) => self.apply_op(&op, rows_max, applied),
+                None => applied.policies = Some(PolicyOutcome::Refused),
+            },
+            Op::NoteReset(note) => {
+                if let Some(PolicyOutcome::Reset(number)) = applied.policies {
+                    self.trail.add_reset(number, note);
+                }
+            }
+            Op::Ack(ack) => self.ack(ack, applied),
+            Op::AckAt(ack, reached) => {
+                if self.limits.policies.awaits(ack.region, ack.version) {
+                    self.cluster.lead.note_ack(*reached);
+                }
+                self.ack(ack, applied);
+            }
+            Op::AddRegion(add) => applied.policies = Some(self.add_region(add, applied)),
+            Op::RemoveRegion(remove) => applied.policies = Some(self.remove_region(remove, applied)),
+            Op::ResetBucket(reset) => {
+                applied.policies = Some(reset_outcome(self.reset_bucket(reset, applied)))
+            }
+            Op::SetCustomers(set) => {
+                let outcome = self.set_customers(set);
+                if outcome.is_ok() {
+                    self.pool_for_slow_limits(&set.changes, applied);
+                }
+                applied.note_customers(outcome);
+            }
+            Op::TopUp(top_up) => applied.note_customers(self.top_up(top_up, Direction::Add)),
+            Op::TakeBack(top_up) => applied.note_customers(self.top_up(top_up, Direction::TakeBack)),
+            Op::Restart(restart) => applied.note_customers(self.restart(restart)),
+            Op::Resize(all) => {
+                all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())
+            }
+            Op::LimitUsage(_) => {}
+            Op::ReportUsage(report) => self.report_usage(report, None, rows_max),
+            Op::ReportFormerUsage(report, data) => self.report_usage(report, Some(*data), rows_max),
+            Op::ReportGap(report) => self.report_gap(report, rows_max),
+            Op::ReportGaps(report) => self.report_gaps(report),
+            Op::EndGaps(region) => self.end_gaps(region),
+            Op::TakeReset(take) => self.take_reset(take, applied),
+            Op::SetBucket(set) => applied.policies = Some(reset_outcome(self.set_bucket(set, applied))),
+        }
+    }
+
+    fn report_clock(&mut self, report: &ClockReport) {
+        if self.cluster.members.phase(report.region) == MemberPhase::Active && self.set_backs.count() == 0 {
+            self.read_clock(report);
+            self.drop_ended();
+        }
+    }
+
+    fn read_clock(&mut self, report: &ClockReport) {
+        self.cluster.clocks.read(report.region, report.wall_clock, self.cluster.raft_time);
+        if self.cluster.leases_stay() {
+            self.cluster.lead.note_report(report.region);
+        }
+        self.cluster.clocks.advance(&self.cluster.members, self.cluster.raft_time);
+    }
+
+    fn drop_ended(&mut self) {
+        if let Some(now) = self.cluster.now() {
+            self.limits.drop_ended(&self.cluster, self.set_backs.certain(now, self.cluster.raft_time));
+            self.drop_retired();
+        }
+        self.tidy_usage();
+    }
+}
+
+impl Applied {
+    fn note_customers(&mut self, outcome: Result<u64, CustomerRefusal>) {
+        self.acknowledged |= outcome.is_ok();
+        self.policies = Some(PolicyOutcome::Customers(outcome));
+    }
+}
+
+fn reset_outcome(outcome: Result<u64, ResetRefusal>) -> PolicyOutcome {
+    outcome.map_or_else(PolicyOutcome::NotReset, PolicyOutcome::Reset)
+}

@@ -1,0 +1,267 @@
+//! The customers, and what keeps their table small, consistent and accountable.
+
+use super::entry::{ChangeNote, CustomerRefusal, Restart, TopUp};
+use super::trail;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{Adjustment, Book, Change, Customer, CustomerId, Keeper, SharedMap, Terms};
+use quorate_quota::matching::bucket_id;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+/// The most customers of a cluster.
+pub const CUSTOMERS_MAX: usize = 2_000_000;
+/// The most top-ups and restarts whose ids are remembered.
+pub const TOP_UPS_MAX: usize = 1_000_000;
+/// The most buckets with the quota of a limit override.
+pub const OVERRIDES_MAX: usize = 1_000_000;
+/// A top-up's id is remembered until its window ends or for [`LONGEST_WINDOW`], and for this long after.
+const TOP_UP_MEMORY: Micros = Micros::seconds(40 * 86_400);
+const LONGEST_WINDOW: Micros = Micros::seconds(366 * 86_400);
+/// The most changes in the audit trail.
+const EVENTS_KEPT: usize = 1_000;
+/// An adjustment outlasts its window by this.
+const ADJUSTMENT_MEMORY: Micros = Micros::seconds(60);
+/// The most entries that one sweep drops.
+const SWEEP_STEP: usize = 4_096;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Customers {
+    book: Book,
+    /// How many customers have each plan.
+    subscribers: BTreeMap<Arc<str>, u64>,
+    /// How many have windows of their own.
+    anchored: u64,
+    /// Counts the changes that may have lowered a limit.
+    reductions: u64,
+    /// The amount of each top-up, by a hash of its bucket and id: see [`Direction::signed`]. A restart has 0.
+    top_ups: SharedMap<BucketId, u64>,
+    /// What to drop, and from which cluster time.
+    expiring: SharedMap<(Micros, Expiring), ()>,
+    events: VecDeque<Arc<CustomerEvent>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Expiring {
+    Bridges(CustomerId),
+    TopUp(BucketId),
+    Adjustment(BucketId),
+}
+
+/// An entry of the audit trail.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CustomerEvent {
+    /// The book's revision after it.
+    pub revision: u64,
+    /// The first of the customers that changed together, and their number.
+    pub customer: String,
+    pub count: u64,
+    pub change: CustomerEventKind,
+    pub note: ChangeNote,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CustomerEventKind {
+    Set(Terms),
+    Removed,
+    TopUp { policy: Arc<str>, amount: u64, id: String },
+    TakenBack { policy: Arc<str>, amount: u64, id: String },
+    Restarted { id: String },
+}
+
+/// What a [`TopUp`] does with its amount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    Add,
+    TakeBack,
+}
+
+impl Direction {
+    /// In two's complement. No top-up is large enough to be mistaken for a negative one.
+    fn signed(self, amount: u64) -> u64 {
+        match self {
+            Self::Add => amount,
+            Self::TakeBack => amount.wrapping_neg(),
+        }
+    }
+}
+
+impl Customers {
+    pub(super) fn book(&self) -> &Book {
+        &self.book
+    }
+
+    pub(super) fn reductions(&self) -> u64 {
+        self.reductions
+    }
+
+    /// Each plan that customers have, with their number.
+    pub(super) fn subscribers(&self) -> &BTreeMap<Arc<str>, u64> {
+        &self.subscribers
+    }
+
+    pub(super) fn has_anchors(&self) -> bool {
+        self.anchored > 0
+    }
+
+    /// Newest first.
+    pub(super) fn events(&self) -> impl Iterator<Item = &CustomerEvent> {
+        self.events.iter().rev().map(|event| &**event)
+    }
+
+    /// Adds what has just changed for `count` customers to the audit trail.
+    pub(super) fn record(&mut self, first: &str, count: u64, change: CustomerEventKind, note: &ChangeNote) {
+        let (revision, customer, note) = (self.book.revision(), first.to_owned(), trail::bounded(note));
+        self.events.push_back(Arc::new(CustomerEvent { revision, customer, count, change, note }));
+        if self.events.len() > EVENTS_KEPT {
+            self.events.pop_front();
+        }
+    }
+
+    pub(super) fn note_reduction(&mut self) {
+        self.reductions = self.reductions.saturating_add(1);
+    }
+
+    /// Replaces the customer's entry, or drops it if it says nothing.
+    pub(super) fn put(&mut self, customer: Customer) {
+        let id = CustomerId::of(&customer.name);
+        if let Some(before) = self.book.get(id).cloned() {
+            self.count(&before, -1);
+        }
+        self.count(&customer, 1);
+        let bridged_until = customer.bridged_until();
+        if let Some(until) = bridged_until {
+            self.expiring.insert_cow((until, Expiring::Bridges(id)), ());
+        }
+        match (&customer.terms, bridged_until) {
+            (None, None) => self.book.change(Change::Customer(id, None)),
+            _ => self.book.put(customer),
+        }
+    }
+
+    fn count(&mut self, customer: &Customer, more: i64) {
+        if let Some(until) = customer.bridged_until().filter(|_| more < 0) {
+            self.expiring.remove_cow(&(until, Expiring::Bridges(CustomerId::of(&customer.name))));
+        }
+        if customer.has_own_windows() {
+            self.anchored = self.anchored.saturating_add_signed(more);
+        }
+        if let Some(plan) = customer.terms.as_ref().and_then(|terms| terms.plan.as_ref()) {
+            let count = self.subscribers.entry(Arc::clone(plan)).or_default();
+            *count = count.saturating_add_signed(more);
+            if *count == 0 {
+                self.subscribers.remove(plan);
+            }
+        }
+    }
+
+    pub(super) fn keep_credit(&mut self, policy: &Arc<str>, keeper: Keeper, credit: u64) {
+        self.book.change(Change::Credit(Arc::clone(policy), keeper, credit));
+    }
+
+    /// Whether this top-up has been made before.
+    pub(super) fn has_added(&self, top_up: &TopUp, direction: Direction) -> Result<bool, CustomerRefusal> {
+        self.remembers(receipt(top_up), direction.signed(top_up.amount))
+    }
+
+    pub(super) fn has_restarted(&self, restart: &Restart) -> Result<bool, CustomerRefusal> {
+        self.remembers(restart_receipt(restart), 0)
+    }
+
+    fn remembers(&self, receipt: BucketId, amount: u64) -> Result<bool, CustomerRefusal> {
+        match self.top_ups.get(&receipt).filter(|_| !planted(Bug::TopUpRepeated)) {
+            Some(known) if *known == amount => Ok(true),
+            Some(_) => Err(CustomerRefusal::OtherAmount),
+            None if self.top_ups.len() >= TOP_UPS_MAX => Err(CustomerRefusal::TooManyTopUps),
+            None => Ok(false),
+        }
+    }
+
+    fn remember(&mut self, receipt: BucketId, amount: u64, window_end: Micros) {
+        self.top_ups.insert_cow(receipt, amount);
+        self.expiring.insert_cow((window_end + TOP_UP_MEMORY, Expiring::TopUp(receipt)), ());
+    }
+
+    /// Applies a top-up to the `bucket` of this `window`, at cluster time `now`.
+    pub(super) fn add(
+        &mut self,
+        (top_up, direction): (&TopUp, Direction),
+        (bucket, window): (BucketId, Window),
+        now: Micros,
+    ) {
+        self.remember(receipt(top_up), direction.signed(top_up.amount), window.end.min(now + LONGEST_WINDOW));
+        let before = self.book.adjustment(bucket);
+        let added = match direction {
+            Direction::Add => before.added.saturating_add(top_up.amount),
+            Direction::TakeBack => {
+                self.note_reduction();
+                before.added.saturating_sub(top_up.amount)
+            }
+        };
+        self.adjust(bucket, window, Adjustment { added, ..before });
+    }
+
+    /// Stores the customer as it is after a restart at cluster time `now`.
+    pub(super) fn restart(&mut self, restart: &Restart, restarted: Customer, now: Micros) {
+        self.remember(restart_receipt(restart), 0, now + LONGEST_WINDOW);
+        self.put(restarted);
+    }
+
+    pub(super) fn adjust(&mut self, bucket: BucketId, window: Window, adjustment: Adjustment) {
+        self.expiring.insert_cow((window.end + ADJUSTMENT_MEMORY, Expiring::Adjustment(bucket)), ());
+        self.book.change(Change::Bucket(bucket, Some(adjustment)));
+    }
+
+    /// See [`Customer::set_back`].
+    pub(super) fn set_back(&mut self, now: Micros) {
+        let bridged = self.expiring.into_iter().filter_map(|((_, expiring), ())| match expiring {
+            Expiring::Bridges(id) => self.book.get(*id)?.set_back(now),
+            Expiring::TopUp(_) | Expiring::Adjustment(_) => None,
+        });
+        for customer in bridged.collect::<Vec<_>>() {
+            self.put(customer);
+        }
+    }
+
+    /// Drops some of what has expired by cluster time `now`. That changes no quota and no window.
+    pub(super) fn sweep(&mut self, now: Micros) {
+        let expired = self.expiring.into_iter().map(|(key, ())| *key).take_while(|(at, _)| *at <= now);
+        for key in expired.take(SWEEP_STEP).collect::<Vec<_>>() {
+            self.expiring.remove_cow(&key);
+            match key.1 {
+                Expiring::TopUp(receipt) => drop(self.top_ups.remove_cow(&receipt)),
+                Expiring::Adjustment(bucket) => self.book.change(Change::Bucket(bucket, None)),
+                Expiring::Bridges(id) => {
+                    let Some(customer) = self.book.get(id) else { continue };
+                    self.put(customer.changed(customer.terms.clone(), std::iter::empty(), now));
+                }
+            }
+        }
+    }
+}
+
+fn receipt(top_up: &TopUp) -> BucketId {
+    bucket_id("top-up", [(&*top_up.name.to_string(), &*top_up.id)])
+}
+
+fn restart_receipt(restart: &Restart) -> BucketId {
+    bucket_id("restart", [(&*restart.customer, &*restart.id)])
+}
+
+/// From snapshot format 11 on, the customers are followed by the starting credits that they keep.
+pub(super) mod with_credits {
+    use super::Customers;
+    use serde::{Deserialize, Deserializer, Serialize as _, Serializer};
+
+    pub fn serialize<S: Serializer>(customers: &Customers, output: S) -> Result<S::Ok, S::Error> {
+        (customers, customers.book.credits()).serialize(output)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Customers, D::Error> {
+        let (customers, credits): (Customers, _) = Deserialize::deserialize(input)?;
+        Ok(Customers { book: customers.book.with_credits(credits), ..customers })
+    }
+}

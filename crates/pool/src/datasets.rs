@@ -1,0 +1,59 @@
+//! Tracks data loss in the regions' stores, which decides whether leases and allotments survive a new epoch.
+
+use super::entry::{Gaps, NameDataset, RegionId};
+use quorate_bugs::{Bug, planted};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The identity of the data in each region's store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Datasets(BTreeMap<RegionId, NamedDataset>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct NamedDataset {
+    data: u64,
+    /// The region's first epoch with this data.
+    first_epoch: u64,
+    /// The latest epoch in which the region confirmed this data.
+    last_epoch: u64,
+}
+
+impl Datasets {
+    /// Records a region's report, if it carries the nonce of the region's current epoch. Returns whether the
+    /// store has other data than before.
+    pub(super) fn note(&mut self, report: &NameDataset, (epoch, nonce): (u64, u64)) -> bool {
+        if nonce != report.nonce || epoch == 0 {
+            return false;
+        }
+        let new = NamedDataset { data: report.data, first_epoch: epoch, last_epoch: epoch };
+        let identity = self.0.entry(report.region).or_insert(new);
+        let is_same = identity.data == report.data || planted(Bug::AllotmentBackAfterLoss);
+        *identity = if is_same { NamedDataset { last_epoch: epoch, ..*identity } } else { new };
+        !is_same
+    }
+
+    /// The first epoch in which the store had the data that it has in `epoch`. `None` until the region
+    /// reports in `epoch`.
+    pub(super) fn first_epoch_with_data(&self, region: RegionId, epoch: u64) -> Option<u64> {
+        self.0
+            .get(&region)
+            .filter(|identity| identity.last_epoch == epoch || planted(Bug::TwoSessions))
+            .map(|identity| identity.first_epoch)
+    }
+
+    /// The first epoch with the data that the region has named last.
+    pub(super) fn first_epoch(&self, region: RegionId) -> Option<u64> {
+        self.0.get(&region).map(|identity| identity.first_epoch)
+    }
+
+    pub(super) fn data(&self, region: RegionId) -> Option<u64> {
+        self.0.get(&region).map(|identity| identity.data)
+    }
+}
+
+/// What the regions have said about their data. Each note names the dataset that it is about.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct DatasetNotes {
+    pub(super) gaps: BTreeMap<RegionId, (u64, Gaps)>,
+    pub(super) offers: BTreeMap<RegionId, u64>,
+}

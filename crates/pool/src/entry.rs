@@ -1,0 +1,719 @@
+//! The entries of the replicated log and their results. They are stored and sent between regions, so only
+//! append fields and variants.
+
+mod customers;
+mod gaps;
+mod recovery;
+
+pub use super::legacy::loans::LendReserve;
+pub use customers::{
+    CustomerChange, CustomerRefusal, Resize, Restart, SetCustomers, TopUp, UsageCount, UsageReport,
+};
+pub use gaps::{GapReport, ReplicaFate};
+pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
+
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::bucket::{BucketId, Forecast, Incarnation, Part};
+use quorate_quota::policy::{Policy, RegionName};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// An index into the list of all current and former members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct RegionId(pub u16);
+
+/// A reading of the leader's [`RaftClock`](super::RaftClock), taken after the entry's last operation arrived.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stamp {
+    /// The term in which the leader made the stamp. The stamp is valid only in an entry of that term.
+    pub term: u64,
+    pub raft_time: Micros,
+}
+
+/// One log entry: a batch of operations under one stamp.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    pub stamp: Stamp,
+    /// An entry without operations only advances Raft time.
+    pub ops: Vec<Op>,
+}
+
+impl Entry {
+    /// Whether a member may apply it only once a restart would apply it again, even without a majority. A
+    /// region that went back to a customer's former anchor would give it a second window.
+    /// An [`AckKept`] needs it too.
+    #[must_use]
+    pub fn is_irrevocable(&self) -> bool {
+        self.ops.iter().any(|op| matches!(op, Op::SetCustomers(_) | Op::Restart(_) | Op::AckKept(_)))
+            && !planted(Bug::CustomersForgotten)
+    }
+}
+
+/// One operation on the pool.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Op {
+    /// Founds the cluster. Ignored once it has members.
+    Found {
+        /// In the order of their [`RegionId`]s.
+        regions: Vec<RegionName>,
+        /// Version 1 of the policies.
+        policies: Vec<Policy>,
+    },
+    /// A region requests, renews or returns a timed lease: of permits, or below [`LEASES_STAY`] of a token
+    /// bucket.
+    RequestLease(LeaseRequest),
+    /// A region begins a new epoch.
+    Join(Join),
+    /// Replaces all policies atomically.
+    SetPolicies(SetPolicies),
+    /// A region acknowledges a policy version.
+    Ack(Ack),
+    /// Adds a region to the cluster.
+    AddRegion(AddRegion),
+    /// Removes a region or witness from the cluster.
+    RemoveRegion(RemoveRegion),
+    /// An operator refills a token bucket. Only earlier releases propose it.
+    ResetBucket(ResetBucket),
+    /// A region takes its part of a reset.
+    TakeReset(TakeReset),
+    /// A region requests, renews or returns a lease on a quota. Ignored once the pool allots quotas.
+    RequestWindowLease(WindowLeaseRequest),
+    /// A member reports its wall clock.
+    ReportClock(ClockReport),
+    /// Declares that all members support this feature level (see [`FEATURE_LEVEL`]).
+    RaiseFeatureLevel(u32),
+    /// Founds a cluster that has witnesses.
+    FoundWithWitnesses(FoundWithWitnesses),
+    /// Adds a witness to the cluster.
+    AddWitness(AddRegion),
+    /// A region of 0.2.0 lends idle reserve along with a lease request.
+    LendReserve(LendReserve),
+    /// A region identifies its store's data.
+    NameDataset(NameDataset),
+    /// A region requests or returns tokens of a quota.
+    RequestAllotment(WindowLeaseRequest),
+    /// An operator sets how many tokens a bucket has left.
+    SetBucket(SetBucket),
+    /// Replaces all policies atomically, and notes who did so and why.
+    ChangePolicies(SetPolicies, Box<ChangeNote>),
+    /// Adds the reset or correction just before it in the entry to the audit trail.
+    NoteReset(Box<ResetNote>),
+    /// A region states its gateways' configuration.
+    FollowGateway(Box<FollowGateway>),
+    /// A large [`Self::ChangePolicies`] or [`Self::FollowGateway`], encoded and compressed with DEFLATE.
+    Compressed(Vec<u8>),
+    /// A region renews its liveness, and with it all its leases of token buckets.
+    RenewLiveness(RenewLiveness),
+    /// A [`Self::RequestTokens`] below [`NAMES_INCARNATIONS`], without a kept part or a turn.
+    RequestRate(RateRequest),
+    /// Precedes every other operation on a window of a short quota.
+    OpenWindow(OpenWindow),
+    /// A [`Self::Ack`] with the latest cluster time that the region has reached by its own reckoning.
+    AckAt(Ack, Micros),
+    /// Adds, changes or removes customers, all or none.
+    SetCustomers(Box<SetCustomers>),
+    /// Raises the quota of one window's bucket.
+    TopUp(Box<TopUp>),
+    /// A region states what it has counted.
+    ReportUsage(Box<UsageReport>),
+    /// Sets the quotas of buckets whose policies take overrides.
+    Resize(Vec<Resize>),
+    /// A region says which windows its store knows nothing about.
+    DescribeDataset(DescribeDataset),
+    /// A member lets its standby take over by itself.
+    OfferDataset(OfferDataset),
+    /// A standby begins a new epoch on that offer.
+    TakeOver(TakeOver),
+    /// Gives back what quotas withhold, for an operator or by their policy.
+    GiveBack(Box<GiveBack>),
+    /// A region has reported its usage again, after a restore.
+    Recounted(Recounted),
+    /// A [`Self::RequestRate`] for a lease with a kept part.
+    RequestKept(RateRequest, Box<Keeping>),
+    /// Adds an operator's order to one region to the audit trail.
+    NoteOrder(Box<ResetNote>),
+    /// Lowers the top-ups of one window's bucket by this amount.
+    TakeBack(Box<TopUp>),
+    /// Ends a customer's running calendar windows, and anchors new ones now.
+    Restart(Box<Restart>),
+    /// A region takes, resizes or returns its lease of a sliding limit.
+    RequestSlots(Box<SlotRequest>),
+    /// A [`Self::RequestKept`] of a region that takes turns.
+    RequestTurn(RateRequest, Box<(Keeping, Booking)>),
+    /// A region goes by the reduced kept parts of its standing allotments.
+    AckKept(AckKept),
+    /// A region takes, resizes or returns its lease of a token bucket.
+    RequestTokens(RateRequest, Box<RateTerms>),
+    /// A [`Self::ReportUsage`] about this dataset, which the region has lost, from a copy.
+    ReportFormerUsage(Box<UsageReport>, u64),
+    /// A [`Self::ReportUsage`] of a region whose member may have lost a part of a backlog.
+    ReportGap(Box<UsageReport>),
+    /// A [`Self::NameDataset`] of a region that had reported all its usage when it stopped, in this epoch.
+    NameDatasetAfterStop(NameDataset, u64),
+    /// A region tells what has become of its replicas' usage, or of that in lost data.
+    ReportGaps(Box<GapReport>),
+    /// An operator ends the gaps of this region that have no end.
+    EndGaps(RegionName),
+    /// A [`Self::ReportClock`] of a member that knows of so many set-backs. The pool doubts its jumps.
+    ReportSteadyClock(ClockReport, u64),
+    /// An operator sets cluster time back.
+    SetBack(Box<SetBack>),
+    /// The most rows of usage, for the report just after it in the entry.
+    LimitUsage(u32),
+}
+
+impl Op {
+    /// Whether it reports its result in [`Applied::policies`], which has room for one in each entry.
+    #[must_use]
+    pub fn has_outcome(&self) -> bool {
+        matches!(
+            self,
+            Self::Found { .. }
+                | Self::FoundWithWitnesses(_)
+                | Self::AddWitness(_)
+                | Self::SetPolicies(_)
+                | Self::FollowGateway(_)
+                | Self::Compressed(_)
+                | Self::ChangePolicies(..)
+                | Self::AddRegion(_)
+                | Self::RemoveRegion(_)
+                | Self::ResetBucket(_)
+                | Self::SetBucket(_)
+                | Self::SetCustomers(_)
+                | Self::TopUp(_)
+                | Self::TakeBack(_)
+                | Self::Restart(_)
+                | Self::GiveBack(_)
+                | Self::SetBack(_)
+        )
+    }
+
+    #[must_use]
+    pub fn as_rate_request(&self) -> Option<&RateRequest> {
+        match self {
+            Self::RequestTokens(request, _)
+            | Self::RequestRate(request)
+            | Self::RequestKept(request, _)
+            | Self::RequestTurn(request, _) => Some(request),
+            _ => None,
+        }
+    }
+}
+
+/// The highest feature level that this build supports. A region proposes an operation only when all members
+/// support its feature level.
+///
+/// When you extend [`Op`] or a type inside it, including policies, raise this and update `levels.rs`.
+pub const FEATURE_LEVEL: u32 = 9;
+
+/// The feature level of the previous release. A node takes no calls or answers from a peer below it, and a
+/// region leases only once the log has reached it. It equals [`FEATURE_LEVEL`] until a release adds an
+/// operation.
+pub const PEER_LEVEL_MIN: u32 = 9;
+
+/// From this feature level on, leases stay, nobody lends reserve, and a default reserve holds a token.
+pub const LEASES_STAY: u32 = 6;
+
+/// From this feature level on, customers restart, top-ups are taken back, and starting credits stay.
+pub(super) const SUBSCRIPTIONS: u32 = 7;
+
+/// From this feature level on, policies choose what a partition costs them.
+pub const SERVES_THROUGH_FAULTS: u32 = 7;
+
+/// From this feature level on, regions take turns with a token bucket that is too small to divide.
+pub(super) const TAKES_TURNS: u32 = 7;
+
+/// From this feature level on, a lease record has its region's balance, which follows the quota's size.
+pub(super) const KEEPS_BALANCES: u32 = 7;
+
+/// From this feature level on, a window keeps the layout that it began with.
+pub(super) const SCHEDULES_LAYOUTS: u32 = 7;
+
+/// From this feature level on, regions lease the slots of sliding limits.
+pub(super) const LEASES_SLOTS: u32 = 7;
+
+/// From this feature level on, an ended row of usage keeps its plan.
+pub(super) const KEEPS_FORMER_TERMS: u32 = 8;
+
+/// From this feature level on, a lease request names the incarnation of the lease whose tokens it returns.
+pub const NAMES_INCARNATIONS: u32 = 8;
+
+/// From this feature level on, the pool tells what it has granted since a correction from what that includes.
+pub(super) const ORDERS_CORRECTIONS: u32 = 8;
+
+/// From this feature level on, short windows get lost allotments back, and a correction takes a lost
+/// overdraft for no debt. A loss can be given back even if it is told late, or only larger limits feel it.
+pub const RECOVERS_LOSSES: u32 = 8;
+
+/// From this feature level on, the regions of a short quota share what may be kept. Before, the first has it.
+pub(super) const SHARES_KEPT_PARTS: u32 = 8;
+
+/// From this feature level on, operators give back what a token bucket lacks since its shares have moved.
+pub(super) const REFILLS_MOVED_SHARES: u32 = 8;
+
+/// From this feature level on, regions report gaps in their usage, and what they have saved of lost data.
+pub(super) const REPORTS_GAPS: u32 = 8;
+
+/// From this feature level on, a token bucket's record tells that requests have waited for it, and that its
+/// region has lost a lease. A record of permits tells how many of them are spare.
+pub const EXPLAINS_LACKS: u32 = 8;
+
+/// From this feature level on, a refund pays another region's debt.
+pub(super) const REFUNDS_PAY_DEBTS: u32 = 8;
+
+/// From this feature level on, a region in debt gets less than one request too, if it asks for nothing else.
+pub(super) const PAYS_DEBTS_IN_PARTS: u32 = 8;
+
+/// From this feature level on, customers get their new shares when their own policy has settled.
+pub(super) const SETTLES_LAYOUTS_APART: u32 = 8;
+
+/// From this feature level on, a ledger stays for as long as it is fuller than a new one.
+pub(super) const KEEPS_FULLER_LEDGERS: u32 = 8;
+
+/// From this feature level on, `max_overshoot` has a default.
+pub const OVERSHOOTS_BY_DEFAULT: u32 = 8;
+
+/// The feature level from which one region counts like a plain counter, and permits can be `approximate`.
+pub const COUNTS_EXACTLY: u32 = 9;
+
+/// From this feature level on, the pool counts a correction's slots before their region has occupied them.
+pub(super) const COUNTS_CORRECTED_SLOTS: u32 = 9;
+
+/// From this feature level on, a region that books a turn twice has one, and keeps its place.
+pub(super) const BOOKS_ONCE: u32 = 9;
+
+/// From this feature level on, the caps on usage and ledgers can be raised, and spare registered customers.
+pub const KEEPS_ROOM: u32 = 9;
+
+/// Founds a cluster that has witnesses. Ignored once the cluster has members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundWithWitnesses {
+    /// In the order of their [`RegionId`]s.
+    pub members: Vec<RegionName>,
+    /// The members that only vote. At least one member must serve callers.
+    pub witnesses: Vec<RegionName>,
+    /// Version 1 of the policies.
+    pub policies: Vec<Policy>,
+}
+
+/// States what a region still holds of a bucket's pool, what it returns, and what it needs.
+///
+/// The region *stops using* whatever it releases before it sends the request. Advisory fields steer the
+/// allocation but cannot break the limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseRequest {
+    pub region: RegionId,
+    /// The region's epoch (see [`Join`]).
+    pub epoch: u64,
+    /// The [policy's id](super::PolicyView::id).
+    pub policy: u32,
+    pub bucket: BucketId,
+    /// Increases with each request of this region, bucket and epoch.
+    pub seq: u64,
+    /// The `seq` of the last record that the region read.
+    pub read_seq: u64,
+    /// The granted tokens that the region saw in that record.
+    pub read_granted: Tokens,
+    /// The leased burst that the region keeps. For an allotment: its total, less what the region returned.
+    pub held_burst: Tokens,
+    /// The leased rate that the region keeps.
+    pub held_rate: Rate,
+    /// Unspent tokens that the region returns. Not used for an allotment.
+    pub returned: Tokens,
+    /// Advisory: the bucket's level minus the reserve's cap. Negative if the reserve is not full.
+    /// Burst that the region wants without tokens counts as filled.
+    pub level: Tokens,
+    /// Advisory: the rate at which callers request tokens.
+    pub demand: Rate,
+    /// Advisory: the burst that the region would like to hold. A negative value reports a debt.
+    pub want: Tokens,
+    /// Advisory: `lacking` if positive. The log has no field for `spares`, nor had it one for
+    /// the refunds of timed token buckets, so a negative value stands for those.
+    pub shortfall: Tokens,
+    /// Advisory: the largest cost of a caller's request. A smaller burst is useless.
+    pub largest_cost: Tokens,
+    /// The newest stamp that the region had applied.
+    pub seen: Stamp,
+    /// The time since the region applied `seen`, on its own clock.
+    pub age: Micros,
+}
+
+impl LeaseRequest {
+    /// The tokens that the region lacks at present.
+    pub(super) fn lacking(&self) -> Tokens {
+        self.shortfall.or_zero()
+    }
+
+    /// For permits: the part of `want` that no request needs yet.
+    pub(super) fn spares(&self) -> Tokens {
+        (-self.shortfall).or_zero()
+    }
+
+    /// This request for permits, if the region lacks none and asks for these `spares`.
+    #[must_use]
+    pub fn for_spares(self, spares: Tokens) -> Self {
+        Self { shortfall: -spares, ..self }
+    }
+}
+
+/// A [`LeaseRequest`] for a lease of a token bucket, which stays.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RateRequest {
+    /// Its `want` and `shortfall` are never negative.
+    pub request: LeaseRequest,
+    /// How far reported usage has taken the region's bucket below zero.
+    pub debt: Tokens,
+    /// Refunded tokens that did not fit the region's bucket.
+    pub refund: Tokens,
+}
+
+/// What goes with a [`RateRequest`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RateTerms {
+    /// The incarnation of the region's record, as its local pool had it before the prepare step. That record
+    /// covers the returned tokens on their way, and one of a later incarnation does not.
+    pub held_in: Option<Incarnation>,
+    pub keeping: Keeping,
+    /// A request without a booking gives the region's turn up.
+    pub booking: Option<Booking>,
+}
+
+/// A [`LeaseRequest`] for slots of a sliding limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotRequest {
+    /// Its `want` is the free slots to have, with those of the reserve.
+    pub request: LeaseRequest,
+    pub keeping: Keeping,
+    /// All slots that the region has occupied, by its store's clock and from the prepare step.
+    pub forecast: Forecast,
+    /// False while lost data may have occupied its reserve.
+    pub has_reserve: bool,
+    /// Advisory: the cost of the requests that wait.
+    pub waiting: Tokens,
+    /// Advisory: the region has been denying requests for a while.
+    pub is_denying: bool,
+}
+
+/// How much of a lease may outlast its region's liveness.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keeping {
+    /// The store has shrunk its kept part to this before the region sent the request.
+    pub own: Part,
+    /// Advisory: the most that all regions together should keep.
+    pub all: Part,
+}
+
+/// The turn that a region asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Booking {
+    /// One of this length, after all others, unless the region has one already.
+    New(Micros),
+    /// The one that it has booked.
+    Same,
+}
+
+/// Keeps a region live. Ignored until its epoch has named its store's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RenewLiveness {
+    pub region: RegionId,
+    /// The nonce of the [`Join`] that began the region's epoch.
+    pub nonce: u64,
+    /// The store's time before the region sent this.
+    pub sent: Micros,
+    /// How long the region stays live: at the store from `sent`, and at the pool from the entry's stamp.
+    pub length: Micros,
+    /// The store may have undone a return of an earlier epoch unnoticed, so that epoch's leases must end.
+    pub distrusts_leases: bool,
+}
+
+/// A [`LeaseRequest`] for one window of a quota.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WindowLeaseRequest {
+    /// The start of the window, in microseconds since the Unix epoch.
+    pub start: Micros,
+    /// Here [`LeaseRequest::want`] is the desired level and [`LeaseRequest::level`] the present one, both
+    /// including the reserve. From [`LEASES_STAY`] on, a negative level reports a debt.
+    pub request: LeaseRequest,
+}
+
+/// Opens the ledger of a window, and takes the bucket's standing allotments out of it. A window's id is a
+/// hash, so the pool could not find those by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenWindow {
+    /// The [policy's id](super::PolicyView::id).
+    pub policy: u32,
+    /// The bucket's id without a window.
+    pub name: BucketId,
+    /// The start of the window, in microseconds since the Unix epoch.
+    pub start: Micros,
+    pub ask: Option<StandingAsk>,
+}
+
+/// A region has run low in a window, and wants more in the following ones. Advisory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandingAsk {
+    pub region: RegionId,
+    /// Requests lack tokens, so other regions should make room.
+    pub is_awaited: bool,
+    /// The region is short of memory, so no further bucket gets a standing allotment and old ones end.
+    pub saves_memory: bool,
+}
+
+/// Frees what the pool has taken from the kept parts of a region's standing allotments. The entry is
+/// [irrevocable](Entry::is_irrevocable), and a member acknowledges only the reductions before such an entry.
+/// So it sends two, and no restart takes it back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AckKept {
+    pub region: RegionId,
+    pub epoch: u64,
+    /// From [`Pool::reductions_to_ack`](super::Pool::reductions_to_ack).
+    pub reductions: u64,
+    /// The latest cluster time that the region had reached once it had read that.
+    pub reached: Micros,
+}
+
+/// Identifies the data in a region's store, so that the pool can tell a daemon restart from data loss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameDataset {
+    pub region: RegionId,
+    /// The nonce of the [`Join`] that began the region's epoch.
+    pub nonce: u64,
+    /// Changes whenever the store loses data.
+    pub data: u64,
+}
+
+/// A reading of a member's wall clock. Cluster time is the latest time that a majority of these clocks has
+/// reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockReport {
+    pub region: RegionId,
+    /// Microseconds since the Unix epoch.
+    pub wall_clock: Micros,
+}
+
+/// Increments a region's epoch by compare-and-set, after its daemon or store lost state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    pub region: RegionId,
+    /// The expected current epoch, or 0 if the region has never joined.
+    pub previous: u64,
+    /// Lets the sender recognize that its own join succeeded.
+    pub nonce: u64,
+}
+
+/// Replaces all policies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetPolicies {
+    /// If set, the change applies only while this version is in force.
+    pub expected: Option<u64>,
+    pub policies: Vec<Policy>,
+}
+
+/// Who made a change, when and why. The [trail](super::Trail) cuts off long texts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeNote {
+    pub by: String,
+    /// The region that proposed the change.
+    pub region: String,
+    /// That region's wall clock, in microseconds since the Unix epoch.
+    pub at: Micros,
+    pub reason: String,
+    /// The version that a rollback restores.
+    pub restores: Option<u64>,
+}
+
+impl ChangeNote {
+    /// [`Self::at`] in milliseconds, if it is known.
+    #[must_use]
+    pub fn at_ms(&self) -> Option<u64> {
+        self.at.is_positive().then(|| self.at.0.div_euclid(1_000).unsigned_abs())
+    }
+}
+
+/// A reset or correction as operators read it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResetNote {
+    /// The policy's name.
+    pub policy: String,
+    pub bucket: BucketId,
+    /// The bucket's keys and values, after redaction.
+    pub values: String,
+    /// `None` means the full limit.
+    pub left: Option<Tokens>,
+    pub note: ChangeNote,
+}
+
+impl ResetNote {
+    /// The note of a [`GiveBack`] for these `policies`. It concerns all their buckets, and so names none.
+    pub(super) fn of_give_back(policies: String, note: ChangeNote) -> Self {
+        Self { policy: policies, note, ..Self::default() }
+    }
+
+    /// The note of an order to one region. It names no bucket, and says `what` was ordered instead.
+    #[must_use]
+    pub fn of_order(what: String, note: ChangeNote) -> Self {
+        Self { values: what, note, ..Self::default() }
+    }
+
+    /// What was ordered, if this is the note of an order.
+    #[must_use]
+    pub fn order(&self) -> Option<&str> {
+        (self.bucket == BucketId::default() && !self.values.is_empty()).then_some(&self.values)
+    }
+
+    #[must_use]
+    pub fn is_give_back(&self) -> bool {
+        self.bucket == BucketId::default() && self.values.is_empty()
+    }
+}
+
+/// Applies `change`, if any. Unless that fails, also replaces all gateway configurations of `region`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FollowGateway {
+    pub region: RegionName,
+    /// Empty if the region follows no gateway.
+    pub configs: Vec<GatewayConfig>,
+    pub change: Option<(SetPolicies, ChangeNote)>,
+}
+
+/// The configuration that one gateway last gave a region.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GatewayConfig {
+    pub region: RegionName,
+    /// Identifies the gateway across regions.
+    pub source: Arc<str>,
+    /// The URL or folder, for operators.
+    pub origin: Arc<str>,
+    /// A digest of each policy, by name.
+    pub digests: BTreeMap<Arc<str>, u64>,
+}
+
+/// Confirms that a region uses no more than the smallest reserve of all unsettled versions up to `version`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ack {
+    pub region: RegionId,
+    pub version: u64,
+}
+
+/// Adds a new or former region and divides every limit again. The region gets its share when the change
+/// settles. Does nothing if the region is already active.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddRegion {
+    pub name: RegionName,
+    /// The Raft node id of the previous incarnation, or 0. It stops a late duplicate from adding the region
+    /// again.
+    pub previous: u64,
+}
+
+/// Removes a region and divides every limit among the others. They get its share when the change settles,
+/// which needs the leaving region's acknowledgement too. Does nothing if the region is already removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemoveRegion {
+    pub region: RegionId,
+    /// The region's Raft node id. It stops a late duplicate from removing the next incarnation.
+    pub node: u64,
+    /// The operator promises that this node will never admit another request, so the pool does not await its
+    /// acknowledgement.
+    pub presume_dead: bool,
+}
+
+/// Names the bucket of a [`Reset`](super::Reset), the operator and the reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResetBucket {
+    /// The [policy's id](super::PolicyView::id).
+    pub policy: u32,
+    pub bucket: BucketId,
+    /// The operator, in at most [`RESET_TEXT_MAX`](super::RESET_TEXT_MAX) bytes.
+    pub by: String,
+    /// At most [`RESET_TEXT_MAX`](super::RESET_TEXT_MAX) bytes.
+    pub reason: String,
+}
+
+/// Sets how many tokens a bucket has left across all regions (see [`Correction`](super::Correction)).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetBucket {
+    /// The bucket, the operator and the reason.
+    pub reset: ResetBucket,
+    /// For a quota, the start of the window, in microseconds since the Unix epoch.
+    pub start: Option<Micros>,
+    /// `None` means the full limit.
+    pub left: Option<Tokens>,
+    /// For a pooled quota: each region, its epoch, and the spending that it reported just before this
+    /// proposal.
+    pub spent: Vec<(RegionId, u64, Tokens)>,
+}
+
+/// Takes a region's part of a reset. The region refills its reserve only after this commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TakeReset {
+    pub region: RegionId,
+    pub epoch: u64,
+    pub bucket: BucketId,
+    /// The [reset's number](super::Reset::number).
+    pub number: u64,
+}
+
+/// The effects of one entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applied {
+    /// The stamp came from another term, so no operation was applied. The proposer should retry.
+    pub refused: bool,
+    /// The lease records that changed.
+    pub records: Vec<(RegionId, BucketId)>,
+    /// Regions whose epoch changed.
+    pub joined: Vec<RegionId>,
+    /// The outcome of the entry's last founding, policy change, membership change, reset or correction.
+    pub policies: Option<PolicyOutcome>,
+    /// The pool accepted an [`Ack`], a [`TakeReset`] or a [`GiveBack`], or a customer has changed.
+    pub acknowledged: bool,
+    /// Buckets frozen because their ledgers did not balance. An operator must investigate.
+    pub breached: Vec<BucketId>,
+}
+
+/// Why a bucket was not reset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ResetRefusal {
+    /// The policy is unknown or unlimited.
+    #[error("the policy has no limit, or has just been removed")]
+    NoLimit,
+    /// The bucket's ledger did not balance.
+    #[error(
+        "the bucket's ledger did not balance: it is frozen until its leases expire, and then starts empty"
+    )]
+    Frozen,
+    /// Too many resets are pending, or the pool cannot create the ledger.
+    #[error("regions still have to hear of too many resets")]
+    TooMany,
+    /// The operator's name or the reason is too long.
+    #[error("who and why are too long")]
+    TooLong,
+    /// The window is not open.
+    #[error("the window has just ended: try again")]
+    WindowOver,
+}
+
+/// The outcome of a policy change, membership change or reset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PolicyOutcome {
+    /// The change is in force under this version.
+    Set(u64),
+    /// This version is in force instead of the expected one.
+    Conflict(u64),
+    /// Nothing changed, for one of these reasons:
+    ///
+    /// - The policies are too many, repeat a name, or have amounts out of range.
+    /// - The region is one too many, the last one, or still leaving.
+    /// - The cluster is not founded yet.
+    /// - Too many changes await acknowledgement.
+    /// - A quota's time zone changes while a region has missed its previous change.
+    /// - The policies lack something that [customers rely on](super::Pool::needed_by_customers).
+    Refused,
+    /// The bucket was reset, or an operator has given back or set back, under this reset number.
+    Reset(u64),
+    NotReset(ResetRefusal),
+    /// The customers' new [revision](quorate_quota::customers::Book::revision), or why nothing changed.
+    Customers(Result<u64, CustomerRefusal>),
+}

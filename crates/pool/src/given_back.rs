@@ -1,0 +1,104 @@
+//! What has been given back of the quotas' running windows. `apply/give_back.rs` explains it.
+
+use super::entry::{REFILLS_MOVED_SHARES, RegionId};
+use super::policies::Policies;
+use super::policies::slot::PolicySlot;
+use super::windows::last_end;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::policy::{Policy, Share};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Regions that have yet to read a token bucket's gift after this long go on with the refill.
+const KEPT_FOR_BUCKETS: Micros = Micros::seconds(86_400);
+
+/// By policy id, for as long as a window runs that it concerns.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct GivenBack {
+    gifts: BTreeMap<u32, Gift>,
+    /// The cluster time at which a quota that had buckets already began to keep usage.
+    counted_since: BTreeMap<u32, Micros>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Gift {
+    /// In cluster time.
+    pub(super) at: Micros,
+    /// The pool has each of these regions' reserves, in the windows that began by its time.
+    pub(super) reserves: Vec<(RegionId, Micros)>,
+    /// For buckets with usage: what lost stores had been allotted, less what they had used. Negative too for
+    /// those that a correction has filled.
+    pub(super) unused: BTreeMap<BucketId, Tokens>,
+}
+
+impl Gift {
+    /// What it adds to the pool of a bucket whose window begins at `start`, if regions have this `reserve`.
+    pub(super) fn tokens(
+        &self,
+        bucket: BucketId,
+        start: Micros,
+        reserve: impl Fn(RegionId) -> Share,
+    ) -> Tokens {
+        let lost = self.reserves.iter().filter(|(_, until)| start <= *until);
+        self.unused.get(&bucket).copied().unwrap_or_default() + lost.map(|(of, _)| reserve(*of).burst).sum()
+    }
+
+    /// Whether the pool has the region's reserve in the window that begins at `start`.
+    pub(super) fn has_reserve(&self, region: RegionId, start: Micros) -> bool {
+        self.reserves.iter().any(|(of, until)| *of == region && start <= *until)
+    }
+}
+
+impl GivenBack {
+    pub(super) fn of(&self, policy: u32) -> Option<&Gift> {
+        self.gifts.get(&policy)
+    }
+
+    /// See [`Gift::unused`].
+    pub(super) fn unused(&self, policy: u32, bucket: BucketId) -> Tokens {
+        self.of(policy).and_then(|gift| gift.unused.get(&bucket)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn set(&mut self, policy: u32, gift: Gift) {
+        self.gifts.insert(policy, gift);
+    }
+
+    pub(super) fn keep_gifts_of(&mut self, policies: &BTreeSet<u32>) {
+        self.gifts.retain(|policy, _| policies.contains(policy));
+    }
+
+    pub(super) fn start_counting(&mut self, policy: u32, now: Micros) {
+        self.counted_since.insert(policy, now);
+    }
+
+    /// Whether the policy's usage covers all of the window that begins at `start`.
+    pub(super) fn has_counted(&self, policy: u32, start: Micros) -> bool {
+        self.counted_since.get(&policy).is_none_or(|since| *since < start)
+    }
+
+    /// A gift from after cluster time `now` precedes the losses until then, so it can be made again.
+    pub(super) fn set_back(&mut self, now: Micros) {
+        for gift in self.gifts.values_mut() {
+            gift.at = gift.at.min(now - Micros(1));
+            gift.reserves.iter_mut().for_each(|(_, until)| *until = now.min(*until));
+        }
+        self.counted_since.values_mut().for_each(|since| *since = now.min(*since));
+    }
+
+    /// Drops what concerns no running window.
+    pub(super) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros, feature_level: u32) {
+        let runs = |id: u32, at: Micros| {
+            let policy = policies.slot(id).and_then(PolicySlot::latest_policy);
+            let end = |policy: &Policy| last_end(policy, at).or_else(|| Some(at + policy.slides_over()?));
+            policy.and_then(end).is_some_and(|end| cluster_time < end)
+        };
+        let is_recent = |id: u32, at: Micros| {
+            let is_bucket = policies.policy(id).is_some_and(|p| p.is_token_bucket());
+            is_bucket && cluster_time < at + KEPT_FOR_BUCKETS
+        };
+        let keeps_buckets = feature_level >= REFILLS_MOVED_SHARES;
+        self.gifts.retain(|id, gift| runs(*id, gift.at) || keeps_buckets && is_recent(*id, gift.at));
+        self.counted_since.retain(|id, since| runs(*id, *since));
+    }
+}

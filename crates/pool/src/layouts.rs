@@ -1,0 +1,91 @@
+//! Follows the [`Layouts`] of the [sized](Policy::is_sized) policies.
+//!
+//! For these they take the place of the usable reserves in `policies.rs`, which hold for one size only. A
+//! quota whose windows end goes by its [schedule](super::schedules) instead.
+
+use super::members::Members;
+use super::policies::Policies;
+use super::policies::slot::PolicySlot;
+use super::windows::{WINDOW_MAX_PERCENT, last_start};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::{Layouts, Policy};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// By policy id. An entry stays as long as its policy, which may get its customers back.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PolicyLayouts(BTreeMap<u32, Layouts>);
+
+impl PolicyLayouts {
+    pub(super) fn all(&self) -> &BTreeMap<u32, Layouts> {
+        &self.0
+    }
+
+    /// Call this after policies or members have changed.
+    pub(super) fn after_change(&mut self, policies: &Policies, members: &Members) {
+        for (id, policy, _) in policies.iter() {
+            if !policy.is_sized() && !self.0.contains_key(&id) {
+                continue;
+            }
+            let next = members.layout(policy);
+            let layouts = self.0.entry(id).or_insert_with(|| Layouts::new(next.clone()));
+            if policy.is_prepaid() || policy.slides_over().is_some() {
+                // It has no next window to wait for.
+                layouts.widen_or_change_to(next);
+            } else {
+                layouts.change_to(next);
+            }
+        }
+    }
+
+    /// Lets the policies with these sorted ids start without former layouts.
+    pub(super) fn forget(&mut self, ids: &[u32]) {
+        self.0.retain(|id, _| ids.binary_search(id).is_err());
+    }
+
+    /// Ends the former layouts of new windows, once all regions have given them up. `furthest` is the latest
+    /// time at which one may have used them.
+    pub(super) fn settle_windows(&mut self, policies: &Policies, furthest: Option<Micros>) {
+        self.0.retain(|id, _| policies.slot(*id).is_some());
+        if let Some(furthest) = furthest.filter(|_| policies.is_settled()) {
+            self.0.values_mut().for_each(|layouts| layouts.settle_windows(last_start(furthest) + Micros(1)));
+        }
+    }
+
+    /// Whether a former layout waits for Raft time to pass.
+    pub(super) fn awaits_time(&self) -> bool {
+        self.0.values().any(|layouts| layouts.is_capped(None))
+    }
+
+    /// Ends the former layouts of the buckets without a window, after the `span` of their policy. That is
+    /// `None` while the policy's change has not settled.
+    pub(super) fn settle(&mut self, now: Micros, span: impl Fn(u32) -> Option<Micros>) {
+        for (id, layouts) in &mut self.0 {
+            span(*id).into_iter().for_each(|span| layouts.settle(now, span));
+        }
+    }
+
+    /// Drops the former layouts that concern no running window.
+    pub(super) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros) {
+        for (id, layouts) in &mut self.0 {
+            let period = policies.slot(*id).and_then(PolicySlot::latest_policy).and_then(Policy::period);
+            let longest = period.map_or(Micros::ZERO, |period| period.shortest().percent(WINDOW_MAX_PERCENT));
+            layouts.forget_before(cluster_time - longest);
+        }
+    }
+
+    /// Leaves nothing until the next version has settled, as after a restore.
+    pub(super) fn exhaust(&mut self, of_policy: impl Fn(u32) -> bool) {
+        self.0.iter_mut().filter(|(id, _)| of_policy(**id)).for_each(|(_, layouts)| layouts.exhaust());
+    }
+
+    /// Lets the policy's buckets without a window have the whole of its layout.
+    pub(super) fn end_former(&mut self, policy: u32) {
+        self.0.entry(policy).and_modify(|layouts| layouts.settle(Micros::ZERO, Micros::ZERO));
+    }
+
+    /// Lets the policy's running windows have the whole of its layout.
+    pub(super) fn give_back(&mut self, policy: u32) {
+        self.0.entry(policy).and_modify(|layouts| layouts.forget_before(Micros::MAX - Micros(1)));
+    }
+}

@@ -1,0 +1,60 @@
+//! Keeps operations out of the log that a member of an earlier release could not read.
+
+use super::compression::expand;
+use super::entry::{
+    COUNTS_EXACTLY, LEASES_SLOTS, NAMES_INCARNATIONS, OVERSHOOTS_BY_DEFAULT, Op, REPORTS_GAPS,
+    SERVES_THROUGH_FAULTS, SUBSCRIPTIONS, TAKES_TURNS,
+};
+use super::legacy::declared::released_level_of;
+use quorate_quota::policy::{Mode, OnStoreFailure, Policy};
+
+impl Op {
+    /// The feature level that every member needs to apply this operation, with all policies in it.
+    ///
+    /// [`Self::feature_level`] does not look into changes with a note, and released logs replay by that.
+    #[must_use]
+    pub fn level_to_propose(&self) -> u32 {
+        let change = match self {
+            Self::ChangePolicies(set, _) => Some(set),
+            Self::FollowGateway(follow) => follow.change.as_ref().map(|(set, _)| set),
+            Self::Compressed(bytes) => {
+                return expand(bytes).map_or(self.feature_level(), |op| op.level_to_propose());
+            }
+            _ => None,
+        };
+        let policies = change.into_iter().flat_map(|set| &set.policies);
+        policies.map(feature_level_of).fold(self.feature_level(), u32::max)
+    }
+}
+
+/// The feature level of an operation that 0.3.0 does not know.
+pub(super) fn later_level(op: &Op) -> u32 {
+    match op {
+        Op::RequestTurn(..) => TAKES_TURNS,
+        Op::Recounted(_) | Op::RequestKept(..) | Op::NoteOrder(_) | Op::AckKept(_) => SERVES_THROUGH_FAULTS,
+        Op::RequestSlots(_) => LEASES_SLOTS,
+        Op::TakeBack(_) | Op::Restart(_) => SUBSCRIPTIONS,
+        Op::RequestTokens(..) => NAMES_INCARNATIONS,
+        Op::ReportFormerUsage(..) | Op::ReportGap(_) => REPORTS_GAPS,
+        _ => COUNTS_EXACTLY,
+    }
+}
+
+/// The feature level that a member needs to enforce this policy.
+pub(super) fn feature_level_of(policy: &Policy) -> u32 {
+    let serves_permits =
+        policy.counts_permits_later() || policy.leases_permits() && policy.mode != Mode::Strict;
+    if serves_permits || policy.then.is_some() || policy.meter.is_some() {
+        return COUNTS_EXACTLY;
+    }
+    if policy.mode == Mode::APPROXIMATE {
+        return OVERSHOOTS_BY_DEFAULT;
+    }
+    if policy.slides_over().is_some() {
+        return LEASES_SLOTS;
+    }
+    let serves_through_faults = policy.on_partition.is_some()
+        || policy.is_prepaid() && matches!(policy.mode, Mode::Approximate { .. })
+        || policy.on_store_failure == OnStoreFailure::AllowAndCount;
+    if serves_through_faults { SERVES_THROUGH_FAULTS } else { released_level_of(policy) }
+}

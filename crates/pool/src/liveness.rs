@@ -1,0 +1,204 @@
+//! The liveness of regions: one deadline for all leases that a region holds of token buckets, as keys hang on
+//! one lease in etcd (also: volume leases, Yin and others, 1999).
+//!
+//! A lease belongs to the [`Incarnation`] in which it was granted. An incarnation ends when its liveness
+//! lapses, when the store has other data, and at a restore. Its leases then end at its last deadline. Each
+//! ledger finds that out when it is next advanced, so nothing walks over them.
+//!
+//! The *kept part* of a lease hangs on a [`Run`] of incarnations in the same way. A run outlasts a lapse by
+//! an hour.
+
+use super::entry::{RegionId, RenewLiveness};
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros};
+use quorate_quota::bucket::{Incarnation, Liveness};
+use quorate_quota::lease_times::{KEPT_IN_POOL, LEASE_MAX};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The liveness of every region that has ever renewed it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lives {
+    pub(super) lives: BTreeMap<RegionId, Life>,
+    /// Empty below feature level 7.
+    runs: BTreeMap<RegionId, Run>,
+}
+
+/// A region's incarnations on one dataset, with less than [`KEPT_IN_POOL`] between any two.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Run {
+    /// Its first incarnation, and its deadline in Raft time. `None` once it has ended.
+    current: Option<(Incarnation, Micros)>,
+    /// The Raft time by which the kept parts of all earlier runs have ended.
+    former_until: Micros,
+}
+
+impl Run {
+    fn end(&mut self) {
+        if let Some((_, until)) = self.current.take() {
+            self.former_until = self.former_until.max(until);
+        }
+    }
+}
+
+/// What has become of the leases of one incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    Live,
+    /// They shrink to their kept parts at the incarnation's [deadline](Lives::deadline).
+    Kept,
+    /// Their kept parts end too, by this Raft time.
+    Ended {
+        kept_until: Micros,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Life {
+    incarnation: Incarnation,
+    /// `None` until the incarnation's first renewal.
+    renewed: Option<Renewal>,
+    /// The Raft time by which the leases of all earlier incarnations have ended.
+    former_until: Micros,
+}
+
+/// The newest renewal of an incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Renewal {
+    epoch: u64,
+    /// The deadline in Raft time.
+    until: Micros,
+    /// The same deadline in the store time of `epoch`. It comes first.
+    store_until: Micros,
+}
+
+impl Life {
+    fn end_incarnation(&mut self) {
+        if let Some(renewal) = self.renewed.take() {
+            self.former_until = self.former_until.max(renewal.until);
+            self.incarnation = self.incarnation.next();
+        }
+    }
+}
+
+impl Lives {
+    /// Applies a renewal of the region's current `epoch`.
+    pub(super) fn renew(&mut self, op: &RenewLiveness, epoch: u64, raft_time: Micros) {
+        // Counting on from the store's clock keeps a cluster that is founded anew from renewing the leases
+        // that its predecessor left in the store.
+        let incarnation = Incarnation::numbered(op.sent.ceil_seconds().unsigned_abs());
+        let first = Life { incarnation, renewed: None, former_until: Micros::ZERO };
+        let life = self.lives.entry(op.region).or_insert(first);
+        if op.distrusts_leases && life.renewed.is_some_and(|last| last.epoch != epoch) {
+            life.end_incarnation();
+        }
+        let length = op.length.clamp(Micros::ZERO, LEASE_MAX);
+        let (mut until, mut store_until) = (raft_time + length, op.sent + length.discount(DRIFT_PPM));
+        if let Some(last) = life.renewed {
+            until = until.max(last.until);
+            store_until = if last.epoch == epoch { store_until.max(last.store_until) } else { store_until };
+        }
+        life.renewed = Some(Renewal { epoch, until, store_until });
+    }
+
+    /// Begins or continues the run of a region that has just renewed.
+    pub(super) fn extend_run(&mut self, region: RegionId) {
+        let Some(incarnation) = self.incarnation(region) else { return };
+        let until = self.deadline(region, incarnation) + KEPT_IN_POOL;
+        let run = self.runs.entry(region).or_default();
+        let (_, deadline) = run.current.get_or_insert((incarnation, until));
+        *deadline = until.max(*deadline);
+    }
+
+    /// Ends the incarnations and runs whose deadline has passed.
+    pub(super) fn lapse(&mut self, raft_time: Micros) {
+        let is_over = |run: &&mut Run| run.current.is_some_and(|(_, until)| until <= raft_time);
+        self.runs.values_mut().filter(is_over).for_each(Run::end);
+        for life in self.lives.values_mut().filter(|life| life.renewed.is_some_and(|r| r.until <= raft_time))
+        {
+            let incarnation = life.incarnation;
+            life.end_incarnation();
+            if planted(Bug::LapseForgotten) {
+                life.incarnation = incarnation;
+            }
+        }
+    }
+
+    /// Ends the region's incarnation and run, because its store has other data.
+    pub(super) fn lose(&mut self, region: RegionId) {
+        self.end_run(region);
+        if let Some(life) = self.lives.get_mut(&region) {
+            life.end_incarnation();
+            if planted(Bug::LostLeasesEndAtOnce) {
+                life.former_until = Micros::ZERO;
+            }
+        }
+    }
+
+    /// Notes that nobody uses the region's former data after the Raft time `last`.
+    pub(super) fn end_former_runs(&mut self, region: RegionId, last: Micros) {
+        self.runs.entry(region).and_modify(|run| run.former_until = run.former_until.min(last));
+    }
+
+    pub(super) fn end_run(&mut self, region: RegionId) {
+        self.runs.entry(region).and_modify(Run::end);
+    }
+
+    pub(super) fn fate(&self, region: RegionId, incarnation: Incarnation) -> Fate {
+        if self.incarnation(region) == Some(incarnation) {
+            return Fate::Live;
+        }
+        let run = self.runs.get(&region).copied().unwrap_or_default();
+        match run.current.zip(self.lives.get(&region)) {
+            Some(((first, _), life)) if incarnation.is_between(first, life.incarnation) => Fate::Kept,
+            _ => Fate::Ended { kept_until: run.former_until },
+        }
+    }
+
+    /// Ends every incarnation and run, because all daemons have stopped.
+    pub(super) fn end_all(&mut self) {
+        self.runs.clear();
+        self.lives.values_mut().for_each(Life::end_incarnation);
+    }
+
+    /// The region's incarnation, if it is live.
+    pub(super) fn incarnation(&self, region: RegionId) -> Option<Incarnation> {
+        self.lives.get(&region).filter(|life| life.renewed.is_some()).map(|life| life.incarnation)
+    }
+
+    /// The Raft time at which the region's liveness has lapsed, if it has not renewed it since.
+    pub(super) fn lapsed_at(&self, region: RegionId) -> Option<Micros> {
+        self.lives.get(&region).filter(|life| life.renewed.is_none()).map(|life| life.former_until)
+    }
+
+    /// The deadline for the region's store, once the region has renewed in `epoch`.
+    pub(super) fn for_store(&self, region: RegionId, epoch: u64) -> Option<Liveness> {
+        let life = self.lives.get(&region)?;
+        let renewal = life.renewed.filter(|renewal| renewal.epoch == epoch)?;
+        let keeps_since = self.runs.get(&region).and_then(|run| run.current).map(|(first, _)| first);
+        Some(Liveness { incarnation: life.incarnation, until: renewal.store_until, keeps_since })
+    }
+
+    /// The Raft time by which the region's leases of `incarnation` end, unless it renews them.
+    pub(super) fn deadline(&self, region: RegionId, incarnation: Incarnation) -> Micros {
+        let Some(life) = self.lives.get(&region) else { return Micros::ZERO };
+        let renewal = life.renewed.filter(|_| life.incarnation == incarnation);
+        renewal.map_or(life.former_until, |renewal| renewal.until)
+    }
+
+    /// The Raft time at which the region's run ends, unless it renews its liveness.
+    pub(super) fn run_end(&self, region: RegionId) -> Option<Micros> {
+        Some(self.runs.get(&region)?.current?.1)
+    }
+
+    /// The Raft time by which everything has ended that the region can no longer return.
+    pub(super) fn former_until(&self, region: RegionId) -> Micros {
+        let kept = self.runs.get(&region).map_or(Micros::ZERO, |run| run.former_until);
+        self.lives.get(&region).map_or(Micros::ZERO, |life| life.former_until).max(kept)
+    }
+
+    /// Whether some region is live, so that its renewals advance Raft time.
+    pub(super) fn is_any_live(&self) -> bool {
+        self.lives.values().any(|life| life.renewed.is_some())
+    }
+}

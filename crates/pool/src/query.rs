@@ -1,0 +1,66 @@
+//! Read-only queries. Each works on a copy of a ledger, so reading never changes a pool.
+
+pub(super) mod allotments;
+pub(super) mod balance;
+pub(super) mod customers;
+pub(super) mod debts;
+pub(super) mod keeping;
+pub(super) mod leases;
+mod moved;
+pub(super) mod preview;
+pub(super) mod reach;
+pub(super) mod schedules;
+pub(super) mod slots;
+pub(super) mod turns;
+pub(super) mod views;
+pub(super) mod withheld;
+pub(super) mod withheld_of_plans;
+
+use super::Pool;
+use super::capacity::{Known, PoolCapacity};
+use super::ledger::Ledger;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+
+impl Pool {
+    /// A bucket's capacity. A quota's bucket without a ledger is in the window that runs at `raft_time`.
+    pub(super) fn capacity(&self, id: u32, bucket: BucketId, raft_time: Micros) -> Option<PoolCapacity<'_>> {
+        self.capacity_knowing(id, bucket, raft_time, Known::default())
+    }
+
+    fn capacity_knowing<'a>(
+        &'a self,
+        id: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        known: Known<'a>,
+    ) -> Option<PoolCapacity<'a>> {
+        let start = self.ledgers.window(bucket).map(|window| window.start).or(known.start).or_else(|| {
+            let quota = self.limits.policies.policy(id).filter(|policy| policy.period().is_some())?;
+            Some(self.customers().window_at(quota, bucket, self.cluster.time(raft_time)?)?.start)
+        });
+        self.limits.capacity_knowing(&self.cluster, id, bucket, Known { start, ..known })
+    }
+
+    /// The same, with a copy of its ledger as it is then.
+    pub(super) fn ledger_at(
+        &self,
+        id: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+    ) -> Option<(PoolCapacity<'_>, Ledger)> {
+        self.ledger_knowing(id, bucket, raft_time, Known::default())
+    }
+
+    fn ledger_knowing<'a>(
+        &'a self,
+        id: u32,
+        bucket: BucketId,
+        raft_time: Micros,
+        known: Known<'a>,
+    ) -> Option<(PoolCapacity<'a>, Ledger)> {
+        let capacity = self.capacity_knowing(id, bucket, raft_time, known)?;
+        let ledger = self.ledgers.at(&self.limits.policies, &capacity, bucket, raft_time);
+        Some((capacity, ledger))
+    }
+}

@@ -1,0 +1,392 @@
+//! The pool's record of one region's lease on one bucket.
+
+mod extra;
+mod occupancy;
+mod orphan;
+mod reserve;
+mod wire;
+
+pub use extra::Extra;
+pub use occupancy::Occupancy;
+pub(super) use occupancy::SAVED_FOR;
+pub use orphan::OrphanedLease;
+pub use reserve::CountedReserve;
+
+use super::capacity::PoolCapacity;
+use super::entry::{RegionId, SERVES_THROUGH_FAULTS};
+use super::liveness::Fate;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
+use quorate_quota::bucket::{Incarnation, Lease, LeaseEnd, Part};
+use quorate_quota::lease_times::CATCH_UP_MAX;
+use serde::{Deserialize, Serialize};
+
+/// The pool drops lease requests older than this, in Raft time. It keeps a record at least this long to
+/// recognize late duplicates.
+pub const REQUEST_AGE_MAX: Micros = Micros::seconds(30);
+
+/// A region's lease on one bucket, as the pool keeps it. The record is also the reply to the lease request:
+/// the region reads it from its local pool, any number of times.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeaseRecord {
+    pub region: RegionId,
+    pub state: LeaseFlags,
+    /// Counts updates under the same [`Self::seq`].
+    pub push: u32,
+    pub epoch: u64,
+    /// The sequence number of the request that this answers.
+    pub seq: u64,
+    /// Liability: the most burst that the region may hold or come to hold.
+    pub burst: Tokens,
+    /// Liability: the most rate that the region may hold or come to hold.
+    pub rate: Rate,
+    /// Liability: the most that the region may hold once its incarnation has ended. At most `burst` and
+    /// `rate`. It falls only to what a prepare step has left in the store.
+    pub kept: Part,
+    /// [`Self::timed_offer`] or [`Self::stated_balance`], by the `tenure`. Snapshots have one number for
+    /// both.
+    pub(super) offer_or_balance: Tokens,
+    /// The rate that the region should hold after reading this. At most the liability.
+    pub offer_rate: Rate,
+    /// Tokens granted under `seq`. The count is cumulative, so reading it twice adds nothing.
+    pub granted: Tokens,
+    pub tenure: Tenure,
+    /// The Raft time at which the pool reclaims a timed lease. One that stays lasts at least as long.
+    pub expires: Micros,
+    /// The Raft time of the request. The advisory fields and the tombstone expire relative to it.
+    pub requested_at: Micros,
+    /// Advisory: the request's `demand`.
+    pub demand: Rate,
+    /// Advisory.
+    pub need: Need,
+    /// Advisory: the request's `largest_cost`, and at least one token.
+    pub largest_cost: Tokens,
+    pub extra: Extra,
+}
+
+/// What a region wants.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Need(pub(super) Tokens);
+
+impl Need {
+    pub(super) fn wanting(tokens: Tokens) -> Self {
+        Self(tokens.or_zero())
+    }
+
+    /// Timed: the request's `want`, less the spare permits that it got. Otherwise the tokens that the region
+    /// asked for in vain.
+    #[must_use]
+    pub fn wanted(self) -> Tokens {
+        self.0.or_zero()
+    }
+
+    /// Notes that the region gets these tokens. A debt stays as it was reported.
+    pub(super) fn meet(&mut self, tokens: Tokens) {
+        self.0 -= self.wanted().min(tokens);
+    }
+}
+
+/// How long a region may keep what a record grants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tenure {
+    /// For this many microseconds. The region counts from before it sent the request, the pool from the
+    /// entry's stamp. Zero keeps the end of the current lease.
+    Timed(u32),
+    /// As long as this incarnation of the region lasts.
+    Stays(Incarnation),
+    /// Until the quota's window ends. [`LeaseRecord::burst`] is then the total allotted.
+    Allotment(CountedReserve),
+}
+
+impl Tenure {
+    pub(super) fn timed(length: Micros) -> Self {
+        Self::Timed(u32::try_from(length.or_zero().0).unwrap_or(u32::MAX))
+    }
+}
+
+impl Default for Tenure {
+    fn default() -> Self {
+        Self::Timed(0)
+    }
+}
+
+/// Serialized as one byte, so that snapshots with a plain `live` boolean decode too.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u8", into = "u8")]
+pub struct LeaseFlags {
+    /// True until the lease expires; then the record is a tombstone.
+    pub live: bool,
+    pub shortage: Shortage,
+}
+
+/// Why a token bucket lacks tokens, as far as one lease tells. Advisory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Shortage {
+    #[default]
+    None,
+    /// Callers have waited for the answer, which counts them as served. Timed: the pool had too few tokens.
+    Waits,
+    /// It ends with its incarnation, so nobody knows whether its tokens were spent.
+    Forfeit,
+    /// The region has booked a turn, which ends at [`LeaseRecord::expires`].
+    Turn,
+}
+
+impl From<u8> for LeaseFlags {
+    fn from(byte: u8) -> Self {
+        let shortage = match byte >> 1 {
+            1 => Shortage::Waits,
+            2 => Shortage::Forfeit,
+            3 => Shortage::Turn,
+            _ => Shortage::None,
+        };
+        Self { live: byte & 1 != 0, shortage }
+    }
+}
+
+impl From<LeaseFlags> for u8 {
+    fn from(state: LeaseFlags) -> Self {
+        let shortage = match state.shortage {
+            Shortage::None => 0,
+            Shortage::Waits => 1,
+            Shortage::Forfeit => 2,
+            Shortage::Turn => 3,
+        };
+        Self::from(state.live) | shortage << 1
+    }
+}
+
+impl LeaseRecord {
+    /// The rate and burst that the region may be using, including orphaned leases.
+    #[must_use]
+    pub fn liability(&self) -> (Rate, Tokens) {
+        let orphan = self.extra.orphan().unwrap_or_default();
+        let burst = if self.extra.slots().is_some() { self.counted_slots() } else { self.burst };
+        (self.rate + orphan.rate, burst + orphan.burst)
+    }
+
+    #[must_use]
+    pub fn is_allotment(&self) -> bool {
+        matches!(self.tenure, Tenure::Allotment(_))
+    }
+
+    /// Whether this is a standing allotment, and its region has sent no lease request in the window.
+    pub(super) fn is_unasked(&self) -> bool {
+        self.is_allotment() && self.seq == 0
+    }
+
+    /// The incarnation of a lease that stays.
+    #[must_use]
+    pub fn stays_in(&self) -> Option<Incarnation> {
+        if let Tenure::Stays(incarnation) = self.tenure { Some(incarnation) } else { None }
+    }
+
+    /// Of a timed lease: the burst that the region should hold after reading this, at most the liability.
+    #[must_use]
+    pub fn timed_offer(&self) -> Tokens {
+        self.offer_or_balance
+    }
+
+    pub(super) fn set_timed_offer(&mut self, burst: Tokens) {
+        self.offer_or_balance = burst;
+    }
+
+    /// Of an allotment or a lease that stays: the tokens that the region had at its last request, and those
+    /// granted since. Negative in debt. Such a record offers all that it counts, so it needs no offer.
+    pub(super) fn stated_balance(&self) -> Tokens {
+        self.offer_or_balance
+    }
+
+    pub(super) fn set_stated_balance(&mut self, tokens: Tokens) {
+        self.offer_or_balance = tokens;
+    }
+
+    /// The rate and burst that the region should hold after reading this. For an allotment, the total.
+    #[must_use]
+    pub fn offer(&self) -> (Rate, Tokens) {
+        (self.offer_rate, if let Tenure::Timed(_) = self.tenure { self.timed_offer() } else { self.burst })
+    }
+
+    /// The offer as a store installs it.
+    #[must_use]
+    pub fn lease(&self, end: LeaseEnd) -> Lease {
+        let ((rate, burst), &Self { seq, push, granted, .. }) = (self.offer(), self);
+        Lease { seq, push, granted, burst, rate: rate.discount(DRIFT_PPM), end, kept: self.kept.discounted() }
+    }
+
+    /// The tokens that the region had at its last request, and those granted since. Only an allotment's
+    /// include the reserve.
+    #[must_use]
+    pub fn unspent(&self) -> Tokens {
+        if let Tenure::Timed(_) = self.tenure { self.granted } else { self.stated_balance().or_zero() }
+    }
+
+    /// Like [`Self::unspent`], but negative while the region is in debt.
+    #[must_use]
+    pub fn balance(&self) -> Tokens {
+        self.stated_balance() - self.need.owed()
+    }
+
+    /// Whether the region has reported a debt. Refill may have paid it since.
+    pub(super) fn has_debt(&self) -> bool {
+        self.need.owed().is_positive()
+            || self.stated_balance() < Tokens::ZERO
+            || self.free_slots() < Tokens::ZERO
+    }
+
+    pub(super) fn clear_debt(&mut self) {
+        (self.need, self.offer_or_balance) =
+            (Need::wanting(self.need.wanted()), self.offer_or_balance.or_zero());
+    }
+
+    /// Moves an allotment's balance with the region's `reserve`, as its store does: what is spent stays
+    /// spent.
+    pub(super) fn follow_reserve(&mut self, reserve: Tokens) {
+        if let Tenure::Allotment(counted) = &mut self.tenure
+            && let Some(before) = counted.tokens()
+        {
+            *counted = CountedReserve::of(reserve);
+            self.set_stated_balance(self.stated_balance() + (reserve - before));
+        }
+    }
+
+    /// The reserve that an allotment's balance is known to include.
+    pub(super) fn reserve(&self) -> Tokens {
+        let Tenure::Allotment(counted) = self.tenure else { return Tokens::ZERO };
+        counted.tokens().unwrap_or_default()
+    }
+
+    /// Notes that the region's reserve is gone, so that its size no longer matters.
+    pub(super) fn lose_reserve(&mut self) {
+        if let Tenure::Allotment(counted) = &mut self.tenure {
+            *counted = CountedReserve::NONE;
+        }
+    }
+
+    /// Whether the region holds any rate or burst under this record.
+    #[must_use]
+    pub fn holds_any(&self) -> bool {
+        (self.rate, self.burst) != Default::default()
+    }
+
+    /// The Raft time at which the pool reclaims the lease, unless it stays or has ended.
+    pub(super) fn timed_end(&self) -> Option<Micros> {
+        (self.state.live && self.stays_in().is_none()).then_some(self.expires)
+    }
+
+    /// The Raft time at which the region's turn ends, or has ended.
+    #[must_use]
+    pub fn turn_end(&self) -> Option<Micros> {
+        (self.state.shortage == Shortage::Turn && self.stays_in().is_some()).then_some(self.expires)
+    }
+
+    /// Whether the region's turn runs at `raft_time`, or is to come.
+    pub(super) fn is_booked(&self, raft_time: Micros) -> bool {
+        self.turn_end().is_some_and(|end| end > raft_time)
+    }
+
+    /// The leased rate and burst, without orphans.
+    #[must_use]
+    pub fn held(&self) -> Part {
+        Part { rate: self.rate, burst: self.burst }
+    }
+
+    /// Gives a fixed end to what does not outlast the lease's incarnation, once that is over. Idempotent.
+    pub(super) fn note_liveness(&mut self, capacity: &PoolCapacity<'_>) {
+        let (lives, Some(incarnation)) = (capacity.liveness, self.stays_in()) else { return };
+        let fate = lives.fate(self.region, incarnation);
+        if fate == Fate::Live {
+            return;
+        }
+        let until = self.expires.max(lives.deadline(self.region, incarnation));
+        let kept = self.kept;
+        let is_forfeit = self.holds_any() && capacity.feature_level >= SERVES_THROUGH_FAULTS;
+        match fate {
+            Fate::Kept if kept.is_any() => {
+                // Unread tokens go with the burst that they came in. Beside the kept part they would pass
+                // for a refund, and be granted again.
+                self.granted = (self.granted - (self.burst - kept.burst)).or_zero();
+                let halved = Part { rate: self.rate.percent(50), burst: self.burst.percent(50) };
+                self.orphan_beyond(if planted(Bug::HalvedAtEachLapse) { halved } else { kept }, until);
+                return;
+            }
+            Fate::Ended { kept_until } if kept.is_any() && !planted(Bug::KeptOrphansEndEarly) => {
+                self.orphan_beyond(Part::NONE, until);
+                self.extra.orphan_or_new().keep(kept, kept_until);
+            }
+            _ => {}
+        }
+        if is_forfeit {
+            self.state.shortage = Shortage::Forfeit;
+        }
+        (self.tenure, self.offer_or_balance, self.expires) = (Tenure::default(), self.burst, until);
+    }
+
+    /// Ends a timed lease of permits if the region's liveness has lapsed since it asked for that.
+    pub(super) fn end_with_liveness(&mut self, capacity: &PoolCapacity<'_>) {
+        let lapsed = capacity.liveness.lapsed_at(self.region).filter(|at| self.requested_at < *at);
+        if let Some((end, lapsed)) = self.timed_end().zip(lapsed) {
+            self.expires = end.min(lapsed);
+        }
+    }
+
+    /// How long before `raft_time` the lease was forfeit, if that may still be why the pool lacks tokens.
+    pub(super) fn forfeit_since(&self, raft_time: Micros) -> Option<Micros> {
+        let since = (raft_time - self.expires).or_zero();
+        (self.state.shortage == Shortage::Forfeit && since < CATCH_UP_MAX).then_some(since)
+    }
+
+    /// The same of this lease or of an earlier one.
+    pub(super) fn loss_since(&self, raft_time: Micros) -> Option<Micros> {
+        let earlier = self.extra.orphan().and_then(OrphanedLease::ended_at);
+        self.forfeit_since(raft_time).or(earlier.map(|end| (raft_time - end).or_zero()))
+    }
+
+    /// Leaves the region `rest`, and counts the remainder of the lease `until` a Raft time.
+    pub(super) fn orphan_beyond(&mut self, rest: Part, until: Micros) {
+        let orphaned = self.held().less(rest);
+        // An empty lease must not extend an earlier orphaned lease.
+        if orphaned.is_any() {
+            self.extra.orphan_or_new().add(orphaned, until);
+        }
+        (self.rate, self.burst, self.kept) = (rest.rate, rest.burst, self.kept.at_most(rest));
+        (self.offer_rate, self.offer_or_balance) = (rest.rate, self.offer_or_balance.min(rest.burst));
+    }
+
+    /// Whether this is an allotment to the data that the region's store has had since epoch `since`.
+    pub(super) fn is_allotment_since(&self, since: u64) -> bool {
+        self.is_allotment() && self.epoch >= since
+    }
+
+    /// The region's unpaid debt. For a token bucket, this ignores refill since the lease request.
+    #[must_use]
+    pub fn debt(&self) -> Tokens {
+        (self.need.owed() - self.granted).max(-self.stated_balance()).or_zero()
+    }
+
+    /// What refill has left of the debt at `raft_time`, and the rate of that refill.
+    pub(super) fn debt_at(&self, raft_time: Micros, capacity: &PoolCapacity<'_>) -> (Tokens, Rate) {
+        let rate = (capacity.share_of(self.region).rate + self.offer_rate).discount(DRIFT_PPM);
+        ((self.debt() - rate.during((raft_time - self.requested_at).or_zero())).or_zero(), rate)
+    }
+
+    /// The Raft time from which the pool may drop this record.
+    pub(super) fn obsolete_at(&self, advisory_ttl: Micros) -> Micros {
+        if self.stays_in().is_some() && self.holds_any() {
+            return Micros::MAX;
+        }
+        let orphan = self.extra.orphan().map_or(Micros(i64::MIN), |orphan| orphan.until);
+        if planted(Bug::TombstoneDroppedEarly) {
+            return self.expires.max(orphan);
+        }
+        let occupied = self.extra.slots().map_or(orphan, |slots| slots.forecast.end());
+        self.expires.max(orphan).max(occupied).max(self.requested_at + advisory_ttl.max(REQUEST_AGE_MAX))
+    }
+
+    /// Ends the lease. Its rate and burst become free, and its tokens are presumed spent.
+    pub(super) fn end(&mut self) {
+        self.state.live = false;
+        (self.burst, self.rate, self.offer_or_balance, self.offer_rate, self.kept) = Default::default();
+    }
+}

@@ -1,0 +1,90 @@
+//! A [`LeaseRecord`] in snapshots. Records that do not stay are encoded as in every earlier format.
+
+use super::{CountedReserve, Extra, LeaseRecord, Occupancy, OrphanedLease, Tenure};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::{EXACT_MAX, Incarnation, Part};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// The length of an allotment.
+const ENDLESS: Micros = Micros(EXACT_MAX);
+
+/// The first two variants encode like an `Option` of the orphaned lease.
+#[derive(Serialize, Deserialize)]
+enum Tail {
+    Plain,
+    Orphan(OrphanedLease),
+    Stays(Option<OrphanedLease>, Incarnation),
+    /// With the kept parts of the orphaned lease and of the lease.
+    Keeps(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part),
+    /// With the reserve that an allotment's balance includes.
+    Allots(Option<OrphanedLease>, Tokens),
+    /// Like `Keeps`, with the occupied slots of a sliding limit.
+    Slides(Option<OrphanedLease>, Option<Incarnation>, Option<(Part, Micros)>, Part, Box<Occupancy>),
+}
+
+impl Serialize for LeaseRecord {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let orphan = self.extra.orphan();
+        let plain = orphan.map_or(Tail::Plain, Tail::Orphan);
+        let (length, tail) = match self.tenure {
+            Tenure::Timed(length) => (Micros(length.into()), plain),
+            Tenure::Allotment(reserve) => {
+                (ENDLESS, reserve.tokens().map_or(plain, |tokens| Tail::Allots(orphan, tokens)))
+            }
+            Tenure::Stays(incarnation) => (Micros::ZERO, Tail::Stays(orphan, incarnation)),
+        };
+        let tail = match (orphan.and_then(|orphan| orphan.kept), self.extra.slots().cloned().map(Box::new)) {
+            (of_orphan, Some(slots)) => Tail::Slides(orphan, self.stays_in(), of_orphan, self.kept, slots),
+            (None, None) if !self.kept.is_any() => tail,
+            (of_orphan, None) => Tail::Keeps(orphan, self.stays_in(), of_orphan, self.kept),
+        };
+        let identity = (self.region, self.state, self.push, self.epoch, self.seq);
+        let amounts = (self.burst, self.rate, self.offer_or_balance, self.offer_rate, self.granted);
+        let advice = (self.requested_at, self.demand, self.need, self.largest_cost);
+        (identity, amounts, length, self.expires, advice, tail).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for LeaseRecord {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (identity, amounts, length, expires, advice, tail) = Deserialize::deserialize(deserializer)?;
+        let (region, state, push, epoch, seq) = identity;
+        let (burst, rate, offer_or_balance, offer_rate, granted) = amounts;
+        let (requested_at, demand, need, largest_cost) = advice;
+        let timed =
+            if ENDLESS == length { Tenure::Allotment(CountedReserve::NONE) } else { Tenure::timed(length) };
+        let (tenure, orphan, kept) = match tail {
+            Tail::Allots(orphan, reserve) => {
+                (Tenure::Allotment(CountedReserve::of(reserve)), orphan, Part::NONE)
+            }
+            Tail::Plain => (timed, None, Part::NONE),
+            Tail::Orphan(orphan) => (timed, Some(orphan), Part::NONE),
+            Tail::Stays(orphan, incarnation) => (Tenure::Stays(incarnation), orphan, Part::NONE),
+            Tail::Keeps(orphan, incarnation, of_orphan, kept)
+            | Tail::Slides(orphan, incarnation, of_orphan, kept, _) => {
+                let orphan = orphan.map(|orphan| OrphanedLease { kept: of_orphan, ..orphan });
+                (incarnation.map_or(timed, Tenure::Stays), orphan, kept)
+            }
+        };
+        Ok(Self {
+            region,
+            state,
+            push,
+            epoch,
+            seq,
+            burst,
+            rate,
+            kept,
+            offer_or_balance,
+            offer_rate,
+            granted,
+            tenure,
+            expires,
+            requested_at,
+            demand,
+            need,
+            largest_cost,
+            extra: Extra::of(orphan, if let Tail::Slides(.., slots) = tail { Some(slots) } else { None }),
+        })
+    }
+}

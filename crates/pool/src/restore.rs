@@ -1,0 +1,218 @@
+//! Restores a pool in a new cluster, from a backup that may be stale.
+//!
+//! The backup misses later leases, spending, resets, and changes of policies or members. The operator
+//! promises that no daemon of the old cluster still admits requests. The restored pool keeps the limits as
+//! follows:
+//!
+//! - **Token buckets** start empty, in the pool and in the reserves, so refill covers any earlier spending.
+//! - **Their reserves** are unusable until every region has acknowledged the new version. Removing the
+//!   policies and adding them again achieves this.
+//! - **Windows** that have begun have no tokens left. The clocks of the *new* members decide which windows
+//!   those are.
+//! - **Prepaid credit** has the balance of the backup, because its window never ends.
+//! - **Leases** end at the last deadline that the backup knows, and loans and standing allotments are void.
+//! - **Sliding limits and permits** are treated as used up for one span. Pooled permits are assigned to one
+//!   region until the restore settles, when the old cluster's permits have expired.
+//! - **Usage** is that of the backup, until each region has reported again what its store has.
+//! - **Epochs and node ids** skip past any that the old cluster can have used, so its messages are ignored.
+//!
+//! A policy that [serves through faults](Policy::serves_through_faults) presumes nothing spent. Its windows
+//! go on from the backup and the stores, and its other pools start full.
+
+use super::Pool;
+use super::entry::{Applied, FEATURE_LEVEL, PolicyOutcome, Recounted, RegionId, SetPolicies};
+use super::legacy::loans::Loans;
+use super::limits::Limits;
+use super::members::{Member, MemberPhase, REGIONS_MAX};
+use super::policies::Returning;
+use super::standing::StandingAllotments;
+use quorate_quota::amount::Micros;
+use quorate_quota::lease_times::LEASE_MIN;
+use quorate_quota::limit::Limit;
+use quorate_quota::policy::{Mode, Policy, RegionName};
+use quorate_quota::usage::REPORT_WITHIN;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The spending that a restore assumes for current quota windows and counted limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AssumeSpent {
+    /// They are used up, unless their policy serves through faults. The others' limits hold whatever happened
+    /// after the backup.
+    All,
+    /// Only the spending known to the backup and the stores counts. Tokens granted after the backup may be
+    /// spent twice.
+    AsKnown,
+}
+
+/// The restore with which a cluster began.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Restore {
+    version: u64,
+    /// The backup's cluster time.
+    saved_at: Option<Micros>,
+    /// See [`Pool::awaits_recount`].
+    recounting: BTreeSet<RegionId>,
+}
+
+impl Pool {
+    /// Turns a backup into the first state of a new cluster. `members` must be sorted and include the
+    /// `witnesses`. The result is deterministic, so every member computes the same.
+    ///
+    /// Returns `None` if all members are witnesses or there are too many. It also does if the backup was
+    /// never founded, or has too many unsettled versions.
+    #[must_use]
+    pub fn restored(
+        mut self,
+        members: &[RegionName],
+        witnesses: &[RegionName],
+        spent: AssumeSpent,
+    ) -> Option<Pool> {
+        let serving = members.iter().filter(|name| !witnesses.contains(name)).count();
+        if self.cluster.members.names().is_empty() || serving == 0 || members.len() > REGIONS_MAX {
+            return None;
+        }
+        self.raise_feature_level(FEATURE_LEVEL);
+        self.limits.start_schedules(&self.cluster);
+        let policies: Vec<Policy> =
+            self.limits.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
+        let saved_at = self.cluster.now();
+        // No part of the changes that follow may settle before the last.
+        self.restore = Some(Restore { version: u64::MAX, saved_at, recounting: BTreeSet::new() });
+        // The backup misses later reports, and only regions that go on serving repeat them.
+        let is_gone = |old: &Member| !members.contains(&old.name) || witnesses.contains(&old.name);
+        for region in self.cluster.holders().filter(is_gone).map(|member| member.id).collect::<Vec<_>>() {
+            self.lose_usage(region);
+        }
+        // The operator vouches for the old cluster's replicas too.
+        self.members().collect::<Vec<_>>().iter().for_each(|old| self.gaps.end_open(&old.name, None));
+        self.replace_members(members, witnesses)?;
+        self.restore.as_mut()?.recounting = self.cluster.holders().map(|member| member.id).collect();
+        self.note_unknown_permits();
+        self.ledgers.resets.clear();
+        self.cluster.dataset_notes.offers.clear();
+        self.cluster.liveness.end_all();
+        self.ledgers.standing = StandingAllotments::default();
+        self.cluster.clocks.forget();
+        self.cluster.lead.forget_reports();
+        // Loans are timed by the old leaders' clocks.
+        self.limits.loans = Loans::default();
+        let serving = self.limits.policies.iter().filter(|(_, policy, _)| policy.serves_through_faults());
+        let serving: BTreeSet<u32> = serving.map(|(id, ..)| id).collect();
+        self.refill_pools(&serving);
+        if spent == AssumeSpent::All {
+            self.exhaust_windows(&serving);
+        }
+        // Counted limits keep their state in the stores, and quotas their ledgers.
+        let stays = |policy: &Policy| {
+            matches!(policy.limit, Limit::Quota(_) | Limit::Concurrent(_)) || policy.serves_through_faults()
+        };
+        let first = members.iter().find(|name| !witnesses.contains(name))?;
+        let is_spent = |policy: &Policy| spent == AssumeSpent::All && !policy.serves_through_faults();
+        let kept = |policy: &Policy| match policy.leases_permits() && is_spent(policy) {
+            true => assigned_to(policy, first),
+            false => policy.clone(),
+        };
+        self.try_set_policies(policies.iter().filter(|policy| stays(policy)).map(kept).collect())?;
+        self.try_set_policies(policies)?;
+        self.redivide();
+        if spent == AssumeSpent::All {
+            self.limits.policies.exhaust_counts(self.cluster.raft_time);
+        }
+        // Stores void the leases of the old node ids. Acknowledgements add the wait for permits in use.
+        self.limits.policies.settle_by(self.cluster.raft_time + LEASE_MIN);
+        self.restore.as_mut()?.version = self.limits.policies.version();
+        Some(self)
+    }
+
+    /// Forgets the old cluster's leases of those of the `policies` that have no windows.
+    fn refill_pools(&mut self, policies: &BTreeSet<u32>) {
+        let has_no_windows =
+            |id: &u32| self.limits.policies.policy(*id).is_some_and(|p| p.period().is_none());
+        let refilled: Vec<u32> = policies.iter().copied().filter(has_no_windows).collect();
+        self.ledgers.drop_policies(&mut self.limits, &refilled);
+    }
+
+    /// Leaves nothing of the running windows, except to the `spared` policies.
+    fn exhaust_windows(&mut self, spared: &BTreeSet<u32>) {
+        let Limits { policies, corrections, .. } = &mut self.limits;
+        let stays =
+            |id| spared.contains(&id) || policies.policy(id).is_some_and(|policy| policy.is_prepaid());
+        corrections.retain(|bucket| self.ledgers.policy_of(*bucket).is_some_and(stays));
+        self.ledgers.forget_lost(spared);
+        self.limits.exhaust(&self.cluster, spared);
+    }
+
+    /// Whether this cluster began with a restore.
+    #[must_use]
+    pub fn is_restored(&self) -> bool {
+        self.restore.is_some()
+    }
+
+    /// The policy version of the restore, until it has settled.
+    #[must_use]
+    pub fn unsettled_restore(&self) -> Option<u64> {
+        let version = self.restore.as_ref()?.version;
+        (!self.limits.policies.has_settled(version)).then_some(version)
+    }
+
+    /// Whether the region's store may have usage that it reported only to the old cluster.
+    #[must_use]
+    pub fn awaits_recount(&self, region: RegionId) -> bool {
+        self.restore.as_ref().is_some_and(|restore| restore.recounting.contains(&region))
+    }
+
+    pub(super) fn note_recount(&mut self, Recounted { region, is_whole }: Recounted) {
+        let Some(now) = self.cluster.furthest_time() else { return };
+        let Some(restore) = &mut self.restore else { return };
+        let may_have_expired = restore.saved_at.is_some_and(|at| at + REPORT_WITHIN <= now);
+        if restore.recounting.remove(&region) && (!is_whole || may_have_expired) {
+            self.lose_usage(region);
+            self.date_gaps();
+        }
+    }
+
+    /// Whether a backup that this cluster began with was saved at this cluster time or later.
+    pub(super) fn precedes_restore(&self, time: Micros) -> bool {
+        self.restore.as_ref().is_some_and(|restore| time <= restore.saved_at.unwrap_or_default())
+    }
+
+    /// Gives each of `members` a new node id and epoch, and removes all others.
+    fn replace_members(&mut self, members: &[RegionName], witnesses: &[RegionName]) -> Option<()> {
+        self.advance(|_| true);
+        self.cluster.members.skip_ahead();
+        for old in self.members().collect::<Vec<_>>() {
+            // Active and leaving members alike return as new incarnations.
+            self.cluster.members.dismiss(old.id);
+            if !members.contains(&old.name) {
+                self.limits.policies.retire(old.id, &self.cluster);
+            }
+        }
+        for name in members {
+            if !self.cluster.members.has_room(name) {
+                return None;
+            }
+            let region = self.cluster.members.add(name, witnesses.contains(name))?;
+            debug_assert_eq!(self.cluster.members.phase(region), MemberPhase::Active);
+            if witnesses.contains(name) {
+                self.limits.policies.add_witness(region, &self.cluster);
+                self.limits.policies.retire(region, &self.cluster);
+            } else {
+                self.limits.policies.require_ack(region, &self.cluster);
+            }
+        }
+        self.advance(|_| true);
+        Some(())
+    }
+
+    fn try_set_policies(&mut self, policies: Vec<Policy>) -> Option<()> {
+        let set = SetPolicies { expected: None, policies };
+        let outcome = self.set_policies(&set, Returning::StartsEmpty, &mut Applied::default());
+        matches!(outcome, PolicyOutcome::Set(_)).then_some(())
+    }
+}
+
+/// The same limit assigned entirely to one region, which leaves the pool empty.
+fn assigned_to(policy: &Policy, region: &RegionName) -> Policy {
+    Policy { mode: Mode::Split, weights: [(region.clone(), 1)].into(), ..policy.clone() }
+}

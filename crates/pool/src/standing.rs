@@ -1,0 +1,233 @@
+//! Standing allotments: tokens that a region has in every window of a short quota, so that none starts cold.
+//!
+//! The pool takes them out of a window when it opens the window's ledger. The region reads them from its
+//! local pool, and its store adds them once to the window's bucket. From there on they are an ordinary
+//! allotment.
+//!
+//! A region uses one only in windows that start before its *cover*, a cluster time that each renewal of its
+//! liveness moves on. So the pool needs no consent to reduce one: it counts the former amount up to the
+//! current cover, and a region that reads a later cover has read the reduction too.
+
+mod holders;
+mod kept;
+
+use super::entry::{AckKept, RegionId, StandingAsk};
+use super::ledger_map::LedgerMap;
+use holders::{Holders, Resizing};
+use kept::{KeptParts, kept_cover};
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::lease_times::IDLE_LEASE_MAX;
+use quorate_quota::policy::SHORT_WINDOW_MAX;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+pub(super) use holders::{Revision, Sizing};
+
+/// No cover moves on for this long after a request that could not name its bucket.
+const PAUSE: Micros = Micros::seconds(600);
+/// The time for one sweep of all buckets, and the most that one step reads.
+const SWEEP_TIME: Micros = Micros::seconds(600);
+const SWEEP_STEP_MAX: usize = 4_096;
+/// Short of memory, a request ends the allotments of this many buckets, unless they are younger than a
+/// window.
+const SAVING_STEP: usize = 4;
+/// The memory of a bucket with one holder, and again of its kept part.
+const BUCKET_BYTES: usize = 112;
+
+/// The standing allotments of all buckets. Their keys are the ids without a window.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StandingAllotments {
+    buckets: LedgerMap<Holders>,
+    covers: Covers,
+    /// In Raft time.
+    paused_until: Micros,
+    /// The sweep resumes after this bucket.
+    sweep_after: Option<BucketId>,
+    kept: KeptParts,
+}
+
+/// [`StandingAllotments`] in snapshot format 10, which has no kept parts.
+pub(super) type StandingV10 = (LedgerMap<Holders>, Covers, Micros, Option<BucketId>);
+
+impl From<StandingV10> for StandingAllotments {
+    fn from((buckets, covers, paused_until, sweep_after): StandingV10) -> Self {
+        Self { buckets, covers, paused_until, sweep_after, kept: KeptParts::default() }
+    }
+}
+
+/// The regions' covers, which only grow.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Covers(BTreeMap<RegionId, Micros>);
+
+impl Covers {
+    fn of(&self, region: RegionId) -> Micros {
+        self.0.get(&region).copied().unwrap_or_default()
+    }
+
+    /// Whether the region's standing allotments apply to the window.
+    fn reach(&self, region: RegionId, window: Window) -> bool {
+        window.start < self.of(region)
+    }
+
+    /// Whether their kept parts do.
+    fn keeps(&self, region: RegionId, window: Window) -> bool {
+        window.start < kept_cover(self.of(region))
+    }
+}
+
+impl StandingAllotments {
+    /// Lets the region use its standing allotments in the windows that start before the cluster time `until`.
+    pub(super) fn cover(&mut self, region: RegionId, until: Micros, raft_time: Micros) {
+        if raft_time >= self.paused_until {
+            let cover = self.covers.0.entry(region).or_default();
+            *cover = until.max(*cover);
+        }
+    }
+
+    /// Lets the covers run out. The logs of earlier releases have lease requests that name no bucket, and the
+    /// pool can open a window by its id alone only if no standing allotment applies to it.
+    pub(super) fn pause(&mut self, raft_time: Micros) {
+        self.paused_until = raft_time + PAUSE;
+    }
+
+    /// Whether some bucket of the policy may have a standing allotment in this window.
+    pub(super) fn may_apply_to(&self, policy: u32, window: Window) -> bool {
+        let applies = |&region: &RegionId| {
+            self.covers.reach(region, window)
+                || self.kept.may_have(policy) && self.covers.keeps(region, window)
+        };
+        self.buckets.len() > 0 && self.covers.0.keys().any(applies)
+    }
+
+    /// The most that each region may take of the bucket in this window.
+    pub(super) fn counted(&self, name: BucketId, window: Window) -> impl Iterator<Item = (RegionId, Tokens)> {
+        let all = self.buckets.get(&name).into_iter().flat_map(move |holders| holders.counted_in(window));
+        let covered = move |(region, tokens): (RegionId, Tokens)| {
+            let kept = self.kept.counted(name, region, window.start);
+            (region, self.covered(region, window, (tokens.max(kept), kept)))
+        };
+        all.map(covered).filter(|(_, tokens)| tokens.is_positive())
+    }
+
+    /// What applies to the window, of an allotment and its kept part.
+    fn covered(&self, region: RegionId, window: Window, (whole, kept): (Tokens, Tokens)) -> Tokens {
+        if self.covers.reach(region, window) {
+            return whole;
+        }
+        if self.covers.keeps(region, window) { kept } else { Tokens::ZERO }
+    }
+
+    /// What the region may take of a window, if the policy has this `revision` and the window this `pool`.
+    pub(super) fn usable(
+        &self,
+        (name, window): (BucketId, Window),
+        (revision, pool): (Revision, Tokens),
+        me: RegionId,
+    ) -> Tokens {
+        let Some(held) = self.buckets.get(&name).and_then(|holders| holders.held(revision, me)) else {
+            return Tokens::ZERO;
+        };
+        if planted(Bug::StandingBeyondCover) {
+            return held;
+        }
+        // The bucket's limit may have fallen since the allotments were sized.
+        let others = self.counted(name, window).filter(|(region, _)| *region != me);
+        let room = (pool - others.map(|(_, tokens)| tokens).sum()).or_zero();
+        let room = if planted(Bug::StandingAboveLimit) { Tokens::MAX } else { room };
+        self.covered(me, window, (held, self.kept.held(name, me))).min(room)
+    }
+
+    /// Enlarges the region's standing allotment of the bucket, as far as there is room.
+    pub(super) fn enlarge(
+        &mut self,
+        name: BucketId,
+        ask: &StandingAsk,
+        (sizing, active): (&Sizing, &[RegionId]),
+        now: Micros,
+    ) {
+        let holders = if ask.saves_memory {
+            self.walk(SAVING_STEP, now, |bucket| bucket.retire(now - SHORT_WINDOW_MAX));
+            self.buckets.get_mut(&name)
+        } else {
+            self.buckets.get_or_insert_with(name, Holders::default)
+        };
+        let Some(holders) = holders else { return };
+        let mut bucket = Resizing { name, holders, kept: &mut self.kept, covers: &self.covers, now };
+        bucket.revise(sizing.revision);
+        bucket.enlarge(ask, sizing, active);
+    }
+
+    /// Lets a bucket's allotments follow its limit and its policy. Without a `sizing` they end.
+    pub(super) fn fit(&mut self, name: BucketId, sizing: Option<Sizing>, now: Micros) {
+        let Some(holders) = self.buckets.get_mut(&name) else { return };
+        let mut bucket = Resizing { name, holders, kept: &mut self.kept, covers: &self.covers, now };
+        let Some(sizing) = sizing else { return bucket.end(|_| true) };
+        bucket.revise(sizing.revision);
+        bucket.fit(&sizing);
+    }
+
+    /// Ends all allotments of a region that leaves.
+    pub(super) fn end_all_of(&mut self, region: RegionId, now: Micros) {
+        for (&name, holders) in self.buckets.after_mut(None) {
+            Resizing { name, holders, kept: &mut self.kept, covers: &self.covers, now }
+                .end(|of| of == region);
+        }
+    }
+
+    /// Ends idle allotments, of as many buckets as are due after `elapsed`. Returns them with their policies.
+    pub(super) fn sweep(&mut self, elapsed: Micros, now: Micros) -> Vec<(u32, BucketId)> {
+        let all = i64::try_from(self.buckets.len()).unwrap_or(i64::MAX);
+        let due = usize::try_from(elapsed.mul_div(all, SWEEP_TIME.0).0).unwrap_or(0);
+        let mut swept = Vec::new();
+        self.walk(due.saturating_add(1).min(SWEEP_STEP_MAX), now, |bucket| {
+            swept.push((bucket.holders.policy(), bucket.name));
+            bucket.retire(now - IDLE_LEASE_MAX)
+        });
+        swept
+    }
+
+    /// Visits the next `count` buckets, and drops those that `retain` refuses.
+    fn walk(&mut self, count: usize, now: Micros, mut retain: impl FnMut(&mut Resizing<'_>) -> bool) {
+        let (mut last, mut empty) = (None, Vec::new());
+        let after = self.sweep_after.filter(|_| self.buckets.after(self.sweep_after).next().is_some());
+        for ((&name, holders), left) in self.buckets.after_mut(after).zip((0..count).rev()) {
+            last = (left == 0).then_some(name);
+            if !retain(&mut Resizing { name, holders, kept: &mut self.kept, covers: &self.covers, now }) {
+                empty.push(name);
+            }
+        }
+        self.sweep_after = last;
+        empty.iter().for_each(|name| self.buckets.remove(name));
+    }
+
+    /// The regions that should send an [`AckKept`], each with its `reductions`.
+    pub(super) fn awaited(&self, now: Micros) -> impl Iterator<Item = (RegionId, u64)> {
+        self.kept.awaited(now)
+    }
+
+    pub(super) fn ack(&mut self, ack: &AckKept, now: Micros) {
+        self.kept.ack(ack, now);
+    }
+
+    /// Serializes like [`StandingV10`].
+    pub(super) fn v10_fields(&self) -> impl Serialize + '_ {
+        (&self.buckets, &self.covers, self.paused_until, self.sweep_after)
+    }
+
+    /// The buckets with a standing allotment, each after its policy.
+    pub(super) fn names(&self) -> impl Iterator<Item = (u32, BucketId)> {
+        self.buckets.iter().map(|(name, holders)| (holders.policy(), *name))
+    }
+
+    /// The number of buckets with a standing allotment.
+    pub(super) fn len(&self) -> usize {
+        self.buckets.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.len().saturating_add(self.kept.len()).saturating_mul(BUCKET_BYTES)
+    }
+}

@@ -1,0 +1,448 @@
+//! What each bucket has used in each window, summed from the regions' reports.
+//!
+//! A row has one total for each dataset that has counted in it. A region that loses its data thus keeps what
+//! it had reported, and counts on from 0. A window is *final* once every region has reported it completely.
+
+mod room;
+mod set_back;
+
+pub(super) use self::room::{Owner, Room};
+use super::entry::{RegionId, UsageCount, UsageReport};
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{CustomerId, SharedMap};
+use quorate_quota::policy::RegionName;
+use quorate_quota::usage::{UsagePeriod, Values};
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// The most rows of all policies together, unless a report brings [another limit](super::Op::LimitUsage).
+/// Customers have room beyond it.
+pub const USAGE_ROWS_MAX: usize = 4_000_000;
+/// The limit in the rows of a meter.
+pub const NO_LIMIT: u64 = u64::MAX;
+/// The most rows or periods that one sweep looks at.
+const SWEEP_STEP: usize = 16_384;
+/// The most losses on record. Beyond that, the oldest two of a region become one.
+const LOSSES_MAX: usize = 1_024;
+
+/// A region and one of its datasets.
+pub type Source = (RegionId, u64);
+
+/// A bucket's id with its halves swapped, so that a customer's rows are neighbours.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct RowKey([u8; 16]);
+
+impl RowKey {
+    fn of(BucketId(mut id): BucketId) -> Self {
+        id.rotate_left(8);
+        Self(id)
+    }
+
+    fn bucket(self) -> BucketId {
+        BucketId(Self::of(BucketId(self.0)).0)
+    }
+}
+
+/// The table of usage. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    rows: SharedMap<RowKey, Arc<Row>>,
+    /// By number. A row whose period is gone waits for the sweep.
+    periods: SharedMap<u64, Period>,
+    numbers: SharedMap<room::PeriodKey, u64>,
+    /// The same numbers, by the time until which they are kept. With anchors, each customer may have its own.
+    expiring: SharedMap<(Micros, u64), ()>,
+    /// Grows with every change, and numbers the periods.
+    revision: u64,
+    orphans: usize,
+    sweep_after: Option<RowKey>,
+    reporters: BTreeMap<RegionId, Reporter>,
+    losses: Arc<Vec<Loss>>,
+    /// Windows that end by this cluster time are final.
+    final_until: Micros,
+    dropped: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Row {
+    period: u64,
+    values: Values,
+    /// See [`UsageRow::limit`].
+    limit: u64,
+    totals: SmallVec<[(Source, i64); 1]>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Period {
+    of: UsagePeriod,
+    rows: usize,
+    /// The table had no room for some of its rows.
+    is_incomplete: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Reporter {
+    /// The epoch and number of its last report.
+    last: (u64, u64),
+    complete_until: Micros,
+}
+
+/// A gap from below feature level 9. It marks all rows of the windows that overlap its `span`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loss {
+    pub region: RegionName,
+    /// It starts at zero if the region had not yet reported any time completely.
+    pub span: Window,
+}
+
+/// One bucket's usage in one window.
+#[derive(Clone, Debug)]
+pub struct UsageRow<'a> {
+    pub bucket: BucketId,
+    pub period: &'a UsagePeriod,
+    pub values: &'a Values,
+    pub used: i64,
+    /// What each dataset has counted of it.
+    pub totals: &'a [(Source, i64)],
+    /// The quota at the last report, top-up or change of the customer within the window.
+    pub limit: u64,
+    pub is_final: bool,
+    /// The table had no room for other rows of this window.
+    pub is_incomplete: bool,
+}
+
+impl Usage {
+    /// Changes with every report.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// The number of rows.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.rows.len().saturating_sub(self.orphans)
+    }
+
+    /// How many counts were refused, or rows dropped early: for want of room, or because their window was
+    /// final.
+    #[must_use]
+    pub fn dropped(&self) -> u64 {
+        self.dropped
+    }
+
+    /// Windows that end by this cluster time are final.
+    #[must_use]
+    pub fn final_until(&self) -> Micros {
+        self.final_until
+    }
+
+    /// Whether a window that has ended after this cluster time is final.
+    #[must_use]
+    pub fn has_final_after(&self, time: Micros) -> bool {
+        let mut later = self.numbers.range((time + Micros(1), Micros::ZERO, Arc::from(""))..);
+        later.next().is_some_and(|((end, ..), _)| *end <= self.final_until)
+    }
+
+    /// The names of the policies that have rows.
+    #[must_use]
+    pub fn policies(&self) -> BTreeSet<&str> {
+        self.numbers.into_iter().map(|((.., name), _)| room::split(name).0).collect()
+    }
+
+    /// What datasets other than `own` have counted in a bucket.
+    #[must_use]
+    pub fn elsewhere(&self, bucket: BucketId, own: Option<Source>) -> i64 {
+        let totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
+        totals.filter(|(data, _)| Some(*data) != own).map(|(_, total)| *total).fold(0, i64::saturating_add)
+    }
+
+    /// What one dataset has counted in a bucket.
+    pub(super) fn of_source(&self, bucket: BucketId, source: Source) -> i64 {
+        let mut totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
+        totals.find(|(of, _)| *of == source).map_or(0, |(_, total)| *total)
+    }
+
+    /// Whether a report that `source` has counted `total` in a bucket of `window` would change its row.
+    #[must_use]
+    pub fn lacks(&self, source: Source, bucket: BucketId, window: Window, total: i64) -> bool {
+        self.of_source(bucket, source) != total && window.end > self.final_until
+    }
+
+    /// The rows that follow the bucket `after`, of one `customer` or of all.
+    pub fn rows(
+        &self,
+        customer: Option<CustomerId>,
+        after: Option<BucketId>,
+    ) -> impl Iterator<Item = UsageRow<'_>> {
+        let bound = |fill| {
+            customer.map_or(Bound::Unbounded, |id| Bound::Included(RowKey::of(id.mark(BucketId([fill; 16])))))
+        };
+        let from = after.filter(|after| customer.is_none_or(|id| id == CustomerId::in_bucket(*after)));
+        let from = from.map_or(bound(0), |after| Bound::Excluded(RowKey::of(after)));
+        self.rows.range((from, bound(u8::MAX))).filter_map(|(key, row)| self.view(key.bucket(), row))
+    }
+
+    #[must_use]
+    pub fn row(&self, bucket: BucketId) -> Option<UsageRow<'_>> {
+        self.view(bucket, self.rows.get(&RowKey::of(bucket))?)
+    }
+
+    fn view<'a>(&'a self, bucket: BucketId, row: &'a Row) -> Option<UsageRow<'a>> {
+        let period = self.periods.get(&row.period)?;
+        Some(UsageRow {
+            bucket,
+            period: &period.of,
+            values: &row.values,
+            used: row.totals.iter().map(|(_, total)| *total).fold(0, i64::saturating_add),
+            totals: &row.totals,
+            limit: row.limit,
+            is_final: period.of.window.end <= self.final_until,
+            is_incomplete: period.is_incomplete,
+        })
+    }
+
+    /// The regions that may have lost usage of this window before they could report it.
+    #[must_use]
+    pub fn lost_in(&self, window: Window) -> Vec<RegionName> {
+        let overlaps = |loss: &&Loss| window.end > loss.span.start && window.start <= loss.span.end;
+        let mut regions: Vec<RegionName> =
+            self.losses.iter().filter(overlaps).map(|loss| Arc::clone(&loss.region)).collect();
+        regions.sort_unstable();
+        regions.dedup();
+        regions
+    }
+
+    /// The losses by their start. Those of a region that overlap are joined.
+    #[must_use]
+    pub fn gaps(&self) -> Vec<Loss> {
+        let mut gaps = Vec::clone(&self.losses);
+        gaps.sort_by(|a, b| (&a.region, a.span.start).cmp(&(&b.region, b.span.start)));
+        gaps.dedup_by(|later, gap| {
+            let overlaps = later.region == gap.region && later.span.start <= gap.span.end;
+            gap.span.end = if overlaps { gap.span.end.max(later.span.end) } else { gap.span.end };
+            overlaps
+        });
+        gaps.sort_by_key(|gap| gap.span.start);
+        gaps
+    }
+
+    /// The time of the last loss.
+    #[must_use]
+    pub fn last_lost_at(&self) -> Option<Micros> {
+        self.losses.last().map(|loss| loss.span.end)
+    }
+
+    /// Whether neither this report nor a later one of its region is applied.
+    pub(super) fn is_news(&self, report: &UsageReport) -> bool {
+        (report.epoch, report.seq) > self.last_report(report.region)
+    }
+
+    /// The epoch and number of the region's last report.
+    #[must_use]
+    pub fn last_report(&self, region: RegionId) -> (u64, u64) {
+        self.reporter(region).last
+    }
+
+    /// Whether even an empty report of the region would help, if it is complete `until` this time.
+    #[must_use]
+    pub fn awaits(&self, region: RegionId, until: Micros) -> bool {
+        let closed = self.reporter(region).complete_until.max(self.final_until);
+        let mut open = self.numbers.range((closed + Micros(1), Micros::ZERO, Arc::from(""))..);
+        self.orphans > 0 || open.next().is_some_and(|((end, ..), _)| *end <= until)
+    }
+
+    /// The region has told all usage of the windows that end by this cluster time.
+    pub(super) fn complete_until(&self, region: RegionId) -> Micros {
+        self.reporter(region).complete_until.max(self.final_until)
+    }
+
+    fn reporter(&self, region: RegionId) -> Reporter {
+        self.reporters.get(&region).copied().unwrap_or_default()
+    }
+
+    /// Applies a report of the dataset `data` at cluster time `now`, unless a later one is applied. `limit`
+    /// finds a bucket's quota.
+    pub(super) fn add(
+        &mut self,
+        report: &UsageReport,
+        data: u64,
+        now: Micros,
+        mut room: Room<'_>,
+        limit: impl Fn(&str, BucketId) -> Option<u64>,
+    ) {
+        if !self.is_news(report) {
+            return;
+        }
+        let (before, last) = (self.reporter(report.region), (report.epoch, report.seq));
+        for (period, counts) in &report.periods {
+            for count in counts {
+                let is_past = period.window.end <= now && self.rows.get(&RowKey::of(count.bucket)).is_some();
+                let limit = limit(&period.policy, count.bucket).filter(|_| !is_past);
+                let is_kept = self.add_count(period, count, (report.region, data), limit, &mut room);
+                self.dropped = self.dropped.saturating_add((!is_kept).into());
+            }
+        }
+        let complete_until = before.complete_until.max(report.complete_until);
+        self.reporters.insert(report.region, Reporter { last, complete_until });
+        self.revision = self.revision.saturating_add(1);
+    }
+
+    /// Sets the quota in the customer's rows whose window runs at cluster time `now`.
+    pub(super) fn renew_limits(
+        &mut self,
+        customer: CustomerId,
+        now: Micros,
+        limit: impl Fn(&str, BucketId) -> Option<u64>,
+    ) {
+        let running =
+            self.rows(Some(customer), None).filter(|row| !row.is_final && now < row.period.window.end);
+        let limits = running.filter_map(|row| Some((row.bucket, limit(&row.period.policy, row.bucket)?)));
+        for (bucket, limit) in limits.collect::<Vec<_>>() {
+            self.set_limit(bucket, limit);
+        }
+    }
+
+    pub(super) fn set_limit(&mut self, bucket: BucketId, limit: u64) {
+        if let Some(row) = self.rows.get_mut_cow(&RowKey::of(bucket)) {
+            Arc::make_mut(row).limit = limit;
+        }
+    }
+
+    /// Moves those of the customer's open rows to which `shorter` gives another window.
+    pub(super) fn cut_short(
+        &mut self,
+        customer: CustomerId,
+        shorter: impl Fn(&UsagePeriod, BucketId) -> Option<Window>,
+    ) {
+        let cut = self.rows(Some(customer), None).filter(|row| !row.is_final).filter_map(|row| {
+            Some((row.bucket, UsagePeriod { window: shorter(row.period, row.bucket)?, ..row.period.clone() }))
+        });
+        for (bucket, period) in cut.collect::<Vec<_>>() {
+            let former = self.rows.get(&RowKey::of(bucket)).and_then(|row| self.key_of(row.period));
+            let number = self.number_of(&period, former.as_ref().map_or("", |key| room::split(&key.2).1));
+            self.move_row(bucket, number);
+        }
+    }
+
+    fn add_count(
+        &mut self,
+        of: &UsagePeriod,
+        count: &UsageCount,
+        data: Source,
+        limit: Option<u64>,
+        room: &mut Room<'_>,
+    ) -> bool {
+        let key = RowKey::of(count.bucket);
+        if of.window.end <= self.final_until {
+            // The region may only repeat what it has told before.
+            return self.rows.get(&key).is_some_and(|row| row.totals.contains(&(data, count.total)));
+        }
+        let is_new = self.rows.get(&key).is_none();
+        let (number, has_room) = self.place(of, count.bucket, room);
+        let Some(period) = self.periods.get_mut_cow(&number) else { return false };
+        if period.of.keep != of.keep {
+            self.expiring.remove_cow(&(period.of.kept_until(), number));
+            self.expiring.insert_cow((of.kept_until(), number), ());
+        }
+        (period.of.keep, period.is_incomplete) = (of.keep, period.is_incomplete || !has_room);
+        if !has_room {
+            return false;
+        }
+        period.rows = period.rows.saturating_add(is_new.into());
+        let new = || {
+            Arc::new(Row { period: number, values: count.values.clone(), limit: 0, totals: SmallVec::new() })
+        };
+        let row = Arc::make_mut(self.rows.get_or_insert_cow(key, new));
+        row.limit = limit.unwrap_or(row.limit);
+        row.totals.retain(|(of, _)| *of != data && !planted(Bug::UsageOfOneRegion));
+        row.totals.reserve_exact(1);
+        row.totals.push((data, count.total));
+        true
+    }
+
+    fn number_of(&mut self, of: &UsagePeriod, shelf: &str) -> u64 {
+        let key = room::key_on(shelf, of);
+        if let Some(number) = self.numbers.get(&key) {
+            return *number;
+        }
+        self.revision = self.revision.saturating_add(1);
+        self.numbers.insert_cow(key, self.revision);
+        self.expiring.insert_cow((of.kept_until(), self.revision), ());
+        self.periods.insert_cow(self.revision, Period { of: of.clone(), rows: 0, is_incomplete: false });
+        self.revision
+    }
+
+    /// Returns the number of its rows.
+    fn drop_period(&mut self, number: u64) -> usize {
+        let Some(key) = self.key_of(number) else { return 0 };
+        let Some(Period { of, rows, .. }) = self.periods.remove_cow(&number) else { return 0 };
+        self.expiring.remove_cow(&(of.kept_until(), number));
+        self.numbers.remove_cow(&key);
+        self.orphans = self.orphans.saturating_add(rows);
+        rows
+    }
+
+    /// Notes that a region has lost, at cluster time `now`, whatever it had not reported.
+    pub(super) fn lose(&mut self, region: RegionId, name: &RegionName, now: Micros) {
+        let span = Window { start: self.complete_until(region), end: now };
+        let losses = Arc::make_mut(&mut self.losses);
+        losses.push(Loss { region: Arc::clone(name), span });
+        let mut own = losses.iter().enumerate().filter(|(_, loss)| loss.region == *name);
+        if let (true, Some((at, oldest)), Some((next, _))) =
+            (losses.len() > LOSSES_MAX, own.next(), own.next())
+        {
+            let start = oldest.span.start;
+            losses.get_mut(next).into_iter().for_each(|next| next.span.start = start);
+            losses.remove(at);
+        }
+        self.revision = self.revision.saturating_add(1);
+    }
+
+    /// Makes final what all `regions` have reported completely at cluster time `now`, and drops what has
+    /// expired at the time that is `certain`. Returns the buckets whose rows it has removed.
+    pub(super) fn tidy(
+        &mut self,
+        regions: impl Iterator<Item = RegionId>,
+        now: Micros,
+        certain: Micros,
+    ) -> Vec<BucketId> {
+        if self.reporters.is_empty() {
+            return Vec::new();
+        }
+        let complete = regions.map(|region| self.reporter(region).complete_until).min().unwrap_or_default();
+        self.final_until = self.final_until.max(complete.min(now));
+        let expired =
+            self.expiring.into_iter().take_while(|((until, _), ())| *until <= certain).take(SWEEP_STEP);
+        let is_final =
+            |number: &u64| self.periods.get(number).is_some_and(|p| p.of.window.end <= self.final_until);
+        for number in expired.map(|((_, number), ())| *number).filter(is_final).collect::<Vec<_>>() {
+            self.drop_period(number);
+        }
+        self.revision = self.revision.saturating_add(1);
+        self.sweep()
+    }
+
+    fn sweep(&mut self) -> Vec<BucketId> {
+        if self.orphans == 0 {
+            return Vec::new();
+        }
+        let from = self.sweep_after.map_or(Bound::Unbounded, Bound::Excluded);
+        let page = self.rows.range((from, Bound::Unbounded)).take(SWEEP_STEP);
+        let page: Vec<_> = page.map(|(key, row)| (*key, self.periods.get(&row.period).is_none())).collect();
+        self.sweep_after = page.last().map(|(key, _)| *key).filter(|_| page.len() == SWEEP_STEP);
+        let orphans = page.into_iter().filter(|(_, is_orphan)| *is_orphan);
+        let removed: Vec<BucketId> = orphans.map(|(key, _)| key.bucket()).collect();
+        for bucket in &removed {
+            self.rows.remove_cow(&RowKey::of(*bucket));
+        }
+        self.orphans = self.orphans.saturating_sub(removed.len());
+        removed
+    }
+}

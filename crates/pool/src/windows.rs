@@ -1,0 +1,92 @@
+//! Quota windows: which window a ledger belongs to.
+//!
+//! A bucket's id includes its window (see [`window_bucket`](quorate_quota::matching::window_bucket)), so each
+//! window has its own ledger. The pool refuses requests for a window that is not open, whatever the region's
+//! clock says. It evicts the ledgers of ended windows.
+
+use super::capacity::PoolCapacity;
+use super::ledger::Ledger;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::calendar::Window;
+use quorate_quota::policy::Policy;
+use serde::{Deserialize, Serialize};
+
+/// A region may start a window this long before the pool does.
+const EARLY_START_MAX: Micros = Micros::seconds(1);
+/// No window lasts longer than this part of its period's shortest, even one that bridges two anchors.
+pub(super) const WINDOW_MAX_PERCENT: i64 = 250;
+
+/// A window that has a ledger.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct LedgerWindow {
+    pub(super) window: Window,
+    /// The pool's share of the quota when the ledger was last rebased.
+    pub(super) pool: Tokens,
+}
+
+impl LedgerWindow {
+    /// Shifts the level by the change in the pool's share, even below zero: spent tokens stay spent. The
+    /// stores treat the regions' buckets likewise.
+    pub(super) fn rebase(&mut self, capacity: &PoolCapacity<'_>, ledger: &mut Ledger) {
+        if !capacity.windowed {
+            return;
+        }
+        ledger.level.tokens += capacity.burst - std::mem::replace(&mut self.pool, capacity.burst);
+        for record in &mut ledger.records {
+            let reserve = capacity.share_of(record.region).burst;
+            ledger.level.tokens -= record.fit_lost_return(reserve);
+            if capacity.has_layout() {
+                record.follow_reserve(reserve);
+            }
+        }
+    }
+}
+
+/// The latest start of a window that a region may be using at this cluster time.
+pub(super) fn last_start(cluster_time: Micros) -> Micros {
+    cluster_time + EARLY_START_MAX
+}
+
+/// When all windows of a quota have ended that a region may be using at this cluster time.
+pub(super) fn last_end(policy: &Policy, cluster_time: Micros) -> Option<Micros> {
+    let (period, start) = (policy.period()?, last_start(cluster_time));
+    let end = policy.window_at(start)?.end;
+    let may_have_anchors = policy.plans.is_some() && period.follows_anchors();
+    Some(if may_have_anchors { start + period.shortest().percent(WINDOW_MAX_PERCENT) } else { end })
+}
+
+/// Whether the pool accepts requests for the window at this cluster time.
+pub(super) fn is_open(window: Window, cluster_time: Micros) -> bool {
+    window.start <= cluster_time + EARLY_START_MAX
+        && (window.end > cluster_time || planted(Bug::EndedWindowAccepted))
+}
+
+/// The windows that something former concerns. Stored and sent as one time, the largest for `Unsettled`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "Micros", into = "Micros")]
+pub enum Until {
+    /// Those that start before this cluster time.
+    Before(Micros),
+    /// All, since a region may still go by it.
+    Unsettled,
+}
+
+impl Until {
+    #[must_use]
+    pub fn concerns(self, window: Window) -> bool {
+        Self::Before(window.start) < self
+    }
+}
+
+impl From<Micros> for Until {
+    fn from(before: Micros) -> Self {
+        if before == Micros::MAX { Self::Unsettled } else { Self::Before(before) }
+    }
+}
+
+impl From<Until> for Micros {
+    fn from(until: Until) -> Self {
+        if let Until::Before(time) = until { time } else { Self::MAX }
+    }
+}

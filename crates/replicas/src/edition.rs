@@ -1,0 +1,185 @@
+//! An edition: a member's active policies, in a form that its replicas can adopt.
+//!
+//! Only bounds on the clocks' offsets are known. Each conversion therefore moves the start of a refill later
+//! and a deadline earlier.
+//!
+//! Customers [travel apart](super::customers). An edition that an older release has left in the store has
+//! them all, and so has one of 0.6.0 before its upgrade is finished.
+
+use super::messages::{decode, encode, if_present};
+use quorate_limiter::Core;
+use quorate_limiter::active::{ActivePolicies, ActivePolicy, Past};
+use quorate_limiter::customers::ActiveCustomers;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::InitialLevel;
+use quorate_quota::customers::{Book, Change, KeptCredits};
+use quorate_quota::policy::{Division, Policy, Schedule, Share};
+use quorate_store::link::{Bytes, SharedClock};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Precedes an edition without customers. Replicas up to 0.5.0 refuse that, and would otherwise take every
+/// customer for unknown.
+const WITHOUT_CUSTOMERS: u8 = 2;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Edition {
+    /// See [`ReplicaGate`](quorate_store::link::ReplicaGate).
+    pub number: u64,
+    /// A replica that redacts differently would use other buckets.
+    pub redaction: Option<u64>,
+    version: u64,
+    unmatched_allowed: bool,
+    policies: Vec<PublishedPolicy>,
+    #[serde(deserialize_with = "if_present")]
+    customers: ActiveCustomers,
+    /// By policy id.
+    #[serde(deserialize_with = "if_present")]
+    pasts: BTreeMap<u32, Past>,
+    #[serde(deserialize_with = "if_present")]
+    credits: KeptCredits,
+    #[serde(deserialize_with = "if_present")]
+    schedules: BTreeMap<u32, PublishedSchedule>,
+    #[serde(deserialize_with = "if_present")]
+    is_sole: bool,
+    #[serde(skip)]
+    pub lacks_customers: bool,
+}
+
+/// The changes of customers since an edition that has them.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct LaterChanges {
+    pub edition: u64,
+    /// The customers' revision in that edition.
+    pub since: u64,
+    pub changes: Vec<Change>,
+}
+
+impl LaterChanges {
+    /// Applies those that `active` lacks, if it has their edition. Returns whether there were any.
+    pub fn apply_to(&self, active: &mut ActivePolicies) -> bool {
+        let book = &mut active.customers.book;
+        let known =
+            book.revision().checked_sub(self.since).filter(|_| active.overrides.edition == self.edition);
+        let new =
+            known.and_then(|known| self.changes.get(usize::try_from(known).ok()?..)).unwrap_or_default();
+        new.iter().for_each(|change| book.change(change.clone()));
+        !new.is_empty()
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct PublishedSchedule {
+    schedule: Schedule,
+    /// Empty. It keeps the layout that releases read and have left in Redis.
+    unused: Option<(Micros, Share)>,
+}
+
+/// See [`ActivePolicy`].
+#[derive(Debug, Serialize, Deserialize)]
+struct PublishedPolicy {
+    id: u32,
+    policy: Arc<Policy>,
+    division: Option<Division>,
+    share: Share,
+    settled_share: Share,
+    previous_share: Option<(Micros, Share)>,
+    was_never_pooled: bool,
+    initial: Option<InitialLevel>,
+    /// Empty. Like `unused_flag`, it keeps the layout that releases read and have left in Redis.
+    unused: (Option<InitialLevel>, Vec<Micros>),
+    permit_lifetime: Micros,
+    unused_flag: bool,
+}
+
+impl Edition {
+    pub fn of(number: u64, active: &ActivePolicies, core: &Core, clock: SharedClock) -> Self {
+        let shared =
+            |initial: InitialLevel| InitialLevel { at: initial.at + clock.ahead_of_store.1, ..initial };
+        let edition = |p: &ActivePolicy| PublishedPolicy {
+            id: p.id,
+            policy: Arc::clone(&p.policy),
+            division: p.division.clone(),
+            share: p.share,
+            settled_share: p.settled_share,
+            previous_share: p.previous_share,
+            was_never_pooled: p.was_never_pooled,
+            initial: p.initial.map(shared),
+            unused: Default::default(),
+            permit_lifetime: p.permit_lifetime,
+            unused_flag: false,
+        };
+        let published = |(id, schedule): (&u32, &Schedule)| {
+            active.policy(*id).map(|_| (*id, PublishedSchedule { schedule: schedule.clone(), unused: None }))
+        };
+        Self {
+            number,
+            redaction: core.redaction().fingerprint(),
+            version: active.version,
+            unmatched_allowed: active.unmatched_allowed,
+            policies: active.in_order().map(edition).collect(),
+            customers: active.customers.clone(),
+            credits: active.customers.book.credits().clone(),
+            schedules: active.customers.schedules.iter().filter_map(published).collect(),
+            is_sole: active.policies().any(|p| p.is_sole),
+            lacks_customers: false,
+            pasts: active.policies().filter(|p| p.past != Past::default()).map(|p| (p.id, p.past)).collect(),
+        }
+    }
+
+    /// Leaves the customers out.
+    pub fn encode(self) -> Bytes {
+        [&[WITHOUT_CUSTOMERS][..], &encode(&self.with_customers(Book::default()))].concat().into()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let rest = bytes.strip_prefix(&[WITHOUT_CUSTOMERS]);
+        Some(Self { lacks_customers: rest.is_some(), ..decode(rest.unwrap_or(bytes))? })
+    }
+
+    pub fn with_customers(self, book: Book) -> Self {
+        Self {
+            credits: book.credits().clone(),
+            customers: ActiveCustomers { book, ..self.customers },
+            ..self
+        }
+    }
+
+    /// Makes these the replica's active policies, with the `later` changes of customers.
+    pub fn adopt(self, later: &LaterChanges, core: &Core, clock: SharedClock) {
+        let metrics = core.metrics();
+        let before = core.active();
+        let ids: BTreeSet<u32> = self.policies.iter().map(|p| p.id).collect();
+        for gone in before.policies().filter(|p| !ids.contains(&p.id)) {
+            metrics.remove_policy(&gone.policy.name);
+        }
+        let local =
+            |initial: InitialLevel| InitialLevel { at: initial.at - clock.ahead_of_store.0, ..initial };
+        let activate = |p: PublishedPolicy| {
+            let initial = p.initial.map(local);
+            let mut active =
+                ActivePolicy::new(p.id, p.policy, p.division.as_ref(), p.share, initial, metrics);
+            active.edition = self.number;
+            active.settled_share = p.settled_share;
+            active.previous_share = p.previous_share;
+            active.was_never_pooled = p.was_never_pooled;
+            active.past = self.pasts.get(&p.id).copied().unwrap_or_default();
+            active.permit_lifetime = p.permit_lifetime;
+            active.where_sole(self.is_sole)
+        };
+        let policies = self.policies.into_iter().map(activate).collect();
+        let mut active = ActivePolicies::new(self.version, policies, self.unmatched_allowed, metrics);
+        Arc::get_mut(&mut active.overrides).into_iter().for_each(|overrides| overrides.edition = self.number);
+        active.customers =
+            ActiveCustomers { book: self.customers.book.with_credits(self.credits), ..self.customers };
+        active.customers.schedules =
+            Arc::new(self.schedules.into_iter().map(|(id, own)| (id, own.schedule)).collect());
+        later.apply_to(&mut active);
+        core.activate(active);
+        metrics.policies_version.set(i64::try_from(self.version).unwrap_or(i64::MAX));
+        if before.version != self.version {
+            quorate_logging::info!(version = self.version, "policies are in use");
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Several daemons in one region: stateless replicas serve callers from the buckets of the region's member.
+//!
+//! They meet only in the store, through [`ReplicaLink`](quorate_store::link::ReplicaLink). A replica runs the
+//! same limiter as a member. This module stands in for its lease loop:
+//!
+//! | what travels | the member's side ([`Host`]) | the replica's side ([`Follower`]) |
+//! | --- | --- | --- |
+//! | `edition`, the policies in force, and a bulletin with the time | `publisher` | `follower` |
+//! | `customers`, in pieces | their `writer` | their `reader` |
+//! | demand one way, news of leases the other | `inbox` | `reporter` |
+//! | each replica's status and traffic | `roster` | `follower` |
+//! | who may hold usage in memory | `roll` | `signer`, and on the same host `pulse` |
+//!
+//! The bound rests on the store's [`ReplicaGate`](quorate_store::link::ReplicaGate), and on the member's
+//! `history`. The `messages` may be lost or late. A standby's `lookout` decides when it runs the member's
+//! side.
+
+mod customers;
+mod edition;
+mod follower;
+mod history;
+mod host;
+mod inbox;
+mod lookout;
+mod messages;
+mod publisher;
+mod pulse;
+mod reporter;
+mod roll;
+mod roster;
+mod signer;
+mod store;
+
+pub use follower::{Follower, Identity};
+pub use history::{History, HistoryFile, HistoryOnDisk};
+pub use host::Host;
+pub use lookout::{Duty, Lookout, StandbyHistory};
+pub use publisher::HostConfig;
+pub use pulse::Pulse;
+pub use roster::{KnownReplica, Roster, take_outcomes};
+pub use store::ReplicaStore;

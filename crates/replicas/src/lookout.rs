@@ -1,0 +1,88 @@
+//! Decides when a standby takes its region over.
+//!
+//! The store fences a member that was only slow. So a takeover is safe if the member can have no other store,
+//! or has [offered](quorate_pool::OfferDataset) this one's data. Otherwise it needs an operator's word.
+
+use super::history::{History, HistoryFile};
+use quorate_pool::{MemberPhase, Pool};
+use quorate_quota::amount::Micros;
+use quorate_store::link::FAILOVER_GRACE;
+use quorate_store::{Owner, TAKEOVER_AFTER};
+
+/// After a longer gap between two looks, the store may have been down for the member too.
+const LOOK_GAP_MAX: Micros = Micros::seconds(2);
+
+/// What a standby should do. `node` is the Raft node id of the region's member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// The member is alive, or has not been silent for long.
+    Wait,
+    TakeOver {
+        node: u64,
+        /// The store can fail over, so the takeover lasts only as long as the offer.
+        on_offer: bool,
+    },
+    /// Take over if an operator promises that the member has stopped.
+    AskOperator { node: u64, why: &'static str },
+    /// The member is silent, and a takeover is impossible or useless.
+    Unable(&'static str),
+}
+
+/// A standby's view of its member.
+#[derive(Debug)]
+pub struct Lookout {
+    looked_at: Micros,
+    /// Since when the looks have had no gap.
+    watched_since: Micros,
+    /// The last heartbeat, on the standby's clock.
+    heard_at: Micros,
+}
+
+impl Lookout {
+    #[must_use]
+    pub fn new(now: Micros) -> Self {
+        Self { looked_at: now, watched_since: now, heard_at: now }
+    }
+
+    /// Judges a successful look at the store. `owner` is `None` if its data is not valid.
+    pub fn judge(&mut self, owner: Option<Owner>, pool: &Pool, region: &str, now: Micros) -> Duty {
+        if now > std::mem::replace(&mut self.looked_at, now) + LOOK_GAP_MAX {
+            self.watched_since = now;
+        }
+        self.heard_at = owner.map_or(self.heard_at, |owner| now - owner.silent_for);
+        if now < self.heard_at.max(self.watched_since) + TAKEOVER_AFTER {
+            return Duty::Wait;
+        }
+        let member = pool.region(region).and_then(|id| pool.member(id));
+        let Some(member) = member.filter(|member| member.phase == MemberPhase::Active) else {
+            return Duty::Unable("the region is not in the cluster");
+        };
+        let (node, Some(dataset_id)) = (member.node, pool.cluster().dataset_id(member.id)) else {
+            return Duty::Unable("it must first join a cluster in which every region runs this version");
+        };
+        let ask = |why| Duty::AskOperator { node, why };
+        match owner.filter(|owner| owner.dataset_id == dataset_id).map(|owner| owner.unattended_for) {
+            None => ask("this Redis lacks the member's last data, or its clock disagrees"),
+            Some(None) => Duty::Unable("the region has no replicas to serve callers"),
+            Some(Some(time)) if time > FAILOVER_GRACE => Duty::TakeOver { node, on_offer: false },
+            Some(Some(_)) if pool.cluster().offered_dataset(member.id).is_some() => {
+                Duty::TakeOver { node, on_offer: true }
+            }
+            Some(Some(_)) => ask("this Redis can fail over, and the member may be using another primary"),
+        }
+    }
+}
+
+/// A standby always presumes replicas.
+#[derive(Clone, Copy, Debug)]
+pub struct StandbyHistory;
+
+impl HistoryFile for StandbyHistory {
+    fn read(&self) -> History {
+        History::Present
+    }
+
+    async fn write(&self, _: History) -> std::io::Result<()> {
+        Ok(())
+    }
+}

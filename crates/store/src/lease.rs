@@ -1,0 +1,112 @@
+//! The two operations with which the lease loop changes a bucket's lease.
+
+use quorate_quota::amount::{Rate, Tokens};
+use quorate_quota::bucket::{Bucket, BucketId, Forecast, Hold, Initial, Lease, Moment, ReserveShape, Shrunk};
+use quorate_quota::counted::leased::{self, ShrunkPermits};
+use quorate_quota::counted::{Allowance, CountState};
+use quorate_quota::lease_times::PERMIT_LEASE_MAX;
+
+/// Reads a bucket and shrinks its lease, before the region sends a lease request. Idempotent.
+#[derive(Clone, Copy, Debug)]
+pub struct Prepare {
+    pub bucket: BucketId,
+    /// The bucket's reserve in this region.
+    pub shape: ReserveShape,
+    /// The bucket's level if the store does not hold it.
+    pub initial: Initial,
+    /// The sequence number of the coming lease request. The store then ignores any [`Install`] with a smaller
+    /// one.
+    pub seq: u64,
+    pub keep: Keep,
+}
+
+/// What a bucket keeps in a [`Prepare`]. It gives up the rest.
+#[derive(Clone, Copy, Debug)]
+pub enum Keep {
+    /// Part of a lease. The rate is discounted for drift, like the installed one.
+    Lease(Hold),
+    /// At most `tokens` of a quota, the reserve included. `counted` is the allotment's total as the pool
+    /// counts it: see [`Bucket::shrink_allotment`].
+    Allotment { tokens: Tokens, counted: Tokens },
+    /// At most `permits` leased permits, but all that callers hold. The store ignores the shape.
+    Permits { allowance: Allowance, permits: Tokens },
+}
+
+impl Prepare {
+    /// The region's allowance, if the bucket counts permits.
+    #[must_use]
+    pub fn allowance(&self) -> Option<Allowance> {
+        match self.keep {
+            Keep::Permits { allowance, .. } => Some(allowance),
+            Keep::Lease(_) | Keep::Allotment { .. } => None,
+        }
+    }
+
+    /// Applies this to its bucket, advanced under [`Self::reserve`]. For permits, `in_use` returns those in
+    /// use and the effective allowance.
+    pub fn apply_to(
+        &self,
+        bucket: &mut Bucket,
+        in_use: impl FnOnce(&Allowance) -> (CountState, Allowance),
+        session: u64,
+        when: Moment,
+    ) -> Prepared {
+        let Shrunk { returned, burst, rate } = match self.keep {
+            Keep::Lease(hold) => {
+                let shrunk = bucket.shrink(bucket.holdable(hold, when));
+                bucket.fence(self.seq, session, when);
+                shrunk
+            }
+            Keep::Allotment { tokens, counted } => {
+                bucket.shrink_allotment(tokens, counted, self.seq, session, when)
+            }
+            Keep::Permits { allowance, permits } => {
+                let (count, allowance) = in_use(&allowance);
+                let ShrunkPermits { held, available } =
+                    leased::shrink(bucket, &count, &allowance, permits, when.now);
+                bucket.fence_for(PERMIT_LEASE_MAX, self.seq, session, when);
+                return Prepared { level: available, burst: held, ..Prepared::default() };
+            }
+        };
+        Prepared { level: bucket.level(), returned, burst, rate, forecast: bucket.forecast(when.now) }
+    }
+
+    /// The reserve and the initial level under which a store loads the bucket. Permits have neither.
+    #[must_use]
+    pub fn reserve(&self) -> (ReserveShape, Initial) {
+        if self.allowance().is_some() { Default::default() } else { (self.shape, self.initial) }
+    }
+}
+
+/// The answer to a [`Prepare`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Prepared {
+    /// The level after shrinking.
+    pub level: Tokens,
+    /// The tokens that the store has removed, so that the region may return them to the pool.
+    pub returned: Tokens,
+    /// The lease's burst after shrinking. For an allotment: its total. For permits: how many the region must
+    /// report as held.
+    pub burst: Tokens,
+    /// The lease's rate after shrinking.
+    pub rate: Rate,
+    /// When a sliding limit's occupied slots free, counted from now.
+    pub forecast: Forecast,
+}
+
+/// Puts a lease into a bucket. Idempotent by (session, seq, push).
+///
+/// `granted` is cumulative within a `seq`, so a second install adds nothing. The store ignores a lease older
+/// than the last one installed.
+#[derive(Clone, Copy, Debug)]
+pub struct Install {
+    pub bucket: BucketId,
+    /// The bucket's reserve in this region.
+    pub shape: ReserveShape,
+    /// The bucket's level if the store does not hold it.
+    pub initial: Initial,
+    /// Its rate is discounted for drift. The store ignores a lease that is past its deadline.
+    pub lease: Lease,
+    /// The region's allowance, if the bucket counts permits.
+    pub permits: Option<Allowance>,
+}

@@ -1,0 +1,45 @@
+//! A region's store, which holds its buckets: [`redis`] or [`memory`]. [`AnyStore`] is either.
+//!
+//! The limiter sends a [`Take`] for each request. The lease loop sends a [`Prepare`] before each lease
+//! request, and an [`Install`] for each lease that the pool grants. Leases that stay all last as long as the
+//! region's liveness: see [`RegionStore::renew`].
+//!
+//! Times are on the *store's* clock (Redis' `TIME`) unless stated otherwise: microseconds since the Unix
+//! epoch, the same for every daemon of the region.
+
+pub mod accounts;
+mod any;
+mod consent;
+mod contender;
+mod data_file;
+pub mod installation;
+mod interface;
+mod lease;
+mod lifetimes;
+pub mod link;
+pub mod maps;
+pub mod memory;
+mod receipt;
+pub mod redis;
+mod session;
+mod take;
+mod usage;
+
+pub use any::AnyStore;
+pub use consent::{Consent, Ticket};
+pub use contender::{Contender, Owner, TAKEOVER_AFTER};
+pub use data_file::{Content, DataFile, Written};
+pub use interface::{RegionStore, Store, StoreError};
+pub use lease::{Install, Keep, Prepare, Prepared};
+pub use quorate_quota::matching::CHARGES_MAX;
+pub use receipt::{
+    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts,
+};
+pub use session::{Session, SessionState, StoreHealth};
+pub use take::{
+    AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, IfLate,
+    Take, TakeCharge, Taken, TakenCharge, WindowPast,
+};
+pub use usage::{
+    CountCursor, CountPage, Listing, Mark, StoredCount, Unreported, UsageCharge, UsageCounts, UsageRefund,
+};

@@ -1,0 +1,276 @@
+//! Receipts: what the store remembers of a request, so that its retry is not charged again.
+//!
+//! A [`Take`] may carry one [`ReceiptStep`]. The store applies the step and the charges
+//! together, or neither. If the step does not apply, the store only reads the request's buckets, and reports
+//! every charge as fitting. `receipts.lua` is the twin of [`Receipts`].
+
+use super::take::{Take, Taken};
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::CustomerId;
+use std::collections::{HashMap, VecDeque};
+use std::num::NonZeroU32;
+
+/// The memory of a receipt that has its own key and expiry, or is in the embedded store.
+const OWN_KEY_BYTES: u64 = 200;
+/// How many receipts fit into that memory in pages.
+const OWN_KEY_ROOM: u64 = 7;
+/// The mean size of a page once all room is used. Larger pages take longer to write, smaller ones more keys.
+const RECEIPTS_PER_PAGE: u64 = 48;
+/// Outlasts a request's wait to be sent and then its call, at the longest `store.redis.timeout`.
+const RETIRED_LIFETIME: Micros = Micros::seconds(12);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct ReceiptId(pub [u8; 16]);
+
+/// How long a store keeps receipts, and how many.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReceiptLimits {
+    pub lifetime: Micros,
+    /// The room, in receipts that are in pages.
+    pub max: u64,
+    pub pages: NonZeroU32,
+}
+
+impl ReceiptLimits {
+    #[must_use]
+    pub fn new(lifetime: Micros, memory_mib: u32) -> Self {
+        let max = (u64::from(memory_mib) << 20) / OWN_KEY_BYTES * OWN_KEY_ROOM;
+        let pages = NonZeroU32::new(u32::try_from(max / RECEIPTS_PER_PAGE).unwrap_or(u32::MAX));
+        Self { lifetime, max, pages: pages.unwrap_or(NonZeroU32::MIN) }
+    }
+}
+
+/// Whose request a receipt is. A Redis Cluster may keep it on that customer's shard, so all steps on one
+/// receipt must name the same customer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum ReceiptHome {
+    /// No limit of the request has a customer.
+    #[default]
+    None,
+    /// All of its limits are this customer's.
+    Alone(CustomerId),
+    /// It has other limits too.
+    Shared(CustomerId),
+}
+
+impl ReceiptHome {
+    /// The home of a request whose limits have these `customers`. It does not depend on their order.
+    #[must_use]
+    pub fn of(customers: impl IntoIterator<Item = Option<CustomerId>>) -> Self {
+        let mut customers = customers.into_iter();
+        let first = customers.next().flatten().map_or(Self::None, Self::Alone);
+        customers.fold(first, |home, next| match home {
+            Self::Alone(customer) if next == Some(customer) => home,
+            _ => home.customer().into_iter().chain(next).min().map_or(Self::None, Self::Shared),
+        })
+    }
+
+    #[must_use]
+    pub fn customer(self) -> Option<CustomerId> {
+        match self {
+            Self::None => None,
+            Self::Alone(customer) | Self::Shared(customer) => Some(customer),
+        }
+    }
+}
+
+/// What a request does with its receipt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReceiptStep {
+    pub id: ReceiptId,
+    pub home: ReceiptHome,
+    pub action: ReceiptAction,
+    /// Identifies the request's content, which tells a retry from another use of the id.
+    pub digest: [u8; 16],
+    /// A cluster time in the windows that the request charges. The store only keeps it.
+    pub windows_at: Micros,
+    /// A new receipt lasts only for [`Self::BRIEF_LIFETIME`], because it counts as issued earlier.
+    pub is_brief: bool,
+    pub limits: ReceiptLimits,
+}
+
+impl ReceiptStep {
+    pub const BRIEF_LIFETIME: Micros = Micros::seconds(60);
+
+    fn issued_at(&self, now: Micros) -> Micros {
+        let skipped = (self.limits.lifetime - Self::BRIEF_LIFETIME).or_zero();
+        whole_millis(if self.is_brief { now - skipped } else { now })
+    }
+}
+
+/// The numbers are those of `receipts.lua`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum ReceiptAction {
+    /// Never applies. Its request has no usage.
+    Read = 0,
+    /// Applies if there is no such receipt, and writes one if the request is allowed.
+    Issue = 1,
+    /// Applies once to a receipt.
+    Settle = 2,
+    /// Removes a receipt, unless a retry has relied on it.
+    Revoke = 3,
+    /// Settles a receipt that only requests under way still need. Its room is free, and it expires soon.
+    Retire = 4,
+}
+
+/// What became of a [`ReceiptStep`] whose request was not denied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReceiptOutcome {
+    Applied,
+    /// There is no such receipt, and no room for it. The charges of an [`ReceiptAction::Issue`] are taken.
+    NoRoom,
+    /// There is no such receipt, so nothing was charged.
+    Absent,
+    /// The step does not apply to this receipt, so nothing was charged.
+    Found(FoundReceipt),
+}
+
+impl ReceiptOutcome {
+    /// Whether the store left the request's charges out.
+    #[must_use]
+    pub fn skips_charges(self) -> bool {
+        matches!(self, Self::Absent | Self::Found(_))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FoundReceipt {
+    /// The step has the digest of the request that issued the receipt or, later, settled it.
+    pub is_same: bool,
+    pub is_settled: bool,
+    pub age: Micros,
+    /// See [`ReceiptStep::windows_at`].
+    pub windows_at: Micros,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Issued,
+    Repeated,
+    Settled,
+    Retired,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Receipt {
+    stage: Stage,
+    digest: [u8; 16],
+    /// In whole milliseconds, as a page keeps it.
+    issued_at: Micros,
+    /// How much older than that it counts, once it is retired.
+    backdated_by: Micros,
+    windows_at: Micros,
+}
+
+/// The receipts of the embedded store.
+#[derive(Clone, Debug, Default)]
+pub struct Receipts {
+    by_id: HashMap<ReceiptId, Receipt>,
+    /// When each was issued, oldest first. The second queue has the brief ones.
+    issued: [VecDeque<(Micros, ReceiptId)>; 2],
+    /// How many in `by_id` are not retired.
+    counted: u64,
+}
+
+impl Receipts {
+    /// Lets the store `charge` a take that has a receipt, unless that is a repeat. It then only reads.
+    ///
+    /// # Errors
+    /// Those of `charge`.
+    pub fn once<E>(
+        &mut self,
+        take: &Take,
+        now: Micros,
+        charge: impl FnOnce(&Take) -> Result<Taken, E>,
+    ) -> Result<Taken, E> {
+        let Some(step) = &take.receipt else { return charge(take) };
+        if let Some(refusal) = self.refuse(step, now) {
+            return Ok(charge(&take.as_reading())?.with_receipt(Some(refusal)));
+        }
+        let taken = charge(take)?;
+        let outcome = taken.allowed.then(|| self.apply(step, taken.now));
+        Ok(taken.with_receipt(outcome))
+    }
+
+    /// The outcome if the step does not apply. Otherwise take the charges, and then call [`Self::apply`].
+    pub(super) fn refuse(&mut self, step: &ReceiptStep, now: Micros) -> Option<ReceiptOutcome> {
+        self.expire(now - step.limits.lifetime);
+        let is_full = self.is_full(step);
+        let age_of = |receipt: &Receipt| now - receipt.issued_at + receipt.backdated_by;
+        if self.by_id.get(&step.id).is_some_and(|receipt| age_of(receipt) >= step.limits.lifetime) {
+            self.remove(step.id);
+        }
+        let Some(receipt) = self.by_id.get_mut(&step.id) else {
+            return match step.action {
+                ReceiptAction::Issue => None,
+                ReceiptAction::Read if is_full => Some(ReceiptOutcome::NoRoom),
+                _ => Some(ReceiptOutcome::Absent),
+            };
+        };
+        match (step.action, receipt.stage) {
+            (ReceiptAction::Settle | ReceiptAction::Retire, Stage::Issued | Stage::Repeated)
+            | (ReceiptAction::Revoke, Stage::Issued) => return None,
+            (ReceiptAction::Issue, Stage::Issued) => receipt.stage = Stage::Repeated,
+            _ => {}
+        }
+        let is_same = receipt.digest == step.digest;
+        let is_settled = matches!(receipt.stage, Stage::Settled | Stage::Retired);
+        let (age, windows_at) = (age_of(receipt), receipt.windows_at);
+        Some(ReceiptOutcome::Found(FoundReceipt { is_same, is_settled, age, windows_at }))
+    }
+
+    /// Applies the step of a request that was allowed.
+    pub(super) fn apply(&mut self, step: &ReceiptStep, now: Micros) -> ReceiptOutcome {
+        let &ReceiptStep { id, digest, windows_at, .. } = step;
+        match step.action {
+            ReceiptAction::Issue if self.is_full(step) => return ReceiptOutcome::NoRoom,
+            ReceiptAction::Issue => {
+                let (stage, issued_at, backdated_by) = (Stage::Issued, step.issued_at(now), Micros::ZERO);
+                self.by_id.insert(id, Receipt { stage, digest, issued_at, backdated_by, windows_at });
+                self.issued[usize::from(step.is_brief)].push_back((issued_at, id));
+                self.counted += 1;
+            }
+            ReceiptAction::Settle => {
+                self.by_id
+                    .entry(id)
+                    .and_modify(|receipt| (receipt.stage, receipt.digest) = (Stage::Settled, digest));
+            }
+            ReceiptAction::Revoke => self.remove(id),
+            ReceiptAction::Retire => {
+                if let Some(receipt) = self.by_id.get_mut(&id) {
+                    let backdated = whole_millis(now + RETIRED_LIFETIME - step.limits.lifetime);
+                    receipt.backdated_by = (receipt.issued_at - backdated).or_zero();
+                    (receipt.stage, receipt.digest) = (Stage::Retired, digest);
+                    self.counted -= 1;
+                }
+            }
+            ReceiptAction::Read => {}
+        }
+        ReceiptOutcome::Applied
+    }
+
+    fn is_full(&self, step: &ReceiptStep) -> bool {
+        self.counted * OWN_KEY_ROOM >= step.limits.max
+    }
+
+    fn remove(&mut self, id: ReceiptId) {
+        self.counted -= u64::from(self.by_id.remove(&id).is_some_and(|gone| gone.stage != Stage::Retired));
+    }
+
+    fn expire(&mut self, issued_until: Micros) {
+        for queue in 0..self.issued.len() {
+            while let Some((at, id)) =
+                self.issued[queue].front().copied().filter(|(at, _)| *at <= issued_until)
+            {
+                self.issued[queue].pop_front();
+                if self.by_id.get(&id).is_some_and(|receipt| receipt.issued_at == at) {
+                    self.remove(id);
+                }
+            }
+        }
+    }
+}
+
+fn whole_millis(time: Micros) -> Micros {
+    Micros(time.0 - time.0.rem_euclid(1_000))
+}

@@ -1,0 +1,173 @@
+//! Bounds on the offset between Redis' clock and the daemon's. Exchanges narrow them and drift widens them.
+//!
+//! Redis reads `TIME` after a call is sent at `s` and before its answer is received at `r` (both on
+//! [`quorate_clock`]). So the offset lies in `[TIME - r, TIME - s]`. A late answer makes that interval wide,
+//! but never wrong. Only a clock step produces disjoint intervals.
+//!
+//! Scripts clamp `TIME` to the bounds. So after a step back, store time goes on by the daemon's clock, 1%
+//! slow until Redis' has caught up. Refill and deadlines thus see no step.
+
+use quorate_quota::amount::{DRIFT_PPM, Micros};
+
+/// The bounds follow a step up to this size at the speed of drift. A larger step ahead counts as data loss,
+/// because it expires keys. `core.lua` has the same constant.
+pub(super) const TOLERANCE: Micros = Micros::millis(250);
+/// The same for a step back. Keys then expire up to this much earlier in store time, which their margin
+/// covers. `core.lua` has the same constant.
+pub(super) const STEP_BACK_MAX: Micros = Micros::seconds(3);
+
+/// The earliest and the latest time, on Redis' clock, at which a call may run.
+pub(super) type TimeRange = (Micros, Micros);
+
+/// The offset was between `low` and `high` when the daemon's clock read `at`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClockBounds {
+    low: Micros,
+    high: Micros,
+    at: Micros,
+    /// How far Redis' clock was below the bounds then, at least.
+    lag: Micros,
+}
+
+/// How a reading compares with the bounds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClockReading {
+    Consistent,
+    /// The clock stepped by at least this much; backwards if negative.
+    Step(Micros),
+}
+
+impl ClockBounds {
+    /// The bounds after a first exchange.
+    pub(super) fn new(sent: Micros, received: Micros, time: Micros) -> Self {
+        Self::within(time - received, time - sent, received)
+    }
+
+    pub(super) fn within(low: Micros, high: Micros, at: Micros) -> Self {
+        Self { low, high, at, lag: Micros::ZERO }
+    }
+
+    /// Narrows the bounds with another exchange. A step leaves them unchanged.
+    pub(super) fn observe(&mut self, sent: Micros, received: Micros, time: Micros) -> ClockReading {
+        let (low, high) = self.bounds(received);
+        let (seen_low, seen_high) = (time - received, time - sent);
+        if seen_low > high + TOLERANCE {
+            return ClockReading::Step(seen_low - high);
+        }
+        if seen_high < low - STEP_BACK_MAX {
+            return ClockReading::Step(seen_high - low);
+        }
+        self.low = low.max(seen_low.min(high));
+        self.high = high.min(seen_high.max(low));
+        (self.at, self.lag) = (received, (low - seen_high).or_zero());
+        ClockReading::Consistent
+    }
+
+    /// The earliest and latest Redis time of a call that is sent at `sent` and runs within `within`.
+    pub(super) fn time_range(&self, sent: Micros, within: Micros) -> TimeRange {
+        let (low, high) = self.bounds(sent);
+        (low + sent, high + sent + within)
+    }
+
+    /// Like [`Self::time_range`], for a script. Its end is on Redis' lagging clock, which tells whether the
+    /// call is late, and may thus be before its start.
+    pub(super) fn call_range(&self, sent: Micros, within: Micros) -> TimeRange {
+        let (earliest, latest) = self.time_range(sent, within);
+        (earliest, latest - self.lag)
+    }
+
+    /// How far Redis' clock is behind store time.
+    pub(super) fn lag(&self) -> Micros {
+        self.lag
+    }
+
+    fn bounds(&self, at: Micros) -> (Micros, Micros) {
+        let drift = (at - self.at).or_zero().mul_div(DRIFT_PPM, 1_000_000);
+        (self.low - drift, self.high + drift)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    const EPOCH: Micros = Micros::seconds(1_700_000_000);
+
+    fn ms(ms: i64) -> Micros {
+        Micros::millis(ms)
+    }
+
+    /// Bounds from one exchange with a round trip of 2 ms, and the time it was sent.
+    fn clock() -> (ClockBounds, Micros) {
+        let origin = Micros::seconds(77);
+        (ClockBounds::new(origin, origin + ms(2), EPOCH + Micros::millis(1)), origin)
+    }
+
+    #[test]
+    fn bounds_contain_the_true_time_and_widen_with_drift() {
+        let (mut clock, origin) = clock();
+        let (low, high) = clock.time_range(origin + ms(1_002), Micros::ZERO);
+        assert_eq!((low, high), (EPOCH + Micros::millis(991), EPOCH + Micros::millis(1_013)));
+        let reading = clock.observe(origin + ms(1_000), origin + ms(1_001), EPOCH + Micros::millis(1_000));
+        assert_eq!(reading, ClockReading::Consistent);
+        let (low, high) = clock.time_range(origin + ms(1_001), Micros::millis(20));
+        assert_eq!((low, high), (EPOCH + Micros::millis(1_000), EPOCH + Micros::millis(1_021)));
+    }
+
+    #[test]
+    fn late_answer_is_not_a_step() {
+        let (mut clock, origin) = clock();
+        for (ran, received) in [(1_000, 60_000), (60_900, 61_000)] {
+            let time = EPOCH + Micros::millis(ran);
+            let sent = origin + ms(ran).min(ms(1_000));
+            assert_eq!(clock.observe(sent, origin + ms(received), time), ClockReading::Consistent);
+        }
+        let (low, high) = clock.time_range(origin + ms(61_000), Micros::ZERO);
+        assert!(low <= EPOCH + Micros::millis(61_000) && EPOCH + Micros::millis(61_000) <= high);
+    }
+
+    #[test]
+    fn a_small_step_is_followed_at_the_speed_of_drift() {
+        let (mut clock, origin) = clock();
+        let mut before = clock.time_range(origin + ms(2), Micros::ZERO).1;
+        for i in 1..=100 {
+            let t = origin + ms(2 + 100 * i);
+            let time = EPOCH + Micros::millis(2 + 100 * i) + Micros::millis(200);
+            assert_eq!(clock.observe(t, t, time), ClockReading::Consistent);
+            let now = clock.time_range(t, Micros::ZERO).1;
+            assert!(now - before <= Micros::millis(101) && now <= time, "{i}");
+            before = now;
+        }
+        let late = origin + ms(40_002);
+        let time = EPOCH + Micros::millis(40_202);
+        assert_eq!(clock.observe(late, late, time), ClockReading::Consistent);
+        assert_eq!(clock.time_range(late, Micros::ZERO), (time, time), "the bounds catch up");
+    }
+
+    #[test]
+    fn store_time_goes_on_after_a_step_back_and_late_calls_stay_late() {
+        let (mut clock, origin) = clock();
+        let (t, stepped) = (origin + ms(202), EPOCH + ms(202) - ms(1_000));
+        let (before, _) = clock.time_range(t, Micros::ZERO);
+        assert_eq!(clock.observe(t, t, stepped), ClockReading::Consistent);
+        assert_eq!(clock.call_range(t, ms(20)), (before, stepped + ms(20)));
+    }
+
+    #[test]
+    fn detects_steps_in_both_directions() {
+        let (mut clock, origin) = clock();
+        let t = origin + ms(202);
+        for step in
+            [Micros::seconds(-7_200), Micros::millis(-3_100), Micros::millis(300), Micros::seconds(7_200)]
+        {
+            let time = EPOCH + Micros::millis(202) + step;
+            assert!(
+                matches!(clock.observe(t, t, time), ClockReading::Step(by) if (by.0 > 0) == (step.0 > 0))
+            );
+        }
+        assert_eq!(
+            clock.observe(t, t, EPOCH + Micros::millis(202)),
+            ClockReading::Consistent,
+            "steps leave the bounds unchanged"
+        );
+    }
+}

@@ -1,0 +1,173 @@
+//! One connection to Redis, and the server's `INFO`.
+//!
+//! A connection never reconnects: fred gets no reconnect policy and one attempt per command. So a call for
+//! one server or session cannot reach another. The owner drops a broken [`Connection`] and opens a new one.
+
+use super::error::{CallError, classify, is_unreached};
+use super::server_info::ServerInfo;
+use fred::clients::Client;
+use fred::error::{Error, ErrorKind};
+use fred::interfaces::ClientLike;
+use fred::types::config::{Config, ConnectionConfig, PerformanceConfig, ServerConfig, TcpConfig};
+use fred::types::{ConnectHandle, CustomCommand, FromValue, Value};
+use futures::future::join;
+use quorate_os::dns;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// The timeout for connecting, and again for the first command.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// For this long, an address that has been silent is tried after the others of its name.
+const SILENT_FOR: Duration = Duration::from_secs(60);
+/// How long sent bytes may stay unacknowledged before the kernel closes the connection. Only Linux has
+/// this option. Elsewhere a dead connection is noticed by its calls' timeouts alone.
+#[cfg(target_os = "linux")]
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A connection is made only once the server has answered `PING` or `AUTH`.
+const NO_INFO: &str = "it answered at first, but not INFO. A proxy such as twemproxy (nutcracker) hangs up on that \
+                       command, and cannot be used: put Redis itself, its Sentinels or its cluster into store.redis.url";
+
+/// Where one server listens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Address {
+    /// Host and port.
+    Tcp(String, u16),
+    /// A Unix socket.
+    Socket(PathBuf),
+}
+
+impl std::fmt::Display for Address {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Tcp(host, port) if host.contains(':') => write!(f, "[{host}]:{port}"),
+            Self::Tcp(host, port) => write!(f, "{host}:{port}"),
+            Self::Socket(path) => write!(f, "{}", path.display()),
+        }
+    }
+}
+
+/// A connection; dropping it closes it.
+pub(super) struct Connection {
+    pub(super) client: Client,
+    pub(super) info: ServerInfo,
+    task: ConnectionTask,
+}
+
+/// The task that drives a connection. Dropping this aborts it.
+pub(super) struct ConnectionTask(ConnectHandle);
+
+/// Connects without reading `INFO`. It looks the host up itself, since fred would count that as connecting.
+/// The look-up and each address have their own time limits, so a caller must not set one for the whole.
+pub(super) async fn dial(config: &Config) -> Result<(Client, ConnectionTask), CallError> {
+    let ServerConfig::Centralized { server } = &config.server else {
+        return dial_address(config.clone()).await.map_err(|e| classify(&e));
+    };
+    let mut addresses = dns::resolve(&server.host).await.map_err(|e| CallError::Unknown(e.to_string()))?;
+    addresses.sort_by_cached_key(|address| silent_addresses().contains_key(&(*address, server.port)));
+    let mut why = CallError::Unknown("its name has no address".to_owned());
+    for address in addresses {
+        let (mut server, port) = (server.clone(), server.port);
+        let name = std::mem::replace(&mut server.host, address.to_string().into());
+        server.tls_server_name.get_or_insert(name);
+        match dial_address(Config { server: ServerConfig::Centralized { server }, ..config.clone() }).await {
+            Err(error) if is_unreached(&error) => {
+                if *error.kind() == ErrorKind::Timeout {
+                    silent_addresses().insert((address, port), Instant::now());
+                }
+                why = classify(&error);
+            }
+            dialled => return dialled.map_err(|e| classify(&e)),
+        }
+    }
+    Err(why)
+}
+
+/// The addresses and ports that have been silent within [`SILENT_FOR`], and when.
+fn silent_addresses() -> MutexGuard<'static, BTreeMap<(IpAddr, u16), Instant>> {
+    static SILENT: Mutex<BTreeMap<(IpAddr, u16), Instant>> = Mutex::new(BTreeMap::new());
+    let mut silent = SILENT.lock().unwrap_or_else(PoisonError::into_inner);
+    silent.retain(|_, at| at.elapsed() < SILENT_FOR);
+    silent
+}
+
+async fn dial_address(config: Config) -> Result<(Client, ConnectionTask), Error> {
+    let connection = ConnectionConfig {
+        connection_timeout: CONNECT_TIMEOUT,
+        internal_command_timeout: CONNECT_TIMEOUT,
+        max_command_attempts: 1,
+        tcp: TcpConfig {
+            nodelay: Some(true),
+            #[cfg(target_os = "linux")]
+            user_timeout: Some(TCP_USER_TIMEOUT),
+            ..TcpConfig::default()
+        },
+        ..ConnectionConfig::default()
+    };
+    let client = Client::new(config, Some(PerformanceConfig::default()), Some(connection), None);
+    let late = |_| Error::new(ErrorKind::Timeout, format!("no connection within {CONNECT_TIMEOUT:?}"));
+    // A cancelled `Client::init` would leave its task and socket behind. `join` polls in order, so the wait
+    // subscribes before the task starts.
+    let connecting = join(client.wait_for_connect(), async { ConnectionTask(client.connect()) });
+    let (connected, task) = timeout(CONNECT_TIMEOUT, connecting).await.map_err(late)?;
+    connected?;
+    Ok((client, task))
+}
+
+pub(super) async fn send_command<T: FromValue>(
+    client: &Client,
+    name: &'static str,
+    arguments: Vec<Value>,
+) -> Result<T, CallError> {
+    let command = CustomCommand::new_static(name, None::<u16>, false);
+    client.custom(command, arguments).await.map_err(|e| classify(&e))
+}
+
+/// Sends a command that is answered at once, and gives up after [`CONNECT_TIMEOUT`].
+pub(super) async fn ask<T: FromValue>(
+    client: &Client,
+    name: &'static str,
+    arguments: Vec<Value>,
+) -> Result<T, CallError> {
+    let answer = timeout(CONNECT_TIMEOUT, send_command(client, name, arguments)).await;
+    answer.unwrap_or_else(|_| Err(CallError::no_answer(CONNECT_TIMEOUT)))
+}
+
+impl Connection {
+    /// Connects and reads `INFO`. `address` labels errors.
+    pub(super) async fn open(config: &Config, address: &Address) -> Result<Self, CallError> {
+        Self::handshake(config).await.map_err(|error| match error {
+            CallError::Unknown(why) => CallError::Unknown(format!("{address}: {why}")),
+            error => error,
+        })
+    }
+
+    async fn handshake(config: &Config) -> Result<Self, CallError> {
+        let (client, task) = dial(config).await?;
+        match timeout(CONNECT_TIMEOUT, info(&client)).await {
+            Ok(Err(CallError::Unknown(_))) | Err(_) => Err(CallError::Unknown(NO_INFO.to_owned())),
+            Ok(info) => Ok(Self { client, info: info?, task }),
+        }
+    }
+
+    /// Waits until the connection is lost.
+    pub(super) async fn lost(&mut self) {
+        // The result is not needed: each interrupted call gets its own error.
+        let _ = (&mut self.task.0).await;
+    }
+}
+
+impl Drop for ConnectionTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+pub(super) async fn info(client: &Client) -> Result<ServerInfo, CallError> {
+    let text: String = send_command(client, "INFO", Vec::new()).await?;
+    Ok(ServerInfo::parse(&text))
+}

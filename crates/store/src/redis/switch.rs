@@ -1,0 +1,49 @@
+//! Decides which placement new data gets, and whether a member replaces data that has another.
+//!
+//! Buckets cannot move between shards, since each shard has its own clock and its own pages of receipts. So
+//! a switch starts a new dataset, like any loss of data. It waits for a start at which the log has all usage.
+
+use super::connection::{Connection, ask};
+use super::error::CallError;
+use super::placement::{Placement, PlacementRule};
+use super::state::RedisState;
+use super::wire::{AttachAnswer, KEPT, SessionKeys};
+use fred::types::Value;
+use futures::future::try_join_all;
+
+pub(super) fn for_new_data(state: &RedisState) -> Placement {
+    let PlacementRule { chosen, otherwise } = state.placement_rule;
+    if state.shards.len() == 1 { Placement::ByBucket } else { chosen.unwrap_or(otherwise) }
+}
+
+/// Whether a member that has just started replaces the data that it has `found` with data placed as `new`.
+pub(super) async fn is_due(
+    state: &RedisState,
+    connections: &[Connection],
+    found: &AttachAnswer,
+    new: Placement,
+) -> Result<bool, CallError> {
+    if found.kind != KEPT || found.placement == new || state.placement_rule.chosen != Some(new) {
+        return Ok(false);
+    }
+    let unreported = state.shards.iter().zip(connections).map(|(shard, connection)| {
+        let key = SessionKeys::of_replica(&shard.prefix, found.dataset_id).unreported();
+        ask::<u64>(&connection.client, "ZCARD", vec![Value::Bytes(key.into_bytes())])
+    });
+    let is_due = try_join_all(unreported).await?.iter().all(|counts| *counts == 0);
+    if is_due {
+        quorate_logging::warn!(placement = new.name(), "`store.redis.placement` replaces Redis' data");
+    }
+    Ok(is_due)
+}
+
+/// Why the data that is `in_use` lacks the placement that the operator has asked for. New data would be
+/// placed as `new`.
+pub(super) fn limitation(state: &RedisState, in_use: Placement, new: Placement) -> Option<String> {
+    (state.placement_rule.chosen == Some(new) && new != in_use).then(|| {
+        format!(
+            "its data is still placed by {}, because Redis had usage that the log lacked when the member started; stop all replicas, and restart the member",
+            in_use.name()
+        )
+    })
+}

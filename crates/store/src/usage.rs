@@ -1,0 +1,301 @@
+//! Counts of usage, which the store keeps beside the buckets until the log has them.
+//!
+//! A count changes together with its request's charges, and is then *unreported*. The lease loop reads the
+//! oldest such counts, and marks them as reported once the pool has them, unless they have changed again.
+//! Those that it has *copied* to its disk meanwhile wait apart, so that it copies only what changes.
+//! `usage.lua` and `report.lua` are the twins of [`UsageCounts`].
+
+use super::take::{Take, TakeCharge, Taken, TakenCharge};
+use bytes::Bytes;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The label of a *local* count, which is never reported. Any label of one byte means the same.
+const LOCAL_LABEL: &[u8] = &[0];
+
+/// What a request adds to the usage of one window's bucket.
+#[derive(Clone, Debug)]
+pub struct UsageCharge {
+    pub bucket: BucketId,
+    /// Whole tokens. Zero only reads, and a negative cost is a refund.
+    pub cost: i64,
+    /// It counts even if the request is denied.
+    pub is_unconditional: bool,
+    pub refund: UsageRefund,
+    /// How long the store must keep the count from now on.
+    pub ttl: Micros,
+    /// An encoded [`Label`](quorate_quota::usage::Label). Without one, an absent count stays absent.
+    pub label: Bytes,
+}
+
+/// How much of a refund leaves the count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UsageRefund {
+    Whole,
+    /// No more than leaves this total.
+    DownTo(i64),
+    /// The same, and only what the request's charge has put back into the bucket, which must count whole
+    /// tokens.
+    AsBucket(i64),
+}
+
+/// A request's usage, without the refunds that its buckets have dropped.
+pub(super) fn as_taken(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
+    let mut dropped = BTreeMap::new();
+    take.usage.iter().cloned().map(move |mut usage| {
+        let counts = taken.allowed || usage.is_unconditional;
+        if counts && usage.cost < 0 && matches!(usage.refund, UsageRefund::AsBucket(_)) {
+            let overflow = refunded(take, taken, usage.bucket).map_or(0, |b| (b.level - b.stored_level()).0);
+            let left: &mut i64 = dropped.entry(usage.bucket).or_insert(overflow);
+            let part = usage.cost.saturating_neg().min(*left);
+            (usage.cost, *left) = (usage.cost + part, *left - part);
+        }
+        usage
+    })
+}
+
+/// Like [`as_taken`], for a store that counts in a later step. If that is a retry, the first attempt may have
+/// filled the bucket, and nobody knows what it dropped.
+pub(super) fn for_later_step(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
+    as_taken(take, taken).map(|usage| {
+        let is_just_full = || refunded(take, taken, usage.bucket).is_some_and(|b| b.level == b.cap);
+        let is_unsure =
+            matches!(usage.refund, UsageRefund::AsBucket(_)) && take.receipt.is_some() && is_just_full();
+        if is_unsure { UsageCharge { refund: UsageRefund::DownTo(0), ..usage } } else { usage }
+    })
+}
+
+/// The outcome of the request's refund to this bucket.
+fn refunded(take: &Take, taken: &Taken, bucket: BucketId) -> Option<TakenCharge> {
+    let is_refund = |charge: &TakeCharge| charge.bucket == bucket && charge.cost.0 < 0;
+    let at = take.charges.iter().position(|charge| charge.as_bucket().is_some_and(is_refund))?;
+    taken.outcomes.get(at)?.as_bucket()
+}
+
+impl UsageCharge {
+    /// A charge on a local count. Without a cost it starts none.
+    #[must_use]
+    pub fn local(bucket: BucketId, cost: i64, ttl: Micros) -> Self {
+        let label = Bytes::from_static(if cost == 0 { &[] } else { LOCAL_LABEL });
+        Self { bucket, cost, is_unconditional: false, refund: UsageRefund::Whole, ttl, label }
+    }
+
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.label.len() == LOCAL_LABEL.len()
+    }
+
+    /// The same count, only read.
+    #[must_use]
+    pub fn as_reading(&self) -> Self {
+        Self { cost: 0, label: Bytes::new(), ..*self }
+    }
+}
+
+/// A count that the log may lack.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredCount {
+    pub bucket: BucketId,
+    pub total: i64,
+    /// Empty if the count has expired.
+    pub label: Bytes,
+}
+
+/// The counts that have been unreported for longest.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unreported {
+    pub counts: Vec<StoredCount>,
+    /// No later count has been unreported for longer. Zero if there is none.
+    pub backlog: Micros,
+}
+
+/// Which of the unreported counts to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Listing {
+    /// Those that are marked as copied or, if there is none, the others.
+    Oldest,
+    /// Those that have changed since they were marked as copied. A later page skips the earlier ones.
+    Uncopied { page: usize },
+}
+
+/// What has become of counts. One whose total has changed since it was read stays unreported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mark {
+    /// The log has them as they were this long `ago`.
+    Reported { ago: Micros },
+    /// The member has a copy of them as they were then. Releases up to 0.5.0 would not find them any more.
+    Copied { ago: Micros },
+    /// Their windows are final, so their buckets go. If given the latest end of those, the counts go too.
+    Final { drops_until: Option<Micros> },
+}
+
+impl Mark {
+    /// The same mark, so much `later`.
+    #[must_use]
+    pub fn after(self, later: Micros) -> Self {
+        match self {
+            Self::Reported { ago } => Self::Reported { ago: ago + later },
+            Self::Copied { ago } => Self::Copied { ago: ago + later },
+            Self::Final { .. } => self,
+        }
+    }
+}
+
+/// A place in a search for all counts. The default is the beginning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CountCursor {
+    pub(super) shard: usize,
+    pub(super) at: u64,
+}
+
+/// One step of a search for all counts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CountPage {
+    /// A count may turn up twice. The last page has no `next`. Counts of the windows that end by
+    /// `dropped_until` may be [gone](Mark::Final).
+    Found { counts: Vec<StoredCount>, next: Option<CountCursor>, dropped_until: Micros },
+    /// The server does not allow `SCAN`.
+    Refused,
+}
+
+#[derive(Clone, Debug)]
+struct Count {
+    total: i64,
+    label: Bytes,
+    expires: Micros,
+}
+
+/// The counts of the embedded store.
+#[derive(Clone, Debug, Default)]
+pub struct UsageCounts {
+    counts: BTreeMap<BucketId, Count>,
+    unreported: Queue,
+    copied: Queue,
+    expiring: BTreeSet<(Micros, BucketId)>,
+}
+
+/// Buckets, each with the time since which it waits.
+#[derive(Clone, Debug, Default)]
+struct Queue {
+    since: BTreeMap<BucketId, Micros>,
+    oldest_first: BTreeSet<(Micros, BucketId)>,
+}
+
+impl Queue {
+    /// A bucket that waits already keeps its place.
+    fn add(&mut self, bucket: BucketId, since: Micros) {
+        self.oldest_first.insert((*self.since.entry(bucket).or_insert(since), bucket));
+    }
+
+    fn remove(&mut self, bucket: BucketId) {
+        self.since.remove(&bucket).map(|since| self.oldest_first.remove(&(since, bucket)));
+    }
+
+    /// For how long the bucket with this rank has waited. Zero only if there is none.
+    fn age_at(&self, rank: usize, now: Micros) -> Micros {
+        self.oldest_first.iter().nth(rank).map_or(Micros::ZERO, |(since, _)| (now - *since).max(Micros(1)))
+    }
+}
+
+impl UsageCounts {
+    /// Counts the usage of a request that the store has just decided, and adds the totals to its answer.
+    pub fn add(&mut self, take: &Take, taken: &mut Taken) {
+        let mut used = std::mem::take(&mut taken.used);
+        // Nobody may ever ask for unreported counts.
+        self.expire(taken.now);
+        for charge in as_taken(take, taken) {
+            if (!taken.is_skipped() || planted(Bug::RetryCountedAgain))
+                && (taken.allowed || charge.is_unconditional)
+            {
+                self.add_one(&charge, taken.now);
+            }
+            used.push(self.counts.get(&charge.bucket).map_or(0, |count| count.total));
+        }
+        taken.used = used;
+    }
+
+    fn add_one(&mut self, charge: &UsageCharge, now: Micros) {
+        let UsageCharge { bucket, cost, ttl, ref label, .. } = *charge;
+        if !label.is_empty() && !self.counts.contains_key(&bucket) {
+            let count = Count { total: 0, label: label.clone(), expires: now + ttl };
+            self.expiring.insert((count.expires, bucket));
+            self.counts.insert(bucket, count);
+        }
+        if let Some(count) = self.counts.get_mut(&bucket).filter(|_| cost != 0) {
+            let least = match charge.refund {
+                UsageRefund::DownTo(least) | UsageRefund::AsBucket(least) => count.total.min(least),
+                UsageRefund::Whole => i64::MIN,
+            };
+            count.total = count.total.saturating_add(cost).max(least);
+            if count.label.len() != LOCAL_LABEL.len() {
+                self.unreported.add(bucket, now);
+            }
+        }
+    }
+
+    fn expire(&mut self, now: Micros) {
+        while let Some((_, bucket)) = self.expiring.first().copied().filter(|(at, _)| *at <= now) {
+            self.expiring.pop_first();
+            self.remove(bucket);
+        }
+    }
+
+    /// See [`RegionStore::unreported`](super::RegionStore::unreported).
+    pub fn unreported(&mut self, max: usize, listing: Listing, now: Micros) -> Unreported {
+        self.expire(now);
+        let (queue, skipped, others) = match listing {
+            Listing::Oldest if self.copied.since.is_empty() => (&self.unreported, 0, Micros::ZERO),
+            Listing::Oldest => (&self.copied, 0, self.unreported.age_at(0, now)),
+            Listing::Uncopied { page } => (&self.unreported, max * page, Micros::ZERO),
+        };
+        let stored = |&(_, bucket): &(Micros, BucketId)| {
+            self.counts.get(&bucket).map(|count| StoredCount {
+                bucket,
+                total: count.total,
+                label: count.label.clone(),
+            })
+        };
+        let counts = queue.oldest_first.iter().skip(skipped).take(max).filter_map(stored).collect();
+        Unreported { counts, backlog: queue.age_at(skipped + max, now).max(others) }
+    }
+
+    /// See [`RegionStore::mark_counts`](super::RegionStore::mark_counts). Returns the buckets that must go.
+    pub fn mark(&mut self, counts: &[StoredCount], mark: Mark, now: Micros) -> Vec<BucketId> {
+        let (oldest, mut ended) = (now - self.unreported.age_at(0, now), Vec::new());
+        for &StoredCount { bucket, total, .. } in counts {
+            let stored = self.counts.get(&bucket).map(|count| count.total);
+            let has_changed = stored.is_some_and(|stored| stored != total);
+            let ago = match mark {
+                Mark::Final { drops_until } => {
+                    ended.extend((!has_changed).then_some(bucket));
+                    if !has_changed && drops_until.is_some() {
+                        self.remove(bucket);
+                    }
+                    continue;
+                }
+                _ if stored.is_none() => continue,
+                Mark::Reported { ago } => {
+                    self.copied.remove(bucket);
+                    ago
+                }
+                Mark::Copied { ago } => {
+                    self.copied.add(bucket, oldest);
+                    ago
+                }
+            };
+            self.unreported.remove(bucket);
+            if has_changed && !planted(Bug::ChangedUsageMarked) {
+                self.unreported.add(bucket, now - ago);
+            }
+        }
+        ended
+    }
+
+    fn remove(&mut self, bucket: BucketId) {
+        self.counts.remove(&bucket).map(|count| self.expiring.remove(&(count.expires, bucket)));
+        self.unreported.remove(bucket);
+        self.copied.remove(bucket);
+    }
+}

@@ -1,0 +1,144 @@
+//! The per-policy counters that the decision path updates.
+
+use super::kinds::{Histogram, TokenCounter};
+use super::labels::{ACTIONS, WAIT_OUTCOMES, WaitOutcome};
+use super::outcomes::Outcomes;
+use prometheus_client::metrics::counter::Counter;
+use quorate_quota::amount::Tokens;
+use quorate_quota::policy::{Mode, OnStoreFailure, UNLIMITED};
+use quorate_quota::verdict::{LimitVerdict, Reason};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// The counters of one policy, looked up once: counting is a few atomic additions.
+#[derive(Clone, Debug)]
+pub struct PolicyMetrics {
+    pub(super) allowed: [Counter; Reason::ALL.len()],
+    pub(super) denied: [Counter; Reason::ALL.len()],
+    /// The allowed and denied requests that waited for a lease.
+    pub(super) waited: Counter,
+    pub(super) cost: [TokenCounter; 2],
+    pub(super) fallbacks: [Counter; ACTIONS.len()],
+    /// `None` for policies without a pool, whose requests never wait.
+    pub(super) waits: Option<[Histogram; WAIT_OUTCOMES.len()]>,
+    progress: Arc<Mutex<Progress>>,
+}
+
+/// What [`PolicyMetrics::take_outcomes`] remembers between its calls.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The counters at the last call.
+    taken: Outcomes,
+    of_replicas: Outcomes,
+}
+
+impl PolicyMetrics {
+    /// New counters. Those without a `mode` label continue from the policy's `previous` mode.
+    pub(super) fn new(mode: &str, previous: Option<&Self>) -> Self {
+        let may_wait = mode != Mode::Split.name() && mode != UNLIMITED;
+        let waits = || may_wait.then(|| WAIT_OUTCOMES.map(|_| Histogram::unsharded_latencies()));
+        Self {
+            allowed: Default::default(),
+            denied: Default::default(),
+            waited: previous.map(|previous| previous.waited.clone()).unwrap_or_default(),
+            cost: Default::default(),
+            fallbacks: previous.map(|previous| previous.fallbacks.clone()).unwrap_or_default(),
+            waits: previous.and_then(|previous| previous.waits.clone()).or_else(waits),
+            progress: Arc::default(),
+        }
+    }
+
+    /// Whether the policy has counted a request or a report.
+    pub(super) fn has_traffic(&self) -> bool {
+        let mut counters = self.allowed.iter().chain(&self.denied).chain(&self.fallbacks);
+        counters.any(|counter| counter.get() > 0) || !self.cost[0].is_zero()
+    }
+
+    /// Counts this policy's verdict on a request. `admitted` is true if no limit denied the request.
+    ///
+    /// A request that only another limit denied counts here as neither allowed nor denied.
+    pub fn count(&self, verdict: &LimitVerdict, cost: Tokens, admitted: bool, has_waited: bool) {
+        if verdict.allowed && !admitted {
+            return;
+        }
+        let counters = if verdict.allowed { &self.allowed } else { &self.denied };
+        counters[verdict.reason as usize].inc();
+        if has_waited {
+            self.waited.inc();
+        }
+        self.cost[usize::from(!verdict.allowed)].add(u64::try_from(cost.0).unwrap_or(0));
+    }
+
+    /// Counts the cost of reported usage, which involves no decision.
+    pub fn reported(&self, cost: Tokens) {
+        self.cost[0].add(u64::try_from(cost.0).unwrap_or(0));
+    }
+
+    /// Counts a verdict that `action` decided because the store failed.
+    pub fn fell_back(&self, action: OnStoreFailure) {
+        let action = match action {
+            OnStoreFailure::Allow => 0,
+            OnStoreFailure::Deny => 1,
+            OnStoreFailure::Local => 2,
+            OnStoreFailure::AllowAndCount => 3,
+        };
+        self.fallbacks[action].inc();
+    }
+
+    /// Records a request's wait for a lease.
+    pub fn waited(&self, outcome: WaitOutcome, time: Duration) {
+        if let Some(waits) = &self.waits {
+            waits[outcome as usize].observe(time);
+        }
+    }
+
+    /// The number of admitted requests.
+    #[must_use]
+    pub fn admitted(&self) -> u64 {
+        self.allowed.iter().map(Counter::get).fold(0, u64::saturating_add)
+    }
+
+    /// The cost of the admitted and of the denied requests.
+    #[must_use]
+    pub fn whole_tokens(&self) -> [u64; 2] {
+        self.cost.each_ref().map(TokenCounter::whole)
+    }
+
+    /// The number of requests that passed only because the policy is a shadow.
+    #[must_use]
+    pub fn shadowed(&self) -> u64 {
+        self.allowed[Reason::Shadow as usize].get()
+    }
+
+    /// The decisions since the last call, with those of replicas. `None` if there were none.
+    #[must_use]
+    pub fn take_outcomes(&self) -> Option<Outcomes> {
+        let (mut progress, denied) = (self.progress(), |reason: Reason| self.denied[reason as usize].get());
+        let all = Outcomes {
+            admitted: self.admitted(),
+            over_limit: denied(Reason::OverLimit).saturating_add(denied(Reason::Suspended)),
+            no_lease: denied(Reason::NoLease),
+            withheld: denied(Reason::Withheld),
+            store_unavailable: denied(Reason::StoreUnavailable),
+            too_many_buckets: denied(Reason::TooManyBuckets),
+        };
+        let own = all.since(std::mem::replace(&mut progress.taken, all));
+        Some(own.plus(std::mem::take(&mut progress.of_replicas))).filter(|new| *new != Outcomes::default())
+    }
+
+    /// Adds a replica's decisions to the next [outcomes](Self::take_outcomes). It exports them itself.
+    pub fn add_outcomes(&self, more: Outcomes) {
+        let mut progress = self.progress();
+        progress.of_replicas = progress.of_replicas.plus(more);
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The number of denied requests.
+    #[must_use]
+    pub fn denied(&self) -> u64 {
+        self.denied.iter().map(Counter::get).fold(0, u64::saturating_add)
+    }
+}
