@@ -11,10 +11,12 @@
 FROM rust:1.95-slim-bookworm AS build
 # `dev` builds in a quarter of the time, for trying things out.
 ARG PROFILE=dist
+# Builds for several platforms run at once, so each has caches of its own.
+ARG TARGETARCH
 WORKDIR /build
 COPY . .
-RUN --mount=type=cache,target=/usr/local/cargo/registry \
-    --mount=type=cache,target=/build/target,id=quorate-target-${PROFILE} \
+RUN --mount=type=cache,target=/usr/local/cargo/registry,id=quorate-registry-${TARGETARCH} \
+    --mount=type=cache,target=/build/target,id=quorate-target-${TARGETARCH}-${PROFILE} \
     cargo build --locked --profile "$PROFILE" -p quorate --bin quorate \
     && find target -maxdepth 2 -name quorate -type f -exec cp {} /quorate \;
 

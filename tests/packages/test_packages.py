@@ -48,6 +48,13 @@ def test_a_missing_tool_costs_only_its_own_file(tmp_path: Path) -> None:
     assert re.findall(r"\.t\S*gz", checked) == [".tar.gz", ".tgz"]
 
 
+def test_the_dockerfile_gets_every_package_of_the_workspace() -> None:
+    copied = re.findall(r"^!(.+)", (ROOT / "deploy/Dockerfile.dockerignore").read_text(), re.MULTILINE)
+    packages = json.loads(run("cargo", "metadata", "--no-deps", "--format-version", 1, cwd=ROOT))["packages"]
+    folders = {Path(package["manifest_path"]).relative_to(ROOT.resolve()).parts[0] for package in packages}
+    assert folders <= set(copied)
+
+
 def test_the_packed_chart_has_the_alerts(release: Path) -> None:
     assert "QuorateDown" in run("helm", "template", *release.glob("*chart*"), "--set", "monitoring.alerts=true")
 
