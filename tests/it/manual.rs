@@ -56,7 +56,7 @@ fn the_file_pages_have_exactly_the_keys_of_the_schemas() {
 fn the_http_page_and_the_openapi_documents_name_every_endpoint() {
     let page = file("docs/reference/http.md");
     let documents = ["decisions", "admin"].map(|name| file(&format!("docs/reference/openapi/{name}.json")));
-    let source: String = files(&["src/server"], &["rs"]).iter().map(|path| file(path)).collect();
+    let source: String = files(&["crates/server/src"], &["rs"]).iter().map(|path| file(path)).collect();
     let endpoints: Vec<_> =
         source.split("(\"/v1/").skip(1).filter_map(|s| s.split(['"', ' ']).next()).collect();
     assert!(endpoints.contains(&"check") && endpoints.contains(&"state"), "{endpoints:?}");
@@ -85,7 +85,7 @@ async fn the_openapi_documents_are_those_that_the_daemon_serves() {
 
 #[test]
 fn every_link_leads_to_a_file_and_a_heading() {
-    let mut pages = files(&["docs", "benches", "chaos", "deploy"], &["md"]);
+    let mut pages = files(&["docs", "benches", "chaos", "crates", "deploy", "src"], &["md"]);
     pages.extend(["README.md", "CHANGELOG.md"].map(str::to_owned));
     let mut broken = Vec::new();
     for page in &pages {
@@ -108,7 +108,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
 #[test]
 fn every_page_that_the_source_names_exists() {
     let mut missing = Vec::new();
-    for path in files(&["src", "chaos", "config", "deploy"], &["rs", "lua", "js", "json", "yaml"]) {
+    for path in files(&["src", "crates", "chaos", "config", "deploy"], &["rs", "lua", "js", "json", "yaml"]) {
         let text = file(&path);
         let pages = text.split("docs/").skip(1).filter_map(|rest| Some(rest.split_once(".md")?.0));
         let gone = |page: &&str| !page.contains(' ') && !root().join(format!("docs/{page}.md")).exists();

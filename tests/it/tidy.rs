@@ -1,14 +1,15 @@
 //! The rules of docs/design/code.md that no lint checks.
 
 mod imports;
+mod workspace;
 
 use crate::support::tools::{file, files, root};
 
 /// rustfmt's `max_width`, which it does not apply to comments.
 const COMMENT_COLUMNS_MAX: usize = 110;
 
-/// Modules without I/O, clocks, randomness or floats.
-const PURE: &[&str] = &["crate::quota", "crate::pool", "crate::leases::borrower"];
+/// Crates, and their modules, without I/O, clocks, randomness or floats.
+const PURE: &[(&str, &str)] = &[("quota", "crate"), ("pool", "crate"), ("leases", "crate::borrower")];
 /// What they must not name, besides dependencies.
 const IMPURE: &[&str] = &[
     "f32",
@@ -28,6 +29,9 @@ const PURE_CRATES: &[&str] = &[
     "ipnet",
     "miniz_oxide",
     "postcard",
+    "quorate_bugs",
+    "quorate_pool",
+    "quorate_quota",
     "serde",
     "itoa",
     "smallvec",
@@ -36,25 +40,8 @@ const PURE_CRATES: &[&str] = &[
 ];
 
 #[test]
-fn modules_import_only_what_the_code_guide_allows() {
-    let guide = file("docs/design/code.md");
-    let mut wrong = Vec::new();
-    for (module, used) in imports::graph(&root().join("src")) {
-        let Some(top) = top_module(&module) else { continue };
-        let row = guide.lines().find(|line| line.starts_with(&format!("| `{top}` |")));
-        let row = row.unwrap_or_else(|| panic!("`{top}` has no row in docs/design/code.md"));
-        let allowed = row.rsplit('|').nth(1).expect("a last cell").trim();
-        let forbidden =
-            |other: &str| other != top && allowed != "all" && !allowed.contains(&format!("`{other}`"));
-        let used = used.iter().filter(|path| top_module(path).is_some_and(forbidden));
-        wrong.extend(used.map(|path| format!("{module} uses {path}")));
-    }
-    assert_none("docs/design/code.md forbids these imports", &wrong);
-}
-
-#[test]
 fn modules_have_no_cycles() {
-    for src in ["src", "chaos/src"] {
+    for src in ["src", "chaos/src", "chaos/checks/src"] {
         let mut graph = imports::Graph::new();
         for (module, used) in imports::graph(&root().join(src)) {
             let Some(top) = top_module(&module) else { continue };
@@ -66,51 +53,70 @@ fn modules_have_no_cycles() {
     }
 }
 
-/// The table in `src/limiter.rs` lists its layers.
+/// The table in `crates/limiter/src/lib.rs` lists its layers.
 #[test]
 fn the_limiter_imports_only_from_the_layers_above() {
-    let source = file("src/limiter.rs");
+    let source = file("crates/limiter/src/lib.rs");
     let rows: Vec<&str> =
         source.lines().filter_map(|line| line.strip_prefix("//! | `")?.split(" | ").next()).collect();
     let layer = |path: &str| {
-        let name = path.strip_prefix("crate::limiter::")?.split("::").next()?;
+        let name = top_module(path)?;
         let row = rows.iter().position(|row| row.split('`').any(|listed| listed == name));
-        Some(row.unwrap_or_else(|| panic!("`{name}` has no row in src/limiter.rs")))
+        Some(row.unwrap_or_else(|| panic!("`{name}` has no row in crates/limiter/src/lib.rs")))
     };
-    let mut graph = imports::graph(&root().join("src"));
+    let mut graph = imports::graph(&root().join("crates/limiter/src"));
     graph.retain(|module, _| layer(module).is_some());
     assert!(rows.len() > 5 && graph.len() > 40, "{rows:?}");
     let mut wrong = Vec::new();
     for (module, used) in &graph {
-        let is_impure = |path: &str| {
-            ["crate::limiter::state", "crate::clock", "tokio::"].iter().any(|p| path.starts_with(p))
-        };
+        let is_impure =
+            |path: &str| ["crate::state", "quorate_clock", "tokio::"].iter().any(|p| path.starts_with(p));
         let is_wrong =
             |path: &&String| layer(path) > layer(module) || module.contains("::judge") && is_impure(path);
         wrong.extend(used.iter().filter(is_wrong).map(|path| format!("{module} uses {path}")));
     }
-    assert_none("src/limiter.rs forbids these imports", &wrong);
+    assert_none("crates/limiter/src/lib.rs forbids these imports", &wrong);
     let cycles: Vec<String> = imports::cycles(&graph).iter().map(|cycle| cycle.join(", ")).collect();
     assert_none("these files import each other", &cycles);
 }
 
 #[test]
 fn the_core_has_no_io_clock_or_floats() {
-    let manifest = file("Cargo.toml").replace('-', "_");
-    let dependencies = manifest.lines().filter_map(|line| line.strip_suffix(".workspace = true"));
-    let crates = dependencies.filter(|name| !PURE_CRATES.contains(name));
-    let crates: Vec<String> = crates.map(|name| format!("{name}::")).collect();
-    assert!(crates.contains(&"tokio::".to_owned()), "{crates:?}");
-    let pure = |module: &str| PURE.iter().any(|pure| module.starts_with(pure));
-    let impure = |path: &&String| match top_module(path) {
-        Some(top) => top != "bugs" && !pure(path),
-        None => crates.iter().map(String::as_str).chain(IMPURE.iter().copied()).any(|p| path.starts_with(p)),
-    };
     let mut wrong = Vec::new();
-    for (module, used) in imports::graph(&root().join("src")).iter().filter(|(module, _)| pure(module)) {
-        wrong.extend(used.iter().filter(impure).map(|path| format!("{module} uses {path}")));
+    for (name, pure) in PURE {
+        let manifest = file(&format!("crates/{name}/Cargo.toml")).replace('-', "_");
+        let dependencies = manifest.lines().filter(|line| line.contains("workspace = true"));
+        let crates = dependencies.filter_map(|line| line.split(['.', ' ']).next());
+        let crates: Vec<&str> = crates.filter(|name| !PURE_CRATES.contains(name)).collect();
+        assert!(*name != "leases" || crates.contains(&"tokio"), "{crates:?}");
+        let is_impure = |path: &&String| match path.split_once("::") {
+            Some(("crate", _)) => !path.starts_with(pure),
+            Some((first, _)) if crates.contains(&first) => true,
+            _ => IMPURE.iter().any(|impure| path.starts_with(impure)),
+        };
+        let mut graph = imports::graph(&root().join(format!("crates/{name}/src")));
+        graph.retain(|module, _| module.starts_with(pure));
+        assert!(graph.len() > 5, "{name} has no {pure}");
+        for (module, used) in &graph {
+            wrong.extend(used.iter().filter(is_impure).map(|path| format!("{name}: {module} uses {path}")));
+        }
     }
     assert_none("pass time and data in as arguments", &wrong);
+}
+
+/// A line of `tracing`'s own macros would have the crate's name as its target, and escape users' filters.
+#[test]
+fn log_lines_keep_their_targets() {
+    let macros = ["error", "warn", "info", "debug", "trace"].map(|level| format!("tracing::{level}"));
+    let mut wrong = Vec::new();
+    // `telemetry` repeats lines under a target that it names.
+    for (name, graph) in workspace::graphs().filter(|(name, _)| name != "quorate-telemetry") {
+        for (module, used) in graph {
+            let used = used.iter().filter(|path| macros.contains(path));
+            wrong.extend(used.map(|path| format!("{name}: {module} uses {path}")));
+        }
+    }
+    assert_none("use the macros of quorate_logging", &wrong);
 }
 
 #[test]
@@ -143,14 +149,16 @@ fn the_short_run_names_only_tests_that_exist() {
     assert_none(".config/nextest.toml names tests that are gone", &missing);
 }
 
-/// `pool` of `crate::pool::ledger`.
+/// `judge` of `crate::judge::funds`.
 fn top_module(path: &str) -> Option<&str> {
     path.strip_prefix("crate::")?.split("::").next()
 }
 
 /// Every source file but this one, which names what it forbids.
 fn sources() -> impl Iterator<Item = String> {
-    files(&["src", "tests", "benches", "chaos"], &["rs", "lua"]).into_iter().filter(|path| path != file!())
+    files(&["src", "crates", "tests", "benches", "chaos"], &["rs", "lua"])
+        .into_iter()
+        .filter(|path| path != file!())
 }
 
 fn lines_where(wanted: impl Fn(&str) -> bool) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! The pure core: amounts, limits, buckets, policies, matching and verdicts.
 //!
-//! This module has no I/O, async, clock, randomness, floats or logging. Callers pass time in as
+//! This crate has no I/O, async, clock, randomness, floats or logging. Callers pass time in as
 //! [`amount::Micros`].
 //!
 //! Each module imports only from the rows above it:

@@ -3,6 +3,10 @@
 //! One worker thread per core serves callers, each with its own runtime. A connection stays on its worker, so
 //! a request never moves between threads. It passes through [`listen`], `worker` and [`connection`] to
 //! [`http`] or [`grpc`]. The [`admin`] listener shares the connection code, but runs on the control runtime.
+//!
+//! An endpoint's handler is in [`http`] or below [`admin`], and its entry of the OpenAPI document is in the
+//! `operations.rs` there. The schemas are derived from the types of its bodies. A test says how to renew the
+//! copies in `docs/reference/openapi`.
 
 pub mod admin;
 pub mod authority;

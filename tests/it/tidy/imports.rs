@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use syn::visit::{self, Visit};
 
-/// For each file's module (`crate::pool::ledger`), the modules and outside paths (`std::fs`) that it uses.
+/// For each file's module (`crate::judge::funds`), the modules and outside paths (`std::fs`) that it uses.
 pub type Graph = BTreeMap<String, BTreeSet<String>>;
 
 /// The graph of the library whose `lib.rs` is in `src`.

@@ -1,0 +1,130 @@
+//! The borders between the packages, as Cargo resolves them.
+
+use super::{assert_none, imports};
+use crate::support::tools::{file, files, root, run};
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Cargo's standard output.
+fn cargo(arguments: &str) -> String {
+    let output = Command::new(env!("CARGO")).args(arguments.split_whitespace()).current_dir(root()).output();
+    let output = output.expect("cargo");
+    assert!(output.status.success(), "cargo {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).expect("text")
+}
+
+fn packages() -> Vec<Value> {
+    let metadata: Value =
+        serde_json::from_str(&cargo("metadata --no-deps --format-version 1")).expect("JSON");
+    metadata["packages"].as_array().expect("a list").clone()
+}
+
+fn target<'a>(package: &'a Value, kind: &str) -> &'a Value {
+    let targets = package["targets"].as_array().expect("a list");
+    targets.iter().find(|target| target["kind"][0] == kind).expect("a target of that kind")
+}
+
+fn path(value: &Value) -> PathBuf {
+    value.as_str().expect("a path").into()
+}
+
+/// The names of the packages that `package` is built from, itself included.
+fn built_from(package: &str) -> Vec<String> {
+    let tree = cargo(&format!("tree --locked --edges no-dev --prefix none -p {package}"));
+    tree.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
+}
+
+/// The name and the imports of each of our libraries in the daemon.
+pub fn graphs() -> impl Iterator<Item = (String, imports::Graph)> {
+    let daemon = built_from("quorate");
+    assert!(daemon.iter().any(|name| name == "quorate-raft"), "{daemon:?}");
+    packages().into_iter().filter_map(move |package| {
+        let name = daemon.iter().find(|name| package["name"] == **name)?;
+        let library = path(&target(&package, "lib")["src_path"]);
+        Some((name.clone(), imports::graph(library.parent().expect("a folder"))))
+    })
+}
+
+#[test]
+fn each_library_has_its_own_source_and_begins_with_its_job() {
+    let mut wrong = Vec::new();
+    for package in packages() {
+        let src = path(&package["manifest_path"]).with_file_name("src");
+        assert_eq!(path(&target(&package, "lib")["src_path"]), src.join("lib.rs"));
+        let src = src.strip_prefix(root()).expect("in the repository").to_str().expect("text");
+        assert!(file(&format!("{src}/lib.rs")).starts_with("//! "), "{src}/lib.rs does not say its job");
+        let borrows = |source: &String| ["#[path", "include!("].iter().any(|way| file(source).contains(way));
+        wrong.extend(files(&[src], &["rs"]).into_iter().filter(borrows));
+    }
+    assert_none("depend on the other package instead", &wrong);
+}
+
+#[test]
+fn the_simulation_builds_no_server_and_no_command() {
+    let mut packages = built_from("quorate-sim");
+    assert!(packages.iter().any(|name| name == "quorate-limiter"), "{packages:?}");
+    packages.retain(|name| ["quorate", "quorate-server", "quorate-gateway"].contains(&name.as_str()));
+    assert_none("quorate-sim depends on these", &packages);
+}
+
+/// Whether a bug can be planted in a build of these packages. Compiles the source of `quorate-bugs` with the
+/// features that Cargo resolves for them, and tries it.
+fn can_plant(packages: &str, edges: &str, debug_assertions: bool) -> bool {
+    let tree = cargo(&format!("tree --locked {packages} --edges {edges} --prefix none --format {{p}}|{{f}}"));
+    let line = tree.lines().find(|line| line.starts_with("quorate-bugs ")).expect("the crate of bugs");
+    let features = line.split_once('|').expect("features").1.trim_end_matches(" (*)").split(',');
+    let folder = tempfile::tempdir().expect("a folder");
+    let (source, program) = (folder.path().join("probe.rs"), folder.path().join("probe"));
+    let main = r#"fn main() {
+        let _ = (plant(Some(Bug::NoEpoch)), plant_everywhere(Bug::NoEpoch));
+        print!("{}", planted(Bug::NoEpoch));
+    }"#;
+    std::fs::write(&source, file("crates/bugs/src/lib.rs") + main).expect("a file");
+    run(Command::new(Path::new(env!("CARGO")).with_file_name("rustc"))
+        .args(["--edition", "2024", &format!("-Cdebug-assertions={debug_assertions}"), "-o"])
+        .args([&program, &source])
+        .args(features.flat_map(|feature| ["--cfg".to_owned(), format!("feature=\"{feature}\"")])));
+    run(&mut Command::new(program)).parse().expect("true or false")
+}
+
+#[test]
+fn no_build_of_the_daemon_can_have_a_planted_bug() {
+    // `--no-default-features` builds no daemon, unless it is given this feature.
+    let packages = packages();
+    let daemon = packages.iter().find(|package| package["name"] == "quorate").expect("the daemon");
+    assert_eq!(target(daemon, "bin")["required-features"], serde_json::json!(["daemon"]));
+
+    for packages in [
+        "-p quorate",
+        "-p quorate --all-features",
+        "-p quorate -p quorate-chaos",
+        "--workspace",
+        "--workspace --all-features",
+        "--workspace --no-default-features --features quorate/daemon",
+    ] {
+        // With `--all-targets` and `cargo test`, the dev-dependencies add their features.
+        for edges in ["no-dev", "normal,build,dev"] {
+            assert!(!can_plant(packages, edges, false), "{packages}, with the edges {edges}");
+        }
+    }
+    assert!(!can_plant("--workspace", "no-dev", true), "a debug build");
+    assert!(can_plant("-p quorate-chaos", "no-dev", false), "the chaos tool alone has the bugs");
+}
+
+/// A debug build of all tests has the hooks, so that no crate is compiled twice for it.
+#[test]
+fn the_daemon_has_no_code_that_plants_a_bug() {
+    assert!(can_plant("--workspace", "normal,build,dev", true));
+    let (mut wrong, mut has_hooks) = (Vec::new(), false);
+    for (name, graph) in graphs() {
+        for (module, used) in graph {
+            has_hooks |= used.contains("quorate_bugs::planted");
+            let plants =
+                |path: &&String| path.starts_with("quorate_bugs::plant") && !path.ends_with("planted");
+            wrong.extend(used.iter().filter(plants).map(|path| format!("{name}: {module} uses {path}")));
+        }
+    }
+    assert!(has_hooks && !file("src/main.rs").contains("plant"));
+    assert_none("only the simulation plants bugs", &wrong);
+}
