@@ -1,10 +1,10 @@
 //! Gives back what quotas withhold, and finishes an upgrade, at an operator's request.
 
 use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
-use crate::clock;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::policy_id;
 use crate::node::status::withheld::withheld_with_plans;
+use quorate_clock as clock;
 use quorate_pool::{FEATURE_LEVEL, GiveBack, Op, PolicyOutcome};
 use quorate_raft::ProposeError;
 use quorate_server::admin::{ApplyError, GiveBackRequest};

@@ -88,7 +88,7 @@ fn a_leaving_region_is_removed_when_the_change_settles() {
     let ops = request_ops(&pool, ops);
     assert_eq!(apply(&mut pool, 1, ops).records, [(B, BUCKET)]);
     let record = pool.record(BUCKET, B).unwrap();
-    assert_eq!((probes::offer_or_balance(&record), record.offer_rate, record.granted), Default::default());
+    assert_eq!((probes::offer_or_balance(record), record.offer_rate, record.granted), Default::default());
     assert_eq!(record.burst, held_burst, "held burst counts until it is returned or expires");
     let returns_all = request_ops(&pool, request(B, 3));
     apply(&mut pool, 1, returns_all);
@@ -259,7 +259,7 @@ fn lease_survives_late_request(epoch_starts_over: bool) -> bool {
     apply(&mut pool, 1, vec![Op::Join(Join { region: B, previous, nonce: 8 })]);
     let ops = request_ops(&pool, LeaseRequest { epoch: pool.epoch(B).0, ..request(B, 2) });
     assert_eq!(apply(&mut pool, 1, ops).records, [(B, BUCKET)]);
-    let held = probes::offer_or_balance(&pool.record(BUCKET, B).unwrap());
+    let held = probes::offer_or_balance(pool.record(BUCKET, B).unwrap());
     assert!(held.is_positive());
     apply(&mut pool, 1, late);
     pool.record(BUCKET, B).unwrap().liability().1 >= held

@@ -116,7 +116,7 @@ fn state(pool: &Pool) -> String {
             i64::from(r.push),
             r.burst.0,
             r.rate.0,
-            probes::offer_or_balance(&r).0,
+            probes::offer_or_balance(r).0,
             r.offer_rate.0,
             r.granted.0,
             if let Tenure::Timed(length) = r.tenure { length.into() } else { -1 },

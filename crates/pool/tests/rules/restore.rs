@@ -227,7 +227,7 @@ fn permits_are_not_leased_until_the_old_ones_expire() {
         let epoch = new.epoch(B).0;
         let ops = request_ops(new, LeaseRequest { epoch, want: Tokens::whole(9), ..request(B, seq) });
         apply(new, 1, ops);
-        new.record(BUCKET, B).map_or(0, |record| probes::offer_or_balance(&record).floor())
+        new.record(BUCKET, B).map_or(0, |record| probes::offer_or_balance(record).floor())
     };
     let held = new.initial_level(0, B).map(|initial| initial.level);
     assert_eq!(held, Some(Tokens::ZERO), "the reserve is capped until old permits expire");

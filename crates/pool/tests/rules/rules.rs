@@ -317,7 +317,7 @@ fn malformed_entries_are_harmless() {
 fn amount(rng: &mut Rng) -> i64 {
     match rng.int(0, 9) {
         0 => rng.pick(&[i64::MIN, i64::MAX, -1, 0, 1]),
-        1 => rng.next() as i64,
+        1 => rng.bits() as i64,
         _ => rng.int(-10_000_000, 200_000_000),
     }
 }
@@ -325,7 +325,7 @@ fn amount(rng: &mut Rng) -> i64 {
 fn malformed_op(rng: &mut Rng, pool: &Pool) -> Op {
     let region = RegionId(rng.pick(&[0, 0, 1, 1, 2, 3, u16::MAX]));
     match rng.int(0, 21) {
-        0 => Op::Join(Join { region, previous: rng.pick(&[0, 1, 2, u64::MAX]), nonce: rng.next() }),
+        0 => Op::Join(Join { region, previous: rng.pick(&[0, 1, 2, u64::MAX]), nonce: rng.bits() }),
         1 => Op::Ack(Ack { region, version: rng.pick(&[0, 1, 2, 3, 4, u64::MAX]) }),
         2 => {
             let mut p = limit(rng.pick(&[0, 1, 100, 1_000, u64::MAX]), rng.pick(&[0, 1, 100, u64::MAX]), 10);
@@ -359,8 +359,8 @@ fn malformed_op(rng: &mut Rng, pool: &Pool) -> Op {
                 epoch: rng.pick(&[pool.epoch(region).0, 0, 1, u64::MAX]),
                 policy: rng.pick(&[0, 0, 0, 1, 2, u32::MAX]),
                 bucket: rng.pick(&[BUCKET, BucketId([1; 16]), BucketId([0; 16])]),
-                seq: rng.pick(&[rng.clone().next() % 1_000, 0, u64::MAX]),
-                read_seq: rng.clone().next() % 1_000,
+                seq: rng.pick(&[rng.clone().bits() % 1_000, 0, u64::MAX]),
+                read_seq: rng.clone().bits() % 1_000,
                 read_granted: Tokens(amount(rng)),
                 held_burst: Tokens(amount(rng)),
                 held_rate: Rate(amount(rng)),
