@@ -291,7 +291,8 @@ async fn a_disk_that_takes_no_write_does_not_hold_the_backlog_up() {
 
 #[tokio::test]
 async fn the_backlog_that_a_release_has_saved_is_read() {
-    let (folder, frozen) = (tempfile::tempdir().unwrap(), Path::new("tests/formats/backlog-1.bin"));
+    let folder = tempfile::tempdir().unwrap();
+    let frozen = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/backlog-1.bin"));
     if !frozen.exists() && std::env::var_os("WRITE_SAMPLES").is_some() {
         run_on(&with_backlog().await, folder.path(), false, || true).await;
         std::fs::copy(folder.path().join("backlog"), frozen).unwrap();

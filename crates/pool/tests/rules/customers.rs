@@ -1,5 +1,6 @@
 //! Customers, top-ups and usage in the pool.
 
+use crate::LEVEL_OF_0_5_0;
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::customers::*;
 use quorate_pool::*;
@@ -130,7 +131,7 @@ fn a_row_is_final_once_all_regions_have_closed_it_and_then_stays_as_it_is() {
 
 #[test]
 fn a_region_that_loses_its_data_keeps_what_it_has_reported() {
-    let mut pool = shop_at(PEER_LEVEL_MIN);
+    let mut pool = shop_at(LEVEL_OF_0_5_0);
     tell(&mut pool, 12, (A, 1), 70);
     assert_eq!(pool.usage().lost_in(first_day()), []);
     let rejoin = Op::Join(Join { region: A, previous: 1, nonce: 6 });
@@ -172,7 +173,7 @@ fn a_copy_of_lost_data_replaces_its_total_however_often_it_is_reported() {
 
 #[test]
 fn a_gap_reaches_back_to_what_was_complete_and_joins_those_that_it_overlaps() {
-    let mut pool = shop_at(PEER_LEVEL_MIN);
+    let mut pool = shop_at(LEVEL_OF_0_5_0);
     let mut gap = |hours, seq| {
         let gap = Op::ReportGap(as_report(report(&pool, A, seq, 70, hours - 1)));
         at(&mut pool, hours, [gap]);

@@ -1,5 +1,6 @@
 //! Which rows a gap in usage marks.
 
+use crate::LEVEL_OF_0_5_0;
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::gaps::*;
 use quorate_pool::*;
@@ -45,8 +46,8 @@ fn a_lost_backlog_marks_only_what_can_wait_in_one_and_credit_not_for_ever() {
 }
 
 #[test]
-fn a_gap_of_the_last_release_goes_on_marking_every_row_of_its_time() {
-    let mut pool = shop(PEER_LEVEL_MIN);
+fn a_gap_of_0_5_0_goes_on_marking_every_row_of_its_time() {
+    let mut pool = shop(LEVEL_OF_0_5_0);
     lose_backlog(&mut pool, 13);
     at(&mut pool, 13, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
     register(&mut pool, 14, "later");

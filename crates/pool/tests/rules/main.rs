@@ -35,3 +35,6 @@ mod unpooled;
 mod windows;
 mod witness;
 mod zones;
+
+/// The last feature level at which some rules were others. Its logs must replay as they did.
+const LEVEL_OF_0_5_0: u32 = 8;

@@ -1,5 +1,6 @@
 //! Leases of sliding limits.
 
+use crate::LEVEL_OF_0_5_0;
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::kept::lose_data;
 use quorate_fixtures::slots::*;
@@ -56,7 +57,7 @@ fn the_lease_of_lost_data_counts_beside_the_next() {
 /// The log of an older release must replay as it did.
 #[test]
 fn a_correction_counts_until_its_region_has_reported_it() {
-    for (level, expected) in [(PEER_LEVEL_MIN, [10, 10, 7]), (FEATURE_LEVEL, [2, 2, 7])] {
+    for (level, expected) in [(LEVEL_OF_0_5_0, [10, 10, 7]), (FEATURE_LEVEL, [2, 2, 7])] {
         let mut pool = cluster_at(level, sliding(10));
         live(&mut pool, 1, &[A, B]);
         let reset = ResetBucket { policy: 0, bucket: BUCKET, by: "operator".into(), reason: "test".into() };

@@ -1,5 +1,6 @@
 //! Leases that stay, the liveness that they hang on, and the reserve's floor.
 
+use crate::LEVEL_OF_0_5_0;
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::staying::*;
 use quorate_fixtures::support::{policy, regions};
@@ -11,7 +12,7 @@ use quorate_quota::policy::*;
 /// The log of an older release must replay as it did.
 #[test]
 fn a_region_that_repeats_a_new_booking_keeps_its_turn() {
-    for (level, expected) in [(PEER_LEVEL_MIN, [12, 8]), (FEATURE_LEVEL, [4, 8])] {
+    for (level, expected) in [(LEVEL_OF_0_5_0, [12, 8]), (FEATURE_LEVEL, [4, 8])] {
         let mut pool = cluster_at(level, limit(1, 1, 0));
         live(&mut pool, 1, &[A, B]);
         for (region, seq) in [(A, 1), (B, 1), (A, 2)] {
