@@ -32,9 +32,8 @@ Step = Callable[[], float]
 
 DEADLINE_S = 90
 SNAPSHOT_INTERVAL_S = 0.5
-# A daemon compacts its log after so many entries, and keeps the last 1,024. A copy is made among those.
-COMPACTS_EVERY = 8_192
-COPIES_BEFORE = 768
+# A daemon may compact its log at any time, and keeps the last 1,024 entries. So it is copied more often.
+COPIES_EVERY = 768
 # In Envoy's `RateLimitUnit`.
 UNIT_DAY = 4
 WRONG_CLOCK = pathlib.Path(__file__).resolve().parents[2] / "chaos/src/cluster/wrong_clock.c"
@@ -377,11 +376,11 @@ class Cluster:
             (folder / f"{len(list(folder.iterdir())):04}").write_bytes(snapshot)
 
     def save_earlier_log(self) -> float:
-        """Copies the log once before each compaction."""
+        """Copies the log, so that no compaction loses an entry."""
         a = self.regions["a"]
         status, snapshot = call(a.admin, "GET", "/v1/snapshot")
         applied = re.search(rb'"applied":(\d+)', snapshot) if status == 200 else None
-        number = (int(applied[1]) + COPIES_BEFORE) // COMPACTS_EVERY if applied else 0
+        number = int(applied[1]) // COPIES_EVERY if applied else 0
         copy = self.out / "a" / f"earlier-log-{number}"
         if number and not copy.exists():
             shutil.copytree(a.folder / "data" / "log", copy)

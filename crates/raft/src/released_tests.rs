@@ -118,7 +118,8 @@ async fn read_log(region: &Path, start: u64) -> Vec<LoggedEntry> {
         let read = LogStore::open(&copy).unwrap().try_get_log_entries(start..u64::MAX).await.unwrap();
         entries.extend(read.into_iter().map(|logged| (logged.log_id.index, logged)));
     }
-    assert!(entries.keys().zip(start..).all(|(index, expected)| *index == expected), "the log has a gap");
+    let gap = entries.keys().zip(start..).find(|(index, expected)| *index != expected);
+    assert_eq!(gap, None, "the log goes on with one index where the other is due");
     let normal = entries.into_values().filter_map(|logged| {
         let EntryPayload::Normal(command) = logged.payload else { return None };
         let (index, term) = (logged.log_id.index, leadership(&logged.log_id.leader_id));

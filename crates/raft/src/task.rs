@@ -13,8 +13,8 @@ pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(on_current_host(task));
 }
 
-/// Prepares a task for a `JoinSet`, by binding it to the caller's simulated host, if any. It is boxed, so that
-/// tokio's code for a task is compiled once for all.
+/// Prepares a task for a `JoinSet`, by binding it to the caller's simulated host, if any. It is boxed, so
+/// that tokio's code for a task is compiled once for all.
 pub(super) fn on_current_host(
     task: impl Future<Output = ()> + Send + 'static,
 ) -> futures::future::BoxFuture<'static, ()> {

@@ -97,8 +97,8 @@ impl PoolView {
         self.read(|pool, _, _| pool.version())
     }
 
-    /// On a member: the pool's count of a policy's [moves](quorate_quota::policy::Policy::moves). `None` while
-    /// the pool is busy.
+    /// On a member: the pool's count of a policy's [moves](quorate_quota::policy::Policy::moves). `None`
+    /// while the pool is busy.
     pub fn moves(&self, policy: u32) -> Option<u32> {
         self.read(|pool, _, _| pool.moves(policy))?
     }
