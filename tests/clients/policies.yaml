@@ -5,7 +5,7 @@ policies:
   - { name: brief, domain: brief, match: [{ key: customer }], limit: { concurrent: 3, ttl: 2s }, mode: split }
   - { name: tokens, domain: llm, match: [{ key: customer }], cost: tokens, limit: { quota: 1000, per: year }, mode: strict, usage: { keep: 1d } }
   - { name: budget, domain: llm, match: [{ key: customer }], cost: usd_micros, limit: { quota: 900000, per: year }, mode: strict, usage: { keep: 1d } }
-  - { name: runs, domain: llm, match: [{ key: customer }, { key: model, value: slow }], limit: { concurrent: 1, ttl: 60s }, mode: strict }
+  - { name: runs, domain: llm, match: [{ key: customer }, { key: model, value: gift }], limit: { concurrent: 1, ttl: 60s }, mode: strict }
   - { name: crowd, domain: crowd, match: [{ key: customer }], limit: { quota: 900000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: seats, domain: crowd, match: [{ key: customer }], limit: { concurrent: 900, ttl: 600s }, mode: split }
   - { name: metered, domain: metered, match: [{ key: customer }], cost: tokens, limit: { quota: 90000000, per: year }, mode: split, usage: { keep: 1d } }
@@ -28,3 +28,7 @@ policies:
   - { name: three, domain: three, match: [{ key: customer }], limit: { quota: 9, per: year }, mode: split }
   - { name: hourly, domain: hourly, match: [{ key: customer }], cost: tokens, limit: { rate: 3000/h, burst: 3000 }, mode: split }
   - { name: always, domain: always, match: [{ key: customer }], cost: tokens, limit: { rate: 750/s, burst: 3000 }, mode: split, charge: always }
+  - { name: dollar, domain: money, match: [{ key: customer }], cost: usd_micros, limit: { quota: 1000000, per: year }, mode: strict, usage: { keep: 1d } }
+  - { name: by-model, domain: money, match: [{ key: customer }, { key: model }], cost: tokens, unlimited: true, usage: { per: day, keep: 2d } }
+  - { name: asked, domain: money, match: [{ key: customer }, { key: model }], unlimited: true, usage: { per: day, keep: 2d } }
+  - { name: second, domain: second, match: [{ key: customer }], cost: usd_micros, limit: { quota: 90000000, per: year }, mode: split, usage: { keep: 1d } }

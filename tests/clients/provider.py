@@ -1,40 +1,52 @@
-"""Stands for OpenAI, Anthropic and Gemini. Every answer has used 100 tokens of input, and 50 of output if it writes.
+"""Stands for OpenAI, Anthropic and Gemini, and keeps a ledger of what it has served, at its own prices.
 
-A stream drips if its prompt has "Drip". With "Late" it waits before its first word, and with "Break" it breaks off.
+A prompt names its account as "account-NAME", and each of its words is a token. These words in it change the answer:
+
+| Cached | most of the prompt comes from the cache |
+| Think | hidden reasoning comes before the text |
+| Refuse | 400 |
+| Wait | nothing is sent before `resume` |
+| Late | a stream pauses before its first word, as for "Pause" |
+| Stuck | a stream gets no further than its first word |
+| Pause | a stream pauses halfway, until `resume` or until its connection closes |
+| Break | a stream pauses halfway, and then its connection breaks |
+| Stop, Fail | a stream ends halfway, in good order or with an error |
 """
 
 import json
+import re
+import select
 import time
 import uuid
-from collections.abc import Iterator
+from collections import defaultdict
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
-from typing import Any
 
-Json = dict[str, Any]
-CHAT_USAGE = {"prompt_tokens": 100, "completion_tokens": 50, "total_tokens": 150}
-USAGE = {"input_tokens": 100, "output_tokens": 50}
-MESSAGE = {"type": "message", "role": "assistant", "content": [{"type": "text", "text": "Hi"}], "usage": USAGE}
-RESPONSE = {"object": "response", "created_at": 1, "output": [], "status": "completed"}
-#: By a part of the path.
-ANSWERS: dict[str, Json] = {
-    "/chat/": {
-        "choices": [{"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "Hi"}}],
-        "usage": CHAT_USAGE,
-    },
+from provider_formats import FORMATS, WORD, Answer, Chat, Json, Responses
+
+#: Dollars for a million tokens of input, cached input and output.
+PRICES = {
+    "gpt-4.1-nano": (0.1, 0.025, 0.4),
+    "gpt-4o": (2.5, 1.25, 10),
+    "gpt-3.5-turbo-instruct": (1.5, 1.5, 2),
+    "claude-dear": (15, 1.5, 75),
+    "claude-sonnet-4-5": (3, 0.3, 15),
+    "gemini-2.5-flash": (0.3, 0.03, 2.5),
+    "text-embedding-3-small": (0.02, 0, 0),
+    "gpt-image-1": (5, 0, 40),
+    "homemade": (2, 2, 2),
+    "gift": (0, 0, 0),
+}
+WORDS, REASONING, CACHED = 200, 3000, 300
+#: What costs nothing, by a part of the path.
+FREE: dict[str, Json] = {
     "/count_tokens": {"input_tokens": 100},
-    "/messages": MESSAGE | {"stop_reason": "end_turn"},
-    "/responses": RESPONSE | {"usage": USAGE | {"total_tokens": 150}},
-    "/embeddings": {"data": [{"index": 0, "embedding": [0.5]}], "usage": {"prompt_tokens": 100, "total_tokens": 100}},
-    "/images": {"data": [{"b64_json": "AAAA"}], "usage": USAGE | {"total_tokens": 150}},
-    "/moderations": {"results": []},
-    ":generateContent": {
-        "candidates": [{"content": {"role": "model", "parts": [{"text": "Hi"}]}, "finishReason": "STOP"}],
-        "usageMetadata": {"promptTokenCount": 100, "candidatesTokenCount": 50, "totalTokenCount": 150},
-    },
+    "/moderations": {"id": "a", "model": "omni-moderation-latest", "results": []},
+    "/responses/": Responses(Answer("resp_1", "gpt-4o", 100, 0, 0, 50), {}).whole(),
     "": {"object": "list", "data": [], "has_more": False},
 }
+PATIENCE = 120
 
 
 class Provider(ThreadingHTTPServer):
@@ -44,71 +56,102 @@ class Provider(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
         self.requests: list[str] = []
+        #: By account. An answer is entered when it ends.
+        self.ledger: defaultdict[str, list[Answer]] = defaultdict(list)
+        self.begun: list[str] = []
+        self.resumed: set[str] = set()
         Thread(target=self.serve_forever, daemon=True).start()
+
+    def resume(self, account: str) -> None:
+        self.resumed.add(account)
+
+    def served(self, account: str) -> tuple[int, float]:
+        """Tokens, and millionths of a dollar."""
+        tokens, micros = 0, 0.0
+        for answer in self.ledger[account]:
+            fresh, cached, output = PRICES[answer.model]
+            tokens += answer.input + answer.output
+            micros += (answer.input - answer.cached) * fresh + answer.cached * cached + answer.output * output
+        return tokens, micros
 
 
 class _Handler(BaseHTTPRequestHandler):
     server: Provider
+    protocol_version = "HTTP/1.1"
 
     def do_POST(self) -> None:
-        text = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
+        self.text = text = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
         self.server.requests.append(text)
-        request = json.loads(text or "{}")
-        answer = {"id": f"resp_{uuid.uuid4().hex}", "created": 1, "model": request.get("model", "gpt-4o")}
-        answer |= next(fields for part, fields in ANSWERS.items() if part in self.path)
-        if request.get("background"):
-            answer |= {"status": "queued", "usage": None}
-        if "Refuse" in text:
-            self.answer(400, "application/json", json.dumps({"error": {"message": "refused"}}))
-        elif "Drip" in text:
-            # LiteLLM reads a stream of Responses to its end, also after its caller has left.
-            words = 5 if "Break" in text else 60 if "/responses" in self.path else 600
-            self.drip(answer, is_late="Late" in text, words=words)
-        elif request.get("stream"):
-            events = (f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in _events(answer))
-            self.answer(200, "text/event-stream", "".join(events))
-        else:
-            self.answer(200, "application/json", json.dumps(answer))
+        request, path = json.loads(text or "{}"), self.path.partition("?")[0]
+        kind = next((kind for end, kind in FORMATS.items() if path.endswith(end)), None)
+        model = request.get("model") or path.rpartition("/")[2].partition(":")[0]
+        if "Refuse" in text or model == "down":
+            return self.send(500 if model == "down" else 400, {"error": {"message": "refused"}})
+        if not kind:
+            return self.send(200, next(fields for part, fields in FREE.items() if part in path))
+        self.account = "".join(re.findall(r"account-([\w-]+)", text)[:1])
+        prompt, cached, reasoning = text.count(" word") + 12, CACHED * ("Cached" in text), REASONING * ("Think" in text)
+        answer = Answer(f"resp_{uuid.uuid4().hex}", model, prompt, cached, reasoning, WORDS)
+        self.server.begun.append(self.account)
+        with suppress(OSError):
+            if "Wait" in text:
+                self.is_resumed()
+            if request.get("stream") or "stream" in path:
+                self.stream(kind(answer, request))
+            else:
+                self.send(200, kind(answer, request).whole())
+        self.server.ledger[self.account].append(answer)
 
     do_GET = do_POST
 
-    def drip(self, answer: Json, *, is_late: bool, words: int) -> None:
-        self.send_response_only(200)
-        self.send_header("content-type", "text/event-stream")
-        self.send_header("content-length", "9000000")
-        self.end_headers()
-        time.sleep(4 * is_late)
-        with suppress(OSError):
-            for event in _drops(answer, words):
-                name = f"event: {event['type']}\n" if "type" in event else ""
-                self.wfile.write(f"{name}data: {json.dumps(event)}\n\n".encode())
-                time.sleep(0.05)
+    def stream(self, spelling: Chat) -> None:
+        self.begin(200, {"content-type": "text/event-stream", "transfer-encoding": "chunked"})
+        spelling.answer.words = 0
+        self.emit(*spelling.start())
+        if "Late" in self.text and not self.is_resumed():
+            return
+        if "Stuck" in self.text:
+            self.write(spelling, 1)
+            select.select([self.connection], [], [], PATIENCE)
+            return
+        self.write(spelling, *[WORDS // 8] * 4)
+        if ("Pause" in self.text or "Break" in self.text) and not self.is_resumed() or "Break" in self.text:
+            return
+        if "Fail" in self.text:
+            self.emit({"type": "error", "error": {"type": "api_error", "code": 500, "message": "on purpose"}})
+        elif "Stop" not in self.text:
+            self.write(spelling, WORDS // 2)
+            self.emit(*spelling.end())
+            if "completions" in self.path:
+                self.wfile.write(b"e\r\ndata: [DONE]\n\n\r\n")
+        self.wfile.write(b"0\r\n\r\n")
 
-    def answer(self, status: int, kind: str, text: str) -> None:
+    def write(self, spelling: Chat, *lengths: int) -> None:
+        for length in lengths:
+            self.emit(spelling.piece(WORD * length))
+            spelling.answer.words += length
+
+    def emit(self, *events: Json) -> None:
+        for event in events:
+            name = f"event: {event['type']}\n" if "type" in event else ""
+            text = f"{name}data: {json.dumps(event)}\n\n".encode()
+            self.wfile.write(b"%x\r\n%b\r\n" % (len(text), text))
+
+    def is_resumed(self) -> bool:
+        """False if the connection closes first."""
+        end = time.monotonic() + PATIENCE
+        while not select.select([self.connection], [], [], 0.05)[0] and time.monotonic() < end:
+            if self.account in self.server.resumed:
+                return True
+        return False
+
+    def send(self, status: int, fields: Json) -> None:
+        body = json.dumps(fields).encode()
+        self.begin(status, {"content-type": "application/json", "content-length": str(len(body))})
+        self.wfile.write(body)
+
+    def begin(self, status: int, headers: dict[str, str]) -> None:
         self.send_response_only(status)
-        self.send_header("content-type", kind)
-        self.send_header("content-length", str(len(text)))
+        for name, value in (headers | {"connection": "close"}).items():
+            self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(text.encode())
-
-
-def _drops(answer: Json, words: int) -> Iterator[Json]:
-    word: Json
-    if answer.get("object") == "response":
-        yield {"type": "response.created", "response": answer | {"status": "in_progress", "usage": None}}
-        place = {"item_id": "a", "output_index": 0, "content_index": 0}
-        word = {"type": "response.output_text.delta", "delta": " more", **place}
-    elif answer.get("type") == "message":
-        yield {"type": "message_start", "message": answer | {"content": [], "usage": USAGE | {"output_tokens": 1}}}
-        yield {"type": "content_block_start", "index": 0, "content_block": {"type": "text", "text": ""}}
-        word = {"type": "content_block_delta", "index": 0, "delta": {"type": "text_delta", "text": " more"}}
-    else:
-        word = answer | {"choices": [{"index": 0, "delta": {"content": " more"}}], "usage": None}
-    yield from [word] * words
-
-
-def _events(answer: Json) -> list[Json]:
-    if answer.get("object") == "response":
-        return [{"type": "response.completed", "sequence_number": 0, "response": answer}]
-    end = {"type": "message_delta", "delta": {"stop_reason": "end_turn"}, "usage": USAGE}
-    return [{"type": "message_start", "message": answer}, end, {"type": "message_stop"}]

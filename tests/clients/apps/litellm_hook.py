@@ -1,23 +1,33 @@
-"""The proxy has no database of keys here, so a request's `user`, or else a header, names the customer."""
+"""The proxy has no database here, so an API key is its user's name.
+
+`plain` has no options, and bills every call. Each of the others also bills the users whose names begin with its own.
+"""
 
 import os
+from collections.abc import Callable
 from typing import Any
 
+from fastapi import Request
 from litellm.integrations.custom_logger import CustomLogger
+from litellm.proxy._types import UserAPIKeyAuth
 from litellm.proxy.common_utils.proxy_rate_limit_error import ProxyRateLimitError
 from quorate import AsyncClient
 from quorate.litellm import QuorateHook
 
 
-def metered(key: Any) -> bool:
-    return str(key.end_user_id).startswith("metered-")
+async def authenticate(request: Request, api_key: str) -> UserAPIKeyAuth:
+    return UserAPIKeyAuth(api_key=api_key, user_id=api_key.removeprefix("sk-"))
 
 
-async def by_header(key: Any, _request: object) -> dict[str, str] | None:
-    return {"customer": key.end_user_id} if metered(key) else None
+def only(start: str) -> Callable[..., Any]:
+    async def attributes(key: Any, request: dict[str, Any]) -> dict[str, Any] | None:
+        is_counted = key.user_id.startswith(start) and request.get("model") != "broken"
+        return {"customer": key.user_id, "model": request.get("model")} if is_counted else None
+
+    return attributes
 
 
-class Meter(QuorateHook):
+class Heir(QuorateHook):
     """LiteLLM does not look for inherited hooks."""
 
 
@@ -30,11 +40,10 @@ class Busy(CustomLogger):
 
 
 busy = Busy()
-roaming = AsyncClient([os.environ["DEAD_URL"], os.environ["QUORATE_URL"]], on_failure="closed", timeout=60)
-meter = Meter(roaming, domain="metered", attributes=by_header)
-hook = QuorateHook(
-    AsyncClient(os.environ["QUORATE_URL"], on_failure="closed"),
-    domain="llm",
-    attributes=lambda key, data: None if metered(key) else {"customer": data["user"], "model": data["model"]},
-    usd_per_million=10,
-)
+direct = AsyncClient([os.environ["DEAD_URL"], os.environ["REGION_URL"]], on_failure="closed", timeout=60)
+linked = AsyncClient(os.environ["QUORATE_URL"], on_failure="closed", timeout=20)
+plain = QuorateHook(direct, domain="money")
+small = QuorateHook(linked, domain="llm", attributes=only("small"))
+house = Heir(direct, domain="second", attributes=only("house"), usd_per_million=2)
+strict = QuorateHook(direct, domain="second", attributes=only("strict"), refuse_unpriced=True)
+patient = QuorateHook(direct, domain="second", attributes=only("patient"), finish_streams=True)

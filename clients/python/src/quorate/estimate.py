@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from .protocol import Json
 
@@ -36,22 +37,30 @@ SAMPLES, SAMPLE_LENGTH = 32, 1024
 TOKENS_MAX = 10**9
 
 
-def tokens(request: Json, call_type: str, default_output: int, count: Callable[[str], int]) -> int:
-    """The prompt and the most output. `count` is a tokenizer."""
-    return prompt_and_total(request, call_type, default_output, count)[1]
+class Estimate(NamedTuple):
+    """The most that each model of a call may use."""
+
+    input: int = 0
+    output: int = 0
+    #: Whether the prompt is written to the provider's cache, which costs more.
+    is_cached: bool = False
+    #: For models that are not priced by the token.
+    answers: int = 0
+    characters: int = 0
+    seconds: int = 0
 
 
-def prompt_and_total(
-    request: Json, call_type: str, default_output: int, count: Callable[[str], int]
-) -> tuple[int, int]:
+def of(request: Json, call_type: str, default_output: int, count: Callable[[str], int]) -> Estimate:
+    """`count` is a tokenizer."""
     if MANAGES.search(call_type):
-        return 0, 0
+        return Estimate()
     parts = [request, *(nest for name in NESTS if isinstance(nest := request.get(name), dict))]
     converses = PASSES_THROUGH.search(call_type) and _values(parts, CONVERSATIONS)
-    output = _number(parts, OUTPUT_LIMITS) or (default_output if converses or WRITES.search(call_type) else 0)
-    output *= (_number(parts, CHOICES) or 1) * _prompt_count(request)
-    prompt = _prompt(parts, count)
-    return prompt, min((prompt + output) * model_count(request, call_type), TOKENS_MAX)
+    output = _most(parts, OUTPUT_LIMITS) or (default_output if converses or WRITES.search(call_type) else 0)
+    answers = (_most(parts, CHOICES) or 1) * _prompt_count(request)
+    text, others, is_cached = _prompt(parts)
+    prompt, output = min(others + text_tokens(text, count), TOKENS_MAX), min(output * answers, TOKENS_MAX)
+    return Estimate(prompt, output, is_cached, answers, len(text), _most(parts, ("seconds",)) or 1)
 
 
 def model_count(request: Json, call_type: str) -> int:
@@ -65,8 +74,10 @@ def _prompt_count(request: Json) -> int:
     return max(sum(isinstance(one, str | list) for one in prompts), 1) if isinstance(prompts, list) else 1
 
 
-def _prompt(parts: list[Json], count: Callable[[str], int]) -> int:
+def _prompt(parts: list[Json]) -> tuple[str, int, bool]:
+    """Its text, the tokens of all else, and whether it asks to be cached."""
     texts, others, unseen = [], 0, _values(parts, PROMPTS + SEARCHES)
+    is_cached = bool(_values(parts, ("cache_control",)))
     for schema in _values(parts, SCHEMAS):
         with suppress(TypeError, ValueError, RecursionError):
             texts.append(json.dumps(schema, ensure_ascii=False, separators=(",", ":")))
@@ -83,8 +94,9 @@ def _prompt(parts: list[Json], count: Callable[[str], int]) -> int:
                 unseen += (fields.get("text"), fields.get("content"))
             case dict(fields):
                 others += MESSAGE_TOKENS if "role" in fields else 0
+                is_cached |= "cache_control" in fields
                 unseen += (value for name, value in fields.items() if name not in UNREAD)
-    return others + text_tokens("\n".join(texts), count)
+    return "\n".join(texts), others, is_cached
 
 
 def _is_media(fields: Json) -> bool:
@@ -107,10 +119,11 @@ def _values(parts: list[Json], names: tuple[str, ...]) -> list[object]:
     return [value for name in names for part in parts if (value := part.get(name))]
 
 
-def _number(parts: list[Json], names: tuple[str, ...]) -> int | None:
-    """The first of these fields that is a positive number. Providers also take `100.0` and `"100"`."""
+def _most(parts: list[Json], names: tuple[str, ...]) -> int:
+    """The highest number in these fields, since a provider may heed any. It also takes `100.0` and `"100"`."""
+    most = 0
     for value in _values(parts, names):
         with suppress(ValueError, OverflowError):
-            if isinstance(value, int | float | str) and float(value) >= 1:
-                return int(float(value))
-    return None
+            if isinstance(value, int | float | str):
+                most = max(most, int(float(value)))
+    return min(most, TOKENS_MAX)

@@ -1,4 +1,4 @@
-"""The text that a stream of LiteLLM has carried so far, in any provider's format. No chunk makes this fail."""
+"""The usage and the text that a stream has carried so far, in any provider's format. No chunk makes this fail."""
 
 import json
 from collections.abc import Callable
@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from . import estimate
+from .usage import Usage
 
 #: The fields that lead to new text, or hold it. Those that repeat earlier text are not among them.
 FIELDS = (
@@ -20,16 +21,26 @@ LINE_MAX = 1024 * 1024
 class Written:
     def __init__(self) -> None:
         self.has_ended = self.has_error = False
+        #: As the stream has told it.
+        self.usage = Usage()
+        self._has_chunks = self._has_events = False
+        #: The text since the stream last told its output.
         self._kept: list[str] = []
         self._kept_length = self._length = 0
         #: Of server-sent events, which may be cut anywhere.
         self._open_line = b""
 
     @property
-    def is_cut_short(self) -> bool:
-        return self.has_error or not self.has_ended
+    def is_readable(self) -> bool:
+        """False for a sound, say, or for events in a binary format."""
+        return self._has_events or not self._has_chunks
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._length and not self.usage.total
 
     def note(self, chunk: object) -> None:
+        self._has_chunks = True
         if not isinstance(chunk, bytes | str):
             return self._note_event(chunk)
         data = chunk if isinstance(chunk, bytes) else chunk.encode(errors="replace")
@@ -40,15 +51,26 @@ class Written:
                 with suppress(ValueError, RecursionError):
                     self._note_event(json.loads(line[5:]))
 
-    def tokens(self, count: Callable[[str], int]) -> int:
-        return estimate.text_tokens("".join(self._kept), count) * self._length // max(self._kept_length, 1)
+    def output(self, count: Callable[[str], int]) -> int:
+        """The tokens that the stream has told, and those of the text that came afterwards."""
+        later = estimate.text_tokens("".join(self._kept), count) * self._length // max(self._kept_length, 1)
+        return self.usage.output + later
 
     def _note_event(self, event: object) -> None:
-        kind = field(event, "type")
-        kind = str(getattr(kind, "value", kind))
-        self.has_error |= kind in ("error", "response.failed")
+        fields = _fields_of(event)
+        kind = str(getattr(fields.get("type"), "value", fields.get("type")))
+        self._has_events = True
+        self.has_error |= kind in ("error", "response.failed") or bool(fields.get("error"))
         # OpenAI's Responses end each part with an event that has all of it.
-        unseen = [] if kind.endswith(".done") else [event]
+        if not kind.endswith(".done"):
+            self._note_text(fields)
+        usage = Usage.of(fields)
+        if usage.output > self.usage.output:
+            self._kept, self._kept_length, self._length = [], 0, 0
+        self.usage = self.usage.merged(usage)
+
+    def _note_text(self, event: object) -> None:
+        unseen = [event]
         while unseen:
             match unseen.pop():
                 case str(text):
@@ -59,14 +81,11 @@ class Written:
                 case list(items):
                     unseen += items
                 case holder:
-                    # A missing attribute is slow on LiteLLM's models.
-                    fields = holder if isinstance(holder, dict) else _fields_of(holder)
-                    unseen += filter(None, map(fields.get, FIELDS))
+                    unseen += filter(None, map(_fields_of(holder).get, FIELDS))
 
 
-def _fields_of(model: object) -> dict[str, Any]:
-    return {**getattr(model, "__dict__", {}), **(getattr(model, "__pydantic_extra__", None) or {})}
-
-
-def field(holder: object, name: str) -> Any:
-    return holder.get(name) if isinstance(holder, dict) else getattr(holder, name, None)
+def _fields_of(holder: object) -> dict[str, Any]:
+    """A missing attribute is slow on LiteLLM's models."""
+    if isinstance(holder, dict):
+        return holder
+    return {**getattr(holder, "__dict__", {}), **(getattr(holder, "__pydantic_extra__", None) or {})}

@@ -1,0 +1,116 @@
+"""One call to LiteLLM, from its admission until it is billed."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from .estimate import PASSES_THROUGH
+from .litellm_bill import Bill
+from .litellm_evidence import Evidence
+from .litellm_models import Model
+from .litellm_prices import Prices
+from .litellm_streams import Stream
+from .protocol import LOG, Attributes, Costs, Json
+
+#: The seconds for which the end of a call waits for LiteLLM's log. A later log corrects the bill.
+LOG_PATIENCE = 1
+#: The seconds for which a stream holds its permits after its request's task has ended.
+STREAM_MAX = 3600
+
+Ask = Callable[[Json], Awaitable[Attributes | None]]
+
+
+class Call:
+    def __init__(
+        self, request: Json, call_type: str, attributes: Attributes | None, ask: Ask, prices: Prices, bill: Bill
+    ) -> None:
+        """`ask` gives the attributes of a request."""
+        self.call_type, self.model, self.attributes = call_type, request.get("model"), attributes
+        self.bill, self._prices, self._service_tier = bill, prices, request.get("service_tier")
+        self._question: tuple[Ask, Json] | None = (ask, dict(request))
+        self._attributes_by_model = {str(self.model): attributes}
+        #: `None` if the call costs nothing.
+        self.evidence: Evidence | None = None
+        self.estimate: Costs = {}
+        self.stream = Stream(is_finished_alone=False, hides_usage=False)
+        self._logged, self._billing = asyncio.Event(), asyncio.Lock()
+        self._has_ended = False
+
+    def is_replaced_by(self, request: Json, call_type: str) -> bool:
+        """If one of LiteLLM's own limits refuses a model, it asks every hook again, for the fallback."""
+        is_unused = not (self.evidence and self.evidence.has_answered) and not self._logged.is_set()
+        return is_unused and call_type == self.call_type and request.get("model") != self.model
+
+    def note_answer(self, response: Any) -> None:
+        if not self.evidence or response is None:
+            return
+        if not hasattr(response, "aiter_bytes") or not hasattr(response, "is_error"):
+            self.evidence.note_answer(response)
+            if hasattr(response, "__aiter__") and not PASSES_THROUGH.search(self.call_type):
+                self.evidence.written = self.stream.written
+        elif response.is_error:
+            self.evidence.has_failed = True
+        elif response.is_closed:
+            self.evidence.note_answer(response.content)
+        else:
+            self.evidence.note_answer(None)
+            self.evidence.written = self.stream.written
+            self.stream.tap(response)
+
+    def note_log(self, details: Json) -> bool:
+        """Returns whether it comes so late that the call must be settled again."""
+        if self.evidence:
+            self.evidence.note_log(details)
+        self._logged.set()
+        return self._has_ended
+
+    async def end(self, *, is_handed_over: bool) -> None:
+        """With keep-alive pings, a request's task hands its answer over to another, which sends the stream."""
+        if is_handed_over and self.evidence and self.evidence.written and not self.stream.has_begun:
+            await asyncio.sleep(LOG_PATIENCE)
+        if self.stream.has_begun and (is_handed_over or self.stream.is_finished_alone):
+            await _until(self.stream.closed, STREAM_MAX)
+        if self.evidence and self.evidence.awaits_log:
+            await _until(self._logged, LOG_PATIENCE)
+        self._has_ended = True
+        await self.settle()
+        self._question = None
+        if self.evidence:
+            self.evidence.forget_request()
+
+    async def settle(self) -> None:
+        async with self._billing:
+            items = []
+            for model, costs in await asyncio.to_thread(self._costs):
+                if (attributes := await self._attributes_of(model)) is not None:
+                    items.append((attributes, costs))
+            await self.bill.settle(items)
+
+    def _costs(self) -> list[tuple[Model | None, Costs]]:
+        if not self.evidence:
+            return []
+        if (answers := self.evidence.answers()) is not None:
+            return [(answer.model, self._prices.costs(*answer, self._service_tier)) for answer in answers]
+        model = self.evidence.model()
+        if not self.estimate["usd_micros"]:
+            self._prices.warn_if_unpriced(model)
+        return [(model, self.estimate)]
+
+    async def _attributes_of(self, model: Model | None) -> Attributes | None:
+        """Those that the request would have had, if it had named this model."""
+        if not model:
+            return self.attributes
+        if model.name not in self._attributes_by_model and self._question:
+            ask, request = self._question
+            try:
+                self._attributes_by_model[model.name] = await ask(request | {"model": model.name})
+            except Exception:
+                LOG.exception("`attributes` has failed for the model %r, so the first ones are billed", model.name)
+        return self._attributes_by_model.get(model.name, self.attributes)
+
+
+async def _until(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

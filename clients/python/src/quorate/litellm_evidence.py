@@ -1,0 +1,155 @@
+"""What one call to LiteLLM has used, from all that LiteLLM and the provider tell of it. Nothing here does I/O."""
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from litellm import token_counter
+
+from . import litellm_models
+from .estimate import Estimate
+from .litellm_models import Model
+from .litellm_requests import places
+from .protocol import Json
+from .usage import Usage, field
+from .written import Written
+
+
+class Answer(NamedTuple):
+    model: Model | None
+    usage: Usage
+    #: As LiteLLM has priced it. `None` if it has not.
+    usd: float | None = None
+
+
+class Evidence:
+    """LiteLLM's log is exact where it has one with tokens. It lacks one for many a stream that is cut short."""
+
+    def __init__(self, request: Json, models: list[Model], most: Estimate, *, has_several: bool) -> None:
+        self._models, self._most, self._has_several = models, most, has_several
+        self._is_background = bool(request.get("background"))
+        self._logging = request.get("litellm_logging_obj")
+        self.has_answered = self.has_failed = self.has_left = False
+        self.written: Written | None = None
+        self._asked: Model | None = None
+        #: By id. A WebSocket or a loop of tools has several.
+        self._logged: dict[str, Answer] = {}
+        self._returned: list[Answer] = []
+        #: What the provider and LiteLLM had counted when the call failed.
+        self._partial = Usage()
+
+    @property
+    def awaits_log(self) -> bool:
+        has_failed = self.has_failed or self.written and self.written.has_error
+        return not (self._logged or has_failed or self._has_several and self._returned)
+
+    def note_attempt(self, request: Json) -> None:
+        """LiteLLM asks a deployment."""
+        id, names = field(request, "model_info.id"), [record.get("model_group") for record in places(request)]
+        # Others may be asked on the side, as by a guardrail.
+        if not self._asked or any(model.id == id for model in self._models):
+            self._asked, self.has_failed = self._model(id, names), False
+
+    def note_log(self, details: Json) -> None:
+        log = details.get("standard_logging_object")
+        if not log:
+            return
+        is_ours = any(model.id == log["model_id"] for model in self._models)
+        # The operator mirrors calls to another model. A caller can set this field too.
+        if not is_ours and field(details, "litellm_params.metadata.is_silent_experiment") and log["model_id"]:
+            return
+        usage = Usage.of({"usage": field(log, "metadata.usage_object")})
+        # Some providers count tokens only in the total.
+        output = max((log["total_tokens"] or 0) - (log["prompt_tokens"] or 0), log["completion_tokens"] or 0)
+        usage = usage._replace(input=log["prompt_tokens"] or 0, output=output)
+        usd = 0 if log["cache_hit"] is True else log["response_cost"] or None
+        model = self._model(log["model_id"], [log["model_group"]]) if log["model_id"] else self.model()
+        self._logged[log["id"]] = Answer(model, usage, usd)
+
+    def note_answer(self, response: object) -> None:
+        self.has_answered = True
+        self._returned = [answer for answer in self._answers_in(response) if answer.usage.total]
+
+    def note_failure(self) -> None:
+        """The model may have answered all the same: a guardrail or a schema has then refused what it wrote."""
+        self.has_failed = True
+        details = field(self._logging, "model_call_details") or {}
+        self._partial = self._partial.merged(Usage.of({"usage": details.get("combined_usage_object")}))
+        if not self.has_answered and (usage := Usage.of(_parsed(details.get("original_response")))).total:
+            self._returned = [Answer(self.model(), usage)]
+
+    def model(self) -> Model | None:
+        """The one that was asked last."""
+        return self._asked or next(iter(self._models), None)
+
+    def answers(self) -> list[Answer] | None:
+        """`None` if the usage cannot be known. It may count tokens, which takes time."""
+        logged = [answer for answer in self._logged.values() if answer.usage.total or answer.usd]
+        # LiteLLM logs only one of several models' answers.
+        if self._returned and (self._has_several or not logged):
+            return self._returned
+        if streamed := self._streamed(logged):
+            return [streamed]
+        if logged:
+            return logged
+        if self.has_left:
+            return [Answer(self.model(), Usage(self._most.input))]
+        has_error = self.written and self.written.has_error and self.written.is_empty
+        if has_error or self.has_failed and not self.has_answered:
+            return []
+        return list(self._logged.values()) if self._logged and not self._most.output else None
+
+    def forget_request(self) -> None:
+        """A late log needs only the models."""
+        self._logging = None
+
+    def _streamed(self, logged: list[Answer]) -> Answer | None:
+        """What the stream itself shows, unless the log is as good."""
+        written = self.written
+        if not written or not written.is_readable or len(logged) > 1 or written.has_error and written.is_empty:
+            return None
+        # The model goes on without its stream.
+        if self._is_background and not written.usage.output:
+            return None
+        usage = written.usage.merged(self._partial)._replace(output=written.output(count))
+        for log in logged:
+            if log.usd == 0 or _is_complete(log.usage, written, usage.output):
+                return None
+            usage = usage if usage.input else log.usage._replace(output=max(usage.output, log.usage.output))
+        return Answer(self.model(), usage._replace(input=usage.input or self._most.input))
+
+    def _answers_in(self, response: object) -> Iterator[Answer]:
+        if isinstance(response, list):
+            for part in response:
+                yield from self._answers_in(part)
+        else:
+            hidden = field(response, "_hidden_params")
+            model = self._model(id, []) if (id := field(hidden, "model_id")) else self.model()
+            yield Answer(model, Usage.of(_parsed(response)), field(hidden, "response_cost") or None)
+
+    def _model(self, id: object, names: list[object]) -> Model | None:
+        """A deployment with a wildcard has many names."""
+        if self._models and not self._models[0].id:
+            return self._models[0]
+        same = [model for model in self._models if model.id == id]
+        named = [model for model in same if model.name in names]
+        return next(iter(named or same), None) or litellm_models.by_id(id) or next(iter(self._models), None)
+
+
+def _is_complete(logged: Usage, written: Written, output: int) -> bool:
+    """The log of a stream that was cut short may lack the input, or have only the few tokens of its first event."""
+    if not logged.input or logged.output < written.usage.output:
+        return False
+    # Tokenizers differ.
+    return 2 * logged.output >= output or written.has_ended and not written.usage.total and logged.output > 1
+
+
+def count(text: str) -> int:
+    return int(token_counter(text=text))
+
+
+def _parsed(answer: Any) -> object:
+    with suppress(ValueError, RecursionError):
+        return json.loads(answer) if isinstance(answer, str | bytes) else answer
+    return None

@@ -1,0 +1,103 @@
+"""What a request to LiteLLM asks for, and the fields with which its caller could hide what it uses."""
+
+import re
+from contextlib import suppress
+
+import litellm
+from litellm.proxy import proxy_server
+
+from .estimate import MANAGES, PASSES_THROUGH, model_count
+from .litellm_models import Model
+from .protocol import Json
+
+#: LiteLLM keeps its metadata under either name, by endpoint.
+METADATA = ("litellm_metadata", "metadata")
+#: Providers charge nothing there.
+FREE_ROUTES = ("/count_tokens", ":countTokens", "/input_tokens", "/count-tokens", "/moderations")
+#: Where Gemini, Vertex, Bedrock and Azure name the model.
+MODEL_IN_ROUTE = re.compile(r"/(?:models?|deployments)/([^/]+)(?::[a-zA-Z]+$|/)")
+#: Work that goes on at the provider, by LiteLLM's call type or by the end of a provider's own route.
+JOBS = {
+    "batches": r"create_batch$|/batches$|:batchGenerateContent$|/batchPredictionJobs$|/model-invocation-job$",
+    "fine-tuning jobs": r"create_fine_tuning_job$|/fine_tuning/jobs$|/tuningJobs$",
+    "runs": r"create_run$|/runs$",
+    "direct realtime sessions": r"realtime_(client_secret|calls|transcription_session)$|/realtime/\w+$",
+}
+#: In `extra_body` they reach the provider, while LiteLLM goes by the request's own.
+OVERRIDES = ("model", "stream", "stream_options")
+#: The first version of Azure's API that takes `stream_options`.
+AZURE_TELLS_USAGE = "2024-09"
+
+
+def places(request: Json) -> list[Json]:
+    """LiteLLM's own records of a call. Other `metadata` is the caller's, and goes to the provider."""
+    found = [one for name in METADATA if isinstance(one := request.get(name), dict) and "user_api_key" in one]
+    details = getattr(request.get("litellm_logging_obj"), "model_call_details", None)
+    return found if details is None else [details, *found]
+
+
+def unhooked_type(request: Json, route: str) -> str | None:
+    """The type of a call to LiteLLM's router, if it may come from a route that calls no `async_pre_call_hook`."""
+    if route.endswith("/rag/query"):
+        return "acompletion" if "messages" in request else None
+    return "allm_passthrough_route" if "endpoint" in request and "method" in request else None
+
+
+def is_free(call_type: str, route: str) -> bool:
+    return bool(MANAGES.search(call_type) or PASSES_THROUGH.search(call_type) and route.endswith(FREE_ROUTES))
+
+
+def job_of(request: Json, call_type: str, route: str) -> str | None:
+    """LiteLLM does not tell the method on a provider's own route, but a request that only reads has no body."""
+    has_body = any(not name.startswith(("litellm_", "_")) and name != "is_streaming_request" for name in request)
+    subject = route if has_body and PASSES_THROUGH.search(call_type) else call_type
+    return next((kind for kind, pattern in JOBS.items() if re.search(pattern, subject)), None)
+
+
+def with_model(request: Json, call_type: str, route: str) -> Json:
+    """A provider's own route may name the model in its path, and then heeds no other."""
+    found = call_type == "pass_through_endpoint" and MODEL_IN_ROUTE.search(route)
+    return request | {"model": found[1]} if found else request
+
+
+def model_names(request: Json, call_type: str) -> list[str]:
+    if not isinstance(model := request.get("model"), str) or not model:
+        return []
+    return [name.strip() for name in model.split(",")] if model_count(request, call_type) > 1 else [model]
+
+
+def expose_usage(request: Json, call_type: str, route: str, models: list[Model]) -> bool:
+    """Makes the provider tell LiteLLM what the call uses. Returns whether the hook must hide that from the caller."""
+    if call_type == "pass_through_endpoint":
+        for metadata in (one for name in METADATA if isinstance(one := request.get(name), dict)):
+            metadata.pop("model_info", None)
+        return route.startswith("/openai") and route.endswith("/completions") and _ask_for_usage(request)
+    if isinstance(extra := request.get("extra_body"), dict):
+        request["extra_body"] = {name: value for name, value in extra.items() if name not in OVERRIDES}
+    is_allowed = proxy_server.general_settings.get("always_include_stream_usage") is not False
+    body = request if call_type in ("acompletion", "atext_completion") else _relayed_chat(request)
+    is_stream = bool(body.get("stream") and models)
+    return is_allowed and is_stream and all(map(_tells_usage, models)) and _ask_for_usage(body)
+
+
+def _relayed_chat(request: Json) -> Json:
+    """The body of a request that the router relays as it is, if its provider can be asked for the usage."""
+    body, version = request.get("json"), (request.get("request_query_params") or {}).get("api-version")
+    is_chat = str(request.get("endpoint")).endswith("completions") and isinstance(body, dict)
+    return body if is_chat and body and str(version or AZURE_TELLS_USAGE) >= AZURE_TELLS_USAGE else {}
+
+
+def _ask_for_usage(request: Json) -> bool:
+    """Returns whether the caller has not asked for it. Only the usage has the reasoning that a stream hides."""
+    options = request.get("stream_options") or {}
+    if not request.get("stream") or not isinstance(options, dict) or options.get("include_usage") is True:
+        return False
+    request["stream_options"] = options | {"include_usage": True}
+    return True
+
+
+def _tells_usage(model: Model) -> bool:
+    with suppress(Exception):
+        name, provider, *_ = litellm.get_llm_provider(model.source, model.provider)
+        return "stream_options" in litellm.get_supported_openai_params(name, provider)
+    return False
