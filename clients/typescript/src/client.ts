@@ -101,7 +101,10 @@ export interface Permit {
 /** Holds an estimate and permits, and takes the true costs as they grow. `begin` makes it. */
 export interface MeteredCall {
   readonly decision: Decision;
-  /** Aborts once the call has ended, or its permits may be another's. Stop the work then. */
+  /**
+   * Aborts once the call has ended, or its permits may be another's. Stop the work then. It does not abort when a
+   * middleware ends the call after a complete answer.
+   */
   readonly signal: AbortSignal;
   /** The true costs so far. Each begins at 0. */
   readonly used: Costs;

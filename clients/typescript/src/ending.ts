@@ -9,6 +9,27 @@ export function hasEnded(response: ServerResponse): boolean {
   return response.closed || response.writableFinished || response.req?.socket?.destroyed;
 }
 
+/** Whether all of an answer has been sent, and it is no error. An outer timeout may have sent that for the handler. */
+export function hasSucceeded(response: ServerResponse): boolean {
+  return response.writableEnded && response.statusCode < 400 && (response.writableFinished || isServerless(response));
+}
+
+/** Adapters for serverless functions have no socket, or a plain stream in its place. */
+function isServerless(response: ServerResponse): boolean {
+  return typeof response.req?.socket?.setKeepAlive !== "function";
+}
+
+/** A serverless function freezes once its answer has finished, so that event waits for `work`. */
+export function beforeFreezing(response: ServerResponse, work: () => Promise<unknown>): void {
+  if (!isServerless(response)) return;
+  const { emit } = response;
+  response.emit = (...parts: unknown[]): boolean => {
+    if (parts[0] !== "finish") return Reflect.apply(emit, response, parts);
+    void work().then(() => Reflect.apply(emit, response, parts));
+    return true;
+  };
+}
+
 /** Calls `then`, maybe twice. An answer that is queued behind another gets no event when its connection closes. */
 export function whenEnded(response: ServerResponse, then: () => void): void {
   if (hasEnded(response)) return then();

@@ -3,7 +3,7 @@
 import type { Request, RequestHandler, Response } from "express";
 import { denied, problem, PROBLEM_TYPE, tightestHeaders } from "./answers.js";
 import type { Decision, Quorate, Values, ValuesOf } from "./client.js";
-import { hasEnded, watchForFailure, whenAnswered, whenEnded } from "./ending.js";
+import { beforeFreezing, hasEnded, hasSucceeded, watchForFailure, whenAnswered, whenEnded } from "./ending.js";
 import { begin, hold, type EstimateOf, type Pass } from "./passes.js";
 
 export interface LimitOptions {
@@ -52,14 +52,20 @@ function guard(
     if (!values) return true;
     const pass = await ask(request, values);
     const { allowed, status } = pass.decision;
+    let refunded: Promise<unknown> | undefined;
     if (!allowed) denied.add(request);
     else if (refundFailures) {
       const hasFailed = watchForFailure(response);
       // An outer timeout may have answered while Quorate was asked.
       const hadFailed = response.headersSent && response.statusCode >= 500;
-      whenAnswered(response, () => void ((hadFailed || hasFailed() || denied.has(request)) && pass.refund()));
+      whenAnswered(response, () => {
+        if (hadFailed || hasFailed() || denied.has(request)) refunded = pass.refund();
+      });
     }
-    if (pass.isOpen) whenEnded(response, pass.end);
+    const end = (): Promise<unknown> => pass.end(hasSucceeded(response));
+    if (pass.isOpen) whenEnded(response, end);
+    // `whenAnswered` may come after the event.
+    beforeFreezing(response, () => Promise.resolve().then(() => Promise.all([refunded, end()])));
     if (hasEnded(response) || response.writableEnded) return false;
     if (!response.headersSent) addHeaders(response, tightestHeaders(request, pass.decision));
     response.locals[pass.name] = pass.value;

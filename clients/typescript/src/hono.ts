@@ -3,7 +3,7 @@
 import type { Context, MiddlewareHandler } from "hono";
 import { denied, problem, PROBLEM_TYPE, tightestHeaders } from "./answers.js";
 import type { Decision, MeteredCall, Permit, Quorate, Values, ValuesOf } from "./client.js";
-import { hasEnded, whenEnded } from "./ending.js";
+import { whenEnded } from "./ending.js";
 import { begin, hold, type EstimateOf, type Pass } from "./passes.js";
 
 /** A short body ends even if nobody reads it, as when an outer middleware replaces the answer. */
@@ -53,11 +53,14 @@ function guard(
   return async (context, next) => {
     // On Node.js the signal misses what happened before it was first read.
     const { signal } = context.req.raw;
+    // An outer timeout answers in the handler's place, and its caller has not left before that.
+    let hasLeft: boolean | undefined;
+    if (refundFailures) whenOver(context, signal, () => (hasLeft ??= !context.finalized));
     const values = await attributes(context);
     if (!values) return next();
     const asking = ask(context, values);
-    const end = endOf(context, asking);
-    let isStreaming = false;
+    const { end, mayFreeze } = endOf(context, asking);
+    let [isStreaming, isComplete] = [false, false];
     try {
       const pass = await asking;
       const { allowed, status } = pass.decision;
@@ -76,13 +79,14 @@ function guard(
         hasFailed = !context.finalized || context.res.status >= 500;
       } finally {
         // A caller that has left gets no failure, and may have caused it.
-        if (refundFailures && (denied.has(context) || (hasFailed && !hasLeft(context, signal)))) await pass.refund();
+        if (refundFailures && (denied.has(context) || (hasFailed && !hasLeft))) await pass.refund();
       }
       if (!context.finalized) return;
-      isStreaming = pass.isOpen && followBody(context, signal, end);
+      isStreaming = pass.isOpen && followBody(context, signal, end, mayFreeze);
+      isComplete = !context.res.body && context.res.status < 400;
       addHeaders(context, pass.decision);
     } finally {
-      if (!isStreaming) await end();
+      if (!isStreaming) await end(isComplete);
     }
   };
 }
@@ -91,25 +95,28 @@ function deny(context: Context, decision: Decision): Response {
   return context.body(problem(decision), decision.status as 429 | 503, { "content-type": PROBLEM_TYPE });
 }
 
-/** Workers drop a request's work with its answer or its caller, so they are told to wait for the end. */
-function endOf(context: Context, asking: Promise<Pass>): () => Promise<unknown> {
-  let end = (): void => {};
-  const isDue = new Promise<void>((resolve) => (end = resolve));
-  const ended = isDue.then(() => asking).then((pass) => pass.end(), end);
+type End = (isComplete: boolean) => Promise<unknown>;
+
+/**
+ * Workers drop a request's work with its answer or its caller, so they are told to wait for the end. A runtime that
+ * cannot be told, and is no server of Node.js, `mayFreeze` after the answer, as Lambda does.
+ */
+function endOf(context: Context, asking: Promise<Pass>): { end: End; mayFreeze: boolean } {
+  let tell: (isComplete: boolean) => void = () => {};
+  const isDue = new Promise<boolean>((resolve) => (tell = resolve));
+  const ignore = (): void => {};
+  const ended = isDue.then((isComplete) => asking.then((pass) => pass.end(isComplete), ignore));
+  const end: End = (isComplete) => (tell(isComplete), ended);
   try {
-    context.executionCtx.waitUntil(ended.then(() => asking).then((pass) => pass.linger?.(), end));
+    context.executionCtx.waitUntil(ended.then(() => asking).then((pass) => pass.linger?.(), ignore));
+    return { end, mayFreeze: false };
   } catch {
-    // Other runtimes have no such context, and need none.
+    return { end, mayFreeze: !isOnNode(context) };
   }
-  return () => (end(), ended);
 }
 
 function isOnNode(context: Context): boolean {
   return Boolean(context.env?.outgoing?.req?.socket);
-}
-
-function hasLeft(context: Context, signal: AbortSignal): boolean {
-  return signal.aborted || (isOnNode(context) && hasEnded(context.env.outgoing));
 }
 
 /** Calls `then` when the caller leaves, and on Node.js also when the answer has been sent. Maybe more than once. */
@@ -119,14 +126,23 @@ function whenOver(context: Context, signal: AbortSignal, then: () => unknown): v
   if (isOnNode(context)) whenEnded(context.env.outgoing, then);
 }
 
-/** Calls `end` when the body ends. Returns false if there is none to wait for. */
-function followBody(context: Context, signal: AbortSignal, end: () => unknown): boolean {
-  const { body } = context.res;
+/** Calls `end` when the body ends, which then waits for it if `mayFreeze`. Returns false if there is no body. */
+function followBody(context: Context, signal: AbortSignal, end: End, mayFreeze: boolean): boolean {
+  const { body, status } = context.res;
   // Nobody reads the body of an answer to HEAD, or to a caller that has left.
   if (!body || context.req.raw.method === "HEAD" || signal.aborted) return false;
   const { readable, writable } = new TransformStream({}, {}, { highWaterMark: CHUNKS_AHEAD });
-  body.pipeTo(writable, { signal }).then(end, end);
-  whenOver(context, signal, end);
+  const finish = async (isComplete: boolean, close: () => Promise<void>): Promise<void> => {
+    const ended = end(isComplete);
+    if (mayFreeze) await ended;
+    // Its reader may have cancelled it.
+    await close().catch(() => {});
+  };
+  body.pipeTo(writable, { signal, preventClose: true, preventAbort: true }).then(
+    () => finish(status < 400, () => writable.close()),
+    (error: unknown) => finish(false, () => writable.abort(error)),
+  );
+  whenOver(context, signal, () => end(false));
   context.res = new Response(readable, context.res);
   return true;
 }

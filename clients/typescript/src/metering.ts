@@ -50,6 +50,7 @@ export class Tally implements MeteredCall {
   #doubt?: { endsAt: number; hasOwnId: boolean; asking?: Promise<Answer | undefined> };
   #outcome?: Promise<boolean>;
   #refunds = false;
+  #isComplete = false;
   /** What has been sent, or is on its way. */
   #billed: Costs = {};
   /** Whether a cost that is added now will be seen without a new report. */
@@ -98,7 +99,13 @@ export class Tally implements MeteredCall {
   }
 
   abort(reason?: unknown): void {
-    this.#stop.abort(reason);
+    if (!this.#isComplete) this.#stop.abort(reason);
+  }
+
+  /** Ends a call whose answer is complete. Its signal stays quiet, since what has sent the answer may still listen. */
+  complete(): Promise<boolean> {
+    this.#isComplete = true;
+    return this.end();
   }
 
   end(): Promise<boolean> {

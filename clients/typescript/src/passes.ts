@@ -18,9 +18,9 @@ export interface Pass {
   isOpen: boolean;
   /** Tells the work that its caller has left. */
   abort(): void;
-  /** Neither rejects, and both are safe to repeat. */
+  /** Neither rejects, and both are safe to repeat. Work whose answer `isComplete` is not told to stop. */
   refund(): Promise<unknown>;
-  end(): Promise<unknown>;
+  end(isComplete?: boolean): Promise<unknown>;
   /** After the end, resolves once nothing more is likely to be sent. */
   linger?(): Promise<void>;
 }
@@ -44,7 +44,7 @@ export async function begin(quorate: Quorate, domain: string, values: Values, es
     isOpen: call.decision.allowed,
     abort: () => call.abort(),
     refund: () => call.refund(),
-    end: () => call.end(),
+    end: (isComplete) => (isComplete && call instanceof Tally ? call.complete() : call.end()),
     async linger() {
       do await new Promise((resolve) => setTimeout(resolve, LINGER_MS));
       while (call instanceof Tally && call.isRunning);
