@@ -63,6 +63,7 @@ def test_a_caller_that_leaves_gets_no_refund(
         raise error
 
     client, messages = AsyncClient(regions.urls[0], on_failure="closed"), asyncio.Queue()
+    messages.put_nowait({"type": "http.disconnect"})
     app = QuorateMiddleware(
         application, client=client, domain="sold", attributes=lambda _: {"customer": customer}, refund_failures=True
     )

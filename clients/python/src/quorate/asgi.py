@@ -1,17 +1,19 @@
 """Middleware for FastAPI, Starlette and any other ASGI application on asyncio."""
 
+import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from .aio import AsyncClient
 from .asgi_answers import problem, with_limits
-from .asgi_caller import Caller
+from .asgi_caller import Caller, watch_from_outside
 from .asgi_request import Request
 from .asgi_types import STARTS, App, Headers, Message, Receive, Scope, Send, status_of
 from .metering import AsyncMeteredCall, end_all, has_ended
-from .protocol import Attributes, Costs, Decision, Id, QuorateError, why_denied
+from .protocol import Attributes, Costs, Decision, Id, Permit, QuorateError, why_denied
+from .tasks import in_background
 
 __all__ = [
     "App",
@@ -62,6 +64,8 @@ class QuorateMiddleware:
         self._refunds_failures = refund_failures
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self._refunds_failures:
+            watch_from_outside(scope)
         if scope["type"] not in REQUESTS:
             return await self._app(scope, receive, send)
         with Request.of(scope) as request:
@@ -70,7 +74,8 @@ class QuorateMiddleware:
                 attributes = await attributes
             if attributes is None:
                 return await self._app(scope, receive, _with_headers(send, request))
-            async with self._client.hold(self._domain, attributes) as permit:
+            async with AsyncExitStack() as held:
+                permit = await self._admit(held, attributes, Caller(scope, receive, send, is_watched=True))
                 request.decisions.append(permit.decision)
                 send = _with_headers(send, request, permit.decision)
                 if permit.decision.allowed:
@@ -80,6 +85,27 @@ class QuorateMiddleware:
                 request.is_denied = True
                 if scope["type"] == "http" or (await receive())["type"] == "websocket.connect":
                     await _deny(scope, receive, send, permit.decision, self._on_denied)
+
+    async def _admit(self, held: AsyncExitStack, attributes: Attributes, caller: Caller) -> Permit:
+        holding = self._client.hold(self._domain, attributes)
+        if not self._refunds_failures:
+            return await held.enter_async_context(holding)
+        # A timeout may cancel the request before Quorate has answered.
+        pending = AsyncExitStack()
+        asking = asyncio.create_task(pending.enter_async_context(holding))
+        try:
+            permit = await asyncio.shield(asking)
+        except asyncio.CancelledError:
+            await caller.note_cancellation()
+            in_background(self._withdraw(pending, asking, refunds=caller.has_got_a_failure))
+            raise
+        held.push_async_exit(pending)
+        return permit
+
+    async def _withdraw(self, held: AsyncExitStack, asking: Awaitable[Permit], *, refunds: bool) -> None:
+        async with held:
+            if (decision := (await asking).decision).allowed and refunds:
+                await self._client.refund(decision)
 
     async def _serve(self, scope: Scope, caller: Caller, request: Request, decision: Decision) -> None:
         try:
@@ -114,6 +140,8 @@ class MeteringMiddleware:
         self._refunds_failures = refund_failures
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self._refunds_failures:
+            watch_from_outside(scope)
         if scope["type"] not in REQUESTS:
             return await self._app(scope, receive, self._closing(send))
         with Request.of(scope) as request:
@@ -162,7 +190,12 @@ async def begin(
     calls: _Calls | None = request.get(CALLS)
     if calls is None:
         raise RuntimeError("nothing would end this call; add quorate.asgi.MeteringMiddleware to the application")
-    call = await calls.client.begin(domain, attributes, costs=costs, cost=cost, id=id)
+    asking = asyncio.create_task(calls.client.begin(domain, attributes, costs=costs, cost=cost, id=id))
+    try:
+        call = await asyncio.shield(asking)
+    except asyncio.CancelledError:
+        calls.abandon(asking)
+        raise
     await calls.adopt(call)
     return call
 
@@ -180,13 +213,14 @@ class _Calls:
         self.owes_denial = False
         self._open: list[AsyncMeteredCall] = []
         self._admissions: list[Decision] = []
-        self._is_over = False
+        #: Whether the request is refunded, once it has ended.
+        self._refunds: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
     async def adopt(self, call: AsyncMeteredCall) -> None:
         self.denial = None if call.decision.allowed else call.decision
         if self.denial:
             raise Denied(self.denial)
-        if self._is_over:
+        if self._refunds.done():
             await call.refund()
             raise RuntimeError("the request has ended; use AsyncClient.begin for work that outlives it")
         # A WebSocket may make any number of calls.
@@ -194,8 +228,17 @@ class _Calls:
         if not self.status:
             self._admissions.append(call.decision)
 
+    def abandon(self, asking: Awaitable[AsyncMeteredCall]) -> None:
+        """For a call whose handler was cancelled before Quorate had answered."""
+
+        async def end() -> None:
+            call = await asking
+            await end_all([call], refunds=await asyncio.shield(self._refunds))
+
+        in_background(end())
+
     async def end(self, *, refunds: bool) -> None:
-        self._is_over = True
+        self._refunds.set_result(refunds)
         await end_all(self._open, refunds=refunds)
 
     async def send_unless_denied(self, message: Message) -> None:

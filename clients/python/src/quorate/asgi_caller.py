@@ -4,7 +4,8 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 
-from .asgi_types import STARTS, Message, Receive, Scope, Send, status_of
+from .asgi_types import STARTS, App, Message, Receive, Scope, Send, status_of
+from .tasks import outlast
 
 DISCONNECTS = ("http.disconnect", "websocket.disconnect")
 #: How many messages are read ahead to find a disconnect behind an unread body.
@@ -13,6 +14,8 @@ AHEAD_MAX = 64
 TURNS = 32
 #: The seconds for one that another thread brings, as in Granian. A failure is answered this much later.
 PATIENCE = 0.02
+#: Where a request has the `Caller` that stands outside all of the application's middleware.
+OUTERMOST = "quorate.caller"
 
 
 class Caller:
@@ -23,15 +26,22 @@ class Caller:
         self.receive: Receive = self._next_message if is_watched else receive
         self.send: Send = self._send_and_note if is_watched else send
         self._is_watched = is_watched
-        self.has_got_a_failure = False
+        self._outermost: Caller | None = scope.get(OUTERMOST)
+        self._is_failure = False
         self._has_answer = self._has_left = False
         self._readers = 0
         self._ahead: deque[asyncio.Task[Message]] = deque()
 
+    @property
+    def has_got_a_failure(self) -> bool:
+        return self._is_failure or bool(self._outermost and self._outermost.has_got_a_failure)
+
     async def visit(self, application: Callable[[], Awaitable[None]]) -> None:
-        """A cancellation is no failure: some servers cancel the application when its caller leaves."""
         try:
             await application()
+        except asyncio.CancelledError:
+            await self.note_cancellation()
+            raise
         except Exception:
             await self._note_silence()
             raise
@@ -39,14 +49,24 @@ class Caller:
             if self._is_http:
                 await self._note_silence()
         finally:
-            for task in self._ahead:
-                if not task.cancel() and not task.cancelled():
-                    task.exception()
+            self._stop_reading()
+
+    async def note_cancellation(self) -> None:
+        """A timeout cancels the application, and answers in its place. So do some servers when the caller leaves."""
+        if self._is_http and self._is_watched and not self._has_answer:
+            await outlast(looking := asyncio.create_task(self._note_silence()))
+            looking.result()
+            self._stop_reading()
+
+    def _stop_reading(self) -> None:
+        for task in self._ahead:
+            if not task.cancel() and not task.cancelled():
+                task.exception()
 
     async def _note_silence(self) -> None:
         """The server answers 500 for an application that has not answered."""
         if self._is_watched and not self._has_answer:
-            self.has_got_a_failure = await self._is_there()
+            self._is_failure = await self._is_there()
 
     async def _send_and_note(self, message: Message) -> None:
         if message["type"] not in STARTS or self._has_answer:
@@ -55,7 +75,7 @@ class Caller:
         # Once the answer is complete, servers tell of a disconnect even if the caller is still there.
         is_failure = status_of(message) >= 500 and await self._is_there()
         await self._send(message)
-        self.has_got_a_failure = is_failure
+        self._is_failure = is_failure
 
     async def _next_message(self) -> Message:
         if not self._ahead:
@@ -90,3 +110,25 @@ class Caller:
             if not task.done() or task.cancelled() or task.exception():
                 break
         return not self._has_left
+
+
+class _Outermost:
+    def __init__(self, app: App) -> None:
+        self.app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http" or OUTERMOST in scope:
+            return await self.app(scope, receive, send)
+        scope[OUTERMOST] = caller = Caller(scope, receive, send, is_watched=True)
+        await caller.visit(lambda: self.app(scope, caller.receive, caller.send))
+
+
+def watch_from_outside(scope: Scope) -> None:
+    """Puts a `Caller` around a Starlette application, for its later requests.
+
+    When a `BaseHTTPMiddleware` has answered in the application's place, as for a timeout, it lets the application
+    run on, and tells it that the caller has left. Only from outside can that be told from a caller that has.
+    """
+    stack = getattr(app := scope.get("app"), "middleware_stack", None)
+    if app and stack and not getattr(app, "quorate_is_watched", False):
+        app.middleware_stack, app.quorate_is_watched = _Outermost(stack), True
