@@ -7,7 +7,6 @@ import hmac
 import json
 import os
 import random
-import re
 import subprocess
 import sys
 import threading
@@ -19,6 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from apps.example_prices import micros_of
 from processes import HTTP, eventually, free_ports
 from servers import Redis, admin_of, calling, daemon, serving
 from support import HERE
@@ -27,8 +27,8 @@ EXAMPLE = HERE.parents[1] / "clients/python/example"
 SEED = os.environ.get("EXAMPLE_SEED", "1")
 SECRET = "the secret of the tests' payment provider"
 MODELS = ("small", "large")
-#: The tokens of the free plan.
-FREE = 10_000
+#: The free plan. All amounts are in millionths of a dollar.
+FREE = 250_000
 PATIENCE = 180
 
 
@@ -58,7 +58,7 @@ class Service:
         self.keys[name] = keys.decode().split()
         self.notify("plan.changed", organisation=name, plan=plan, version=1)
         if credit:
-            self.notify("credit.bought", organisation=name, payment=name, tokens=credit)
+            self.notify("credit.bought", organisation=name, payment=name, cents=credit // 10_000)
 
     def notify(self, kind: str, **data: object) -> None:
         """Sends the event until it is taken, and then once more."""
@@ -70,7 +70,8 @@ class Service:
 
     def call(self, name: str, dice: random.Random) -> None:
         model, key, resets = dice.choice(MODELS), dice.choice(self.keys[name]), dice.random() < 0.5
-        prompt, max_tokens = "word " * dice.randrange(600), dice.choice([5, 60, 60, 1000])
+        prompt = "cached " * dice.randrange(2000) + "\n" + "word " * dice.randrange(4000)
+        max_tokens = dice.choice([5, 60, 60, 800])
         # It hangs up after so many events. With 0 it does not wait for the answer.
         events = dice.choice([0, 1, dice.randrange(2, 20), dice.randrange(2, 60), 70])
         pause = dice.uniform(0, 0.05)
@@ -85,7 +86,7 @@ class Service:
         status = read[9:12].decode() or "unanswered"
         ending = status if status != "200" else "whole" if b'"done"' in read else "cut"
         with self.lock:
-            self.received[f"{name}/{model}"] += sum(map(int, re.findall(rb'"tokens": (\d+)}', read)))
+            self.received[f"{name}/{model}"] += micros_of(model, read)
             self.endings[ending] += 1
         if status not in ("200", "unanswered"):
             time.sleep(0.2)
@@ -111,12 +112,12 @@ class Service:
         eventually(lambda: HTTP.get(f"{self.url}/sent").json()["open"] == 0, PATIENCE)
 
     def sent(self, name: str, *models: str) -> int:
-        tokens = HTTP.get(f"{self.url}/sent").json()["tokens"]
-        return sum(tokens.get(f"{name}/{model}", 0) for model in models or MODELS)
+        micros = HTTP.get(f"{self.url}/sent").json()["micros"]
+        return sum(micros.get(f"{name}/{model}", 0) for model in models or MODELS)
 
-    def send(self, tokens: int, *names: str) -> None:
-        """Waits until each of these has been sent so many more tokens."""
-        goals = {name: self.sent(name) + tokens for name in names}
+    def send(self, micros: int, *names: str) -> None:
+        """Waits until each of these has been sent tokens for so much more money."""
+        goals = {name: self.sent(name) + micros for name in names}
         eventually(lambda: all(self.sent(name) >= goal for name, goal in goals.items()), PATIENCE)
 
     def rows(self, name: str, *policies: str, **values: str) -> tuple[int, bool]:
@@ -133,7 +134,7 @@ class Service:
 
     def books(self, name: str) -> dict[str, tuple[int, int, bool]]:
         """For the bill and for each model: what was sent, what was counted, and whether that is marked."""
-        books = {f"{name}'s bill": (self.sent(name), *self.rows(name, "tokens-month", "credit"))}
+        books = {f"{name}'s bill": (self.sent(name), *self.rows(name, "month", "credit"))}
         for model in MODELS:
             books[f"{name}/{model}"] = (self.sent(name, model), *self.rows(name, "by-model", model=model))
         return books
@@ -180,43 +181,43 @@ def shop(tmp_path: Path) -> Iterator[tuple[Service, Redis]]:
 @pytest.mark.parametrize("restart", ["none", "with its data", "without its data"])
 def test_the_tokens_sent_are_billed_and_metered(shop: tuple[Service, Redis], restart: str) -> None:
     service, redis = shop
-    service.sign_up("steady", plan="scale", credit=1_000_000)
-    service.sign_up("crossing", credit=1_000_000)
-    service.sign_up("upgrading", credit=1_000_000)
-    service.sign_up("downgrading", plan="pro", credit=1_000_000)
-    service.sign_up("broke", credit=2000)
+    service.sign_up("steady", plan="scale", credit=25_000_000)
+    service.sign_up("crossing", credit=25_000_000)
+    service.sign_up("upgrading", credit=25_000_000)
+    service.sign_up("downgrading", plan="pro", credit=25_000_000)
+    service.sign_up("broke", credit=50_000)
     solvent = ["steady", "crossing", "upgrading", "downgrading"]
     with service.crowd(*solvent, "broke"):
-        service.send(FREE + 3000, *solvent)
+        service.send(FREE + 75_000, *solvent)
         if restart != "none":
             redis.stop(saves=restart == "with its data")
-            service.send(2000, "steady")
+            service.send(50_000, "steady")
             redis.start()
-        service.send(3000, *solvent)
+        service.send(75_000, *solvent)
         # Until lost tokens are given back, a lowered quota does not know all that was spent.
-        eventually(lambda: not service.withholds("tokens-month"), PATIENCE)
+        eventually(lambda: not service.withholds("month"), PATIENCE)
         service.notify("plan.changed", organisation="upgrading", plan="pro", version=2)
         service.notify("plan.changed", organisation="downgrading", plan="free", version=2)
-        service.send(5000, *solvent)
+        service.send(125_000, *solvent)
     # No restart may mark the rows of a later customer.
-    service.sign_up("later", credit=1_000_000)
+    service.sign_up("later", credit=25_000_000)
     with service.crowd("later"):
-        service.send(FREE + 6000, "later")
+        service.send(FREE + 150_000, "later")
 
     assert service.audit(["later"], is_exact) == {}
     is_right = is_exact_or_marked if restart == "without its data" else is_exact
     assert service.audit([*solvent, "broke"], is_right) == {}
     for name in service.keys:
-        print(service.books(name), [service.rows(name, policy)[0] for policy in ("tokens-month", "credit")])
+        print(service.books(name), [service.rows(name, policy)[0] for policy in ("month", "credit")])
     print(service.endings)
 
     # The run has had all the cases, and the right source has paid.
     assert {"whole", "cut", "unanswered", "429"} <= set(service.endings) and "500" not in service.endings
-    assert all(tokens <= service.sent(*account.split("/")) for account, tokens in service.received.items())
+    assert all(micros <= service.sent(*account.split("/")) for account, micros in service.received.items())
     credit = {name: service.rows(name, "credit")[0] for name in service.keys}
-    assert credit["steady"] == 0 and credit["broke"] <= 2000, credit
+    assert credit["steady"] == 0 and credit["broke"] <= 50_000, credit
     assert all(credit[name] > 0 for name in ("crossing", "upgrading", "downgrading", "later")), credit
-    assert service.rows("upgrading", "tokens-month")[0] > FREE
-    assert service.rows("later", "tokens-month")[0] == FREE
+    assert service.rows("upgrading", "month")[0] > FREE
+    assert service.rows("later", "month")[0] == FREE
     if restart == "none":
-        assert service.rows("crossing", "tokens-month")[0] == FREE
+        assert service.rows("crossing", "month")[0] == FREE

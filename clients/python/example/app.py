@@ -1,4 +1,4 @@
-"""Sells an LLM API: streams that are billed by the token, a payment webhook, and a usage page's data."""
+"""Sells an LLM API: streams that are billed in dollars, a payment webhook, and a usage page's data."""
 
 import hmac
 import json
@@ -13,6 +13,7 @@ from urllib.parse import quote
 import accounts
 import httpx
 import llm
+import prices
 from fastapi import Depends, FastAPI, Header, HTTPException, Request
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import StreamingResponse
@@ -68,19 +69,23 @@ async def chat(body: Chat, key: Key, request: Request) -> StreamingResponse:
     prompt_tokens = llm.count_tokens(body.prompt)
     attributes = {"customer": key.organisation, "key": key.id, "model": body.model}
     # Only the estimate is checked against the limits, so it is the most that the call can cost.
-    call = await asgi.begin(request, "llm", attributes, costs={"tokens": prompt_tokens + body.max_tokens})
+    most = prices.micros(body.model, input=prompt_tokens, cached=0, output=body.max_tokens)
+    call = await asgi.begin(request, "llm", attributes, costs={"usd_micros": most})
 
     async def stream() -> AsyncIterator[str]:
-        call.add({"tokens": prompt_tokens})
-        yield event(type="prompt", tokens=prompt_tokens)
+        cached = llm.cached_tokens(body.prompt)
+        used = {"input": prompt_tokens - cached, "cached": cached, "output": 0}
+        call.set({"usd_micros": prices.micros(body.model, **used)})
+        yield event(type="prompt", input=used["input"], cached=cached)
         async with aclosing(llm.generate(body.model, body.prompt, body.max_tokens)) as pieces:
             async for text, tokens in pieces:
                 if not call.held:  # Its permit may be another stream's now.
                     yield event(type="interrupted")
                     return
-                call.add({"tokens": tokens})
-                yield event(type="text", text=text, tokens=tokens)
-        yield event(type="done")
+                used["output"] += tokens
+                call.set({"usd_micros": prices.micros(body.model, **used)})
+                yield event(type="text", text=text, output=tokens)
+        yield event(type="done", usd=prices.dollars(call.used["usd_micros"]))
 
     return StreamingResponse(stream(), media_type="text/event-stream")
 
@@ -103,7 +108,7 @@ class PlanChanged(BaseModel):
 class CreditBought(BaseModel):
     organisation: str
     payment: str
-    tokens: int = Field(gt=0)
+    cents: int = Field(gt=0)
 
 
 async def change_plan(change: PlanChanged) -> None:
@@ -121,7 +126,7 @@ async def add_credit(bought: CreditBought) -> None:
     # Only registered customers have credit. One that is registered already keeps its plan.
     await ask_admin("POST", "/v1/customers", body={"customers": [{"name": bought.organisation}]})
     # The same id adds only once.
-    top_up = {"amount": bought.tokens, "id": bought.payment, "reason": "payment"}
+    top_up = {"amount": bought.cents * prices.MICROS_PER_CENT, "id": bought.payment, "reason": "payment"}
     await ask_admin("POST", "/v1/buckets/credit/add", body=top_up, query={"customer": bought.organisation})
 
 
@@ -143,7 +148,7 @@ async def payments(
 
 @app.get("/v1/usage")
 async def usage(key: Key) -> Json:
-    """The organisation's balances, and its tokens of the last 30 days by day and model."""
+    """The organisation's balances, and its spending of the last 30 days by day and model, in dollars."""
     name = key.organisation
     decision = await quorate.check("usage-page", {"customer": name})
     if not decision.allowed:
@@ -157,12 +162,14 @@ async def usage(key: Key) -> Json:
     return {
         "plan": await run_in_threadpool(accounts.plan_of, name),
         "balances": {
-            balance["policy"]: {field: balance[field] for field in ("limit", "used", "remaining", "end")}
+            balance["policy"]: {field: prices.dollars(balance[field]) for field in ("limit", "used", "remaining")}
+            | {"end": balance["end"]}
             for balance in activity["balances"]
-            if balance["policy"] in ("tokens-month", "credit")
+            if balance["policy"] in ("month", "credit")
         },
         "days": [
-            {"day": row["start"][:10], "model": row["values"]["model"], "tokens": row["used"]} for row in rows
+            {"day": row["start"][:10], "model": row["values"]["model"], "usd": prices.dollars(row["used"])}
+            for row in rows
         ],
         "may_be_inexact": is_marked or bool(meter["next"] or meter.get("stale")),
     }

@@ -11,6 +11,11 @@ def count_tokens(text: str) -> int:
     return len(text.split())
 
 
+def cached_tokens(prompt: str) -> int:
+    """A real model tells this when it begins. Here it is all but the last line, like the earlier turns of a chat."""
+    return count_tokens(prompt.rpartition("\n")[0])
+
+
 async def generate(model: str, prompt: str, max_tokens: int) -> AsyncGenerator[tuple[str, int]]:
     """Gives pieces of text, each with its number of tokens. It repeats the prompt."""
     words = prompt.split() or ["hello"]

@@ -1,4 +1,5 @@
 # Three plans: `limit` is the free one, and `plans` has the other two. The customer is the organisation.
+# Money is in millionths of a dollar.
 x-sold: &sold
   domain: llm
   match: [{ key: customer }]
@@ -9,19 +10,19 @@ x-served: &served
   on_fault: serve
 
 policies:
-  # All keys of an organisation share its tokens. What the month lacks comes from `credit`.
-  - name: tokens-month
+  # All keys of an organisation share its $0.25, $25 or $1,000 a month. What the month lacks comes from `credit`.
+  - name: month
     <<: [*sold, *served]
-    cost: tokens
-    limit: { quota: 10000, per: month }
-    plans: { pro: { quota: 1000000 }, scale: { quota: 50000000 } }
+    cost: usd_micros
+    limit: { quota: 250000, per: month }
+    plans: { pro: { quota: 25000000 }, scale: { quota: 1000000000 } }
     then: credit
     usage: { keep: 40d }
 
-  # Prepaid tokens, which never expire. They are money, so `strict` never spends more than was bought.
+  # Prepaid money, which never expires. `strict` never spends more than was bought.
   - name: credit
     <<: *sold
-    cost: tokens
+    cost: usd_micros
     limit: { quota: 0, per: never }
     mode: strict
     usage: { keep: 40d }
@@ -42,7 +43,7 @@ policies:
   - name: by-model
     <<: *sold
     match: [{ key: customer }, { key: model }]
-    cost: tokens
+    cost: usd_micros
     unlimited: true
     usage: { per: day, keep: 40d }
 

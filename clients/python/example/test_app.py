@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -92,18 +93,19 @@ class Organisation:
             assert time.monotonic() < deadline, page
             time.sleep(0.25)
 
-    def has(self, field: str, *, month: int, credit: int = 0) -> None:
-        """Waits until this field of the two balances has these values."""
-        self.usage_once(lambda page: balances(page, field) == (month, credit))
+    def has(self, field: str, *, month: str, credit: str = "0") -> None:
+        """Waits until this field of the two balances has these dollars."""
+        self.usage_once(lambda page: balances(page, field) == (Decimal(month), Decimal(credit)))
 
 
-def balances(page: Any, field: str) -> tuple[int, int]:
-    return page["balances"]["tokens-month"][field], page["balances"].get("credit", {}).get(field, 0)
+def balances(page: Any, field: str) -> tuple[Decimal, Decimal]:
+    return Decimal(page["balances"]["month"][field]), Decimal(page["balances"].get("credit", {}).get(field, 0))
 
 
-def by_model(page: Any) -> dict[str, int]:
-    models = {row["model"] for row in page["days"]}
-    return {model: sum(row["tokens"] for row in page["days"] if row["model"] == model) for model in models}
+def by_model(page: Any) -> dict[str, str]:
+    rows = page["days"]
+    models = {row["model"] for row in rows}
+    return {model: str(sum(Decimal(row["usd"]) for row in rows if row["model"] == model)) for model in models}
 
 
 @pytest.fixture
@@ -112,12 +114,18 @@ def acme(service: httpx.Client) -> Organisation:
 
 
 def test_the_keys_of_an_organisation_share_its_bill(acme: Organisation) -> None:
-    assert acme.chat().text.endswith('data: {"type": "done"}\n\n')
+    assert acme.chat().text.endswith('data: {"type": "done", "usd": "0.000103"}\n\n')
     assert acme.chat(accounts.create_key(acme.name), model="large", max_tokens=50).is_success
-    acme.has("used", month=76)
-    page = acme.usage_once(lambda page: by_model(page) == {"small": 3 + 20, "large": 3 + 50})
+    acme.has("used", month="0.001368")
+    page = acme.usage_once(lambda page: by_model(page) == {"small": "0.000103", "large": "0.001265"})
     assert (page["plan"], page["may_be_inexact"]) == ("free", False)
     assert Organisation(acme.service).usage_once(bool)["days"] == []
+
+
+def test_input_cached_input_and_output_have_their_own_prices(acme: Organisation) -> None:
+    assert acme.chat(model="large", prompt="earlier " * 1001 + "\none two three", max_tokens=10).is_success
+    # In millionths of a dollar, 3 * 5 + 1,001 * 0.5 + 10 * 25, rounded up.
+    acme.has("used", month="0.000766")
 
 
 def test_wrong_requests_cost_nothing(acme: Organisation) -> None:
@@ -126,14 +134,14 @@ def test_wrong_requests_cost_nothing(acme: Organisation) -> None:
     assert acme.chat(model="made-up").status_code == 422
     assert acme.chat(max_tokens=-1000).status_code == 422
     assert acme.chat().is_success
-    acme.has("used", month=23)
+    acme.has("used", month="0.000103")
 
 
 def test_a_caller_that_hangs_up_pays_for_what_was_sent(acme: Organisation) -> None:
     with acme.stream(**LONG) as answer:
         next(line for line in answer.iter_lines() if '"text"' in line)
-    # Both the estimate and the whole answer are 4,003 tokens.
-    acme.usage_once(lambda page: 4 <= balances(page, "used")[0] < 4003)
+    # Both the estimate and the whole answer cost $0.100015.
+    acme.usage_once(lambda page: Decimal("0.00004") <= balances(page, "used")[0] < Decimal("0.1"))
 
 
 def test_the_free_plan_has_two_streams(acme: Organisation) -> None:
@@ -143,37 +151,39 @@ def test_the_free_plan_has_two_streams(acme: Organisation) -> None:
 
 
 def test_credit_pays_for_what_the_month_lacks(acme: Organisation) -> None:
-    prompt = "word " * 12_000
-    denied = acme.chat(prompt=prompt)
+    # Each of these costs $0.245025, so the month's $0.25 pays for one.
+    dear: dict[str, Any] = {"model": "large", "prompt": "a " * 49_000, "max_tokens": 1}
+    assert acme.chat(**dear).is_success
+    denied = acme.chat(**dear)
     assert (denied.status_code, denied.json()["detail"]) == (429, "a limit is used up")
-    assert acme.notify("credit.bought", payment=f"{acme.name}-1", tokens=5000) == 204
-    acme.usage_once(lambda _: acme.chat(prompt=prompt).is_success)
-    acme.has("used", month=10_000, credit=2020)
-    assert acme.chat(prompt=prompt).status_code == 429
+    assert acme.notify("credit.bought", payment=f"{acme.name}-1", cents=30) == 204
+    acme.usage_once(lambda _: acme.chat(**dear).is_success)
+    acme.has("used", month="0.25", credit="0.24005")
+    assert acme.chat(**dear).status_code == 429
 
     assert acme.notify("plan.changed", plan="pro", version=1) == 204
-    acme.usage_once(lambda _: acme.chat(prompt=prompt).is_success)
-    acme.has("used", month=22_020, credit=2020)
+    acme.usage_once(lambda _: acme.chat(**dear).is_success)
+    acme.has("used", month="0.495025", credit="0.24005")
 
 
 def test_a_payment_counts_once_and_keeps_the_plan(acme: Organisation) -> None:
     assert acme.notify("plan.changed", plan="pro", version=1) == 204
     for payment in (1, 1, 2, 1):
-        assert acme.notify("credit.bought", payment=f"{acme.name}-{payment}", tokens=500) == 204
-    acme.has("limit", month=1_000_000, credit=1000)
+        assert acme.notify("credit.bought", payment=f"{acme.name}-{payment}", cents=500) == 204
+    acme.has("limit", month="25", credit="10")
 
 
 def test_a_late_event_does_not_bring_an_old_plan_back(acme: Organisation) -> None:
     for plan, version in [("pro", 1), ("scale", 2), ("pro", 1)]:
         assert acme.notify("plan.changed", plan=plan, version=version) == 204
-    acme.has("limit", month=50_000_000)
+    acme.has("limit", month="1000")
     assert acme.notify("plan.changed", plan="free", version=3) == 204
-    acme.has("limit", month=10_000)
+    acme.has("limit", month="0.25")
 
 
 def test_only_fresh_events_with_the_right_signature_count(acme: Organisation) -> None:
-    assert acme.notify("credit.bought", secret="guessed", payment=f"{acme.name}-1", tokens=500) == 400
-    assert acme.notify("credit.bought", age=3600, payment=f"{acme.name}-2", tokens=500) == 400
+    assert acme.notify("credit.bought", secret="guessed", payment=f"{acme.name}-1", cents=500) == 400
+    assert acme.notify("credit.bought", age=3600, payment=f"{acme.name}-2", cents=500) == 400
     assert acme.notify("invoice.printed") == 204
-    assert acme.notify("credit.bought", payment=f"{acme.name}-3", tokens=7) == 204
-    acme.has("limit", month=10_000, credit=7)
+    assert acme.notify("credit.bought", payment=f"{acme.name}-3", cents=7) == 204
+    acme.has("limit", month="0.25", credit="0.07")
