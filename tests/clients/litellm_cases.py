@@ -33,7 +33,7 @@ RESOURCES = {
 class Case:
     path: str
     model: str
-    #: The words for the provider. With "Late" or "Pause", the caller leaves the stream there.
+    #: The words for the provider. With "Wait", "Late" or "Pause", the caller leaves there.
     words: str = "Cached Think"
     stream: bool = False
     fields: Json = field(default_factory=dict)
@@ -51,7 +51,7 @@ class Case:
         if "generateContent" in self.path:
             return {"contents": [{"role": "user", "parts": [{"text": prompt}]}]}
         body: Json = {"model": self.model} | ({"stream": True} if self.stream else {})
-        if self.path.endswith(("/chat/completions", MESSAGES)):
+        if any(part in self.path for part in ("/chat/completions", MESSAGES, "/rag/query")):
             return body | {"messages": [{"role": "user", "content": prompt}], "max_tokens": 4000}
         return body | {"input" if self.path.endswith(("responses", "embeddings")) else "prompt": prompt}
 
@@ -128,6 +128,7 @@ APIS = {
 ROUTED = [name for name in APIS if not name.startswith("own-")]
 #: LiteLLM reads OpenAI's Responses to their end, also when it makes another API of them.
 READ_ON = ("responses",)
+STORE = {"retrieval_config": {"vector_store_id": "vs_1", "custom_llm_provider": "openai"}}
 NO_LOG = {"no-log": True}
 NO_USAGE = {"stream_options": {"include_usage": False}}
 
@@ -165,9 +166,11 @@ def _fallbacks(api: Case) -> dict[str, Case]:
 CASES = {f"{name}-{way}": case for name, api in APIS.items() for way, case in _endings(name, api).items()}
 CASES |= {
     f"{name}-{way}": case
-    for name in ("chat-cheap", "text", "responses", "messages", "gemini")
+    for name in ("chat-cheap", "responses", "messages", "gemini")
     for way, case in _fallbacks(APIS[name]).items()
 }
+#: LiteLLM tells nothing of such a stream before its first chunk, so its estimate stays.
+UNTOLD = {name: CASES.pop(name) for name in ("own-vllm-left-early", "own-azure-left-early")}
 #: The first word of a name chooses a second hook.
 CASES |= {
     f"patient-{name}-{words}": replace(APIS[name], stream=True, words=f"Cached Think {words}", is_read_on=True)
@@ -191,6 +194,13 @@ CASES |= {
     "image-refused": Case("/v1/images/generations", "image", "Refuse", status=400),
     "own-responses": Case(f"/openai_passthrough{RESPONSES}", "gpt-4o"),
     "own-responses-stream": Case(f"/openai_passthrough{RESPONSES}", "gpt-4o", stream=True),
+    "text-fallback": Case(TEXT, "flaky", answered=("dear",)),
+    "search-and-chat": Case("/v1/rag/query", "gpt", fields=STORE),
+    "search-and-chat-stream": Case("/v1/rag/query", "gpt", stream=True, fields=STORE),
+    "pinging": Case(CHAT, "pinging", stream=True),
+    "pinging-left": Case(CHAT, "pinging", "Pause", stream=True, tolerance=0.05),
+    "patient-pinging": Case(CHAT, "pinging", "Think Pause", stream=True, is_read_on=True),
+    "own-free-suffix": Case(f"{OWN_OPENAI}%3F/count_tokens", "gpt-4o"),
     "alias": Case(CHAT, "nickname"),
     "wildcard": Case(CHAT, "any/gpt-4o"),
     "wildcard-broken": Case(CHAT, "any/gpt-4o", "Break", stream=True, tolerance=0.05),

@@ -5,7 +5,7 @@ policies:
   - { name: brief, domain: brief, match: [{ key: customer }], limit: { concurrent: 3, ttl: 2s }, mode: split }
   - { name: tokens, domain: llm, match: [{ key: customer }], cost: tokens, limit: { quota: 1000, per: year }, mode: strict, usage: { keep: 1d } }
   - { name: budget, domain: llm, match: [{ key: customer }], cost: usd_micros, limit: { quota: 900000, per: year }, mode: strict, usage: { keep: 1d } }
-  - { name: runs, domain: llm, match: [{ key: customer }, { key: model, value: gift }], limit: { concurrent: 1, ttl: 60s }, mode: strict }
+  - { name: runs, domain: second, match: [{ key: customer }, { key: model, value: single }], limit: { concurrent: 1, ttl: 60s }, mode: strict }
   - { name: crowd, domain: crowd, match: [{ key: customer }], limit: { quota: 900000, per: year }, mode: split, usage: { keep: 1d } }
   - { name: seats, domain: crowd, match: [{ key: customer }], limit: { concurrent: 900, ttl: 600s }, mode: split }
   - { name: metered, domain: metered, match: [{ key: customer }], cost: tokens, limit: { quota: 90000000, per: year }, mode: split, usage: { keep: 1d } }

@@ -5,7 +5,7 @@ A prompt names its account as "account-NAME", and each of its words is a token. 
 | Cached | most of the prompt comes from the cache |
 | Think | hidden reasoning comes before the text |
 | Refuse | 400 |
-| Wait | nothing is sent before `resume` |
+| Hold, Wait | nothing is sent before `resume` |
 | Late | a stream pauses before its first word, as for "Pause" |
 | Stuck | a stream gets no further than its first word |
 | Pause | a stream pauses halfway, until `resume` or until its connection closes |
@@ -44,6 +44,8 @@ FREE: dict[str, Json] = {
     "/count_tokens": {"input_tokens": 100},
     "/moderations": {"id": "a", "model": "omni-moderation-latest", "results": []},
     "/responses/": Responses(Answer("resp_1", "gpt-4o", 100, 0, 0, 50), {}).whole(),
+    "/batches": {"id": "batch_1", "object": "batch", "status": "validating", "created_at": 1, "completion_window": "24h"}
+    | {"endpoint": "/v1/chat/completions", "input_file_id": "file-1"},
     "": {"object": "list", "data": [], "has_more": False},
 }
 PATIENCE = 120
@@ -94,7 +96,7 @@ class _Handler(BaseHTTPRequestHandler):
         answer = Answer(f"resp_{uuid.uuid4().hex}", model, prompt, cached, reasoning, WORDS)
         self.server.begun.append(self.account)
         with suppress(OSError):
-            if "Wait" in text:
+            if "Hold" in text or "Wait" in text:
                 self.is_resumed()
             if request.get("stream") or "stream" in path:
                 self.stream(kind(answer, request))

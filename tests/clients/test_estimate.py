@@ -9,7 +9,8 @@ WORDS, BYTES = "cat " * 20_000, "QUJD" * 50_000
 
 
 def tokens(request: dict[str, object], call_type: str = "acompletion") -> int:
-    return estimate.tokens(request, call_type, 100, lambda text: len(text) // 4)
+    most = estimate.of(request, call_type, 100, lambda text: len(text) // 4)
+    return most.input + most.output
 
 
 @pytest.mark.parametrize(
@@ -24,6 +25,7 @@ def tokens(request: dict[str, object], call_type: str = "acompletion") -> int:
         {"messages": [{"content": [{"type": "document", "source": {"type": "text", "data": WORDS}}]}]},
         {"prompt": [7] * 20_000},
         {"prompt": ["a", "b"], "n": 2, "max_tokens": "5000"},
+        {"max_completion_tokens": 1, "extra_body": {"max_tokens": 20_000}},
         {"generationConfig": {"maxOutputTokens": 2e4}},
     ],
 )
@@ -82,4 +84,5 @@ def test_no_request_and_no_tokenizer_fails_it() -> None:
         return {key: value(depth) for key in chance.sample(keys, 4)}
 
     for _ in range(1000):
-        assert 0 < estimate.tokens(fields(3), "acompletion", 100, int) <= estimate.TOKENS_MAX
+        most = estimate.of(fields(3), "acompletion", 100, int)
+        assert 0 <= most.input <= estimate.TOKENS_MAX and 0 < most.output <= estimate.TOKENS_MAX

@@ -1,211 +1,314 @@
-"""A real LiteLLM proxy in front of two regions. Its models' answers are mocked."""
+"""Two real LiteLLM proxies, each in front of a region. Their bills are compared with the provider's ledger."""
 
+import json
 import os
+import signal
+import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 import httpx
+import openai
 import pytest
-from processes import HTTP, eventually, free_ports, running
-from provider import Json, Provider
-from support import DEAD_URL, HERE, Regions, crowd
+import websockets.sync.client
+from litellm_cases import APIS, CASES, CHAT, OWN_ANTHROPIC, OWN_OPENAI, RESPONSES, TEXT, UNTOLD, Case
+from processes import HTTP, eventually, free_ports
+from provider import PATIENCE, WORDS, Provider
+from provider_formats import WORD, Json
+from support import DEAD_URL, HERE, Regions
 
-#: What LiteLLM counts for a mocked answer.
-MOCK_TOKENS = 30
-KEY = {"authorization": "Bearer sk-only-for-this-test-0123456789"}
+#: The users for whom a second hook counts too.
+TWICE = ("house", "strict", "patient", "linked")
+
+
+@dataclass
+class Proxy:
+    url: str
+    process: subprocess.Popen[bytes]
+    log: Path
+    provider: Provider
+    regions: Regions
+
+    def call(self, case: Case, account: str) -> int:
+        return case.call(self.url, self.provider, account)
+
+    def send(self, path: str, body: Json | None, account: str) -> httpx.Response:
+        method, headers = "POST" if body else "GET", {"authorization": f"Bearer sk-{account}"}
+        return HTTP.request(method, self.url + path, json=body, headers=headers, timeout=PATIENCE)
+
+    def rows(self, policy: str, account: str) -> dict[str, int]:
+        """By model."""
+        query = {"policy": policy, "customer": account}
+        rows = HTTP.get(f"{self.regions.admins[0]}/v1/usage", params=query).json()["usage"]
+        return {row["values"]["model"]: row["used"] for row in rows if row["used"]}
+
+    def micros(self, account: str) -> int:
+        return self.regions.used("dollar", account)
+
+    def bills_what_was_served(self, account: str, answers: int = 1, policy: str = "dollar") -> None:
+        def is_right() -> bool:
+            difference = abs(self.regions.used(policy, account) - self.provider.served(account)[1])
+            return len(self.provider.ledger[account]) == answers and difference <= answers / 2
+
+        with suppress(AssertionError):
+            eventually(is_right, 60)
+        assert is_right(), (self.regions.used(policy, account), self.provider.served(account))
+
+    def warnings(self, text: str) -> int:
+        return self.log.read_text().count(f"LiteLLM has no price for {text}")
 
 
 @pytest.fixture(scope="module")
-def provider() -> Provider:
-    return Provider()
-
-
-@pytest.fixture(scope="module")
-def proxies(cluster: Regions, provider: Provider) -> Iterator[list[str]]:
-    variables = {"DEAD_URL": DEAD_URL}
+def proxies(cluster: Regions, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Proxy]]:
+    provider, folder = Provider(), tmp_path_factory.mktemp("litellm")
+    variables = {"DEAD_URL": DEAD_URL} | {name: os.environ[name] for name in ("PATH", "PYTHONPATH")}
     fetched = ("MODEL_COST_MAP", "ANTHROPIC_BETA_HEADERS", "AUTOROUTER_PRESETS", "BLOG_POSTS", "POLICY_TEMPLATES")
     variables |= {f"LITELLM_LOCAL_{name}": "True" for name in fetched}
     for name in ("OPENAI", "ANTHROPIC", "GEMINI"):
         variables |= {f"{name}_API_BASE": provider.url, f"{name}_BASE_URL": provider.url, f"{name}_API_KEY": "none"}
     with ExitStack() as stack:
-        urls = []
-        for link in cluster.links[:2]:
-            port, serve = free_ports(), "import litellm; litellm.run_server()"
+        started = []
+        for link, region in zip(cluster.links[:2], cluster.urls, strict=False):
+            port, serve = str(free_ports()), "import litellm; litellm.run_server()"
             command = [sys.executable, "-c", serve, "--config", "litellm.yaml", "--host", "127.0.0.1", "--port", port]
-            environment = {name: os.environ[name] for name in ("PATH", "PYTHONPATH")} | {"QUORATE_URL": link.url}
-            stack.enter_context(running(command, environment | variables, HERE / "apps"))
-            urls.append(f"http://127.0.0.1:{port}")
-        eventually(lambda: all(HTTP.get(f"{url}/health/liveliness").is_success for url in urls), 600)
-        yield urls
+            environment = variables | {"QUORATE_URL": link.url, "REGION_URL": region}
+            with (folder / port).open("w") as log:
+                process = subprocess.Popen(command, env=environment, cwd=HERE / "apps", stdout=log, stderr=log)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            started.append(Proxy(f"http://127.0.0.1:{port}", process, folder / port, provider, cluster))
+        for one in started:
+            eventually(lambda one=one: one.process.poll() or HTTP.get(f"{one.url}/health/liveliness").is_success, 600)
+            assert one.process.poll() is None, one.log.read_text()
+        yield started
 
 
-def chat(proxy: str, customer: str, timeout: float = 30, **more: object) -> httpx.Response:
-    body = {"model": "mock", "user": customer, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 400}
-    return HTTP.post(f"{proxy}/v1/chat/completions", json=body | more, headers=KEY, timeout=timeout)
+@pytest.fixture
+def proxy(proxies: list[Proxy], regions: Regions) -> Proxy:
+    return proxies[0]
 
 
-def test_a_budget_holds_across_regions(proxies: list[str], regions: Regions, customer: str) -> None:
-    for count, proxy in enumerate([*proxies, proxies[0]], 1):
-        answer = chat(proxy, customer)
-        assert answer.json()["usage"]["total_tokens"] == MOCK_TOKENS and "ratelimit" in answer.headers
-        eventually(lambda count=count: regions.used("tokens", customer) == count * MOCK_TOKENS)
-    cost = round(float(answer.headers["x-litellm-response-cost"]) * 1e6)
-    assert cost > 0 and regions.used("budget", customer) == 3 * cost
-    for proxy in proxies:
-        denied = chat(proxy, customer, max_tokens=910)
-        assert denied.status_code == 429 and "retry-after" in denied.headers
+def fault_of(proxy: Proxy, name: str) -> str | None:
+    """How the books of one of `CASES` differ from the provider's."""
+    case, answers = CASES[name], len(proxy.provider.ledger[name])
+    if not answers and case.status == 200:
+        return "nothing was served"
+    (tokens, micros), metered = proxy.provider.served(name), proxy.rows("by-model", name)
+    bills = [proxy.regions.used(policy, name) for policy in ["dollar", "second"][: 1 + name.startswith(TWICE)]]
+    # Each answer is rounded to a millionth of a dollar.
+    is_right = all(abs(bill - micros) <= max(case.tolerance * micros, answers * 0.501) for bill in bills)
+    is_right &= abs(sum(metered.values()) - tokens) <= case.tolerance * tokens
+    is_right &= set(metered) == set((case.answered or [case.model]) if answers else [])
+    asked = proxy.rows("asked", name)
+    is_right &= sum(asked.values()) == 1 and (not answers or set(asked) <= set(metered))
+    return None if is_right else f"served {tokens} tokens for {micros}; billed {bills}, {metered}, {asked}"
 
 
-def test_lost_answers_charge_once(proxies: list[str], regions: Regions, customer: str) -> None:
-    regions.links[0].losses = 2
-    assert chat(proxies[0], customer).is_success
-    eventually(lambda: regions.used("tokens", customer) == MOCK_TOKENS)
+@pytest.fixture(scope="module")
+def outcomes(proxies: list[Proxy]) -> dict[str, tuple[int, str | None]]:
+    """The status and the fault of each case. They run side by side, on both proxies."""
+
+    def call(number: int, name: str) -> int:
+        return proxies[number % 2].call(CASES[name], name)
+
+    with ThreadPoolExecutor(12) as threads:
+        statuses = list(threads.map(call, range(len(CASES)), CASES))
+    wrong = list(CASES)
+
+    def are_right() -> bool:
+        wrong[:] = [name for name in wrong if fault_of(proxies[0], name)]
+        return not wrong
+
+    with suppress(AssertionError):
+        eventually(are_right, 60)
+    # A late log must not change a bill that was right.
+    time.sleep(2)
+    return {name: (status, fault_of(proxies[0], name)) for name, status in zip(CASES, statuses, strict=True)}
 
 
-def test_a_stream_is_settled_at_its_end(proxies: list[str], regions: Regions, customer: str) -> None:
-    answer = chat(proxies[1], customer, stream=True)
-    assert "[DONE]" in answer.text and "ratelimit" in answer.headers
-    eventually(lambda: 0 < regions.used("tokens", customer) < 100)
+@pytest.mark.parametrize("name", CASES)
+def test_a_call_is_billed_what_was_served(outcomes: dict[str, tuple[int, str | None]], name: str) -> None:
+    assert outcomes[name] == (CASES[name].status, None)
 
 
-@pytest.mark.parametrize("stream", [False, True])
-def test_a_call_holds_its_permit_until_it_ends(
-    proxies: list[str], regions: Regions, customer: str, stream: bool
-) -> None:
-    with ThreadPoolExecutor() as threads:
-        first = threads.submit(chat, proxies[0], customer, model="slow", stream=stream)
-        eventually(lambda: regions.used("tokens", customer) > 0)
-        assert chat(proxies[0], customer, model="slow", max_tokens=1).status_code == 429
-        assert first.result().is_success
-    eventually(lambda: chat(proxies[1], customer, model="slow").is_success)
+def test_the_provider_sees_nothing_of_the_hook(outcomes: object, proxy: Proxy) -> None:
+    assert not [request for request in proxy.provider.requests if "quorate" in request]
+    assert not [line for line in proxy.log.read_text().splitlines() if "never retrieved" in line]
 
 
-@pytest.mark.parametrize("stream", [False, True])
-def test_a_caller_that_hangs_up_leaks_no_permit(
-    proxies: list[str], regions: Regions, customer: str, stream: bool
-) -> None:
-    with suppress(httpx.TimeoutException):
-        chat(proxies[0], customer, timeout=2, model="slow", stream=stream)
-    eventually(lambda: regions.used("tokens", customer) > 0)
-    eventually(lambda: chat(proxies[1], customer, model="slow").is_success)
+def test_a_budget_holds_against_many_callers_at_once(proxies: list[Proxy], regions: Regions, customer: str) -> None:
+    # Each may cost $0.31 and does cost $0.25, of a budget of $1. Half of them reach that model only as a fallback.
+    cases = [Case(CHAT, model, "Think Hold") for model in ("dear", "dear", "flaky", "flaky")] * 5
+    provider = proxies[0].provider
+    with ThreadPoolExecutor(20) as threads:
+        calls = [threads.submit(proxies[number % 2].call, case, customer) for number, case in enumerate(cases)]
+        eventually(lambda: sum(call.done() for call in calls) + provider.begun.count(customer) == 20, PATIENCE)
+        provider.resume(customer)
+    statuses = [call.result() for call in calls]
+    assert set(statuses) == {200, 429} and statuses.count(200) <= 3
+    proxies[0].bills_what_was_served(customer, statuses.count(200))
 
 
-def test_a_failed_call_is_refunded_whatever_its_caller_sends(
-    proxies: list[str], regions: Regions, customer: str
-) -> None:
-    forged = {"metadata": {"quorate_call": "another"}, "litellm_metadata": {"quorate_call": "another"}}
-    for _ in range(3):
-        assert chat(proxies[1], customer, model="broken", **forged).status_code == 500
-    assert chat(proxies[1], customer, **forged).is_success
-    eventually(lambda: regions.used("tokens", customer) == MOCK_TOKENS)
-
-
-def said(content: object, **more: object) -> Json:
-    return {"messages": [{"role": "user", "content": content}], **more}
-
-
-def metered(proxy: str, customer: str, path: str, body: Json | None) -> httpx.Response:
-    headers = KEY | {"x-litellm-customer-id": f"metered-{customer}"}
-    return HTTP.request("POST" if body else "GET", proxy + path, json=body, headers=headers, timeout=120)
-
-
-CHAT, RESPONSES, ANTHROPIC = "/v1/chat/completions", "/v1/responses", "/anthropic/v1/messages"
-CLAUDE = {"model": "claude-sonnet-4-5", "max_tokens": 32000}
-SOUND = [{"type": "input_audio", "input_audio": {"data": "AAAA", "format": "wav"}}]
-#: A path, a body, the status, and the tokens that are billed.
-CALLS: dict[str, tuple[str, Json | None, int, int]] = {
-    "sound": (CHAT, said(SOUND, model="gpt"), 200, 150),
-    "two-models": (CHAT, said("Hi", model="gpt,claude"), 200, 300),
-    "fallback": (CHAT, said("Hi", model="busy"), 200, 150),
-    "no-log": (CHAT, said("Hi", model="gpt") | {"no-log": True}, 200, 150),
-    "text": ("/v1/completions", {"model": "claude", "prompt": "Hi"}, 200, 150),
-    "response": (RESPONSES, {"model": "gpt", "input": "Hi", "metadata": {"own": "1"}}, 200, 150),
-    "response-stream": (RESPONSES, {"model": "gpt", "input": "Hi", "stream": True}, 200, 150),
-    "response-bridged": (RESPONSES, {"model": "claude", "input": "Hi"}, 200, 150),
-    "response-refused": (RESPONSES, {"model": "gpt", "input": "Refuse"}, 400, 0),
-    "background": (RESPONSES, {"model": "gpt", "input": "Hi", "background": True}, 200, 4097),
-    "message": ("/v1/messages", said("Hi", model="claude", max_tokens=900, metadata={"user_id": "a"}), 200, 150),
-    "message-stream": ("/v1/messages", said("Hi", model="claude", max_tokens=900, stream=True), 200, 150),
-    "message-bridged": ("/v1/messages", said("Hi", model="gpt", max_tokens=900), 200, 150),
-    "passed": (ANTHROPIC, said("Hi", **CLAUDE), 200, 150),
-    "passed-stream": (ANTHROPIC, said("Hi", **CLAUDE, stream=True, metadata={"user_id": "a"}), 200, 150),
-    "passed-refused": (ANTHROPIC, said("Refuse", **CLAUDE), 400, 0),
-    "passed-stream-refused": (ANTHROPIC, said("Refuse", **CLAUDE, stream=True), 400, 0),
-    "passed-count": (f"{ANTHROPIC}/count_tokens", said("Hi", model="claude-sonnet-4-5"), 200, 0),
-    "passed-list": ("/anthropic/v1/models", None, 200, 0),
-    "gemini": ("/v1beta/models/gemini:generateContent", {"contents": [{"parts": [{"text": "Hi"}]}]}, 200, 150),
-    "embedding": ("/v1/embeddings", {"model": "embed", "input": ["Hi"]}, 200, 100),
-    "image": ("/v1/images/generations", {"model": "image", "prompt": "A cat"}, 200, 150),
-    "image-refused": ("/v1/images/generations", {"model": "image", "prompt": "Refuse"}, 400, 0),
-    "moderation": ("/v1/moderations", {"model": "moderate", "input": "Hi"}, 200, 0),
-    "files": ("/v1/files", None, 200, 0),
-    "batches": ("/v1/batches", None, 200, 0),
+#: A call, and less than the least that it may cost.
+DEAR = {
+    "chat": (Case(CHAT, "dear"), 300_000),
+    "alias": (Case(CHAT, "nickname"), 300_000),
+    "wildcard": (Case(CHAT, "any/gpt-4o"), 40_000),
+    "own-route": (APIS["own-anthropic"], 60_000),
+    "own-vllm": (APIS["own-vllm"], 8000),
+    "fallback": (Case(CHAT, "cheap", fields={"fallbacks": ["dear"]}), 300_000),
+    "tier": (Case(CHAT, "gpt", fields={"service_tier": "priority"}), 60_000),
+    "cache": (replace(APIS["own-anthropic"], fields={"max_tokens": 1, "cache_control": {"type": "ephemeral"}}), 1500),
+    "image": (Case("/v1/images/generations", "image", fields={"n": 2}), 300_000),
+    "speech": (Case("/v1/audio/speech", "speech", fields={"input": "a" * 1000, "voice": "alloy"}), 15_000),
 }
 
 
-def test_each_kind_of_call_is_billed_what_it_used(proxies: list[str], provider: Provider, regions: Regions) -> None:
-    statuses = {name: metered(proxies[0], name, *call[:2]).status_code for name, call in CALLS.items()}
-    stored = metered(proxies[0], "owner", RESPONSES, {"model": "gpt", "input": "Hi"}).json()["id"]
-    assert metered(proxies[0], "reader", f"{RESPONSES}/{stored}", None).json()["usage"]["total_tokens"] == 150
-    assert "ratelimit" in metered(proxies[0], "owner", ANTHROPIC, said("Hi", **CLAUDE)).headers
-    # Once a later call is in the books, a 0 means more than "not yet".
-    metered(proxies[0], "last", CHAT, said("Hi", model="gpt"))
-    eventually(lambda: regions.used("metered", "metered-last") == 150)
-
-    def wrong() -> dict[str, tuple[int, int]]:
-        seen = {name: (status, regions.used("metered", f"metered-{name}")) for name, status in statuses.items()}
-        return {name: one for name, one in seen.items() if one != CALLS[name][2:]}
-
-    with suppress(AssertionError):
-        eventually(lambda: not wrong(), 10)
-    assert not wrong(), str(wrong())
-    assert regions.used("metered", "metered-reader") == 0
-    assert not [request for request in provider.requests if "quorate" in request]
+@pytest.mark.parametrize("name", DEAR)
+def test_a_small_budget_takes_a_cheap_call_and_no_dear_one(proxy: Proxy, customer: str, name: str) -> None:
+    case, left = DEAR[name]
+    spent = {"domain": "money", "attributes": {"customer": customer}, "costs": {"usd_micros": 1_000_000 - left}}
+    eventually(lambda: HTTP.post(f"{proxy.regions.urls[0]}/v1/check", json=spent).is_success)
+    denial = proxy.send(case.path, case.body(customer) | case.fields, customer)
+    assert denial.status_code == 429 and "a limit is used up" in denial.text
+    # LiteLLM drops the headers of a denial on some routes.
+    assert "retry-after" in denial.headers or case.path != CHAT
+    answer = proxy.send(CHAT, Case(CHAT, "cheap").body(customer) | {"max_tokens": 1000}, customer)
+    assert answer.is_success and "ratelimit" in answer.headers
 
 
-#: The path and body of a stream, without its prompt.
-STREAMS: dict[str, tuple[str, Json]] = {
-    "chat": (CHAT, {"model": "gpt", "max_tokens": 32000}),
-    "chat-bridged": (CHAT, {"model": "claude", "max_tokens": 32000}),
-    "response": (RESPONSES, {"model": "gpt", "max_output_tokens": 32000}),
-    "message": ("/v1/messages", {"model": "claude", "max_tokens": 32000}),
-    "message-bridged": ("/v1/messages", {"model": "gpt", "max_tokens": 32000}),
-    "passed": (ANTHROPIC, CLAUDE),
-}
+UNPRICED = [Case(CHAT, "unpriced"), Case(CHAT, "unpriced", stream=True), Case(OWN_OPENAI, "homemade")]
 
 
-@pytest.mark.parametrize("prompt", ["Drip", "Drip Late", "Drip Break"])
-def test_a_stream_that_is_cut_short_is_not_billed_its_estimate(
-    proxies: list[str], regions: Regions, customer: str, prompt: str
+def test_a_model_without_a_price_is_warned_of_once(proxy: Proxy, customer: str) -> None:
+    for case in [*UNPRICED, Case(CHAT, "gift"), Case(CHAT, "made-up")]:
+        proxy.call(case, customer)
+    eventually(lambda: proxy.rows("by-model", customer) == {"unpriced": 7224, "homemade": 3612, "gift": 3612})
+    counts = [proxy.warnings(f"the model '{name}'") for name in ("unpriced", "homemade", "gift", "made-up")]
+    assert (counts, proxy.micros(customer)) == ([1, 1, 0, 0], 0)
+
+
+def test_a_model_without_a_price_gets_the_hooks_own(proxy: Proxy, customer: str) -> None:
+    assert [proxy.call(case, f"house-{customer}") for case in UNPRICED] == [200] * 3
+    proxy.bills_what_was_served(f"house-{customer}", 3, "second")
+
+
+BATCH = {"input_file_id": "file-1", "endpoint": CHAT, "completion_window": "24h"}
+
+
+def test_what_has_no_price_is_refused_on_request(proxy: Proxy, customer: str) -> None:
+    account, cases = f"strict-{customer}", [*UNPRICED, Case(CHAT, "broken,cheap", fields={"fallbacks": ["unpriced"]})]
+    answers = [proxy.send(case.path, case.body(account) | case.fields, account) for case in cases]
+    assert [answer.status_code for answer in answers] == [403] * 4 and "'unpriced' has no price" in answers[0].text
+    assert "batches cannot be billed" in proxy.send(f"{OWN_ANTHROPIC}/batches", BATCH, account).text
+    for path in "/v1/batches", f"{OWN_ANTHROPIC}/batches":
+        assert not proxy.send(path, BATCH, account).is_success and proxy.send(path, None, account).is_success
+    assert account not in proxy.provider.begun
+
+
+def test_a_batch_is_warned_of(proxy: Proxy, customer: str) -> None:
+    assert proxy.send("/v1/batches", BATCH, customer).is_success
+    assert proxy.warnings("batches") == 1
+
+
+def test_what_uses_no_model_costs_nothing(proxy: Proxy, customer: str) -> None:
+    stored = proxy.send(RESPONSES, Case(RESPONSES, "gpt").body(customer), customer).json()["id"]
+    for path in f"{RESPONSES}/{stored}", f"/openai_passthrough{RESPONSES}/resp_1":
+        assert proxy.send(path, None, customer).json()["usage"]["total_tokens"] == 150
+    calls = {
+        f"{OWN_ANTHROPIC}/count_tokens": {"model": "claude-sonnet-4-5", "messages": [{"content": "Hi"}]},
+        "/v1/moderations": {"model": "moderate", "input": "Hi"},
+    }
+    for path, body in (calls | dict.fromkeys(["/anthropic/v1/models", "/v1/files", "/v1/batches"])).items():
+        assert proxy.send(path, body, customer).is_success
+    # Once a later call is in the books, no change means more than "not yet".
+    proxy.call(Case(CHAT, "cheap"), customer)
+    proxy.bills_what_was_served(customer, 2)
+    assert proxy.rows("by-model", customer) == {"gpt": 3612, "cheap": 3612}
+
+
+@pytest.mark.parametrize("case", [Case(RESPONSES, "gpt", fields={"background": True}), *UNTOLD.values()])
+def test_an_estimate_stays_if_nothing_tells_the_usage(proxy: Proxy, customer: str, case: Case) -> None:
+    assert proxy.call(case, customer) == 200
+    time.sleep(2.5)
+    eventually(lambda: 4400 < proxy.rows("by-model", customer).get(case.model, 0) < 4600 and proxy.micros(customer))
+
+
+@pytest.mark.parametrize("case", [Case(CHAT, "gpt"), Case(TEXT, "gpt"), APIS["own-openai"]])
+def test_a_caller_sees_the_usage_of_a_stream_only_if_it_asks(proxy: Proxy, customer: str, case: Case) -> None:
+    def chunks(**fields: object) -> list[Json]:
+        text = proxy.send(case.path, replace(case, stream=True).body(customer) | fields, customer).text
+        assert text.count(WORD) == WORDS and text.endswith("[DONE]\n\n")
+        return [json.loads(line[5:]) for line in text.splitlines() if line.startswith("data: {")]
+
+    assert all(chunk["choices"] and not chunk.get("usage") for chunk in chunks())
+    assert chunks(stream_options={"include_usage": True})[-1]["usage"]["total_tokens"] == 3612
+
+
+def test_a_websocket_is_billed_each_turn(proxy: Proxy, customer: str) -> None:
+    url, key = f"ws{proxy.url[4:]}{RESPONSES}?model=dear", {"authorization": f"Bearer sk-{customer}"}
+    with websockets.sync.client.connect(url, additional_headers=key, proxy=None, open_timeout=PATIENCE) as socket:
+        for _ in range(2):
+            socket.send(json.dumps({"type": "response.create"} | Case(RESPONSES, "dear").body(customer)))
+            while json.loads(socket.recv(PATIENCE))["type"] != "response.completed":
+                pass
+        # The estimate is $0.31, and stays until the socket closes.
+        eventually(lambda: proxy.micros(customer) > 300_000 + 2 * 242_130)
+    proxy.bills_what_was_served(customer, 2)
+
+
+def hang_up(answer: openai.APIResponse[object], provider: Provider, account: str) -> None:
+    answer.close()
+
+
+def read_on(answer: openai.APIResponse[object], provider: Provider, account: str) -> None:
+    provider.resume(account)
+    assert b"[DONE]" in answer.read()
+
+
+@pytest.mark.parametrize("end", [hang_up, read_on])
+def test_a_stream_holds_its_permit_until_it_ends(
+    proxies: list[Proxy], regions: Regions, customer: str, end: Callable[..., None]
 ) -> None:
-    def call(name: str) -> None:
-        (path, body), headers = STREAMS[name], KEY | {"x-litellm-customer-id": f"metered-{customer}-{name}"}
-        body = body | {"stream": True} | ({"input": prompt} if path == RESPONSES else said(prompt))
-        patience, read = 3 if "Late" in prompt else 60, ""
-        with (
-            suppress(httpx.TransportError),
-            HTTP.stream("POST", proxies[0] + path, json=body, headers=headers, timeout=patience) as answer,
-        ):
-            for text in answer.iter_text():
-                if (read := read + text).count(" more") >= 10:
-                    return
-
-    def bills() -> dict[str, int]:
-        return {name: regions.check("metered", f"metered-{customer}-{name}", 0)["limits"][0]["used"] for name in names}
-
-    # LiteLLM tells nothing of a stream on a provider's own route that has had no chunk.
-    names = [name for name in STREAMS if (name, prompt) != ("passed", "Drip Late")]
-    for name in names:
-        call(name)
-    least = 0 if "Late" in prompt else 7
-    with suppress(AssertionError):
-        eventually(lambda: all(least <= bill < 400 for bill in bills().values()))
-    assert all(least <= bill < 400 for bill in bills().values()), bills()
+    account, other = f"linked-{customer}", Case(CHAT, "single", "")
+    with Case(CHAT, "single", "Pause", stream=True).open(proxies[0].url, account) as answer:
+        assert proxies[0].call(other, account) == 429
+        end(answer, proxies[0].provider, account)
+    eventually(lambda: proxies[1].call(other, account) == 200)
 
 
-def test_a_hundred_callers_are_billed_what_they_used(proxies: list[str], regions: Regions, customer: str) -> None:
-    body = said("Hi", model="gpt")
-    tokens = crowd(lambda _: metered(proxies[0], customer, CHAT, body).json()["usage"]["total_tokens"], 100)
-    eventually(lambda: regions.used("metered", f"metered-{customer}") == tokens == 15_000, 60)
+def test_a_call_is_billed_once_through_lost_answers_and_an_outage(proxy: Proxy, customer: str) -> None:
+    account, link = f"linked-{customer}", proxy.regions.links[0]
+    link.losses = 2
+    with Case(CHAT, "dear", "Pause", stream=True).open(proxy.url, account) as answer:
+        link.is_down, link.calls = True, 0
+        read_on(answer, proxy.provider, account)
+    # A round has three attempts.
+    eventually(lambda: link.calls > 3, 60)
+    link.is_down = False
+    proxy.bills_what_was_served(account, policy="second")
+
+
+def test_a_hundred_callers_are_billed_what_they_used(proxies: list[Proxy], regions: Regions, customer: str) -> None:
+    def call(number: int) -> int:
+        return proxies[number % 2].call(Case(CHAT, "cheap", stream=number % 3 == 0), customer)
+
+    with ThreadPoolExecutor(100) as threads:
+        assert set(threads.map(call, range(100))) == {200}
+    proxies[0].bills_what_was_served(customer, 100)
+
+
+def test_a_proxy_that_shuts_down_settles_its_last_calls(proxies: list[Proxy], regions: Regions, customer: str) -> None:
+    """It must be the last test: the second proxy stays down."""
+    proxy = proxies[1]
+    with Case(CHAT, "dear", "Pause", stream=True).open(proxy.url, customer) as answer:
+        proxy.process.send_signal(signal.SIGTERM)
+        eventually(lambda: "Shutting down" in proxy.log.read_text())
+        read_on(answer, proxy.provider, customer)
+    proxy.process.wait(PATIENCE)
+    proxy.bills_what_was_served(customer)

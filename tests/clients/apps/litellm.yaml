@@ -3,7 +3,8 @@ x-anthropic: &anthropic { api_key: none, api_base: os.environ/ANTHROPIC_API_BASE
 model_list:
   - { model_name: cheap, litellm_params: { <<: *openai, model: openai/gpt-4.1-nano } }
   - { model_name: gpt, litellm_params: { <<: *openai, model: openai/gpt-4o } }
-  - { model_name: claude, litellm_params: { <<: *anthropic, model: anthropic/claude-sonnet-4-5 } }
+  - { model_name: single, litellm_params: { <<: *openai, model: openai/gpt-4o } }
+  - { model_name: pinging, litellm_params: { <<: *openai, model: openai/gpt-4o, keepalive_seconds: 1 } }
   - model_name: dear
     litellm_params: { <<: *anthropic, model: anthropic/claude-dear }
     model_info: { input_cost_per_token: 0.000015, cache_read_input_token_cost: 0.0000015, output_cost_per_token: 0.000075 }
@@ -25,7 +26,7 @@ model_list:
 files_settings:
   - { <<: *openai, custom_llm_provider: openai }
 litellm_settings:
-  callbacks: [litellm_hook.plain, litellm_hook.small, litellm_hook.house, litellm_hook.strict, litellm_hook.patient, litellm_hook.busy]
+  callbacks: [litellm_hook.plain, litellm_hook.linked, litellm_hook.house, litellm_hook.strict, litellm_hook.patient, litellm_hook.busy]
 router_settings:
   fallbacks: [{ busy: [gpt] }, { flaky: [dear] }]
   model_group_alias: { nickname: dear }

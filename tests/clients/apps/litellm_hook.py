@@ -41,9 +41,9 @@ class Busy(CustomLogger):
 
 busy = Busy()
 direct = AsyncClient([os.environ["DEAD_URL"], os.environ["REGION_URL"]], on_failure="closed", timeout=60)
-linked = AsyncClient(os.environ["QUORATE_URL"], on_failure="closed", timeout=20)
+over_link = AsyncClient(os.environ["QUORATE_URL"], on_failure="closed", timeout=20)
 plain = QuorateHook(direct, domain="money")
-small = QuorateHook(linked, domain="llm", attributes=only("small"))
+linked = QuorateHook(over_link, domain="second", attributes=only("linked"))
 house = Heir(direct, domain="second", attributes=only("house"), usd_per_million=2)
 strict = QuorateHook(direct, domain="second", attributes=only("strict"), refuse_unpriced=True)
 patient = QuorateHook(direct, domain="second", attributes=only("patient"), finish_streams=True)

@@ -109,7 +109,7 @@ def text_tokens(text: str, count: Callable[[str], int]) -> int:
     step = max(len(text) // SAMPLES, SAMPLE_LENGTH)
     samples = [text[start : start + SAMPLE_LENGTH] for start in range(0, len(text), step)]
     try:
-        return sum(map(count, samples)) * len(text) // max(sum(map(len, samples)), 1)
+        return max(sum(map(count, samples)), 0) * len(text) // max(sum(map(len, samples)), 1)
     except Exception:
         # A tokenizer may refuse a text that the provider takes.
         return len(text) // 3

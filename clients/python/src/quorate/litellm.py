@@ -11,16 +11,16 @@ from typing import Any
 from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import estimate, litellm_models, litellm_requests
+from . import estimate, litellm_requests
 from .aio import AsyncClient
 from .litellm_bill import NOTHING, Bill
 from .litellm_call import Call
 from .litellm_evidence import Evidence, count
-from .litellm_models import Model
 from .litellm_prices import Prices
 from .litellm_requests import places
 from .litellm_streams import Stream
 from .protocol import Attributes, Json, why_denied
+from .tasks import in_background
 from .usage import field
 
 __all__ = ["QuorateHook", "by_owner", "by_owner_and_model"]
@@ -87,7 +87,6 @@ class QuorateHook(CustomLogger):
         self._ended: dict[str, Call] = {}
         #: By the task of each running request. One that is passed through loses its records before its answer.
         self._latest: dict[object, Call] = {}
-        self._endings: set[asyncio.Task[None]] = set()
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str) -> Json:
         await self._begin(user_api_key_dict, data, call_type)
@@ -96,15 +95,13 @@ class QuorateHook(CustomLogger):
     async def async_filter_deployments(
         self, model: str, healthy_deployments: list[Json], request_kwargs: Json | None = None, **_: Any
     ) -> list[Json]:
-        """Admits a call on the routes that go straight to LiteLLM's router, without `async_pre_call_hook`."""
-        records = places(request := request_kwargs or {})
-        key = next(filter(None, (record.get("user_api_key_auth") for record in reversed(records))), None)
-        call_type = litellm_requests.unhooked_type(request, str(field(key, "request_route")))
-        if key and call_type and not any(self.call_key in record for record in records):
-            await self._begin(key, request | {"model": model}, call_type)
+        """A refusal here comes before a deployment is chosen, so LiteLLM does not cool one down for it."""
+        await self._begin_unhooked({**(request_kwargs or {}), "model": model})
         return healthy_deployments
 
     async def async_pre_call_deployment_hook(self, kwargs: Json, call_type: Any) -> None:
+        # LiteLLM relays a request even if it has found no deployment for it, as after a refusal.
+        await self._begin_unhooked(kwargs)
         if (call := self._find(places(kwargs))) and call.evidence:
             call.evidence.note_attempt(kwargs)
 
@@ -131,9 +128,9 @@ class QuorateHook(CustomLogger):
 
     async def async_logging_hook(self, kwargs: Json, result: Any, call_type: str) -> tuple[Json, Any]:
         """A caller can switch `async_log_success_event` off, with `no-log`. LiteLLM calls this one regardless."""
-        if call := self._find([kwargs, *places(kwargs.get("litellm_params") or {})]):
-            if call.note_log(kwargs):
-                self._spawn(call.settle())
+        call = self._find([kwargs, *places(kwargs.get("litellm_params") or {})])
+        if call and call.note_log(kwargs):
+            in_background(call.settle())
         return kwargs, result
 
     async def async_post_call_failure_deployment_hook(self, request_data: Any, *_: Any, **__: Any) -> None:
@@ -151,6 +148,14 @@ class QuorateHook(CustomLogger):
         attributes = self._attributes(key, request)
         return await attributes if inspect.isawaitable(attributes) else attributes
 
+    async def _begin_unhooked(self, request: Json) -> None:
+        """Some routes go straight to LiteLLM's router, without `async_pre_call_hook`."""
+        records = places(request)
+        key = next(filter(None, (record.get("user_api_key_auth") for record in reversed(records))), None)
+        call_type = litellm_requests.unhooked_type(request, str(field(key, "request_route")))
+        if key and call_type and not any(self.call_key in record for record in records):
+            await self._begin(key, request, call_type)
+
     async def _begin(self, key: Any, data: Json, call_type: str) -> None:
         task, route = asyncio.current_task(), str(field(key, "request_route"))
         request = litellm_requests.with_model(data, call_type, route)
@@ -161,7 +166,7 @@ class QuorateHook(CustomLogger):
         name, bill = str(uuid.uuid4()), Bill(self._client, self._domain)
         call = Call(request, call_type, attributes, partial(self._ask, key), self._prices, bill)
         if not litellm_requests.is_free(call_type, route):
-            await self._prepare(call, data, request, route, field(key, "team_id"))
+            await asyncio.to_thread(self._prepare, call, data, request, route, field(key, "team_id"))
         if attributes is not None:
             decision = (await bill.begin(attributes, call.estimate or NOTHING)).decision
             if not decision.allowed:
@@ -171,23 +176,20 @@ class QuorateHook(CustomLogger):
         self._running[name] = self._latest[task] = call
         # No hook is sure to see a caller hang up, but the request's task always ends.
         assert task is not None
-        task.add_done_callback(lambda task: self._spawn(self._end(name, task)))
+        task.add_done_callback(lambda task: in_background(self._end(name, task)))
 
-    async def _prepare(self, call: Call, data: Json, request: Json, route: str, team: str | None) -> None:
-        """Estimates a call, or refuses it."""
-        names = litellm_requests.model_names(request, call.call_type)
-        models = await asyncio.to_thread(_models_of, request, call.call_type, names, route, team)
+    def _prepare(self, call: Call, data: Json, request: Json, route: str, team: str | None) -> None:
+        """Estimates a call, or refuses it. It counts tokens, which takes time."""
+        models = litellm_requests.models_of(request, call.call_type, route, team)
         if call.attributes is not None:
-            self._prices.admit(models)
-            if job := litellm_requests.job_of(request, call.call_type, route):
-                return self._prices.admit_job(job)
+            self._prices.admit(models, litellm_requests.job_of(request, call.call_type, route))
         elif all(model.name == call.model for model in models):
-            # Otherwise it could fall back on a model that is counted.
+            # It cannot fall back on a model that is counted.
             return
+        most = estimate.of(request, call.call_type, self._prices.output_tokens, count)
         answers = estimate.model_count(request, call.call_type)
-        most = await asyncio.to_thread(estimate.of, request, call.call_type, self._prices.output_tokens, count)
-        call.estimate = await asyncio.to_thread(self._prices.estimate, models, most, answers, data.get("service_tier"))
-        call.evidence = Evidence(request, models, most, has_several=answers > 1)
+        call.estimate = self._prices.estimate(models, most, answers, request.get("service_tier"))
+        call.evidence = Evidence(request, call.call_type, models, most)
         hides_usage = litellm_requests.expose_usage(data, call.call_type, route, models)
         call.stream = Stream(is_finished_alone=self._finishes_streams, hides_usage=hides_usage)
 
@@ -206,12 +208,3 @@ class QuorateHook(CustomLogger):
         names = (str(record.get(self.call_key)) for record in records)
         named = (self._running.get(name) or self._ended.get(name) for name in names)
         return next(filter(None, named), self._latest.get(asyncio.current_task()))
-
-    def _spawn(self, work: Any) -> None:
-        self._endings.add(task := asyncio.create_task(work))
-        task.add_done_callback(self._endings.discard)
-
-
-def _models_of(request: Json, call_type: str, names: list[str], route: str, team: str | None) -> list[Model]:
-    routed = [] if call_type == "pass_through_endpoint" else litellm_models.candidates(request, names, team)
-    return routed or [litellm_models.by_name(name, route) for name in names[:1]]

@@ -12,6 +12,7 @@ from .tally import COST_MAX
 NOTHING: Costs = {"tokens": 0, "usd_micros": 0}
 #: Attributes, as a key.
 Account = frozenset[tuple[str, Any]]
+Items = list[tuple[Attributes, Costs]]
 
 
 class Bill:
@@ -22,7 +23,7 @@ class Bill:
         self.metered: AsyncMeteredCall | None = None
         self._account: Account | None = None
         self._reported: dict[Account, Costs] = {}
-        self._has_request = False
+        self._is_settled = False
 
     async def begin(self, attributes: Attributes, estimate: Costs) -> AsyncMeteredCall:
         call = await self._client.begin(self._domain, attributes, costs=estimate)
@@ -32,25 +33,28 @@ class Bill:
             self.metered, self._account = call, frozenset(attributes.items())
         return call
 
-    async def settle(self, items: list[tuple[Attributes, Costs]]) -> None:
+    async def report(self, items: Items) -> None:
+        """Bills what a call has used so far, and leaves it open."""
+        for account, costs in self._totals(items).items():
+            await self._report(account, costs, cost=0)
+
+    async def settle(self, items: Items) -> None:
         """Ends the call. Repeated with all its items, it bills the difference."""
-        totals = {account: Counter(NOTHING) for account in self._reported}
-        for attributes, costs in items:
-            totals.setdefault(frozenset(attributes.items()), Counter()).update(costs)
-        own = totals.pop(self._account, None) if self._account else None
-        moves_request = bool(totals) and own is None and not self._has_request
+        totals = self._totals(items)
+        owes_request = not self._is_settled and bool(totals) and self._account not in totals
+        self._is_settled, is_moved, own = True, False, Counter(NOTHING)
         # Reports come first, so that a budget never seems to have room in between.
         for account, costs in totals.items():
-            if await self._report(account, costs, cost=int(moves_request and not self._has_request)):
-                self._has_request |= moves_request
+            is_own = account == self._account and account not in self._reported
+            if not is_own and await self._report(account, costs, cost=int(owes_request and not is_moved)):
+                is_moved = owes_request
             elif account not in self._reported:
-                own = Counter(NOTHING) if own is None else own
+                # A metered call keeps trying while Quorate is away, so it also takes what could not be reported.
                 own.update(costs)
-        self._has_request = True
-        if self.metered and moves_request and own is None:
+        if is_moved and not any(own.values()):
             await self.withdraw()
         elif self.metered:
-            self.metered.set({name: min(cost, COST_MAX) for name, cost in (own or NOTHING).items()})
+            self.metered.set({name: min(cost, COST_MAX) for name, cost in own.items()})
             await self.metered.end()
 
     async def withdraw(self) -> None:
@@ -58,6 +62,12 @@ class Bill:
         metered, self.metered, self._account = self.metered, None, None
         if metered:
             await metered.refund()
+
+    def _totals(self, items: Items) -> dict[Account, Counter[str]]:
+        totals = {account: Counter(NOTHING) for account in self._reported}
+        for attributes, costs in items:
+            totals.setdefault(frozenset(attributes.items()), Counter()).update(costs)
+        return totals
 
     async def _report(self, account: Account, total: Costs, *, cost: int) -> bool:
         earlier = self._reported.get(account, NOTHING)

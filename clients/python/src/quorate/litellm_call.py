@@ -59,11 +59,11 @@ class Call:
             self.stream.tap(response)
 
     def note_log(self, details: Json) -> bool:
-        """Returns whether it comes so late that the call must be settled again."""
+        """Returns whether to call `settle`. Otherwise the end of the call does that."""
         if self.evidence:
             self.evidence.note_log(details)
         self._logged.set()
-        return self._has_ended
+        return self._has_ended or bool(self.evidence and self.evidence.is_socket)
 
     async def end(self, *, is_handed_over: bool) -> None:
         """With keep-alive pings, a request's task hands its answer over to another, which sends the stream."""
@@ -81,25 +81,24 @@ class Call:
 
     async def settle(self) -> None:
         async with self._billing:
-            items = []
+            has_ended, items = self._has_ended, []
             for model, costs in await asyncio.to_thread(self._costs):
                 if (attributes := await self._attributes_of(model)) is not None:
                     items.append((attributes, costs))
-            await self.bill.settle(items)
+            await (self.bill.settle if has_ended else self.bill.report)(items)
 
     def _costs(self) -> list[tuple[Model | None, Costs]]:
         if not self.evidence:
             return []
-        if (answers := self.evidence.answers()) is not None:
-            return [(answer.model, self._prices.costs(*answer, self._service_tier)) for answer in answers]
-        model = self.evidence.model()
-        if not self.estimate["usd_micros"]:
-            self._prices.warn_if_unpriced(model)
-        return [(model, self.estimate)]
+        if (answers := self.evidence.answers()) is None:
+            if not self.estimate["usd_micros"]:
+                self._prices.warn_if_free(self.evidence.model())
+            return [(self.evidence.model(), self.estimate)]
+        return [(answer.model, self._prices.costs(*answer, self._service_tier)) for answer in answers]
 
     async def _attributes_of(self, model: Model | None) -> Attributes | None:
         """Those that the request would have had, if it had named this model."""
-        if not model:
+        if not model or not self.model:
             return self.attributes
         if model.name not in self._attributes_by_model and self._question:
             ask, request = self._question

@@ -8,12 +8,14 @@ from typing import Any, NamedTuple
 from litellm import token_counter
 
 from . import litellm_models
-from .estimate import Estimate
+from .estimate import Estimate, model_count
 from .litellm_models import Model
 from .litellm_requests import places
 from .protocol import Json
 from .usage import Usage, field
 from .written import Written
+
+SOCKETS = ("_arealtime", "_aresponses_websocket")
 
 
 class Answer(NamedTuple):
@@ -26,15 +28,19 @@ class Answer(NamedTuple):
 class Evidence:
     """LiteLLM's log is exact where it has one with tokens. It lacks one for many a stream that is cut short."""
 
-    def __init__(self, request: Json, models: list[Model], most: Estimate, *, has_several: bool) -> None:
-        self._models, self._most, self._has_several = models, most, has_several
-        self._is_background = bool(request.get("background"))
+    def __init__(self, request: Json, call_type: str, models: list[Model], most: Estimate) -> None:
+        self._models, self._most = models, most
+        self._has_several, self._is_background = model_count(request, call_type) > 1, bool(request.get("background"))
+        self._has_several &= not request.get("fastest_response")
+        self.is_socket = call_type in SOCKETS
         self._logging = request.get("litellm_logging_obj")
         self.has_answered = self.has_failed = self.has_left = False
         self.written: Written | None = None
         self._asked: Model | None = None
         #: By id. A WebSocket or a loop of tools has several.
         self._logged: dict[str, Answer] = {}
+        #: The whole answer, and what it says once it has been read.
+        self._response: object = None
         self._returned: list[Answer] = []
         #: What the provider and LiteLLM had counted when the call failed.
         self._partial = Usage()
@@ -42,7 +48,7 @@ class Evidence:
     @property
     def awaits_log(self) -> bool:
         has_failed = self.has_failed or self.written and self.written.has_error
-        return not (self._logged or has_failed or self._has_several and self._returned)
+        return not (self._logged or has_failed or self._has_several)
 
     def note_attempt(self, request: Json) -> None:
         """LiteLLM asks a deployment."""
@@ -68,41 +74,47 @@ class Evidence:
         self._logged[log["id"]] = Answer(model, usage, usd)
 
     def note_answer(self, response: object) -> None:
-        self.has_answered = True
-        self._returned = [answer for answer in self._answers_in(response) if answer.usage.total]
+        self.has_answered, self._response = True, response
 
     def note_failure(self) -> None:
         """The model may have answered all the same: a guardrail or a schema has then refused what it wrote."""
         self.has_failed = True
         details = field(self._logging, "model_call_details") or {}
         self._partial = self._partial.merged(Usage.of({"usage": details.get("combined_usage_object")}))
-        if not self.has_answered and (usage := Usage.of(_parsed(details.get("original_response")))).total:
-            self._returned = [Answer(self.model(), usage)]
+        if not self.has_answered:
+            self._response = details.get("original_response")
 
     def model(self) -> Model | None:
         """The one that was asked last."""
         return self._asked or next(iter(self._models), None)
 
     def answers(self) -> list[Answer] | None:
-        """`None` if the usage cannot be known. It may count tokens, which takes time."""
-        logged = [answer for answer in self._logged.values() if answer.usage.total or answer.usd]
+        """`None` if the usage cannot be known. It may parse a body or count tokens, which takes time."""
+        logs = list(self._logged.values())
+        logged = [answer for answer in logs if answer.usage.total or answer.usd]
+        # A request that asks no model may fetch a stored answer, whose usage has been billed.
+        if self.is_socket or not self._models and not self._most.output:
+            return logged
         # LiteLLM logs only one of several models' answers.
-        if self._returned and (self._has_several or not logged):
-            return self._returned
+        if self._has_several or not logged:
+            self._returned += (answer for answer in self._answers_in(self._response) if answer.usage.total)
+            self._response = None
+            if self._returned:
+                return self._returned
         if streamed := self._streamed(logged):
             return [streamed]
         if logged:
             return logged
         if self.has_left:
             return [Answer(self.model(), Usage(self._most.input))]
-        has_error = self.written and self.written.has_error and self.written.is_empty
-        if has_error or self.has_failed and not self.has_answered:
+        is_refused = self.written and self.written.has_error and self.written.is_empty
+        if is_refused or self.has_failed and not self.has_answered:
             return []
-        return list(self._logged.values()) if self._logged and not self._most.output else None
+        return logs if logs and not self._most.output else None
 
     def forget_request(self) -> None:
-        """A late log needs only the models."""
-        self._logging = None
+        """A late log does not need it."""
+        self._logging = self._response = None
 
     def _streamed(self, logged: list[Answer]) -> Answer | None:
         """What the stream itself shows, unless the log is as good."""

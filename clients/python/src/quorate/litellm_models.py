@@ -1,5 +1,6 @@
 """The models that could answer a call to LiteLLM, and what LiteLLM says they cost."""
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ from .estimate import Estimate
 from .protocol import Json
 from .usage import Usage
 
+PRICE = re.compile(r"cost|tiered_pricing")
 FALLBACKS = ("fallbacks", "context_window_fallbacks", "content_policy_fallbacks")
 #: How many names of models a call is followed to. Its caller may list any number.
 NAMES_MAX = 64
@@ -60,7 +62,8 @@ class Model:
             )
         except Exception:
             # LiteLLM raises plain exceptions, as for a model that does not chat.
-            usd = usage.input * self._price("input_cost_per_token") + usage.output * self._price("output_cost_per_token")
+            usd = usage.input * self._price("input_cost_per_token")
+            usd += usage.output * self._price("output_cost_per_token")
         return float(usd)
 
     def usd_at_most(self, most: Estimate, picture_tokens: int, service_tier: object) -> float | None:
@@ -91,7 +94,8 @@ def candidates(request: Json, names: list[str], team: str | None) -> list[Model]
         deployments = _deployments(name, team)
         routers = [one for one in deployments if one["litellm_params"]["model"].startswith("auto_router/")]
         models += [_deployed(name, one) for one in deployments if one not in routers]
-        choices = (text for one in routers for text in _texts(one["litellm_params"]) if _deployments(text, team))
+        texts = (text for one in routers for text in _texts(one["litellm_params"]))
+        choices = (text for text in texts if text in proxy_server.llm_router.model_names)
         for other in (*choices, *_fallbacks(request, name)):
             if other not in names and len(names) < NAMES_MAX:
                 names.append(other)
@@ -106,9 +110,10 @@ def by_id(id: object) -> Model | None:
 def by_name(name: str, route: str) -> Model:
     """A model that the proxy's configuration need not list, as on a provider's own route."""
     start = route.lstrip("/").partition("/")[0]
-    prefixed = f"{PROVIDERS.get(start, start)}/{name}"
-    source = prefixed if prefixed in litellm.model_cost else name
-    return Model(name, source, prices=_listed_prices(source, None))
+    # For some names `get_model_info` would ask a server, and the caller chooses this one.
+    keys = (f"{PROVIDERS.get(start, start)}/{name}", name, name.partition("/")[2])
+    source = next(filter(_prices_at, keys), name)
+    return Model(name, source, prices=_prices_at(source))
 
 
 def _deployments(name: str, team: str | None) -> list[Json]:
@@ -145,7 +150,7 @@ def _listed_prices(source: str | None, provider: str | None) -> Json:
 
 def _prices_at(key: str | None) -> Json:
     entry = litellm.model_cost.get(key) or {}
-    prices = {name: price for name, price in entry.items() if ("cost" in name or "pricing" in name) and price is not None}
+    prices = {name: price for name, price in entry.items() if PRICE.search(name) and price is not None}
     return prices | {"mode": entry.get("mode")} if prices else {}
 
 

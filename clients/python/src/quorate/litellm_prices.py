@@ -39,25 +39,30 @@ class Prices:
         """`usd` is LiteLLM's own sum, if it has one."""
         if usd is None:
             usd = model.usd(usage, service_tier) if model else None
-        if usd is None and not (usd := self._own(usage.total)):
-            self.warn_if_unpriced(model)
+            if not (usd := self._own(usage.total) if usd is None else usd):
+                self.warn_if_free(model)
         return _costs(usage.total, round(usd * 1e6))
 
-    def warn_if_unpriced(self, model: Model | None) -> None:
-        if model and not model.prices:
+    def warn_if_free(self, model: Model | None) -> None:
+        """For a call that has cost nothing."""
+        if not model:
+            return
+        name = repr(model.name[:NAME_MAX])
+        if not model.prices:
             fix = "Give it prices in LiteLLM, or set usd_per_million or refuse_unpriced"
-            self._warn(f"LiteLLM has no price for the model {model.name[:NAME_MAX]!r}, so it is free. {fix}")
+            self._warn(f"LiteLLM has no price for the model {name}, so it is free. {fix}")
+        elif any(isinstance(price, int | float) and price > 0 for price in model.prices.values()):
+            self._warn(f"LiteLLM has no price for some calls to {name}, which tell no usage. Report their costs")
 
-    def admit(self, models: list[Model]) -> None:
+    def admit(self, models: list[Model], job: str | None) -> None:
+        """A `job` goes on at the provider, so LiteLLM does not see its usage."""
         unpriced = next((model for model in models if not model.prices), None)
+        if job and self.refuses_unpriced:
+            raise HTTPException(403, f"{job} cannot be billed, so they cannot be used")
+        if job:
+            self._warn(f"LiteLLM has no price for {job}, so they are free. Report their costs, or set refuse_unpriced")
         if unpriced and self.refuses_unpriced and not self.usd_per_million:
             raise HTTPException(403, f"the model {unpriced.name[:NAME_MAX]!r} has no price, so it cannot be used")
-
-    def admit_job(self, kind: str) -> None:
-        """For work that goes on at the provider, whose usage LiteLLM does not see."""
-        if self.refuses_unpriced:
-            raise HTTPException(403, f"{kind} cannot be billed, so they cannot be used")
-        self._warn(f"LiteLLM has no price for {kind}, so they are free. Report their costs, or set refuse_unpriced")
 
     def _own(self, tokens: int) -> float:
         return tokens * self.usd_per_million / 1e6

@@ -7,13 +7,15 @@ import litellm
 from litellm.proxy import proxy_server
 
 from .estimate import MANAGES, PASSES_THROUGH, model_count
-from .litellm_models import Model
+from .litellm_models import Model, by_name, candidates
 from .protocol import Json
 
 #: LiteLLM keeps its metadata under either name, by endpoint.
 METADATA = ("litellm_metadata", "metadata")
 #: Providers charge nothing there.
-FREE_ROUTES = ("/count_tokens", ":countTokens", "/input_tokens", "/count-tokens", "/moderations")
+FREE_ROUTE = re.compile(r"[\w/.:@-]*(/count[_-]tokens|:countTokens|/input_tokens|/moderations)")
+#: They charge there, but the model is in a form or a WebSocket's address, which LiteLLM does not pass to a hook.
+MEDIA_ROUTE = re.compile(r"/(realtime|audio/\w+|images/\w+)$")
 #: Where Gemini, Vertex, Bedrock and Azure name the model.
 MODEL_IN_ROUTE = re.compile(r"/(?:models?|deployments)/([^/]+)(?::[a-zA-Z]+$|/)")
 #: Work that goes on at the provider, by LiteLLM's call type or by the end of a provider's own route.
@@ -44,7 +46,7 @@ def unhooked_type(request: Json, route: str) -> str | None:
 
 
 def is_free(call_type: str, route: str) -> bool:
-    return bool(MANAGES.search(call_type) or PASSES_THROUGH.search(call_type) and route.endswith(FREE_ROUTES))
+    return bool(MANAGES.search(call_type) or PASSES_THROUGH.search(call_type) and FREE_ROUTE.fullmatch(route))
 
 
 def job_of(request: Json, call_type: str, route: str) -> str | None:
@@ -60,10 +62,13 @@ def with_model(request: Json, call_type: str, route: str) -> Json:
     return request | {"model": found[1]} if found else request
 
 
-def model_names(request: Json, call_type: str) -> list[str]:
+def models_of(request: Json, call_type: str, route: str, team: str | None) -> list[Model]:
+    """Those that could answer, beginning with the one that is asked first."""
     if not isinstance(model := request.get("model"), str) or not model:
-        return []
-    return [name.strip() for name in model.split(",")] if model_count(request, call_type) > 1 else [model]
+        return [Model(route, route)] if PASSES_THROUGH.search(call_type) and MEDIA_ROUTE.search(route) else []
+    names = [name.strip() for name in model.split(",")] if model_count(request, call_type) > 1 else [model]
+    routed = [] if call_type == "pass_through_endpoint" else candidates(request, names, team)
+    return routed or [by_name(model, route)]
 
 
 def expose_usage(request: Json, call_type: str, route: str, models: list[Model]) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 
 import anyio
 
+from .tasks import outlast
 from .usage import Usage, field
 from .written import LINE_MAX, Written
 
@@ -76,9 +77,11 @@ async def _to_the_end(chunks: AsyncIterable[Any]) -> AsyncGenerator[Any]:
                 yield chunk
         await reading
     finally:
+        limit = asyncio.get_running_loop().call_later(FINISH_MAX, reading.cancel)
         with anyio.CancelScope(shield=True):
-            await asyncio.wait([reading], timeout=FINISH_MAX)
-        if not reading.cancel() and not reading.cancelled():
+            await outlast(reading)
+        limit.cancel()
+        if not reading.cancelled():
             reading.exception()
 
 
