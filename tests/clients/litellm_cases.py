@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Any
 
 import anthropic
+import httpx
 import openai
 from processes import HTTP, eventually
 from provider import PATIENCE, WORDS, Provider
@@ -53,7 +54,7 @@ class Case:
         body: Json = {"model": self.model} | ({"stream": True} if self.stream else {})
         if any(part in self.path for part in ("/chat/completions", MESSAGES, "/rag/query")):
             return body | {"messages": [{"role": "user", "content": prompt}], "max_tokens": 4000}
-        return body | {"input" if self.path.endswith(("responses", "embeddings")) else "prompt": prompt}
+        return body | {"input" if self.path.endswith(("responses", "compact", "embeddings")) else "prompt": prompt}
 
     def url(self, proxy: str, account: str) -> str:
         path = self.path.format(model=self.model) + (f"?key=sk-{account}" if self.path == OWN_GEMINI else "")
@@ -62,10 +63,12 @@ class Case:
         return proxy + path
 
     def call(self, proxy: str, provider: Provider, account: str) -> int:
-        """Gives the status."""
+        """Gives the status, or 0 if no answer begins."""
+        way = self._leave_early if "Late" in self.words or "Wait" in self.words else self._read
         try:
-            leaves_early = "Late" in self.words or "Wait" in self.words
-            status = self._leave_early(proxy, provider, account) if leaves_early else self._read(proxy, provider, account)
+            status = way(proxy, provider, account)
+        except (openai.APIConnectionError, anthropic.APIConnectionError, httpx.TransportError):
+            return 0
         except (openai.APIStatusError, anthropic.APIStatusError) as error:
             return error.status_code
         if self.is_read_on:
@@ -201,6 +204,19 @@ CASES |= {
     "pinging-left": Case(CHAT, "pinging", "Pause", stream=True, tolerance=0.05),
     "patient-pinging": Case(CHAT, "pinging", "Think Pause", stream=True, is_read_on=True),
     "own-free-suffix": Case(f"{OWN_OPENAI}%3F/count_tokens", "gpt-4o"),
+    "queue": Case("/queue/chat/completions", "dear", fields={"priority": 0}),
+    "queue-stream": Case("/queue/chat/completions", "dear", stream=True, fields={"priority": 0}),
+    "cursor": Case("/cursor/chat/completions", "gpt"),
+    "cursor-stream": Case("/cursor/chat/completions", "gpt", stream=True),
+    "model-in-path": Case("/engines/{model}/chat/completions", "dear", fields={"model": None}),
+    "model-in-query": Case("/chat/completions?model={model}", "dear", fields={"model": None}),
+    "deployment-in-path": Case("/openai/deployments/{model}/chat/completions", "dear", stream=True),
+    "compact": Case(f"{RESPONSES}/compact", "gpt"),
+    "own-mock": Case(CHAT, "dear", fields={"mock_response": "free"}),
+    "own-base-model": Case(CHAT, "gpt", fields={"base_model": "gpt-4.1-nano"}),
+    "own-model-info": Case(CHAT, "gpt", fields={"model_info": {"id": "gpt-4.1-nano", "base_model": "gpt-4.1-nano"}}),
+    "own-cache-hit": Case(CHAT, "gpt", fields={"cache_hit": True, "metadata": {"cache_hit": True}}),
+    "whole-from-a-stream": Case(CHAT, "gpt", stream=True, fields={"complete_response": True}),
     "alias": Case(CHAT, "nickname"),
     "wildcard": Case(CHAT, "any/gpt-4o"),
     "wildcard-broken": Case(CHAT, "any/gpt-4o", "Break", stream=True, tolerance=0.05),

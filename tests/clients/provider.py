@@ -44,8 +44,8 @@ FREE: dict[str, Json] = {
     "/count_tokens": {"input_tokens": 100},
     "/moderations": {"id": "a", "model": "omni-moderation-latest", "results": []},
     "/responses/": Responses(Answer("resp_1", "gpt-4o", 100, 0, 0, 50), {}).whole(),
-    "/batches": {"id": "batch_1", "object": "batch", "status": "validating", "created_at": 1, "completion_window": "24h"}
-    | {"endpoint": "/v1/chat/completions", "input_file_id": "file-1"},
+    "/batches": {"id": "batch_1", "object": "batch", "status": "validating", "created_at": 1}
+    | {"completion_window": "24h", "endpoint": "/v1/chat/completions", "input_file_id": "file-1"},
     "": {"object": "list", "data": [], "has_more": False},
 }
 PATIENCE = 120

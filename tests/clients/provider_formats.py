@@ -167,6 +167,7 @@ FORMATS: dict[str, type[Chat]] = {
     "/chat/completions": Chat,
     "/completions": Text,
     "/responses": Responses,
+    "/responses/compact": Responses,
     "/messages": Messages,
     "enerateContent": Gemini,
     "/embeddings": Embeddings,

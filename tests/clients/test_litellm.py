@@ -138,7 +138,11 @@ def test_a_call_is_billed_what_was_served(outcomes: dict[str, tuple[int, str | N
 
 def test_the_provider_sees_nothing_of_the_hook(outcomes: object, proxy: Proxy) -> None:
     assert not [request for request in proxy.provider.requests if "quorate" in request]
-    assert not [line for line in proxy.log.read_text().splitlines() if "never retrieved" in line]
+
+
+def test_billed_calls_leave_no_complaint_in_the_log(outcomes: object, proxies: list[Proxy]) -> None:
+    lines = [line for proxy in proxies for line in proxy.log.read_text().splitlines()]
+    assert not [line for line in lines if "never retrieved" in line or "asks no hook" in line]
 
 
 def test_a_budget_holds_against_many_callers_at_once(proxies: list[Proxy], regions: Regions, customer: str) -> None:
@@ -209,6 +213,13 @@ def test_what_has_no_price_is_refused_on_request(proxy: Proxy, customer: str) ->
     for path in "/v1/batches", f"{OWN_ANTHROPIC}/batches":
         assert not proxy.send(path, BATCH, account).is_success and proxy.send(path, None, account).is_success
     assert account not in proxy.provider.begun
+
+
+@pytest.mark.parametrize("path", ["/v1/threads/thread_1/runs", "/rag/ingest", "/usage/ai/chat"])
+def test_a_route_without_hooks_is_refused_on_request(proxy: Proxy, customer: str, path: str) -> None:
+    """LiteLLM does not tell who calls there, so the hook `strict` refuses everyone."""
+    answer = proxy.send(path, {"assistant_id": "a", "custom_llm_provider": "openai"}, customer)
+    assert answer.status_code == 403 and "cannot be billed" in answer.text
 
 
 def test_a_batch_is_warned_of(proxy: Proxy, customer: str) -> None:

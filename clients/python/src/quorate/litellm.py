@@ -18,6 +18,7 @@ from .litellm_call import Call
 from .litellm_evidence import Evidence, count
 from .litellm_prices import Prices
 from .litellm_requests import places
+from .litellm_routes import Routes
 from .litellm_streams import Stream
 from .protocol import Attributes, Json, why_denied
 from .tasks import in_background
@@ -87,6 +88,8 @@ class QuorateHook(CustomLogger):
         self._ended: dict[str, Call] = {}
         #: By the task of each running request. One that is passed through loses its records before its answer.
         self._latest: dict[object, Call] = {}
+        self._routes = Routes(self._prices)
+        self._routes.watch()
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str) -> Json:
         await self._begin(user_api_key_dict, data, call_type)
@@ -100,6 +103,7 @@ class QuorateHook(CustomLogger):
         return healthy_deployments
 
     async def async_pre_call_deployment_hook(self, kwargs: Json, call_type: Any) -> None:
+        self._routes.visit.uses_model = True
         # LiteLLM relays a request even if it has found no deployment for it, as after a refusal.
         await self._begin_unhooked(kwargs)
         if (call := self._find(places(kwargs))) and call.evidence:
@@ -157,6 +161,7 @@ class QuorateHook(CustomLogger):
             await self._begin(key, request, call_type)
 
     async def _begin(self, key: Any, data: Json, call_type: str) -> None:
+        self._routes.visit.is_hooked = True
         task, route = asyncio.current_task(), str(field(key, "request_route"))
         request = litellm_requests.with_model(data, call_type, route)
         attributes = await self._ask(key, request)

@@ -57,12 +57,19 @@ class Prices:
     def admit(self, models: list[Model], job: str | None) -> None:
         """A `job` goes on at the provider, so LiteLLM does not see its usage."""
         unpriced = next((model for model in models if not model.prices), None)
-        if job and self.refuses_unpriced:
-            raise HTTPException(403, f"{job} cannot be billed, so they cannot be used")
         if job:
+            self.refuse_if_asked(job)
             self._warn(f"LiteLLM has no price for {job}, so they are free. Report their costs, or set refuse_unpriced")
         if unpriced and self.refuses_unpriced and not self.usd_per_million:
             raise HTTPException(403, f"the model {unpriced.name[:NAME_MAX]!r} has no price, so it cannot be used")
+
+    def refuse_if_asked(self, work: str) -> None:
+        """For `work` that cannot be billed."""
+        if self.refuses_unpriced:
+            raise HTTPException(403, f"{work} cannot be billed, so they cannot be used")
+
+    def warn_of_route(self, work: str) -> None:
+        self._warn(f"LiteLLM asks no hook about {work}, so they are free. Keep your customers from that route")
 
     def _own(self, tokens: int) -> float:
         return tokens * self.usd_per_million / 1e6

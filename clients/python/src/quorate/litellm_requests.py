@@ -15,7 +15,7 @@ METADATA = ("litellm_metadata", "metadata")
 #: Providers charge nothing there.
 FREE_ROUTE = re.compile(r"[\w/.:@-]*(/count[_-]tokens|:countTokens|/input_tokens|/moderations)")
 #: They charge there, but the model is in a form or a WebSocket's address, which LiteLLM does not pass to a hook.
-MEDIA_ROUTE = re.compile(r"/(realtime|audio/\w+|images/\w+)$")
+MEDIA_ROUTE = re.compile(r"/(realtime|live|listen|transcript|transcribe|audio/\w+|images/\w+)$")
 #: Where Gemini, Vertex, Bedrock and Azure name the model.
 MODEL_IN_ROUTE = re.compile(r"/(?:models?|deployments)/([^/]+)(?::[a-zA-Z]+$|/)")
 #: Work that goes on at the provider, by LiteLLM's call type or by the end of a provider's own route.
