@@ -14,6 +14,7 @@ A prompt names its account as "account-NAME", and each of its words is a token. 
 """
 
 import json
+import os
 import re
 import select
 import time
@@ -39,16 +40,20 @@ PRICES = {
     "gift": (0, 0, 0),
 }
 WORDS, REASONING, CACHED = 200, 3000, 300
-#: What costs nothing, by a part of the path.
+#: What uses no tokens, by a part of the path.
 FREE: dict[str, Json] = {
     "/count_tokens": {"input_tokens": 100},
     "/moderations": {"id": "a", "model": "omni-moderation-latest", "results": []},
     "/responses/": Responses(Answer("resp_1", "gpt-4o", 100, 0, 0, 50), {}).whole(),
     "/batches": {"id": "batch_1", "object": "batch", "status": "validating", "created_at": 1}
     | {"completion_window": "24h", "endpoint": "/v1/chat/completions", "input_file_id": "file-1"},
+    "/transcriptions": {"text": "Hi", "duration": 90, "usage": {"type": "duration", "seconds": 90}},
+    "/runs": {"id": "run_1", "object": "thread.run", "status": "completed", "thread_id": "thread_1"},
     "": {"object": "list", "data": [], "has_more": False},
 }
 PATIENCE = 120
+#: What LiteLLM would fetch from the internet.
+FETCHED = ("MODEL_COST_MAP", "ANTHROPIC_BETA_HEADERS", "AUTOROUTER_PRESETS", "BLOG_POSTS", "POLICY_TEMPLATES")
 
 
 class Provider(ThreadingHTTPServer):
@@ -63,6 +68,13 @@ class Provider(ThreadingHTTPServer):
         self.begun: list[str] = []
         self.resumed: set[str] = set()
         Thread(target=self.serve_forever, daemon=True).start()
+
+    def environment(self) -> dict[str, str]:
+        """For a LiteLLM that calls nothing else."""
+        variables = {name: os.environ[name] for name in ("PATH", "PYTHONPATH")}
+        for name in ("OPENAI", "ANTHROPIC", "GEMINI"):
+            variables |= {f"{name}_API_BASE": self.url, f"{name}_BASE_URL": self.url, f"{name}_API_KEY": "none"}
+        return variables | {f"LITELLM_LOCAL_{name}": "True" for name in FETCHED}
 
     def resume(self, account: str) -> None:
         self.resumed.add(account)
@@ -84,7 +96,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self.text = text = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
         self.server.requests.append(text)
-        request, path = json.loads(text or "{}"), self.path.partition("?")[0]
+        request, path = json.loads(text) if text.startswith("{") else {}, self.path.partition("?")[0]
         kind = next((kind for end, kind in FORMATS.items() if path.endswith(end)), None)
         model = request.get("model") or path.rpartition("/")[2].partition(":")[0]
         if "Refuse" in text or model == "down":

@@ -16,6 +16,7 @@ from processes import HTTP, eventually, free_ports, running
 from support import HERE
 
 NODE_APPS = Path(os.environ["NODE_APPS"])
+NEXT = NODE_APPS / "node_modules/.bin/next"
 
 
 def command(server: str, app: str, port: int) -> list[object]:
@@ -31,6 +32,8 @@ def command(server: str, app: str, port: int) -> list[object]:
     if server == "workerd":
         workerd = next(NODE_APPS.glob("node_modules/@cloudflare/workerd-*/bin/workerd"))
         return [workerd, "serve", NODE_APPS / f"{app}.capnp", f"--socket-addr=http={address}"]
+    if server == "next":
+        return [NEXT, "start", "--hostname", "127.0.0.1", "--port", port]
     return ["node", NODE_APPS / f"{app}.js"]
 
 

@@ -1,7 +1,6 @@
 """The examples of the clients' guide and reference, with the domains of policies.yaml."""
 
 import os
-import re
 import subprocess
 import sys
 import time
@@ -12,18 +11,18 @@ from typing import Any
 import pytest
 from fastapi import FastAPI
 from fastapi.middleware.cors import CORSMiddleware
-from processes import eventually, free_ports
+from pages import example
+from processes import HTTP, eventually, free_ports
 from quorate import AsyncClient, Client
 from quorate.asgi import QuorateMiddleware
-from servers import NODE_APPS, calling, read_until, serving
+from servers import NEXT, NODE_APPS, calling, read_until, serving
 from starlette.testclient import TestClient
-from support import HERE, Regions
+from support import Regions
 
-DOCS = HERE.parents[1] / "docs"
 #: What the examples leave to their reader. The model writes 10 tokens at a time.
 PYTHON = """
 import asyncio, os
-from fastapi import FastAPI, Request
+from fastapi import Depends, FastAPI, Request
 from fastapi.responses import StreamingResponse
 from quorate import AsyncClient
 app, quorate = FastAPI(), AsyncClient(os.environ["QUORATE_URL"], on_failure="closed")
@@ -58,22 +57,46 @@ serve({ fetch: app.fetch, port: Number(process.env.PORT), hostname: "127.0.0.1" 
 }
 
 
-def example(page: str, *words: str) -> str:
-    blocks = re.findall(r"```\w+\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
-    (block,) = (block for block in blocks if all(word in block for word in words))
-    return block
+def next_app(variables: dict[str, str]) -> Path:
+    """Builds it, and gives its folder."""
+    folder = NODE_APPS / "next"
+    (folder / "app/chat").mkdir(parents=True, exist_ok=True)
+    code = example("clients.md", "next/server").replace('"llm"', '"chat"')
+    customer_of = 'const customerOf = (request) => request.headers.get("x-customer");\n'
+    (folder / "app/chat/route.js").write_text(NODE + customer_of + code)
+    (folder / "next.config.js").write_text(f"export default {{ turbopack: {{ root: {str(NODE_APPS)!r} }} }};")
+    subprocess.run([NEXT, "build"], cwd=folder, env=os.environ | variables, check=True)
+    return folder
 
 
-@pytest.fixture(params=["fastapi", *FRAMEWORKS])
-def app(request: pytest.FixtureRequest, regions: Regions, tmp_path: Path) -> Iterator[str]:
-    if request.param == "fastapi":
-        (tmp_path / "manual.py").write_text(PYTHON + example("clients.md", "asgi.begin").replace('"llm"', '"chat"'))
-    else:
-        code = example("clients.md", "metered", f"quorate/{request.param}").replace('"llm"', '"chat"')
+@pytest.fixture(scope="module", params=["fastapi", "fastapi that yields", "next", *FRAMEWORKS])
+def app(request: pytest.FixtureRequest, cluster: Regions, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    folder, variables = tmp_path_factory.mktemp("manual"), {"QUORATE_URL": cluster.urls[0], "CHUNKS": "60"}
+    if request.param == "next":
+        variables["NEXT_TELEMETRY_DISABLED"] = "1"
+        server, folder = "next", next_app(variables)
+    elif request.param in FRAMEWORKS:
+        server, code = "node", example("clients.md", "metered", f"quorate/{request.param}").replace('"llm"', '"chat"')
         (NODE_APPS / "manual.js").write_text(NODE + FRAMEWORKS[request.param] + code)
-    server = "uvicorn" if request.param == "fastapi" else "node"
-    with serving(server, "manual", tmp_path, QUORATE_URL=regions.urls[0], CHUNKS="400") as url:
+    else:
+        server, code = "uvicorn", example("clients.md", "MeteringMiddleware")
+        if request.param != "fastapi":
+            code = code.partition("@app")[0] + example("clients.md", "Depends")
+        (folder / "manual.py").write_text(PYTHON + code.replace('"llm"', '"chat"'))
+    with serving(server, "manual", folder, **variables) as url:
         yield url
+
+
+def test_a_whole_stream_is_sent_and_billed(app: str, regions: Regions, customer: str) -> None:
+    assert HTTP.post(f"{app}/chat", headers={"x-customer": customer}).text == "more" * 60
+    eventually(lambda: regions.chats(customer) == (1, 600, 0))
+
+
+def test_a_denied_stream_gets_429(app: str, regions: Regions, customer: str) -> None:
+    with Client(regions.urls[0], on_failure="closed") as client:
+        assert client.report("chat", {"customer": customer}, costs={"tokens": 10**9})
+    answer = HTTP.post(f"{app}/chat", headers={"x-customer": customer})
+    assert answer.status_code == 429 and "retry-after" in answer.headers
 
 
 def test_a_caller_that_hangs_up_is_billed_what_it_was_sent(app: str, regions: Regions, customer: str) -> None:
@@ -109,7 +132,7 @@ def test_calls_without_middleware(regions: Regions, customer: str) -> None:
 
     with Client(regions.urls[0], on_failure="closed") as client:
         exec(ours("with quorate.begin"), {"quorate": client, "summarise": lambda: 7})
-    (NODE_APPS / "manual.js").write_text(NODE + "const summarise = () => 20;\n" + ours("await quorate.begin"))
+    (NODE_APPS / "manual.js").write_text(NODE + "const summarise = () => 20;\n" + ours("await quorate.begin", "finally"))
     subprocess.run(["node", NODE_APPS / "manual.js"], env=os.environ | {"QUORATE_URL": regions.urls[0]}, check=True)
     assert regions.chats(customer) == (2, 90_027, 0)
 
@@ -117,7 +140,7 @@ def test_calls_without_middleware(regions: Regions, customer: str) -> None:
 def test_the_tests_of_an_application(tmp_path: Path) -> None:
     port = str(free_ports(10))
     (tmp_path / "llm.yaml").write_text(example("metering.md", "policies:"))
-    (tmp_path / "app.py").write_text(PYTHON + example("clients.md", "asgi.begin"))
+    (tmp_path / "app.py").write_text(PYTHON + example("clients.md", "MeteringMiddleware"))
     (tmp_path / "test_app.py").write_text(example("reference/clients.md", "pytest").replace("8000", port))
     (tmp_path / "quorate").symlink_to(os.environ["DAEMON_BINARY"])
     variables = {"QUORATE_URL": f"http://127.0.0.1:{port}", "CHUNKS": "3", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
