@@ -1,7 +1,6 @@
 """Two real LiteLLM proxies, each in front of a region. Their bills are compared with the provider's ledger."""
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -66,11 +65,7 @@ class Proxy:
 @pytest.fixture(scope="module")
 def proxies(cluster: Regions, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Proxy]]:
     provider, folder = Provider(), tmp_path_factory.mktemp("litellm")
-    variables = {"DEAD_URL": DEAD_URL} | {name: os.environ[name] for name in ("PATH", "PYTHONPATH")}
-    fetched = ("MODEL_COST_MAP", "ANTHROPIC_BETA_HEADERS", "AUTOROUTER_PRESETS", "BLOG_POSTS", "POLICY_TEMPLATES")
-    variables |= {f"LITELLM_LOCAL_{name}": "True" for name in fetched}
-    for name in ("OPENAI", "ANTHROPIC", "GEMINI"):
-        variables |= {f"{name}_API_BASE": provider.url, f"{name}_BASE_URL": provider.url, f"{name}_API_KEY": "none"}
+    variables = provider.environment() | {"DEAD_URL": DEAD_URL}
     with ExitStack() as stack:
         started = []
         for link, region in zip(cluster.links[:2], cluster.urls, strict=False):
@@ -184,6 +179,36 @@ def test_a_small_budget_takes_a_cheap_call_and_no_dear_one(proxy: Proxy, custome
     assert "retry-after" in denial.headers or case.path != CHAT
     answer = proxy.send(CHAT, Case(CHAT, "cheap").body(customer) | {"max_tokens": 1000}, customer)
     assert answer.is_success and "ratelimit" in answer.headers
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_an_answer_from_the_proxys_cache_costs_no_money(proxy: Proxy, customer: str, stream: bool) -> None:
+    case = Case(CHAT, "gpt", stream=stream, fields={"cache": {"use-cache": True}})
+    for count in 1, 2:
+        assert proxy.call(case, customer) == 200
+        eventually(lambda count=count: proxy.rows("by-model", customer) == {"gpt": count * 3612})
+    proxy.bills_what_was_served(customer)
+
+
+def test_speech_is_billed_by_its_characters(proxy: Proxy, customer: str) -> None:
+    body = {"model": "speech", "input": "a " * 500, "voice": "alloy"}
+    assert proxy.send("/v1/audio/speech", body, customer).is_success
+    # $15 for a million. LiteLLM does not count spaces, which the estimate does.
+    eventually(lambda: proxy.micros(customer) == 7500)
+
+
+def test_a_budget_that_is_used_up_denies_a_call_of_unknown_cost(proxy: Proxy, customer: str) -> None:
+    def transcribe() -> int:
+        form = {"data": {"model": "listen"}, "files": {"file": ("a.wav", b"sound")}, "timeout": PATIENCE}
+        key = {"authorization": f"Bearer sk-{customer}"}
+        return HTTP.post(f"{proxy.url}/v1/audio/transcriptions", headers=key, **form).status_code
+
+    assert transcribe() == 200
+    # 90 seconds, at $0.006 a minute.
+    eventually(lambda: proxy.micros(customer) == 9000)
+    rest = {"domain": "money", "attributes": {"customer": customer}, "costs": {"usd_micros": 991_000}}
+    eventually(lambda: HTTP.post(f"{proxy.regions.urls[0]}/v1/check", json=rest).is_success)
+    assert transcribe() == 429
 
 
 UNPRICED = [Case(CHAT, "unpriced"), Case(CHAT, "unpriced", stream=True), Case(OWN_OPENAI, "homemade")]

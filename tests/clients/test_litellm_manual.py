@@ -76,5 +76,5 @@ def test_a_route_that_asks_no_hook_is_warned_of_once_in_each_worker(shop: Shop) 
         assert HTTP.get(f"{shop.url}/health", headers=KEY, timeout=PATIENCE).is_success
         assert HTTP.get(f"{shop.url}/v1/models", headers=KEY).is_success
     lines = [line for line in shop.log.read_text().splitlines() if "LiteLLM asks no hook about" in line]
-    counts = [sum(work in line for line in lines) for work in ("runs of assistants", "calls on '/health'")]
+    counts = [sum(work in line for line in lines) for work in ("runs of assistants", "models on /health")]
     assert set(counts) <= {1, 2} and sum(counts) == len(lines)

@@ -20,12 +20,15 @@ model_list:
   - { model_name: embed, litellm_params: { <<: *openai, model: openai/text-embedding-3-small } }
   - { model_name: image, litellm_params: { <<: *openai, model: openai/gpt-image-1 } }
   - { model_name: speech, litellm_params: { <<: *openai, model: openai/tts-1 } }
+  - { model_name: listen, litellm_params: { <<: *openai, model: openai/listener, input_cost_per_second: 0.0001 } }
   - { model_name: moderate, litellm_params: { <<: *openai, model: openai/omni-moderation-latest } }
   - model_name: gemini
     litellm_params: { model: gemini/gemini-2.5-flash, api_key: none, api_base: os.environ/GEMINI_API_BASE }
 files_settings:
   - { <<: *openai, custom_llm_provider: openai }
 litellm_settings:
+  cache: true
+  cache_params: { type: local, mode: default_off }
   callbacks: [litellm_hook.plain, litellm_hook.linked, litellm_hook.house, litellm_hook.strict, litellm_hook.patient, litellm_hook.busy]
 router_settings:
   fallbacks: [{ busy: [gpt] }, { flaky: [dear] }]

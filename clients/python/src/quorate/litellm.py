@@ -8,17 +8,17 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
+import litellm
 from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
 
-from . import estimate, litellm_requests
+from . import estimate, litellm_requests, litellm_routes
 from .aio import AsyncClient
 from .litellm_bill import NOTHING, Bill
 from .litellm_call import Call
 from .litellm_evidence import Evidence, count
 from .litellm_prices import Prices
 from .litellm_requests import places
-from .litellm_routes import Routes
 from .litellm_streams import Stream
 from .protocol import Attributes, Json, why_denied
 from .tasks import in_background
@@ -88,8 +88,7 @@ class QuorateHook(CustomLogger):
         self._ended: dict[str, Call] = {}
         #: By the task of each running request. One that is passed through loses its records before its answer.
         self._latest: dict[object, Call] = {}
-        self._routes = Routes(self._prices)
-        self._routes.watch()
+        litellm_routes.watch(_prices_in_use)
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str) -> Json:
         await self._begin(user_api_key_dict, data, call_type)
@@ -103,7 +102,6 @@ class QuorateHook(CustomLogger):
         return healthy_deployments
 
     async def async_pre_call_deployment_hook(self, kwargs: Json, call_type: Any) -> None:
-        self._routes.visit.uses_model = True
         # LiteLLM relays a request even if it has found no deployment for it, as after a refusal.
         await self._begin_unhooked(kwargs)
         if (call := self._find(places(kwargs))) and call.evidence:
@@ -161,7 +159,6 @@ class QuorateHook(CustomLogger):
             await self._begin(key, request, call_type)
 
     async def _begin(self, key: Any, data: Json, call_type: str) -> None:
-        self._routes.visit.is_hooked = True
         task, route = asyncio.current_task(), str(field(key, "request_route"))
         request = litellm_requests.with_model(data, call_type, route)
         attributes = await self._ask(key, request)
@@ -213,3 +210,8 @@ class QuorateHook(CustomLogger):
         names = (str(record.get(self.call_key)) for record in records)
         named = (self._running.get(name) or self._ended.get(name) for name in names)
         return next(filter(None, named), self._latest.get(asyncio.current_task()))
+
+
+def _prices_in_use() -> list[Prices]:
+    """A module may make hooks that the proxy's configuration does not list."""
+    return [hook._prices for hook in litellm.callbacks if isinstance(hook, QuorateHook)]

@@ -1,80 +1,78 @@
-"""Watches LiteLLM's proxy from outside, for routes that use a model without asking any hook."""
+"""Stands in front of LiteLLM's proxy, for the routes that use a model without asking any hook.
+
+It keeps nothing in a `ContextVar`: LiteLLM sets those in a finalizer, which crashes Python 3.11 in another `set`.
+"""
 
 import re
-from contextvars import ContextVar
-from dataclasses import dataclass
+from collections.abc import Callable
+from typing import NamedTuple
 
 from fastapi import HTTPException
 from fastapi.responses import JSONResponse
 from litellm.proxy import proxy_server
 
 from .asgi_types import STARTS, App, Message, Receive, Scope, Send, status_of
-from .litellm_prices import NAME_MAX, Prices
-from .usage import field
+from .litellm_prices import Prices
 
 #: It asks no hook. The route without `/queue` does, and takes the same requests, with their `priority`.
 QUEUE = "/queue/chat/completions"
-#: LiteLLM's own routes that tell a hook neither their caller nor their usage.
-UNHOOKED = {
-    "runs of assistants": re.compile(r"(/v1)?/threads/[^/]+/runs"),
-    "documents for /rag/ingest": re.compile(r"(/v1)?/rag/ingest"),
-    "chats on /usage/ai/chat": re.compile(r"/usage/ai/chat"),
-}
 
 
-@dataclass
-class Visit:
-    """What a hook has seen of one request."""
+class Unhooked(NamedTuple):
+    """One of LiteLLM's own routes that tell a hook neither their caller nor their usage."""
 
-    is_hooked: bool = False
-    uses_model: bool = False
-    status: int = 0
+    work: str
+    #: For the method and the path.
+    pattern: str
+    may_be_refused: bool = True
 
 
-class Routes:
-    def __init__(self, prices: Prices) -> None:
-        self._prices = prices
-        self._visit: ContextVar[Visit] = ContextVar("quorate_visit")
+UNHOOKED = (
+    Unhooked("runs of assistants", r"POST (/v1)?/threads/[^/]+/runs"),
+    Unhooked("documents for /rag/ingest", r"POST (/v1)?/rag/ingest"),
+    Unhooked("chats on /usage/ai/chat", r"POST /usage/ai/chat"),
+    # The operator's monitoring needs them.
+    Unhooked("tests of models on /health", r"GET /health|POST /health/test_connection", may_be_refused=False),
+)
 
-    @property
-    def visit(self) -> Visit:
-        return self._visit.get(Visit())
 
-    def watch(self) -> None:
-        """The proxy loads its hooks while it starts, when it is too late for `add_middleware`."""
-        if app := proxy_server.app.middleware_stack:
-            proxy_server.app.middleware_stack = lambda scope, receive, send: self._serve(app, scope, receive, send)
+def watch(prices_in_use: Callable[[], list[Prices]]) -> None:
+    """The proxy makes its hooks while it starts, when it is too late for `add_middleware`. It may make many."""
+    app = proxy_server.app
+    if app.middleware_stack and not getattr(app.state, "quorate_watches_routes", False):
+        app.middleware_stack, app.state.quorate_watches_routes = _Watcher(app.middleware_stack, prices_in_use), True
 
-    async def _serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
+
+class _Watcher:
+    def __init__(self, app: App, prices_in_use: Callable[[], list[Prices]]) -> None:
+        self.app, self._prices_in_use = app, prices_in_use
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
-            return await app(scope, receive, send)
-        if (route := _route_of(scope)) == QUEUE:
-            scope["path"] = scope["path"].removesuffix(QUEUE) + QUEUE.removeprefix("/queue")
-            scope["raw_path"] = scope["path"].encode()
-        known = (name for name, pattern in UNHOOKED.items() if scope["method"] == "POST" and pattern.fullmatch(route))
-        if work := next(known, None):
-            try:
-                self._prices.refuse_if_asked(work)
-            except HTTPException as refusal:
-                answer: App = JSONResponse({"error": {"message": refusal.detail}}, refusal.status_code)
-                return await answer(scope, receive, send)
-        visit = Visit(uses_model=bool(work))
+            return await self.app(scope, receive, send)
+        # The proxy may be served below a path.
+        route = scope["path"].removeprefix(scope.get("root_path", "").rstrip("/"))
+        if route == QUEUE:
+            path = scope["path"].removesuffix(QUEUE) + QUEUE.removeprefix("/queue")
+            scope = {**scope, "path": path, "raw_path": path.encode()}
+        for unhooked in UNHOOKED:
+            if re.fullmatch(unhooked.pattern, f"{scope['method']} {route}"):
+                return await self._serve(unhooked, scope, receive, send)
+        await self.app(scope, receive, send)
 
-        async def note_and_send(message: Message) -> None:
-            if message["type"] in STARTS:
-                visit.status = status_of(message)
+    async def _serve(self, unhooked: Unhooked, scope: Scope, receive: Receive, send: Send) -> None:
+        in_use = self._prices_in_use()
+
+        async def warn_and_send(message: Message) -> None:
+            if message["type"] in STARTS and status_of(message) < 300:
+                for prices in in_use:
+                    prices.warn_of_route(unhooked.work)
             await send(message)
 
-        token = self._visit.set(visit)
+        answer = self.app
         try:
-            await app(scope, receive, note_and_send)
-        finally:
-            self._visit.reset(token)
-            if visit.uses_model and not visit.is_hooked and 200 <= visit.status < 300:
-                pattern = field(scope, "route.path") or route
-                self._prices.warn_of_route(work or f"calls on {pattern[:NAME_MAX]!r}")
-
-
-def _route_of(scope: Scope) -> str:
-    """The proxy may be served below a path."""
-    return str(scope["path"]).removeprefix(str(scope.get("root_path") or proxy_server.app.root_path).rstrip("/"))
+            for prices in in_use if unhooked.may_be_refused else ():
+                prices.refuse_if_asked(unhooked.work)
+        except HTTPException as refusal:
+            answer = JSONResponse({"error": {"message": refusal.detail}}, refusal.status_code)
+        await answer(scope, receive, warn_and_send)
