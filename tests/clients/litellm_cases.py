@@ -134,6 +134,7 @@ READ_ON = ("responses",)
 STORE = {"retrieval_config": {"vector_store_id": "vs_1", "custom_llm_provider": "openai"}}
 NO_LOG = {"no-log": True}
 NO_USAGE = {"stream_options": {"include_usage": False}}
+LONG_PROMPT = {"messages": [{"role": "user", "content": "account-prompt-in-a-fallback Pause" + " word" * 4000}]}
 
 
 def _endings(name: str, api: Case) -> dict[str, Case]:
@@ -157,11 +158,17 @@ def _endings(name: str, api: Case) -> dict[str, Case]:
     }
 
 
+def _falling_back(path: str, model: str, fields: Json) -> Case:
+    """A stream whose fallback has `fields` of its own."""
+    return Case(path, "broken", stream=True, fields={"fallbacks": [{"model": model} | fields]}, answered=(model,))
+
+
 def _fallbacks(api: Case) -> dict[str, Case]:
     flaky = replace(api, model="flaky", answered=("dear",))
     return {
         "fallback": flaky,
         "fallback-stream": replace(flaky, stream=True),
+        "fallback-left": replace(flaky, stream=True, words="Pause", tolerance=0.05),
         "fallback-broken": replace(flaky, stream=True, words="Break", tolerance=0.05),
     }
 
@@ -181,6 +188,7 @@ CASES |= {
     for words in ("Pause", "Late")
 }
 CASES |= {
+    "patient-uncounted-fallback": replace(_falling_back(CHAT, "gpt", {}), words="Think Pause", is_read_on=True),
     "patient-complete": Case(CHAT, "dear", stream=True),
     "patient-broken": Case(CHAT, "dear", "Break", stream=True, tolerance=0.05),
     "house-priced": Case(CHAT, "cheap"),
@@ -216,6 +224,9 @@ CASES |= {
     "own-base-model": Case(CHAT, "gpt", fields={"base_model": "gpt-4.1-nano"}),
     "own-model-info": Case(CHAT, "gpt", fields={"model_info": {"id": "gpt-4.1-nano", "base_model": "gpt-4.1-nano"}}),
     "own-cache-hit": Case(CHAT, "gpt", fields={"cache_hit": True, "metadata": {"cache_hit": True}}),
+    "own-cache-hit-broken": Case(
+        CHAT, "gpt", "Break", stream=True, fields={"caching_details": {"cache_hit": True}}, tolerance=0.05
+    ),
     "alias": Case(CHAT, "nickname"),
     "wildcard": Case(CHAT, "any/gpt-4o"),
     "wildcard-broken": Case(CHAT, "any/gpt-4o", "Break", stream=True, tolerance=0.05),
@@ -229,6 +240,15 @@ CASES |= {
     "no-usage": Case(CHAT, "gpt", stream=True, fields=NO_USAGE),
     "no-usage-text": Case(TEXT, "gpt", stream=True, fields=NO_USAGE),
     "no-usage-nested": Case(CHAT, "gpt", stream=True, fields={"extra_body": NO_USAGE}),
+    "no-usage-dropped": Case(CHAT, "gpt", stream=True, fields={"additional_drop_params": ["stream_options"]}),
+    "no-usage-in-a-fallback": _falling_back(CHAT, "gpt", NO_USAGE),
+    "no-usage-in-a-rule": replace(
+        _falling_back(CHAT, "gpt", {}), fields={"fallbacks": [{"broken": [{"model": "gpt"} | NO_USAGE]}]}
+    ),
+    "nested-model-in-a-fallback": _falling_back(MESSAGES, "cheap", {"extra_body": {"model": "gpt-4o"}}),
+    "base-model-in-a-fallback": _falling_back(CHAT, "gpt", {"base_model": "gpt-4.1-nano"}),
+    "metadata-in-a-fallback": _falling_back(MESSAGES, "gpt", {"litellm_logging_obj": None, "litellm_metadata": {}}),
+    "prompt-in-a-fallback": replace(_falling_back(CHAT, "gpt", LONG_PROMPT), words="Pause", tolerance=0.05),
     "no-usage-own": Case(OWN_OPENAI, "gpt-4o", stream=True, fields=NO_USAGE),
     "nested-model": Case(CHAT, "cheap", stream=True, fields={"extra_body": {"model": "gpt-4o"}}),
     "nested-model-gift": Case(CHAT, "gift", fields={"extra_body": {"model": "gpt-4o"}}),

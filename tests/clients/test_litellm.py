@@ -161,6 +161,7 @@ DEAR = {
     "own-route": (APIS["own-anthropic"], 60_000),
     "own-vllm": (APIS["own-vllm"], 8000),
     "fallback": (Case(CHAT, "cheap", fields={"fallbacks": ["dear"]}), 300_000),
+    "nested": (Case(CHAT, "cheap", fields={"fallbacks": [{"model": "cheap", "fallbacks": ["dear"]}]}), 300_000),
     "tier": (Case(CHAT, "gpt", fields={"service_tier": "priority"}), 60_000),
     "cache": (replace(APIS["own-anthropic"], fields={"max_tokens": 1, "cache_control": {"type": "ephemeral"}}), 1500),
     "image": (Case("/v1/images/generations", "image", fields={"n": 2}), 300_000),
@@ -181,12 +182,21 @@ def test_a_small_budget_takes_a_cheap_call_and_no_dear_one(proxy: Proxy, custome
     assert answer.is_success and "ratelimit" in answer.headers
 
 
-@pytest.mark.parametrize("stream", [False, True])
-def test_an_answer_from_the_proxys_cache_costs_no_money(proxy: Proxy, customer: str, stream: bool) -> None:
-    case = Case(CHAT, "gpt", stream=stream, fields={"cache": {"use-cache": True}})
-    for count in 1, 2:
-        assert proxy.call(case, customer) == 200
-        eventually(lambda count=count: proxy.rows("by-model", customer) == {"gpt": count * 3612})
+#: A call, and the tokens of its second answer. LiteLLM breaks off a chat from its cache that keeps repeating a word.
+REPEATED = {
+    "whole": (Case(CHAT, "gpt"), 3612),
+    "stream": (Case(RESPONSES, "gpt", stream=True), 3612),
+    "broken": (Case(CHAT, "gpt", stream=True, tolerance=0.05), 514),
+}
+
+
+@pytest.mark.parametrize("name", REPEATED)
+def test_an_answer_from_the_proxys_cache_costs_no_money(proxy: Proxy, customer: str, name: str) -> None:
+    case, tokens = REPEATED[name]
+    for total in 3612, 3612 + tokens:
+        assert proxy.call(replace(case, fields={"cache": {"use-cache": True}}), customer) == 200
+        rows = {"gpt": pytest.approx(total, abs=case.tolerance * tokens)}
+        eventually(lambda rows=rows: proxy.rows("by-model", customer) == rows)
     proxy.bills_what_was_served(customer)
 
 
@@ -240,7 +250,7 @@ def test_what_has_no_price_is_refused_on_request(proxy: Proxy, customer: str) ->
     assert account not in proxy.provider.begun
 
 
-@pytest.mark.parametrize("path", ["/v1/threads/thread_1/runs", "/rag/ingest", "/usage/ai/chat"])
+@pytest.mark.parametrize("path", ["/threads/a/runs", "/rag/ingest", "/usage/ai/chat", "/policy/templates/suggest"])
 def test_a_route_without_hooks_is_refused_on_request(proxy: Proxy, customer: str, path: str) -> None:
     """LiteLLM does not tell who calls there, so the hook `strict` refuses everyone."""
     answer = proxy.send(path, {"assistant_id": "a", "custom_llm_provider": "openai"}, customer)

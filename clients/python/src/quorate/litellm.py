@@ -16,6 +16,7 @@ from . import estimate, litellm_requests, litellm_routes
 from .aio import AsyncClient
 from .litellm_bill import NOTHING, Bill
 from .litellm_call import Call
+from .litellm_disclosure import expose_usage
 from .litellm_evidence import Evidence, count
 from .litellm_prices import Prices
 from .litellm_requests import places
@@ -124,6 +125,7 @@ class QuorateHook(CustomLogger):
                 yield chunk
             return
         call.evidence.written = call.stream.written
+        call.stream.is_finished_alone = self._finishes_streams and await call.is_counted()
         async with aclosing(call.stream.relay(response)) as chunks:
             async for chunk in chunks:
                 yield chunk
@@ -192,7 +194,7 @@ class QuorateHook(CustomLogger):
         answers = estimate.model_count(request, call.call_type)
         call.estimate = self._prices.estimate(models, most, answers, request.get("service_tier"))
         call.evidence = Evidence(request, call.call_type, models, most)
-        hides_usage = litellm_requests.expose_usage(data, call.call_type, route, models)
+        hides_usage = expose_usage(data, call.call_type, route, models)
         call.stream = Stream(is_finished_alone=self._finishes_streams, hides_usage=hides_usage)
 
     async def _end(self, name: str, task: asyncio.Task[Any]) -> None:

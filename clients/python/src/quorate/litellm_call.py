@@ -9,7 +9,7 @@ from .estimate import PASSES_THROUGH
 from .litellm_bill import Bill
 from .litellm_evidence import Evidence
 from .litellm_models import Model
-from .litellm_prices import Prices
+from .litellm_prices import LEAST_MICROS, Prices
 from .litellm_streams import Stream
 from .protocol import LOG, Attributes, Costs, Json
 
@@ -41,6 +41,10 @@ class Call:
         """If one of LiteLLM's own limits refuses a model, it asks every hook again, for the fallback."""
         is_unused = not (self.evidence and self.evidence.has_answered) and not self._logged.is_set()
         return is_unused and call_type == self.call_type and request.get("model") != self.model
+
+    async def is_counted(self) -> bool:
+        """By the model that was asked last."""
+        return await self._attributes_of(self.evidence.model() if self.evidence else None) is not None
 
     def note_answer(self, response: Any) -> None:
         if not self.evidence or response is None:
@@ -91,7 +95,7 @@ class Call:
         if not self.evidence:
             return []
         if (answers := self.evidence.answers()) is None:
-            if not self.estimate["usd_micros"]:
+            if self.estimate["usd_micros"] <= LEAST_MICROS:
                 self._prices.warn_if_free(self.evidence.model())
             return [(self.evidence.model(), self.estimate)]
         return [(answer.model, self._prices.costs(*answer, self._service_tier)) for answer in answers]

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from litellm import token_counter
 
-from . import litellm_models
+from . import estimate, litellm_models
 from .estimate import Estimate, model_count
 from .litellm_models import Model
 from .litellm_requests import places
@@ -37,6 +37,8 @@ class Evidence:
         self.has_answered = self.has_failed = self.has_left = False
         self.written: Written | None = None
         self._asked: Model | None = None
+        #: The last request to a fallback, which may have a prompt of its own.
+        self._fallback: Json | None = None
         #: By id. A WebSocket or a loop of tools has several.
         self._logged: dict[str, Answer] = {}
         #: The whole answer, and what it says once it has been read.
@@ -56,6 +58,7 @@ class Evidence:
         # Others may be asked on the side, as by a guardrail.
         if not self._asked or any(model.id == id for model in self._models):
             self._asked, self.has_failed = self._model(id, names), False
+            self._fallback = dict(request) if request.get("fallback_depth") else self._fallback
 
     def note_log(self, details: Json) -> None:
         log = details.get("standard_logging_object")
@@ -106,7 +109,7 @@ class Evidence:
         if logged:
             return logged
         if self.has_left:
-            return [Answer(self.model(), Usage(self._most.input))]
+            return [Answer(self.model(), Usage(self._prompt_tokens()))]
         is_refused = self.written and self.written.has_error and self.written.is_empty
         if is_refused or self.has_failed and not self.has_answered:
             return []
@@ -114,7 +117,7 @@ class Evidence:
 
     def forget_request(self) -> None:
         """A late log does not need it."""
-        self._logging = self._response = None
+        self._logging = self._response = self._fallback = None
 
     def _streamed(self, logged: list[Answer]) -> Answer | None:
         """What the stream itself shows, unless the log is as good."""
@@ -125,11 +128,19 @@ class Evidence:
         if self._is_background and not written.usage.output:
             return None
         usage = written.usage.merged(self._partial)._replace(output=written.output(count))
+        # LiteLLM counts the request's prompt, even if a fallback was sent its own.
+        if not written.has_ended and not written.usage.input and self._prompt_tokens() > self._most.input:
+            usage, logged = usage._replace(input=0), []
         for log in logged:
             if log.usd == 0 or _is_complete(log.usage, written, usage.output):
                 return None
             usage = usage if usage.input else log.usage._replace(output=max(usage.output, log.usage.output))
-        return Answer(self.model(), usage._replace(input=usage.input or self._most.input))
+        usage = usage._replace(input=usage.input or self._prompt_tokens())
+        is_from_cache = not self._fallback and field(self._logging, "caching_details.cache_hit") is True
+        return Answer(self.model(), usage, 0 if is_from_cache else None)
+
+    def _prompt_tokens(self) -> int:
+        return (estimate.of(self._fallback, "", 0, count) if self._fallback else self._most).input
 
     def _answers_in(self, response: object) -> Iterator[Answer]:
         if isinstance(response, list):

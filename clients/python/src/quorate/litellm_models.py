@@ -1,7 +1,7 @@
 """The models that could answer a call to LiteLLM, and what LiteLLM says they cost."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -38,6 +38,10 @@ class Model:
     @property
     def has_own_prices(self) -> bool:
         return bool(_prices_at(self.id))
+
+    @property
+    def costs_money(self) -> bool:
+        return self._price(*self.prices) > 0
 
     def usd(self, usage: Usage, service_tier: object = None) -> float | None:
         """`None` if LiteLLM cannot tell."""
@@ -154,21 +158,24 @@ def _prices_at(key: str | None) -> Json:
     return prices | {"mode": entry.get("mode")} if prices else {}
 
 
-def _fallbacks(request: Json, name: str) -> Iterator[str]:
-    """Those of the request, else of its key or team, else of the proxy."""
+def _fallbacks(request: Json, name: str, kinds: Iterable[str] = FALLBACKS) -> Iterator[str]:
+    """Those of the request, else of its key or team, else of the proxy. A fallback may list its own."""
     if request.get("disable_fallbacks") is True:
         return
     override = request.get("router_settings_override")
-    for kind in FALLBACKS:
+    for kind in kinds:
         rules = request.get(kind) or (override.get(kind) if isinstance(override, dict) else None)
         rules = rules or getattr(proxy_server.llm_router, kind, None)
-        for rule in rules if isinstance(rules, list) else ():
-            if isinstance(target := rule.get("model") if isinstance(rule, dict) else rule, str):
-                yield target
+        targets = list(rules) if isinstance(rules, list) else []
         # LiteLLM itself answers rules that are malformed.
         with suppress(Exception):
-            for target in get_fallback_model_group(rules, name)[0] or ():
-                yield str(target["model"] if isinstance(target, dict) else target)
+            targets += (target for target in get_fallback_model_group(rules, name)[0] or () if target not in rules)
+        for target in targets:
+            if isinstance(target, str):
+                yield target
+            elif isinstance(target, dict) and isinstance(model := target.get("model"), str):
+                yield model
+                yield from _fallbacks(target, model, [kind for kind in FALLBACKS if target.get(kind)])
 
 
 def _texts(settings: object) -> Iterator[str]:

@@ -14,6 +14,8 @@ from .usage import Usage
 #: How many models are warned of. Callers may choose the names.
 WARNINGS_MAX = 1000
 NAME_MAX = 200
+#: The estimate of a call whose cost is known only afterwards. A budget that is used up would admit one of 0.
+LEAST_MICROS = 1
 
 
 @dataclass
@@ -33,7 +35,8 @@ class Prices:
         distinct = {(one.source, one.base_model, one.has_own_prices and one.id): one for one in models}
         quotes = (one.usd_at_most(most, self.output_tokens, service_tier) for one in distinct.values())
         usd = max((self._own(tokens) if usd is None else usd for usd in quotes), default=self._own(tokens))
-        return _costs(tokens * answers, math.ceil(usd * answers * 1e6))
+        least = LEAST_MICROS if any(one.costs_money for one in models) else 0
+        return _costs(tokens * answers, max(math.ceil(usd * answers * 1e6), least))
 
     def costs(self, model: Model | None, usage: Usage, usd: float | None, service_tier: object) -> Costs:
         """`usd` is LiteLLM's own sum, if it has one."""
@@ -51,7 +54,7 @@ class Prices:
         if not model.prices:
             fix = "Give it prices in LiteLLM, or set usd_per_million or refuse_unpriced"
             self._warn(f"LiteLLM has no price for the model {name}, so it is free. {fix}")
-        elif any(isinstance(price, int | float) and price > 0 for price in model.prices.values()):
+        elif model.costs_money:
             self._warn(f"LiteLLM has no price for some calls to {name}, which tell no usage. Report their costs")
 
     def admit(self, models: list[Model], job: str | None) -> None:

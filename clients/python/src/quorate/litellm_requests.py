@@ -1,10 +1,6 @@
-"""What a request to LiteLLM asks for, and the fields with which its caller could hide what it uses."""
+"""What a request to LiteLLM asks for."""
 
 import re
-from contextlib import suppress
-
-import litellm
-from litellm.proxy import proxy_server
 
 from .estimate import MANAGES, PASSES_THROUGH, model_count
 from .litellm_models import Model, by_name, candidates
@@ -25,10 +21,6 @@ JOBS = {
     "runs": r"create_run$|/runs$",
     "direct realtime sessions": r"realtime_(client_secret|calls|transcription_session)$|/realtime/\w+$",
 }
-#: In `extra_body` they reach the provider, while LiteLLM goes by the request's own.
-OVERRIDES = ("model", "stream", "stream_options")
-#: The first version of Azure's API that takes `stream_options`.
-AZURE_TELLS_USAGE = "2024-09"
 
 
 def places(request: Json) -> list[Json]:
@@ -69,40 +61,3 @@ def models_of(request: Json, call_type: str, route: str, team: str | None) -> li
     names = [name.strip() for name in model.split(",")] if model_count(request, call_type) > 1 else [model]
     routed = [] if call_type == "pass_through_endpoint" else candidates(request, names, team)
     return routed or [by_name(model, route)]
-
-
-def expose_usage(request: Json, call_type: str, route: str, models: list[Model]) -> bool:
-    """Makes the provider tell LiteLLM what the call uses. Returns whether the hook must hide that from the caller."""
-    if call_type == "pass_through_endpoint":
-        for metadata in (one for name in METADATA if isinstance(one := request.get(name), dict)):
-            metadata.pop("model_info", None)
-        return route.startswith("/openai") and route.endswith("/completions") and _ask_for_usage(request)
-    if isinstance(extra := request.get("extra_body"), dict):
-        request["extra_body"] = {name: value for name, value in extra.items() if name not in OVERRIDES}
-    is_allowed = proxy_server.general_settings.get("always_include_stream_usage") is not False
-    body = request if call_type in ("acompletion", "atext_completion") else _relayed_chat(request)
-    is_stream = bool(body.get("stream") and models)
-    return is_allowed and is_stream and all(map(_tells_usage, models)) and _ask_for_usage(body)
-
-
-def _relayed_chat(request: Json) -> Json:
-    """The body of a request that the router relays as it is, if its provider can be asked for the usage."""
-    body, version = request.get("json"), (request.get("request_query_params") or {}).get("api-version")
-    is_chat = str(request.get("endpoint")).endswith("completions") and isinstance(body, dict)
-    return body if is_chat and body and str(version or AZURE_TELLS_USAGE) >= AZURE_TELLS_USAGE else {}
-
-
-def _ask_for_usage(request: Json) -> bool:
-    """Returns whether the caller has not asked for it. Only the usage has the reasoning that a stream hides."""
-    options = request.get("stream_options") or {}
-    if not request.get("stream") or not isinstance(options, dict) or options.get("include_usage") is True:
-        return False
-    request["stream_options"] = options | {"include_usage": True}
-    return True
-
-
-def _tells_usage(model: Model) -> bool:
-    with suppress(Exception):
-        name, provider, *_ = litellm.get_llm_provider(model.source, model.provider)
-        return "stream_options" in litellm.get_supported_openai_params(name, provider)
-    return False

@@ -31,6 +31,7 @@ UNHOOKED = (
     Unhooked("runs of assistants", r"POST (/v1)?/threads/[^/]+/runs"),
     Unhooked("documents for /rag/ingest", r"POST (/v1)?/rag/ingest"),
     Unhooked("chats on /usage/ai/chat", r"POST /usage/ai/chat"),
+    Unhooked("drafts on /policy/templates", r"POST /policy/templates/(enrich|enrich/stream|suggest)"),
     # The operator's monitoring needs them.
     Unhooked("tests of models on /health", r"GET /health|POST /health/test_connection", may_be_refused=False),
 )
