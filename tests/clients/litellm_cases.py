@@ -168,8 +168,8 @@ def _fallbacks(api: Case) -> dict[str, Case]:
     return {
         "fallback": flaky,
         "fallback-stream": replace(flaky, stream=True),
-        "fallback-left": replace(flaky, stream=True, words="Pause", tolerance=0.05),
-        "fallback-broken": replace(flaky, stream=True, words="Break", tolerance=0.05),
+        "fallback-left": replace(flaky, stream=True, words="Cached Pause", tolerance=0.05),
+        "fallback-broken": replace(flaky, stream=True, words="Cached Break", tolerance=0.05),
     }
 
 

@@ -16,6 +16,8 @@ from .usage import Usage, field
 from .written import Written
 
 SOCKETS = ("_arealtime", "_aresponses_websocket")
+#: How much longer a prompt may get when LiteLLM puts it into another API's format.
+REWORDED = 1.05
 
 
 class Answer(NamedTuple):
@@ -129,7 +131,7 @@ class Evidence:
             return None
         usage = written.usage.merged(self._partial)._replace(output=written.output(count))
         # LiteLLM counts the request's prompt, even if a fallback was sent its own.
-        if not written.has_ended and not written.usage.input and self._prompt_tokens() > self._most.input:
+        if not written.has_ended and not written.usage.input and self._prompt_tokens() > self._most.input * REWORDED:
             usage, logged = usage._replace(input=0), []
         for log in logged:
             if log.usd == 0 or _is_complete(log.usage, written, usage.output):
