@@ -48,7 +48,8 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         proxy = subprocess.Popen(command, env=variables, cwd=folder, stdout=log, stderr=log, process_group=0)
         stack.enter_context(proxy)
         stack.callback(os.killpg, proxy.pid, signal.SIGKILL)
-        eventually(lambda: shop.log.read_text().count("Application startup complete") >= 2, 600)
+        eventually(lambda: proxy.poll() or shop.log.read_text().count("Application startup complete") >= 2, 600)
+        assert proxy.poll() is None, shop.log.read_text()
         yield shop
 
 

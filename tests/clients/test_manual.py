@@ -132,7 +132,8 @@ def test_calls_without_middleware(regions: Regions, customer: str) -> None:
 
     with Client(regions.urls[0], on_failure="closed") as client:
         exec(ours("with quorate.begin"), {"quorate": client, "summarise": lambda: 7})
-    (NODE_APPS / "manual.js").write_text(NODE + "const summarise = () => 20;\n" + ours("await quorate.begin", "finally"))
+    code = ours("await quorate.begin", "finally")
+    (NODE_APPS / "manual.js").write_text(NODE + "const summarise = () => 20;\n" + code)
     subprocess.run(["node", NODE_APPS / "manual.js"], env=os.environ | {"QUORATE_URL": regions.urls[0]}, check=True)
     assert regions.chats(customer) == (2, 90_027, 0)
 

@@ -169,7 +169,7 @@ def _fallbacks(request: Json, name: str, kinds: Iterable[str] = FALLBACKS) -> It
         targets = list(rules) if isinstance(rules, list) else []
         # LiteLLM itself answers rules that are malformed.
         with suppress(Exception):
-            targets += (target for target in get_fallback_model_group(rules, name)[0] or () if target not in rules)
+            targets += (target for target in get_fallback_model_group(rules, name)[0] or () if target not in targets)
         for target in targets:
             if isinstance(target, str):
                 yield target

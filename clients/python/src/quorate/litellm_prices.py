@@ -41,8 +41,9 @@ class Prices:
     def costs(self, model: Model | None, usage: Usage, usd: float | None, service_tier: object) -> Costs:
         """`usd` is LiteLLM's own sum, if it has one."""
         if usd is None:
-            usd = model.usd(usage, service_tier) if model else None
-            if not (usd := self._own(usage.total) if usd is None else usd):
+            listed = model.usd(usage, service_tier) if model else None
+            usd = self._own(usage.total) if listed is None else listed
+            if not usd:
                 self.warn_if_free(model)
         return _costs(usage.total, round(usd * 1e6))
 
