@@ -165,11 +165,13 @@ def _falling_back(path: str, model: str, fields: Json) -> Case:
 
 def _fallbacks(api: Case) -> dict[str, Case]:
     flaky = replace(api, model="flaky", answered=("dear",))
+    # LiteLLM drops Anthropic's first usage when it makes Gemini's API of it.
+    cut, known = replace(flaky, stream=True, tolerance=0.05), "" if api.path == GEMINI else "Cached "
     return {
         "fallback": flaky,
         "fallback-stream": replace(flaky, stream=True),
-        "fallback-left": replace(flaky, stream=True, words="Cached Pause", tolerance=0.05),
-        "fallback-broken": replace(flaky, stream=True, words="Cached Break", tolerance=0.05),
+        "fallback-left": replace(cut, words=known + "Pause"),
+        "fallback-broken": replace(cut, words=known + "Break"),
     }
 
 
