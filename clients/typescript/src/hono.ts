@@ -139,7 +139,7 @@ function followBody(context: Context, signal: AbortSignal, end: End, mayFreeze: 
     await close().catch(() => {});
   };
   body.pipeTo(writable, { signal, preventClose: true, preventAbort: true }).then(
-    () => finish(status < 400, () => writable.close()),
+    () => finish(status < 400 && takesMore(writable), () => writable.close()),
     (error: unknown) => finish(false, () => writable.abort(error)),
   );
   whenOver(context, signal, () => end(false));
@@ -162,4 +162,12 @@ function addHeaders(context: Context, decision: Decision): void {
     context.res = new Response(context.res.body, context.res);
     add();
   }
+}
+
+/** On Workers, a pipe also ends without an error when its reader has cancelled it. */
+function takesMore(writable: WritableStream): boolean {
+  const writer = writable.getWriter();
+  const room = writer.desiredSize ?? 0;
+  writer.releaseLock();
+  return room > 0;
 }
