@@ -1,0 +1,82 @@
+"""Bills a call to LiteLLM under the attributes of the models that have answered it."""
+
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+
+from .aio import AsyncClient
+from .metering import AsyncMeteredCall
+from .protocol import Attributes, Costs, QuorateError
+from .tally import COST_MAX
+
+NOTHING: Costs = {"tokens": 0, "usd_micros": 0}
+#: Attributes, as a key.
+Account = frozenset[tuple[str, Any]]
+Items = list[tuple[Attributes, Costs]]
+
+
+class Bill:
+    """The estimate is charged to one account. What belongs to another, as after a fallback, is reported there."""
+
+    def __init__(self, client: AsyncClient, domain: str) -> None:
+        self._client, self._domain = client, domain
+        self.metered: AsyncMeteredCall | None = None
+        self._account: Account | None = None
+        self._reported: dict[Account, Costs] = {}
+        self._is_settled = False
+
+    async def begin(self, attributes: Attributes, estimate: Costs) -> AsyncMeteredCall:
+        call = await self._client.begin(self._domain, attributes, costs=estimate)
+        if call.decision.allowed:
+            # It stays if the proxy shuts down first.
+            call.set(estimate)
+            self.metered, self._account = call, frozenset(attributes.items())
+        return call
+
+    async def report(self, items: Items) -> None:
+        """Bills what a call has used so far, and leaves it open."""
+        for account, costs in self._totals(items).items():
+            await self._report(account, costs, cost=0)
+
+    async def settle(self, items: Items) -> None:
+        """Ends the call. Repeated with all its items, it bills the difference."""
+        totals = self._totals(items)
+        owes_request = not self._is_settled and bool(totals) and self._account not in totals
+        self._is_settled, is_moved, own = True, False, Counter(NOTHING)
+        # Reports come first, so that a budget never seems to have room in between.
+        for account, costs in totals.items():
+            is_own = account == self._account and account not in self._reported
+            if not is_own and await self._report(account, costs, cost=int(owes_request and not is_moved)):
+                is_moved = owes_request
+            elif account not in self._reported:
+                # A metered call keeps trying while Quorate is away, so it also takes what could not be reported.
+                own.update(costs)
+        if is_moved and not any(own.values()):
+            await self.withdraw()
+        elif self.metered:
+            self.metered.set({name: min(cost, COST_MAX) for name, cost in own.items()})
+            await self.metered.end()
+
+    async def withdraw(self) -> None:
+        """Refunds the estimate and the request."""
+        metered, self.metered, self._account = self.metered, None, None
+        if metered:
+            await metered.refund()
+
+    def _totals(self, items: Items) -> dict[Account, Counter[str]]:
+        totals = {account: Counter(NOTHING) for account in self._reported}
+        for attributes, costs in items:
+            totals.setdefault(frozenset(attributes.items()), Counter()).update(costs)
+        return totals
+
+    async def _report(self, account: Account, total: Costs, *, cost: int) -> bool:
+        earlier = self._reported.get(account, NOTHING)
+        costs = {name: total[name] - earlier[name] for name in NOTHING}
+        if not cost and not any(costs.values()):
+            return True
+        # The client logs a failure.
+        with suppress(QuorateError):
+            if await self._client.report(self._domain, dict(account), cost=cost, costs=costs):
+                self._reported[account] = dict(total)
+                return True
+        return False

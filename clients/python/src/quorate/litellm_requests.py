@@ -1,0 +1,63 @@
+"""What a request to LiteLLM asks for."""
+
+import re
+
+from .estimate import MANAGES, PASSES_THROUGH, model_count
+from .litellm_models import Model, by_name, candidates
+from .protocol import Json
+
+#: LiteLLM keeps its metadata under either name, by endpoint.
+METADATA = ("litellm_metadata", "metadata")
+#: Providers charge nothing there.
+FREE_ROUTE = re.compile(r"[\w/.:@-]*(/count[_-]tokens|:countTokens|/input_tokens|/moderations)")
+#: They charge there, but the model is in a form or a WebSocket's address, which LiteLLM does not pass to a hook.
+MEDIA_ROUTE = re.compile(r"/(realtime|live|listen|transcript|transcribe|audio/\w+|images/\w+)$")
+#: Where Gemini, Vertex, Bedrock and Azure name the model.
+MODEL_IN_ROUTE = re.compile(r"/(?:models?|deployments)/([^/]+)(?::[a-zA-Z]+$|/)")
+#: Work that goes on at the provider, by LiteLLM's call type or by the end of a provider's own route.
+JOBS = {
+    "batches": r"create_batch$|/batches$|:batchGenerateContent$|/batchPredictionJobs$|/model-invocation-job$",
+    "fine-tuning jobs": r"create_fine_tuning_job$|/fine_tuning/jobs$|/tuningJobs$",
+    "runs": r"create_run$|/runs$",
+    "direct realtime sessions": r"realtime_(client_secret|calls|transcription_session)$|/realtime/\w+$",
+}
+
+
+def places(request: Json) -> list[Json]:
+    """LiteLLM's own records of a call. Other `metadata` is the caller's, and goes to the provider."""
+    found = [one for name in METADATA if isinstance(one := request.get(name), dict) and "user_api_key" in one]
+    details = getattr(request.get("litellm_logging_obj"), "model_call_details", None)
+    return found if details is None else [details, *found]
+
+
+def unhooked_type(request: Json, route: str) -> str | None:
+    """The type of a call to LiteLLM's router, if it may come from a route that calls no `async_pre_call_hook`."""
+    if route.endswith("/rag/query"):
+        return "acompletion" if "messages" in request else None
+    return "allm_passthrough_route" if "endpoint" in request and "method" in request else None
+
+
+def is_free(call_type: str, route: str) -> bool:
+    return bool(MANAGES.search(call_type) or PASSES_THROUGH.search(call_type) and FREE_ROUTE.fullmatch(route))
+
+
+def job_of(request: Json, call_type: str, route: str) -> str | None:
+    """LiteLLM does not tell the method on a provider's own route, but a request that only reads has no body."""
+    has_body = any(not name.startswith(("litellm_", "_")) and name != "is_streaming_request" for name in request)
+    subject = route if has_body and PASSES_THROUGH.search(call_type) else call_type
+    return next((kind for kind, pattern in JOBS.items() if re.search(pattern, subject)), None)
+
+
+def with_model(request: Json, call_type: str, route: str) -> Json:
+    """A provider's own route may name the model in its path, and then heeds no other."""
+    found = call_type == "pass_through_endpoint" and MODEL_IN_ROUTE.search(route)
+    return request | {"model": found[1]} if found else request
+
+
+def models_of(request: Json, call_type: str, route: str, team: str | None) -> list[Model]:
+    """Those that could answer, beginning with the one that is asked first."""
+    if not isinstance(model := request.get("model"), str) or not model:
+        return [Model(route, route)] if PASSES_THROUGH.search(call_type) and MEDIA_ROUTE.search(route) else []
+    names = [name.strip() for name in model.split(",")] if model_count(request, call_type) > 1 else [model]
+    routed = [] if call_type == "pass_through_endpoint" else candidates(request, names, team)
+    return routed or [by_name(model, route)]
