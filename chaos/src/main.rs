@@ -19,6 +19,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    Ready(cluster::ReadyArgs),
     Rehearse(RehearseArgs),
     Sim(Box<SimArgs>),
     Bugs(BugsArgs),
@@ -64,6 +65,7 @@ fn main() -> ExitCode {
             .init();
     }
     let done = match command {
+        Command::Ready(args) => args.run(),
         Command::Rehearse(args) => args.run(),
         Command::Sim(args) => command::sim(&args),
         Command::Bugs(args) => command::bugs(&args),

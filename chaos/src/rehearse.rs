@@ -1,12 +1,14 @@
 //! The flags and files of `quorate-chaos rehearse`.
 
+use crate::cluster::read_customers;
 use anyhow::{Context as _, bail, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::value_parser;
-use quorate::cli::customers::offline;
 use quorate::cli::out;
+use quorate_checks::application::Offer;
+use quorate_checks::audit::Audit;
 use quorate_config::error::{did_you_mean, excerpt};
-use quorate_config::{REGIONS_MAX, policies, print};
+use quorate_config::{REGIONS_MAX, policies};
 use quorate_quota::amount::{Micros, QUOTA_MAX};
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_sim::rehearsal::customers::Customers;
@@ -14,6 +16,7 @@ use quorate_sim::rehearsal::fault::Fault;
 use quorate_sim::rehearsal::findings::{Findings, Plan};
 use quorate_sim::rehearsal::generated::size;
 use quorate_sim::rehearsal::text;
+use quorate_sim::rehearsal::together::{Business, FileCosts};
 use quorate_sim::rehearsal::traffic::{Conditions, REQUESTS_MAX, Traffic};
 use quorate_sim::rehearsal::variants::{self, AS_WRITTEN, NAMES, Variant};
 use quorate_sim::replay::command::parse_fraction;
@@ -30,6 +33,8 @@ const FAULT_MAX: Duration = Duration::from_secs(6 * 3_600);
 const REQUESTS_DEFAULT: (usize, usize) = (12_000, 1_500);
 /// A longer fault has more requests at least, so that the sample keeps its tenants.
 const USUAL_LENGTH: Duration = Duration::from_secs(300);
+/// The variants in which all policies are rehearsed together, unless others are named.
+const TOGETHER: [&str; 4] = [AS_WRITTEN, "strict", "strict+keep", "approximate+local+count"];
 
 /// Shows what faults would cost your policies, and what other modes and settings would cost
 #[derive(Debug, clap::Args)]
@@ -99,8 +104,10 @@ impl RehearseArgs {
         let (chosen, skipped) = self.chosen(&file)?;
         let regions = self.region_names(&chosen)?;
         let plan = self.plan(regions.len())?;
-        let variants =
-            chosen.iter().map(|policy| self.variants(policy, plan.regions)).collect::<Result<Vec<_>, _>>()?;
+        let variants = chosen
+            .iter()
+            .map(|policy| self.variants(policy, &file, plan.regions))
+            .collect::<Result<Vec<_>, _>>()?;
         if self.yaml {
             self.say(&Vec::from_iter(variants.iter().flatten().map(yaml)).join("---\n"));
             return Ok(ExitCode::SUCCESS);
@@ -116,12 +123,41 @@ impl RehearseArgs {
             self.say(&text::policy(&plan, &findings));
             all.push(findings);
         }
+        let together = self.together(&plan, (&file, regions), &conditions)?;
         self.say(&text::legend(&all, &skipped));
         if self.json {
-            let json = serde_json::json!({ "conditions": plan, "policies": all, "skipped": skipped });
+            let json = serde_json::json!({ "conditions": plan, "policies": all, "together": together, "skipped": skipped });
             out::write(format_args!("{json:#}\n"));
         }
-        exit_code(&all)
+        let is_broken = together.iter().flat_map(|file| file.faults.values()).any(Audit::is_broken);
+        if is_broken { Ok(ExitCode::FAILURE) } else { exit_code(&all) }
+    }
+
+    /// Empty if that would show no more than each policy does alone.
+    fn together(
+        &self,
+        plan: &Plan,
+        (file, mut regions): (&[Policy], Vec<RegionName>),
+        conditions: &Conditions,
+    ) -> anyhow::Result<Vec<FileCosts>> {
+        let offer = match Offer::new(file, &self.policy) {
+            Ok(offer) if offer.sells() => offer,
+            Ok(_) => return Ok(Vec::new()),
+            Err(why) => {
+                self.say(&format!("\nThe policies are not rehearsed together: {why}\n"));
+                return Ok(Vec::new());
+            }
+        };
+        regions.sort_by_key(|name| self.hit.as_deref() != Some(&**name));
+        let terms = conditions.customers.by_name.values().cloned().collect();
+        let mut names = Vec::from_iter([AS_WRITTEN].into_iter().chain(NAMES));
+        names.retain(|name| match self.variant.is_empty() {
+            true => TOGETHER.contains(name),
+            false => self.variant.iter().any(|named| named == name),
+        });
+        let costs = plan.rehearse_together(&Business { offer, regions, terms }, &names)?;
+        self.say(&text::together(plan, &costs));
+        Ok(costs)
     }
 
     fn say(&self, text: &str) {
@@ -192,8 +228,8 @@ impl RehearseArgs {
         })
     }
 
-    fn variants(&self, policy: &Policy, regions: usize) -> anyhow::Result<Vec<Variant>> {
-        let mut all = variants::of(policy, regions);
+    fn variants(&self, policy: &Policy, file: &[Policy], regions: usize) -> anyhow::Result<Vec<Variant>> {
+        let mut all = variants::of(policy, file, regions);
         let possible = Vec::from_iter(all.iter().map(|variant| variant.name)).join(", ");
         let is_named = |name: &str| self.variant.is_empty() || self.variant.iter().any(|named| named == name);
         all.retain(|variant| !self.variant.is_empty() || variant.is_usual(policy));
@@ -207,19 +243,8 @@ impl RehearseArgs {
     }
 
     fn conditions(&self, file: &[Policy], policies: usize) -> anyhow::Result<Conditions> {
-        let mut by_name = BTreeMap::new();
-        if let Some(path) = &self.customers {
-            ensure!(
-                file.iter().any(|policy| policy.plans.is_some()),
-                "--customers: no policy has a `customer_key`; add one, or leave the flag out"
-            );
-            by_name = offline::read(path, file)?;
-            ensure!(
-                !by_name.is_empty(),
-                "{}: it has no customers; add some, or leave the flag out",
-                path.display()
-            );
-        }
+        let by_name = self.customers.as_deref().map(|path| read_customers(path, file)).transpose()?;
+        let by_name = by_name.unwrap_or_default();
         let (shared, least) = REQUESTS_DEFAULT;
         let least = least * (self.length.div_duration_f64(USUAL_LENGTH) as usize).max(1);
         Ok(Conditions {
@@ -255,7 +280,7 @@ fn exit_code(all: &[Findings]) -> anyhow::Result<ExitCode> {
 }
 
 fn yaml(variant: &Variant) -> String {
-    format!("# {}\n{}", variant.name, print::policies(std::slice::from_ref(&variant.policy)))
+    format!("# {}\n{}", variant.name, variant.yaml)
 }
 
 fn parse_length(text: &str) -> Result<Duration, String> {

@@ -1,7 +1,9 @@
 //! Short runs with real processes: correct daemons pass, and a planted bug is caught.
 
+use std::io::Write as _;
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Child, Command, Output, Stdio};
 
 const CHAOS: &str = env!("CARGO_BIN_EXE_quorate-chaos");
 
@@ -171,4 +173,134 @@ fn a_run_that_admits_nothing_has_no_verdict() {
     let yaml = CUSTOMERS.replace("rate: 10 }", "rate: 10, cost: 1000 }").replace("6s", "1s");
     let (output, text) = run_scenario(&yaml, temporary().path(), &[]);
     assert!(output.status.code() == Some(2) && text.contains("this run proves nothing"), "{text}");
+}
+
+const SOLD: &str = "policies:
+  - { name: month, domain: d, match: [ { key: k } ], customer_key: k, limit: { quota: 1000, per: month }, plans: { pro: { quota: 1500 } }, then: credit, usage: { keep: 40d }, mode: strict }
+  - { name: credit, domain: d, match: [ { key: k } ], customer_key: k, limit: { quota: 0, per: never }, usage: { keep: 40d }, mode: strict }
+  - { name: rate, domain: d, match: [ { key: k } ], limit: { rate: 9000/s }, mode: strict }
+";
+
+fn with_files() -> tempfile::TempDir {
+    let folder = temporary();
+    std::fs::write(folder.path().join("sold.yaml"), SOLD).expect("a file");
+    std::fs::write(folder.path().join("customers.csv"), "name,plan,credit\nacme,pro,700\n").expect("a file");
+    folder
+}
+
+#[test]
+fn plain_checks_use_up_a_quota_and_its_credit_without_an_alarm() {
+    let yaml = "
+title: Used up
+length: 8s
+topology: { regions: [a, b, c], rtt: 10ms }
+policies: sold.yaml
+customers: customers.csv
+load:
+  - { policy: month, bucket: { k: acme }, rate: { a: 20 }, cost: 25 }
+  - { policy: rate, bucket: { k: free }, rate: { a: 20 }, cost: 25 }
+expect:
+  must: [strict-bound, conservation, usage-exact]
+  recovery: 1s
+";
+    let (output, text) = run_scenario(yaml, with_files().path(), &[]);
+    assert_eq!(output.status.code(), Some(0), "{text}");
+    assert!(text.contains(" of 88 requests within the limit denied"), "the credit counts: {text}");
+    assert!(text.contains("`month` has denied "), "{text}");
+}
+
+#[test]
+fn an_application_calls_a_user_s_files_in_any_scenario_and_a_bug_is_caught() {
+    let folder = with_files();
+    let file = |name: &str| folder.path().join(name).display().to_string();
+    let own = ["--policies", &file("sold.yaml"), "--customers", &file("customers.csv")];
+    let (output, text) = run_scenario(BILLED, folder.path(), &own);
+    assert!(output.status.success() && text.contains("held   books-balance"), "{text}");
+    let (output, text) =
+        run_scenario(BILLED, folder.path(), &[&own[..], &["--plant", "top-up-repeated"]].concat());
+    assert!(output.status.code() == Some(1) && text.contains("BROKEN books-balance"), "{text}");
+}
+
+/// One region without Redis.
+struct Daemon {
+    process: Child,
+    /// For `--attach`.
+    urls: String,
+    admin: String,
+}
+
+impl Daemon {
+    #[expect(clippy::disallowed_methods, reason = "this test has no runtime")]
+    fn start(folder: &Path) -> Self {
+        let listeners = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+        let [http, grpc, peer, admin] = listeners.map(|listener| listener.local_addr().expect("an address"));
+        let region = format!(
+            "region: a\nlisten: {{ http: {http}, grpc: {grpc}, peer: {peer}, admin: {admin} }}\n\
+             store: {{ embedded: {{}} }}\ndata_dir: data\npolicies: sold.yaml\n\
+             cluster: {{ name: test, regions: {{ a: 'http://{peer}' }} }}\n"
+        );
+        std::fs::write(folder.join("region.yaml"), region).expect("a file");
+        let mut command = Command::new(CHAOS);
+        let process = command.args(["serve", "--config", "region.yaml"]).current_dir(folder).spawn();
+        let urls = format!("http://{http},http://{admin}");
+        let daemon = Self { process: process.expect("it starts"), urls, admin: format!("http://{admin}") };
+        let is_ready = |_| {
+            std::thread::sleep(std::time::Duration::from_millis(100));
+            TcpStream::connect(admin).is_ok()
+                && daemon.curl("PUT", "customers/acme", r#"{"plan": "pro"}"#).is_some()
+        };
+        assert!((0..600).any(is_ready), "the daemon does not get ready");
+        daemon
+    }
+
+    fn curl(&self, method: &str, path: &str, body: &str) -> Option<String> {
+        let url = format!("{}/v1/{path}", self.admin);
+        let args = ["-sf", "-X", method, "-H", "content-type: application/json", "-d", body, &url];
+        let output = Command::new("curl").args(args).output().expect("curl starts");
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
+    /// What an attached run prints, which must pass.
+    fn attach(&self, folder: &Path, args: &str, typed: &str) -> String {
+        let mut command = Command::new(CHAOS);
+        command.args(["cluster", "--attach", &self.urls]).args(args.split(' ')).current_dir(folder);
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("it starts");
+        child.stdin.take().expect("a pipe").write_all(typed.as_bytes()).expect("it reads");
+        let output = child.wait_with_output().expect("it ends");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success(), "{text}");
+        text
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn an_attached_run_reads_a_customer_s_limits_and_removes_its_own_customers() {
+    let folder = with_files();
+    let daemon = Daemon::start(folder.path());
+    daemon.curl("POST", "buckets/credit/add?k=acme", r#"{"amount": 500, "id": "paid"}"#).expect("a top-up");
+    let text = daemon.attach(folder.path(), "--bucket month:k=acme --cost 100 --rate 10 --duration 5s", "");
+    assert!(
+        text.contains(" of 20 requests within the limit denied"),
+        "a plan of 1,500, and 500 of credit: {text}"
+    );
+
+    let text = daemon.attach(folder.path(), "--application --duration 4s", "pull the plug\nhealed\n");
+    assert!(
+        text.contains("the fault has ended: pull the plug") && text.contains("held   bills-right"),
+        "{text}"
+    );
+    let customers = daemon.curl("GET", "customers", "").expect("a list");
+    assert!(customers.contains("acme") && !customers.contains("chaos-"), "{customers}");
 }

@@ -139,6 +139,20 @@ fn variants_are_those_that_the_daemon_accepts() {
 }
 
 #[test]
+fn a_quota_with_credit_has_variants_and_its_customers_reach_the_end_of_the_plan() {
+    let credit = "{ name: c, domain: d, match: [{ key: k }], customer_key: k, cost: tokens, limit: { quota: 0, per: never }, mode: strict";
+    let keys = format!("{PLANS}, then: c }}, {credit}");
+    let yaml = printed(rehearse(&keys, &[], "--yaml --policy p --variant approximate+local"));
+    assert!(yaml.contains("on_partition: local") && yaml.contains("name: c"), "{yaml}");
+    let flags = "--json --for 40s --fault partition --variant as-written --requests 1";
+    let json: Value = serde_json::from_str(&printed(rehearse(&keys, &[], flags))).expect("JSON");
+    let findings = json["together"][0]["faults"]["partition"]["findings"].as_array().expect("findings");
+    let by_credit =
+        findings.iter().filter(|found| found["policy"] == "c" && found["harm"]["denied"] == "no_lease");
+    assert!(by_credit.filter_map(|found| found["count"].as_u64()).sum::<u64>() > 20, "{findings:#?}");
+}
+
+#[test]
 fn the_table_repeats_and_marks_the_policy_as_written() {
     let table =
         || printed(rehearse(RATE, &[("trace", &steady(8))], "--for 1s --fault none --variant strict,split"));

@@ -1,7 +1,9 @@
-//! Runs every built-in scenario with real processes, and short soaks.
+//! Runs every built-in scenario with real processes, short soaks, and trials of `ready`.
 
 use quorate_chaos::cluster::scenario::BUILT_IN;
+use quorate_checks::audit::Known;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -70,6 +72,53 @@ fn a_soak_that_is_interrupted_reports_its_rounds() {
     assert!(report.contains("<th>redis-frozen<td>1"));
 }
 
+/// The policies of *Sell plans*.
+fn guide() -> &'static str {
+    let (_, rest) = include_str!("../../docs/plans.md").split_once("```yaml").expect("a block");
+    rest.split_once("```").expect("its end").0
+}
+
+#[test]
+fn a_soak_of_one_region_takes_a_file_of_policies_through_a_failover() {
+    let folder = tempfile::tempdir().expect("a folder");
+    std::fs::write(folder.path().join("plans.yaml"), guide()).expect("a file");
+    let args = ["--regions", "solo", "--policies", "plans.yaml", "--fault", "switchover", "--duration", "1s"];
+    let output = soak(folder.path(), &args).output().expect("quorate-chaos starts");
+    let out = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && out.contains("switchover, customers: "), "{output:?}");
+    assert!(out.contains("held   within-plan        in 1 round"), "{out}");
+}
+
+fn assert_ready_finds_every_known_fault(policies: &str) {
+    let folder = tempfile::tempdir().expect("a folder");
+    std::fs::write(folder.path().join("p.yaml"), policies).expect("a file");
+    let faults = "redis-lost,cluster-failover,master-away,region-cut-off";
+    let args = ["ready", "p.yaml", "--quorate", CHAOS, "--json", "--jobs", "2", "--fault", faults];
+    let output = Command::new(CHAOS).args(args).current_dir(&folder).output().expect("quorate-chaos starts");
+    let out = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(0), "{out}\n{}", String::from_utf8_lossy(&output.stderr));
+    let json: Value = serde_json::from_str(&out).expect("JSON");
+    let trials = json["trials"].as_array().expect("trials");
+    let findings =
+        Vec::from_iter(trials.iter().filter_map(|trial| trial["audit"]["findings"].as_array()).flatten());
+    for known in Known::ALL {
+        let is_found = findings.iter().any(|finding| finding["blame"] == json!({ "known": known }));
+        assert!(is_found, "if {known:?} is fixed, take it off the list: {out}");
+    }
+    let page = std::fs::read_to_string(folder.path().join("quorate-chaos-ready.html")).expect("a report");
+    assert!(page.contains("Only if you accept") && page.contains("<code>on_fault: serve</code>"), "{page}");
+}
+
+#[test]
+fn ready_finds_every_known_fault_with_the_guide_s_policies() {
+    assert_ready_finds_every_known_fault(guide());
+}
+
+#[test]
+fn ready_finds_every_known_fault_with_the_example_s_policies() {
+    assert_ready_finds_every_known_fault(include_str!("../../clients/python/example/policies.yaml"));
+}
+
 /// One test for each scenario, so that they run beside each other.
 macro_rules! scenarios {
     ($($name:ident,)*) => {
@@ -102,7 +151,9 @@ scenarios! {
     modes_in_partition,
     one_way_partition,
     planned_failover,
+    plans_in_partition,
     policy_lowered_in_partition,
+    redis_maintenance,
     redis_rollback,
     region_joins_and_leaves,
     removal_abandoned,

@@ -9,6 +9,7 @@ mod approximate_bound;
 mod bound;
 mod charges;
 mod conservation;
+mod customers;
 pub mod figures;
 mod floor;
 pub mod lawful;
@@ -33,6 +34,7 @@ pub(crate) use bound::{above_plain_bound, admitted, global_bound};
 pub use answered::Answered;
 pub use approximate_bound::ApproximateBound;
 pub use conservation::Conservation;
+pub use customers::ToCustomers;
 pub use newcomers_served::NewcomersServed;
 pub use no_false_denial::NoFalseDenial;
 pub use partition_served::PartitionServed;
@@ -47,11 +49,12 @@ pub use true_reasons::TrueReasons;
 pub use usage_exact::UsageExact;
 pub use verdict::{BREACHES_MAX, Breach, Invariant, Verdict};
 
+use crate::audit::Topic;
 use crate::oracle::{History, Outcome};
 use serde::{Deserialize, Serialize};
 
 /// All invariants, in display order.
-pub const ALL: [&dyn Invariant; 14] = [
+pub const ALL: [&dyn Invariant; 19] = [
     &StrictBound,
     &ApproximateBound,
     &SplitBound,
@@ -66,7 +69,14 @@ pub const ALL: [&dyn Invariant; 14] = [
     &NewcomersServed,
     &TrueReasons,
     &UsageExact,
+    &ToCustomers(Topic::Requests),
+    &ToCustomers(Topic::Credit),
+    &ToCustomers(Topic::Balances),
+    &ToCustomers(Topic::Rows),
+    &ToCustomers(Topic::Plans),
 ];
+/// The last so many of them judge an application's ledger.
+const TO_CUSTOMERS: usize = 5;
 
 /// An invariant's name and promise, with its verdict.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -81,6 +91,11 @@ impl Judgement {
     #[must_use]
     pub fn is_timing_sensitive(&self) -> bool {
         TIMING_SENSITIVE.contains(&&*self.name)
+    }
+
+    #[must_use]
+    pub fn is_to_customers(&self) -> bool {
+        ALL[ALL.len() - TO_CUSTOMERS..].iter().any(|invariant| invariant.name() == self.name)
     }
 }
 
@@ -117,14 +132,16 @@ pub enum Overall {
 pub const PROVES_NOTHING: &str = "no request was admitted, so this run proves nothing";
 
 /// An overloaded machine breaks these even if the cluster is correct. It never excuses a broken bound.
-const TIMING_SENSITIVE: [&str; 5] =
-    ["partition-served", "newcomers-served", "answered", "recovery", "no-false-denial"];
+const TIMING_SENSITIVE: [&str; 6] =
+    ["customers-served", "partition-served", "newcomers-served", "answered", "recovery", "no-false-denial"];
 
 #[must_use]
 pub fn overall(history: &History, judged: &[Judgement]) -> Overall {
     let mut broken = judged.iter().filter(|j| j.verdict.is_broken()).peekable();
     if broken.peek().is_none() {
-        let has_admitted = history.requests.iter().any(|request| request.outcome == Outcome::Allowed);
+        let calls = history.ledger.iter().flat_map(|ledger| ledger.calls()).map(|call| call.outcome);
+        let mut outcomes = history.requests.iter().map(|request| request.outcome).chain(calls);
+        let has_admitted = outcomes.any(|outcome| outcome == Outcome::Allowed);
         return if has_admitted || history.omits_requests { Overall::Kept } else { Overall::NothingAdmitted };
     }
     let excused = history.wakes.too_busy() && broken.all(Judgement::is_timing_sensitive);

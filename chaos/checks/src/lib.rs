@@ -10,12 +10,18 @@
 //! | [`reference`](mod@reference) | the one ideal limiter |
 //! | [`play`] | plays random histories of tenants on either kind of cluster |
 //! | [`judge`] | holds every answer of a history against that limiter |
+//! | [`application`] | calls either kind of cluster as a seller of plans does |
+//! | [`ledger`] | defines that application's own record |
+//! | [`audit`] | judges a ledger as its customers would |
 //! | [`tally`] | sums up the histories of a soak, in bounded memory |
 //! | [`report`] | renders a history and its verdicts as one HTML file |
 //! | [`rng`] | the seeded source of all randomness |
 
+pub mod application;
+pub mod audit;
 pub mod invariants;
 pub mod judge;
+pub mod ledger;
 pub mod oracle;
 pub mod play;
 pub mod reference;

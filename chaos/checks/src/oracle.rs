@@ -11,6 +11,7 @@ mod accounts;
 
 pub use accounts::{Account, EarlierCharge, Objection, Usage};
 
+use crate::ledger::Ledger;
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::lease_times::{LEASE_MAX, LEASE_MIN};
 use quorate_quota::policy::{self, Division, OnPartition, OnStoreFailure};
@@ -77,12 +78,26 @@ pub struct History {
     /// A region, and a span in which its log says that a lease request was late.
     #[serde(default)]
     pub late_leases: Vec<(usize, (Micros, Micros))>,
+    /// An application's record, if one has called.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ledger: Option<Ledger>,
 }
 
 impl History {
     /// The requests that charge a bucket, with their indices.
     pub fn requests_of(&self, account: &Account) -> impl Iterator<Item = (usize, &Request)> {
         self.requests.iter().enumerate().filter(|(_, request)| account.limits.contains(&request.limit))
+    }
+
+    /// The requests of a limit, without those that only other policies have denied.
+    pub fn demand(&self, limit: usize) -> impl Iterator<Item = &Request> + Clone {
+        let own = self.limits.get(limit).map(WatchedLimit::policy);
+        let is_demand = move |(number, request): &(usize, &Request)| {
+            let mut denying = self.objections_to(*number).iter().filter(|said| !said.allowed).peekable();
+            request.limit == limit
+                && (denying.peek().is_none() || denying.any(|said| Some(&*said.policy) == own))
+        };
+        self.requests.iter().enumerate().filter(is_demand).map(|(_, request)| request)
     }
 
     /// Those of the run, after the earlier ones.
@@ -274,6 +289,12 @@ pub struct LimitVersion {
     pub renewal: Option<Renewal>,
     #[serde(default)]
     pub on_store_failure: OnStoreFailure,
+    /// The credit that pays once this quota is used up, and how much more its bound allows.
+    #[serde(default)]
+    pub credit: (Tokens, Tokens),
+    /// What a quota had spent before the run.
+    #[serde(default)]
+    pub spent: Tokens,
 }
 
 /// When a quota comes back.
@@ -332,6 +353,8 @@ impl LimitVersion {
             on_partition: (self.is_local() || next.is_local()).then_some(OnPartition::Local),
             renewal: self.renewal.or(next.renewal),
             on_store_failure: if self.on_store_failure.allows() { self } else { next }.on_store_failure,
+            credit: (self.credit.0.max(next.credit.0), self.credit.1.max(next.credit.1)),
+            spent: self.spent,
         }
     }
 
@@ -344,7 +367,7 @@ impl LimitVersion {
     /// The most tokens that all regions together may hold.
     #[must_use]
     pub fn cap(&self) -> Tokens {
-        self.burst + self.overshoot
+        self.burst + self.overshoot + self.credit.0 + self.credit.1
     }
 
     /// The rate and burst that this region may always spend.
@@ -425,7 +448,7 @@ pub enum Outcome {
 }
 
 /// An injected fault and its duration.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct FaultSpan {
     pub from: Micros,
     /// `None` if the fault never ended; equal to `from` if it was instantaneous.
@@ -444,6 +467,9 @@ pub struct FaultSpan {
     /// Whether the stores keep their data, although the fault disables their regions.
     #[serde(default)]
     pub keeps_data: bool,
+    /// Whether it is Redis' routine, in which Redis loses nothing that it has been given time to copy.
+    #[serde(default)]
+    pub is_maintenance: bool,
 }
 
 impl FaultSpan {

@@ -1,11 +1,13 @@
 //! Presents a history and its verdicts as one self-contained HTML file, or as a few lines for a terminal.
 
 mod chart;
+pub mod customers;
 mod data;
 mod escape;
 mod lanes;
 mod limit_charts;
 mod page;
+pub mod ready;
 mod series;
 pub mod soak;
 mod text;

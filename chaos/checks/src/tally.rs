@@ -6,6 +6,7 @@ mod series;
 pub use cost::{Cost, ShortRows};
 pub use series::{Series, Trend};
 
+use crate::audit::Audit;
 use crate::invariants::figures::count;
 use crate::invariants::{self, BREACHES_MAX, Breach, Judgement, Overall, Verdict};
 use crate::oracle::{History, RunInfo};
@@ -54,6 +55,8 @@ pub struct Tally {
     pub requests: usize,
     /// By the kind of fault.
     pub costs: BTreeMap<String, Cost>,
+    /// The same for the application's customers, if one has called.
+    pub audits: BTreeMap<String, Audit>,
     /// By resource and process, the highest values.
     pub resources: BTreeMap<(Resource, String), Series>,
     /// By policy, the requests within the limit that were denied, at the start of their round's fault.
@@ -80,6 +83,8 @@ struct Promise {
     excused: usize,
     /// The worst of each of the first rounds that broke it.
     breaches: Vec<Breach>,
+    /// The same for known faults.
+    known: Vec<Breach>,
     /// Why it last did not apply.
     why_not: String,
 }
@@ -103,6 +108,10 @@ impl Tally {
         self.requests += history.requests.len();
         self.outline.end = self.outline.end.max(start + history.end);
         *self.costs.entry(kind.to_owned()).or_default() += cost;
+        if let Some(ledger) = &history.ledger {
+            self.requests += ledger.calls().count();
+            self.audits.entry(kind.to_owned()).or_default().absorb(&Audit::of(ledger));
+        }
 
         let first_fault = history.faults.iter().map(|fault| start + fault.from).min();
         for (policy, counts) in &cost.lawful {
@@ -157,12 +166,13 @@ impl Promise {
             Verdict::Held { .. } => self.held += 1,
             Verdict::NotApplicable { why } => self.why_not.clone_from(why),
             Verdict::Broken { .. } if was_too_busy && judged.is_timing_sensitive() => self.excused += 1,
-            Verdict::Broken { breaches } => {
-                self.broken += 1;
+            Verdict::Broken { breaches } | Verdict::Known { breaches } => {
+                self.broken += usize::from(judged.verdict.is_broken());
                 let (from, to) = breaches.first().map(|worst| worst.span).unwrap_or_default();
                 let detail = format!("{round}: {}", judged.verdict.detail());
-                self.breaches.push(Breach { detail, span: (start + from, start + to), ..Breach::default() });
-                self.breaches.truncate(BREACHES_MAX);
+                let kept = if judged.verdict.is_broken() { &mut self.breaches } else { &mut self.known };
+                kept.push(Breach { detail, span: (start + from, start + to), ..Breach::default() });
+                kept.truncate(BREACHES_MAX);
             }
         }
     }
@@ -171,6 +181,7 @@ impl Promise {
         let busy = format!("the machine was too busy to judge {}", count(self.excused, "round"));
         let verdict = match (self.broken, self.held, self.excused) {
             (1.., ..) => Verdict::Broken { breaches: self.breaches.clone() },
+            _ if !self.known.is_empty() => Verdict::Known { breaches: self.known.clone() },
             (_, 1.., 0) => Verdict::Held { detail: format!("in {}", count(self.held, "round")) },
             (_, 1.., _) => Verdict::Held { detail: format!("in {}; {busy}", count(self.held, "round")) },
             (_, _, 0) => Verdict::NotApplicable { why: self.why_not.clone() },

@@ -61,11 +61,12 @@ pub struct Options {
 }
 
 impl Options {
-    /// The bugs that seeds must catch. Scripts in `tests/callers/short_windows.rs` catch the others.
+    /// The bugs that seeds must catch. Scripts in `tests/callers/short_windows.rs` catch some others, and an
+    /// application in `tests/application.rs` the rest.
     #[must_use]
     pub fn seeded_bugs() -> Vec<Bug> {
         let scripted = Bug::StandingAboveLimit..=Bug::KeptStandingFreedMidWindow;
-        Bug::ALL.iter().copied().filter(|bug| !scripted.contains(bug)).collect()
+        Bug::ALL.iter().copied().filter(|bug| !scripted.contains(bug) && *bug < Bug::CreditNotAsked).collect()
     }
 
     /// The options under which `bug` is caught.

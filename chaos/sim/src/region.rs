@@ -386,7 +386,8 @@ impl Region {
         self.daemon().into_iter().chain(self.replicas.iter().filter_map(Replica::daemon)).collect()
     }
 
-    fn next_daemon(&self) -> Option<Daemon> {
+    /// Each running daemon in turn.
+    pub fn next_daemon(&self) -> Option<Daemon> {
         let mut daemons = self.daemons();
         // Runs of five keep a caller with several targets from sending each to a daemon of its own.
         let turn = (self.requests.fetch_add(1, Ordering::Relaxed) / 5).checked_rem(daemons.len())?;

@@ -2,7 +2,9 @@
 //!
 //! Each policy gets its `traffic` and its `variants`. A `run` replays that traffic against one variant
 //! through one `fault`, in a cluster of its own. Its `cost` comes from the callers' answers alone.
+//! Then an application calls all policies `together`, through the simulated `api`.
 
+mod api;
 mod cost;
 pub mod customers;
 pub mod fault;
@@ -10,6 +12,7 @@ pub mod findings;
 pub mod generated;
 mod run;
 pub mod text;
+pub mod together;
 pub mod traffic;
 pub mod variants;
 

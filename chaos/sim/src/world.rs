@@ -368,7 +368,7 @@ let on_spent: OnSpent = Arc::new(move |now, taken| {
             regions: regions.iter().copied().filter(|region| *region < self.regions.len()).collect(),
             disables: effect == Effect::Disables,
             isolates: effect == Effect::Isolates,
-            keeps_data: false,
+            ..FaultSpan::default()
         });
     }
 

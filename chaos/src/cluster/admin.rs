@@ -3,7 +3,8 @@
 use crate::workload::{Load, client};
 use anyhow::{Context as _, bail};
 use quorate_server::admin::BATCH_MAX;
-use quorate_server::state::{AppliedPolicies, BucketView, RegionStep, RegionsState, State};
+use quorate_server::state::{AppliedPolicies, BucketView, CustomerState, RegionStep, RegionsState, State};
+use reqwest::{Method, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::time::Duration;
@@ -34,6 +35,12 @@ impl Admin {
     #[must_use]
     pub fn url(&self, region: usize) -> &str {
         self.urls.get(region).map(String::as_str).unwrap_or_default()
+    }
+
+    /// The client of only these regions, in this order.
+    #[must_use]
+    pub fn of(&self, regions: &[usize]) -> Self {
+        Self { urls: regions.iter().map(|region| self.url(*region).to_owned()).collect(), ..self.clone() }
     }
 
     /// Checks `/readyz`. The error says why the region is not ready.
@@ -69,8 +76,7 @@ impl Admin {
 
     /// The policies in force, as YAML.
     pub async fn policies(&self, region: usize) -> anyhow::Result<String> {
-        let answer = self.http.get(format!("{}/v1/policies", self.url(region))).send().await?;
-        Ok(answer.error_for_status()?.text().await?)
+        successful(self.request(region, (Method::GET, &["policies"]), &[])?.send().await?).await
     }
 
     /// Replaces the policies. After a timeout the change may still have been committed.
@@ -101,6 +107,42 @@ impl Admin {
             }
         }
         Ok(())
+    }
+
+    /// `None` for a name that is not registered.
+    pub async fn customer(&self, name: &str) -> anyhow::Result<Option<CustomerState>> {
+        let answer = self.request(0, (Method::GET, &["customers", name]), &[])?.send().await?;
+        if answer.status() == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+        Ok(Some(serde_json::from_str(&successful(answer).await?)?))
+    }
+
+    /// Sends a change to this path below `/v1`.
+    pub async fn change(
+        &self,
+        region: usize,
+        to: (Method, &[&str]),
+        query: &[(String, String)],
+        body: &Value,
+    ) -> anyhow::Result<()> {
+        let request = self.request(region, to, query)?.header("content-type", "application/json");
+        successful(request.body(body.to_string()).send().await?).await.map(drop)
+    }
+
+    fn request(
+        &self,
+        region: usize,
+        (method, path): (Method, &[&str]),
+        query: &[(String, String)],
+    ) -> anyhow::Result<reqwest::RequestBuilder> {
+        let mut url = Url::parse(&format!("{}/v1", self.url(region)))?;
+        url.path_segments_mut().ok().context("the admin URL has no path")?.extend(path);
+        if !query.is_empty() {
+            url.query_pairs_mut().extend_pairs(query);
+        }
+        let request = self.http.request(method, url).timeout(APPLY_TIMEOUT);
+        Ok(self.token.iter().fold(request, reqwest::RequestBuilder::bearer_auth))
     }
 
     /// Takes one step of `promote` or `demote` through `region`.
@@ -137,11 +179,24 @@ impl Admin {
         path: &str,
         query: &[(String, String)],
     ) -> anyhow::Result<T> {
-        let mut url = reqwest::Url::parse(&format!("{}{path}", self.url(region)))?;
+        let mut url = Url::parse(&format!("{}{path}", self.url(region)))?;
         if !query.is_empty() {
             url.query_pairs_mut().extend_pairs(query);
         }
-        let answer = self.http.get(url).send().await?.error_for_status()?;
-        Ok(serde_json::from_str(&answer.text().await?)?)
+        let request = self.token.iter().fold(self.http.get(url), reqwest::RequestBuilder::bearer_auth);
+        Ok(serde_json::from_str(&successful(request.send().await?).await?)?)
+    }
+}
+
+/// The body of an answer, which is the error unless the request has succeeded.
+async fn successful(answer: reqwest::Response) -> anyhow::Result<String> {
+    let (status, path) = (answer.status(), answer.url().path().to_owned());
+    let text = answer.text().await?;
+    match status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            bail!("{path}: {status}; give the admin token in --token-file")
+        }
+        _ if status.is_success() => Ok(text),
+        _ => bail!("{path}: {status}: {text}"),
     }
 }

@@ -2,13 +2,10 @@
 
 mod wire;
 
-use super::addresses::{Endpoint, free_address};
-use super::admin::Admin;
-use super::daemon::{Daemon, Settings};
 use super::folder::Folder;
 use super::options::Options;
 use super::run::register;
-use super::scenario::{PartitionKind, Persistence, RedisSetup, Scenario, Topology};
+use super::scenario::{PartitionKind, RedisSetup, Scenario, Topology};
 use super::testbed::Testbed;
 use anyhow::{Context as _, bail};
 use quorate_checks::judge::history::{Action, Bill, Change, History, Trouble};
@@ -31,7 +28,6 @@ const RTT: Duration = Duration::from_millis(40);
 const ROUND_TRIP: Micros = Micros::millis(150);
 /// A busy machine must not look like an outage.
 const REDIS_TIMEOUT: Duration = Duration::from_secs(1);
-const REPLICA_READY_WITHIN: Duration = Duration::from_secs(30);
 
 /// What each region has beside its member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -47,8 +43,6 @@ pub enum Layout {
 struct Real {
     testbed: Testbed,
     layout: Layout,
-    /// By region, if there are any.
-    replicas: Vec<Daemon>,
     http: wire::Client,
     began: Instant,
     /// As they were last applied.
@@ -61,15 +55,10 @@ pub async fn run(layout: Layout, is_plain: bool, options: &Options) -> anyhow::R
     let policies = Policies::random(&rng);
     let (regions, tenants) =
         if is_plain { (&REGIONS[..1], TENANTS_IN_ONE_REGION) } else { (&REGIONS[..], TENANTS) };
-    let scenario = scenario(regions, tenants, policies.all());
+    let scenario = scenario((regions, layout), tenants, policies.all());
     let options = Options { is_embedded: layout == Layout::Embedded, ..options.clone() };
     let testbed = Testbed::start(&scenario, &options, &folder).await?;
     register(&testbed, &scenario).await?;
-    let mut replicas = Vec::new();
-    for site in testbed.sites.iter().filter(|_| layout == Layout::Replicas) {
-        let settings = site.daemon.lock().await.settings.clone();
-        replicas.push(start_replica(settings).await?);
-    }
     let wall_start = Micros::from_duration(quorate_telemetry::wall_clock().duration_since(UNIX_EPOCH)?);
     let began = Instant::now();
     let history = History {
@@ -84,7 +73,7 @@ pub async fn run(layout: Layout, is_plain: bool, options: &Options) -> anyhow::R
         ..History::default()
     };
     let http = wire::Client::new()?;
-    let cluster = Real { testbed, layout, replicas, http, began, policies: policies.all().into() };
+    let cluster = Real { testbed, layout, http, began, policies: policies.all().into() };
     let troubles = if play::has_faults(options.seed) { layout.troubles() } else { &[] };
     let history = play::play(&cluster, history, (policies, troubles), &rng).await?;
     std::fs::write(folder.path().join("history.json"), serde_json::to_vec(&history)?)?;
@@ -108,47 +97,17 @@ impl Layout {
 }
 
 /// A cluster without load or timeline.
-fn scenario(regions: &[&str], tenants: usize, policies: Vec<Policy>) -> Scenario {
-    let redis = RedisSetup {
-        persistence: Persistence::None,
-        replica: false,
-        timeout: REDIS_TIMEOUT,
-        rtt: Duration::ZERO,
-    };
+fn scenario((regions, layout): (&[&str], Layout), tenants: usize, policies: Vec<Policy>) -> Scenario {
+    let usual = Topology::apart(&Vec::from_iter(regions.iter().copied().map(Into::into)));
     let topology = Topology {
-        regions: regions.iter().copied().map(Into::into).collect(),
-        founders: regions.len(),
         rtt: vec![vec![RTT; regions.len()]; regions.len()],
         jitter: Duration::ZERO,
-        bandwidth: None,
-        redis,
-        witnesses: Vec::new(),
-        sentinel: Vec::new(),
+        redis: RedisSetup { timeout: REDIS_TIMEOUT, ..usual.redis },
+        replicas: (0..regions.len()).filter(|_| layout == Layout::Replicas).collect(),
+        ..usual
     };
     let customers = (0..tenants).map(|tenant| json!({ "name": play::tenant_name(tenant) })).collect();
     Scenario { customers, ..Scenario::idle(topology, policies) }
-}
-
-/// Starts a replica with the file of this member, and waits until it is ready.
-async fn start_replica(member: Settings) -> anyhow::Result<Daemon> {
-    let settings = Settings {
-        folder: member.folder.join("replica"),
-        http: Endpoint { address: free_address()?, namespace: None },
-        grpc: free_address()?,
-        admin: free_address()?,
-        extra_yaml: "role: replica\n".into(),
-        ..member
-    };
-    let (admin, log) = (Admin::new(vec![format!("http://{}", settings.admin)], None)?, settings.log_file());
-    let (mut replica, deadline) = (Daemon::new(settings, None)?, Instant::now() + REPLICA_READY_WITHIN);
-    replica.start()?;
-    while let Err(why) = admin.ready(0).await {
-        if Instant::now() >= deadline {
-            return Err(why.context(format!("a replica is not ready; its log is {}", log.display())));
-        }
-        sleep(Duration::from_millis(50)).await;
-    }
-    Ok(replica)
 }
 
 impl Real {
@@ -181,11 +140,7 @@ impl Cluster for Real {
     }
 
     async fn ask(&self, Place { region, daemon }: Place, question: Question<'_>) -> Option<Response> {
-        let listener = match daemon {
-            0 => &self.testbed.sites[region].addresses.http,
-            _ => &self.replicas[region].settings.http,
-        };
-        self.http.ask(listener.address, question).await
+        self.http.ask(self.testbed.sites[region].listeners()[daemon], question).await
     }
 
     async fn act(&self, region: usize, action: &Action, id: String) -> bool {

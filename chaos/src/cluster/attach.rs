@@ -3,8 +3,11 @@
 //! No other client may use the tested buckets, because the history would lack its requests.
 
 mod marks;
+mod terms;
 
 use super::admin::Admin;
+use super::application::{Business, Http, REQUESTS_MAX};
+use super::files::Files;
 use super::progress::Progress;
 use super::recording::Recording;
 use super::scenario::Expect;
@@ -12,14 +15,16 @@ use super::sync::lock;
 use super::verdict;
 use super::versions::{self, ClusterConfig, ConfigChange};
 use crate::workload::{Load, Pace, Recorder, Target, Transport};
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use marks::Marks;
+use quorate_checks::application::{Application, Setting};
 use quorate_checks::oracle::{History, RunInfo};
 use quorate_config as config;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_server::state::State;
-use std::path::Path;
+use reqwest::Method;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -29,13 +34,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Attach {
     /// Test a cluster that exists already: the HTTP and the admin URL of each region,
-    /// `http://a:8080,http://a:8083,http://b:8080,...`. Faults are your own: write what you do, a line each,
-    /// or press Enter or send SIGUSR1, at its begin and at its end
+    /// `http://a:8080,http://a:8083,http://b:8080,...`. Faults are your own: type a fault's name when it
+    /// begins, and `healed` when it ends. Enter or SIGUSR1 does either
     #[arg(long, value_name = "URL,URL,...", value_delimiter = ',', conflicts_with_all = ["scenario", "netns", "keep", "quorate"])]
     pub attach: Vec<String>,
     /// A bucket to ask for, which nobody else may use: `policy:key=value,...`; may be given more than once
     #[arg(long, value_name = "POLICY:KEY=VALUE,...", requires = "attach")]
     pub bucket: Vec<String>,
+    /// Call the cluster's policies as an application does, with new customers that are removed afterwards
+    #[arg(long, requires = "attach")]
+    pub application: bool,
+    /// A file with the admin token
+    #[arg(long, value_name = "FILE", env = "QUORATE_TOKEN_FILE")]
+    pub token_file: Option<PathBuf>,
     /// Requests a second, for each bucket in each region
     #[arg(long, value_name = "N", default_value_t = 20, requires = "attach")]
     pub rate: u32,
@@ -59,8 +70,8 @@ impl Attach {
 }
 
 /// Sends load to the cluster, judges the history and returns the exit code.
-pub async fn run(attached: &Attach, seed: u64, report: Option<&Path>) -> anyhow::Result<u8> {
-    let cluster = Cluster::connect(attached).await?;
+pub async fn run(attached: &Attach, files: &Files, seed: u64, report: Option<&Path>) -> anyhow::Result<u8> {
+    let cluster = Cluster::connect(attached, files).await?;
     let progress = Progress::new(&format!("attached to {}", cluster.name), attached.duration, false);
     for load in &cluster.loads {
         progress.message(&format!(
@@ -68,7 +79,7 @@ pub async fn run(attached: &Attach, seed: u64, report: Option<&Path>) -> anyhow:
             load.limit_name()
         ));
     }
-    let history = cluster.run(seed, attached, &progress).await?;
+    let history = cluster.run(seed, (attached, files), &progress).await?;
     let elsewhere = ("quiet-logs".to_owned(), "its logs are not read from here".to_owned());
     let expect = Expect { not: vec![elsewhere], ..Expect::default() };
     verdict::conclude(&history, &expect, report, "attached", None)
@@ -86,10 +97,11 @@ struct Cluster {
     version: u64,
     policies: Vec<Policy>,
     loads: Vec<Load>,
+    business: Option<Business>,
 }
 
 impl Cluster {
-    async fn connect(args: &Attach) -> anyhow::Result<Self> {
+    async fn connect(args: &Attach, files: &Files) -> anyhow::Result<Self> {
         let pairs = args.attach.chunks(2);
         if !args.attach.len().is_multiple_of(2) {
             bail!("--attach: {} URLs; give two for each region, first HTTP, then admin", args.attach.len());
@@ -97,7 +109,11 @@ impl Cluster {
         let url = |url: &String| url.trim_end_matches('/').to_owned();
         let (http, admin): (Vec<String>, Vec<String>) =
             pairs.filter_map(|pair| Some((url(pair.first()?), url(pair.get(1)?)))).unzip();
-        let admin = Admin::new(admin, None)?;
+        let read = |file: &PathBuf| {
+            std::fs::read_to_string(file).with_context(|| format!("--token-file {}", file.display()))
+        };
+        let token = args.token_file.as_ref().map(read).transpose()?.map(|token| token.trim().to_owned());
+        let admin = Admin::new(admin, token)?;
         let mut regions = Vec::new();
         let mut first = None;
         for (number, state) in admin.states().await.into_iter().enumerate() {
@@ -117,14 +133,24 @@ impl Cluster {
             regions,
             members: all,
             version: state.policies_version,
+            business: (args.application || !files.flags().is_empty())
+                .then(|| files.business(&policies))
+                .transpose()?,
             policies,
             loads: Vec::new(),
         };
-        cluster.loads =
-            args.bucket.iter().map(|text| cluster.load(text, args)).collect::<anyhow::Result<_>>()?;
-        if cluster.loads.is_empty() {
-            bail!("--attach needs a --bucket to ask for, such as `--bucket {}`", cluster.example());
+        for text in &args.bucket {
+            let (mut load, first) = (cluster.load(text, args)?, (&cluster.admin, &*cluster.targets[0].http));
+            terms::read(&mut load, &cluster.policies, first)
+                .await
+                .with_context(|| format!("--bucket {text}"))?;
+            cluster.loads.push(load);
         }
+        ensure!(
+            !cluster.loads.is_empty() || cluster.business.is_some(),
+            "--attach needs --application, or a --bucket to ask for, such as `--bucket {}`",
+            cluster.example()
+        );
         Ok(cluster)
     }
 
@@ -133,10 +159,8 @@ impl Cluster {
         let (name, values) = text.split_once(':').with_context(wrong)?;
         let policy = self.policies.iter().find(|p| &*p.name == name);
         let policy = policy.with_context(|| format!("{}: the cluster has no policy `{name}`", wrong()))?;
-        if policy.is_prepaid() {
-            bail!(
-                "--bucket {text}: a prepaid balance is not known from here; use a scenario with `customers`, or `quorate-chaos rehearse`"
-            );
+        if let Some(quota) = self.policies.iter().find(|quota| quota.then.as_ref() == Some(&policy.name)) {
+            bail!("--bucket {text}: it pays only once `{}` is used up; name that policy", quota.name);
         }
         let values: Vec<(&str, &str)> = values.split(',').filter_map(|pair| pair.split_once('=')).collect();
         let value = |key: &str| {
@@ -149,6 +173,7 @@ impl Cluster {
             domain: policy.domain.to_string(),
             bucket,
             customers: Vec::new(),
+            spent: Vec::new(),
             pace: vec![Pace::Open(args.rate); self.regions.len()],
             cost: args.cost,
             from: Duration::ZERO,
@@ -165,12 +190,66 @@ impl Cluster {
         format!("{}:{}", policy.name, keys.join(","))
     }
 
-    async fn run(self, seed: u64, args: &Attach, progress: &Progress) -> anyhow::Result<History> {
+    /// The attached regions come first. Each run's customers have new names.
+    fn setting(&self, business: &Business, seed: u64, length: Duration) -> Setting {
+        let attached = self.regions.iter().map(|name| RegionName::from(name.as_str()));
+        let others =
+            self.members.iter().filter(|member| !self.regions.iter().any(|name| **name == ***member));
+        Setting {
+            regions: attached.chain(others.cloned()).collect(),
+            called: self.regions.len(),
+            terms: business.terms.clone(),
+            prefix: format!("chaos-{:08x}-", rand::random::<u32>()),
+            is_fresh: false,
+            length: Micros::from_duration(length),
+            requests_max: REQUESTS_MAX,
+            seed,
+        }
+    }
+
+    /// Records a history, and then removes the application's customers.
+    async fn run(
+        self,
+        seed: u64,
+        (args, files): (&Attach, &Files),
+        progress: &Progress,
+    ) -> anyhow::Result<History> {
+        let http = Http::new(
+            self.targets.iter().map(|target| vec![target.http.clone()]).collect(),
+            self.admin.clone(),
+        )?;
+        let start =
+            |own: &Business| Application::new(&http, &own.offer, self.setting(own, seed, args.duration));
+        let application = self.business.as_ref().map(start);
+        let names = Vec::from_iter(application.iter().flat_map(Application::registered));
+        let (history, mut notes) = (self.record(seed, args, application, progress).await, Vec::new());
+        for name in names {
+            let remove = (Method::DELETE, &["customers", &name][..]);
+            if let Err(why) = self.admin.change(0, remove, &[], &().into()).await {
+                notes.push(format!("The customer {name} is still registered: {why:#}"));
+            }
+        }
+        let mut history = history?;
+        history.run.replay += &files.flags();
+        history.notes.extend(notes);
+        Ok(history)
+    }
+
+    async fn record(
+        &self,
+        seed: u64,
+        args: &Attach,
+        application: Option<Application<'_, Http>>,
+        progress: &Progress,
+    ) -> anyhow::Result<History> {
         let regions: Vec<RegionName> = self.regions.iter().map(|name| name.as_str().into()).collect();
         let initial = ClusterConfig { policies: &self.policies, members: &self.members };
         for load in &self.loads {
             versions::version(initial, load, &regions, Micros::ZERO)
                 .with_context(|| format!("{} has no limit", load.limit_name()))?;
+        }
+        if let Some(application) = &application {
+            application.open().await?;
         }
         let mut recording = Recording::start(&self.admin, &regions, initial, &self.loads);
         let marks = Arc::new(Marks::new(Arc::clone(&recording.recorder), regions.len()));
@@ -185,12 +264,29 @@ impl Cluster {
         let shown = Arc::clone(&marks);
         recording.show_progress(progress, Box::new(move || shown.open()));
 
-        recording.send_load(self.targets.clone(), seed).await?;
+        recording.send(self.targets.clone(), seed, application.as_ref()).await?;
+        tokio::time::sleep_until(recording.began + args.duration).await;
         let end = recording.stop().await;
         progress.finish();
 
-        let changes = lock(&changes).clone();
-        let buckets: Vec<String> = args.bucket.iter().map(|bucket| format!("--bucket '{bucket}'")).collect();
+        let (changes, faults) = (lock(&changes).clone(), marks.take());
+        let mut notes = Vec::from_iter((!self.loads.is_empty()).then(|| {
+            "Nobody else may have used these buckets: what others were admitted is not seen here.".to_owned()
+        }));
+        let ledger = match application {
+            Some(application) if changes.is_empty() => {
+                Some(application.close(recording.began, faults.clone(), false).await?)
+            }
+            Some(_) => {
+                notes.push(
+                    "The policies have changed during the run, so the application is not judged.".into(),
+                );
+                None
+            }
+            None => None,
+        };
+        let buckets = args.bucket.iter().map(|bucket| format!("--bucket '{bucket}'"));
+        let buckets = Vec::from_iter(buckets.chain(args.application.then(|| "--application".into())));
         let replay = format!(
             "quorate-chaos cluster --attach {} {} --rate {} --cost {} --duration {}s",
             args.attach.join(","),
@@ -207,11 +303,9 @@ impl Cluster {
                         .to_owned(),
                 replay,
             },
-            notes: vec![
-                "Nobody else may have used these buckets: what others were admitted is not seen here."
-                    .to_owned(),
-            ],
-            ..recording.into_history(end, marks.take(), &changes)
+            notes,
+            ledger,
+            ..recording.into_history(end, faults, &changes)
         })
     }
 }

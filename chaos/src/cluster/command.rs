@@ -1,14 +1,17 @@
 //! The `cluster` command, and the hidden commands that run its daemons.
 
 use super::answers::{self, Layout};
+use super::files::Files;
 use super::folder::folder_owner;
 use super::options::Options;
 use super::run::run;
+use super::scenario::{Expect, Scenario};
 use super::verdict::{self, EXIT_HELD, EXIT_NO_VERDICT};
 use super::{attach, disk, netns, scenario};
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use quorate_bugs::Bug;
 use quorate_checks::judge::command::ShowArgs;
+use quorate_config::policies;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
@@ -19,6 +22,11 @@ pub struct Args {
     /// The scenario: one of `--list`, or a file
     #[arg(long, value_name = "NAME|FILE", required_unless_present_any = ["list", "clean", "attach", "answers"])]
     pub scenario: Option<String>,
+    /// Let an application call these policies, in place of the scenario's policies and load
+    #[arg(long, value_name = "FILE", requires = "scenario")]
+    pub policies: Option<PathBuf>,
+    #[command(flatten)]
+    pub files: Files,
     /// Judge every answer of 250 tenants' random histories instead. Odd seeds have faults.
     #[arg(long, value_name = "LAYOUT", conflicts_with_all = ["scenario", "attach", "netns", "report"])]
     pub answers: Option<Layout>,
@@ -114,17 +122,32 @@ async fn command(args: &Args) -> anyhow::Result<u8> {
         return Ok(EXIT_HELD);
     }
     if args.attached.is_wanted() {
-        return attach::run(&args.attached, args.seed, args.report.as_deref()).await;
+        return attach::run(&args.attached, &args.files, args.seed, args.report.as_deref()).await;
     }
     if let Some(layout) = args.answers {
         let history = answers::run(layout, args.one_region, &options(args)?).await?;
         return args.show.print([Ok((format!("seed {}", args.seed), history))]);
     }
     let name = args.scenario.as_deref().context("--scenario names what to run")?;
-    let scenario = scenario::load(name)?;
+    let scenario = with_own_files(scenario::load(name)?, args)?;
     let outcome = run(&scenario, &Options { replay: replay(name, args), ..options(args)? }).await?;
     let kept = outcome.folder.kept();
     verdict::conclude(&outcome.history, &scenario.expect, args.report.as_deref(), &scenario.name, kept)
+}
+
+/// The scenario, or only its topology and its timeline if the user has given `--policies`.
+fn with_own_files(scenario: Scenario, args: &Args) -> anyhow::Result<Scenario> {
+    let Some(file) = &args.policies else {
+        ensure!(args.files.flags().is_empty(), "--customers and --policy need --policies or --attach");
+        return Ok(scenario);
+    };
+    let policies = policies::load(file, Some(&scenario.topology.serving_regions()))?;
+    let (business, expect) =
+        (args.files.business(&policies)?, Expect { must: Vec::new(), ..scenario.expect });
+    let about = format!("An application calls the policies of {}.", file.display());
+    let mut own = Scenario { about, policies, customers: Vec::new(), loads: Vec::new(), expect, ..scenario };
+    own.add(business).context("--policies: choose another scenario")?;
+    Ok(own)
 }
 
 fn options(args: &Args) -> anyhow::Result<Options> {
@@ -157,6 +180,9 @@ pub(super) async fn stopped() -> anyhow::Result<()> {
 /// The command line that repeats this run.
 fn replay(scenario: &str, args: &Args) -> String {
     let mut command = format!("quorate-chaos cluster --scenario {scenario} --seed {}", args.seed);
+    if let Some(file) = &args.policies {
+        command.push_str(&format!(" --policies {}{}", quoted(file), args.files.flags()));
+    }
     if args.netns {
         command.push_str(" --netns");
     }
@@ -164,6 +190,11 @@ fn replay(scenario: &str, args: &Args) -> String {
         command.push_str(&format!(" --plant {bug}"));
     }
     command
+}
+
+/// A file's name as one word of a shell.
+pub(super) fn quoted(file: &Path) -> String {
+    format!("'{}'", file.display().to_string().replace('\'', "'\\''"))
 }
 
 pub(super) fn binary(given: Option<&Path>) -> anyhow::Result<PathBuf> {

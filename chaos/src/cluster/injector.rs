@@ -3,10 +3,12 @@
 mod abandoned;
 mod drills;
 mod journal;
+mod maintenance;
 mod reconfigure;
 
 use super::scenario::{
-    Clocks, Drill, Event, Fault, LinkSpeed, Links, PartitionKind, RestartWith, Role, Scenario, Selector,
+    Clocks, Drill, Event, Fault, LinkSpeed, Links, Maintenance, PartitionKind, RestartWith, Role, Scenario,
+    Selector,
 };
 use super::sync::lock;
 use super::testbed::Testbed;
@@ -215,7 +217,8 @@ impl FaultInjector {
             Fault::Starve { who, stopped, running } => {
                 (who, format!("daemon starved (stopped for {stopped:?}, running for {running:?})"))
             }
-            Fault::SentinelFailover(who) => (who, "planned failover by Sentinel".to_owned()),
+            Fault::RedisRestart(who) => (who, "Redis restarted with its data".to_owned()),
+            Fault::Maintenance(who, what) => (who, describe_maintenance(*what).to_owned()),
             Fault::RedisPause(who) => (who, "Redis frozen".to_owned()),
             Fault::RedisCut(who, _) => (who, "cut off from its Redis".to_owned()),
             Fault::RedisSlow(who, slow) => (who, format!("slow Redis ({})", describe_speed(slow))),
@@ -244,6 +247,9 @@ impl FaultInjector {
         if self.keeps_data(fault, &regions) {
             self.journal.keeps_data(span);
         }
+        if matches!(fault, Fault::RedisRestart(_) | Fault::Maintenance(..)) {
+            self.journal.mark_as_maintenance(span);
+        }
         futures::future::try_join_all(regions.iter().map(|region| self.begin_in_region(fault, *region)))
             .await?;
         Ok(ActiveFault { span, regions, pairs: Vec::new() })
@@ -261,9 +267,8 @@ impl FaultInjector {
                 site.running.store(false, Ordering::Relaxed);
             }
             Fault::Starve { .. } => {}
-            Fault::SentinelFailover(_) => {
-                site.sentinels.as_ref().context("it has no Sentinel")?.fail_over().await?
-            }
+            Fault::RedisRestart(_) => site.stores.lock().await.main.shut_down().await?,
+            Fault::Maintenance(_, what) => maintenance::run(site, *what).await?,
             Fault::RedisPause(_) => site.stores.lock().await.main.signal(Signal::STOP)?,
             Fault::RedisCut(_, PartitionKind::Blackhole) => site.store_link.partition(),
             Fault::RedisCut(_, PartitionKind::Reset) => site.store_link.set_refuses(true),
@@ -324,6 +329,7 @@ impl FaultInjector {
                 let usual = self.normal_store_speed;
                 set_speed(&site.store_link, &usual);
             }
+            Fault::RedisRestart(_) => site.stores.lock().await.main.restart(RestartWith::Kept).await?,
             Fault::RedisKill(_, back) => site.stores.lock().await.main.restart(*back).await?,
             Fault::ClockStep { by_ms, of, .. } => self.step(region, -by_ms, *of).await?,
             Fault::DiskFull(_) => {
@@ -515,6 +521,15 @@ fn describe_speed(slow: &LinkSpeed) -> String {
     let jitter = slow.jitter.map(|jitter| format!("jitter {jitter:?}"));
     let bandwidth = slow.bandwidth.map(|bytes| format!("{bytes} bytes/s"));
     [rtt, jitter, bandwidth].into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+fn describe_maintenance(what: Maintenance) -> &'static str {
+    match what {
+        Maintenance::Switchover => "planned failover by FAILOVER",
+        Maintenance::SentinelFailover => "planned failover by Sentinel",
+        Maintenance::ClusterFailover => "planned failover by CLUSTER FAILOVER",
+        Maintenance::Reshard => "slots move to another master",
+    }
 }
 
 fn describe_restart(back: RestartWith) -> &'static str {

@@ -18,6 +18,8 @@ pub struct Options {
     pub is_embedded: bool,
     /// Chooses followers and paces requests.
     pub seed: u64,
+    /// The round of a soak, from 1. Earlier ones have used the cluster.
+    pub round: Option<usize>,
     /// The command line that repeats the run.
     pub replay: String,
     /// Show no progress.

@@ -1,11 +1,14 @@
 //! Sends the load and records the history, for a scenario and for `--attach` alike.
 
 use super::admin::Admin;
+use super::application::Http;
 use super::progress::Progress;
 use super::sampler::Sampler;
 use super::versions::{ClusterConfig, ConfigChange, renewal, version, versions};
 use super::wakeups::WakeupMonitor;
 use crate::workload::{Load, Recorder, Target, Workload};
+use futures::future::OptionFuture;
+use quorate_checks::application::Application;
 use quorate_checks::oracle::{FaultSpan, History, LimitVersion, WatchedLimit};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::RegionName;
@@ -77,10 +80,16 @@ impl<'r> Recording<'r> {
         progress.spawn_updates(&mut self.background, &self.recorder, &self.sampler, active_faults, &regions);
     }
 
-    /// Runs every load to its end.
-    pub async fn send_load(&self, targets: Vec<Target>, seed: u64) -> anyhow::Result<()> {
+    /// Runs every load and the application to their ends.
+    pub async fn send(
+        &self,
+        targets: Vec<Target>,
+        seed: u64,
+        application: Option<&Application<'_, Http>>,
+    ) -> anyhow::Result<()> {
         let workload = Workload { loads: self.loads.clone(), targets, seed };
-        workload.run(Arc::clone(&self.recorder), self.began).await
+        let calls = OptionFuture::from(application.map(|own| own.play(self.began, self.began_wall)));
+        tokio::join!(workload.run(Arc::clone(&self.recorder), self.began), calls).0
     }
 
     /// Stops the background tasks, and returns the time at which the run ended.

@@ -4,7 +4,7 @@ use super::addresses::Endpoint;
 use super::clock::WrongClock;
 use super::process::Process;
 use super::scenario::{Persistence, RestartWith};
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,6 +16,8 @@ use tokio::time::Instant;
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A Sentinel that was kept waiting for 2 s does nothing for the next 30.
+const AGREE_WITHIN: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SNAPSHOT: &str = "dump.rdb";
 const SAVED: &str = "saved.rdb";
@@ -32,6 +34,8 @@ pub struct Redis {
     pub clock: Option<WrongClock>,
     /// Set if this server is a replica.
     pub master: Option<SocketAddr>,
+    /// The port of its bus, if it is a node of a Redis Cluster.
+    pub bus: Option<u16>,
     /// `None` while the server is stopped.
     pub process: Option<Process>,
 }
@@ -52,6 +56,11 @@ impl Redis {
         command.args(["--repl-diskless-sync-delay", "0"]);
         if let Some(master) = self.master {
             command.arg("--replicaof").args([master.ip().to_string(), master.port().to_string()]);
+        }
+        if let Some(bus) = self.bus {
+            command.args(["--cluster-enabled", "yes", "--cluster-port", &bus.to_string()]);
+            // While a master is away, the others go on, and its replica waits.
+            command.args(["--cluster-require-full-coverage", "no", "--cluster-replica-no-failover", "yes"]);
         }
         self.spawn_and_wait(command).await
     }
@@ -79,6 +88,32 @@ impl Redis {
     /// `kill -9`.
     pub fn kill(&mut self) {
         self.process = None;
+    }
+
+    /// Stops it in order, with all of its data on disk.
+    pub async fn shut_down(&mut self) -> anyhow::Result<()> {
+        let mut process = self.process.take().with_context(|| format!("{} does not run", self.name))?;
+        // It closes the connection without an answer.
+        let _ = self.command(&["SHUTDOWN", "SAVE"]).await;
+        process.wait_for_exit(2 * START_TIMEOUT).await.map(drop)
+    }
+
+    /// Waits until this replica has its master's data.
+    pub async fn await_its_master(&self) -> anyhow::Result<()> {
+        self.await_answer(&["INFO", "replication"], "master_link_status:up").await
+    }
+
+    /// Sends a command until its answer contains this text.
+    pub async fn await_answer(&self, args: &[&str], wanted: &str) -> anyhow::Result<()> {
+        patiently(|| async {
+            ensure!(
+                self.command(args).await?.contains(wanted),
+                "{}: {args:?} does not say {wanted}",
+                self.name
+            );
+            Ok(())
+        })
+        .await
     }
 
     /// Starts a killed server again with the chosen data.
@@ -124,6 +159,19 @@ impl Redis {
     /// Sends one command on a new connection and returns the reply as text.
     pub async fn command(&self, args: &[&str]) -> anyhow::Result<String> {
         ask(self.endpoint.address, args).await.with_context(|| self.name.clone())
+    }
+}
+
+/// Repeats an attempt until the servers have come to agree.
+pub async fn patiently<T, F: Future<Output = anyhow::Result<T>>>(
+    attempt: impl Fn() -> F,
+) -> anyhow::Result<T> {
+    let deadline = Instant::now() + AGREE_WITHIN;
+    loop {
+        match attempt().await {
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(5 * POLL_INTERVAL).await,
+            done => return done,
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Runs one scenario: starts the testbed, sends load, injects faults and collects the history.
 
 use super::accounts;
+use super::application::{Business, Http, REQUESTS_MAX};
 use super::folder::Folder;
 use super::injector::FaultInjector;
 use super::logs;
@@ -12,8 +13,9 @@ use super::sync::lock;
 use super::testbed::Testbed;
 use super::usage::{self, Export};
 use super::versions::ClusterConfig;
+use quorate_checks::application::{Application, Setting};
 use quorate_checks::invariants::late_without_fault;
-use quorate_checks::oracle::{History, Params, RunInfo};
+use quorate_checks::oracle::{FaultSpan, History, Params, RunInfo};
 use quorate_quota::amount::Micros;
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +67,23 @@ pub async fn record(
     let topology = &scenario.topology;
     let (serving, members) = (testbed.serving(), topology.serving_regions());
     let initial = ClusterConfig { policies: &scenario.policies, members: &members };
+    let http = http(testbed, &serving)?;
+    let application = scenario.application.as_ref().map(|Business { offer, terms }| {
+        let setting = Setting {
+            regions: members.clone(),
+            called: members.len(),
+            terms: terms.clone(),
+            prefix: options.round.map(|round| format!("round{round}-")).unwrap_or_default(),
+            is_fresh: options.round.is_none_or(|round| round == 1),
+            length: Micros::from_duration(scenario.length),
+            requests_max: REQUESTS_MAX,
+            seed: options.seed,
+        };
+        Application::new(&http, offer, setting)
+    });
+    if let Some(application) = &application {
+        application.open().await?;
+    }
     let mut recording = Recording::start(&testbed.admin, &topology.regions, initial, &scenario.loads);
     let injector = Arc::new(FaultInjector::new(testbed, &recording.recorder, scenario, options.seed));
     recording.background.spawn(watch_daemons(Arc::clone(&injector)));
@@ -72,7 +91,7 @@ pub async fn record(
     recording.show_progress(progress, Box::new(move || shown.journal.active_faults()));
 
     tokio::try_join!(
-        recording.send_load(testbed.targets(), options.seed),
+        recording.send(testbed.targets(), options.seed, application.as_ref()),
         Arc::clone(&injector).run(scenario, recording.began)
     )?;
     tokio::time::sleep_until(recording.began + scenario.length).await;
@@ -80,7 +99,7 @@ pub async fn record(
     let end = recording.stop().await;
     progress.finish();
 
-    let changes = injector.reconfigurer.changes();
+    let (changes, began) = (injector.reconfigurer.changes(), recording.began);
     let mut history = History {
         run: RunInfo {
             title: format!("cluster {}: {}", scenario.name, scenario.title),
@@ -99,8 +118,15 @@ pub async fn record(
         progress.message("reading usage");
         *rows = usage::audit(testbed, &mut history, rows).await?;
     }
-    for (region, site) in testbed.sites.iter().enumerate() {
-        let log = logs::read(&site.daemon.lock().await.settings.log_file());
+    if let Some(application) = application {
+        progress.message("reading bills and balances");
+        let faults = history.faults.iter().map(|fault| among(&history.serving, fault)).collect();
+        history.ledger = Some(application.close(began, faults, true).await?);
+    }
+    for (region, daemon) in
+        (0..).zip(&testbed.sites).flat_map(|(at, site)| site.daemons().map(move |own| (at, own)))
+    {
+        let log = logs::read(&daemon.lock().await.settings.log_file());
         history.logs.extend(logs::summary(region, &log, &scenario.expect.errors));
         let start = history.wall_start;
         history
@@ -114,6 +140,19 @@ pub async fn record(
         ));
     }
     Ok(history)
+}
+
+/// The listeners of the `serving` regions.
+fn http(testbed: &Testbed, serving: &[usize]) -> anyhow::Result<Http> {
+    let urls =
+        |region: &usize| testbed.sites[*region].listeners().iter().map(|at| format!("http://{at}")).collect();
+    Http::new(serving.iter().map(urls).collect(), testbed.admin.of(serving))
+}
+
+/// A fault whose regions are numbered without the witnesses.
+fn among(serving: &[usize], fault: &FaultSpan) -> FaultSpan {
+    let regions = (0..serving.len()).filter(|at| fault.regions.contains(&serving[*at])).collect();
+    FaultSpan { regions, ..fault.clone() }
 }
 
 async fn watch_daemons(injector: Arc<FaultInjector>) {

@@ -6,9 +6,10 @@ mod model;
 mod read;
 
 pub use fault::{
-    Clocks, Drill, Fault, LinkSpeed, Links, MemberChange, PartitionKind, RestartWith, Role, STARVED, Selector,
+    Clocks, Drill, Fault, LinkSpeed, Links, Maintenance, MemberChange, PartitionKind, RestartWith, Role,
+    STARVED, Selector,
 };
-pub use model::{Event, Expect, Persistence, RedisSetup, Scenario, Topology};
+pub use model::{Event, Expect, Persistence, RTT, RedisSetup, Scenario, Topology};
 pub use read::parse;
 
 use anyhow::{Context as _, bail};
@@ -46,6 +47,8 @@ pub const BUILT_IN: &[(&str, &str)] = built_in![
     "region-joins-and-leaves",
     "slow-leader",
     "planned-failover",
+    "plans-in-partition",
+    "redis-maintenance",
     "two-regions",
     "two-regions-and-a-witness",
 ];

@@ -2,22 +2,17 @@
 
 use super::addresses::free_address;
 use super::process::Process;
-use super::redis::ask;
+use super::redis::{ask, patiently};
 use anyhow::{Context as _, ensure};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 const SENTINELS: usize = 3;
 const SERVICE: &str = "main";
 /// Longer than the pauses of a busy machine.
 const DOWN_AFTER_MS: u32 = 4_000;
 const FAILOVER_TIMEOUT_MS: u32 = 5_000;
-/// A Sentinel that was kept waiting for 2 s does nothing for the next 30.
-const AGREE_WITHIN: Duration = Duration::from_secs(90);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub struct Sentinels {
@@ -92,15 +87,5 @@ impl Sentinels {
         }
         ensure!(named.iter().all(|primary| *primary == named[0]), "the Sentinels name {named:?}");
         Ok(named[0])
-    }
-}
-
-async fn patiently<T, F: Future<Output = anyhow::Result<T>>>(attempt: impl Fn() -> F) -> anyhow::Result<T> {
-    let deadline = Instant::now() + AGREE_WITHIN;
-    loop {
-        match attempt().await {
-            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            done => return done,
-        }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A round is a scenario: the `schedule` draws its fault and `tenants` makes its load. It is judged like any
 //! other and added to a [`Tally`]. Then its history is dropped, apart from what `carry` keeps for the judge
-//! of later rounds. `resources` samples the processes all the while. One region has other faults and
-//! another judge, which are in `alone`.
+//! of later rounds. `resources` samples the processes all the while. Without a user's policies, one
+//! region has other faults and another judge, which are in `alone`.
 
 mod alone;
 mod carry;
@@ -12,10 +12,12 @@ mod rounds;
 mod schedule;
 mod tenants;
 
-use super::command::{binary, runtime, stopped};
+use super::command::{binary, quoted, runtime, stopped};
+use super::files::Files;
 use super::folder::Folder;
+use super::kinds::Kind;
 use super::options::Options;
-use super::scenario::{Expect, Persistence, RedisSetup, Scenario, Topology};
+use super::scenario::{Expect, Persistence, RTT, Scenario, Topology};
 use super::sync::lock;
 use super::verdict::{self, EXIT_BROKEN, EXIT_HELD, EXIT_NO_VERDICT};
 use alone::{Accident, Findings, Plan};
@@ -28,7 +30,7 @@ use quorate_checks::tally::Tally;
 use quorate_config::{self as config, REGIONS_MAX, decode, policies};
 use quorate_quota::policy::{Policy, RegionName};
 use rounds::Soak;
-use schedule::{Kind, RECOVERY, SPARED, Schedule, WATCHED};
+use schedule::{RECOVERY, SPARED, Schedule, WATCHED};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -39,10 +41,6 @@ use tenants::Tenants;
 const DEFAULT_POLICIES: &str = include_str!("../../soak/policies.yaml");
 const DURATION_MAX: Duration = Duration::from_secs(30 * 86_400);
 const REGIONS_MIN: usize = 3;
-const RTT: Duration = Duration::from_millis(80);
-const JITTER: Duration = Duration::from_millis(4);
-/// The daemon's default is too short for a machine that runs all regions at once.
-const REDIS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs real daemons and Redis servers through random faults for a long time, and charts what they use
 #[derive(Clone, Debug, clap::Args)]
@@ -53,22 +51,22 @@ pub struct SoakArgs {
     /// Draws the faults, and paces requests
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
-    /// A policy file [default: a plan with usage, logins and a strict limit]
+    /// A policy file, which an application calls too [default: a plan with usage, logins and a strict limit]
     #[arg(long, value_name = "FILE")]
     policies: Option<PathBuf>,
-    /// Send requests only for these policies
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
-    policy: Vec<String>,
+    #[command(flatten)]
+    files: Files,
     /// Only these faults
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     fault: Vec<Kind>,
     /// With one region: only these accidents
     #[arg(long, value_name = "KIND,...", value_delimiter = ',', conflicts_with = "fault")]
     accident: Vec<Accident>,
-    /// With one region: give it a replica
+    /// Give each region a replica of its daemon
     #[arg(long)]
     replica: bool,
-    /// The regions' names, which `weights` may use. One region gets accidents in place of faults
+    /// The regions' names, which `weights` may use. Without --policies, one region gets accidents in place
+    /// of faults
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = region)]
     #[arg(default_value = "ap-south,eu-west,us-east")]
     regions: Vec<RegionName>,
@@ -90,7 +88,7 @@ fn duration(text: &str) -> Result<Duration, String> {
     config::duration(text, Duration::from_secs(1), DURATION_MAX)
 }
 
-fn region(text: &str) -> Result<RegionName, String> {
+pub(super) fn region(text: &str) -> Result<RegionName, String> {
     decode::name(text).map(RegionName::from).map_err(|invalid| invalid.to_string())
 }
 
@@ -100,22 +98,19 @@ impl SoakArgs {
     /// # Errors
     /// A flag or the policy file is wrong, or the report cannot be written.
     pub fn run(&self) -> anyhow::Result<ExitCode> {
-        if let [region] = &self.regions[..] {
+        if let ([region], None) = (&self.regions[..], &self.policies) {
             return self.run_alone(region).map(ExitCode::from);
         }
-        ensure!(
-            self.accident.is_empty() && !self.replica,
-            "--accident and --replica need one name in --regions"
-        );
-        let scenario = self.cluster()?;
+        ensure!(self.accident.is_empty(), "--accident needs one name in --regions, and no --policies");
+        let mut scenario = self.cluster()?;
+        let (tenants, notes) = self.callers(&mut scenario)?;
         let regions = &scenario.topology.regions;
         let schedule = Schedule::new(self.seed, &self.fault, regions.len());
-        let tenants = Tenants::new(&scenario.policies, &self.policy, regions.len(), self.duration)?;
         if self.schedule {
             print!("{}", schedule.text(self.duration, regions));
             return Ok(ExitCode::from(EXIT_HELD));
         }
-        let tally = Arc::new(Mutex::new(Tally::new(self.run_info(regions), regions, tenants.notes.clone())));
+        let tally = Arc::new(Mutex::new(Tally::new(self.run_info(regions), regions, notes)));
         report::soak::write(&lock(&tally), &self.report)?;
         let (options, report) = (self.options()?, self.report.clone());
         let soak = Soak { scenario, options, tenants, tally: Arc::clone(&tally), report };
@@ -130,10 +125,34 @@ impl SoakArgs {
         self.conclude(&mut lock(&tally), ended).map(ExitCode::from)
     }
 
+    /// Gives the scenario an application, if the policies are the user's. Returns the tenants that send plain
+    /// checks beside it, and why policies get no requests.
+    fn callers(&self, scenario: &mut Scenario) -> anyhow::Result<(Tenants, Vec<String>)> {
+        let (policies, regions) = (&scenario.policies, scenario.topology.regions.len());
+        let mut tenants = Tenants::new(policies, &self.files.policy, regions, self.duration)?;
+        if self.policies.is_some() || self.files.customers.is_some() {
+            match self.files.business(policies) {
+                Ok(business) => {
+                    tenants.make_way_for(&business.offer);
+                    scenario.application = Some(business);
+                }
+                Err(why) if self.files.customers.is_some() || regions == 1 => return Err(why),
+                Err(why) => tenants.notes.push(format!("No application calls: {why}")),
+            }
+        }
+        let notes = tenants.notes.clone();
+        ensure!(
+            scenario.application.is_some() || !tenants.is_empty(),
+            "no policy can be loaded. {}",
+            notes.join(". ")
+        );
+        Ok((tenants, notes))
+    }
+
     fn run_alone(&self, region: &str) -> anyhow::Result<u8> {
         ensure!(
-            self.policies.is_none() && self.policy.is_empty() && self.fault.is_empty(),
-            "one region has its own policies and accidents; leave out --policies, --policy and --fault"
+            self.files.flags().is_empty() && self.fault.is_empty(),
+            "one region has its own policies and accidents; leave out --customers, --policy and --fault, or add --policies"
         );
         let accidents = if self.accident.is_empty() { Accident::value_variants() } else { &self.accident };
         let plan = Plan {
@@ -187,24 +206,27 @@ impl SoakArgs {
     fn cluster(&self) -> anyhow::Result<Scenario> {
         let regions = Vec::from_iter(BTreeSet::from_iter(self.regions.iter().cloned()));
         ensure!(
-            (REGIONS_MIN..=REGIONS_MAX).contains(&regions.len()) && regions.len() == self.regions.len(),
+            (regions.len() == 1 || (REGIONS_MIN..=REGIONS_MAX).contains(&regions.len()))
+                && regions.len() == self.regions.len(),
             "--regions: name one, or {REGIONS_MIN} to {REGIONS_MAX}, each once"
         );
         let policies: Vec<Policy> = match &self.policies {
             Some(file) => policies::load(file, Some(&regions))?,
             None => policies::parse(Path::new("policies.yaml"), DEFAULT_POLICIES, Some(&regions))?,
         };
-        let (persistence, timeout) = (Persistence::Aof, REDIS_TIMEOUT);
-        let topology = Topology {
-            founders: regions.len(),
-            rtt: vec![vec![RTT; regions.len()]; regions.len()],
-            jitter: JITTER,
-            bandwidth: None,
-            redis: RedisSetup { persistence, replica: false, timeout, rtt: Duration::ZERO },
-            witnesses: Vec::new(),
-            sentinel: vec![WATCHED],
-            regions,
-        };
+        let mut topology = Topology::apart(&regions);
+        topology.redis.persistence = Persistence::Aof;
+        topology.sentinel.extend((regions.len() > WATCHED).then_some(WATCHED));
+        topology.replicas.extend((0..regions.len()).filter(|_| self.replica));
+        for kind in &self.fault {
+            kind.check_regions(regions.len())?;
+            kind.targets(regions.len()).into_iter().for_each(|region| kind.equip(&mut topology, region));
+        }
+        let layouts = [topology.redis.replica, !topology.sentinel.is_empty(), !topology.cluster.is_empty()];
+        ensure!(
+            regions.len() > 1 || layouts.into_iter().filter(|is_needed| *is_needed).count() <= 1,
+            "--fault: one region has either a plain Redis, Sentinel or a Cluster; name the faults of one of them"
+        );
         Ok(Scenario {
             expect: Expect { recovery: Some(RECOVERY), ..Expect::default() },
             ..Scenario::idle(topology, policies)
@@ -223,29 +245,31 @@ impl SoakArgs {
     }
 
     fn run_info(&self, regions: &[RegionName]) -> RunInfo {
-        let (spared, watched) = (&regions[SPARED], &regions[WATCHED]);
-        RunInfo {
-            title: format!("soak with seed {}", self.seed),
-            about: format!(
-                "Real daemons, {RTT:?} apart. {watched} has Sentinel. {spared} is never restarted and loses no \
-                 data, so that growth shows there."
+        let about = match regions.get(SPARED).zip(regions.get(WATCHED)) {
+            None => "A real daemon.".into(),
+            Some((spared, watched)) => format!(
+                "Real daemons, {RTT:?} apart. {watched} has Sentinel. {spared} is never restarted, so that \
+                 growth shows there."
             ),
-            replay: self.replay(),
-        }
+        };
+        RunInfo { title: format!("soak with seed {}", self.seed), about, replay: self.replay() }
     }
 
     /// The command line that repeats this run.
     fn replay(&self) -> String {
-        let quoted = |file: &PathBuf| format!("'{}'", file.display().to_string().replace('\'', "'\\''"));
         let flags = [
             ("duration", format!("{}s", self.duration.as_secs())),
             ("seed", self.seed.to_string()),
-            ("policies", self.policies.as_ref().map(quoted).unwrap_or_default()),
-            ("policy", self.policy.join(",")),
+            ("policies", self.policies.as_deref().map(quoted).unwrap_or_default()),
             ("fault", Vec::from_iter(self.fault.iter().map(|kind| kind.name())).join(",")),
             ("regions", self.regions.join(",")),
         ];
         let given = flags.iter().filter(|(_, value)| !value.is_empty());
-        given.fold("quorate-chaos soak".into(), |line, (flag, value)| format!("{line} --{flag} {value}"))
+        let start = format!(
+            "quorate-chaos soak{}{}",
+            self.files.flags(),
+            if self.replica { " --replica" } else { "" }
+        );
+        given.fold(start, |line, (flag, value)| format!("{line} --{flag} {value}"))
     }
 }

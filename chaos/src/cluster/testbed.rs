@@ -1,24 +1,27 @@
 //! The running cluster under test: its processes, network and disks.
 
+mod builder;
+
 use super::addresses::Addresses;
 use super::admin::Admin;
-use super::clock::{ClockLibrary, WrongClock};
-use super::daemon::{self, Daemon};
+use super::clock::ClockLibrary;
+use super::daemon::Daemon;
 use super::disk::SmallDisk;
 use super::folder::Folder;
+use super::masters;
 use super::network::Network;
 use super::options::Options;
 use super::process::Process;
 use super::redis::Redis;
-use super::scenario::{Drill, Fault, Scenario, Topology};
+use super::scenario::Scenario;
 use super::sentinel::Sentinels;
 use super::sync::lock;
 use crate::workload::Target;
 use anyhow::{Context as _, bail, ensure};
-use quorate_config::print;
+use builder::{Equipment, SiteBuilder};
 use quorate_wan::Link;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -28,8 +31,6 @@ use tokio::time::Instant;
 /// Generous, because a first election across a WAN takes seconds.
 const READY_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The lowest `cluster.rtt_max` that daemons are given.
-const RTT_MAX_FLOOR: Duration = Duration::from_millis(250);
 
 /// A running cluster. Dropping it kills its processes.
 #[derive(Debug)]
@@ -52,6 +53,8 @@ pub struct Site {
     pub is_witness: bool,
     pub addresses: Addresses,
     pub daemon: Mutex<Daemon>,
+    /// A second daemon that decides, and its HTTP listener. No fault hits it.
+    pub replica: Option<(Mutex<Daemon>, SocketAddr)>,
     pub stores: Mutex<Stores>,
     /// The proxy between the daemon and its Redis.
     pub store_link: Link,
@@ -70,11 +73,40 @@ pub struct Site {
 pub struct Stores {
     pub main: Redis,
     pub replica: Option<Redis>,
+    /// In a Redis Cluster, those beside `main`.
+    pub other_masters: Vec<Redis>,
+    /// Whether slots of `main` have moved to the first of those.
+    pub is_resharded: bool,
     /// The running Sentinels.
     watchers: Vec<Process>,
 }
 
 impl Site {
+    /// The HTTP listener of the member, and then that of its replica.
+    pub fn listeners(&self) -> Vec<SocketAddr> {
+        [self.addresses.http.address].into_iter().chain(self.replica.iter().map(|(_, http)| *http)).collect()
+    }
+
+    pub fn daemons(&self) -> impl Iterator<Item = &Mutex<Daemon>> {
+        [&self.daemon].into_iter().chain(self.replica.iter().map(|(daemon, _)| daemon))
+    }
+
+    /// Starts its replica, if it has one, and waits until that is ready.
+    async fn start_replica(&self) -> anyhow::Result<()> {
+        let Some((replica, _)) = &self.replica else { return Ok(()) };
+        let (mut replica, deadline) = (replica.lock().await, Instant::now() + READY_TIMEOUT);
+        let admin = Admin::new(vec![format!("http://{}", replica.settings.admin)], None)?;
+        replica.start()?;
+        while let Err(why) = admin.ready(0).await {
+            if Instant::now() >= deadline {
+                let log = replica.settings.log_file();
+                return Err(why.context(format!("a replica is not ready; its log is {}", log.display())));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Makes `main` the server that the Sentinels name as the primary, if there are any.
     pub async fn follow_sentinels(&self) -> anyhow::Result<()> {
         let Some(sentinels) = &self.sentinels else { return Ok(()) };
@@ -98,8 +130,9 @@ impl Testbed {
         let folder = run_folder.path();
         let topology = &scenario.topology;
         ensure!(
-            !options.namespaces || topology.sentinel.is_empty(),
-            "Sentinels run only on loopback; leave out --netns"
+            !options.namespaces
+                || [&topology.sentinel, &topology.cluster, &topology.replicas].iter().all(|of| of.is_empty()),
+            "Sentinels, a Redis Cluster and replicas run only on loopback; leave out --netns"
         );
         let network = Network::new(topology, options.namespaces, folder).await?;
         let equipment = Equipment::of(scenario);
@@ -131,6 +164,9 @@ impl Testbed {
             testbed.ready(number).await?;
         }
         testbed.agreed_leader().await?;
+        for site in &testbed.sites {
+            site.start_replica().await?;
+        }
         Ok(testbed)
     }
 
@@ -143,6 +179,13 @@ impl Testbed {
         }
         if let Some(replica) = &mut stores.replica {
             replica.start().await?;
+        }
+        for master in &mut stores.other_masters {
+            master.start().await?;
+        }
+        if let Some(replica) = stores.replica.as_ref().filter(|_| !stores.other_masters.is_empty()) {
+            masters::form(&Vec::from_iter([&stores.main].into_iter().chain(&stores.other_masters)), replica)
+                .await?;
         }
         if let Some(sentinels) = &site.sentinels {
             stores.watchers = sentinels.start(stores.main.endpoint.address, &stores.main.folder).await?;
@@ -267,141 +310,4 @@ impl Testbed {
         };
         self.sites.iter().map(target).collect()
     }
-}
-
-/// The equipment that a scenario's faults need from the start.
-#[derive(Clone, Copy, Debug)]
-struct Equipment {
-    clocks: bool,
-    disks: bool,
-}
-
-impl Equipment {
-    fn of(scenario: &Scenario) -> Self {
-        let any = |matches: fn(&Fault) -> bool| scenario.timeline.iter().any(|event| matches(&event.fault));
-        Self {
-            clocks: any(|f| matches!(f, Fault::ClockStep { .. })),
-            disks: any(|f| matches!(f, Fault::DiskFull(_) | Fault::Drill(_, Drill::ReadOnlyDisk))),
-        }
-    }
-}
-
-struct SiteBuilder<'b> {
-    scenario: &'b Scenario,
-    options: &'b Options,
-    folder: &'b Path,
-    network: &'b Network,
-    library: Option<ClockLibrary>,
-    equipment: Equipment,
-    notes: Vec<String>,
-}
-
-impl SiteBuilder<'_> {
-    async fn site(&mut self, number: usize, addresses: &Addresses) -> anyhow::Result<Site> {
-        let topology = &self.scenario.topology;
-        let name = topology.regions.get(number).context("a region has no name")?.to_string();
-        let folder = self.folder.join(&name);
-        std::fs::create_dir_all(&folder)?;
-        let plan = topology.redis;
-        let store_line = self.network.proxy_to(addresses.redis.address, plan.rtt).await?;
-        let is_witness = topology.witnesses.contains(&number);
-        let sentinels = topology.sentinel.contains(&number).then(Sentinels::new).transpose()?;
-        let url = sentinels.as_ref().map_or_else(|| format!("redis://{}", store_line.addr()), Sentinels::url);
-        let url = (!is_witness && !self.options.is_embedded).then_some(url);
-        let replication = match plan.replica && !is_witness && sentinels.is_none() {
-            true => Some(self.network.proxy_to(addresses.redis.address, Duration::ZERO).await?),
-            false => None,
-        };
-        let disk = if self.equipment.disks { self.disk(&name, folder.join("disk")) } else { None };
-        let data_dir = disk.as_ref().map_or(folder.join("data"), |disk| disk.path().join("data"));
-        let settings = self.settings(number, addresses, url, folder.clone(), data_dir)?;
-        let daemon = Daemon::new(settings, self.clock(&folder, "quorate")?)?;
-        let redis = |name: &str, endpoint, master, clock| Redis {
-            name: name.to_owned(),
-            endpoint,
-            folder: folder.join(name),
-            persistence: plan.persistence,
-            clock,
-            master,
-            process: None,
-        };
-        let main = redis("redis", addresses.redis.clone(), None, self.clock(&folder, "redis")?);
-        let direct = sentinels.as_ref().map(|_| addresses.redis.address);
-        let replica = match direct.or(replication.as_ref().map(Link::addr)) {
-            None => None,
-            master => {
-                Some(redis("replica", addresses.replica.clone(), master, self.clock(&folder, "replica")?))
-            }
-        };
-        Ok(Site {
-            name,
-            is_witness,
-            addresses: addresses.clone(),
-            daemon: Mutex::new(daemon),
-            stores: Mutex::new(Stores { main, replica, watchers: Vec::new() }),
-            store_link: store_line,
-            replication,
-            sentinels,
-            disk,
-            running: AtomicBool::new(false),
-        })
-    }
-
-    fn settings(
-        &self,
-        number: usize,
-        addresses: &Addresses,
-        redis: Option<String>,
-        folder: PathBuf,
-        data_dir: PathBuf,
-    ) -> anyhow::Result<daemon::Settings> {
-        let topology = &self.scenario.topology;
-        let region = topology.regions.get(number).context("a region has no name")?.to_string();
-        let known = |other: &usize| *other < topology.founders || *other == number;
-        let named = topology.regions.iter().enumerate().filter(|(other, _)| known(other));
-        let url = |other: usize| match other == number {
-            true => self.network.own_url(addresses.peer),
-            false => self.network.peer_url(number, other),
-        };
-        Ok(daemon::Settings {
-            binary: self.options.binary.clone(),
-            plant: self.options.plant,
-            folder,
-            data_dir,
-            regions: named.map(|(other, name)| (name.to_string(), url(other))).collect(),
-            region,
-            http: addresses.http.clone(),
-            grpc: addresses.grpc,
-            peer: addresses.peer,
-            admin: addresses.admin,
-            witnesses: topology.witnesses.iter().map(|at| topology.regions[*at].to_string()).collect(),
-            redis,
-            redis_timeout: topology.redis.timeout,
-            rtt_max: rtt_max(topology),
-            policies: print::policies(&self.scenario.policies),
-            extra_yaml: self.network.security_config(number).0,
-            log_filter: if self.options.logs_less { "info" } else { "info,quorate=debug" },
-        })
-    }
-
-    /// Mounts a small disk, or notes in the report why that failed.
-    fn disk(&mut self, region: &str, path: PathBuf) -> Option<SmallDisk> {
-        match SmallDisk::mount(path) {
-            Ok(disk) => Some(disk),
-            Err(why) => {
-                self.notes.push(format!("skipped: the disk of {region} is not filled: {why:#}"));
-                None
-            }
-        }
-    }
-
-    fn clock(&self, folder: &Path, of: &str) -> anyhow::Result<Option<WrongClock>> {
-        let Some(library) = &self.library else { return Ok(None) };
-        WrongClock::new(library, folder.join(format!("{of}.clock"))).map(Some)
-    }
-}
-
-/// The daemons' `cluster.rtt_max`. It ignores `slow` events, which daemons must not be tuned for.
-fn rtt_max(topology: &Topology) -> Duration {
-    RTT_MAX_FLOOR.max(topology.longest_rtt())
 }

@@ -89,7 +89,9 @@ impl Export {
         self.usage.iter().filter(move |row| {
             let has =
                 |(key, value): &(String, String)| row.values.get(key).is_some_and(|v| is_same(v, value));
-            row.policy == *account.policy.name && account.values.iter().all(has)
+            let pays =
+                row.policy == *account.policy.name || Some(&*row.policy) == account.policy.then.as_deref();
+            pays && account.values.iter().all(has)
         })
     }
 }

@@ -2,11 +2,11 @@
 
 use crate::workload::Load;
 use quorate_checks::oracle::{LimitVersion, Renewal};
-use quorate_quota::amount::Micros;
+use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Book, Customer, CustomerId, limit_of};
 use quorate_quota::limit::{Algorithm, Limit};
-use quorate_quota::policy::{Policy, RegionName};
+use quorate_quota::policy::{Division, OnPartition, Policy, RegionName};
 
 /// An answer this close to a window's end may belong to either window.
 const BOUNDARY: Micros = Micros::seconds(1);
@@ -70,12 +70,10 @@ pub fn version(
     if load.terms_under(policy).is_some_and(|terms| terms.is_suspended) {
         return Some(LimitVersion { from, mode: policy.mode.into(), ..LimitVersion::default() });
     }
-    let own = Policy { limit: limit_of(load.terms_under(policy), policy), ..policy.clone() };
-    let mut division = own.divide(config.members)?;
-    // The oracle counts millionths, whatever the policy's buckets do.
-    let of_shares = division.shares.iter_mut().flat_map(|share| [&mut share.burst, &mut share.overdraft]);
-    of_shares.chain([&mut division.burst]).for_each(|tokens| *tokens = policy.scale.shown(*tokens));
+    let division = divide(policy, load, config.members)?;
     let mut version = LimitVersion {
+        credit: credit_behind(policy, load, config).unwrap_or_default(),
+        spent: spent(policy, load),
         on_partition: policy.on_partition,
         on_store_failure: policy.on_store_failure,
         ..LimitVersion::of(from, policy.mode, &division)
@@ -86,6 +84,29 @@ pub fn version(
         *parts = regions.iter().map(part).collect();
     }
     Some(version)
+}
+
+/// The load's own limit in millionths, which the oracle counts whatever the policy's buckets do.
+fn divide(policy: &Policy, load: &Load, members: &[RegionName]) -> Option<Division> {
+    let own = Policy { limit: limit_of(load.terms_under(policy), policy), ..policy.clone() };
+    let mut division = own.divide(members)?;
+    let of_shares = division.shares.iter_mut().flat_map(|share| [&mut share.burst, &mut share.overdraft]);
+    of_shares.chain([&mut division.burst]).for_each(|tokens| *tokens = policy.scale.shown(*tokens));
+    Some(division)
+}
+
+/// See [`LimitVersion::credit`].
+fn credit_behind(quota: &Policy, load: &Load, config: ClusterConfig<'_>) -> Option<(Tokens, Tokens)> {
+    let credit = config.policies.iter().find(|credit| Some(&credit.name) == quota.then.as_ref())?;
+    let (division, spent) = (divide(credit, load, config.members)?, spent(credit, load));
+    // Each region may have all of it in a fault.
+    let opens = credit.on_partition == Some(OnPartition::Local) || credit.on_store_failure.allows();
+    let in_faults = division.burst.mul_div(if opens { config.members.len() as i64 } else { 0 }, 1);
+    Some((division.burst - spent, spent + division.overshoot() + in_faults))
+}
+
+fn spent(policy: &Policy, load: &Load) -> Tokens {
+    load.spent.iter().filter(|(name, _)| **name == *policy.name).map(|(_, spent)| Tokens::whole(*spent)).sum()
 }
 
 /// How the load's quota comes back in a run from the Unix time `began` until the true time `end`, if it does.
@@ -121,6 +142,7 @@ mod tests {
 
     fn load() -> Load {
         Load {
+            spent: Vec::new(),
             policy: "p".into(),
             domain: "d".into(),
             bucket: Vec::new(),

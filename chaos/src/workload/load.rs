@@ -13,6 +13,8 @@ pub struct Load {
     pub bucket: Vec<(String, String)>,
     /// The registered customers among the bucket's values.
     pub customers: Vec<(String, Terms)>,
+    /// By policy, the tokens that its quotas had spent before the run.
+    pub spent: Vec<(String, i64)>,
     /// By region.
     pub pace: Vec<Pace>,
     /// Tokens per request.

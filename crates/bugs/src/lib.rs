@@ -206,6 +206,12 @@ bugs! {
     SlotsEndWithLease = "slots-end-with-lease",
     /// The pool counts a region's lease, but not the slots that it has occupied beyond that.
     OccupiedSlotsReturned = "occupied-slots-returned",
+    /// A quota that is used up denies, although its credit could pay.
+    CreditNotAsked = "credit-not-asked",
+    /// Credit pays for a check although the quota has room.
+    CreditPaysFirst = "credit-pays-first",
+    /// Every row of usage is marked.
+    EveryRowMarked = "every-row-marked",
 }
 
 impl std::fmt::Display for Bug {

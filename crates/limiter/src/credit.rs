@@ -21,6 +21,7 @@ use super::state::Core;
 use super::state::resolved::UsedUp;
 use super::steps::sources;
 use super::{attempt, look};
+use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::verdict::Reason;
@@ -95,9 +96,13 @@ pub async fn prepare(
         match findings.of(order, at) {
             _ if !is_check(quota) => divide_by_reading(core, store, order, at).await?,
             Some(Finding::Left(tokens)) => sources::divide(order, at, tokens),
-            None if is_paid_check && quota.size() == Tokens::ZERO => sources::divide(order, at, Tokens::ZERO),
+            None if is_paid_check && (quota.size() == Tokens::ZERO || planted(Bug::CreditPaysFirst)) => {
+                sources::divide(order, at, Tokens::ZERO);
+            }
             None if is_paid_check => {
-                if let Some(spent) = spent_if_used_up(core, quota).await {
+                if let Some(spent) =
+                    spent_if_used_up(core, quota).await.filter(|_| !planted(Bug::CreditNotAsked))
+                {
                     sources::divide(order, at, Tokens::ZERO);
                     sources::change_portion(&mut order.lines[at], |portion| {
                         portion.duty = Duty::IdleIfSpent(spent)
@@ -279,7 +284,7 @@ fn find(order: &Order<'_>, sights: &[Sight], at: usize, findings: &Findings) -> 
         // Without a cost, it is the credit's debt that denies.
         return quota.whole_cost().is_positive().then_some(Finding::NoCredit);
     }
-    is_over(at).then_some(())?;
+    (is_over(at) && !planted(Bug::CreditNotAsked)).then_some(())?;
     // The pool may have a raised quota already.
     let left_in_quota = (left(order, sights, at).min(quota.size()) - asked_earlier(order, at)).or_zero();
     // If what it seems to have did not fit, the tenant's other requests are about to take that.

@@ -214,6 +214,7 @@ impl Usage {
         let overlaps = |loss: &&Loss| window.end > loss.span.start && window.start <= loss.span.end;
         let mut regions: Vec<RegionName> =
             self.losses.iter().filter(overlaps).map(|loss| Arc::clone(&loss.region)).collect();
+        regions.extend(planted(Bug::EveryRowMarked).then(RegionName::default));
         regions.sort_unstable();
         regions.dedup();
         regions

@@ -9,7 +9,8 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 /// Every replica's ledger balances: free + leased + reserved = whole, in rate and in burst.
 ///
 /// Also, the pool's level lies between zero and the free burst, no lease or reserve is negative, and no
-/// ledger is frozen.
+/// ledger is frozen. A region that gives up its reserve of a quota has a negative allotment, so those may add
+/// up to the reserves.
 ///
 /// Free capacity may be negative during a policy change. A replica has one recovery time to learn that the
 /// change has settled, or longer if it lost its quorum meanwhile.
@@ -93,8 +94,11 @@ fn imbalance(sample: &PoolSample, may_shrink: bool) -> Option<String> {
             "bursts do not add up: {free} free + {lent} lent + {reserved} reserved is not {whole}"
         ));
     }
-    let parts = sample.lent.iter().chain([&sample.reserved]);
-    if parts.into_iter().any(|(r, b)| *r < Rate::ZERO || *b < Tokens::ZERO) {
+    let given_up: Tokens = sample.lent.iter().map(|(_, burst)| (-*burst).or_zero()).sum();
+    let is_quota = sample.whole.0 == Rate::ZERO;
+    if sample.lent.iter().chain([&sample.reserved]).any(|(rate, _)| *rate < Rate::ZERO)
+        || given_up > if is_quota { sample.reserved.1 } else { sample.reserved.1.min(Tokens::ZERO) }
+    {
         return Some("something that is lent or reserved is negative".into());
     }
     if is_negative(sample) && !may_shrink {
@@ -195,6 +199,18 @@ mod tests {
             },
             "negative",
         );
+    }
+
+    #[test]
+    fn regions_may_give_up_their_reserves_of_a_quota_and_no_more() {
+        let used_up = |given_up: i64| PoolSample {
+            lent: vec![rate_and_burst(0, 950 + given_up), rate_and_burst(0, -given_up)],
+            reserved: rate_and_burst(0, 50),
+            whole: rate_and_burst(0, 1_000),
+            ..PoolSample::default()
+        };
+        assert!(!check(vec![used_up(25)]).is_broken());
+        assert!(check(vec![used_up(51)]).is_broken());
     }
 
     /// A limit lowered to 20/s with a burst of 10, while more than that is leased.

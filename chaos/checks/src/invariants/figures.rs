@@ -8,6 +8,12 @@ pub fn tokens(amount: Tokens) -> String {
     decimal(amount.0, 3)
 }
 
+/// `1,234`.
+#[must_use]
+pub fn whole(number: i64) -> String {
+    format!("{}{}", if number < 0 { "-" } else { "" }, thousands(&number.unsigned_abs().to_string()))
+}
+
 /// `12.345 s`.
 #[must_use]
 pub fn seconds(time: Micros) -> String {

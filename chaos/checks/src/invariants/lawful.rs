@@ -2,9 +2,11 @@
 //! ideal limiter admits it.
 
 use super::figures::count;
-use crate::oracle::{History, LimitVersion, Outcome, Renewal, Request};
+use crate::oracle::{History, LimitVersion, Outcome, Renewal, Request, WatchedLimit};
 use crate::reference::Reference;
-use quorate_quota::amount::Micros;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::verdict::Reason;
+use std::collections::BTreeMap;
 use std::fmt;
 
 /// The requests of one limit.
@@ -42,19 +44,27 @@ pub fn of(history: &History) -> Vec<(String, Lawful)> {
 #[must_use]
 pub fn by_limit(history: &History) -> Vec<(usize, Lawful)> {
     let first_fault = history.faults.iter().map(|fault| fault.from).min().unwrap_or(Micros::MAX);
-    let mut requests = Vec::from_iter(&history.requests);
+    // Whether another policy's `over_limit` is true is for `true-reasons` to say.
+    let is_over_another = |number: usize, request: &Request| {
+        let own = history.limits.get(request.limit).map(WatchedLimit::policy);
+        let denying = || history.objections_to(number).iter().filter(|said| !said.allowed);
+        denying().any(|said| said.reason == Reason::OverLimit)
+            && denying().all(|said| Some(&*said.policy) != own)
+    };
+    let requests = history.requests.iter().enumerate().filter(|(at, request)| !is_over_another(*at, request));
+    let mut requests = Vec::from_iter(requests.map(|(_, request)| request));
     requests.sort_by_key(|request| (request.limit, request.sent));
     let of_limit = |requests: &[&Request]| {
         let limit = requests.first()?.limit;
         let watched = history.limits.get(limit)?;
-        let (mut ideal, mut counts) = (Reference::default(), None);
+        let (mut ideal, mut counts) = (Ideal::default(), None);
         for request in requests {
             let Some(version) = watched.version_at(request.sent).filter(|version| !version.is_unlimited())
             else {
                 continue;
             };
             let (is_lawful, is_admitted) =
-                (admits(&mut ideal, version, request), request.outcome == Outcome::Allowed);
+                (ideal.admits(version, request), request.outcome == Outcome::Allowed);
             let counts: &mut Lawful = counts.get_or_insert_default();
             counts.lawful += usize::from(is_lawful);
             counts.denied += usize::from(is_lawful && !is_admitted);
@@ -92,16 +102,42 @@ impl fmt::Display for Lawful {
     }
 }
 
-/// Whether the `ideal` limiter admits a request, under the limit then in force.
-fn admits(ideal: &mut Reference, version: &LimitVersion, &Request { sent, cost, .. }: &Request) -> bool {
-    (ideal.size, ideal.rate) = (version.burst, version.rate);
-    let until = version.renewal.map(|renewal| match renewal {
-        Renewal::Sliding { length } => sent + length,
-        Renewal::Fixed { first, length } => {
-            first + length.mul_div((sent - first).0.div_euclid(length.0) + 1, 1)
+/// By policy and reason, how many requests were denied. Answers over gRPC name neither.
+#[must_use]
+pub fn causes(history: &History) -> BTreeMap<(&str, Reason), usize> {
+    let mut causes = BTreeMap::new();
+    for said in history.objections.values().flatten().filter(|said| !said.allowed) {
+        *causes.entry((said.policy.as_str(), said.reason)).or_default() += 1;
+    }
+    causes
+}
+
+/// One counter, and the credit behind it.
+#[derive(Default)]
+struct Ideal {
+    counter: Reference,
+    credit_spent: Tokens,
+    has_begun: bool,
+}
+
+impl Ideal {
+    /// Whether it admits a request, under the limit then in force.
+    fn admits(&mut self, version: &LimitVersion, &Request { sent, cost, .. }: &Request) -> bool {
+        (self.counter.size, self.counter.rate) = (version.burst, version.rate);
+        let until = version.renewal.map(|renewal| match renewal {
+            Renewal::Sliding { length } => sent + length,
+            Renewal::Fixed { first, length } => {
+                first + length.mul_div((sent - first).0.div_euclid(length.0) + 1, 1)
+            }
+        });
+        if !std::mem::replace(&mut self.has_begun, true) {
+            self.counter.charge(version.spent, until);
         }
-    });
-    ideal.advance(sent).admit(cost, until)
+        let lacking = (cost - self.counter.advance(sent).left().or_zero()).or_zero();
+        let by_credit = if self.credit_spent + lacking <= version.credit.0 { lacking } else { Tokens::ZERO };
+        self.credit_spent += by_credit;
+        self.counter.admit(cost - by_credit, until)
+    }
 }
 
 #[cfg(test)]

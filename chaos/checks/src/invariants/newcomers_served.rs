@@ -25,11 +25,12 @@ impl Invariant for NewcomersServed {
         let disabled = Vec::from_iter((0..history.regions.len()).map(|region| disabled(history, region)));
         let is_promised = |request: &&Request| {
             let version = history.limits.get(request.limit).and_then(|limit| limit.version_at(request.sent));
-            history.newcomers.contains(&request.limit)
-                && version.is_some_and(|v| v.is_local() && !v.changing && request.cost <= v.burst)
+            version.is_some_and(|v| v.is_local() && !v.changing && request.cost <= v.burst)
                 && !disabled[request.region].overlaps(request.sent, request.answered)
         };
-        let asked = Vec::from_iter(history.requests.iter().filter(is_promised));
+        let asked = Vec::from_iter(
+            history.newcomers.iter().flat_map(|limit| history.demand(*limit)).filter(is_promised),
+        );
         if asked.len() < ONE_IN {
             return Verdict::NotApplicable { why: "too few new tenants asked under `local`".into() };
         }

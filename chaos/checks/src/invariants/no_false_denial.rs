@@ -89,8 +89,7 @@ impl<'a> LimitTraffic<'a> {
         let disturbed = disturbed(history, limit);
         let spans = disturbed.iter().chain([(Micros(i64::MIN), start)]);
         let disturbed = Spans::new(spans.map(|(from, to)| (from, to + recovery)));
-        let mut requests: Vec<&Request> =
-            history.requests.iter().filter(|r| r.limit == limit && r.cost.is_positive()).collect();
+        let mut requests: Vec<&Request> = history.demand(limit).filter(|r| r.cost.is_positive()).collect();
         requests.sort_unstable_by_key(|r| (r.sent, r.answered));
         let mut traffic = Self { limit, watched, disturbed, requests, charges: Vec::new() };
         if (0..history.regions.len()).any(|region| !traffic.denied(region).is_empty()) {

@@ -100,9 +100,8 @@ fn served(
     (regions, (rate, burst)): &Side,
     span: (Micros, Micros),
 ) -> Option<(i64, Breach)> {
-    let is_own =
-        |r: &&Request| r.limit == limit && regions.contains(&r.region) && (span.0..span.1).contains(&r.sent);
-    let mut requests = Vec::from_iter(history.requests.iter().filter(is_own));
+    let is_own = |r: &&Request| regions.contains(&r.region) && (span.0..span.1).contains(&r.sent);
+    let mut requests = Vec::from_iter(history.demand(limit).filter(is_own));
     requests.sort_unstable_by_key(|request| request.sent);
     let admitted: Tokens = requests.iter().filter(|r| r.outcome == Outcome::Allowed).map(|r| r.cost).sum();
     let (mut level, mut last) = (Level::default(), span.0);

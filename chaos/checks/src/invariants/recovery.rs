@@ -85,11 +85,8 @@ fn judge(history: &History, limit: usize) -> Result<Served, String> {
             seconds(recovery)
         ));
     }
-    let mut requests: Vec<&Request> = history
-        .requests
-        .iter()
-        .filter(|r| r.limit == limit && r.sent >= start && r.cost.is_positive())
-        .collect();
+    let mut requests: Vec<&Request> =
+        history.demand(limit).filter(|r| r.sent >= start && r.cost.is_positive()).collect();
     requests.sort_unstable_by_key(|r| r.sent);
     let regions = i64::try_from(history.regions.len().max(1)).unwrap_or(i64::MAX);
     let largest = requests.iter().map(|r| r.cost).max().unwrap_or_default();

@@ -66,8 +66,7 @@ impl ReserveFindings {
     fn check_reserve(&mut self, history: &History, (limit, region): (usize, usize), watched: &WatchedLimit) {
         let disabled = disabled(history, region);
         let isolated = isolated(history, region, Micros::ZERO);
-        let requests: Vec<&Request> =
-            history.requests.iter().filter(|r| r.limit == limit && r.region == region).collect();
+        let requests: Vec<&Request> = history.demand(limit).filter(|r| r.region == region).collect();
         let alive = |r: &&&Request| !disabled.overlaps(r.sent, r.answered);
         let refused: Vec<&Request> =
             requests.iter().filter(alive).copied().filter(|r| is_refusal(r)).collect();

@@ -67,9 +67,7 @@ impl History {
             to: Some(to),
             what: what.into(),
             regions: vec![region],
-            disables: false,
-            isolates: false,
-            keeps_data: false,
+            ..FaultSpan::default()
         };
         self.faults.push(span);
         self.faults.last_mut().unwrap()

@@ -16,7 +16,7 @@ pub struct Account {
     pub policy: Policy,
     /// The keys and values that tell it from the policy's other buckets.
     pub values: Vec<(String, String)>,
-    /// The limits whose requests charge it.
+    /// The limits whose requests charge it. If its policy has `then`, its usage includes that credit's.
     pub limits: Vec<usize>,
     /// Reasons are judged until then. Later its limit or its shares may be others.
     pub unchanged_until: Micros,

@@ -15,7 +15,7 @@ const END: &str = "</script>";
 
 #[derive(Clone, Debug, Default, Serialize)]
 struct Embedded {
-    /// The history without its requests, and without what only the judge of reasons reads.
+    /// The history without its requests, and without what only the judges of reasons and customers read.
     history: History,
     requests: Columns,
     /// The original numbers of requests and samples, if the history was thinned.
@@ -65,6 +65,7 @@ pub(super) fn embed(history: &History, judged: &[Judgement]) -> (String, usize) 
         requests: Vec::new(),
         objections: Default::default(),
         undelivered: Default::default(),
+        ledger: None,
         accounts: history.accounts.iter().filter(|account| account.usage.is_some()).cloned().collect(),
         samples: history.samples.iter().step_by(every).cloned().collect(),
         ..history.clone()

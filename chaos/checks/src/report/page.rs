@@ -1,11 +1,13 @@
 //! The sections of the HTML report, from top to bottom.
 
+use super::customers;
 use super::data::embed;
 use super::escape::escape;
 use super::lanes::{by_time, lanes};
 use super::limit_charts::charts;
 use super::series::Bins;
-use super::text::woke_late;
+use super::text::{KNOWN_ONLY, causes, woke_late};
+use crate::audit::Audit;
 use crate::invariants::figures::{count, seconds, span, tokens};
 use crate::invariants::{self, Breach, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
 use crate::oracle::{History, LimitVersion, LogLevel, Mode};
@@ -22,6 +24,7 @@ pub(super) fn page(history: &History, judged: &[Judgement]) -> String {
     let body = [
         banner(history, judged),
         replay(history),
+        history.ledger.iter().map(|ledger| customers::section(&Audit::of(ledger))).collect(),
         promises(judged),
         lawful_denials(history),
         timeline(history, judged, &bins),
@@ -56,6 +59,9 @@ fn banner(history: &History, judged: &[Judgement]) -> String {
         _ if invariants::overall(history, judged) == Overall::NothingAdmitted => {
             ("none", format!("? No verdict: {PROVES_NOTHING}"))
         }
+        ([], _) if judged.iter().any(|j| matches!(j.verdict, Verdict::Known { .. })) => {
+            ("known", format!("! Only {KNOWN_ONLY}"))
+        }
         ([], 0) => ("none", "Nothing could be judged".into()),
         ([], 1) => ("held", "✓ Kept: the one promise that could be judged held".into()),
         ([], n) => ("held", format!("✓ Kept: all {n} promises that could be judged held")),
@@ -66,8 +72,11 @@ fn banner(history: &History, judged: &[Judgement]) -> String {
     let figures = [
         seconds(history.end),
         count(history.regions.len(), "region"),
-        count(history.limits.len(), "limit"),
-        count(history.requests.len(), "request"),
+        count(history.limits.len() + history.ledger.as_ref().map_or(0, |own| own.buckets.len()), "limit"),
+        count(
+            history.requests.len() + history.ledger.as_ref().map_or(0, |own| own.calls().count()),
+            "request",
+        ),
         count(history.faults.len(), "fault"),
     ];
     format!(
@@ -98,6 +107,7 @@ pub(super) fn promises(judged: &[Judgement]) -> String {
         let (class, word) = match judged.verdict {
             Verdict::Held { .. } => ("held", "✓ Kept"),
             Verdict::Broken { .. } => ("broken", "✗ BROKEN"),
+            Verdict::Known { .. } => ("known", "! Known fault"),
             Verdict::NotApplicable { .. } => ("none", "– Not judged"),
         };
         let _ = write!(
@@ -114,7 +124,8 @@ pub(super) fn promises(judged: &[Judgement]) -> String {
 
 fn lawful_denials(history: &History) -> String {
     let item = |(name, counts): (String, _)| format!("<li><code>{}</code>: {counts}", escape(&name));
-    let items: String = lawful::of(history).into_iter().map(item).collect();
+    let causes = causes(history).into_iter().map(|cause| format!("<li>{}", with_code_spans(&cause)));
+    let items: String = lawful::of(history).into_iter().map(item).chain(causes).collect();
     if items.is_empty() {
         return items;
     }
@@ -140,7 +151,7 @@ fn findings(verdict: &Verdict) -> String {
 }
 
 /// Escapes text and renders the parts between backticks as code.
-fn with_code_spans(text: &str) -> String {
+pub(super) fn with_code_spans(text: &str) -> String {
     let parts = text.split('`').enumerate();
     let part = |(i, part): (usize, &str)| match i % 2 {
         0 => escape(part),
@@ -202,6 +213,9 @@ fn fault_list(history: &History) -> String {
 
 /// The table of every limit's versions.
 fn limits(history: &History) -> String {
+    if history.limits.is_empty() {
+        return String::new();
+    }
     let mut out = String::from(
         "<section><h2>Limits</h2><div class=scroll><table class=limits><thead><tr><th>Limit<th>From<th>Mode<th>Rate<th>Burst\
          <th>Overshoot<th>Reserve of each region (rate, burst)</thead><tbody>",
@@ -294,7 +308,9 @@ fn logs(history: &History) -> String {
 
 fn footer(history: &History, kept: usize) -> String {
     let all = history.requests.len();
-    let data = if kept == all {
+    let data = if history.ledger.is_some() {
+        "The application's ledger is not in this file, but <code>--keep</code> saves it.".into()
+    } else if kept == all {
         "The whole history is in this file.".into()
     } else {
         format!(

@@ -3,11 +3,12 @@
 mod costs;
 mod resources;
 
+use super::customers;
 use super::escape::escape;
 use super::page::{document, promises, remarks, replay};
-use super::text::{printable, verdicts};
+use super::text::{KNOWN_ONLY, printable, verdicts};
 use crate::invariants::figures::count;
-use crate::invariants::{Judgement, Overall};
+use crate::invariants::{Judgement, Overall, Verdict};
 use crate::tally::{Cost, Resource, Tally};
 use anyhow::Context as _;
 use std::fmt::Write as _;
@@ -41,6 +42,7 @@ fn html(tally: &Tally) -> String {
         banner,
         resources::charts(tally),
         costs::table(tally),
+        audits(tally),
         promises(&tally.judged()),
         remarks(&tally.outline),
         format!(
@@ -53,6 +55,22 @@ fn html(tally: &Tally) -> String {
     document(&run.title, &body, "")
 }
 
+/// What each kind of fault has cost the application's customers.
+fn audits(tally: &Tally) -> String {
+    let of_kind = |(kind, audit): (&String, _)| {
+        format!(
+            "<details open><summary><h3>{}</h3></summary><p>{}</p>{}</details>",
+            escape(kind),
+            customers::summary(audit),
+            customers::table(audit)
+        )
+    };
+    match tally.audits.iter().map(of_kind).collect::<String>().as_str() {
+        "" => String::new(),
+        all => format!("<section><h2>What the faults cost the customers</h2>{all}</section>"),
+    }
+}
+
 /// The same for a terminal, without the charts.
 #[must_use]
 pub fn text(tally: &Tally, colour: bool) -> String {
@@ -63,6 +81,7 @@ pub fn text(tally: &Tally, colour: bool) -> String {
             writeln!(out, "  {:<14} {}", resources::title(resource).0, resources::summary(tally, resource));
     }
     out.push_str(&costs::text(tally));
+    out.extend(tally.audits.iter().map(|(kind, audit)| format!("{kind}, {}", customers::text(audit))));
     out.push_str(&verdicts(&tally.judged(), colour));
     for note in &tally.outline.notes {
         let _ = writeln!(out, "note: {}", printable(note));
@@ -87,6 +106,9 @@ fn verdict(tally: &Tally) -> (&'static str, String) {
     let (class, verdict) = match tally.overall() {
         Overall::Broken => ("broken", format!("✗ BROKEN: {}", broken.join(", "))),
         Overall::Kept if tally.failure.is_some() => ("none", "? No promise was broken so far".into()),
+        Overall::Kept if tally.judged().iter().any(|own| matches!(own.verdict, Verdict::Known { .. })) => {
+            ("known", format!("! Only {KNOWN_ONLY}"))
+        }
         Overall::Kept => ("held", "✓ Kept: every promise that could be judged held".into()),
         Overall::TooBusy => ("none", "? The machine was too busy to judge".into()),
         Overall::NothingAdmitted => ("none", "? No verdict: no round has ended with an admission".into()),

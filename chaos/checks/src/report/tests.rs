@@ -30,7 +30,7 @@ fn incident() -> History {
         regions: regions.to_vec(),
         disables,
         isolates,
-        keeps_data: false,
+        ..FaultSpan::default()
     };
     history.faults = vec![
         fault(12_000, 27_000, "ap-south cut off from all others", &[2], false, true),

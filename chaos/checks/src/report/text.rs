@@ -1,12 +1,19 @@
 //! Verdicts for a terminal.
 
+use super::customers;
+use crate::audit::Audit;
+use crate::invariants::figures::count;
 use crate::invariants::{self, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
 use crate::oracle::{History, LateWakeups};
 use quorate_quota::amount::Micros;
+use quorate_quota::verdict::Reason;
 use std::fmt::Write;
 
 /// The most breaches printed per invariant.
 const BREACHES_SHOWN: usize = 4;
+
+pub(super) const KNOWN_ONLY: &str =
+    "known faults of this release were found, and no other promise was broken";
 
 /// One line per invariant, followed by the replay command if any was broken.
 #[must_use]
@@ -16,6 +23,9 @@ pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
     let paint = |code: &str, what: &str| paint(colour, code, what);
     let sum = match (broken, invariants::overall(history, judged)) {
         (_, Overall::NothingAdmitted) => paint("1;33", PROVES_NOTHING),
+        (0, _) if judged.iter().any(|j| matches!(j.verdict, Verdict::Known { .. })) => {
+            paint("1;33", KNOWN_ONLY)
+        }
         (0, _) => paint("1;32", "every promise was kept"),
         (_, Overall::TooBusy) => paint("1;33", "the machine was too busy to judge"),
         (n, _) => paint("1;31", &format!("{n} of {} promises BROKEN", judged.len())),
@@ -24,6 +34,8 @@ pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
     let _ = writeln!(out, "{title}: {sum}");
     out.push_str(&verdicts(judged, colour));
     out.push_str(&lawful_denials(history));
+    out.extend(causes(history).iter().map(|cause| printable(cause) + "\n"));
+    out.extend(history.ledger.iter().map(|ledger| customers::text(&Audit::of(ledger))));
     if let Some(late) = woke_late(history) {
         let _ = writeln!(out, "{late}");
     }
@@ -44,6 +56,7 @@ pub(super) fn verdicts(judged: &[Judgement], colour: bool) -> String {
         let (word, code) = match judged.verdict {
             Verdict::Held { .. } => ("held  ", "32"),
             Verdict::Broken { .. } => ("BROKEN", "1;31"),
+            Verdict::Known { .. } => ("KNOWN ", "1;33"),
             Verdict::NotApplicable { .. } => ("-     ", "2"),
         };
         let _ = writeln!(
@@ -66,6 +79,14 @@ pub fn lawful_denials(history: &History) -> String {
     lawful::of(history)
         .iter()
         .fold(String::new(), |out, (name, counts)| format!("{out}`{}`: {counts}\n", printable(name)))
+}
+
+/// A sentence for each policy and reason that has denied requests.
+pub(super) fn causes(history: &History) -> Vec<String> {
+    let cause = |((policy, reason), denied): ((&str, Reason), usize)| {
+        format!("`{policy}` has denied {} with `{}`", count(denied, "request"), reason.name())
+    };
+    lawful::causes(history).into_iter().map(cause).collect()
 }
 
 /// One line with the first broken invariant and the replay command, or `None` if all held.

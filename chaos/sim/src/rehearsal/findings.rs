@@ -6,7 +6,6 @@ use super::run::Run;
 use super::traffic::Traffic;
 use super::variants::Variant;
 use anyhow::{Context as _, anyhow};
-use quorate_config::print;
 use quorate_quota::policy::{OnStoreFailure, Policy};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -40,7 +39,7 @@ pub struct Findings {
 pub struct VariantCosts {
     pub name: &'static str,
     pub as_written: bool,
-    /// A policy file with only this variant.
+    /// A policy file with only this variant, and its credit.
     pub yaml: String,
     pub faults: BTreeMap<Fault, Cost>,
 }
@@ -65,22 +64,25 @@ impl Plan {
             .iter()
             .map(|variant| self.faults.iter().map(|fault| run_of(variant, *fault)).collect())
             .collect();
-        let costs = self.costs(&runs).with_context(|| format!("`{}`", written.name))?;
+        let costs = self.in_parallel(&runs, Run::cost).with_context(|| format!("`{}`", written.name))?;
         let variants = variants.iter().zip(numbers).map(|(variant, numbers)| VariantCosts {
             name: variant.name,
             as_written: variant.is_as_written,
-            yaml: print::policies(std::slice::from_ref(&variant.policy)),
+            yaml: variant.yaml.clone(),
             faults: numbers.into_iter().map(|run| (runs[run].fault, costs[run].clone())).collect(),
         });
         let shadow =
             written.shadow.then(|| "It is a `shadow`, and is rehearsed as if it were enforced.".to_owned());
+        let credit = written.then.as_ref().map(|credit| {
+            format!("Here it has no `{credit}` behind it. All policies together, below, reach the end of the plan.")
+        });
         Ok(Findings {
             name: written.name.to_string(),
             limit: written.limit_text(),
             hit_region: traffic.regions[HIT].to_string(),
             tenants: traffic.tenants.len(),
             requests: traffic.requests.len(),
-            notes: traffic.notes.iter().cloned().chain(shadow).collect(),
+            notes: traffic.notes.iter().cloned().chain(shadow).chain(credit).collect(),
             variants: variants.collect(),
         })
     }
@@ -96,12 +98,17 @@ impl Plan {
         policy
     }
 
-    fn costs(&self, runs: &[Run<'_>]) -> anyhow::Result<Vec<Cost>> {
+    /// What each of these runs costs, in their order.
+    pub(super) fn in_parallel<R: Sync, C: Send + Sync>(
+        &self,
+        runs: &[R],
+        cost: impl Fn(&R) -> anyhow::Result<C> + Sync,
+    ) -> anyhow::Result<Vec<C>> {
         let (next, costs) = (AtomicUsize::new(0), Vec::from_iter(runs.iter().map(|_| OnceLock::new())));
         let work = || {
             let numbers = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
             for number in numbers.take_while(|number| *number < runs.len()) {
-                costs[number].get_or_init(|| runs[number].cost());
+                costs[number].get_or_init(|| cost(&runs[number]));
             }
         };
         std::thread::scope(|scope| {

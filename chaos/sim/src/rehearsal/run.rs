@@ -24,9 +24,9 @@ use quorate_quota::policy::{KeyMatch, Plans, Policy, ValueMatch};
 use std::sync::Arc;
 
 /// 2027-03-17T12:10:00Z: a fault of five minutes stays within its hour, and one of an hour does not.
-const WALL_START: Micros = Micros::seconds(1_805_285_400);
+pub(super) const WALL_START: Micros = Micros::seconds(1_805_285_400);
 /// By this time the cluster has formed, and takes customers.
-const FORMED: Micros = Micros::seconds(10);
+pub(super) const FORMED: Micros = Micros::seconds(10);
 /// When the traffic begins.
 const START: Micros = Micros::seconds(20);
 /// The customers in one entry of the log.
@@ -70,13 +70,7 @@ impl Run<'_> {
             ..Setup::replay(&rng, policy.clone())
         };
         let replicas = self.has_replicas || self.fault == Fault::LostMember;
-        let world =
-            cluster::start(rng, &setup, Options { replicas, ..Options::default() }, |_, _| setup.delay)?;
-        for region in &world.regions {
-            region.store.set_can_fail_over(false);
-            region.replicas.iter().for_each(|replica| replica.start(&region.name));
-        }
-        world.consensus.force_election(HIT);
+        let world = start(rng, &setup, Options { replicas, ..Options::default() })?;
         world.time.until(FORMED).await;
         let customers = self.customers();
         for batch in customers.chunks(BATCH) {
@@ -155,6 +149,17 @@ impl Callers {
     }
 }
 
+/// Starts all daemons, and lets the region that faults hit lead.
+pub(super) fn start(rng: SimRng, setup: &Setup, options: Options) -> anyhow::Result<Arc<World>> {
+    let world = cluster::start(rng, setup, options, |_, _| setup.delay)?;
+    for region in &world.regions {
+        region.store.set_can_fail_over(false);
+        region.replicas.iter().for_each(|replica| replica.start(&region.name));
+    }
+    world.consensus.force_election(HIT);
+    Ok(world)
+}
+
 /// Holds a permit for `time`, and releases it. `None` if the work could not begin, or had to stop.
 async fn hold(region: &Region, permit: Option<(String, Micros)>, mut time: Micros) -> Option<()> {
     let (handle, mut lifetime) = permit?;
@@ -174,5 +179,13 @@ fn staged(policy: &Policy) -> Policy {
     let plans =
         policy.plans.as_deref().map(|plans| Arc::new(Plans { customer_key: KEY.into(), ..plans.clone() }));
     let matches = vec![KeyMatch { key: KEY.into(), value: ValueMatch::Any }];
-    Policy { name: KEY.into(), domain: DOMAIN.into(), matches, plans, shadow: false, ..policy.clone() }
+    Policy {
+        name: KEY.into(),
+        domain: DOMAIN.into(),
+        matches,
+        plans,
+        shadow: false,
+        then: None,
+        ..policy.clone()
+    }
 }

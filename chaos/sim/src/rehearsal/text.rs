@@ -2,9 +2,12 @@
 
 use super::cost::Cost;
 use super::findings::{Findings, Plan};
+use super::together::FileCosts;
 use super::variants::PARTS;
 use crate::replay::figures::Ratio;
+use quorate_checks::audit::{Audit, Topic};
 use quorate_checks::invariants::figures::count;
+use quorate_checks::report::customers;
 use quorate_config::decode::format_duration;
 use std::time::Duration;
 
@@ -50,6 +53,59 @@ pub fn policy(plan: &Plan, findings: &Findings) -> String {
     lines.join("\n") + "\n"
 }
 
+/// A table for each topic, and then each finding of the file as it is written.
+pub fn together(plan: &Plan, all: &[FileCosts]) -> String {
+    const TOPICS: [(Topic, &str); 5] = [
+        (Topic::Requests, "failed, of the requests that the plan and the credit could pay for"),
+        (Topic::Credit, "credit that was spent while the plan had room"),
+        (Topic::Balances, "withheld, or wrong in balances"),
+        (Topic::Rows, "bills that are wrong, or marked without need"),
+        (Topic::Plans, "served above the plan and the credit"),
+    ];
+    let mut lines = vec![
+        "\nAll policies together. An application's customers reach the end of their plans, spend credit, buy more \
+         and change plans."
+            .into(),
+        "  A variant applies to each policy that can have it.".into(),
+        row("", plan.faults.iter().map(|fault| fault.title().to_owned())),
+    ];
+    for (topic, title) in TOPICS {
+        let rows = all.iter().map(|file| {
+            let cells = || file.faults.values().map(|audit| audited(audit, topic));
+            (row(&label(file.as_written, file.name), cells()), cells().any(|cell| cell != NOTHING))
+        });
+        match topic {
+            Topic::Requests => {
+                lines.extend([format!("  {title}")].into_iter().chain(rows.map(|(row, _)| row)))
+            }
+            _ => lines.extend(unless_nothing(title, rows)),
+        }
+    }
+    for file in all {
+        let shown = file.faults.iter().filter(|(_, audit)| file.as_written || audit.is_broken());
+        for (fault, audit) in
+            shown.filter(|(_, audit)| !audit.findings.is_empty() || !audit.unjudged.is_empty())
+        {
+            lines.push(format!("{}, {}:\n{}", file.name, fault.title(), customers::lines(audit).trim_end()));
+        }
+    }
+    let written = all.iter().filter(|file| file.as_written).flat_map(|file| file.faults.values());
+    lines.join("\n") + "\n" + &customers::remedies(written.flat_map(|audit| &audit.findings))
+}
+
+fn audited(audit: &Audit, topic: Topic) -> String {
+    let count = audit.about(topic).map(|finding| finding.count as u64).sum();
+    match topic {
+        Topic::Requests => percent(Ratio { part: count, whole: audit.count_judged(topic) as u64 }),
+        Topic::Rows => count.to_string(),
+        _ => short(audit.about(topic).map(|finding| finding.tokens).sum()),
+    }
+}
+
+fn label(is_as_written: bool, name: &str) -> String {
+    format!("{} {name}", if is_as_written { '*' } else { ' ' })
+}
+
 pub fn legend(all: &[Findings], skipped: &[String]) -> String {
     let mut lines = vec![String::new()];
     if !skipped.is_empty() {
@@ -77,9 +133,8 @@ pub fn legend(all: &[Findings], skipped: &[String]) -> String {
 /// A row for each variant, and whether any of its faults cost something.
 fn rows(findings: &Findings, cell: fn(&Cost) -> String) -> impl Iterator<Item = (String, bool)> {
     findings.variants.iter().map(move |variant| {
-        let label = format!("{} {}", if variant.as_written { '*' } else { ' ' }, variant.name);
         let cells = || variant.faults.values().map(cell);
-        (row(&label, cells()), cells().any(|cell| cell != NOTHING))
+        (row(&label(variant.as_written, variant.name), cells()), cells().any(|cell| cell != NOTHING))
     })
 }
 

@@ -32,6 +32,8 @@ pub struct Variant {
     pub name: &'static str,
     pub is_as_written: bool,
     pub policy: Policy,
+    /// A policy file with it, and with the credit that its `then` names.
+    pub yaml: String,
 }
 
 impl Variant {
@@ -41,25 +43,35 @@ impl Variant {
     }
 }
 
-/// The variants of a policy in a cluster of so many `regions`. Exactly one is the policy as written.
-pub fn of(written: &Policy, regions: usize) -> Vec<Variant> {
+/// The variants of one of a `file`'s policies, in a cluster of so many `regions`. Exactly one is the policy
+/// as written.
+pub fn of(written: &Policy, file: &[Policy], regions: usize) -> Vec<Variant> {
+    let credit = file.iter().find(|credit| Some(&credit.name) == written.then.as_ref());
+    let named = |name, is_as_written, policy: Policy| {
+        let yaml = print::policies(&Vec::from_iter([&policy].into_iter().chain(credit).cloned()));
+        Variant { name, is_as_written, policy, yaml }
+    };
     let default = if regions == 1 { OnPartition::Keep } else { OnPartition::Reserve };
     let explicit =
         |policy: &Policy| Policy { on_partition: policy.on_partition.or(Some(default)), ..policy.clone() };
     let variant = |name| {
-        let policy = rewritten(written, name, default)?;
+        let policy = rewritten((written, credit), name, default)?;
         let is_as_written = explicit(&policy) == explicit(written);
-        Some(Variant { name, is_as_written, policy: if is_as_written { written.clone() } else { policy } })
+        Some(named(name, is_as_written, if is_as_written { written.clone() } else { policy }))
     };
     let mut all: Vec<Variant> = NAMES.into_iter().filter_map(variant).collect();
     if !all.iter().any(|variant| variant.is_as_written) {
-        all.insert(0, Variant { name: AS_WRITTEN, is_as_written: true, policy: written.clone() });
+        all.insert(0, named(AS_WRITTEN, true, written.clone()));
     }
     all
 }
 
 /// `None` if the daemon would refuse it.
-fn rewritten(written: &Policy, name: &str, default: OnPartition) -> Option<Policy> {
+fn rewritten(
+    (written, credit): (&Policy, Option<&Policy>),
+    name: &str,
+    default: OnPartition,
+) -> Option<Policy> {
     let has = |part: &str| name.split('+').any(|own| own == part);
     let mut replaced = vec!["mode:", "max_overshoot:", "on_partition:", "on_store_failure:"];
     let mut added: Vec<&str> =
@@ -72,7 +84,8 @@ fn rewritten(written: &Policy, name: &str, default: OnPartition) -> Option<Polic
     let text = print::policies(std::slice::from_ref(written));
     let kept = text.lines().filter(|line| !replaced.iter().any(|key| line.trim_start().starts_with(key)));
     let text = format!("{}\n    {}\n", Vec::from_iter(kept).join("\n"), added.join("\n    "));
-    let mut policy = policies::parse(Path::new(name), &text, None).ok()?.pop()?;
+    let text = credit.iter().fold(text, |text, credit| format!("{text}  - {}\n", print::policy(credit)));
+    let mut policy = policies::parse(Path::new(name), &text, None).ok()?.into_iter().next()?;
     if let (Mode::Approximate { .. }, Mode::Approximate { .. }) = (written.mode, policy.mode) {
         policy.mode = written.mode;
     }

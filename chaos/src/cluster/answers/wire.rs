@@ -1,5 +1,6 @@
 //! The calls and actions of a history as HTTP requests, and their answers as the judge reads them.
 
+use crate::cluster::application::{body, object};
 use crate::workload::client;
 use anyhow::Context as _;
 use quorate_checks::judge::history::{Action, Answer, Bill, Change, Said};
@@ -11,7 +12,7 @@ use quorate_quota::verdict::Reason;
 use reqwest::{Method, Url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -148,21 +149,12 @@ impl Client {
     }
 
     /// The path and the body.
-    fn decision(
-        &self,
-        Decision { operation, domain, attributes, cost, costs, id }: Decision<'_>,
-    ) -> (&'static str, Value) {
-        let mut body = json!({ "domain": domain, "attributes": object(attributes), "cost": cost });
-        if let Some(costs) = costs {
-            body["costs"] = object(costs);
-        }
-        if let Some(id) = id {
-            body["id"] = id.into();
-        }
-        let path = match operation {
+    fn decision(&self, decision: Decision<'_>) -> (&'static str, Value) {
+        let mut body = body(decision);
+        let path = match decision.operation {
             Operation::Check => "check",
             Operation::Report => "report",
-            Operation::Acquire if id.is_some() => "acquire",
+            Operation::Acquire if decision.id.is_some() => "acquire",
             Operation::Acquire => {
                 // Without an id, an admission would not list its limits.
                 body["id"] = format!("a{}", self.acquisitions.replace(self.acquisitions.get() + 1)).into();
@@ -198,8 +190,4 @@ impl LimitJson {
             retry: self.retry_after_ms.filter(|_| !self.allowed).map(Micros::millis),
         })
     }
-}
-
-fn object<T: Copy + Into<Value>>(pairs: &[(&str, T)]) -> Value {
-    Map::from_iter(pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).into()))).into()
 }

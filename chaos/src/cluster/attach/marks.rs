@@ -13,11 +13,13 @@ use tokio::task::JoinSet;
 /// Capacity of the queue of input lines.
 const LINES_MAX: usize = 64;
 const UNNAMED: &str = "fault";
+/// A line whose last word is one of these ends a fault.
+const ENDINGS: [&str; 8] = ["back", "done", "end", "ended", "fixed", "heal", "healed", "over"];
 
 /// The faults that the operator has marked.
 ///
-/// A line of text begins a fault of that name. An empty line or SIGUSR1 ends the latest open fault, or begins
-/// an unnamed one if none is open.
+/// A line of text begins a fault of that name. While one is open, an empty line, SIGUSR1 or a line such as
+/// "healed" ends the latest. Otherwise an empty line or SIGUSR1 begins an unnamed one.
 #[derive(Debug)]
 pub struct Marks {
     recorder: Arc<Recorder>,
@@ -70,20 +72,27 @@ impl Marks {
     fn mark(&self, line: &str) {
         let now = self.recorder.now();
         let mut spans = lock(&self.spans);
+        let is_ending = |word: &str| ENDINGS.iter().any(|ending| word.eq_ignore_ascii_case(ending));
+        let ends =
+            line.rsplit(|c: char| !c.is_alphabetic()).find(|word| !word.is_empty()).is_some_and(is_ending);
         match spans.iter_mut().rev().find(|span| span.to.is_none()) {
-            Some(open) if line.is_empty() => open.to = Some(now),
+            Some(open) if line.is_empty() || ends => {
+                open.to = Some(now);
+                eprintln!("the fault has ended: {}", open.what);
+            }
+            None if is_ending(line) => eprintln!("no fault has begun"),
             _ => {
                 let what = if line.is_empty() { UNNAMED } else { line }.to_owned();
+                eprintln!("a fault has begun: {what}; type `healed` when it ends");
                 // The fault could affect any region, so no region is held to availability while it lasts.
                 let regions = (0..self.regions).collect();
                 spans.push(FaultSpan {
                     from: now,
-                    to: None,
                     what,
                     regions,
                     disables: true,
                     isolates: true,
-                    keeps_data: false,
+                    ..FaultSpan::default()
                 });
             }
         }
@@ -95,9 +104,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_begins_a_fault_and_an_empty_line_ends_it() {
+    fn text_begins_a_fault_and_healed_or_an_empty_line_ends_it() {
         let marks = Marks::new(Arc::new(Recorder::new(2, 0)), 2);
-        for line in ["drop eu", "", "", "pull the plug", "", ""] {
+        for line in ["healed", "drop eu", "eu is Healed.", "", "pull the plug", "done", ""] {
             marks.mark(line);
         }
         assert_eq!(marks.open(), Vec::<String>::new());

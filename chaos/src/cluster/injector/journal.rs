@@ -37,15 +37,7 @@ impl FaultJournal {
     /// Records that a fault begins, and returns the index of its span.
     pub fn open(&self, what: String, regions: Vec<usize>, disables: bool) -> usize {
         tracing::info!("{what}");
-        let span = FaultSpan {
-            from: self.recorder.now(),
-            to: None,
-            what,
-            regions,
-            disables,
-            isolates: false,
-            keeps_data: false,
-        };
+        let span = FaultSpan { from: self.recorder.now(), what, regions, disables, ..FaultSpan::default() };
         let mut spans = lock(&self.spans);
         spans.push(span);
         spans.len() - 1
@@ -55,6 +47,13 @@ impl FaultJournal {
     pub fn keeps_data(&self, span: usize) {
         if let Some(span) = lock(&self.spans).get_mut(span) {
             span.keeps_data = true;
+        }
+    }
+
+    /// Records that a fault is Redis' routine.
+    pub fn mark_as_maintenance(&self, span: usize) {
+        if let Some(span) = lock(&self.spans).get_mut(span) {
+            span.is_maintenance = true;
         }
     }
 

@@ -40,8 +40,10 @@ pub enum Fault {
     RedisDetach(Selector),
     /// Kills Redis servers and promotes their replicas.
     RedisFailover(Selector),
-    /// Has Sentinel promote the replicas while the primaries are well. Ends when all Sentinels agree.
-    SentinelFailover(Selector),
+    /// Stops Redis servers in order, and starts them with their data at the end.
+    RedisRestart(Selector),
+    /// A planned failover or a reshard. Ends when it is done.
+    Maintenance(Selector, Maintenance),
     /// Steps wall clocks, and steps them back if the event has an end.
     ClockStep { who: Selector, by_ms: i64, of: Clocks },
     /// Fills the disk under `data_dir`, and frees it at the end.
@@ -56,6 +58,18 @@ pub enum Fault {
     Drill(Selector, Drill),
     /// Begins a change of members and kills the leader. Ends when the region is out of the cluster.
     Abandoned(Selector, MemberChange),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Maintenance {
+    /// `FAILOVER`, after which the daemon's address leads to the new primary.
+    Switchover,
+    /// `SENTINEL FAILOVER`, until all Sentinels agree.
+    SentinelFailover,
+    /// `CLUSTER FAILOVER` of the first master.
+    ClusterFailover,
+    /// Slots move from the first master to the second, and the next time back.
+    Reshard,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +102,11 @@ impl Fault {
             Self::Kill(_) => "kill",
             Self::Pause(_) => "pause",
             Self::Starve { .. } => "starve",
-            Self::SentinelFailover(_) => "sentinel_failover",
+            Self::RedisRestart(_) => "redis_restart",
+            Self::Maintenance(_, Maintenance::Switchover) => "redis_switchover",
+            Self::Maintenance(_, Maintenance::SentinelFailover) => "sentinel_failover",
+            Self::Maintenance(_, Maintenance::ClusterFailover) => "cluster_failover",
+            Self::Maintenance(_, Maintenance::Reshard) => "reshard",
             Self::RedisPause(_) => "redis_pause",
             Self::Restart { .. } => "restart",
             Self::Flush(_) => "flush",
@@ -121,9 +139,16 @@ impl Fault {
             | Self::RedisSave(who)
             | Self::RedisDetach(who)
             | Self::RedisFailover(who)
-            | Self::SentinelFailover(who) => Some(who),
+            | Self::RedisRestart(who)
+            | Self::Maintenance(who, _) => Some(who),
             _ => None,
         }
+    }
+
+    /// Whether it changes the limits or their shares, which an application's ledger does not follow.
+    #[must_use]
+    pub fn reconfigures(&self) -> bool {
+        matches!(self, Self::Apply { .. } | Self::RegionAdd(_) | Self::RegionRemove(_) | Self::Abandoned(..))
     }
 
     /// Whether the fault is over once it has been injected.
@@ -136,7 +161,7 @@ impl Fault {
                 | Self::RedisSave(_)
                 | Self::RedisDetach(_)
                 | Self::RedisFailover(_)
-                | Self::SentinelFailover(_)
+                | Self::Maintenance(..)
                 | Self::ClockStep { .. }
                 | Self::Apply { .. }
                 | Self::RegionAdd(_)

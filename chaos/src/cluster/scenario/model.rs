@@ -1,10 +1,19 @@
 //! The parts of a scenario.
 
 use super::fault::Fault;
+use crate::cluster::accounts::charged;
+use crate::cluster::application::Business;
 use crate::workload::Load;
+use anyhow::bail;
 use quorate_quota::policy::{Policy, RegionName};
 use std::num::NonZeroU64;
 use std::time::Duration;
+
+/// Between the regions of [`Topology::apart`].
+pub const RTT: Duration = Duration::from_millis(80);
+const JITTER: Duration = Duration::from_millis(4);
+/// The daemon's default is too short for a machine that runs all regions at once.
+pub const REDIS_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
 pub struct Scenario {
@@ -20,6 +29,8 @@ pub struct Scenario {
     /// As the admin API takes them.
     pub customers: Vec<serde_json::Value>,
     pub loads: Vec<Load>,
+    /// Set if an application calls, beside the loads.
+    pub application: Option<Business>,
     /// In file order, not necessarily by time.
     pub timeline: Vec<Event>,
     pub expect: Expect,
@@ -29,8 +40,38 @@ impl Scenario {
     /// A cluster without customers, load or faults.
     #[must_use]
     pub fn idle(topology: Topology, policies: Vec<Policy>) -> Self {
-        let (name, title, about, length, customers, loads, timeline, expect) = Default::default();
-        Self { name, title, about, length, topology, policies, customers, loads, timeline, expect }
+        let (name, title, about, length, customers, loads, application, timeline, expect) =
+            Default::default();
+        Self {
+            name,
+            title,
+            about,
+            length,
+            topology,
+            policies,
+            customers,
+            loads,
+            application,
+            timeline,
+            expect,
+        }
+    }
+
+    /// Lets an application call beside the loads.
+    ///
+    /// # Errors
+    /// Its ledger would lack something that the loads or the timeline do.
+    pub fn add(&mut self, business: Business) -> anyhow::Result<()> {
+        if let Some(event) = self.timeline.iter().find(|event| event.fault.reconfigures()) {
+            bail!("an application's ledger does not follow `{}`", event.fault.kind());
+        }
+        let mut loaded =
+            self.loads.iter().flat_map(|load| charged(&self.policies, &load.domain, &load.bucket));
+        if let Some(both) = loaded.find(|policy| business.offer.shared().any(|own| own == *policy)) {
+            bail!("a load and the application would share the bucket of `{}`", both.name);
+        }
+        self.application = Some(business);
+        Ok(())
     }
 }
 
@@ -51,9 +92,37 @@ pub struct Topology {
     pub witnesses: Vec<usize>,
     /// The founders whose Redis has a replica and Sentinels.
     pub sentinel: Vec<usize>,
+    /// The founders with a Redis Cluster.
+    pub cluster: Vec<usize>,
+    /// The founders whose daemon has a replica.
+    pub replicas: Vec<usize>,
 }
 
 impl Topology {
+    /// Regions on different continents, each with one daemon and a plain Redis.
+    #[must_use]
+    pub fn apart(names: &[RegionName]) -> Self {
+        let mut regions = names.to_vec();
+        regions.sort();
+        Self {
+            founders: regions.len(),
+            rtt: vec![vec![RTT; regions.len()]; regions.len()],
+            jitter: JITTER,
+            bandwidth: None,
+            redis: RedisSetup {
+                persistence: Persistence::None,
+                replica: false,
+                timeout: REDIS_TIMEOUT,
+                rtt: Duration::ZERO,
+            },
+            witnesses: Vec::new(),
+            sentinel: Vec::new(),
+            cluster: Vec::new(),
+            replicas: Vec::new(),
+            regions,
+        }
+    }
+
     /// The founders that share the limits.
     #[must_use]
     pub fn serving_regions(&self) -> Vec<RegionName> {

@@ -7,8 +7,10 @@ mod topology;
 mod values;
 
 use super::model::{Expect, Scenario, Topology};
+use crate::cluster::application::Business;
 use crate::workload::{Load, Pace, Transport};
 use customers::Customers;
+use quorate_checks::application::{Offer, is_behind_quota};
 use quorate_config::decode::{self, Mapping};
 use quorate_config::error::{did_you_mean, excerpt};
 use quorate_config::yaml::{self, Value, YamlNode};
@@ -18,8 +20,18 @@ use std::path::Path;
 use std::time::Duration;
 use values::{ScenarioContext, choice, read_policies, time};
 
-const TOP: &[&str] =
-    &["title", "about", "length", "topology", "policies", "customers", "load", "timeline", "expect"];
+const TOP: &[&str] = &[
+    "title",
+    "about",
+    "length",
+    "topology",
+    "policies",
+    "customers",
+    "load",
+    "application",
+    "timeline",
+    "expect",
+];
 const LOAD: &[&str] = &["policy", "bucket", "rate", "callers", "newcomers", "cost", "from", "to", "over"];
 const EXPECT: &[&str] = &["must", "not", "recovery", "errors"];
 
@@ -60,28 +72,45 @@ impl Reader<'_> {
         let policies = top.require("policies", "add the policies, as in policies.yaml", self.errors);
         let policies = policies.and_then(|node| read_policies(self.file, self.errors, node, founders));
         let customers = match top.get("customers") {
-            Some(node) => policies.as_ref().and_then(|policies| Customers::read(node, policies, self.errors)),
+            Some(node) => {
+                policies.as_ref().and_then(|policies| Customers::read(self.file, node, policies, self.errors))
+            }
             None => Some(Customers::default()),
         };
-        let loads = top.require("load", "say what is asked of the cluster", self.errors);
-        let loads =
-            loads.and_then(|node| self.loads(node, context, policies.as_deref().zip(customers.as_ref())));
+        let has_application = top.read_or("application", false, self.errors, decode::boolean);
+        let loads = match top.get("load") {
+            None if has_application != Some(false) => Some(Vec::new()),
+            _ => top
+                .require("load", "say what is asked of the cluster, or add `application: true`", self.errors)
+                .and_then(|node| self.loads(node, context, policies.as_deref().zip(customers.as_ref()))),
+        };
         let timeline = top
             .get("timeline")
             .map_or(Some(Vec::new()), |node| timeline::read(self.file, node, context, self.errors));
         let expect = top.get("expect").map_or(Some(Expect::default()), |node| self.expect(node));
-        Some(Scenario {
+        let (loads, customers) = (loads?, customers?);
+        let mut scenario = Scenario {
             name: self.file.file_stem().map(|s| s.to_string_lossy().into_owned()).unwrap_or_default(),
             title: title?,
             about: about?,
             length,
             policies: policies?,
-            customers: customers?.fields,
-            loads: loads?,
+            customers: customers.registered(&loads),
+            loads,
+            application: None,
             timeline: timeline?,
             expect: expect?,
             topology,
-        })
+        };
+        if let Some(node) = top.get("application").filter(|_| has_application == Some(true)) {
+            let terms = customers.terms.into_values().collect();
+            let added =
+                Offer::new(&scenario.policies, &[]).and_then(|offer| scenario.add(Business { offer, terms }));
+            if let Err(why) = added {
+                self.errors.push(&node.mark, why.to_string(), "change that, or leave `application` out");
+            }
+        }
+        Some(scenario)
     }
 
     fn loads(
@@ -136,11 +165,16 @@ impl Reader<'_> {
             self.errors.push(
                 &named?.mark,
                 problem,
-                "load a rate or a quota, or use `quorate-chaos rehearse`",
+                "load a rate or a quota, add `application: true`, or use `quorate-chaos rehearse`",
             );
+        }
+        if is_behind_quota(policies, policy) {
+            let problem = format!("`{}` pays only once a quota is used up", policy.name);
+            self.errors.push(&named?.mark, problem, "load the quota whose `then` names it");
         }
         let load = Load {
             customers: Vec::new(),
+            spent: Vec::new(),
             policy: policy.name.to_string(),
             domain: policy.domain.to_string(),
             bucket: bucket?,

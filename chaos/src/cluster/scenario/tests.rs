@@ -223,3 +223,28 @@ load: [ { policy: p, bucket: { k: acme }, rate: 5 } ]
         assert!(errors(&text).join("\n").contains(expected), "{expected}: {:?}", errors(&text));
     }
 }
+
+#[test]
+fn an_application_and_maintenance_are_refused_where_they_cannot_work() {
+    let text = "title: t
+length: 20s
+topology: { regions: [a, b], cluster: [b] }
+policies: [ { name: p, domain: d, match: [ { key: k, shared: true } ], limit: { rate: 9/s }, mode: strict } ]
+application: true
+";
+    assert!(parse(Path::new("s.yaml"), text).is_ok_and(|scenario| scenario.application.is_some()));
+    for (text, expected) in [
+        (
+            format!("{text}load: [{{ policy: p, bucket: {{ k: x }}, rate: 1 }}]"),
+            "would share the bucket of `p`",
+        ),
+        (format!("{text}timeline: [{{ at: 1s, region_remove: a }}]"), "does not follow `region_remove`"),
+        (format!("{text}timeline: [{{ at: 1s, reshard: a }}]"), "listed in `topology.cluster`"),
+        (format!("{text}timeline: [{{ at: 1s, redis_switchover: a }}]"), "there is no replica"),
+        (format!("{text}timeline: [{{ at: 1s, redis_cut: b }}]"), "no proxy stands before a Redis Cluster"),
+        (format!("{text}customers: gone.csv"), "s.yaml:6:12: the customers cannot be read"),
+        (text.replace("application: true", "application: false"), "or add `application: true`"),
+    ] {
+        assert!(errors(&text).join("\n").contains(expected), "{expected}: {:?}", errors(&text));
+    }
+}

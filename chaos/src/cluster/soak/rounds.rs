@@ -78,7 +78,7 @@ impl Soak {
         let testbed = Arc::clone(&running.testbed);
         revive(&testbed).await?;
         register(&testbed, &scenario).await?;
-        let options = Options { seed: round.seed, ..self.options.clone() };
+        let options = Options { seed: round.seed, round: Some(round.number), ..self.options.clone() };
         let (start, silent) = (running.began.elapsed(), Progress::new("", scenario.length, true));
         let mut history = record(&scenario, &options, &testbed, &silent, &mut running.rows).await?;
         running.carry.pass(&mut history);
@@ -122,11 +122,13 @@ fn save(folder: &Path, history: &History, judged: &[Judgement]) -> anyhow::Resul
 /// So each round reads only its own lines, and the logs do not fill the disk.
 async fn empty_logs(testbed: &Testbed, copy_to: Option<&Path>) -> anyhow::Result<()> {
     for site in &testbed.sites {
-        let log = site.daemon.lock().await.settings.log_file();
-        if let Some(folder) = copy_to {
-            std::fs::copy(&log, folder.join(format!("{}.log", site.name)))?;
+        for (daemon, role) in site.daemons().zip(["", "-replica"]) {
+            let log = daemon.lock().await.settings.log_file();
+            if let Some(folder) = copy_to {
+                std::fs::copy(&log, folder.join(format!("{}{role}.log", site.name)))?;
+            }
+            std::fs::write(log, "")?;
         }
-        std::fs::write(log, "")?;
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use super::schedule::ROUND_MIN;
 use crate::cluster::accounts::charged;
 use crate::workload::{Load, Pace, Transport};
 use anyhow::{bail, ensure};
+use quorate_checks::application::Offer;
 use quorate_checks::judge::size_of;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate_quota::customers::{Terms, limit_of};
@@ -85,12 +86,24 @@ impl Tenants {
                 Err(why) => tenants.notes.push(format!("`{}` gets no requests: {why}", policy.name)),
             }
         }
-        ensure!(!tenants.groups.is_empty(), "no policy can be loaded. {}", tenants.notes.join(". "));
         ensure!(
             tenants.groups.len() <= GROUPS_MAX,
             "the policies have over {GROUPS_MAX} different `match`es; choose some with --policy"
         );
         Ok(tenants)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// Leaves the shared buckets to an application, whose ledger must have all that charges them. One region
+    /// is left to it altogether, since the invariants of plain checks are about leases.
+    pub fn make_way_for(&mut self, offer: &Offer) {
+        let is_alone = self.regions == 1;
+        self.groups
+            .retain(|group| !is_alone && !offer.shared().any(|shared| group.policies.contains(shared)));
+        self.notes.clone_from(&offer.notes);
     }
 
     /// `round` counts from 1.
@@ -254,6 +267,7 @@ impl Maker<'_> {
             domain: policies[0].domain.to_string(),
             bucket: bucket(&policies[0], &format!("{role}-{}-{}", self.number, self.round % rounds)),
             customers: Vec::new(),
+            spent: Vec::new(),
             pace: vec![Pace::Open(0); self.regions],
             cost: 1,
             from: Duration::ZERO,
@@ -323,8 +337,12 @@ mod tests {
         {
             assert!(notes.contains(why), "{notes}");
         }
-        let error = |chosen| tenants(examples, &[chosen]).unwrap_err().to_string();
-        assert!(error("office").contains("no policy can be loaded"));
-        assert!(error("serch").contains("there are tenant-requests, search"));
+        assert!(tenants(examples, &["office"]).unwrap().is_empty());
+        assert!(
+            tenants(examples, &["serch"])
+                .unwrap_err()
+                .to_string()
+                .contains("there are tenant-requests, search")
+        );
     }
 }

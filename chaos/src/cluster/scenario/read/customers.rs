@@ -1,6 +1,10 @@
 //! Parses a scenario's `customers` with the daemon's own reader.
 
+use super::values::named_file;
+use crate::cluster::application::fields;
+use crate::cluster::files::read_customers;
 use crate::workload::Load;
+use quorate_checks::application::is_behind_quota;
 use quorate_config::customers::{FieldError, patched};
 use quorate_config::decode::{self, Mapping};
 use quorate_config::error::excerpt;
@@ -11,17 +15,32 @@ use quorate_quota::limit::Amount;
 use quorate_quota::policy::{KeyMatch, Policy};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
+use std::path::Path;
 
 const KEYS: &[&str] = &["name", "plan", "anchor", "suspended", "limits"];
 
 #[derive(Default)]
 pub(super) struct Customers {
-    pub fields: Vec<Json>,
-    terms: BTreeMap<String, Terms>,
+    /// Those that the scenario lists. Of a file, only the loads' are registered.
+    listed: Vec<Json>,
+    pub terms: BTreeMap<String, Terms>,
 }
 
 impl Customers {
-    pub fn read(list: &YamlNode, policies: &[Policy], errors: &mut Diagnostics) -> Option<Self> {
+    pub fn read(file: &Path, list: &YamlNode, policies: &[Policy], errors: &mut Diagnostics) -> Option<Self> {
+        if let Some(path) = named_file(file, list) {
+            let report = |error| {
+                errors.push(
+                    &list.mark,
+                    format!("the customers cannot be read: {error:#}"),
+                    "correct that file",
+                )
+            };
+            return Some(Self {
+                listed: Vec::new(),
+                terms: read_customers(&path, policies).map_err(report).ok()?,
+            });
+        }
         let (catalogue, items) = (Catalogue::of(policies), decode::items(list, "customers", errors)?);
         let mut all = Self::default();
         let added = items.iter().filter_map(|item| all.add(item, &catalogue, errors)).count();
@@ -45,8 +64,21 @@ impl Customers {
         if self.terms.insert(name.clone(), terms).is_some() {
             errors.push(&node.mark, format!("{} is there twice", excerpt(&name)), "give each customer once");
         }
-        self.fields.push(fields);
+        self.listed.push(fields);
         Some(())
+    }
+
+    /// Those to register, as the admin API takes them.
+    pub fn registered(&self, loads: &[Load]) -> Vec<Json> {
+        let of_loads = BTreeMap::from_iter(
+            loads.iter().flat_map(|load| &load.customers).map(|(name, terms)| (name, terms)),
+        );
+        let named = |(name, terms): (&String, &Terms)| {
+            let mut customer = fields(terms);
+            customer["name"] = name.as_str().into();
+            customer
+        };
+        if self.listed.is_empty() { of_loads.into_iter().map(named).collect() } else { self.listed.clone() }
     }
 
     fn terms(&self, load: &Load, policy: &Policy) -> Option<&Terms> {
@@ -65,7 +97,9 @@ impl Customers {
         let own: Option<&Vec<KeyMatch>> =
             policies.iter().find(|p| *p.name == *load.policy).map(|p| &p.matches);
         let applying = policies.iter().filter(|p| *p.domain == *load.domain && Some(&p.matches) == own);
-        for policy in applying.filter(|policy| policy.is_prepaid() && !policy.shadow) {
+        let pays_alone =
+            |policy: &&Policy| policy.is_prepaid() && !policy.shadow && !is_behind_quota(policies, policy);
+        for policy in applying.filter(pays_alone) {
             if limit_of(self.terms(load, policy), policy).amount() == Some(Amount::Quota(0)) {
                 let (name, policy) = (load.customer(policy).unwrap_or_default(), &policy.name);
                 errors.push(

@@ -2,7 +2,8 @@
 
 use super::values::{ScenarioContext, bandwidth, choice, read_policies, rtt, time};
 use crate::cluster::scenario::fault::{
-    Clocks, Drill, Fault, LinkSpeed, Links, MemberChange, PartitionKind, RestartWith, Role, STARVED, Selector,
+    Clocks, Drill, Fault, LinkSpeed, Links, Maintenance, MemberChange, PartitionKind, RestartWith, Role,
+    STARVED, Selector,
 };
 use crate::cluster::scenario::model::{Event, Persistence, Topology};
 use quorate_config::decode::{self, Mapping};
@@ -29,7 +30,11 @@ const KINDS: &[(&str, ForKey)] = &[
     ("redis_save", ForKey::Forbidden),
     ("redis_detach", ForKey::Forbidden),
     ("redis_failover", ForKey::Forbidden),
+    ("redis_restart", ForKey::Required),
+    ("redis_switchover", ForKey::Forbidden),
     ("sentinel_failover", ForKey::Forbidden),
+    ("cluster_failover", ForKey::Forbidden),
+    ("reshard", ForKey::Forbidden),
     ("clock_step", ForKey::Optional),
     ("disk_full", ForKey::Optional),
     ("read_only_disk", ForKey::Forbidden),
@@ -67,24 +72,40 @@ pub(super) fn read(
 
 /// The problem and its hint, if a fault of Redis may hit a region whose Redis cannot have it.
 fn unfit_redis(fault: &Fault, topology: &Topology) -> Option<(&'static str, &'static str)> {
-    let (Selector(roles), watched) = (fault.of_redis()?, &topology.sentinel);
+    let Selector(roles) = fault.of_redis()?;
     let is_among = |role: &Role, regions: &[usize]| matches!(role, Role::Region(at) if regions.contains(at));
-    let may_be_watched =
-        |role: &Role| is_among(role, watched) || !matches!(role, Role::Region(_)) && !watched.is_empty();
+    let all_are = |regions: &[usize]| roles.iter().all(|role| is_among(role, regions));
+    let some_may_be = |regions: &[usize]| {
+        roles
+            .iter()
+            .any(|role| is_among(role, regions) || !matches!(role, Role::Region(_)) && !regions.is_empty())
+    };
+    let needs_proxy = matches!(
+        fault,
+        Fault::RedisCut(..)
+            | Fault::RedisSlow(..)
+            | Fault::RedisDetach(_)
+            | Fault::RedisFailover(_)
+            | Fault::Maintenance(_, Maintenance::Switchover)
+    );
+    let elsewhere = "name regions without it, or use `redis_pause` or `redis_kill`";
     match fault {
         _ if roles.iter().any(|role| is_among(role, &topology.witnesses)) => {
             Some(("a witness has no Redis", "name another region"))
         }
-        Fault::SentinelFailover(_) if !roles.iter().all(|role| is_among(role, watched)) => {
+        Fault::Maintenance(_, Maintenance::SentinelFailover) if !all_are(&topology.sentinel) => {
             Some(("there may be no Sentinel", "name regions that are listed in `topology.sentinel`"))
         }
-        Fault::RedisCut(..) | Fault::RedisSlow(..) | Fault::RedisDetach(_) | Fault::RedisFailover(_)
-            if roles.iter().any(may_be_watched) =>
+        Fault::Maintenance(_, Maintenance::ClusterFailover | Maintenance::Reshard)
+            if !all_are(&topology.cluster) =>
         {
-            Some((
-                "under Sentinel no proxy stands before Redis",
-                "name regions without it, or use `redis_pause` or `redis_kill`",
-            ))
+            Some(("there may be no Redis Cluster", "name regions that are listed in `topology.cluster`"))
+        }
+        _ if needs_proxy && some_may_be(&topology.sentinel) => {
+            Some(("under Sentinel no proxy stands before Redis", elsewhere))
+        }
+        _ if needs_proxy && some_may_be(&topology.cluster) => {
+            Some(("no proxy stands before a Redis Cluster", elsewhere))
         }
         _ => None,
     }
@@ -164,7 +185,11 @@ impl TimelineReader<'_> {
             Fault::RedisKill(_, RestartWith::Saved) if !before(|f| matches!(f, Fault::RedisSave(_))) => {
                 Some(("no snapshot has been saved by then", "add a `redis_save` earlier in the timeline"))
             }
-            Fault::RedisDetach(_) | Fault::RedisFailover(_) if !redis.replica => {
+            Fault::RedisDetach(_)
+            | Fault::RedisFailover(_)
+            | Fault::Maintenance(_, Maintenance::Switchover)
+                if !redis.replica =>
+            {
                 Some(("there is no replica", "add `replica: true` to `topology.redis`"))
             }
             _ => None,
@@ -243,7 +268,11 @@ impl TimelineReader<'_> {
                     "redis_save" => Fault::RedisSave(who),
                     "redis_detach" => Fault::RedisDetach(who),
                     "redis_failover" => Fault::RedisFailover(who),
-                    "sentinel_failover" => Fault::SentinelFailover(who),
+                    "redis_restart" => Fault::RedisRestart(who),
+                    "redis_switchover" => Fault::Maintenance(who, Maintenance::Switchover),
+                    "sentinel_failover" => Fault::Maintenance(who, Maintenance::SentinelFailover),
+                    "cluster_failover" => Fault::Maintenance(who, Maintenance::ClusterFailover),
+                    "reshard" => Fault::Maintenance(who, Maintenance::Reshard),
                     "disk_full" => Fault::DiskFull(who),
                     "read_only_disk" => Fault::Drill(who, Drill::ReadOnlyDisk),
                     "old_data_dir" => Fault::Drill(who, Drill::OldDataDir),

@@ -1,7 +1,7 @@
 //! Parses a scenario's `topology`.
 
 use super::values::{bandwidth, choice, rtt};
-use crate::cluster::scenario::model::{Persistence, RedisSetup, Topology};
+use crate::cluster::scenario::model::{Persistence, REDIS_TIMEOUT, RedisSetup, Topology};
 use quorate_config::decode::{self, Mapping};
 use quorate_config::error::{did_you_mean, excerpt};
 use quorate_config::yaml::{Value, YamlNode};
@@ -10,8 +10,18 @@ use quorate_quota::policy::RegionName;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-const TOPOLOGY: &[&str] =
-    &["regions", "later", "rtt", "jitter", "bandwidth", "redis", "witnesses", "sentinel"];
+const TOPOLOGY: &[&str] = &[
+    "regions",
+    "later",
+    "rtt",
+    "jitter",
+    "bandwidth",
+    "redis",
+    "witnesses",
+    "sentinel",
+    "cluster",
+    "replicas",
+];
 const REDIS: &[&str] = &["persistence", "replica", "timeout", "rtt"];
 
 pub(super) fn read(node: &YamlNode, errors: &mut Diagnostics) -> Option<Topology> {
@@ -25,8 +35,8 @@ struct TopologyReader<'r> {
 impl TopologyReader<'_> {
     fn topology(&mut self, node: &YamlNode) -> Option<Topology> {
         let fields = Mapping::of(node, "topology", TOPOLOGY, self.errors)?;
-        let regions = fields.require("regions", "list two regions or more", self.errors);
-        let founders = regions.and_then(|node| self.regions(node, "topology.regions", 2));
+        let regions = fields.require("regions", "list the regions' names", self.errors);
+        let founders = regions.and_then(|node| self.regions(node, "topology.regions", 1));
         let later =
             fields.get("later").map_or(Some(Vec::new()), |node| self.regions(node, "topology.later", 0));
         let jitter = fields.read_or("jitter", Duration::ZERO, self.errors, rtt);
@@ -37,14 +47,21 @@ impl TopologyReader<'_> {
         let redis = self.redis(&fields);
         let (mut regions, later) = (founders?, later?);
         let founders = regions.len();
-        let [witnesses, sentinel] = ["witnesses", "sentinel"].map(|key| self.some_of(&fields, key, &regions));
-        let (witnesses, sentinel) = (witnesses?, sentinel?);
+        let [witnesses, sentinel, cluster, replicas] =
+            ["witnesses", "sentinel", "cluster", "replicas"].map(|key| self.some_of(&fields, key, &regions));
+        let (witnesses, sentinel, cluster, replicas) = (witnesses?, sentinel?, cluster?, replicas?);
         if witnesses.len() == founders {
             self.errors.push(fields.mark(), "every region is a witness", "leave one to serve callers");
         }
-        if let Some(both) = sentinel.iter().find(|region| witnesses.contains(region)) {
-            let what = format!("`{}` is a witness, which has no Redis", regions[*both]);
-            self.errors.push(fields.mark(), what, "take it out of `sentinel`");
+        for (key, listed) in [("sentinel", &sentinel), ("cluster", &cluster), ("replicas", &replicas)] {
+            if let Some(both) = listed.iter().find(|region| witnesses.contains(region)) {
+                let what = format!("`{}` is a witness, which has no Redis", regions[*both]);
+                self.errors.push(fields.mark(), what, format!("take it out of `{key}`"));
+            }
+        }
+        if let Some(both) = cluster.iter().find(|region| sentinel.contains(region)) {
+            let what = format!("`{}` has both Sentinel and a Redis Cluster", regions[*both]);
+            self.errors.push(fields.mark(), what, "list it in one of them");
         }
         if let Some(twice) = later.iter().find(|r| regions.contains(r)) {
             self.errors.push(
@@ -67,6 +84,8 @@ impl TopologyReader<'_> {
             regions,
             witnesses,
             sentinel,
+            cluster,
+            replicas,
         })
     }
 
@@ -156,8 +175,7 @@ impl TopologyReader<'_> {
             choice(t, &[("none", Persistence::None), ("rdb", Persistence::Rdb), ("aof", Persistence::Aof)])
         });
         let replica = fields.read_or("replica", false, self.errors, decode::boolean);
-        // The daemon's default timeout is too short for a machine that runs all regions at once.
-        let timeout = fields.read_or("timeout", Duration::from_millis(500), self.errors, |t| {
+        let timeout = fields.read_or("timeout", REDIS_TIMEOUT, self.errors, |t| {
             decode::duration(t, Duration::from_millis(1), Duration::from_secs(5))
         });
         let rtt = fields.read_or("rtt", Duration::ZERO, self.errors, rtt);

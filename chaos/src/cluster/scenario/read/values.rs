@@ -6,7 +6,7 @@ use quorate_config::yaml::{Key, Value, YamlNode};
 use quorate_config::{Diagnostics, ValueError, decode, policies};
 use quorate_quota::policy::{Policy, RegionName};
 use std::num::NonZeroU64;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Split a longer test into several runs.
@@ -21,13 +21,25 @@ pub(super) struct ScenarioContext<'k> {
     pub(super) length: Duration,
 }
 
-/// Reads a list of policies with the daemon's own parser.
+/// The file that a value names in place of a list. It is relative to the scenario's `file`.
+pub(super) fn named_file(file: &Path, node: &YamlNode) -> Option<PathBuf> {
+    let Value::Text(name) = &node.value else { return None };
+    Some(file.parent().unwrap_or(Path::new("")).join(name.as_str()))
+}
+
+/// Reads a list of policies, or the file that has them, with the daemon's own parser.
 pub(super) fn read_policies(
     file: &Path,
     errors: &mut Diagnostics,
     list: &YamlNode,
     regions: &[RegionName],
 ) -> Option<Vec<Policy>> {
+    if let Some(path) = named_file(file, list) {
+        let report = |error| {
+            errors.push(&list.mark, format!("the policies cannot be read: {error}"), "correct that file")
+        };
+        return policies::load(&path, Some(regions)).map_err(report).ok();
+    }
     let key = Key { mark: list.mark.clone(), name: "policies".to_owned() };
     let root = YamlNode { mark: list.mark.clone(), value: Value::Map(vec![(key, list.clone())]) };
     match policies::read(file, &root, Some(regions)) {

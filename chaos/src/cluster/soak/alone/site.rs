@@ -105,6 +105,7 @@ impl Site {
             persistence: Persistence::Rdb,
             clock: None,
             master: None,
+            bus: None,
             process: None,
         };
         redis.start().await?;

@@ -1,0 +1,196 @@
+//! Makes an application's customers, and the buckets that they charge.
+
+use super::Setting;
+use super::habits::{self, Buys, Habit, Spending, Tier};
+use super::offer::{Offer, Route, is_shared};
+use super::sizing::{Demand, Sizing};
+use crate::judge::size_of;
+use crate::ledger::{Bucket, Customer, Ledger, Purchase};
+use quorate_quota::customers::{Catalogue, Terms, limit_of};
+use quorate_quota::policy::Policy;
+
+/// Where nothing passes without credit, each customer buys at least this percentage of its estimates.
+const CREDIT_MIN: i64 = 30;
+
+/// What one customer does.
+#[derive(Clone, Debug)]
+pub(super) struct Part {
+    pub habit: Habit,
+    pub domain: String,
+    pub attributes: Vec<(String, String)>,
+    pub acquires: bool,
+    /// Whether a policy knows it as a customer.
+    pub registers: bool,
+    pub home: usize,
+    pub demand: Demand,
+    pub first_purchases: Vec<Purchase>,
+    pub later_purchases: Vec<Purchase>,
+}
+
+struct Cast<'a> {
+    offer: &'a Offer,
+    setting: &'a Setting,
+    parts: Vec<Part>,
+    ledger: Ledger,
+}
+
+/// Each customer's part, and a ledger without calls.
+pub(super) fn of(offer: &Offer, setting: &Setting) -> (Vec<Part>, Ledger) {
+    let ledger = Ledger {
+        policies: offer.policies.clone(),
+        regions: setting.regions.clone(),
+        is_fresh: setting.is_fresh,
+        notes: offer.notes.clone(),
+        ..Ledger::default()
+    };
+    let mut cast = Cast { offer, setting, parts: Vec::new(), ledger };
+    for route in &offer.routes {
+        let tiers = cast.tiers(route);
+        for (habit, home) in cast.habits(route) {
+            let turn = cast.parts.len() * tiers.len().div_ceil(habits::ALL.len()) % tiers.len();
+            let terms = match habit.tier {
+                Tier::Smallest => &tiers[0],
+                Tier::InTurn => &tiers[turn],
+                Tier::Largest => &tiers[tiers.len() - 1],
+            };
+            cast.add(route, (habit, home), terms, &tiers[tiers.len() - 1]);
+        }
+    }
+    (cast.parts, cast.ledger)
+}
+
+impl Cast<'_> {
+    fn policies<'r>(&'r self, route: &'r Route) -> impl Iterator<Item = &'r Policy> + Clone {
+        route.policies.iter().map(|policy| &self.offer.policies[*policy])
+    }
+
+    /// The terms on offer, the smallest limits first.
+    fn tiers(&self, route: &Route) -> Vec<Terms> {
+        let mut tiers =
+            Vec::from_iter(self.setting.terms.iter().filter(|terms| !terms.is_suspended).cloned());
+        if tiers.is_empty() {
+            let plans = Catalogue::of(self.policies(route)).plans.into_iter().map(Some);
+            tiers.extend([None].into_iter().chain(plans).map(|plan| Terms { plan, ..Terms::default() }));
+        }
+        let sizes =
+            |terms: &Terms| Vec::from_iter(self.policies(route).map(|p| size_of(&limit_of(Some(terms), p))));
+        tiers.sort_by_cached_key(sizes);
+        tiers.dedup();
+        tiers
+    }
+
+    /// The customers that a route has use for, each with its region.
+    fn habits(&self, route: &Route) -> Vec<(Habit, usize)> {
+        let any = |has: fn(&Policy) -> bool| self.policies(route).any(has);
+        let has_credit = any(|policy| policy.then.is_some() || policy.is_prepaid());
+        let suits = |habit: &Habit| match habit.buys {
+            Some(Buys::Credit) => has_credit,
+            Some(Buys::LargerPlan) => any(|policy| policy.plans.is_some()),
+            None if habit.spending == Spending::Overestimates => any(|policy| policy.then.is_some()),
+            None => true,
+        };
+        let called = self.setting.called;
+        let homes = |(number, habit): (usize, Habit)| {
+            let homes = if habit.is_everywhere { 0..called } else { number % called..number % called + 1 };
+            homes.map(move |home| (habit, home))
+        };
+        habits::ALL.into_iter().filter(suits).enumerate().flat_map(homes).collect()
+    }
+
+    fn add(&mut self, route: &Route, (habit, home): (Habit, usize), terms: &Terms, largest: &Terms) {
+        let (offer, number) = (self.offer, self.parts.len());
+        let given = format!("{}{}-{number}", self.setting.prefix, habit.role);
+        let attributes = route.attributes(&given);
+        let named =
+            |policy: &Policy| attributes.iter().find(|(key, _)| Some(&**key) == policy.customer_key());
+        let name =
+            self.policies(route).filter_map(named).map(|(_, name)| name).find(|name| name.ends_with(&given));
+        let demand = Sizing {
+            policies: self.policies(route).collect(),
+            habit,
+            terms: if name.is_some() { terms.clone() } else { Terms::default() },
+            length: self.setting.length,
+            requests_max: self.setting.requests_max,
+            regions: self.setting.regions.len() as i64,
+            sharers: (self.habits(route).len() * offer.routes.len()) as i64,
+        }
+        .demand();
+        for policy in &demand.out_of_reach {
+            let note =
+                format!("The requests do not reach the end of `{policy}`: its other limits are too tight.");
+            if !self.ledger.notes.contains(&note) {
+                self.ledger.notes.push(note);
+            }
+        }
+        let customer = Customer {
+            name: name.unwrap_or(&given).clone(),
+            terms: demand.terms.clone(),
+            ..Customer::default()
+        };
+        self.ledger.customers.push(customer);
+        let mut part = Part {
+            habit,
+            domain: route.domain.clone(),
+            acquires: self.policies(route).any(|policy| policy.permits().is_some()),
+            registers: name.is_some(),
+            attributes: attributes.clone(),
+            home,
+            demand,
+            first_purchases: Vec::new(),
+            later_purchases: Vec::new(),
+        };
+        for policy in &route.policies {
+            let bucket = self.bucket(*policy, &part);
+            let credit = offer.credit_of(&offer.policies[*policy]).map(|credit| self.bucket(credit, &part));
+            self.ledger.buckets[bucket].credit = credit;
+            self.ledger.customers[number].buckets.push(bucket);
+            self.plan_credit(credit.unwrap_or(bucket), credit.is_none(), &mut part);
+        }
+        if habit.buys == Some(Buys::LargerPlan) && part.registers {
+            part.later_purchases.push(Purchase::Plan(largest.clone()));
+        }
+        self.parts.push(part);
+    }
+
+    /// Finds or adds the bucket that the newest customer charges under this policy.
+    fn bucket(&mut self, number: usize, part: &Part) -> usize {
+        let (policy, customer) = (&self.offer.policies[number], self.parts.len());
+        let value_of = |key: &str| part.attributes.iter().find(|(own, _)| own == key).cloned();
+        let values = Vec::from_iter(policy.matches.iter().filter_map(|key| value_of(&key.key)));
+        let is_same = |known: &Bucket| {
+            let mut keys = policy.matches.iter().zip(known.values.iter().zip(&values));
+            known.policy == number && keys.all(|(key, (a, b))| a == b || key.value.shared_as().is_some())
+        };
+        let at = self.ledger.buckets.iter().position(is_same).unwrap_or_else(|| {
+            let named = policy.customer_key().and_then(value_of);
+            let is_own = named.is_some_and(|(_, name)| name == self.ledger.customers[customer].name);
+            self.ledger.buckets.push(Bucket {
+                policy: number,
+                values: values.clone(),
+                owner: is_own.then_some(customer),
+                is_shared: is_shared(policy)
+                    || !values.iter().any(|(_, value)| value.contains(part.habit.role)),
+                ..Bucket::default()
+            });
+            self.ledger.buckets.len() - 1
+        });
+        self.ledger.buckets[at].callers.push(customer);
+        at
+    }
+
+    /// Has the customer buy for this bucket, if it is its prepaid credit.
+    fn plan_credit(&self, bucket: usize, pays_alone: bool, part: &mut Part) {
+        let policy = self.ledger.policy_of(&self.ledger.buckets[bucket]);
+        if !policy.is_prepaid() || self.ledger.buckets[bucket].owner.is_none() {
+            return;
+        }
+        let all = part.demand.estimate.under(policy) * part.demand.requests;
+        let first = if pays_alone { part.habit.credit.max(CREDIT_MIN) } else { part.habit.credit };
+        if first > 0 {
+            part.first_purchases.push(Purchase::Credit { bucket, amount: (all * first / 100).max(1) });
+        }
+        if part.habit.buys == Some(Buys::Credit) {
+            part.later_purchases.push(Purchase::Credit { bucket, amount: all });
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! The kinds of customer that an application has. Times are percentages of the run.
+
+use quorate_quota::amount::Micros;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Habit {
+    /// Part of its name.
+    pub role: &'static str,
+    /// Whether each region has one. Otherwise there is one in all.
+    pub is_everywhere: bool,
+    /// It sends each request to another region.
+    pub roams: bool,
+    pub tier: Tier,
+    pub begins: i64,
+    pub spending: Spending,
+    /// How long the work of a request takes, until it is settled and its permits are released.
+    pub work: Micros,
+    /// The credit that it buys before the run, as a percentage of all its estimates.
+    pub credit: i64,
+    /// What it buys at [`BUYS_AT`].
+    pub buys: Option<Buys>,
+}
+
+pub(super) const BUYS_AT: i64 = 60;
+
+/// Which of the terms on offer it gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tier {
+    Smallest,
+    InTurn,
+    Largest,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Spending {
+    /// It stays well within every limit.
+    Modest,
+    /// It stays within its rates and permits, and has used up its quota at this time.
+    UsesUp(i64),
+    /// Like that, but its first requests use up what is left of its quota.
+    OnCredit,
+    /// Two open estimates exceed its quota, although all of its actual costs stay well within it.
+    Overestimates,
+    /// It exceeds every limit of its own.
+    Greedy,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Buys {
+    Credit,
+    LargerPlan,
+}
+
+const USUAL: Habit = Habit {
+    role: "",
+    is_everywhere: false,
+    roams: false,
+    tier: Tier::InTurn,
+    begins: 0,
+    spending: Spending::Modest,
+    work: Micros::millis(400),
+    credit: 150,
+    buys: None,
+};
+/// A stream, which outlasts a short fault.
+const LONG: Micros = Micros::seconds(8);
+
+pub(super) const ALL: [Habit; 9] = [
+    Habit { role: "spender", is_everywhere: true, spending: Spending::UsesUp(45), ..USUAL },
+    Habit { role: "newcomer", is_everywhere: true, begins: 40, ..USUAL },
+    Habit {
+        role: "streamer",
+        is_everywhere: true,
+        tier: Tier::Largest,
+        spending: Spending::OnCredit,
+        work: LONG,
+        ..USUAL
+    },
+    Habit { role: "roamer", roams: true, ..USUAL },
+    Habit {
+        role: "batch",
+        tier: Tier::Largest,
+        spending: Spending::Overestimates,
+        work: LONG,
+        credit: 30,
+        ..USUAL
+    },
+    Habit { role: "buyer", spending: Spending::UsesUp(20), credit: 15, buys: Some(Buys::Credit), ..USUAL },
+    Habit { role: "dry", spending: Spending::UsesUp(20), credit: 15, ..USUAL },
+    Habit {
+        role: "subscriber",
+        tier: Tier::Smallest,
+        spending: Spending::UsesUp(35),
+        credit: 0,
+        buys: Some(Buys::LargerPlan),
+        ..USUAL
+    },
+    Habit {
+        role: "greedy",
+        tier: Tier::Smallest,
+        spending: Spending::Greedy,
+        work: Micros::seconds(3),
+        credit: 0,
+        ..USUAL
+    },
+];

@@ -1,0 +1,185 @@
+//! Finds the requests with which an application reaches an operator's policies.
+
+use anyhow::ensure;
+use quorate_quota::limit::Limit;
+use quorate_quota::matching::{Matcher, Request, Subject};
+use quorate_quota::policy::{KeyMatch, Policy, ValueMatch};
+use std::collections::BTreeSet;
+
+/// More would overload one machine.
+const ROUTES_MAX: usize = 16;
+/// A gateway may have thousands of policies that only descriptors match.
+const NOTES_MAX: usize = 20;
+
+/// A file of policies, and how to call them.
+#[derive(Clone, Debug)]
+pub struct Offer {
+    pub policies: Vec<Policy>,
+    pub(super) routes: Vec<Route>,
+    /// Why policies get no requests.
+    pub notes: Vec<String>,
+}
+
+/// One kind of request. It has the keys of one policy, and of all others of its domain that take any value.
+#[derive(Clone, Debug)]
+pub(super) struct Route {
+    pub domain: String,
+    keys: Vec<KeyMatch>,
+    /// Those that it matches, without the credit behind a quota.
+    pub policies: Vec<usize>,
+}
+
+impl Offer {
+    /// Calls the policies that are `chosen`, or else all.
+    ///
+    /// # Errors
+    /// No request reaches them, or they need too many kinds of request.
+    pub fn new(policies: &[Policy], chosen: &[String]) -> anyhow::Result<Self> {
+        let mut offer = Self { policies: policies.to_vec(), routes: Vec::new(), notes: Vec::new() };
+        let matcher =
+            Matcher::new((0..).zip(policies).filter(|(_, policy)| !is_behind_quota(policies, policy)));
+        let is_chosen = |policy: &Policy| {
+            let is_named = |name: &String| **name == *policy.name || Some(&**name) == policy.then.as_deref();
+            chosen.is_empty() || chosen.iter().any(is_named)
+        };
+        for (number, policy) in policies.iter().enumerate().filter(|(_, policy)| is_chosen(policy)) {
+            let counts = policy.limit.amount().is_some() || policy.meter.is_some();
+            if !counts || is_behind_quota(policies, policy) || offer.calls(number) {
+                continue;
+            }
+            let route = Route::to(policy, policies, &matcher);
+            match route.policies.contains(&number) {
+                true => offer.routes.push(route),
+                false if offer.notes.len() >= NOTES_MAX => {}
+                false => offer.notes.push(format!(
+                    "`{}` gets no requests: only descriptors match it, or another policy exempts them.",
+                    policy.name
+                )),
+            }
+            ensure!(
+                offer.routes.len() <= ROUTES_MAX,
+                "the policies need over {ROUTES_MAX} kinds of request; choose some with --policy"
+            );
+        }
+        ensure!(
+            !offer.routes.is_empty(),
+            "no request reaches a policy with a limit. {}",
+            offer.notes.join(" ")
+        );
+        Ok(offer)
+    }
+
+    /// The same requests for these policies, which differ only in their modes and settings for faults.
+    #[must_use]
+    pub fn with_settings(&self, policies: &[Policy]) -> Self {
+        Self { policies: policies.to_vec(), ..self.clone() }
+    }
+
+    /// Whether it shows more than each policy does alone: a request has several limits, credit, a cost to
+    /// settle, or usage.
+    #[must_use]
+    pub fn sells(&self) -> bool {
+        let sells =
+            |policy: &Policy| policy.then.is_some() || policy.cost.is_some() || policy.keeps_usage.is_some();
+        self.routes.iter().any(|route| {
+            route.policies.len() > 1 || route.policies.iter().any(|policy| sells(&self.policies[*policy]))
+        })
+    }
+
+    /// The called policies whose bucket is the same for every caller.
+    pub fn shared(&self) -> impl Iterator<Item = &Policy> {
+        let called = self.policies.iter().enumerate().filter(|(number, _)| self.calls(*number));
+        called.map(|(_, policy)| policy).filter(|policy| is_shared(policy))
+    }
+
+    /// The index of the credit that pays once this quota is used up.
+    pub(super) fn credit_of(&self, quota: &Policy) -> Option<usize> {
+        self.policies.iter().position(|policy| Some(&policy.name) == quota.then.as_ref())
+    }
+
+    fn calls(&self, policy: usize) -> bool {
+        self.routes.iter().any(|route| route.policies.contains(&policy))
+    }
+}
+
+impl Route {
+    fn to(policy: &Policy, all: &[Policy], matcher: &Matcher) -> Self {
+        let takes_any = |key: &KeyMatch| match &key.value {
+            ValueMatch::Any => true,
+            ValueMatch::Shared(prefix) => prefix.is_empty(),
+            _ => false,
+        };
+        let beside = all.iter().filter(|other| {
+            other.domain == policy.domain
+                && other.limit != Limit::Exempt
+                && other.matches.iter().all(takes_any)
+        });
+        let (mut seen, mut keys) = (BTreeSet::new(), policy.matches.clone());
+        keys.extend(beside.flat_map(|other| &other.matches).cloned());
+        keys.retain(|key| seen.insert(key.key.clone()));
+        let mut route = Self { domain: policy.domain.to_string(), keys, policies: Vec::new() };
+        let owned = route.attributes("customer");
+        let attributes = Vec::from_iter(owned.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+        let request = Request { domain: &route.domain, subject: Subject::Attributes(&attributes), cost: 1 };
+        let charges = matcher.charges(&request).unwrap_or_default().charges;
+        let matched =
+            BTreeSet::from_iter(charges.iter().filter_map(|charge| Some(charge.policy()? as usize)));
+        let counts = |policy: &usize| all[*policy].limit.amount().is_some() || all[*policy].meter.is_some();
+        route.policies = matched.into_iter().filter(counts).collect();
+        route
+    }
+
+    /// Those of a customer's requests.
+    pub fn attributes(&self, customer: &str) -> Vec<(String, String)> {
+        let value = |matched: &ValueMatch| match matched {
+            ValueMatch::Exact(value) => value.to_string(),
+            ValueMatch::Any => customer.to_owned(),
+            ValueMatch::Prefix(prefix) | ValueMatch::Shared(prefix) => format!("{prefix}{customer}"),
+            ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => {
+                network.net().addr().to_string()
+            }
+        };
+        self.keys.iter().map(|key| (key.key.to_string(), value(&key.value))).collect()
+    }
+}
+
+/// Whether it is credit that only pays for a quota, and matches no request by itself.
+#[must_use]
+pub fn is_behind_quota(all: &[Policy], policy: &Policy) -> bool {
+    all.iter().any(|quota| quota.then.as_ref() == Some(&policy.name))
+}
+
+/// Whether all of an application's customers have the same bucket under this policy.
+pub(super) fn is_shared(policy: &Policy) -> bool {
+    !policy.matches.iter().any(|key| matches!(key.value, ValueMatch::Any | ValueMatch::Prefix(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+
+    fn routes(yaml: &str, chosen: &[&str]) -> anyhow::Result<Vec<String>> {
+        let policies = quorate_config::policies::parse(Path::new("p"), yaml, None)?;
+        let offer = Offer::new(&policies, &Vec::from_iter(chosen.iter().map(|&name| name.to_owned())))?;
+        let names =
+            |route: &Route| Vec::from_iter(route.policies.iter().map(|at| &*policies[*at].name)).join(" ");
+        Ok(offer.routes.iter().map(names).collect())
+    }
+
+    #[test]
+    fn one_request_meets_all_policies_of_the_example_service() {
+        let example = include_str!("../../../../clients/python/example/policies.yaml");
+        let all = routes(example, &[]).unwrap();
+        assert!(all[0].ends_with(" streams requests by-model") && all[1..] == ["usage-page"], "{all:?}");
+        assert_eq!(routes(example, &["credit"]).unwrap(), all[..1]);
+    }
+
+    #[test]
+    fn a_policy_for_one_value_gets_requests_of_its_own_and_none_is_exempt() {
+        let examples = include_str!("../../../../config/policies.yaml");
+        let all = routes(examples, &[]).unwrap();
+        assert_eq!(all[..3], ["tenant-requests", "tenant-requests search", "tenant-requests payments"]);
+        assert!(routes(examples, &["office"]).unwrap_err().to_string().contains("no request reaches"));
+    }
+}

@@ -1,0 +1,179 @@
+//! Gives a customer the pace and the costs that suit its limits.
+//!
+//! A *stock* is a quota that does not come back during the run. Every other limit is a *flow*. The pace keeps
+//! a customer within its flows. Its costs make a stock end when its habit says. Where the flows do not allow
+//! that, it gets a smaller stock of its own.
+
+use super::habits::{Habit, Spending};
+use super::offer::is_shared;
+use crate::judge::size_of;
+use crate::ledger::Costs;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::{Terms, limit_of};
+use quorate_quota::limit::{Amount, Limit};
+use quorate_quota::policy::{Mode, Policy};
+use std::collections::BTreeSet;
+
+/// The shortest time between two requests of a customer, and of the greedy one.
+const GAP_MIN: Micros = Micros::millis(700);
+const GREEDY_GAP_MIN: Micros = Micros::millis(250);
+/// The estimate if no limit suggests another.
+const ESTIMATE_USUAL: i64 = 1_000;
+const ESTIMATE_MAX: i64 = 1_000_000_000;
+/// The least and the most of an actual cost, as a percentage of its estimate.
+const ACTUAL: (i64, i64) = (40, 110);
+
+pub(super) struct Sizing<'a> {
+    /// Those that the customer's requests match.
+    pub policies: Vec<&'a Policy>,
+    pub habit: Habit,
+    pub terms: Terms,
+    pub length: Micros,
+    pub requests_max: i64,
+    pub regions: i64,
+    /// So many customers call a shared bucket.
+    pub sharers: i64,
+}
+
+/// What a customer sends.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Demand {
+    pub requests: i64,
+    pub estimate: Costs,
+    /// The least and the most of an actual cost, in millionths of its estimate. `None` if it settles nothing.
+    pub actual: Option<(i64, i64)>,
+    /// With the stocks that were made smaller.
+    pub terms: Terms,
+    /// The stocks whose end it should reach, and cannot.
+    pub out_of_reach: Vec<String>,
+}
+
+impl Sizing<'_> {
+    pub fn demand(&self) -> Demand {
+        let mut demand = Demand { requests: self.requests(), terms: self.terms.clone(), ..Demand::default() };
+        let names = BTreeSet::from_iter(self.policies.iter().filter_map(|policy| policy.cost.as_deref()));
+        let has_permits = self.policies.iter().any(|policy| policy.permits().is_some());
+        for name in &names {
+            let estimate = self.estimate(Some(name), ESTIMATE_MAX, &mut demand);
+            demand.estimate.named.insert((*name).to_owned(), estimate);
+        }
+        let counts_requests = has_permits || !names.is_empty();
+        demand.estimate.plain =
+            self.estimate(None, if counts_requests { 1 } else { ESTIMATE_MAX }, &mut demand);
+        let is_billed =
+            self.policies.iter().any(|policy| policy.keeps_usage.is_some() || policy.then.is_some());
+        let settles = !names.is_empty() || is_billed && demand.estimate.plain > 1;
+        demand.actual = settles.then(|| match self.habit.spending {
+            Spending::Overestimates => (0, 1_000_000 / demand.requests),
+            _ => (ACTUAL.0 * 10_000, ACTUAL.1 * 10_000),
+        });
+        demand
+    }
+
+    /// As many as fit every flow, at a cost of 1.
+    fn requests(&self) -> i64 {
+        let gap = if self.habit.spending == Spending::Greedy { GREEDY_GAP_MIN } else { GAP_MIN };
+        let allowed = self.policies.iter().filter_map(|policy| self.allowance(policy));
+        allowed.fold((self.time().0 / gap.0).min(self.requests_max), i64::min).max(1)
+    }
+
+    /// The time in which it sends requests.
+    fn time(&self) -> Micros {
+        self.length.percent(100 - self.habit.begins)
+    }
+
+    /// The estimate for the policies that charge the cost of this `name`.
+    fn estimate(&self, name: Option<&str>, most: i64, demand: &mut Demand) -> i64 {
+        let charging = || self.policies.iter().copied().filter(|policy| policy.cost.as_deref() == name);
+        let fitting =
+            |policy: &Policy| Some((self.allowance(policy)? / demand.requests).min(self.size(policy) / 4));
+        let most = charging().filter_map(fitting).fold(most, i64::min).max(1);
+        let own = || charging().filter(|policy| !is_shared(policy) && policy.limit.amount().is_some());
+        let stocks = own().filter(|policy| self.is_stock(policy) && !policy.is_prepaid());
+        let Some(stock) = stocks.filter(|stock| self.size(stock) > 0).min_by_key(|stock| self.size(stock))
+        else {
+            let flows = own().filter(|policy| !self.is_stock(policy));
+            let greedy =
+                flows.map(|flow| (2 * self.total(flow) / demand.requests).min(self.size(flow) / 4)).min();
+            let is_money = name.is_some() || own().any(Policy::is_prepaid);
+            let usual = if is_money { ESTIMATE_USUAL } else { 1 };
+            return greedy
+                .filter(|_| self.habit.spending == Spending::Greedy)
+                .unwrap_or(usual)
+                .clamp(1, most);
+        };
+        // A quota without credit would end the requests before the one with credit does.
+        let is_target = stock.then.is_some() || self.policies.iter().all(|policy| policy.then.is_none());
+        let spending = if is_target { self.habit.spending } else { Spending::Modest };
+        // In hundredths of an estimate.
+        let lasts = match spending {
+            Spending::Modest => 300 * demand.requests,
+            Spending::UsesUp(at) => (demand.requests * at * (ACTUAL.0 + ACTUAL.1) / 200).max(200),
+            Spending::OnCredit => 200,
+            Spending::Overestimates => 170,
+            Spending::Greedy => 30 * demand.requests,
+        };
+        let wanted = self.size(stock).saturating_mul(100) / lasts;
+        // Half of a large plan would be no likely estimate.
+        let is_scaled = spending == Spending::OnCredit && stock.plans.is_some();
+        let most = if is_scaled { most.min(wanted / 100).max(1) } else { most };
+        if wanted > most && !matches!(spending, Spending::Modest | Spending::Greedy) {
+            self.shrink(stock, (most * lasts / 100).max(1), demand);
+        }
+        wanted.clamp(1, most)
+    }
+
+    /// Gives the customer this much of a stock, if a customer can have a limit of its own.
+    fn shrink(&self, stock: &Policy, size: i64, demand: &mut Demand) {
+        if stock.plans.is_none() {
+            demand.out_of_reach.push(stock.name.to_string());
+            return;
+        }
+        let mut limits =
+            Vec::from_iter(demand.terms.limits.iter().filter(|own| own.0 != stock.name).cloned());
+        limits.push((stock.name.clone(), Amount::Quota((size * self.parts(stock)).unsigned_abs())));
+        limits.sort_by(|a, b| a.0.cmp(&b.0));
+        demand.terms.limits = limits.into();
+    }
+
+    /// What it may use of a limit in the whole run. `None` if that is to be used up, or limits nothing.
+    fn allowance(&self, policy: &Policy) -> Option<i64> {
+        policy.limit.amount()?;
+        if is_shared(policy) {
+            return Some(self.total(policy) / 2 / self.sharers);
+        }
+        (!self.is_stock(policy) && self.habit.spending != Spending::Greedy).then(|| self.total(policy) / 2)
+    }
+
+    /// What passes a limit in the whole run, at an even pace.
+    fn total(&self, policy: &Policy) -> i64 {
+        let times = |lasts: Micros| {
+            self.size(policy).saturating_mul(self.time().0 / 1_000) / (lasts.0 / 1_000).max(1)
+        };
+        match self.limit(policy) {
+            Limit::TokenBucket(bucket) => {
+                bucket.rate().during(self.time()).floor() / self.parts(policy) + self.size(policy) / 2
+            }
+            Limit::Quota(quota) if !self.is_stock(policy) => times(Micros::seconds(quota.per.seconds())),
+            Limit::Concurrent(_) => times(self.habit.work + GAP_MIN),
+            _ => self.size(policy),
+        }
+    }
+
+    fn is_stock(&self, policy: &Policy) -> bool {
+        matches!(policy.limit, Limit::Quota(quota) if Micros::seconds(quota.per.seconds()) > self.length)
+    }
+
+    /// What one region can have of the limit at once.
+    fn size(&self, policy: &Policy) -> i64 {
+        size_of(&self.limit(policy)) / self.parts(policy)
+    }
+
+    fn parts(&self, policy: &Policy) -> i64 {
+        if policy.mode == Mode::Split { self.regions } else { 1 }
+    }
+
+    fn limit(&self, policy: &Policy) -> Limit {
+        limit_of(policy.plans.is_some().then_some(&self.terms), policy)
+    }
+}

@@ -1,0 +1,275 @@
+//! Holds each bucket's statement against what its customers have bought and used.
+
+use super::finding::{Blame, Finding, Harm, Topic};
+use super::known::Known;
+use super::{Audit, advice};
+use crate::invariants::figures::whole;
+use crate::judge::history::Span;
+use crate::judge::resized;
+use crate::ledger::{Between, Bucket, Call, Ledger};
+use crate::oracle::Outcome;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::policy::{Charging, Division, Mode, OnStoreFailure, Policy, Share};
+
+pub(super) fn judge(ledger: &Ledger, audit: &mut Audit) {
+    for (number, bucket) in ledger.buckets.iter().enumerate() {
+        let mut books = Books { ledger, bucket, policy: ledger.policy_of(bucket), audit };
+        if !ledger.knows(bucket) {
+            continue;
+        }
+        books.balance();
+        // Credit behind a quota is judged with it.
+        if ledger.buckets.iter().all(|quota| quota.credit != Some(number)) {
+            books.rows();
+            books.credit();
+            books.plan();
+        }
+    }
+}
+
+/// The worst that the faults of a run may have done to a store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    None,
+    /// Redis has had its maintenance, and has lost nothing.
+    Maintenance,
+    Possible,
+}
+
+struct Books<'a> {
+    ledger: &'a Ledger,
+    bucket: &'a Bucket,
+    policy: &'a Policy,
+    audit: &'a mut Audit,
+}
+
+impl Books<'_> {
+    /// A quota and its credit are judged together, since either may pay.
+    fn rows(&mut self) {
+        let ledger = self.ledger;
+        let own = Vec::from_iter([self.bucket].into_iter().chain(ledger.credit_of(self.bucket)));
+        let rows = Vec::from_iter(own.iter().filter_map(|bucket| bucket.statement.row));
+        let counted: Between = match rows.len() {
+            0 => return,
+            read if read == own.len() => self.calls().map(|call| ledger.cost(call, self.policy)).sum(),
+            _ => own.iter().filter(|bucket| bucket.statement.row.is_some()).map(|own| ledger.paid(own)).sum(),
+        };
+        self.audit.count(Topic::Rows, 1);
+        let used = rows.iter().map(|row| row.used).sum();
+        let is_marked = rows.iter().any(|row| row.is_marked);
+        let (harm, difference) = match counted.difference(used) {
+            // Earlier gaps spare only registered customers, and a gap marks every bucket that has no row.
+            0 if !is_marked || !ledger.is_fresh && self.bucket.owner.is_none() => return,
+            0 if rows.iter().all(|row| !row.is_marked || row.used == 0) => return,
+            0 => (Harm::RowMarked, 0),
+            more @ 1.. => (Harm::RowOver, more),
+            less => (Harm::RowShort, -less),
+        };
+        let blame = match (self.loss(), harm) {
+            (Loss::None, _) => Blame::Broken,
+            (Loss::Maintenance, Harm::RowMarked) => Blame::Known(Known::MaintenanceWithholds),
+            (Loss::Maintenance, _) if is_marked => Blame::Known(Known::MaintenanceLosesUsage),
+            (Loss::Possible, _) if is_marked => Blame::Price,
+            _ if self.settled_across_loss() >= difference => Blame::Known(Known::SettlementAfterLoss),
+            _ => Blame::Broken,
+        };
+        let mark = if is_marked { "marked" } else { "not marked" };
+        let nearest = whole(used - counted.difference(used));
+        let example = format!("has used {nearest}, and is billed {}, {mark}", whole(used));
+        let forgets = matches!(self.policy.on_store_failure, OnStoreFailure::Allow | OnStoreFailure::Local);
+        let advice = if forgets && harm == Harm::RowShort { advice::OUTAGE } else { "" };
+        self.find((self.policy, harm, blame), difference, example, advice.into());
+    }
+
+    /// What remains is what was bought, less what was billed.
+    fn balance(&mut self) {
+        let (ledger, statement) = (self.ledger, &self.bucket.statement);
+        let Some(before) = statement.remaining.filter(|_| !self.policy.shadow) else { return };
+        if self.policy.mode == Mode::Split {
+            let note = format!("`{}` is `split`, so it has no one balance to judge.", self.policy.name);
+            self.audit.unjudged.insert(note);
+            return;
+        }
+        self.audit.count(Topic::Balances, 1);
+        let bought = ledger.size(self.bucket, Span { from: ledger.end, to: ledger.end });
+        let billed = self.billed(self.bucket);
+        // Without usage, a region does not know what the others have spent of their reserves.
+        let unseen = if statement.row.is_some() { 0 } else { self.shares(bought.most, |share| share.cap()) };
+        let due = Between {
+            least: (bought.least - billed.most - unseen).max(0),
+            most: (bought.most - billed.least + unseen).max(0),
+        };
+        let last = statement.remaining_after_give_back.unwrap_or(before);
+        let example = |left| {
+            let [bought, billed, left] = [bought.most, billed.most, left].map(whole);
+            format!("has bought {bought}, is billed {billed}, and has {left} left")
+        };
+        let (first_difference, difference) = (due.difference(before), due.difference(last));
+        let stays_withheld = if statement.is_withholding { (-difference).max(0) } else { 0 };
+        let withheld = (difference.min(0) - first_difference).max(0) + stays_withheld;
+        if withheld > 0 {
+            let blame = self.blame_loss(Blame::Price);
+            self.find(
+                (self.policy, Harm::Withheld, blame),
+                withheld,
+                example(before),
+                advice::to_give_back(self.policy),
+            );
+        }
+        let lost = difference + stays_withheld;
+        if lost == 0 {
+            return;
+        }
+        let is_unsure = statement.row.is_none_or(|row| row.is_marked);
+        let after_loss = match lost {
+            ..0 if self.settled_across_loss() >= -lost => Blame::Known(Known::SettlementAfterLoss),
+            _ if is_unsure => Blame::Price,
+            _ => Blame::Broken,
+        };
+        let harm = if lost < 0 { Harm::BalanceShort } else { Harm::BalanceOver };
+        self.find((self.policy, harm, self.blame_loss(after_loss)), lost.abs(), example(last), String::new());
+    }
+
+    /// Once all is settled, credit has paid only what exceeded the plan.
+    fn credit(&mut self) {
+        let ledger = self.ledger;
+        let Some(credit) = ledger.credit_of(self.bucket).filter(|_| self.has_one_window()) else { return };
+        self.audit.count(Topic::Credit, 1);
+        let plan = ledger.size(self.bucket, self.run()).least;
+        let cost: Between = self.calls().map(|call| ledger.cost(call, self.policy)).sum();
+        let paid = self.billed(credit).least;
+        let misspent = paid - (cost.most - plan).max(0);
+        if misspent <= 0 {
+            return;
+        }
+        let admitted = || self.calls().filter(|call| call.outcome == Outcome::Allowed);
+        let peak = |call: &Call| call.estimate.under(self.policy).max(ledger.cost(call, self.policy).most);
+        let estimates: i64 = admitted().map(peak).sum();
+        let refunds = estimates - admitted().map(|call| ledger.cost(call, self.policy).least).sum::<i64>();
+        let blame = match estimates > plan && misspent <= refunds {
+            true => Blame::Known(Known::CreditBeforePlan),
+            false => Blame::Broken,
+        };
+        let [used, plan, paid] = [cost.most, plan, paid].map(whole);
+        let example = format!("has used {used} on a plan of {plan}, and credit has paid {paid}");
+        self.find((ledger.policy_of(credit), Harm::CreditMisspent, blame), misspent, example, String::new());
+    }
+
+    /// Nobody is served more than its plan and its credit, apart from settlements above their estimates.
+    fn plan(&mut self) {
+        let (ledger, policy) = (self.ledger, self.policy);
+        if policy.shadow || policy.charge == Charging::Always || !ledger.has_one_window(self.bucket) {
+            return;
+        }
+        self.audit.count(Topic::Plans, 1);
+        let own = || [self.bucket].into_iter().chain(ledger.credit_of(self.bucket));
+        let bought: i64 = own().map(|bucket| ledger.size(bucket, self.run()).most).sum();
+        let served = |call: &Call| {
+            let actual = call.settlement.iter().map(|settled| settled.actual.under(policy));
+            actual.fold(call.estimate.under(policy), i64::min)
+        };
+        let served: i64 = self.calls().filter(|call| call.outcome == Outcome::Allowed).map(served).sum();
+        if served <= bought {
+            return;
+        }
+        let overshoot = |bucket: &Bucket| {
+            let division = divide(ledger, ledger.policy_of(bucket), ledger.size(bucket, self.run()).most);
+            ledger.policy_of(bucket).scale.count(division.map_or(Tokens::ZERO, |own| own.overshoot())) + 1
+        };
+        let opens = |bucket| ledger.policy_of(bucket).mode != Mode::Strict && !ledger.faults.is_empty();
+        let is_strict = own().all(|bucket| ledger.policy_of(bucket).mode == Mode::Strict);
+        let is_allowed = own().any(opens) || !is_strict && served - bought <= own().map(overshoot).sum();
+        let example = format!("was served {} of {}", whole(served), whole(bought));
+        let (blame, advice) =
+            if is_allowed { (Blame::Price, advice::OVERSHOOT) } else { (Blame::Broken, "") };
+        self.find((policy, Harm::AbovePlan, blame), served - bought, example, advice.into());
+    }
+
+    fn has_one_window(&mut self) -> bool {
+        let has_one = self.ledger.has_one_window(self.bucket);
+        let note = || format!("A window of `{}` has ended, so who has paid is not judged.", self.policy.name);
+        self.audit.unjudged.extend((!has_one).then(note));
+        has_one
+    }
+
+    /// A bucket's row, or else what the answers say that it has paid.
+    fn billed(&self, bucket: &Bucket) -> Between {
+        bucket.statement.row.map_or_else(|| self.ledger.paid(bucket), |row| Between::exactly(row.used))
+    }
+
+    /// The sum of this `part` of all regions' shares, if the limit has this `size`.
+    fn shares(&self, size: i64, part: fn(&Share) -> Tokens) -> i64 {
+        let division = divide(self.ledger, self.policy, size);
+        self.policy.scale.count(division.iter().flat_map(|own| &own.shares).map(part).sum()) + 1
+    }
+
+    /// The most by which settlements across a loss of data have changed their estimates.
+    fn settled_across_loss(&self) -> i64 {
+        let is_across = |call: &&Call| self.ledger.faults.iter().any(|fault| call.is_settled_across(fault));
+        let change = |call: &Call| {
+            let actual = call.settlement.as_ref().map_or(0, |settled| settled.actual.under(self.policy));
+            (actual - call.estimate.under(self.policy)).abs()
+        };
+        self.calls().filter(is_across).map(change).sum()
+    }
+
+    fn loss(&self) -> Loss {
+        let disabling = || self.ledger.faults.iter().filter(|fault| fault.disables);
+        match disabling().next() {
+            None => Loss::None,
+            Some(_) if disabling().all(|fault| fault.is_maintenance) => Loss::Maintenance,
+            Some(_) => Loss::Possible,
+        }
+    }
+
+    /// The blame for a wrong balance, which is `after_loss` if a store may have lost its data.
+    fn blame_loss(&self, after_loss: Blame) -> Blame {
+        match self.loss() {
+            // An earlier loss may still withhold a part of every bucket.
+            Loss::None if self.bucket.statement.is_withholding && !self.ledger.is_fresh => Blame::Price,
+            Loss::None => Blame::Broken,
+            Loss::Maintenance if !matches!(after_loss, Blame::Known(_)) => {
+                Blame::Known(Known::MaintenanceWithholds)
+            }
+            Loss::Maintenance | Loss::Possible => after_loss,
+        }
+    }
+
+    fn calls(&self) -> impl Iterator<Item = &Call> {
+        self.ledger.calls_to(self.bucket)
+    }
+
+    fn run(&self) -> Span {
+        Span { from: Micros::ZERO, to: self.ledger.end }
+    }
+
+    /// The `example` follows the name of the bucket's customer.
+    fn find(
+        &mut self,
+        (policy, harm, blame): (&Policy, Harm, Blame),
+        tokens: i64,
+        example: String,
+        advice: String,
+    ) {
+        let who = match self.bucket.callers[..] {
+            [only] => &self.ledger.customers[only].name,
+            _ => "the shared bucket",
+        };
+        self.audit.add(Finding {
+            policy: policy.name.to_string(),
+            harm,
+            blame,
+            count: 1,
+            customers: self.bucket.callers.len(),
+            tokens,
+            longest: Micros::ZERO,
+            span: self.run(),
+            example: format!("{who} {example}"),
+            advice,
+        });
+    }
+}
+
+fn divide(ledger: &Ledger, policy: &Policy, size: i64) -> Option<Division> {
+    Policy { limit: resized(&policy.limit, size), ..policy.clone() }.divide(&ledger.regions)
+}

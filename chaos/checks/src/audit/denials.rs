@@ -1,0 +1,170 @@
+//! Finds the requests that were not admitted although their customer could pay.
+//!
+//! One such denial breaks no promise, since tokens take time to move between regions. A *lock-out* does,
+//! unless a fault explains it that the policy does not promise to serve through.
+
+use super::finding::{Blame, Finding, Harm, Topic};
+use super::known::Known;
+use super::room::{self, CallId};
+use super::{Audit, advice};
+use crate::invariants::figures::span;
+use crate::judge::history::Span;
+use crate::ledger::{Call, Customer, Entry, Ledger, Purchase};
+use crate::oracle::{FaultSpan, Outcome};
+use quorate_quota::amount::Micros;
+use quorate_quota::policy::Policy;
+use quorate_quota::verdict::Reason;
+use std::collections::BTreeSet;
+
+/// A customer is locked out if a region admits none of so many requests, for so long.
+const LOCK_OUT: (usize, Micros) = (3, Micros::seconds(5));
+/// Tokens of a lease that a fault has ended may be lacking for this long after it.
+const AFTERMATH: Micros = Micros::seconds(60);
+/// Daemons must decide again this long after Redis is back from its maintenance.
+const RECONNECT: Micros = Micros::seconds(2);
+
+pub(super) fn judge(ledger: &Ledger, audit: &mut Audit) {
+    let (mut lacking, mut unknown) = (BTreeSet::<CallId>::new(), BTreeSet::new());
+    let called = BTreeSet::from_iter(ledger.customers.iter().flat_map(|customer| &customer.buckets));
+    for bucket in called.into_iter().map(|bucket| &ledger.buckets[*bucket]) {
+        let policy = ledger.policy_of(bucket);
+        if policy.limit.amount().is_none() || policy.shadow {
+            continue;
+        }
+        lacking.extend(room::lacking(ledger, bucket));
+        if !ledger.knows(bucket) {
+            unknown.insert(&*policy.name);
+            let note = format!("Others may use the bucket of `{}` too, so it is not judged.", policy.name);
+            audit.unjudged.insert(note);
+        }
+    }
+    for (number, customer) in ledger.customers.iter().enumerate() {
+        let could_pay = |(at, call): &(usize, &Call)| {
+            let is_unknown = |entry: &Entry| !entry.allowed && unknown.contains(&*entry.policy);
+            !lacking.contains(&(number, *at)) && !call.entries.iter().any(is_unknown)
+        };
+        let mut calls =
+            Vec::from_iter(customer.calls.iter().enumerate().map(|call| (could_pay(&call), call.1)));
+        audit.count(Topic::Requests, calls.iter().filter(|(could_pay, _)| *could_pay).count());
+        calls.sort_by_key(|(_, call)| (call.region, call.span.from));
+        let is_wronged = |(could_pay, call): &(bool, &Call)| *could_pay && call.outcome != Outcome::Allowed;
+        let runs = calls.chunk_by(|a, b| (a.1.region, is_wronged(a)) == (b.1.region, is_wronged(b)));
+        let mut own = Audit::default();
+        for run in runs.filter(|run| is_wronged(&run[0])) {
+            let during = Span { from: run[0].1.span.from, to: run[run.len() - 1].1.span.from };
+            let is_locked_out = run.len() >= LOCK_OUT.0 && during.to - during.from >= LOCK_OUT.1;
+            for (_, call) in run {
+                own.add(Denial { ledger, customer, call, during, is_locked_out }.finding());
+            }
+        }
+        own.findings.into_iter().for_each(|finding| audit.add(Finding { customers: 1, ..finding }));
+    }
+}
+
+struct Denial<'a> {
+    ledger: &'a Ledger,
+    customer: &'a Customer,
+    call: &'a Call,
+    /// For how long the region has admitted none of the customer's requests.
+    during: Span,
+    is_locked_out: bool,
+}
+
+impl Denial<'_> {
+    fn finding(&self) -> Finding {
+        // A quota that is used up says `over_limit` beside the credit that has denied.
+        let denying = self.call.entries.iter().filter(|entry| !entry.allowed);
+        let cause = denying.min_by_key(|entry| entry.reason == Reason::OverLimit);
+        let policy =
+            cause.and_then(|cause| self.ledger.policies.iter().find(|own| *own.name == *cause.policy));
+        let (blame, advice) = self.blame(policy.zip(cause.map(|cause| cause.reason)));
+        let region = &self.ledger.regions[self.call.region];
+        Finding {
+            policy: cause.map(|cause| cause.policy.clone()).unwrap_or_default(),
+            harm: cause.map_or(Harm::Unanswered, |cause| Harm::Denied(cause.reason)),
+            blame,
+            count: 1,
+            customers: 0,
+            tokens: 0,
+            longest: self.during.to - self.during.from,
+            span: self.call.span,
+            example: format!(
+                "{} in {region}, {}",
+                self.customer.name,
+                span((self.during.from, self.during.to))
+            ),
+            advice,
+        }
+    }
+
+    fn blame(&self, cause: Option<(&Policy, Reason)>) -> (Blame, String) {
+        let faults = Vec::from_iter(self.ledger.faults.iter().filter(|fault| self.may_feel(fault)));
+        let here = Vec::from_iter(faults.iter().filter(|fault| fault.regions.contains(&self.call.region)));
+        let unless_brief = |blame, advice| match self.is_locked_out {
+            true => (blame, advice),
+            false => (Blame::Price, advice::RETRY.into()),
+        };
+        let Some((policy, reason)) = cause else {
+            return match here.iter().any(|fault| fault.disables) {
+                true => (Blame::Price, advice::REPLICAS.into()),
+                false => unless_brief(Blame::Broken, String::new()),
+            };
+        };
+        let payer = self.payer(policy, reason);
+        let to_serve = advice::to_serve(payer, here.iter().all(|fault| !fault.disables));
+        let to_serve = if payer == policy { to_serve } else { format!("For `{}`: {to_serve}", payer.name) };
+        let is_open = |fault: &&&FaultSpan| fault.to.is_none_or(|to| self.call.span.from <= to + RECONNECT);
+        let is_maintenance = faults.iter().all(|fault| fault.is_maintenance);
+        let is_held = matches!(reason, Reason::NoLease | Reason::Withheld);
+        let serves = payer.serves_through_faults();
+        match () {
+            () if faults.is_empty() => unless_brief(Blame::Broken, String::new()),
+            () if !serves && reason == Reason::StoreUnavailable && here.iter().any(is_open) => {
+                (Blame::Price, to_serve)
+            }
+            () if is_maintenance => unless_brief(Blame::Known(Known::MaintenanceDenies), to_serve),
+            () if is_held && here.is_empty() && (policy.then.is_some() || serves) => {
+                unless_brief(Blame::Known(Known::LockedOutByAnotherRegion), String::new())
+            }
+            () if (serves || reason == Reason::OverLimit)
+                && here.iter().any(|fault| self.has_bought_in(fault)) =>
+            {
+                (Blame::Price, advice::CUT_OFF.into())
+            }
+            () if reason == Reason::OverLimit && self.has_settled_after(&here) => {
+                unless_brief(Blame::Known(Known::SettlementAfterLoss), String::new())
+            }
+            () if serves => unless_brief(Blame::Broken, String::new()),
+            () if here.iter().any(is_open) => (Blame::Price, to_serve),
+            () => unless_brief(Blame::Price, to_serve),
+        }
+    }
+
+    /// A quota says `over_limit` also if its credit seems to be too little. Then the credit has denied.
+    fn payer<'p>(&'p self, policy: &'p Policy, reason: Reason) -> &'p Policy {
+        let has_bought =
+            self.customer.changes.iter().any(|change| matches!(change.what, Purchase::Credit { .. }));
+        let credit = self.ledger.policies.iter().find(|credit| Some(&credit.name) == policy.then.as_ref());
+        credit
+            .filter(|credit| has_bought && reason == Reason::OverLimit && !credit.serves_through_faults())
+            .unwrap_or(policy)
+    }
+
+    /// What data loss withholds stays so until somebody gives it back.
+    fn may_feel(&self, fault: &FaultSpan) -> bool {
+        let is_over =
+            fault.to.is_some_and(|to| to + AFTERMATH < self.call.span.from) && !fault.may_lose_data();
+        fault.from <= self.call.span.to && !is_over
+    }
+
+    /// Whether the customer has bought something during this fault, of which its region may not know yet.
+    fn has_bought_in(&self, fault: &FaultSpan) -> bool {
+        let heard = fault.to.map_or(Micros::MAX, |to| to + LOCK_OUT.1);
+        let is_unheard = |bought: Span| bought.to >= fault.from && bought.from <= self.call.span.to;
+        self.call.span.from <= heard && self.customer.changes.iter().any(|change| is_unheard(change.span))
+    }
+
+    fn has_settled_after(&self, faults: &[&&FaultSpan]) -> bool {
+        self.customer.calls.iter().any(|call| faults.iter().any(|fault| call.is_settled_across(fault)))
+    }
+}

@@ -1,0 +1,131 @@
+//! Whether a bucket surely had room for the requests that were not admitted.
+//!
+//! The room is what the cluster's own admissions have left, so a greedy customer is judged like any other. A
+//! charge counts from its sending, and what comes back counts a moment after it was confirmed.
+
+use crate::judge::history::Span;
+use crate::ledger::{Bucket, Call, Ledger, paid_by};
+use crate::oracle::Outcome;
+use crate::reference::Reference;
+use quorate_quota::amount::{Micros, Rate, Tokens};
+use quorate_quota::limit::{Algorithm, Limit};
+use quorate_quota::policy::{Mode, Policy, empty_burst_max};
+use std::collections::BTreeSet;
+
+/// What a settlement or a release returns has reached the other regions after this time.
+const RETURNED_AFTER: Micros = Micros::seconds(1);
+/// Rates are enforced 1% low, and a clock may be as slow again.
+const RATE_PERCENT: i64 = 97;
+
+/// A customer's index, and that of one of its calls.
+pub(super) type CallId = (usize, usize);
+
+enum Event {
+    /// It counts until this time, or else until a rate has repaid it.
+    Charge(i64, Option<Micros>),
+    /// A request that was not admitted has been sent, or answered.
+    Ask(CallId, i64),
+}
+
+/// The calls that were not admitted, and that the bucket and its credit may have lacked the room for.
+pub(super) fn lacking(ledger: &Ledger, bucket: &Bucket) -> BTreeSet<CallId> {
+    let policy = ledger.policy_of(bucket);
+    let mut events = Vec::new();
+    for customer in &bucket.callers {
+        for (number, call) in ledger.customers[*customer].calls.iter().enumerate() {
+            if call.outcome != Outcome::Allowed {
+                let ask = || Event::Ask((*customer, number), call.estimate.under(policy));
+                events.extend([call.span.from, call.span.to].map(|at| (at, call.region, ask())));
+            }
+            events.extend(
+                charges(ledger, bucket, call).into_iter().map(|(at, event)| (at, call.region, event)),
+            );
+        }
+    }
+    events.sort_by_key(|(at, ..)| *at);
+    let limits = Vec::from_iter(ledger.limits(bucket).into_iter().map(|(span, limit)| {
+        (span, Vec::from_iter((0..ledger.regions.len()).map(|region| sure(ledger, policy, &limit, region))))
+    }));
+    let (mut counters, mut lacking) = (vec![Reference::default(); ledger.regions.len()], BTreeSet::new());
+    for (at, region, event) in events {
+        let counter = counters[if policy.mode == Mode::Split { region } else { 0 }].advance(at);
+        let in_force = || limits.iter().filter(|(span, _)| (span.from..=span.to).contains(&at));
+        let sizes = in_force().map(|(_, by_region)| by_region[region].0);
+        let bought = bought(ledger, bucket, Span { from: at, to: at });
+        counter.size = sizes.min().unwrap_or_default() + Tokens::whole(bought);
+        counter.rate = in_force().map(|(_, by_region)| by_region[region].1).min().unwrap_or_default();
+        match event {
+            Event::Charge(cost, until) => counter.charge(Tokens::whole(cost), until),
+            Event::Ask(call, cost) => {
+                let cost = Tokens::whole(cost);
+                // A part of a lease's burst may stay empty.
+                let is_leased = policy.leases_rate() && ledger.regions.len() > 1;
+                let empty =
+                    empty_burst_max(counter.size, cost).min((counter.size - cost).or_zero().percent(50));
+                lacking.extend(
+                    (counter.left() < cost + if is_leased { empty } else { Tokens::ZERO }).then_some(call),
+                );
+            }
+        }
+    }
+    lacking
+}
+
+/// The top-ups of a bucket, and all of its credit.
+fn bought(ledger: &Ledger, bucket: &Bucket, during: Span) -> i64 {
+    let credit = ledger.credit_of(bucket).map_or(0, |credit| ledger.size(credit, during).least);
+    ledger.added(bucket, during).least + credit
+}
+
+/// The size and the rate that one region can have of a limit.
+fn sure(ledger: &Ledger, policy: &Policy, limit: &Limit, region: usize) -> (Tokens, Rate) {
+    let Some(division) = Policy { limit: limit.clone(), ..policy.clone() }.divide(&ledger.regions) else {
+        return (Tokens::MAX, Rate::ZERO);
+    };
+    let others =
+        || division.shares.iter().enumerate().filter(|(other, _)| *other != region).map(|(_, own)| own);
+    let gives_up_reserves = division.pooled && policy.period().is_some() && !policy.has_short_windows();
+    let reserved = if gives_up_reserves { Tokens::ZERO } else { others().map(|share| share.burst).sum() };
+    let rate = division.rate - others().map(|share| share.rate).sum();
+    let rate = if policy.is_token_bucket() { rate.percent(RATE_PERCENT) } else { Rate::ZERO };
+    (policy.scale.shown(division.burst - reserved), rate)
+}
+
+/// The most that a call has charged at any time, each with the time from which it counts.
+fn charges(ledger: &Ledger, bucket: &Bucket, call: &Call) -> Vec<(Micros, Event)> {
+    let policy = ledger.policy_of(bucket);
+    let (cost, estimate) = (ledger.cost(call, policy), call.estimate.under(policy));
+    let is_admitted = call.outcome == Outcome::Allowed;
+    let last = call.settlement.as_ref().map_or(call.span.to, |settled| settled.span.to);
+    let until = match policy.limit {
+        Limit::Concurrent(permits) => {
+            let released = call.released.filter(|_| cost.most == estimate);
+            Some(released.unwrap_or(call.span.to + permits.ttl) + RETURNED_AFTER)
+        }
+        Limit::Quota(quota) if quota.algorithm != Algorithm::FixedWindow => {
+            // `split` estimates a sliding window from this one and the last.
+            let is_estimate = policy.mode == Mode::Split && quota.algorithm == Algorithm::SlidingWindow;
+            let window = Micros::seconds(quota.per.seconds());
+            Some(last + window.percent(if is_estimate { 200 } else { 125 }) + RETURNED_AFTER)
+        }
+        _ => ledger.window_end(bucket, last),
+    };
+    let peak = cost.most.max(if is_admitted { estimate } else { 0 });
+    // What credit pays does not come back with the quota's next window.
+    let by_credit = ledger.credit_of(bucket).map_or(0, |credit| match cost.least == cost.most {
+        true => paid_by(&call.entries, ledger.policy_of(credit)) + (cost.most - estimate).max(0),
+        false => peak,
+    });
+    let by_credit = by_credit.clamp(0, peak);
+    let mut charges = vec![
+        (call.span.from, Event::Charge(peak - by_credit, until)),
+        (call.span.from, Event::Charge(by_credit, Some(Micros::MAX))),
+    ];
+    if policy.period().is_some() {
+        let (refund, at) = (peak - cost.most, last + RETURNED_AFTER);
+        charges.push((at, Event::Charge(-refund.min(by_credit), Some(Micros::MAX))));
+        charges.push((at, Event::Charge(-(refund - by_credit).max(0), until)));
+    }
+    charges.retain(|(_, event)| !matches!(event, Event::Charge(0, _)));
+    charges
+}

@@ -1,0 +1,200 @@
+//! An application's own record of a run: what its customers have bought, asked for and been told.
+//!
+//! Only a bucket's [`Statement`] is the cluster's account. Times are true time since the run began, and
+//! amounts are whole tokens. Field names are keys of `history.json`.
+
+mod charges;
+
+pub use charges::Between;
+pub(crate) use charges::paid_by;
+
+use crate::judge::history::Span;
+use crate::oracle::{FaultSpan, Outcome};
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::Terms;
+use quorate_quota::policy::{Policy, RegionName};
+use quorate_quota::verdict::Reason;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A daemon notices within this time that its store has lost its data.
+const NOTICED_WITHIN: Micros = Micros::seconds(10);
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Ledger {
+    pub policies: Vec<Policy>,
+    /// The regions that share the limits. Calls and faults name them by their index here.
+    pub regions: Vec<RegionName>,
+    /// The Unix time at which the run began.
+    pub wall_start: Micros,
+    /// When the statements were read.
+    pub end: Micros,
+    /// Whether the cluster was new, so that nobody else has used it.
+    pub is_fresh: bool,
+    pub customers: Vec<Customer>,
+    pub buckets: Vec<Bucket>,
+    pub faults: Vec<FaultSpan>,
+    /// What the calls do not reach, for the operator.
+    pub notes: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Customer {
+    pub name: String,
+    /// Those that it was registered with.
+    pub terms: Terms,
+    /// The buckets that its requests match. Credit behind a quota is not among them.
+    pub buckets: Vec<usize>,
+    /// In the order of sending.
+    pub calls: Vec<Call>,
+    pub changes: Vec<Change>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Bucket {
+    pub policy: usize,
+    /// The keys and values that select it.
+    pub values: Vec<(String, String)>,
+    /// The customers whose requests charge it.
+    pub callers: Vec<usize>,
+    /// The customer whose terms set its limit.
+    pub owner: Option<usize>,
+    /// The bucket that pays once this one is used up.
+    pub credit: Option<usize>,
+    /// Whether its values are the same for every caller, so that strangers may use it too.
+    pub is_shared: bool,
+    pub statement: Statement,
+}
+
+/// What the cluster says of a bucket after the run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Statement {
+    /// `None` unless the policy keeps usage, and that was read.
+    pub row: Option<Row>,
+    pub remaining: Option<i64>,
+    /// What remains once all that is withheld has been given back. `None` if nothing was.
+    pub remaining_after_give_back: Option<i64>,
+    /// Whether its policy still withholds tokens at the end.
+    pub is_withholding: bool,
+}
+
+/// A bucket's usage in all windows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Row {
+    pub used: i64,
+    /// It names a region as `lost`. A bucket without usage is marked by any gap.
+    pub is_marked: bool,
+}
+
+impl Row {
+    /// With the row of another window.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        Self { used: self.used + other.used, is_marked: self.is_marked || other.is_marked }
+    }
+}
+
+/// One request with its retries, its settlement and the release of its permits.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Call {
+    pub region: usize,
+    /// From the first attempt to the last answer.
+    pub span: Span,
+    pub estimate: Costs,
+    pub outcome: Outcome,
+    /// The limits in the answer.
+    pub entries: Vec<Entry>,
+    /// How many attempts may have been charged without an answer that says so.
+    pub doubts: i64,
+    /// It was admitted, and sent again with the same id.
+    pub is_repeated: bool,
+    pub settlement: Option<Settlement>,
+    /// When its permits were released. `None` if they were left to expire.
+    pub released: Option<Micros>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Settlement {
+    pub span: Span,
+    pub actual: Costs,
+    pub is_confirmed: bool,
+    pub entries: Vec<Entry>,
+}
+
+/// What an answer says of one limit. Field names are those of the HTTP API.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Entry {
+    pub policy: String,
+    pub allowed: bool,
+    pub reason: Reason,
+    pub remaining: Option<i64>,
+    pub paid: Option<i64>,
+}
+
+/// A request's `cost` and `costs`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Costs {
+    pub plain: i64,
+    pub named: BTreeMap<String, i64>,
+}
+
+impl Costs {
+    /// What this policy charges.
+    #[must_use]
+    pub fn under(&self, policy: &Policy) -> i64 {
+        policy.cost.as_deref().and_then(|name| self.named.get(name)).copied().unwrap_or(self.plain)
+    }
+}
+
+/// Something that the back office has done for a customer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Change {
+    /// It has no end if nobody confirmed it, and is negative if it came before the run.
+    pub span: Span,
+    pub what: Purchase,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Purchase {
+    Plan(Terms),
+    Credit { bucket: usize, amount: i64 },
+}
+
+impl Ledger {
+    #[must_use]
+    pub fn policy_of(&self, bucket: &Bucket) -> &Policy {
+        &self.policies[bucket.policy]
+    }
+
+    #[must_use]
+    pub fn credit_of(&self, bucket: &Bucket) -> Option<&Bucket> {
+        bucket.credit.map(|credit| &self.buckets[credit])
+    }
+
+    /// The calls that charge a bucket.
+    pub fn calls_to<'a>(&'a self, bucket: &'a Bucket) -> impl Iterator<Item = &'a Call> {
+        bucket.callers.iter().flat_map(|customer| &self.customers[*customer].calls)
+    }
+
+    pub fn calls(&self) -> impl Iterator<Item = &Call> {
+        self.customers.iter().flat_map(|customer| &customer.calls)
+    }
+
+    /// Whether all that has charged the bucket is in this ledger.
+    #[must_use]
+    pub fn knows(&self, bucket: &Bucket) -> bool {
+        self.is_fresh || !bucket.is_shared
+    }
+}
+
+impl Call {
+    /// Whether its region's store may have lost its data between its admission and its settlement.
+    #[must_use]
+    pub fn is_settled_across(&self, fault: &FaultSpan) -> bool {
+        fault.may_lose_data()
+            && fault.regions.contains(&self.region)
+            && fault.to.is_none_or(|to| self.span.from <= to + NOTICED_WITHIN)
+            && self.settlement.as_ref().is_some_and(|settled| settled.span.to >= fault.from)
+    }
+}

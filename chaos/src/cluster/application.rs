@@ -1,0 +1,180 @@
+//! Real daemons, as an [application](quorate_checks::application) and its back office reach them over HTTP.
+
+use super::admin::Admin;
+use crate::workload::client;
+use quorate_checks::application::{Api, Offer, Reply, Settled};
+use quorate_checks::ledger::{Bucket, Costs, Entry, Row};
+use quorate_checks::oracle::Outcome;
+use quorate_checks::play::Decision;
+use quorate_config::customers::to_json;
+use quorate_limiter::calls::Operation;
+use quorate_quota::customers::Terms;
+use quorate_quota::policy::Policy;
+use quorate_quota::verdict::Reason;
+use quorate_server::state::{UsagePage, WithheldList};
+use reqwest::{Method, StatusCode};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use std::cell::Cell;
+use std::time::Duration;
+
+/// Longer than any `wait`.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
+/// Of each customer in a run. A ledger keeps them all.
+pub const REQUESTS_MAX: i64 = 5_000;
+const REASON: &str = "quorate-chaos";
+
+/// What an application sells, and to whom.
+#[derive(Clone, Debug)]
+pub struct Business {
+    pub offer: Offer,
+    /// Those that are dealt out to its customers.
+    pub terms: Vec<Terms>,
+}
+
+pub struct Http {
+    http: reqwest::Client,
+    /// By region, the base URL of each daemon.
+    daemons: Vec<Vec<String>>,
+    admin: Admin,
+    turn: Cell<usize>,
+}
+
+/// The answer to a check, an acquisition or a settlement.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Answer {
+    limits: Vec<Entry>,
+    outcome: Option<String>,
+    receipt: Option<String>,
+    settled: bool,
+    lease: Option<String>,
+}
+
+impl Http {
+    /// The regions are numbered alike in `daemons` and in `admin`.
+    pub fn new(daemons: Vec<Vec<String>>, admin: Admin) -> anyhow::Result<Self> {
+        Ok(Self { http: client(ANSWER_TIMEOUT)?, daemons, admin, turn: Cell::new(0) })
+    }
+
+    /// Like a load balancer, it passes over the daemons that take no connection.
+    async fn post(&self, region: usize, path: &str, body: &Value) -> reqwest::Result<(StatusCode, Answer)> {
+        let (daemons, turn) = (&self.daemons[region], self.turn.replace(self.turn.get() + 1));
+        let mut tries = turn..turn + daemons.len() - 1;
+        let mut at = tries.end;
+        loop {
+            let request = self.http.post(format!("{}/v1/{path}", daemons[at % daemons.len()]));
+            match (
+                request.header("content-type", "application/json").body(body.to_string()).send().await,
+                tries.next(),
+            ) {
+                (Err(error), Some(next)) if error.is_connect() => at = next,
+                (response, _) => {
+                    let response = response?;
+                    let status = response.status();
+                    return Ok((
+                        status,
+                        serde_json::from_slice(&response.bytes().await?).unwrap_or_default(),
+                    ));
+                }
+            }
+        }
+    }
+}
+
+impl Api for Http {
+    async fn decide(&self, region: usize, decision: Decision<'_>) -> Reply {
+        let path = if decision.operation == Operation::Acquire { "acquire" } else { "check" };
+        let (status, answer) = match self.post(region, path, &body(decision)).await {
+            Ok(answered) => answered,
+            Err(error) => return Reply::none(!error.is_connect()),
+        };
+        let outcome = match status {
+            StatusCode::OK => Outcome::Allowed,
+            StatusCode::TOO_MANY_REQUESTS => Outcome::Denied,
+            StatusCode::SERVICE_UNAVAILABLE => Outcome::Unavailable,
+            _ => return Reply::none(true),
+        };
+        let is_in_doubt = answer.outcome.is_some() && outcome != Outcome::Allowed;
+        Reply { outcome, is_in_doubt, entries: answer.limits, receipt: answer.receipt, permits: answer.lease }
+    }
+
+    async fn settle(&self, region: usize, receipt: &str, actual: &Costs) -> Option<Settled> {
+        let body = match actual.named.is_empty() {
+            true => json!({ "receipt": receipt, "cost": actual.plain }),
+            false => json!({ "receipt": receipt, "costs": actual.named }),
+        };
+        let (status, answer) = self.post(region, "settle", &body).await.ok()?;
+        (!status.is_server_error())
+            .then_some(Settled { is_confirmed: answer.settled, entries: answer.limits })
+    }
+
+    async fn release(&self, region: usize, permits: &str) -> bool {
+        let answer = self.post(region, "release", &json!({ "lease": permits })).await;
+        let has_store =
+            |answer: &Answer| answer.limits.iter().all(|limit| limit.reason != Reason::StoreUnavailable);
+        answer.is_ok_and(|(status, answer)| matches!(status.as_u16(), 200 | 404) && has_store(&answer))
+    }
+
+    async fn set_customer(&self, region: usize, name: &str, terms: &Terms) -> anyhow::Result<()> {
+        self.admin.change(region, (Method::PUT, &["customers", name]), &[], &fields(terms)).await
+    }
+
+    async fn top_up(
+        &self,
+        region: usize,
+        of: (&Policy, &Bucket),
+        amount: i64,
+        id: &str,
+    ) -> anyhow::Result<()> {
+        let (path, body) =
+            (["buckets", &of.0.name, "add"], json!({ "amount": amount, "id": id, "reason": REASON }));
+        self.admin.change(region, (Method::POST, &path), &of.1.values, &body).await
+    }
+
+    async fn usage(&self, policy: &Policy, bucket: &Bucket) -> anyhow::Result<Row> {
+        let own =
+            policy.matches.iter().zip(&bucket.values).filter(|(key, _)| key.value.shared_as().is_none());
+        let mut query = Vec::from_iter(own.map(|(_, pair)| pair.clone()));
+        query.push(("policy".into(), policy.name.to_string()));
+        let page: UsagePage = self.admin.get(0, "/v1/usage", &query).await?;
+        let rows = page.usage.iter().map(|row| Row { used: row.used, is_marked: !row.lost.is_empty() });
+        Ok(rows.reduce(Row::and).unwrap_or(Row { used: 0, is_marked: !page.gaps.is_empty() }))
+    }
+
+    async fn withholding(&self) -> anyhow::Result<Vec<String>> {
+        let list: WithheldList = self.admin.get(0, "/v1/withheld", &[]).await?;
+        Ok(list.withheld.into_iter().map(|part| part.policy).collect())
+    }
+
+    async fn give_back(&self) -> anyhow::Result<()> {
+        self.admin
+            .change(0, (Method::POST, &["withheld", "give-back"]), &[], &json!({ "reason": REASON }))
+            .await
+    }
+}
+
+/// The body of a check, a report or an acquisition.
+pub fn body(Decision { domain, attributes, cost, costs, id, .. }: Decision<'_>) -> Value {
+    let mut body = json!({ "domain": domain, "attributes": object(attributes), "cost": cost });
+    if let Some(costs) = costs {
+        body["costs"] = object(costs);
+    }
+    if let Some(id) = id {
+        body["id"] = id.into();
+    }
+    body
+}
+
+pub fn object<T: Copy + Into<Value>>(pairs: &[(&str, T)]) -> Value {
+    Map::from_iter(pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).into()))).into()
+}
+
+/// A customer's terms, as the admin API takes them.
+pub fn fields(terms: &Terms) -> Value {
+    let limits =
+        Map::from_iter(terms.limits.iter().map(|(policy, amount)| (policy.to_string(), to_json(*amount))));
+    let anchor = terms.anchor.and_then(|anchor| jiff::Timestamp::from_microsecond(anchor.0).ok());
+    let anchor = anchor.map(|anchor| anchor.to_string());
+    json!({ "plan": terms.plan, "anchor": anchor, "suspended": terms.is_suspended, "limits": limits })
+}
