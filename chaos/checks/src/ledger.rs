@@ -189,6 +189,14 @@ impl Ledger {
 }
 
 impl Call {
+    /// Whether this fault has disabled its region at about the time of its answer.
+    fn is_answered_in(&self, fault: &FaultSpan) -> bool {
+        fault.disables
+            && fault.regions.contains(&self.region)
+            && fault.from <= self.span.to + NOTICED_WITHIN
+            && fault.to.is_none_or(|to| self.span.from <= to + NOTICED_WITHIN)
+    }
+
     /// Whether its region's store may have lost its data between its admission and its settlement.
     #[must_use]
     pub fn is_settled_across(&self, fault: &FaultSpan) -> bool {

@@ -20,12 +20,15 @@ pub(super) fn to_serve(policy: &Policy, keeps: bool) -> String {
                 serve(policy)
             )
         }
-        _ => format!("{} serves them, and may admit more than the limit.", serve(policy)),
+        _ => format!("{} serves through the fault, and may admit more than the limit.", serve(policy)),
     }
 }
 
 pub(super) fn to_give_back(policy: &Policy) -> String {
-    format!("Run `quorate withheld give-back`. {} does that by itself.", serve(policy))
+    if policy.serves_through_faults() {
+        return "Run `quorate withheld give-back`.".into();
+    }
+    format!("Run `quorate withheld give-back`, or let {} do that.", serve(policy))
 }
 
 fn serve(policy: &Policy) -> &'static str {

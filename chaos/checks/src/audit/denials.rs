@@ -7,7 +7,7 @@ use super::finding::{Blame, Finding, Harm, Topic};
 use super::known::Known;
 use super::room::{self, CallId};
 use super::{Audit, advice};
-use crate::invariants::figures::span;
+use crate::invariants::figures::seconds;
 use crate::judge::history::Span;
 use crate::ledger::{Call, Customer, Entry, Ledger, Purchase};
 use crate::oracle::{FaultSpan, Outcome};
@@ -88,11 +88,7 @@ impl Denial<'_> {
             tokens: 0,
             longest: self.during.to - self.during.from,
             span: self.call.span,
-            example: format!(
-                "{} in {region}, {}",
-                self.customer.name,
-                span((self.during.from, self.during.to))
-            ),
+            example: format!("{} in {region}, from {} on", self.customer.name, seconds(self.during.from)),
             advice,
         }
     }

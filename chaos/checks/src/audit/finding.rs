@@ -1,5 +1,6 @@
 //! One kind of harm that customers have suffered under one policy.
 
+use super::advice;
 use super::known::Known;
 use crate::invariants::figures::{count, decimal, whole};
 use crate::judge::history::Span;
@@ -102,6 +103,12 @@ impl Finding {
         self.tokens += other.tokens;
         self.longest = self.longest.max(other.longest);
         self.span = Span { from: self.span.from.min(other.span.from), to: self.span.to.max(other.span.to) };
+    }
+
+    /// Its advice, unless a retry is all that it takes.
+    #[must_use]
+    pub fn change(&self) -> Option<&str> {
+        Some(self.advice.as_str()).filter(|own| !own.is_empty() && *own != advice::RETRY)
     }
 
     /// What has happened, without the policy's name.

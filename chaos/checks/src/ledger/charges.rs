@@ -53,7 +53,8 @@ impl Ledger {
     pub fn cost(&self, call: &Call, policy: &Policy) -> Between {
         let estimate = call.estimate.under(policy);
         // A store that has lost its data has forgotten the id too.
-        let is_repeat_in_doubt = call.is_repeated && self.faults.iter().any(|fault| fault.disables);
+        let is_repeat_in_doubt =
+            call.is_repeated && self.faults.iter().any(|fault| call.is_answered_in(fault));
         let in_doubt = estimate * (call.doubts + i64::from(is_repeat_in_doubt));
         if call.outcome != Outcome::Allowed {
             let unconditional = if policy.charge == Charging::Always { estimate } else { 0 };

@@ -74,9 +74,7 @@ pub fn remedies<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> String {
         } else {
             format!(" `{}`", printable(&finding.policy))
         };
-        lines.extend(
-            (!finding.advice.is_empty()).then(|| format!("what helps{policy}: {}\n", finding.advice)),
-        );
+        lines.extend(finding.change().map(|change| format!("what helps{policy}: {change}\n")));
     }
     lines.into_iter().collect()
 }

@@ -134,7 +134,8 @@ fn cell(audit: &Audit, topic: Topic) -> String {
     };
     let text = match topic {
         Topic::Requests | Topic::Rows => {
-            format!("{} of {judged}", audit.about(topic).map(|finding| finding.count).sum::<usize>())
+            let found: usize = audit.about(topic).map(|finding| finding.count).sum();
+            format!("{} of {}", whole(found as i64), whole(judged as i64))
         }
         _ => whole(audit.about(topic).map(|finding| finding.tokens).sum()),
     };
@@ -149,7 +150,7 @@ fn cell(audit: &Audit, topic: Topic) -> String {
 /// Each policy's advice, with the faults in which it helps.
 fn settings(trials: &[Trial]) -> String {
     let advised = |trial: &'_ Trial| {
-        let findings = trial.audit.findings.iter().filter(|finding| !finding.advice.is_empty());
+        let findings = trial.audit.findings.iter().filter(|finding| finding.change().is_some());
         BTreeSet::from_iter(findings.map(|finding| (finding.policy.clone(), finding.advice.clone())))
     };
     let all = BTreeSet::from_iter(trials.iter().flat_map(advised));
