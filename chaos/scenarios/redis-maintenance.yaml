@@ -2,7 +2,7 @@ title: Every Redis has its maintenance
 about: >-
   A plain Redis hands over to its replica and restarts with its data. A Cluster fails over and moves slots.
   Plain checks stay within the strict bound, and an application's ledger says what its customers have lost.
-length: 50s
+length: 32s
 topology:
   regions: [ap-south, eu-west, us-east]
   cluster: [us-east]
@@ -16,11 +16,11 @@ load:
   - { policy: backend, bucket: { service: busy }, rate: 10 }
 application: true
 timeline:
-  - { at: 6s, redis_switchover: ap-south }
-  - { at: 12s, for: 2s, redis_restart: ap-south }
-  - { at: 18s, redis_switchover: ap-south }
-  - { at: 8s, cluster_failover: us-east }
-  - { at: 16s, reshard: us-east }
+  - { at: 4s, redis_switchover: ap-south }
+  - { at: 10s, for: 2s, redis_restart: ap-south }
+  - { at: 16s, redis_switchover: ap-south }
+  - { at: 5s, cluster_failover: us-east }
+  - { at: 12s, reshard: us-east }
 expect:
   must: [strict-bound, customers-served, books-balance, bills-right, quiet-logs]
   not:

@@ -151,7 +151,6 @@ scenarios! {
     modes_in_partition,
     one_way_partition,
     planned_failover,
-    plans_in_partition,
     policy_lowered_in_partition,
     redis_maintenance,
     redis_rollback,

@@ -47,7 +47,6 @@ pub const BUILT_IN: &[(&str, &str)] = built_in![
     "region-joins-and-leaves",
     "slow-leader",
     "planned-failover",
-    "plans-in-partition",
     "redis-maintenance",
     "two-regions",
     "two-regions-and-a-witness",

@@ -10,6 +10,7 @@ use quorate_quota::verdict::Reason;
 /// gets 3 too many.
 fn bad_round() -> History {
     let mut history = history_of(1, vec![version(0, Mode::Strict, 0, 100)]);
+    history.limits[0].name = "p k=x".into();
     history
         .limits
         .push(WatchedLimit { name: "login k=<y>".into(), editions: vec![version(0, Mode::Strict, 0, 2)] });
@@ -48,7 +49,7 @@ fn the_report_has_each_cost_and_each_trend() {
     for line in [
         "Still rising: us-east by 6 MiB an hour.",
         "Open files     Levelled off. Peak: 30 files.",
-        "denied within the limit: tenant-requests 120 of 480; unanswered: 120; tokens above the bound: login 360; \
+        "denied within the limit: p 120 of 480; unanswered: 120; tokens above the bound: login 360; \
          usage less the callers' count: −120; short rows: 120 unmarked; false reasons: 120\n",
         "true-reasons in 120 rounds, usage-exact in 120 rounds",
     ] {
