@@ -177,7 +177,7 @@ impl RehearseArgs {
             self.policy.is_empty() || self.policy.iter().any(|name| **name == *policy.name)
         };
         let (chosen, skipped): (Vec<_>, Vec<_>) = file.iter().filter(is_named).partition(|policy| {
-            policy.plans.is_some() || policy.limit.amount().is_some() && size(&policy.limit).is_positive()
+            policy.limit.amount().is_some() && (policy.plans.is_some() || size(&policy.limit).is_positive())
         });
         ensure!(
             !chosen.is_empty(),

@@ -1,6 +1,7 @@
 //! Short runs with real processes: correct daemons pass, and a planted bug is caught.
 
-use std::io::Write as _;
+use rustix::process::{Pid, Signal, kill_process};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -81,7 +82,9 @@ fn double_leasing_is_caught_with_a_replay_command() {
 #[test]
 fn a_run_that_cannot_start_exits_with_2_and_says_why() {
     let folder = temporary();
-    let cases: [(&[&str], &str); 3] = [
+    let cases: [(&[&str], &str); 5] = [
+        (&["--scenario", "clock-step", "--report", "no/r.html"], "there is no folder no"),
+        (&["--attach", "http://127.0.0.1:1", "--policies", "p.yaml"], "cannot be used with"),
         (&["--scenario", "no-such-thing"], "there are minority-cut-off, "),
         (&["--attach", "http://127.0.0.1:1"], "give two for each region"),
         (&["--attach", "http://127.0.0.1:1,http://127.0.0.1:1"], "http://127.0.0.1:1 does not answer"),
@@ -301,6 +304,16 @@ fn an_attached_run_reads_a_customer_s_limits_and_removes_its_own_customers() {
         text.contains("the fault has ended: pull the plug") && text.contains("held   bills-right"),
         "{text}"
     );
-    let customers = daemon.curl("GET", "customers", "").expect("a list");
-    assert!(customers.contains("acme") && !customers.contains("chaos-"), "{customers}");
+    assert!(!text.contains("strict-bound"), "no plain checks were sent: {text}");
+    let customers = || daemon.curl("GET", "customers", "").expect("a list");
+    assert!(customers().contains("acme") && !customers().contains("chaos-"), "{}", customers());
+
+    let mut command = Command::new(CHAOS);
+    command.args(["cluster", "--attach", &daemon.urls, "--application"]).current_dir(&folder);
+    let mut child = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut lines = BufReader::new(child.stderr.as_mut().expect("a pipe")).lines().map_while(Result::ok);
+    let shows_calls = lines.any(|line| line.contains(" s  a +") && !line.contains("+0-0"));
+    kill_process(Pid::from_child(&child), Signal::INT).expect("it runs");
+    assert_eq!((shows_calls, child.wait().expect("it ends").code()), (true, Some(2)));
+    assert!(!customers().contains("chaos-"), "{}", customers());
 }

@@ -153,6 +153,14 @@ fn a_quota_with_credit_has_variants_and_its_customers_reach_the_end_of_the_plan(
 }
 
 #[test]
+fn a_meter_has_no_table_of_its_own() {
+    let meter = "{ name: m, domain: d, match: [{ key: k }], customer_key: k, unlimited: true, usage: { per: day, keep: 9d }";
+    let flags = "--for 1s --fault none --variant as-written --requests 1";
+    let text = printed(rehearse(&format!("{RATE} }}, {meter}"), &[], flags));
+    assert!(text.contains("No fault changes the answers of: m.") && text.contains("together"), "{text}");
+}
+
+#[test]
 fn the_table_repeats_and_marks_the_policy_as_written() {
     let table =
         || printed(rehearse(RATE, &[("trace", &steady(8))], "--for 1s --fault none --variant strict,split"));

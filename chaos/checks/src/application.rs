@@ -24,7 +24,7 @@ pub use api::{Api, Reply, Settled};
 pub use offer::{Offer, is_behind_quota};
 
 use crate::ledger::Ledger;
-use crate::oracle::FaultSpan;
+use crate::oracle::{FaultSpan, Outcome};
 use crate::rng::SimRng;
 use caller::Caller;
 use cast::Part;
@@ -90,10 +90,11 @@ impl<'a, A: Api> Application<'a, A> {
         Ok(())
     }
 
-    /// Sends all requests. The run `began` at this instant, which is the Unix time `wall`.
-    pub async fn play(&self, began: Instant, wall: Micros) {
+    /// Sends all requests. The run `began` at this instant, which is the Unix time `wall`. `answered` hears of
+    /// each request's region and outcome at once.
+    pub async fn play(&self, began: Instant, wall: Micros, answered: &dyn Fn(usize, Outcome)) {
         self.ledger.borrow_mut().wall_start = wall;
-        join_all(self.callers(began).iter().map(Caller::play)).await;
+        join_all(self.callers(began).iter().map(|caller| caller.play(answered))).await;
     }
 
     /// Reads the statements, unless one of the `faults` has not ended. With `gives_back` it then gives back

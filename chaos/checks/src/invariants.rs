@@ -93,6 +93,14 @@ impl Judgement {
         TIMING_SENSITIVE.contains(&&*self.name)
     }
 
+    /// Whether it has no verdict because it judges plain checks, and only an application has called.
+    #[must_use]
+    pub fn lacks_plain_checks(&self, history: &History) -> bool {
+        let judges_checks = !self.is_to_customers() && self.name != QuietLogs.name();
+        let has_none = history.limits.is_empty() && history.ledger.is_some();
+        judges_checks && has_none && matches!(self.verdict, Verdict::NotApplicable { .. })
+    }
+
     #[must_use]
     pub fn is_to_customers(&self) -> bool {
         ALL[ALL.len() - TO_CUSTOMERS..].iter().any(|invariant| invariant.name() == self.name)
@@ -108,10 +116,13 @@ pub fn judge(history: &History) -> Vec<Judgement> {
 /// Checks the given invariants.
 #[must_use]
 pub fn judge_by(invariants: &[&dyn Invariant], history: &History) -> Vec<Judgement> {
-    let judged = |invariant: &&dyn Invariant| Judgement {
-        name: invariant.name().into(),
-        promise: invariant.promise().into(),
-        verdict: invariant.check(history),
+    let judged = |invariant: &&dyn Invariant| {
+        let (name, promise) = (invariant.name().into(), invariant.promise().into());
+        let mut judged = Judgement { name, promise, verdict: invariant.check(history) };
+        if judged.lacks_plain_checks(history) {
+            judged.verdict = Verdict::NotApplicable { why: "only an application has called".into() };
+        }
+        judged
     };
     invariants.iter().map(judged).collect()
 }

@@ -7,6 +7,7 @@ mod terms;
 
 use super::admin::Admin;
 use super::application::{Business, Http, REQUESTS_MAX};
+use super::command::stopped;
 use super::files::Files;
 use super::progress::Progress;
 use super::recording::Recording;
@@ -15,7 +16,7 @@ use super::sync::lock;
 use super::verdict;
 use super::versions::{self, ClusterConfig, ConfigChange};
 use crate::workload::{Load, Pace, Recorder, Target, Transport};
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use marks::Marks;
 use quorate_checks::application::{Application, Setting};
 use quorate_checks::oracle::{History, RunInfo};
@@ -117,7 +118,12 @@ impl Cluster {
         let mut regions = Vec::new();
         let mut first = None;
         for (number, state) in admin.states().await.into_iter().enumerate() {
-            let state = state.with_context(|| format!("--attach: {} does not answer", admin.url(number)))?;
+            let state = state.with_context(|| {
+                format!(
+                    "--attach: {} does not answer as a region's second URL, its admin listener",
+                    admin.url(number)
+                )
+            })?;
             regions.push(state.region.clone());
             first.get_or_insert(state);
         }
@@ -134,7 +140,7 @@ impl Cluster {
             members: all,
             version: state.policies_version,
             business: (args.application || !files.flags().is_empty())
-                .then(|| files.business(&policies))
+                .then(|| business(files, &policies))
                 .transpose()?,
             policies,
             loads: Vec::new(),
@@ -222,16 +228,18 @@ impl Cluster {
             |own: &Business| Application::new(&http, &own.offer, self.setting(own, seed, args.duration));
         let application = self.business.as_ref().map(start);
         let names = Vec::from_iter(application.iter().flat_map(Application::registered));
-        let (history, mut notes) = (self.record(seed, args, application, progress).await, Vec::new());
+        let history = tokio::select! {
+            history = self.record(seed, args, application, progress) => history,
+            stopped = stopped() => stopped.and(Err(anyhow!("the run was stopped, and has no verdict"))),
+        };
         for name in names {
             let remove = (Method::DELETE, &["customers", &name][..]);
             if let Err(why) = self.admin.change(0, remove, &[], &().into()).await {
-                notes.push(format!("The customer {name} is still registered: {why:#}"));
+                eprintln!("warning: the customer {name} is still registered: {why:#}");
             }
         }
         let mut history = history?;
         history.run.replay += &files.flags();
-        history.notes.extend(notes);
         Ok(history)
     }
 
@@ -264,7 +272,8 @@ impl Cluster {
         let shown = Arc::clone(&marks);
         recording.show_progress(progress, Box::new(move || shown.open()));
 
-        recording.send(self.targets.clone(), seed, application.as_ref()).await?;
+        let called = Vec::from_iter(0..regions.len());
+        recording.send(self.targets.clone(), seed, application.as_ref(), &called).await?;
         tokio::time::sleep_until(recording.began + args.duration).await;
         let end = recording.stop().await;
         progress.finish();
@@ -308,6 +317,18 @@ impl Cluster {
             ..recording.into_history(end, faults, &changes)
         })
     }
+}
+
+/// Unless `--policy` asks for it, the application spends nothing that belongs to the cluster's own callers.
+fn business(files: &Files, policies: &[Policy]) -> anyhow::Result<Business> {
+    let mut business = files.business(policies)?;
+    if files.policy.is_empty() {
+        business.offer.spare_strangers()?;
+    }
+    for policy in business.offer.of_strangers() {
+        eprintln!("warning: the requests spend what others have under `{policy}`; Ctrl-C stops them");
+    }
+    Ok(business)
 }
 
 /// The cluster's members. The division of a token bucket does not depend on their order.

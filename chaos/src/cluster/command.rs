@@ -23,7 +23,7 @@ pub struct Args {
     #[arg(long, value_name = "NAME|FILE", required_unless_present_any = ["list", "clean", "attach", "answers"])]
     pub scenario: Option<String>,
     /// Let an application call these policies, in place of the scenario's policies and load
-    #[arg(long, value_name = "FILE", requires = "scenario")]
+    #[arg(long, value_name = "FILE", requires = "scenario", conflicts_with_all = ["attach", "answers"])]
     pub policies: Option<PathBuf>,
     #[command(flatten)]
     pub files: Files,
@@ -91,7 +91,8 @@ pub fn main(args: &Args) -> anyhow::Result<ExitCode> {
     let code = runtime.block_on(async {
         tokio::select! {
             done = command(args) => done,
-            stopped = stopped() => stopped.map(|()| EXIT_NO_VERDICT),
+            // An attached run stops by itself, since it has customers to remove.
+            stopped = stopped(), if !args.attached.is_wanted() => stopped.map(|()| EXIT_NO_VERDICT),
         }
     });
     // Dropping the runtime's tasks kills the child processes and removes the run's files.
@@ -120,6 +121,9 @@ async fn command(args: &Args) -> anyhow::Result<u8> {
             println!("{name:<28} {:>4} s  {}", scenario.length.as_secs(), scenario.title);
         }
         return Ok(EXIT_HELD);
+    }
+    if let Some(folder) = args.report.as_deref().and_then(Path::parent) {
+        ensure!(Path::new(".").join(folder).is_dir(), "--report: there is no folder {}", folder.display());
     }
     if args.attached.is_wanted() {
         return attach::run(&args.attached, &args.files, args.seed, args.report.as_deref()).await;

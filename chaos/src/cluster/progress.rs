@@ -76,10 +76,9 @@ impl Progress {
                 let leader = sampler.leader().unwrap_or_else(|| "nobody".to_owned());
                 let faults = active_faults().join("; ");
                 let faults = if faults.is_empty() { "no fault".to_owned() } else { faults };
-                let text = format!(
-                    "{rates} | fullest window {}% of burst | {leader} leads | {faults}",
-                    recorder.fullest_percent()
-                );
+                let fullest =
+                    recorder.fullest_percent().map(|own| format!(" | fullest window {own}% of burst"));
+                let text = format!("{rates}{} | {leader} leads | {faults}", fullest.unwrap_or_default());
                 let at = recorder.now().to_duration().as_secs();
                 match &bar {
                     Some(bar) => {

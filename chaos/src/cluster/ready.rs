@@ -20,8 +20,8 @@ use quorate_config::{REGIONS_MAX, policies};
 use quorate_quota::policy::RegionName;
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
-use std::process::ExitCode;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 /// The longest first, so that none runs alone at the end.
@@ -55,7 +55,7 @@ pub struct ReadyArgs {
     /// Only these faults, or others [default: partitions, a deploy, a lost Redis, and its maintenance]
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     fault: Vec<Kind>,
-    /// The regions' names. Faults hit the first [default: those of `weights`, or three]
+    /// The regions' names, or their number. Faults hit the first [default: those of `weights`, or three]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = super::soak::region)]
     regions: Vec<RegionName>,
     /// Give each region a replica of its daemon
@@ -92,6 +92,12 @@ impl ReadyArgs {
         let (business, kinds) = (self.files.business(&policies)?, self.kinds(names.len())?);
         let scenarios = kinds.iter().map(|kind| self.scenario(*kind, &names, &business));
         let (scenarios, info) = (scenarios.collect::<anyhow::Result<Vec<_>>>()?, self.run_info(&names));
+        let binary = binary(self.quorate.as_deref())?;
+        check_program(&binary, "quorate", "build it, or name it with --quorate")?;
+        check_program(Path::new("redis-server"), " server", "install Redis 7 or newer")?;
+        if let Some(keep) = &self.keep {
+            std::fs::create_dir_all(keep).with_context(|| format!("--keep {}", keep.display()))?;
+        }
         let write = |trials: &[Trial]| {
             let written = std::fs::write(&self.report, ready::html(&info, trials));
             written.with_context(|| format!("cannot write {}", self.report.display()))
@@ -100,7 +106,7 @@ impl ReadyArgs {
             kinds.iter().map(|kind| trial(*kind, Err(anyhow::anyhow!("it has not ended")))),
         ))?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let (jobs, binary) = (self.jobs.map_or(2 * cores, usize::from), binary(self.quorate.as_deref())?);
+        let jobs = self.jobs.map_or(2 * cores, usize::from);
         eprintln!("{}, {jobs} at a time; each takes a minute or two", count(kinds.len(), "trial"));
         let trials = futures::stream::iter(kinds.iter().zip(&scenarios)).map(async |(kind, scenario)| {
             let folder = self.keep.as_ref().map(|keep| keep.join(kind.name()));
@@ -108,7 +114,7 @@ impl ReadyArgs {
             let options =
                 Options { binary, folder, seed, quiet: true, logs_less: true, ..Options::default() };
             let history = run(scenario, &options).await.map(|finished| finished.history);
-            eprintln!("{} has ended", kind.name());
+            eprintln!("the trial `{}` has ended", kind.name());
             (*kind, trial(*kind, history))
         });
         // Dropping the runtime kills the child processes and removes the run's files.
@@ -142,6 +148,12 @@ impl ReadyArgs {
     /// The first is the one that faults hit.
     fn region_names(&self) -> anyhow::Result<Vec<RegionName>> {
         let mut names = self.regions.clone();
+        if let [only] = &names[..]
+            && let Ok(count) = only.parse::<usize>()
+        {
+            ensure!((1..=REGIONS_MAX).contains(&count), "--regions: give 1 to {REGIONS_MAX}, or their names");
+            names = (1..=count).map(|number| format!("region-{number}").into()).collect();
+        }
         if names.is_empty() {
             let weighted = policies::load(&self.policies, None)?
                 .into_iter()
@@ -206,6 +218,14 @@ impl ReadyArgs {
             replay,
         }
     }
+}
+
+/// Each trial would fail without it, and their report would replace the last one.
+fn check_program(program: &Path, version_has: &str, fix: &str) -> anyhow::Result<()> {
+    let version = Command::new(program).arg("--version").output();
+    let is_right = version.is_ok_and(|said| String::from_utf8_lossy(&said.stdout).contains(version_has));
+    ensure!(is_right, "{} is missing, or is another program; {fix}", program.display());
+    Ok(())
 }
 
 fn trial(kind: Kind, history: anyhow::Result<History>) -> Trial {

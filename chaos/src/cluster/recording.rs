@@ -80,15 +80,17 @@ impl<'r> Recording<'r> {
         progress.spawn_updates(&mut self.background, &self.recorder, &self.sampler, active_faults, &regions);
     }
 
-    /// Runs every load and the application to their ends.
+    /// Runs every load and the application to their ends. The application calls the regions of these numbers.
     pub async fn send(
         &self,
         targets: Vec<Target>,
         seed: u64,
         application: Option<&Application<'_, Http>>,
+        called: &[usize],
     ) -> anyhow::Result<()> {
+        let count = |region: usize, outcome| self.recorder.count(called[region], outcome);
         let workload = Workload { loads: self.loads.clone(), targets, seed };
-        let calls = OptionFuture::from(application.map(|own| own.play(self.began, self.began_wall)));
+        let calls = OptionFuture::from(application.map(|own| own.play(self.began, self.began_wall, &count)));
         tokio::join!(workload.run(Arc::clone(&self.recorder), self.began), calls).0
     }
 

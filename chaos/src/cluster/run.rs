@@ -91,7 +91,7 @@ pub async fn record(
     recording.show_progress(progress, Box::new(move || shown.journal.active_faults()));
 
     tokio::try_join!(
-        recording.send(testbed.targets(), options.seed, application.as_ref()),
+        recording.send(testbed.targets(), options.seed, application.as_ref(), &serving),
         Arc::clone(&injector).run(scenario, recording.began)
     )?;
     tokio::time::sleep_until(recording.began + scenario.length).await;

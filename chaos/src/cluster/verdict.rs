@@ -24,11 +24,11 @@ pub fn conclude(
 ) -> anyhow::Result<u8> {
     let judged = judge(history, expect);
     let file = report.map_or_else(|| PathBuf::from(format!("quorate-chaos-{name}.html")), Path::to_owned);
-    report::write(history, &judged, &file)?;
     print!("{}", report::text(history, &judged, has_colour()));
     for note in &history.notes {
         println!("note: {note}");
     }
+    report::write(history, &judged, &file)?;
     println!("report: {}", file.display());
     if let Some(path) = kept {
         println!("logs, data and history: {}", path.display());

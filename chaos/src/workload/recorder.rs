@@ -99,6 +99,7 @@ impl Recorder {
     /// Records a request that has just been answered.
     pub fn record(&self, region: usize, limit: usize, cost: Tokens, sent: Micros, reply: Reply) {
         let answered = self.now();
+        self.count(region, reply.outcome);
         let mut inner = self.lock();
         let number = inner.requests.len();
         if !reply.objections.is_empty() {
@@ -111,17 +112,21 @@ impl Recorder {
         if let Some(reasons) = inner.reasons.get_mut(region) {
             *reasons.entry(reply.reason).or_default() += 1;
         }
-        if let Some(counts) = inner.answer_counts.get_mut(region) {
-            match reply.outcome {
-                Outcome::Allowed => counts.allowed += 1,
-                Outcome::Denied => counts.denied += 1,
-                Outcome::Unavailable | Outcome::Unknown => counts.other += 1,
-            }
-        }
         if reply.outcome == Outcome::Allowed
             && let Some(gauge) = inner.gauges.get_mut(limit)
         {
             gauge.admit(answered, cost);
+        }
+    }
+
+    /// Counts an answer for the progress display alone.
+    pub fn count(&self, region: usize, outcome: Outcome) {
+        if let Some(counts) = self.lock().answer_counts.get_mut(region) {
+            match outcome {
+                Outcome::Allowed => counts.allowed += 1,
+                Outcome::Denied => counts.denied += 1,
+                Outcome::Unavailable | Outcome::Unknown => counts.other += 1,
+            }
         }
     }
 
@@ -131,10 +136,10 @@ impl Recorder {
         self.lock().answer_counts.clone()
     }
 
-    /// The highest burst usage of any limit so far.
+    /// The highest burst usage of any limit so far, if plain checks watch one.
     #[must_use]
-    pub fn fullest_percent(&self) -> i64 {
-        self.lock().gauges.iter().map(|g| g.percent_max).max().unwrap_or(0)
+    pub fn fullest_percent(&self) -> Option<i64> {
+        self.lock().gauges.iter().map(|g| g.percent_max).max()
     }
 
     /// Takes the requests and their answers, as a history that has nothing else.

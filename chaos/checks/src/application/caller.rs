@@ -57,9 +57,9 @@ impl<A: Api> Caller<'_, A> {
         Ok(())
     }
 
-    pub async fn play(&self) {
+    pub async fn play(&self, answered: &dyn Fn(usize, Outcome)) {
         let draws = Vec::from_iter((0..self.part.demand.requests).map(|number| self.draw(number)));
-        let calls = draws.into_iter().enumerate().map(|(number, draw)| self.call(number, draw));
+        let calls = draws.into_iter().enumerate().map(|(number, draw)| self.call(number, draw, answered));
         futures::join!(join_all(calls), self.buy_later());
     }
 
@@ -84,7 +84,7 @@ impl<A: Api> Caller<'_, A> {
         }
     }
 
-    async fn call(&self, number: usize, draw: Draw) {
+    async fn call(&self, number: usize, draw: Draw, answered: &dyn Fn(usize, Outcome)) {
         sleep(draw.at - self.now()).await;
         let (region, from) = (self.api.route(draw.region), self.now());
         let id = format!("{}-{number}", self.name());
@@ -97,6 +97,7 @@ impl<A: Api> Caller<'_, A> {
             sleep(RETRY_AFTER).await;
             reply = self.send(region, &id).await;
         }
+        answered(region, reply.outcome);
         let (span, is_admitted) = (Span { from, to: self.now() }, reply.outcome == Outcome::Allowed);
         let is_plain = reply.entries.iter().all(|entry| entry.reason == Reason::Ok);
         let is_repeated = draw.repeats && is_admitted && is_plain && reply.receipt.is_some();

@@ -186,11 +186,16 @@ impl Cast<'_> {
         }
         let all = part.demand.estimate.under(policy) * part.demand.requests;
         let first = if pays_alone { part.habit.credit.max(CREDIT_MIN) } else { part.habit.credit };
+        // A top-up is refused if it takes the customer's starting credit above the largest limit.
+        let limit = limit_of(Some(&part.demand.terms), policy);
+        let room = limit.size_max(policy.mode) as i64 - size_of(&limit);
+        let purchase =
+            |amount: i64| (room > 0).then(|| Purchase::Credit { bucket, amount: amount.clamp(1, room) });
         if first > 0 {
-            part.first_purchases.push(Purchase::Credit { bucket, amount: (all * first / 100).max(1) });
+            part.first_purchases.extend(purchase(all * first / 100));
         }
         if part.habit.buys == Some(Buys::Credit) {
-            part.later_purchases.push(Purchase::Credit { bucket, amount: all });
+            part.later_purchases.extend(purchase(all));
         }
     }
 }

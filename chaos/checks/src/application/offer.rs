@@ -63,10 +63,29 @@ impl Offer {
         }
         ensure!(
             !offer.routes.is_empty(),
-            "no request reaches a policy with a limit. {}",
-            offer.notes.join(" ")
+            "no request reaches a policy with a limit; add one, or choose another with --policy{}",
+            String::from_iter(offer.notes.iter().map(|note| format!("\n{note}")))
         );
         Ok(offer)
+    }
+
+    /// The quotas and rows of usage that its requests would charge to others than its own customers.
+    #[must_use]
+    pub fn of_strangers(&self) -> BTreeSet<&str> {
+        self.routes.iter().flat_map(|route| route.of_strangers(&self.policies)).collect()
+    }
+
+    /// Leaves out the requests that charge those.
+    ///
+    /// # Errors
+    /// None is left.
+    pub fn spare_strangers(&mut self) -> anyhow::Result<()> {
+        let names = Vec::from_iter(self.of_strangers()).join("`, `");
+        let note = format!("Requests that would spend what others have under `{names}` need `--policy`.");
+        self.routes.retain(|route| route.of_strangers(&self.policies).next().is_none());
+        ensure!(!self.routes.is_empty(), "no request is left. {note}");
+        self.notes.extend((!names.is_empty()).then_some(note));
+        Ok(())
     }
 
     /// The same requests for these policies, which differ only in their modes and settings for faults.
@@ -129,6 +148,22 @@ impl Route {
         route
     }
 
+    /// The policies under which it leaves a lasting charge in a bucket or a row that is not its caller's own.
+    fn of_strangers<'p>(&self, all: &'p [Policy]) -> impl Iterator<Item = &'p str> {
+        let names_caller = |key: &KeyMatch| {
+            let sent = self.keys.iter().find(|sent| sent.key == key.key).map(|sent| &sent.value);
+            key.value.shared_as().is_none()
+                && matches!(sent, Some(ValueMatch::Any | ValueMatch::Prefix(_) | ValueMatch::Shared(_)))
+        };
+        let is_own = move |policy: &Policy| {
+            let mut keys = policy.matches.iter();
+            keys.any(|key| policy.customer_key().is_none_or(|own| *own == *key.key) && names_caller(key))
+        };
+        let lasts = |policy: &Policy| matches!(policy.limit, Limit::Quota(_)) || policy.keeps_usage.is_some();
+        let met = self.policies.iter().map(|policy| &all[*policy]);
+        met.filter(move |policy| lasts(policy) && !is_own(policy)).map(|policy| &*policy.name)
+    }
+
     /// Those of a customer's requests.
     pub fn attributes(&self, customer: &str) -> Vec<(String, String)> {
         let value = |matched: &ValueMatch| match matched {
@@ -173,6 +208,24 @@ mod tests {
         let all = routes(example, &[]).unwrap();
         assert!(all[0].ends_with(" streams requests by-model") && all[1..] == ["usage-page"], "{all:?}");
         assert_eq!(routes(example, &["credit"]).unwrap(), all[..1]);
+    }
+
+    #[test]
+    fn a_real_customer_and_a_shared_quota_can_be_spared() {
+        let quota = "limit: { quota: 9, per: month }, mode: strict";
+        let yaml = format!(
+            "policies:
+  - {{ name: month, domain: a, match: [{{ key: c }}], customer_key: c, {quota} }}
+  - {{ name: deal, domain: a, match: [{{ key: c, value: acme }}, {{ key: ip }}], {quota} }}
+  - {{ name: backend, domain: b, match: [{{ key: to, value: db }}], limit: {{ rate: 9/s }}, mode: strict }}
+  - {{ name: global, domain: c, match: [{{ key: to, value: db }}], {quota} }}"
+        );
+        let policies = quorate_config::policies::parse(Path::new("p"), &yaml, None).unwrap();
+        let mut offer = Offer::new(&policies, &[]).unwrap();
+        assert_eq!(offer.of_strangers(), ["global", "month"].into());
+        offer.spare_strangers().unwrap();
+        assert_eq!(Vec::from_iter(offer.routes.iter().map(|route| &route.policies[..])), [[0], [2]]);
+        assert!(Offer::new(&policies[3..], &[]).unwrap().spare_strangers().is_err());
     }
 
     #[test]

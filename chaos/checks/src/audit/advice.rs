@@ -4,6 +4,7 @@ use quorate_quota::policy::{Mode, OnPartition, Policy};
 
 pub(super) const REPLICAS: &str = "A replica in that region goes on answering while its member is away.";
 pub(super) const RETRY: &str = "A retry within seconds passes. A longer `wait` may save it.";
+pub(super) const WAIT: &str = "A `wait` of 1s lets a request wait for its lease.";
 pub(super) const CUT_OFF: &str = "No setting: a region that is cut off hears of no purchase.";
 pub(super) const OVERSHOOT: &str = "`mode: strict` serves nothing above the limit, and denies in a fault.";
 pub(super) const OUTAGE: &str = "`on_store_failure: allow_and_count` counts what passes without Redis.";

@@ -5,7 +5,7 @@
 
 use super::finding::{Blame, Finding, Harm, Topic};
 use super::known::Known;
-use super::room::{self, CallId};
+use super::room::Room;
 use super::{Audit, advice};
 use crate::invariants::figures::seconds;
 use crate::judge::history::Span;
@@ -18,20 +18,22 @@ use std::collections::BTreeSet;
 
 /// A customer is locked out if a region admits none of so many requests, for so long.
 const LOCK_OUT: (usize, Micros) = (3, Micros::seconds(5));
+/// A shorter `wait` may end before a lease from another region has come.
+const WAIT_MIN: Micros = Micros::millis(500);
 /// Tokens of a lease that a fault has ended may be lacking for this long after it.
 const AFTERMATH: Micros = Micros::seconds(60);
 /// Daemons must decide again this long after Redis is back from its maintenance.
 const RECONNECT: Micros = Micros::seconds(2);
 
 pub(super) fn judge(ledger: &Ledger, audit: &mut Audit) {
-    let (mut lacking, mut unknown) = (BTreeSet::<CallId>::new(), BTreeSet::new());
+    let (mut room, mut unknown) = (Room::default(), BTreeSet::new());
     let called = BTreeSet::from_iter(ledger.customers.iter().flat_map(|customer| &customer.buckets));
     for bucket in called.into_iter().map(|bucket| &ledger.buckets[*bucket]) {
         let policy = ledger.policy_of(bucket);
         if policy.limit.amount().is_none() || policy.shadow {
             continue;
         }
-        lacking.extend(room::lacking(ledger, bucket));
+        room.add(ledger, bucket);
         if !ledger.knows(bucket) {
             unknown.insert(&*policy.name);
             let note = format!("Others may use the bucket of `{}` too, so it is not judged.", policy.name);
@@ -39,25 +41,30 @@ pub(super) fn judge(ledger: &Ledger, audit: &mut Audit) {
         }
     }
     for (number, customer) in ledger.customers.iter().enumerate() {
-        let could_pay = |(at, call): &(usize, &Call)| {
-            let is_unknown = |entry: &Entry| !entry.allowed && unknown.contains(&*entry.policy);
-            !lacking.contains(&(number, *at)) && !call.entries.iter().any(is_unknown)
-        };
-        let mut calls =
-            Vec::from_iter(customer.calls.iter().enumerate().map(|call| (could_pay(&call), call.1)));
-        audit.count(Topic::Requests, calls.iter().filter(|(could_pay, _)| *could_pay).count());
+        let is_unknown = |entry: &Entry| !entry.allowed && unknown.contains(&*entry.policy);
+        let mut calls = Vec::from_iter(customer.calls.iter().enumerate());
         calls.sort_by_key(|(_, call)| (call.region, call.span.from));
-        let is_wronged = |(could_pay, call): &(bool, &Call)| *could_pay && call.outcome != Outcome::Allowed;
+        let could_pay = |(at, call): &(usize, &Call)| {
+            !room.lacking.contains(&(number, *at)) && !call.entries.iter().any(is_unknown)
+        };
+        let counts = |at: usize| !room.surplus.contains(&(number, at));
+        audit.count(Topic::Requests, calls.iter().filter(|own| could_pay(own) && counts(own.0)).count());
+        let is_wronged = |own: &(usize, &Call)| could_pay(own) && own.1.outcome != Outcome::Allowed;
         let runs = calls.chunk_by(|a, b| (a.1.region, is_wronged(a)) == (b.1.region, is_wronged(b)));
         let mut own = Audit::default();
         for run in runs.filter(|run| is_wronged(&run[0])) {
             let during = Span { from: run[0].1.span.from, to: run[run.len() - 1].1.span.from };
             let is_locked_out = run.len() >= LOCK_OUT.0 && during.to - during.from >= LOCK_OUT.1;
-            for (_, call) in run {
-                own.add(Denial { ledger, customer, call, during, is_locked_out }.finding());
+            for (at, call) in run {
+                let finding = Denial { ledger, customer, call, during, is_locked_out }.finding();
+                own.add(Finding { count: counts(*at).into(), ..finding });
             }
         }
-        own.findings.into_iter().for_each(|finding| audit.add(Finding { customers: 1, ..finding }));
+        // Each surplus request had room, so none of their findings may go.
+        for finding in own.findings {
+            audit.count(Topic::Requests, usize::from(finding.count == 0));
+            audit.add(Finding { customers: 1, count: finding.count.max(1), ..finding });
+        }
     }
 }
 
@@ -96,9 +103,12 @@ impl Denial<'_> {
     fn blame(&self, cause: Option<(&Policy, Reason)>) -> (Blame, String) {
         let faults = Vec::from_iter(self.ledger.faults.iter().filter(|fault| self.may_feel(fault)));
         let here = Vec::from_iter(faults.iter().filter(|fault| fault.regions.contains(&self.call.region)));
-        let unless_brief = |blame, advice| match self.is_locked_out {
-            true => (blame, advice),
-            false => (Blame::Price, advice::RETRY.into()),
+        let cannot_wait = self.ledger.regions.len() > 1
+            && cause.is_some_and(|(policy, reason)| reason == Reason::NoLease && policy.wait < WAIT_MIN);
+        let unless_brief = |blame, advice| match (cannot_wait, self.is_locked_out) {
+            (true, _) => (Blame::Price, advice::WAIT.into()),
+            (false, true) => (blame, advice),
+            (false, false) => (Blame::Price, advice::RETRY.into()),
         };
         let Some((policy, reason)) = cause else {
             return match here.iter().any(|fault| fault.disables) {

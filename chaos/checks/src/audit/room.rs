@@ -18,57 +18,87 @@ const RETURNED_AFTER: Micros = Micros::seconds(1);
 const RATE_PERCENT: i64 = 97;
 
 /// A customer's index, and that of one of its calls.
-pub(super) type CallId = (usize, usize);
+type CallId = (usize, usize);
+
+/// What the buckets say of the calls that were not admitted.
+#[derive(Default)]
+pub(super) struct Room {
+    /// A bucket and its credit may have lacked the room for them.
+    pub lacking: BTreeSet<CallId>,
+    /// They had room only because the calls just before them were not admitted either.
+    pub surplus: BTreeSet<CallId>,
+}
 
 enum Event {
     /// It counts until this time, or else until a rate has repaid it.
     Charge(i64, Option<Micros>),
     /// A request that was not admitted has been sent, or answered.
     Ask(CallId, i64),
+    /// What it would have charged, and until when.
+    Want(CallId, i64, Option<Micros>),
 }
 
-/// The calls that were not admitted, and that the bucket and its credit may have lacked the room for.
-pub(super) fn lacking(ledger: &Ledger, bucket: &Bucket) -> BTreeSet<CallId> {
-    let policy = ledger.policy_of(bucket);
-    let mut events = Vec::new();
+impl Room {
+    pub fn add(&mut self, ledger: &Ledger, bucket: &Bucket) {
+        let policy = ledger.policy_of(bucket);
+        let limits = Vec::from_iter(ledger.limits(bucket).into_iter().map(|(span, limit)| {
+            (
+                span,
+                Vec::from_iter((0..ledger.regions.len()).map(|region| sure(ledger, policy, &limit, region))),
+            )
+        }));
+        // Beside each counter, what it would be if it had admitted all that fitted since its last charge.
+        let mut counters = vec![(Reference::default(), None::<Reference>); ledger.regions.len()];
+        for (at, region, event) in events(ledger, bucket) {
+            let (counter, ideal) = &mut counters[if policy.mode == Mode::Split { region } else { 0 }];
+            let in_force = || limits.iter().filter(|(span, _)| (span.from..=span.to).contains(&at));
+            let sizes = in_force().map(|(_, by_region)| by_region[region].0);
+            let bought = bought(ledger, bucket, Span { from: at, to: at });
+            counter.advance(at).size = sizes.min().unwrap_or_default() + Tokens::whole(bought);
+            counter.rate = in_force().map(|(_, by_region)| by_region[region].1).min().unwrap_or_default();
+            match event {
+                Event::Charge(cost, until) => {
+                    counter.charge(Tokens::whole(cost), until);
+                    *ideal = None;
+                }
+                Event::Ask(call, cost) => {
+                    let cost = Tokens::whole(cost);
+                    // A part of a lease's burst may stay empty.
+                    let is_leased = policy.leases_rate() && ledger.regions.len() > 1;
+                    let empty =
+                        empty_burst_max(counter.size, cost).min((counter.size - cost).or_zero().percent(50));
+                    let needed = cost + if is_leased { empty } else { Tokens::ZERO };
+                    self.lacking.extend((counter.left() < needed).then_some(call));
+                }
+                Event::Want(call, cost, until) if !self.lacking.contains(&call) => {
+                    let ideal = ideal.get_or_insert_with(|| counter.clone()).advance(at);
+                    (ideal.size, ideal.rate) = (counter.size, counter.rate);
+                    self.surplus.extend((!ideal.admit(Tokens::whole(cost), until)).then_some(call));
+                }
+                Event::Want(..) => {}
+            }
+        }
+    }
+}
+
+/// What has happened to a bucket, in order, each with its time and its region.
+fn events(ledger: &Ledger, bucket: &Bucket) -> Vec<(Micros, usize, Event)> {
+    let (policy, mut events) = (ledger.policy_of(bucket), Vec::new());
     for customer in &bucket.callers {
         for (number, call) in ledger.customers[*customer].calls.iter().enumerate() {
+            let (id, cost, mut own) = ((*customer, number), call.estimate.under(policy), Vec::new());
             if call.outcome != Outcome::Allowed {
-                let ask = || Event::Ask((*customer, number), call.estimate.under(policy));
-                events.extend([call.span.from, call.span.to].map(|at| (at, call.region, ask())));
+                own.extend([call.span.from, call.span.to].map(|at| (at, Event::Ask(id, cost))));
+                // Nobody knows for how long it would have held its permits.
+                let want = Event::Want(id, cost, counts_until(ledger, bucket, call));
+                own.extend(policy.permits().is_none().then_some((call.span.to, want)));
             }
-            events.extend(
-                charges(ledger, bucket, call).into_iter().map(|(at, event)| (at, call.region, event)),
-            );
+            own.extend(charges(ledger, bucket, call));
+            events.extend(own.into_iter().map(|(at, event)| (at, call.region, event)));
         }
     }
     events.sort_by_key(|(at, ..)| *at);
-    let limits = Vec::from_iter(ledger.limits(bucket).into_iter().map(|(span, limit)| {
-        (span, Vec::from_iter((0..ledger.regions.len()).map(|region| sure(ledger, policy, &limit, region))))
-    }));
-    let (mut counters, mut lacking) = (vec![Reference::default(); ledger.regions.len()], BTreeSet::new());
-    for (at, region, event) in events {
-        let counter = counters[if policy.mode == Mode::Split { region } else { 0 }].advance(at);
-        let in_force = || limits.iter().filter(|(span, _)| (span.from..=span.to).contains(&at));
-        let sizes = in_force().map(|(_, by_region)| by_region[region].0);
-        let bought = bought(ledger, bucket, Span { from: at, to: at });
-        counter.size = sizes.min().unwrap_or_default() + Tokens::whole(bought);
-        counter.rate = in_force().map(|(_, by_region)| by_region[region].1).min().unwrap_or_default();
-        match event {
-            Event::Charge(cost, until) => counter.charge(Tokens::whole(cost), until),
-            Event::Ask(call, cost) => {
-                let cost = Tokens::whole(cost);
-                // A part of a lease's burst may stay empty.
-                let is_leased = policy.leases_rate() && ledger.regions.len() > 1;
-                let empty =
-                    empty_burst_max(counter.size, cost).min((counter.size - cost).or_zero().percent(50));
-                lacking.extend(
-                    (counter.left() < cost + if is_leased { empty } else { Tokens::ZERO }).then_some(call),
-                );
-            }
-        }
-    }
-    lacking
+    events
 }
 
 /// The top-ups of a bucket, and all of its credit.
@@ -91,16 +121,13 @@ fn sure(ledger: &Ledger, policy: &Policy, limit: &Limit, region: usize) -> (Toke
     (policy.scale.shown(division.burst - reserved), rate)
 }
 
-/// The most that a call has charged at any time, each with the time from which it counts.
-fn charges(ledger: &Ledger, bucket: &Bucket, call: &Call) -> Vec<(Micros, Event)> {
-    let policy = ledger.policy_of(bucket);
-    let (cost, estimate) = (ledger.cost(call, policy), call.estimate.under(policy));
-    let is_admitted = call.outcome == Outcome::Allowed;
-    let last = call.settlement.as_ref().map_or(call.span.to, |settled| settled.span.to);
-    let until = match policy.limit {
+/// When a call's charge ends, unless a rate repays it.
+fn counts_until(ledger: &Ledger, bucket: &Bucket, call: &Call) -> Option<Micros> {
+    let (policy, last) = (ledger.policy_of(bucket), last_answer(call));
+    match policy.limit {
         Limit::Concurrent(permits) => {
-            let released = call.released.filter(|_| cost.most == estimate);
-            Some(released.unwrap_or(call.span.to + permits.ttl) + RETURNED_AFTER)
+            let is_sure = ledger.cost(call, policy).most == call.estimate.under(policy);
+            Some(call.released.filter(|_| is_sure).unwrap_or(call.span.to + permits.ttl) + RETURNED_AFTER)
         }
         Limit::Quota(quota) if quota.algorithm != Algorithm::FixedWindow => {
             // `split` estimates a sliding window from this one and the last.
@@ -109,7 +136,18 @@ fn charges(ledger: &Ledger, bucket: &Bucket, call: &Call) -> Vec<(Micros, Event)
             Some(last + window.percent(if is_estimate { 200 } else { 125 }) + RETURNED_AFTER)
         }
         _ => ledger.window_end(bucket, last),
-    };
+    }
+}
+
+fn last_answer(call: &Call) -> Micros {
+    call.settlement.as_ref().map_or(call.span.to, |settled| settled.span.to)
+}
+
+/// The most that a call has charged at any time, each with the time from which it counts.
+fn charges(ledger: &Ledger, bucket: &Bucket, call: &Call) -> Vec<(Micros, Event)> {
+    let policy = ledger.policy_of(bucket);
+    let (cost, estimate) = (ledger.cost(call, policy), call.estimate.under(policy));
+    let (is_admitted, until) = (call.outcome == Outcome::Allowed, counts_until(ledger, bucket, call));
     let peak = cost.most.max(if is_admitted { estimate } else { 0 });
     // What credit pays does not come back with the quota's next window.
     let by_credit = ledger.credit_of(bucket).map_or(0, |credit| match cost.least == cost.most {
@@ -122,7 +160,7 @@ fn charges(ledger: &Ledger, bucket: &Bucket, call: &Call) -> Vec<(Micros, Event)
         (call.span.from, Event::Charge(by_credit, Some(Micros::MAX))),
     ];
     if policy.period().is_some() {
-        let (refund, at) = (peak - cost.most, last + RETURNED_AFTER);
+        let (refund, at) = (peak - cost.most, last_answer(call) + RETURNED_AFTER);
         charges.push((at, Event::Charge(-refund.min(by_credit), Some(Micros::MAX))));
         charges.push((at, Event::Charge(-(refund - by_credit).max(0), until)));
     }

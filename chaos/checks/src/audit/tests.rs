@@ -111,8 +111,10 @@ fn a_denial_counts_only_while_the_plan_and_the_credit_together_could_pay() {
     ledger.admit(0, 1_400);
     ledger.deny(1..10, 101, Reason::OverLimit);
     assert_eq!(ledger.found(), []);
-    ledger.deny(10..20, 100, Reason::OverLimit);
-    assert_eq!(ledger.found(), [(Harm::Denied(Reason::OverLimit), Blame::Broken, 10, 0)]);
+    ledger.deny(10..20, 25, Reason::OverLimit);
+    let found = (Harm::Denied(Reason::OverLimit), Blame::Broken, 4, 0);
+    assert_eq!(ledger.found(), [found], "each had room, and four would have used it up");
+    assert_eq!(Audit::of(&ledger).count_judged(Topic::Requests), 5);
 }
 
 #[test]
@@ -139,6 +141,7 @@ fn a_lock_out_is_blamed_by_the_fault_the_region_and_the_policy() {
         ledger.found()[0].1
     };
     assert_eq!(blame("mode: strict", |_| ()), Blame::Broken);
+    assert_eq!(blame("mode: strict, wait: 0s", |_| ()), Blame::Price);
     assert_eq!(blame("mode: strict", |ledger| _ = ledger.fault(0, false)), Blame::Price);
     assert_eq!(blame(SERVED, |ledger| _ = ledger.fault(0, false)), Blame::Broken);
     assert_eq!(

@@ -51,6 +51,11 @@ impl Trial {
         trial
     }
 
+    /// Its name in a sentence.
+    fn title(&self) -> &str {
+        if self.fault == "none" { "the run without a fault" } else { &self.fault }
+    }
+
     #[must_use]
     pub fn is_broken(&self) -> bool {
         self.failure.is_none() && (self.audit.is_broken() || !self.broken.is_empty())
@@ -83,7 +88,7 @@ pub fn text(run: &RunInfo, trials: &[Trial]) -> String {
     for trial in trials {
         let headline =
             trial.failure.as_ref().map_or_else(|| summary(&trial.audit), |why| format!("no verdict: {why}"));
-        let _ = write!(out, "{}: {}\n{}", trial.fault, printable(&headline), lines(&trial.audit));
+        let _ = write!(out, "{}: {}\n{}", trial.title(), printable(&headline), lines(&trial.audit));
         out.extend(trial.broken.iter().map(|what| format!("  BROKEN {}\n", printable(what))));
     }
     let remedies = remedies(trials.iter().flat_map(|trial| &trial.audit.findings));
@@ -92,7 +97,7 @@ pub fn text(run: &RunInfo, trials: &[Trial]) -> String {
 
 /// Its CSS class, and its text.
 fn verdict(trials: &[Trial]) -> (&'static str, String) {
-    let names = |is: fn(&Trial) -> bool| Vec::from_iter(trials.iter().filter(|t| is(t)).map(|t| &*t.fault));
+    let names = |is: fn(&Trial) -> bool| Vec::from_iter(trials.iter().filter(|t| is(t)).map(Trial::title));
     let (broken, failed) = (names(Trial::is_broken), names(|trial| trial.failure.is_some()));
     let costly = names(|trial| !trial.audit.findings.is_empty()).len();
     let blames = trials.iter().flat_map(|trial| &trial.audit.findings).map(|finding| finding.blame);
@@ -106,7 +111,7 @@ fn verdict(trials: &[Trial]) -> (&'static str, String) {
             format!("! Only if you accept {} of this release: {costs}.", count(known, "known fault")),
         ),
         _ if costly > 0 => ("held", format!("✓ Yes, at the prices that its settings state: {costs}.")),
-        _ => ("held", "✓ Yes: no trial cost anything.".into()),
+        _ => ("held", format!("✓ Yes, for what was tried: {} cost nothing.", names(|_| true).join(", "))),
     }
 }
 
@@ -155,7 +160,7 @@ fn settings(trials: &[Trial]) -> String {
     };
     let all = BTreeSet::from_iter(trials.iter().flat_map(advised));
     let row = |advice: &(String, String)| {
-        let faults = trials.iter().filter(|trial| advised(trial).contains(advice)).map(|trial| &*trial.fault);
+        let faults = trials.iter().filter(|trial| advised(trial).contains(advice)).map(Trial::title);
         let faults = escape(&Vec::from_iter(faults).join(", "));
         format!("<tr><td><code>{}</code><td>{}<td>{faults}", escape(&advice.0), with_code_spans(&advice.1))
     };

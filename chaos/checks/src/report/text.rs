@@ -32,7 +32,8 @@ pub fn text(history: &History, judged: &[Judgement], colour: bool) -> String {
     };
     let title = printable(&history.run.title);
     let _ = writeln!(out, "{title}: {sum}");
-    out.push_str(&verdicts(judged, colour));
+    let shown = judged.iter().filter(|own| !own.lacks_plain_checks(history));
+    out.push_str(&verdicts(&Vec::from_iter(shown.cloned()), colour));
     out.push_str(&lawful_denials(history));
     out.extend(causes(history).iter().map(|cause| printable(cause) + "\n"));
     out.extend(history.ledger.iter().map(|ledger| customers::text(&Audit::of(ledger))));

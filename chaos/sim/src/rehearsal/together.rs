@@ -97,7 +97,7 @@ impl Plan {
             application.open().await?;
             let (began, start) = (Instant::now(), api.world.time.now());
             futures::join!(
-                application.play(began, WALL_START + start),
+                application.play(began, WALL_START + start, &|_, _| ()),
                 suffer(&api, fault, start + CALM.0, length)
             );
             let ledger = application.close(began, span_of(fault, length, self.regions), true).await?;
