@@ -90,8 +90,8 @@ impl<'a, A: Api> Application<'a, A> {
         Ok(())
     }
 
-    /// Sends all requests. The run `began` at this instant, which is the Unix time `wall`. `answered` hears of
-    /// each request's region and outcome at once.
+    /// Sends all requests. The run `began` at this instant, which is the Unix time `wall`. `answered` hears
+    /// of each request's region and outcome at once.
     pub async fn play(&self, began: Instant, wall: Micros, answered: &dyn Fn(usize, Outcome)) {
         self.ledger.borrow_mut().wall_start = wall;
         join_all(self.callers(began).iter().map(|caller| caller.play(answered))).await;

@@ -10,7 +10,6 @@ mod bound;
 mod charges;
 mod conservation;
 mod customers;
-pub mod figures;
 mod floor;
 pub mod lawful;
 mod newcomers_served;

@@ -9,7 +9,7 @@ pub use charges::Between;
 pub(crate) use charges::paid_by;
 
 use crate::judge::history::Span;
-use crate::oracle::{FaultSpan, Outcome};
+use crate::observed::{FaultSpan, Outcome};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::Terms;
 use quorate_quota::policy::{Policy, RegionName};

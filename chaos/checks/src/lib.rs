@@ -12,16 +12,20 @@
 //! | [`judge`] | holds every answer of a history against that limiter |
 //! | [`application`] | calls either kind of cluster as a seller of plans does |
 //! | [`ledger`] | defines that application's own record |
+//! | `observed` | the outcomes and faults that a history and a ledger share |
 //! | [`audit`] | judges a ledger as its customers would |
 //! | [`tally`] | sums up the histories of a soak, in bounded memory |
 //! | [`report`] | renders a history and its verdicts as one HTML file |
+//! | [`figures`] | formats their numbers |
 //! | [`rng`] | the seeded source of all randomness |
 
 pub mod application;
 pub mod audit;
+pub mod figures;
 pub mod invariants;
 pub mod judge;
 pub mod ledger;
+mod observed;
 pub mod oracle;
 pub mod play;
 pub mod reference;

@@ -7,7 +7,7 @@ pub use cost::{Cost, ShortRows};
 pub use series::{Series, Trend};
 
 use crate::audit::Audit;
-use crate::invariants::figures::count;
+use crate::figures::count;
 use crate::invariants::{self, BREACHES_MAX, Breach, Judgement, Overall, Verdict};
 use crate::oracle::{History, RunInfo};
 use quorate_quota::amount::Micros;

@@ -13,10 +13,10 @@ use super::verdict::{EXIT_BROKEN, EXIT_HELD, EXIT_NO_VERDICT};
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
 use quorate::cli::out;
-use quorate_checks::invariants::figures::count;
+use quorate_checks::figures::count;
 use quorate_checks::oracle::{History, RunInfo};
 use quorate_checks::report::ready::{self, Trial};
-use quorate_config::{REGIONS_MAX, policies};
+use quorate_config::policies;
 use quorate_quota::policy::RegionName;
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
@@ -41,6 +41,8 @@ const USUAL: [Kind; 11] = [
 /// A partition outlasts the leases, and the customers reach the end of their plans during it.
 const TIMING: Timing = Timing { lead: Duration::from_secs(12), lasts: Duration::from_secs(28) };
 const LENGTH: Duration = Duration::from_secs(55);
+/// More would overload one machine.
+const REGIONS_MAX: usize = 9;
 /// The region that faults hit.
 const HIT: usize = 0;
 
@@ -151,7 +153,10 @@ impl ReadyArgs {
         if let [only] = &names[..]
             && let Ok(count) = only.parse::<usize>()
         {
-            ensure!((1..=REGIONS_MAX).contains(&count), "--regions: give 1 to {REGIONS_MAX}, or their names");
+            ensure!(
+                (1..=REGIONS_MAX).contains(&count),
+                "--regions: give 1 to {REGIONS_MAX}; `rehearse` simulates more"
+            );
             names = (1..=count).map(|number| format!("region-{number}").into()).collect();
         }
         if names.is_empty() {
@@ -165,7 +170,7 @@ impl ReadyArgs {
         }
         ensure!(
             names.len() <= REGIONS_MAX && BTreeSet::from_iter(&names).len() == names.len(),
-            "--regions: name at most {REGIONS_MAX}, each once"
+            "--regions: name at most {REGIONS_MAX}, each once; `rehearse` simulates more"
         );
         Ok(names)
     }

@@ -3,7 +3,7 @@
 use super::finding::{Blame, Finding, Harm, Topic};
 use super::known::Known;
 use super::{Audit, advice};
-use crate::invariants::figures::whole;
+use crate::figures::whole;
 use crate::judge::history::Span;
 use crate::judge::resized;
 use crate::ledger::{Between, Bucket, Call, Ledger};

@@ -7,7 +7,7 @@ use super::finding::{Blame, Finding, Harm, Topic};
 use super::known::Known;
 use super::room::Room;
 use super::{Audit, advice};
-use crate::invariants::figures::seconds;
+use crate::figures::seconds;
 use crate::judge::history::Span;
 use crate::ledger::{Call, Customer, Entry, Ledger, Purchase};
 use crate::oracle::{FaultSpan, Outcome};

@@ -2,7 +2,7 @@
 
 use super::advice;
 use super::known::Known;
-use crate::invariants::figures::{count, decimal, whole};
+use crate::figures::{count, decimal, whole};
 use crate::judge::history::Span;
 use quorate_quota::amount::Micros;
 use quorate_quota::verdict::Reason;

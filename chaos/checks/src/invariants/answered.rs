@@ -1,8 +1,8 @@
 //! `answered`: a live region answers every request.
 
-use super::figures::{count, seconds};
 use super::spans::{disabled, join};
 use super::verdict::{Breach, Invariant, Verdict};
+use crate::figures::{count, seconds};
 use crate::oracle::{History, Outcome, Request};
 
 /// A region that is not disabled leaves no [`Outcome::Unknown`], and answers within

@@ -1,9 +1,9 @@
 //! Shared by the three bound invariants: turns a limit into a [`Bound`] and describes its worst window.
 
-use super::figures::{count, seconds, span, tokens};
 use super::spans::{Spans, after_loss, cut_off};
 use super::verdict::{Breach, Verdict};
 use super::windows::{Admitted, Bound, Step, Window};
+use crate::figures::{count, seconds, span, tokens};
 use crate::oracle::{History, LimitVersion, Mode, Outcome, Renewal, Request, WatchedLimit};
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate_quota::lease_times::LEASE_MAX;

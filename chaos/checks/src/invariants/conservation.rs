@@ -1,8 +1,8 @@
 //! `conservation`: the pool never leases the same capacity twice.
 
-use super::figures::{count, decimal, tokens};
 use super::spans::{Spans, isolated};
 use super::verdict::{Breach, Invariant, Verdict};
+use crate::figures::{count, decimal, tokens};
 use crate::oracle::{History, PoolSample, WatchedLimit};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 

@@ -1,8 +1,8 @@
 //! The promises to an application's customers. Each is one topic of the [`Audit`] of its ledger.
 
-use super::figures::count;
 use super::verdict::{BREACHES_MAX, Breach, Invariant, Verdict};
 use crate::audit::{Audit, Blame, Finding, Topic};
+use crate::figures::count;
 use crate::oracle::History;
 
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,7 @@
 //! Counts the requests within the limit that a cluster did not admit. A request is within the limit if one
 //! ideal limiter admits it.
 
-use super::figures::count;
+use crate::figures::count;
 use crate::oracle::{History, LimitVersion, Outcome, Renewal, Request, WatchedLimit};
 use crate::reference::Reference;
 use quorate_quota::amount::{Micros, Tokens};

@@ -1,8 +1,8 @@
 //! `newcomers-served`: with `on_partition: local`, a region needs no leader to serve a new tenant.
 
-use super::figures::count;
 use super::spans::disabled;
 use super::verdict::{Breach, Invariant, Verdict};
+use crate::figures::count;
 use crate::oracle::{History, Outcome, Request};
 
 /// One request in so many may be denied, since `local` takes about a second to begin. Fewer are not judged.

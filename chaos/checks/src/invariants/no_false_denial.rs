@@ -1,10 +1,10 @@
 //! `no-false-denial`: a healthy cluster moves spare tokens to the region that needs them.
 
 use super::charges::{RunningTotal, charged_by};
-use super::figures::{count, seconds, span};
 use super::floor::LevelFloor;
 use super::spans::{Spans, disturbed, join};
 use super::verdict::{Breach, Invariant, Verdict};
+use crate::figures::{count, seconds, span};
 use crate::oracle::{History, LimitVersion, Mode, Outcome, Request, WatchedLimit};
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 use std::ops::Range;

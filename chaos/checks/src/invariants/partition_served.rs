@@ -1,8 +1,8 @@
 //! `partition-served`: what `on_partition: keep` and `local` promise both sides of a partition.
 
-use super::figures::tokens;
 use super::recovery::pool;
 use super::verdict::{Breach, Invariant, Verdict};
+use crate::figures::tokens;
 use crate::oracle::{FaultSpan, History, LimitVersion, Outcome, Request};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
 use quorate_quota::policy::OnPartition;

@@ -1,8 +1,8 @@
 //! `recovery`: the cluster serves demand again after faults end.
 
-use super::figures::{decimal, seconds, tokens};
 use super::spans::disturbed;
 use super::verdict::{Breach, Invariant, Verdict};
+use crate::figures::{decimal, seconds, tokens};
 use crate::oracle::{History, LimitVersion, Mode, Outcome, Request};
 use quorate_quota::amount::{Level, MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate_quota::guarantee::{LEASE_REQUEST_GAP, RTT_ASSUMED};

@@ -1,10 +1,10 @@
 //! `reserve-available`: a live region admits its reserve, even in a partition.
 
 use super::charges::{RunningTotal, charged_by};
-use super::figures::{count, tokens};
 use super::floor::LevelFloor;
 use super::spans::{Joined, Spans, disabled, isolated, join};
 use super::verdict::{Breach, Invariant, Verdict};
+use crate::figures::{count, tokens};
 use crate::oracle::{History, Outcome, Request, WatchedLimit};
 use quorate_quota::amount::{Micros, Tokens};
 

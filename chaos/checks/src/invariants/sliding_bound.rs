@@ -2,8 +2,8 @@
 
 use super::Invariant;
 use super::bound::admitted;
-use super::figures::{span, tokens};
 use super::verdict::{Breach, Verdict};
+use crate::figures::{span, tokens};
 use crate::oracle::{History, LimitVersion, Mode, Renewal, WatchedLimit};
 use quorate_quota::amount::{Micros, Tokens};
 

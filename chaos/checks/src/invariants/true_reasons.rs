@@ -2,8 +2,8 @@
 
 mod calls;
 
-use super::figures::count;
 use super::verdict::{Breach, Invariant, Verdict};
+use crate::figures::count;
 use crate::judge::{self, Rule};
 use crate::oracle::{Account, History};
 use quorate_quota::verdict::Reason;

@@ -1,8 +1,8 @@
 //! `usage-exact`: a row of usage is the callers' own count, or says that it may be short.
 
-use super::figures::{count, tokens};
 use super::spans::{Spans, disabled};
 use super::verdict::{Breach, Invariant, Verdict};
+use crate::figures::{count, tokens};
 use crate::oracle::{Account, History, Outcome, Request, Usage};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::policy::{Charging, OnStoreFailure};

@@ -1,6 +1,6 @@
 //! The [`Invariant`] trait and the result of checking one.
 
-use super::figures;
+use crate::figures;
 use crate::oracle::History;
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};

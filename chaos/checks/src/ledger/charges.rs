@@ -3,7 +3,7 @@
 use super::{Bucket, Call, Entry, Ledger, Purchase};
 use crate::judge::history::Span;
 use crate::judge::size_of;
-use crate::oracle::Outcome;
+use crate::observed::Outcome;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Book, Customer, CustomerId, limit_of};

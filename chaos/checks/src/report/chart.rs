@@ -2,7 +2,7 @@
 
 use super::escape::escape;
 use super::series::Bins;
-use crate::invariants::figures::decimal;
+use crate::figures::decimal;
 use quorate_quota::amount::Micros;
 use std::fmt::Write;
 

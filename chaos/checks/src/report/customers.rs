@@ -4,7 +4,7 @@ use super::escape::escape;
 use super::page::with_code_spans;
 use super::text::printable;
 use crate::audit::{Audit, Blame, Finding, Topic};
-use crate::invariants::figures::count;
+use crate::figures::count;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 

@@ -2,8 +2,8 @@
 
 use super::chart::{percent, time_axis};
 use super::escape::escape;
+use crate::figures::span;
 use crate::invariants::Judgement;
-use crate::invariants::figures::span;
 use crate::oracle::{FaultSpan, History};
 use quorate_quota::amount::Micros;
 use std::fmt::Write;

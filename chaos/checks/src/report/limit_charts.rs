@@ -3,8 +3,8 @@
 use super::chart::{Band, Chart, Row, percent};
 use super::lanes::{NAMED_MAX, extent};
 use super::series::{Bins, PoolSeries, Traffic, Usage, levels, rate_and_cap_at};
+use crate::figures::decimal;
 use crate::invariants::Breach;
-use crate::invariants::figures::decimal;
 use crate::oracle::History;
 use quorate_quota::amount::Micros;
 

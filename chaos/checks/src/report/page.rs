@@ -8,7 +8,7 @@ use super::limit_charts::charts;
 use super::series::Bins;
 use super::text::{KNOWN_ONLY, causes, woke_late};
 use crate::audit::Audit;
-use crate::invariants::figures::{count, seconds, span, tokens};
+use crate::figures::{count, seconds, span, tokens};
 use crate::invariants::{self, Breach, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
 use crate::oracle::{History, LimitVersion, LogLevel, Mode};
 use quorate_quota::amount::{Rate, Tokens};

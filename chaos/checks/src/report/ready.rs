@@ -5,7 +5,7 @@ use super::escape::escape;
 use super::page::{document, replay, with_code_spans};
 use super::text::printable;
 use crate::audit::{Audit, Blame, Topic};
-use crate::invariants::figures::{count, whole};
+use crate::figures::{count, whole};
 use crate::invariants::{self, Overall, PROVES_NOTHING};
 use crate::oracle::{History, RunInfo};
 use serde::Serialize;

@@ -7,7 +7,7 @@ use super::customers;
 use super::escape::escape;
 use super::page::{document, promises, remarks, replay};
 use super::text::{KNOWN_ONLY, printable, verdicts};
-use crate::invariants::figures::count;
+use crate::figures::count;
 use crate::invariants::{Judgement, Overall, Verdict};
 use crate::tally::{Cost, Resource, Tally};
 use anyhow::Context as _;

@@ -2,7 +2,7 @@
 
 use super::customers;
 use crate::audit::Audit;
-use crate::invariants::figures::count;
+use crate::figures::count;
 use crate::invariants::{self, Judgement, Overall, PROVES_NOTHING, Verdict, lawful};
 use crate::oracle::{History, LateWakeups};
 use quorate_quota::amount::Micros;

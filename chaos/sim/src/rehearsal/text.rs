@@ -6,7 +6,7 @@ use super::together::FileCosts;
 use super::variants::PARTS;
 use crate::replay::figures::Ratio;
 use quorate_checks::audit::{Audit, Topic};
-use quorate_checks::invariants::figures::count;
+use quorate_checks::figures::count;
 use quorate_checks::report::customers;
 use quorate_config::decode::format_duration;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The table of what each kind of fault has cost.
 
-use crate::invariants::figures::decimal;
+use crate::figures::decimal;
 use crate::report::escape::escape;
 use crate::tally::{Cost, ShortRows, Tally};
 use quorate_quota::amount::Tokens;

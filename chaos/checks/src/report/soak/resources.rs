@@ -1,6 +1,6 @@
 //! The charts at the top of a soak's report.
 
-use crate::invariants::figures::decimal;
+use crate::figures::decimal;
 use crate::report::chart::{Band, Chart, Row};
 use crate::report::limit_charts::COLOURS;
 use crate::report::series::Bins;
