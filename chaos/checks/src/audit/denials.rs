@@ -12,6 +12,7 @@ use crate::judge::history::Span;
 use crate::ledger::{Call, Customer, Entry, Ledger, Purchase};
 use crate::oracle::{FaultSpan, Outcome};
 use quorate_quota::amount::Micros;
+use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::Policy;
 use quorate_quota::verdict::Reason;
 use std::collections::BTreeSet;
@@ -121,7 +122,10 @@ impl Denial<'_> {
         let to_serve = if payer == policy { to_serve } else { format!("For `{}`: {to_serve}", payer.name) };
         let is_open = |fault: &&&FaultSpan| fault.to.is_none_or(|to| self.call.span.from <= to + RECONNECT);
         let is_maintenance = faults.iter().all(|fault| fault.is_maintenance);
-        let is_held = matches!(reason, Reason::NoLease | Reason::Withheld);
+        // A region that is gone keeps its lease of a rate for a while, and the others take that for its use.
+        let has_lease = |fault: &&FaultSpan| self.call.span.from <= fault.from + LIVENESS_DEFAULT + RECONNECT;
+        let is_leased = reason == Reason::OverLimit && policy.leases_rate() && faults.iter().any(has_lease);
+        let is_held = is_leased || matches!(reason, Reason::NoLease | Reason::Withheld);
         let serves = payer.serves_through_faults();
         match () {
             () if faults.is_empty() => unless_brief(Blame::Broken, String::new()),
