@@ -1,4 +1,4 @@
-//! The daemon's Raft ([`quorate::raft::sim`]) inside the simulation.
+//! The daemon's Raft ([`quorate_raft::sim`]) inside the simulation.
 
 pub mod checker;
 pub mod cluster;

@@ -54,10 +54,8 @@ pub(super) fn judge(ledger: &Ledger, audit: &mut Audit) {
         let runs = calls.chunk_by(|a, b| (a.1.region, is_wronged(a)) == (b.1.region, is_wronged(b)));
         let mut own = Audit::default();
         for run in runs.filter(|run| is_wronged(&run[0])) {
-            let during = Span { from: run[0].1.span.from, to: run[run.len() - 1].1.span.from };
-            let is_locked_out = run.len() >= LOCK_OUT.0 && during.to - during.from >= LOCK_OUT.1;
-            for (at, call) in run {
-                let finding = Denial { ledger, customer, call, during, is_locked_out }.finding();
+            let findings = findings(ledger, customer, &Vec::from_iter(run.iter().map(|(_, call)| *call)));
+            for ((at, _), finding) in run.iter().zip(findings) {
                 own.add(Finding { count: counts(*at).into(), ..finding });
             }
         }
@@ -67,6 +65,18 @@ pub(super) fn judge(ledger: &Ledger, audit: &mut Audit) {
             audit.add(Finding { customers: 1, count: finding.count.max(1), ..finding });
         }
     }
+}
+
+/// One for each of a customer's denials in a row. Those at a stated price do not make the others a lock-out.
+fn findings(ledger: &Ledger, customer: &Customer, run: &[&Call]) -> Vec<Finding> {
+    let span = |calls: &[&Call]| Span { from: calls[0].span.from, to: calls[calls.len() - 1].span.from };
+    let is_long =
+        |calls: &[&Call]| calls.len() >= LOCK_OUT.0 && span(calls).to - span(calls).from >= LOCK_OUT.1;
+    let finding =
+        |call, is_locked_out| Denial { ledger, customer, call, during: span(run), is_locked_out }.finding();
+    let is_priced = |call| finding(call, true).blame == Blame::Price;
+    let others = Vec::from_iter(run.iter().copied().filter(|call| !is_priced(call)));
+    run.iter().map(|call| finding(call, is_long(if is_priced(call) { run } else { &others }))).collect()
 }
 
 struct Denial<'a> {

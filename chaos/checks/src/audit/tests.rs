@@ -153,6 +153,18 @@ fn a_lock_out_is_blamed_by_the_fault_the_region_and_the_policy() {
 }
 
 #[test]
+fn denials_at_a_stated_price_do_not_make_a_few_others_a_lock_out() {
+    for (until, is_broken) in [(24, false), (26, true)] {
+        let mut ledger = ledger(SERVED);
+        ledger.fault(0, false);
+        ledger.deny(11..20, 1, Reason::NoLease);
+        ledger.customers[0].calls.iter_mut().for_each(|call| call.entries[0].policy = "credit".into());
+        ledger.deny(20..until, 1, Reason::NoLease);
+        assert_eq!(Audit::of(&ledger).is_broken(), is_broken);
+    }
+}
+
+#[test]
 fn credit_that_pays_beside_a_plan_with_room_is_known_only_if_estimates_filled_the_plan() {
     for (estimate, blame) in [(1_200, Blame::Known(Known::CreditBeforePlan)), (900, Blame::Broken)] {
         let mut ledger = ledger(SERVED);
