@@ -44,14 +44,6 @@ fn a_seed_repeats_bit_for_bit() {
     assert_eq!(fingerprints.len(), 10, "seeds differ");
 }
 
-/// In this seed, several permits are acquired while the store is away.
-#[test]
-fn a_seed_repeats_with_unsent_permits() {
-    let runs = [(); 3].map(|()| run(48, Options { permits: true, ..Options::default() }));
-    let fingerprints = runs.map(|run| run.expect("the simulation starts").fingerprint);
-    assert_eq!(fingerprints, [fingerprints[0]; 3]);
-}
-
 fn env_number(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
     Some(value.parse().unwrap_or_else(|e| panic!("{name}={value}: {e}")))

@@ -26,7 +26,6 @@ use quorate_quota::verdict::Verdict;
 use quorate_store::{Store, StoreError};
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -259,7 +258,7 @@ impl<S: Store> Decide for Limiter<S> {
         if call.id.is_some() || call.costs.is_some() {
             return Box::pin(self.decide_with_tab(request, call, deadline)).left_future();
         }
-        let intent = intent_of(call.operation, new_permit_id);
+        let intent = intent_of(call.operation, || PermitId(rand::random()));
         self.decide(request, intent, deadline, None).map(plain_answer).right_future()
     }
 
@@ -290,13 +289,4 @@ fn intent_of(operation: Operation, permit_id: impl FnOnce() -> PermitId) -> Inte
 
 fn plain_answer(decided: Result<(Verdict, Option<PermitHandle>), RequestError>) -> Result<Answer, CallError> {
     Ok(decided?.into())
-}
-
-/// Ids decide in which order unsent permits reach the store. So a simulation, which must repeat, counts them.
-fn new_permit_id() -> PermitId {
-    static SIMULATED: AtomicU64 = AtomicU64::new(0);
-    match quorate_clock::is_simulated() {
-        true => PermitId(u128::from(SIMULATED.fetch_add(1, Ordering::Relaxed)).to_be_bytes()),
-        false => PermitId(rand::random()),
-    }
 }
