@@ -12,7 +12,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::customers::{CustomerId, Terms};
 use quorate_quota::matching::bucket_id;
 use quorate_quota::policy::Policy;
-use quorate_quota::usage::{AdvanceLabel, Payer, Values};
+use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, Values};
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
@@ -130,11 +130,8 @@ fn sell(pool: &mut Pool, names: &[String]) {
         }
         if at % 10 == 0 {
             let payer = |of: &Policy| Payer { policy: of.name.clone(), bucket: bucket(of, customer, 12) };
-            let (window, size) = (window(quota), 1_000);
-            advances.push((
-                AdvanceLabel { quota: payer(quota), credit: payer(credit), window, size, values },
-                10,
-            ));
+            let quotas = vec![PaidFor { payer: payer(quota), window: window(quota), size: 1_000 }];
+            advances.push((AdvanceLabel { quotas, credit: payer(credit), values }, 10));
         }
     }
     let (epoch, seq, data) = (report.epoch, report.seq, pool.cluster().dataset_id(A).expect("a dataset"));

@@ -39,6 +39,7 @@ pub struct Args {
 #[derive(Debug, Default)]
 struct Totals {
     checked: u64,
+    with_expired_credit: u64,
     unbalanced: u64,
     /// How many of those wait for an operator, and their policies.
     waiting: u64,
@@ -59,6 +60,12 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         outln!("{}", json!({ "checked": checked, "unbalanced": unbalanced, "unchecked": unchecked }));
     } else {
         totals.unchecked().iter().for_each(|left_out| outln!("{}", escaped(&describe(left_out))));
+        if totals.with_expired_credit > 0 {
+            outln!(
+                "credit has expired in {}, and has left the limit; `quorate customers show` lists each expiry",
+                buckets(totals.with_expired_credit)
+            );
+        }
         outln!("{}", escaped(&totals.conclusion()));
     }
     Ok(ExitCode::from(match totals.unbalanced {
@@ -91,6 +98,7 @@ async fn print_pages(admin: &Admin, args: &Args) -> anyhow::Result<Totals> {
 impl Totals {
     fn add(&mut self, page: &AuditPage) {
         self.checked += page.checked;
+        self.with_expired_credit += page.with_expired_credit;
         self.unbalanced += page.unbalanced.len() as u64;
         for bucket in page.unbalanced.iter().filter(|bucket| !bucket.goes_back_by_itself) {
             self.waiting += 1;

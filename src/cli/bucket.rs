@@ -59,6 +59,9 @@ pub enum Action {
         /// Makes a repeat add nothing, such as the number of an invoice
         #[arg(long, value_name = "TEXT")]
         id: String,
+        /// When what is unspent of this prepaid credit expires, such as 2026-04-01 or 2026-04-01T09:00:00Z
+        #[arg(long, value_name = "TIME")]
+        expires: Option<String>,
         /// The reason, for the audit trail
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         reason: String,
@@ -118,13 +121,11 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 let request = bucket.request(&admin, "/reset", Some(json!({ "reason": reason })))?;
                 print(&admin, request, *json, reset_text).await
             }
-            Action::Add { bucket, amount, id, reason, json } => {
-                let request = bucket.request(
-                    &admin,
-                    "/add",
-                    Some(json!({ "amount": amount, "id": id, "reason": reason })),
-                )?;
-                print(&admin, request, *json, added_text).await
+            Action::Add { bucket, amount, id, expires, reason, json } => {
+                let mut body = json!({ "amount": amount, "id": id, "reason": reason });
+                // Earlier releases refuse the field, even if it is null.
+                expires.iter().for_each(|time| body["expires"] = json!(time));
+                print(&admin, bucket.request(&admin, "/add", Some(body))?, *json, added_text).await
             }
             Action::Set { bucket, left, reason, json } => {
                 let request =
@@ -162,10 +163,12 @@ impl BucketSelector {
     }
 }
 
-fn added_text(ToppedUp { policy, bucket, limit, end, warnings }: &ToppedUp) -> String {
+fn added_text(ToppedUp { policy, bucket, limit, end, expiring, warnings }: &ToppedUp) -> String {
     warnings.iter().for_each(|warning| errln!("warning: {}", escaped(warning)));
     let until = end.as_ref().map(|end| format!(" until {end}")).unwrap_or_default();
-    format!("bucket {bucket} of {policy} has a quota of {limit}{until}\n")
+    let dates =
+        expiring.iter().map(|of| format!("  {} of it expires at {}\n", of.amount, escaped(&of.expires)));
+    format!("bucket {bucket} of {policy} has a quota of {limit}{until}\n{}", dates.collect::<String>())
 }
 
 fn view_text(view: &BucketView) -> String {

@@ -3,6 +3,7 @@
 mod activity;
 mod audit;
 mod customers;
+mod dated;
 mod differences;
 mod fail_open;
 mod history;

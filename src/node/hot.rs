@@ -133,11 +133,12 @@ impl Ranking {
             }
             refunds.push((label.clone(), ranked.refunded.0 as f64 / 1e6));
             let bound = ranked.bound.update(policy, &active.customers.book, *bucket, now);
-            // Credit can spend again what its quota has repaid.
-            let quota =
-                active.policies().find(|quota| quota.policy.then.as_ref() == Some(&policy.policy.name));
-            let repaid =
-                quota.and_then(|of| MinuteBound::default().update(of, &active.customers.book, *bucket, now));
+            // Credit can spend again what its quotas have repaid.
+            let quotas =
+                active.policies().filter(|quota| quota.policy.then.as_ref() == Some(&policy.policy.name));
+            let repaid = quotas
+                .filter_map(|of| MinuteBound::default().update(of, &active.customers.book, *bucket, now))
+                .reduce(f64::max);
             bounds.extend(bound.map(|bound| (label, bound + repaid.unwrap_or_default())));
         }
         // A scrape in between must not find admissions without what allows them.

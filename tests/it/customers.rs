@@ -2,7 +2,9 @@
 
 mod api;
 mod books;
+mod caps;
 mod credit;
+mod expiry;
 pub mod fixture;
 mod guide;
 mod import;

@@ -39,6 +39,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "everyday",
     "accidents",
     "credit",
+    "plans",
     "steady",
     "local",
     "books",
@@ -132,6 +133,9 @@ pub struct SimArgs {
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
     #[arg(conflicts_with_all = ["books", "answers", "sliding"])]
     credit: bool,
+    /// With `--credit`: it also pays past a quota per hour, which turns, and some of it expires.
+    #[arg(long, requires = "credit")]
+    plans: bool,
     /// Compare a random history of calls and changes with one plain counter, without faults.
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
@@ -382,6 +386,7 @@ fn options(args: &SimArgs) -> Options {
         local: args.local,
         accidents: args.accidents,
         credit: args.credit,
+        plans: args.plans,
         books: args.books,
         answers: args.answers,
         one_region: args.one_region,

@@ -2,12 +2,17 @@
 //!
 //! Each customer's caller waits for every answer, and keeps [books] of who has paid. Its estimates overlap.
 //! Once all has healed, the [closing] holds the rows against those books, and spends what they say is left.
+//!
+//! With `--plans` the credit pays past two quotas, and has promotions that [expire](expiries).
 
 mod books;
 mod caller;
 mod closing;
+mod expiries;
+mod offer;
 
 use self::caller::Caller;
+use self::offer::{HOURLY, Offer, QUOTA, TURN};
 use super::customers::operator::set_surely;
 use super::faults::failovers::{Twist, fail_over};
 use super::faults::inject::{self, propose_in_background};
@@ -21,11 +26,11 @@ use super::violation::Violation;
 use super::world::World;
 use futures::future::join_all;
 use quorate_config::policies;
-use quorate_pool::{ChangeNote, GiveBack, Op, TopUp};
+use quorate_pool::{ChangeNote, DatedTopUp, GiveBack, Op, TopUp};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{CustomerId, Terms};
 use quorate_quota::matching::bucket_id;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -33,13 +38,15 @@ const CUSTOMERS: usize = 100;
 const KEY: &str = "customer";
 /// The names of the policies.
 const POLICIES: [&str; 3] = ["quota", "credit", "meter"];
-const QUOTA: i64 = 1_000;
+const HOUR: &str = "hour";
 /// 2027-06-01T12:00:00Z, far from the end of any window.
 const WALL_START: Micros = Micros::seconds(1_811_851_200);
 /// Regions have heard of each other this long after a change, or after a fault has ended.
 const KNOWN_AFTER: Micros = Micros::seconds(8);
 /// Within this time after the last fault, losses are accounted for and the books have been checked.
 const BALANCED_AFTER: Micros = Micros::seconds(75);
+/// After this time an ended hour is final, and so is an expiry.
+const FINAL_AFTER: Micros = Micros::seconds(930);
 const SETTINGS: [&str; 3] = ["mode: strict", "mode: approximate", "mode: approximate, on_fault: serve"];
 
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +75,8 @@ struct Conditions {
     serves: [bool; 2],
     /// When the first fault began, and until when the last one is felt.
     troubled: Cell<Option<(Micros, Micros)>>,
+    /// Each fault's region, when it began, and until when it is felt.
+    faults: RefCell<Vec<(usize, Micros, Micros)>>,
     data_losses: Cell<u32>,
     /// An operator has given back what was in doubt.
     has_given_back: Cell<bool>,
@@ -86,15 +95,19 @@ pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, Opt
         is_strict: settings.map(|at| at == 0),
         serves: settings.map(|at| at == 2),
         troubled: Cell::default(),
+        faults: RefCell::default(),
         data_losses: Cell::default(),
         has_given_back: Cell::default(),
     };
+    if options.plans {
+        sleep(expiries::CAUGHT_UP_WITHIN).await;
+    }
     let names = Vec::from_iter((0..CUSTOMERS).map(|number| format!("c{number}")));
-    let credits = Vec::from_iter(names.iter().map(|_| rng.pick(&[0, 150, 700, 700, 5_000])));
-    join_all(names.iter().zip(&credits).map(|(name, credit)| register(&world, name, *credit))).await;
+    let offers = Vec::from_iter(names.iter().map(|_| Offer::draw(&rng, options.plans)));
+    join_all(names.iter().zip(&offers).map(|(name, offer)| register(&world, name, offer))).await;
     sleep(Micros::seconds(2)).await;
     let mut callers = Vec::from_iter(
-        names.iter().zip(credits).map(|(name, has)| Caller::new(&conditions, rng.fork(), name, has)),
+        names.iter().zip(offers).map(|(name, offer)| Caller::new(&conditions, rng.fork(), name, offer)),
     );
     let (_, faults) = futures::join!(
         join_all(callers.iter_mut().map(Caller::play)),
@@ -103,6 +116,9 @@ pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, Opt
     sleep(if faults.is_empty() { KNOWN_AFTER + KNOWN_AFTER } else { BALANCED_AFTER }).await;
     if conditions.data_losses.get() > 0 && rng.percent(30) {
         give_back(&conditions).await;
+    }
+    if options.plans {
+        sleep(FINAL_AFTER).await;
     }
     let with_credit = callers.iter().filter(|caller| caller.books.has_used_credit());
     world.bills.fetch_add(with_credit.count() as u64, Ordering::Relaxed);
@@ -125,23 +141,28 @@ async fn start(
     options: Options,
 ) -> anyhow::Result<Arc<World>> {
     let sold = format!("domain: {DOMAIN}, match: [{{ key: {KEY} }}], customer_key: {KEY}");
+    let hourly = format!(
+        "- {{ name: {HOUR}, {sold}, {of_quota}, limit: {{ quota: {HOURLY}, per: hour }}, usage: {{ keep: 1d }}, then: credit }}"
+    );
+    let (hourly, wall_start) = if options.plans { (&*hourly, WALL_START - TURN) } else { ("", WALL_START) };
     let text = format!(
         "policies:
   - {{ name: quota, {sold}, {of_quota}, limit: {{ quota: {QUOTA}, per: year }}, usage: {{ keep: 1d }}, then: credit }}
   - {{ name: credit, {sold}, {of_credit}, limit: {{ quota: 0, per: never }}, usage: {{ keep: 1d }} }}
-  - {{ name: meter, {sold}, unlimited: true, usage: {{ per: day, keep: 1d }} }}"
+  - {{ name: meter, {sold}, unlimited: true, usage: {{ per: day, keep: 1d }} }}
+  {hourly}"
     );
     let policies =
         policies::parse("credit.yaml".as_ref(), &text, None).map_err(|error| anyhow::anyhow!("{error}"))?;
     let (founders, delay) = (options.regions.unwrap_or(3), Micros::millis(rng.pick(&[1, 20, 40])));
     let names = Vec::from_iter((0..founders).map(|number| format!("r{number}").into()));
     let replay = Setup::replay(rng, policies[0].clone());
-    let setup = Setup { names, founders, delay, policies, wall_start: Some(WALL_START), ..replay };
+    let setup = Setup { names, founders, delay, policies, wall_start: Some(wall_start), ..replay };
     let world = World::with_setup(rng.fork(), &setup, options)?;
     for region in &world.regions {
         region.store.set_can_fail_over(options.failovers && rng.percent(50));
         region.store.set_slow(Micros::millis(rng.pick(&[0, 2])), 0);
-        region.replicas.iter().for_each(|replica| replica.machine.clocks().wall = Clock::reading(WALL_START));
+        region.replicas.iter().for_each(|replica| replica.machine.clocks().wall = Clock::reading(wall_start));
     }
     replay::cluster::start_regions(&world, &setup, |_, _| delay);
     world.consensus.force_election(0);
@@ -149,15 +170,24 @@ async fn start(
     Ok(world)
 }
 
-async fn register(world: &World, customer: &str, credit: i64) {
+async fn register(world: &World, customer: &str, offer: &Offer) {
     set_surely(world, customer, Terms::default()).await;
     let policy =
         world.bound.with_pool(|pool| Some(pool.policies().find(|view| view.policy.is_prepaid())?.id));
-    if let Some(policy) = policy.filter(|_| credit > 0) {
+    let Some(policy) = policy else { return };
+    let top_up = |amount: i64, id| {
         let name = CustomerId::of(customer).mark(bucket_id(POLICIES[1], [(KEY, customer)]));
-        let (amount, id, note) = (credit.unsigned_abs(), customer.to_owned(), ChangeNote::default());
-        let top_up = TopUp { policy, name, customer: customer.into(), amount, id, note };
-        propose_in_background(world, 0, [Op::TopUp(Box::new(top_up))]);
+        let (amount, note) = (amount.unsigned_abs(), ChangeNote::default());
+        TopUp { policy, name, customer: customer.into(), amount, id, note }
+    };
+    if offer.bought > 0 {
+        propose_in_background(world, 0, [Op::TopUp(Box::new(top_up(offer.bought, customer.to_owned())))]);
+    }
+    for (number, promotion) in offer.promotions.iter().enumerate().rev() {
+        let expires = world.wall_start.unwrap_or_default() + promotion.expires;
+        let dated =
+            DatedTopUp { top_up: top_up(promotion.amount, number.to_string()), expires, takes_back: false };
+        propose_in_background(world, 0, [Op::DatedTopUp(Box::new(dated))]);
     }
 }
 
@@ -191,6 +221,8 @@ async fn inject_faults(conditions: &Conditions, rng: SimRng, has_faults: bool) -
                 conditions.troubled.set(Some((since, world.time.now() + KNOWN_AFTER)));
             }
         }
+        let until = conditions.troubled.get().map_or(now, |(_, until)| until);
+        conditions.faults.borrow_mut().push((region, now, until));
         told +=
             &format!("\n  {} ms, r{region}: {fault:?}, for {} ms", now.ceil_millis(), length.ceil_millis());
         sleep(length + Micros::millis(1)).await;

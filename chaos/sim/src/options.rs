@@ -56,6 +56,8 @@ pub struct Options {
     pub accidents: bool,
     /// Let customers spend a quota and then credit instead.
     pub credit: bool,
+    /// That credit pays past two quotas, and some of it expires.
+    pub plans: bool,
     /// Compare a history without faults with one plain counter instead.
     pub books: bool,
     /// Play a history for the judge of answers instead.
@@ -108,6 +110,7 @@ impl Options {
             sliding: (Bug::SlotsFreeWithTheFirst..=Bug::OccupiedSlotsReturned).contains(&bug),
             keep: (Bug::HalvedAtEachLapse..=Bug::KeptOrphansEndEarly).contains(&bug),
             credit: (Bug::CreditPaysFirst..=Bug::DriftGivenTwice).contains(&bug),
+            plans: (Bug::OneQuotaRepays..=Bug::LatestExpirySpentFirst).contains(&bug),
             profile,
             local: (Bug::LocalStartsFull..=Bug::LocalQuotaAfterLoss).contains(&bug),
             books: matches!(
@@ -197,6 +200,7 @@ impl Options {
             (self.local, "--local"),
             (self.accidents, "--accidents"),
             (self.credit, "--credit"),
+            (self.plans, "--plans"),
             (self.books, "--books"),
             (self.answers, "--answers"),
             (self.one_region, "--one-region"),

@@ -137,6 +137,13 @@ fn credit_pays_only_for_what_the_quota_lacks() {
 }
 
 #[test]
+fn credit_pays_past_two_quotas_and_only_its_unspent_promotions_expire() {
+    run_fresh_seeds(13, Options { credit: true, plans: true, ..Options::default() }, |seeds, counts| {
+        counts.bills > 10 * seeds
+    });
+}
+
+#[test]
 fn at_length_a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
     run_seeds(62, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }

@@ -240,6 +240,18 @@ bugs! {
     RepaidFromNothing = "repaid-from-nothing",
     /// A quota is charged what it repays, and the credit does not get it.
     RepaymentLost = "repayment-lost",
+    /// Of the quotas of one credit, only the first is charged what they repay.
+    OneQuotaRepays = "one-quota-repays",
+    /// What credit pays past one quota counts against its other quotas.
+    CreditCountsAgainstPlan = "credit-counts-against-plan",
+    /// Dated credit stays after its date.
+    CreditOutlivesDate = "credit-outlives-date",
+    /// An expiry takes all of a top-up, even what was spent.
+    SpentCreditExpires = "spent-credit-expires",
+    /// Bought credit pays for what a region has spent before an expiry, and reports after it.
+    LateUsageMissesPromotion = "late-usage-misses-promotion",
+    /// The credit that expires last is spent first.
+    LatestExpirySpentFirst = "latest-expiry-spent-first",
     /// Nobody compares what a bucket has left with its usage.
     BooksNotChecked = "books-not-checked",
     /// A difference goes back although the usage has a gap.

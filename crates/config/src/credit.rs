@@ -3,6 +3,7 @@
 use super::error::{Diagnostics, did_you_mean, excerpt};
 use super::yaml::YamlNode;
 use quorate_quota::policy::{Mode, Policy};
+use quorate_quota::usage::PLAN_QUOTAS_MAX;
 use std::collections::HashMap;
 
 /// A problem, and its fix.
@@ -13,7 +14,7 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
     let by_name: HashMap<&str, &Policy> = policies.iter().flatten().map(|p| (&*p.name, p)).collect();
     // A policy with an error of its own may be the one that is meant.
     let knows_all = policies.iter().all(Option::is_some);
-    let mut named_by = HashMap::new();
+    let mut named_by = HashMap::<_, usize>::new();
     for (node, quota) in nodes.iter().zip(policies) {
         let Some((quota, name)) = quota.as_ref().and_then(|quota| Some((quota, quota.then.as_deref()?)))
         else {
@@ -21,12 +22,13 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
         };
         let fault = of_quota(quota).or_else(|| match by_name.get(name) {
             Some(credit) => of_pair(quota, credit).or_else(|| {
-                let first = named_by.insert(name, &quota.name)?;
-                let problem = format!("`then` names `{name}`, which pays for `{first}` already");
-                Some((
-                    problem,
-                    "keep `then` on one quota; the others then limit what credit pays for too".into(),
-                ))
+                let quotas = named_by.entry(name).or_default();
+                *quotas += 1;
+                (*quotas > PLAN_QUOTAS_MAX).then(|| {
+                    let problem =
+                        format!("`then` names `{name}`, which pays for {PLAN_QUOTAS_MAX} quotas already");
+                    (problem, "remove it; this quota then limits what credit pays for too".into())
+                })
             }),
             None => knows_all.then(|| unknown(name, policies)),
         });

@@ -29,7 +29,7 @@ use super::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{
-    AdvanceReport, KEEPS_BOOKS, KEEPS_ROOM, Op, Pool, RegionId, USAGE_ROWS_MAX, Usage, UsageCount,
+    AdvanceReport, Counted, KEEPS_BOOKS, KEEPS_ROOM, Op, Pool, RegionId, USAGE_ROWS_MAX, Usage, UsageCount,
     UsageReport,
 };
 use quorate_quota::amount::Micros;
@@ -363,7 +363,9 @@ impl UsageReports {
             self.copies.keep_only(data, &counts);
         }
         let gap = core.gaps().unlogged();
-        if !counts.is_empty() || gap.is_some() || region.pool().awaits_report(me, complete_until) {
+        let is_awaited = awaited_count(region, me, complete_until).is_some()
+            || region.pool().awaits_report(me, complete_until);
+        if !counts.is_empty() || gap.is_some() || is_awaited {
             self.report(
                 region,
                 (me, epoch),
@@ -406,15 +408,18 @@ impl UsageReports {
         session: Session,
         now: Micros,
     ) {
-        let mut ops = Vec::new();
+        let (mut ops, mut counted) = (Vec::new(), None);
         if let Op::ReportUsage(told) | Op::ReportGap(told) | Op::ReportFormerUsage(told, _) = &report {
             let former = if let Op::ReportFormerUsage(_, data) = report { Some(data) } else { None };
             let of_store = counts.iter().filter(|count| former.is_none() && !count.label.is_empty());
             let totals = of_store.map(|count| (count.bucket, count.total));
             self.copies.follow(session.dataset_id, (told.epoch, told.seq), totals);
             ops.extend(advances(region, told, former.unwrap_or(session.dataset_id), counts));
+            let UsageReport { region: me, epoch, seq, complete_until, .. } = **told;
+            counted = awaited_count(region, me, complete_until)
+                .map(|until| Op::Counted(Counted { region: me, epoch, seq, until }));
         }
-        ops.extend(row_limit(region).into_iter().chain([report]));
+        ops.extend(row_limit(region).into_iter().chain([report]).chain(counted));
         self.unsent =
             Some(Unsent { report: ops, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
     }
@@ -534,6 +539,17 @@ fn is_counting(core: &Core) -> bool {
 fn row_limit(region: &Region<impl Log, impl RegionStore>) -> Option<Op> {
     let rows = region.core().usage_rows_max();
     (usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && keeps_room(region)).then_some(Op::LimitUsage(rows))
+}
+
+/// The cluster time before which a report has all that the region spent, if an expiry of credit waits for that.
+/// With all settlements too, it is `complete_until` an earlier time.
+fn awaited_count(
+    region: &Region<impl Log, impl RegionStore>,
+    me: RegionId,
+    complete_until: Micros,
+) -> Option<Micros> {
+    let until = complete_until + region.core().receipt_limits().lifetime + LATE_MAX;
+    (complete_until.is_positive() && region.pool().awaits_count(me, until)).then_some(until)
 }
 
 /// The advances among the `counts` that a `report` has read in the dataset `data`.

@@ -12,6 +12,7 @@ use quorate_quota::counted::{CountAction, CountKind};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge, Request, Subject, bucket_of};
 use quorate_quota::policy::{GatewayRule, OnStoreFailure, Share};
 use quorate_quota::redaction::Redaction;
+use quorate_quota::usage::PaidFor;
 use quorate_quota::verdict::ReportedLimit;
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ pub struct LineCharge<'a> {
     pub is_suspended: bool,
     /// Set if later requests may share it.
     pub resolved: Option<Arc<Resolved>>,
-    /// Set for a quota with `then`, and for its credit, whose charge follows it.
+    /// Set for a quota with `then`, and for its credit, whose charge follows those of its quotas.
     pub portion: Option<Box<Portion>>,
     /// Set for credit that pays in a quota's place, or gets such a payment back.
     pub advance: Option<Box<Counter>>,
@@ -44,12 +45,14 @@ pub struct LineCharge<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct Portion {
     pub is_credit: bool,
-    /// The cost of both together.
+    /// What each quota and the credit pay together.
     pub whole: Tokens,
     pub duty: Duty,
     /// The cost is a refund that the store has failed to divide, so no `on_store_failure` serves it.
     pub is_undivided: bool,
-    /// For credit: the local counts of what it has paid in the quota's window, and for this request's id.
+    /// For a quota in a settlement, if the request's window has ended.
+    pub ended: Option<Box<PaidFor>>,
+    /// For credit: the local counts of what it has paid in the quotas' windows, and for this request's id.
     /// Each has its lifetime.
     pub paid_in_window: Option<(BucketId, Micros)>,
     pub paid_for_id: Option<(BucketId, Micros)>,
@@ -64,7 +67,7 @@ pub enum Duty {
     Idle,
     /// The quota seems used up. The store admits the request only if the region has still spent this much.
     IdleIfSpent(Tokens),
-    /// The quota is used up, and this credit is too little for the rest.
+    /// A quota is used up, and this credit is too little for the rest.
     TooLittle,
 }
 
@@ -250,6 +253,12 @@ impl<'a> LineCharge<'a> {
     /// The burst, the quota or the permits, without the overshoot.
     pub fn size(&self) -> Tokens {
         self.reported_limit().size()
+    }
+
+    /// The largest cost that can pass. Credit may have more than its size, for as long as a refund has returned
+    /// to it what its quotas have repaid already.
+    pub fn ceiling(&self) -> Tokens {
+        if self.is_credit() { self.size().max(self.cost()) } else { self.size() }
     }
 
     pub fn scale(&self) -> Scale {

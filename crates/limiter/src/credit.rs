@@ -1,21 +1,22 @@
-//! `then`: a request takes its quota as far as that reaches, and the rest from prepaid credit.
+//! `then`: a request takes its *plan*, the quotas that name one credit, as far as all of them reach. It takes
+//! the rest from that prepaid credit.
 //!
-//! Credit pays whenever the quota cannot pay now. So a check asks the quota for all of its cost first, and
-//! waits for leases like any other. If it is denied, it starts again and asks the quota for less. What credit
-//! pays is counted as an *advance*, which the pool repays if the quota proves to have had room.
+//! Credit pays whenever the plan cannot pay now. So a check asks the plan for all of its cost first, and waits
+//! for leases like any other. If it is denied, it starts again and asks the plan for less. What credit pays is
+//! counted as an *advance*, which the pool repays if the plan proves to have had room.
 //!
 //! | cost | how it is divided |
 //! | --- | --- |
-//! | a check | as above. If the quota was used up last time, credit pays at once, and the store makes sure. |
+//! | a check | as above. If a quota was used up last time, credit pays at once, and the store makes sure. |
 //! | a check without a cost | It passes unless both are used up and one is in debt, which a reading tells. |
-//! | a report, or what a settlement adds | by a reading of both. A customer without a balance owes the quota. |
-//! | a refund | credit gets back what it has paid in the quota's window, and the quota the rest |
+//! | a report, or what a settlement adds | by a reading of both. A customer without a balance owes the plan. |
+//! | a refund | credit gets back what it has paid in the quotas' windows, and the plan the rest |
 //! | a retry | as the first time, which a local count remembers |
 
 use super::charge::{ChargeRule, Duty, Kind, LineCharge};
 use super::judge::{self, Sight};
 use super::line::{Line, Stored, Waited};
-use super::order::{Order, Outcome};
+use super::order::{Order, Outcome, Payers};
 use super::relief::{alone, deferred};
 use super::state::Core;
 use super::state::backlog::new_receipt;
@@ -28,10 +29,11 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::verdict::Reason;
 use quorate_store::{ReceiptHome, ReceiptStep, Store, StoreError};
+use smallvec::SmallVec;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After so many attempts, what the quota has left goes to the requests that have been quicker.
+/// After so many attempts, what the plan has left goes to the requests that have been quicker.
 const ATTEMPTS_MAX: u32 = 6;
 /// The pause in which those requests take their tokens.
 const RIVALS_PAUSE: Duration = Duration::from_millis(10);
@@ -39,36 +41,38 @@ const RIVALS_PAUSE: Duration = Duration::from_millis(10);
 /// Once a request has waited in vain for other regions' tokens, the next ones do not for this long.
 const UNREACHABLE_FOR: Micros = Micros::seconds(30);
 
-/// What a check has learnt of one quota.
+/// What a check has learnt of one plan, or of one of its quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Finding {
-    /// The quota has tokens again.
+    /// The quota that seemed used up has tokens again.
     Refilled,
-    /// The quota can pay only these tokens.
+    /// It can pay only these tokens.
     Left(Tokens),
-    /// The quota's credit is too little for the rest.
+    /// The credit is too little for the rest.
     NoCredit,
 }
 
-/// What a finding is about: the quota of one line, in one window and at one size. So it says nothing of the
-/// next window, or of the quota after a change of plan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct SizedQuota {
-    line: usize,
-    bucket: BucketId,
-    size: Tokens,
+/// What a finding is about: the quotas of some lines, each in one window and at one size. So it says nothing of
+/// a next window, or of the quotas after a change of plan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct SizedPlan {
+    payers: Payers,
+    quotas: SmallVec<[(BucketId, Tokens); 3]>,
 }
 
-impl SizedQuota {
-    fn of(order: &Order<'_>, line: usize) -> Self {
-        Self { line, bucket: order.lines[line].bucket(), size: order.lines[line].size() }
+impl SizedPlan {
+    fn of(order: &Order<'_>, payers: Payers) -> Self {
+        Self {
+            payers,
+            quotas: order.lines[payers.quotas()].iter().map(|of| (of.bucket(), of.size())).collect(),
+        }
     }
 }
 
 /// What a check has learnt in its earlier attempts.
 #[derive(Debug, Default)]
 pub struct Findings {
-    of_quotas: Vec<(SizedQuota, Finding)>,
+    of_plans: Vec<(SizedPlan, Finding)>,
     attempts: u32,
     /// The end of the time that all further attempts may wait.
     until: Option<Instant>,
@@ -77,9 +81,9 @@ pub struct Findings {
 }
 
 impl Findings {
-    fn of(&self, order: &Order<'_>, at: usize) -> Option<Finding> {
-        let quota = SizedQuota::of(order, at);
-        self.of_quotas.iter().rev().find(|(of, _)| *of == quota).map(|(_, finding)| *finding)
+    fn of(&self, order: &Order<'_>, payers: Payers) -> Option<Finding> {
+        let mut latest_first = self.of_plans.iter().rev();
+        latest_first.find(|(of, _)| *of == SizedPlan::of(order, payers)).map(|(_, finding)| *finding)
     }
 }
 
@@ -97,32 +101,39 @@ pub async fn prepare(
         // The first attempt has charged them.
         order.lines.iter_mut().for_each(Line::note_paid);
     }
-    for at in order.with_credit() {
-        let quota = &order.lines[at];
+    for payers in order.with_credit() {
+        let quota = &order.lines[payers.first];
         let is_paid_check = quota.cost().is_positive();
-        match findings.of(order, at) {
-            _ if !is_check(quota) => divide_by_reading(core, store, order, at).await?,
-            Some(Finding::Left(tokens)) => sources::divide(order, at, tokens),
-            None if is_paid_check && (quota.size() == Tokens::ZERO || planted(Bug::CreditPaysFirst)) => {
-                sources::divide(order, at, Tokens::ZERO);
+        match findings.of(order, payers) {
+            _ if !is_check(quota) => divide_by_reading(core, store, order, payers).await?,
+            Some(Finding::Left(tokens)) => sources::divide(order, payers, tokens),
+            None if is_paid_check
+                && (sources::is_plan_empty(order, payers) || planted(Bug::CreditPaysFirst)) =>
+            {
+                sources::divide(order, payers, Tokens::ZERO);
             }
-            None if is_paid_check => {
-                if let Some(spent) =
-                    spent_if_used_up(core, quota).await.filter(|_| !planted(Bug::CreditNotAsked))
-                {
-                    sources::divide(order, at, Tokens::ZERO);
-                    sources::change_portion(&mut order.lines[at], |portion| {
-                        portion.duty = Duty::IdleIfSpent(spent)
-                    });
-                }
-            }
+            None if is_paid_check => skip_used_up_plan(core, order, payers).await,
             None if quota.rule != ChargeRule::Reported => {
-                let_credit_debt_deny(core, store, order, at).await?
+                let_credit_debt_deny(core, store, order, payers).await?
             }
             None | Some(Finding::Refilled | Finding::NoCredit) => {}
         }
     }
     Ok(())
+}
+
+/// Lets credit pay all if one of the quotas was used up last time. The store makes sure of that one.
+async fn skip_used_up_plan(core: &Core, order: &mut Order<'_>, payers: Payers) {
+    for at in payers.quotas().filter(|_| !planted(Bug::CreditNotAsked)) {
+        if let Some(spent) = spent_if_used_up(core, &order.lines[at]).await {
+            sources::divide(order, payers, Tokens::ZERO);
+            return set_duty(&mut order.lines[at], Duty::IdleIfSpent(spent));
+        }
+    }
+}
+
+fn set_duty(line: &mut Line<'_>, duty: Duty) {
+    sources::change_portion(line, |portion| portion.duty = duty);
 }
 
 /// Whether the store charges the quota only if the whole request fits, so that it can be tried again.
@@ -156,24 +167,33 @@ pub async fn divide_by_reading(
     core: &Core,
     store: &impl Store,
     order: &mut Order<'_>,
-    at: usize,
+    payers: Payers,
 ) -> Result<(), StoreError> {
-    if order.lines[at].size() == Tokens::ZERO && order.lines[at].whole_cost().is_positive() {
-        sources::divide(order, at, Tokens::ZERO);
+    let whole = order.lines[payers.credit].whole_cost();
+    if sources::is_plan_empty(order, payers) && whole.is_positive() {
+        sources::divide(order, payers, Tokens::ZERO);
         return Ok(());
     }
-    let mut reading = read_both(core, store, order, at).await?;
-    let whole = order.lines[at].whole_cost();
+    let (mut reading, read) = read_all(core, store, order, payers).await?;
     if whole < Tokens::ZERO {
-        let returned = sources::paid_by_credit(&reading, 0).0.min(-whole).or_zero();
-        sources::divide(order, at, whole + returned);
+        // A settlement from earlier windows may have taken some of the room.
+        let room = reading.lines[read.credit].stored().map_or(Tokens::ZERO, |got| got.cap - got.level);
+        let returned = sources::paid_by_credit(&reading, read.credit).0.min(room).min(-whole).or_zero();
+        sources::divide(order, payers, whole + returned);
         return Ok(());
     }
     let sights = look_at(core, &mut reading).await;
     // The estimate that a settlement raises may have taken the last of the credit.
-    let has_credit = left(&reading, &sights, 1).is_positive() || !order.lines[at + 1].is_idle();
-    let in_quota = (left(&reading, &sights, 0) - asked_earlier(order, at)).clamp(Tokens::ZERO, whole);
-    sources::divide(order, at, if has_credit { in_quota } else { whole });
+    let has_paid = !order.lines[payers.credit].is_idle();
+    let has_credit = has_paid || left(&reading, &sights, read.credit).is_positive();
+    let room = |at: usize| match reading.lines[at].is_limited() {
+        true => left(&reading, &sights, at) - asked_earlier(order, payers.first + at),
+        // The window has ended. It is taken to be as full as the estimate found it.
+        false if has_paid => Tokens::ZERO,
+        false => whole,
+    };
+    let in_plan = read.quotas().map(room).fold(whole, Tokens::min).or_zero();
+    sources::divide(order, payers, if has_credit { in_plan } else { whole });
     Ok(())
 }
 
@@ -186,26 +206,28 @@ fn dropped(line: &Line<'_>) -> Tokens {
     line.stored().map_or(Tokens::ZERO, |stored| stored.overflow.min(-line.cost()))
 }
 
-/// Gives the quota what credit had no room for. A refund without a receipt has returned that part already, in
-/// place of tokens that the quota had paid.
+/// Gives the plan what credit had no room for. A refund without a receipt has returned that part already, in
+/// place of tokens that the plan had paid.
 ///
 /// Nobody repeats this, so it waits in the backlog if the store fails. `home` is that of the receipt.
-pub async fn pass_refunds_on(core: &Core, store: &impl Store, order: &mut Order<'_>, home: ReceiptHome) {
+pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Order<'a>, home: ReceiptHome) {
     let mut charges = Vec::new();
-    for at in order
-        .with_credit()
-        .into_iter()
-        .filter(|at| has_dropped_refund(&order.lines[at + 1]))
-        .collect::<Vec<_>>()
-    {
-        let tokens = dropped(&order.lines[at + 1]);
-        let [mut quota, mut advance] =
-            [at, at + 1].map(|at| LineCharge { portion: None, ..LineCharge::clone(&order.lines[at]) });
+    for payers in order.with_credit() {
+        let tokens = dropped(&order.lines[payers.credit]);
+        if !has_dropped_refund(&order.lines[payers.credit]) {
+            continue;
+        }
+        let alone = |line: &Line<'a>, cost| {
+            let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
+            charge.matched.cost = cost;
+            charge
+        };
+        charges.extend(order.lines[payers.quotas()].iter().map(|quota| alone(quota, -tokens)));
         // The settlement has taken all of credit's part out of its advance.
+        let mut advance = alone(&order.lines[payers.credit], tokens);
         (advance.kind, advance.counter) = (Kind::Unlimited, advance.advance.take());
-        (quota.matched.cost, advance.matched.cost) = (-tokens, tokens);
-        charges.extend([quota, advance]);
-        sources::divide(order, at, order.lines[at].cost() - tokens);
+        charges.push(advance);
+        sources::divide(order, payers, order.lines[payers.first].cost() - tokens);
     }
     let step = ReceiptStep { home, ..new_receipt(core.receipt_limits()) };
     if attempt::report(core, store, charges.clone(), step).await.is_err() {
@@ -217,33 +239,34 @@ pub async fn pass_refunds_on(core: &Core, store: &impl Store, order: &mut Order<
     order.receipt = receipt;
 }
 
-/// Lets a credit that is in debt deny a check without a cost, if the quota in line `at` is used up.
+/// Lets a credit that is in debt deny a check without a cost, if one of its quotas is used up.
 async fn let_credit_debt_deny(
     core: &Core,
     store: &impl Store,
     order: &mut Order<'_>,
-    at: usize,
+    payers: Payers,
 ) -> Result<(), StoreError> {
-    let mut reading = read_both(core, store, order, at).await?;
+    let (mut reading, read) = read_all(core, store, order, payers).await?;
     let sights = look_at(core, &mut reading).await;
-    if !left(&reading, &sights, 0).is_positive() && left(&reading, &sights, 1) < Tokens::ZERO {
-        sources::change_portion(&mut order.lines[at + 1], |portion| portion.duty = Duty::Pays);
+    let is_used_up = read.quotas().any(|at| !left(&reading, &sights, at).is_positive());
+    if is_used_up && left(&reading, &sights, read.credit) < Tokens::ZERO {
+        set_duty(&mut order.lines[payers.credit], Duty::Pays);
     }
     Ok(())
 }
 
-/// The store's answer for the quota in line `at` and its credit, which are only read.
-async fn read_both<'a>(
+/// The store's answer for these `payers`, which are only read, and their lines in it.
+async fn read_all<'a>(
     core: &Core,
     store: &impl Store,
     order: &Order<'a>,
-    at: usize,
-) -> Result<Order<'a>, StoreError> {
-    let mut reading = Order::of(order.lines[at..=at + 1].iter().map(as_reading));
+    payers: Payers,
+) -> Result<(Order<'a>, Payers), StoreError> {
+    let mut reading = Order::of(order.lines[payers.all()].iter().map(as_reading));
     if core.active().awaits_store || attempt::first(core, store, &mut reading, None).await.is_err() {
         return Err(StoreError::Unavailable);
     }
-    Ok(reading)
+    Ok((reading, Payers { first: 0, credit: payers.quotas().len() }))
 }
 
 async fn look_at(core: &Core, reading: &mut Order<'_>) -> Vec<Sight> {
@@ -282,24 +305,23 @@ pub async fn review(
     deadline: &mut Option<Instant>,
 ) -> bool {
     let (mut has_news, mut has_rivals) = (false, false);
-    for at in order.with_credit() {
+    for payers in order.with_credit() {
         if order.is_skipped() {
-            repeat_division(order, at);
-        } else if order.is_answered() && !sights.is_empty() && is_check(&order.lines[at]) {
-            remember(order, sights, at);
+            repeat_division(order, payers);
+        } else if order.is_answered() && !sights.is_empty() && is_check(&order.lines[payers.first]) {
+            payers.quotas().for_each(|at| remember(order, sights, at));
             if order.outcome == Outcome::Admitted {
                 continue;
             }
-            has_rivals |= order.lines[at].denies() && order.lines[at].waited == Waited::Outbid;
-            match find(order, sights, at, findings) {
-                Some(Finding::NoCredit) if order.lines[at + 1].is_idle() => {
-                    sources::change_portion(&mut order.lines[at + 1], |portion| {
-                        portion.duty = Duty::TooLittle
-                    });
+            let mut quotas = order.lines[payers.quotas()].iter();
+            has_rivals |= quotas.any(|quota| quota.denies() && quota.waited == Waited::Outbid);
+            match find((order, sights), payers, findings) {
+                Some(Finding::NoCredit) if order.lines[payers.credit].is_idle() => {
+                    deny_for_credit((order, sights), payers);
                     has_rivals = false;
                 }
                 Some(finding) => {
-                    findings.of_quotas.push((SizedQuota::of(order, at), finding));
+                    findings.of_plans.push((SizedPlan::of(order, payers), finding));
                     has_news = true;
                 }
                 None => {}
@@ -315,7 +337,7 @@ pub async fn review(
     if findings.until.is_none() {
         findings.spare_wait = (!has_waited).then_some(*deadline);
     } else if let Some(deadline) = findings.spare_wait.take_if(|_| has_waited && has_news) {
-        // The quota has used up the time, and credit may need a lease too.
+        // The plan has used up the time, and credit may need a lease too.
         findings.until = Some(after_wait(deadline));
     }
     let until = *findings.until.get_or_insert(after_wait(*deadline));
@@ -329,28 +351,51 @@ pub async fn review(
     true
 }
 
-/// What a denial tells of the quota in line `at`. `None` if the denial stands.
-fn find(order: &Order<'_>, sights: &[Sight], at: usize, findings: &Findings) -> Option<Finding> {
-    let (quota, credit) = (&order.lines[at], &order.lines[at + 1]);
-    let reason = |at: usize| {
-        let verdict = || judge::verdict_of((order, at), &sights[at], order.used_of(at), false);
-        order.lines[at].denies().then(|| verdict().reason)
+/// An order that the store has denied, with the sight of each line.
+type Denied<'d, 'a> = (&'d Order<'a>, &'d [Sight]);
+
+/// Why the line `at` denies, if it does.
+fn reason((order, sights): Denied<'_, '_>, at: usize) -> Option<Reason> {
+    let verdict = || judge::verdict_of((order, at), &sights[at], order.used_of(at), false);
+    order.lines[at].denies().then(|| verdict().reason)
+}
+
+/// What a denial tells of a plan. `None` if the denial stands.
+fn find(denied @ (order, sights): Denied<'_, '_>, payers: Payers, findings: &Findings) -> Option<Finding> {
+    let is_refilled = |quota: &Line<'_>| {
+        quota.duty().spent_min().zip(quota.stored()).is_some_and(|(least, got)| got.cap - got.level < least)
     };
-    let spent_min = quota.portion.as_ref()?.duty.spent_min();
-    if spent_min.zip(quota.stored()).is_some_and(|(least, got)| got.cap - got.level < least) {
+    if order.lines[payers.quotas()].iter().any(is_refilled) {
         return Some(Finding::Refilled);
     }
-    if reason(at + 1) == Some(Reason::OverLimit) {
+    if reason(denied, payers.credit) == Some(Reason::OverLimit) {
         // Without a cost, it is the credit's debt that denies.
-        return quota.whole_cost().is_positive().then_some(Finding::NoCredit);
+        return order.lines[payers.credit].whole_cost().is_positive().then_some(Finding::NoCredit);
     }
-    let is_over = match reason(at).filter(|_| !planted(Bug::CreditNotAsked))? {
+    // A quota that a lease would have served has not waited for it, if another limit denies.
+    let excuses = judge::excuses(order, sights);
+    let each = payers
+        .quotas()
+        .filter(|at| excuses.get(*at) != Some(&true))
+        .filter_map(|at| find_of_quota(denied, (payers, at), findings));
+    each.reduce(|a, b| match (a, b) {
+        (Finding::Left(a), Finding::Left(b)) => Finding::Left(a.min(b)),
+        _ => Finding::NoCredit,
+    })
+}
+
+/// The same for the plan's quota in line `at`, as if it were the only one.
+fn find_of_quota(
+    denied @ (order, sights): Denied<'_, '_>,
+    (payers, at): (Payers, usize),
+    findings: &Findings,
+) -> Option<Finding> {
+    let is_over = match reason(denied, at).filter(|_| !planted(Bug::CreditNotAsked))? {
         Reason::OverLimit => true,
         Reason::NoLease | Reason::Withheld => false,
         _ => return None,
     };
-    // The pool may have a raised quota already.
-    let share = |tokens: Tokens| (tokens.min(quota.size()) - asked_earlier(order, at)).or_zero();
+    let (quota, share) = (&order.lines[at], |tokens| share_of(order, at, tokens));
     // If what it seems to have did not fit, the tenant's other requests are about to take that.
     let is_untried = |tokens: &Tokens| *tokens < quota.cost() && findings.attempts < ATTEMPTS_MAX;
     let anywhere = share(left(order, sights, at));
@@ -359,15 +404,36 @@ fn find(order: &Order<'_>, sights: &[Sight], at: usize, findings: &Findings) -> 
     let mut untried = payable.skip(usize::from(!is_over)).filter(is_untried);
     let tokens = untried.next().filter(|_| !is_over || is_untried(&anywhere)).unwrap_or_default();
     let suffices = |tokens: Tokens| {
-        left(order, sights, at + 1) >= (quota.whole_cost() - tokens).max(credit.scale().one())
+        left(order, sights, payers.credit) >= (quota.whole_cost() - tokens).max(quota.scale().one())
     };
-    match findings.of(order, at) {
+    match findings.of(order, payers) {
         Some(Finding::NoCredit) => is_over.then_some(Finding::NoCredit),
-        _ if suffices(tokens) || is_over && !credit.is_idle() => Some(Finding::Left(tokens)),
+        _ if suffices(tokens) || is_over && !order.lines[payers.credit].is_idle() => {
+            Some(Finding::Left(tokens))
+        }
         // Only a fault keeps the tenant from paying, and this attempt will name it.
         _ if is_over && is_untried(&anywhere) && suffices(anywhere) => Some(Finding::Left(anywhere)),
         _ => is_over.then_some(Finding::NoCredit),
     }
+}
+
+/// What the quota in line `at` can have of these `tokens`. The pool may have a raised quota already.
+fn share_of(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
+    (tokens.min(order.lines[at].size()) - asked_earlier(order, at)).or_zero()
+}
+
+/// Says that the credit is too little. The time to retry is that at which the quotas have the rest, so one that
+/// has it now no longer denies.
+fn deny_for_credit((order, sights): (&mut Order<'_>, &[Sight]), payers: Payers) {
+    let rest = order.lines[payers.credit].whole_cost() - left(order, sights, payers.credit).or_zero();
+    let has_rest = |at: &usize| rest <= share_of(order, *at, left(order, sights, *at));
+    let denying = payers.quotas().filter(|at| order.lines[*at].denies());
+    let (enough, lacking): (Vec<_>, Vec<_>) = denying.partition(has_rest);
+    if !lacking.is_empty() && order.lines[payers.first].rule == ChargeRule::Fitting {
+        enough.into_iter().for_each(|at| set_duty(&mut order.lines[at], Duty::Idle));
+        lacking.into_iter().for_each(|at| sources::assign(&mut order.lines[at], rest, Duty::Pays));
+    }
+    set_duty(&mut order.lines[payers.credit], Duty::TooLittle);
 }
 
 /// Lets the next request know whether the quota in line `at` can pay anything.
@@ -389,11 +455,12 @@ fn remember(order: &Order<'_>, sights: &[Sight], at: usize) {
 }
 
 /// Gives a retry the division of the request that it repeats.
-fn repeat_division(order: &mut Order<'_>, at: usize) {
-    let whole = order.lines[at].whole_cost();
-    let paid = sources::paid_by_credit(order, at).1.clamp(whole.min(Tokens::ZERO), whole.or_zero());
+fn repeat_division(order: &mut Order<'_>, payers: Payers) {
+    let whole = order.lines[payers.credit].whole_cost();
+    let paid =
+        sources::paid_by_credit(order, payers.credit).1.clamp(whole.min(Tokens::ZERO), whole.or_zero());
     match paid {
-        Tokens::ZERO => sources::quota_alone(order, at),
-        _ => sources::divide(order, at, whole - paid),
+        Tokens::ZERO => sources::plan_alone(order, payers),
+        _ => sources::divide(order, payers, whole - paid),
     }
 }

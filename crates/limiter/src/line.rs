@@ -328,14 +328,14 @@ impl<'a> Line<'a> {
     /// regions return their reserves too.
     pub fn max_level(&self) -> Tokens {
         let with_pool = self.shape().cap + self.policy.pool_capacity;
-        if self.window().is_some() && self.policy.pooled { with_pool.max(self.size()) } else { with_pool }
+        if self.window().is_some() && self.policy.pooled { with_pool.max(self.ceiling()) } else { with_pool }
     }
 
     /// Whether a lease could serve this line at all. A claim of slots is for a whole request, without
     /// overdraft.
     pub fn may_lease(&self) -> bool {
         let unusable_overdraft = if self.slides() { self.share().overdraft } else { Tokens::ZERO };
-        self.cost_to_judge() <= (self.max_level() - unusable_overdraft).min(self.size())
+        self.cost_to_judge() <= (self.max_level() - unusable_overdraft).min(self.ceiling())
             && !self.has_remote_debt()
     }
 

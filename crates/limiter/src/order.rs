@@ -6,6 +6,7 @@ use super::state::last_use::Asking;
 use quorate_quota::amount::Micros;
 use quorate_store::{ReceiptAction, ReceiptOutcome, ReceiptStep, StoreError, Taken};
 use smallvec::SmallVec;
+use std::ops::{Range, RangeInclusive};
 use thin_vec::ThinVec;
 
 pub struct Order<'a> {
@@ -36,6 +37,23 @@ pub enum Outcome {
     DeniedForGood,
     /// Each policy's `on_store_failure` decides.
     StoreDown(StoreError),
+}
+
+/// The lines that share one cost: the quotas of a *plan*, and then the credit that they name in `then`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Payers {
+    pub first: usize,
+    pub credit: usize,
+}
+
+impl Payers {
+    pub fn quotas(self) -> Range<usize> {
+        self.first..self.credit
+    }
+
+    pub fn all(self) -> RangeInclusive<usize> {
+        self.first..=self.credit
+    }
 }
 
 impl<'a> Order<'a> {
@@ -71,9 +89,14 @@ impl<'a> Order<'a> {
         self.lines.iter().any(|line| line.is_limited() || line.is_meter())
     }
 
-    /// The indices of the quotas that have their credit in the next line.
-    pub fn with_credit(&self) -> SmallVec<[usize; 2]> {
-        (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(|at| at - 1).collect()
+    /// Each credit with the quotas that it pays for.
+    pub fn with_credit(&self) -> SmallVec<[Payers; 1]> {
+        let is_quota = |line: &&Line<'_>| line.portion.is_some() && !line.is_credit();
+        let payers = |credit: usize| Payers {
+            first: credit - self.lines[..credit].iter().rev().take_while(is_quota).count(),
+            credit,
+        };
+        (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(payers).collect()
     }
 
     /// The store's count of the usage of the line with this index.

@@ -16,6 +16,7 @@ use quorate_quota::policy::RegionName;
 use quorate_quota::verdict::Verdict;
 use quorate_store::{ReceiptHome, ReceiptId};
 use serde::{Deserialize, Serialize};
+use std::iter::once;
 
 /// The first byte of an encoded receipt.
 const VERSION: u8 = 1;
@@ -25,9 +26,12 @@ const CHECKSUM_POLICY: u32 = u32::MAX - 1;
 const WINDOW_POLICY: u32 = u32::MAX - 2;
 /// The receipt's home ends the estimates under this id.
 const HOME_POLICY: u32 = u32::MAX - 3;
-/// An entry under this id says that the estimate before it [is credit](Estimate::is_credit). Its cost
-/// is [`Estimate::quota_size`].
+/// An entry under this id says that the estimate before it is [credit](Role::Credit), and the one before that
+/// its last quota. Its cost is the size of that quota.
 const CREDIT_POLICY: u32 = u32::MAX - 4;
+/// An entry under this id says that the estimate before it is a further [quota](Role::Quota) of the next
+/// credit. Its cost is that quota's size.
+const QUOTA_POLICY: u32 = u32::MAX - 5;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
@@ -52,16 +56,39 @@ pub(super) struct Estimate {
     pub(super) is_named: bool,
     /// The estimate did not fit a shadow policy, so only the usage has it.
     pub(super) is_only_counted: bool,
-    /// Credit has paid this part of a cost. The previous estimate has the quota's part.
     #[serde(skip)]
-    pub(super) is_credit: bool,
-    /// For credit: the size of its quota, which names the count of its advance. Zero in a receipt of 0.6.0.
-    #[serde(skip)]
-    pub(super) quota_size: i64,
+    pub(super) role: Role,
     /// Names a customer's window that began before `windows_at`. A restart can end it before that time too,
     /// since it is dated to a whole second and takes a while to reach the region.
     #[serde(skip)]
     pub(super) window_start: Option<Micros>,
+}
+
+/// Whether an estimate shares its cost with others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Role {
+    #[default]
+    Alone,
+    /// It is the plan's part, and the next credit has paid the rest. The `size` of the quota names the count of
+    /// that advance. It is 0 without one, and in a receipt of 0.6.0.
+    Quota {
+        size: i64,
+    },
+    Credit,
+}
+
+/// Leaves no quota without its credit, and no credit without a quota, once some `estimates` are dropped.
+pub(super) fn mend_roles(estimates: &mut [Estimate]) {
+    for shared in estimates.chunk_by_mut(shares_cost) {
+        if shared.len() == 1 || shared.last().is_some_and(|last| last.role != Role::Credit) {
+            shared.iter_mut().for_each(|estimate| estimate.role = Role::Alone);
+        }
+    }
+}
+
+/// Whether an estimate and the `next` have parts of one cost.
+pub(super) fn shares_cost(estimate: &Estimate, next: &Estimate) -> bool {
+    matches!(estimate.role, Role::Quota { .. }) && next.role != Role::Alone
 }
 
 /// What a request really cost. An estimate stays unless this replaces it.
@@ -97,19 +124,22 @@ pub enum SettleError {
 
 impl Receipt {
     pub(super) fn encode(mut self) -> String {
-        let with_notes = |estimate: Estimate| {
-            let start = estimate.window_start.map(Micros::ceil_seconds);
-            [
-                Some(estimate),
-                start.map(|cost| Estimate { policy: WINDOW_POLICY, cost, ..Estimate::default() }),
-                estimate.is_credit.then(|| Estimate {
-                    policy: CREDIT_POLICY,
-                    cost: estimate.quota_size,
-                    ..Estimate::default()
-                }),
-            ]
+        let role_at = |at: Option<usize>| at.and_then(|at| self.estimates.get(at)).map(|of| of.role);
+        let with_notes = |(at, estimate): (usize, &Estimate)| {
+            let role = match (role_at(at.checked_sub(1)), estimate.role, role_at(Some(at + 1))) {
+                (Some(Role::Quota { size }), Role::Credit, _) => Some((CREDIT_POLICY, size)),
+                (_, Role::Quota { size }, Some(Role::Quota { .. })) => Some((QUOTA_POLICY, size)),
+                _ => None,
+            };
+            let start = estimate.window_start.map(|start| (WINDOW_POLICY, start.ceil_seconds()));
+            let notes = start.into_iter().chain(role);
+            once(*estimate).chain(notes.map(|(policy, cost)| Estimate {
+                policy,
+                cost,
+                ..Estimate::default()
+            }))
         };
-        self.estimates = self.estimates.into_iter().flat_map(with_notes).flatten().collect();
+        self.estimates = self.estimates.iter().enumerate().flat_map(with_notes).collect();
         if !self.estimates.is_empty() {
             self.estimates.extend(self.home.customer().map(|customer| Estimate {
                 policy: HOME_POLICY,
@@ -149,8 +179,10 @@ impl Receipt {
                     .filter(|start| (Micros::ZERO..=receipt.windows_at).contains(start));
                 receipt.estimates.last_mut()?.window_start = Some(start?);
             } else if entry.policy == CREDIT_POLICY {
-                let credit = receipt.estimates.last_mut()?;
-                (credit.is_credit, credit.quota_size) = (true, entry.cost);
+                let [quota, credit] = receipt.estimates.last_chunk_mut()?;
+                (quota.role, credit.role) = (Role::Quota { size: entry.cost }, Role::Credit);
+            } else if entry.policy == QUOTA_POLICY {
+                receipt.estimates.last_mut()?.role = Role::Quota { size: entry.cost };
             } else if entry.policy == HOME_POLICY {
                 let home = if entry.is_named { ReceiptHome::Alone } else { ReceiptHome::Shared };
                 receipt.home = home(CustomerId::in_bucket(entry.name));
@@ -158,6 +190,7 @@ impl Receipt {
                 receipt.estimates.push(entry);
             }
         }
+        mend_roles(&mut receipt.estimates);
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
     }
 
@@ -235,6 +268,15 @@ mod tests {
         let mut with_window = receipt(1);
         with_window.estimates[0].window_start = Some(Micros::seconds(1 << 29));
         assert_eq!(Receipt::decode(&with_window.clone().encode()), Some(with_window));
+    }
+
+    #[test]
+    fn a_receipt_keeps_the_quotas_of_each_credit() {
+        let [a, b, c] = [0, 7, 9].map(|size| Role::Quota { size });
+        let roles = [Role::Alone, a, b, c, Role::Credit, b, Role::Credit, Role::Alone];
+        let estimates = roles.map(|role| Estimate { role, ..receipt(1).estimates[0] });
+        let of_plans = Receipt { estimates: estimates.into(), ..receipt(1) };
+        assert_eq!(Receipt::decode(&of_plans.clone().encode()), Some(of_plans));
     }
 
     #[test]

@@ -3,7 +3,9 @@
 use super::charge::{ChargeRule, Kind, LineCharge};
 use super::order::Order;
 use super::policy::active::ActivePolicies;
-use super::receipt::{ActualCosts, Estimate, Receipt, SettleError, Settlement, cost_of, digest};
+use super::receipt::{
+    ActualCosts, Estimate, Receipt, Role, SettleError, Settlement, cost_of, digest, shares_cost,
+};
 use super::relief::lost_receipts::{self, Sender};
 use super::relief::{alone, debts, deferred, store_down};
 use super::state::Core;
@@ -14,8 +16,10 @@ use super::steps::{answer, matching, screen, sources};
 use super::{attempt, credit, look, settle_lost};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
+use quorate_quota::usage::{PaidFor, Payer};
 use quorate_quota::verdict::Verdict;
 use quorate_store::{FoundReceipt, ReceiptAction, ReceiptOutcome, ReceiptStep, Store, StoreError};
+use std::sync::Arc;
 
 /// The daemons of a region agree on cluster time this well. A refund that seems too old frees slots that were
 /// about to free, which admits nothing more.
@@ -101,11 +105,11 @@ async fn take<S: Store>(
     Ok(())
 }
 
-/// What a settlement adds goes to its quota as far as that reaches, and then to credit.
+/// What a settlement adds goes to its plan as far as that reaches, and then to credit.
 async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>) -> Result<(), StoreError> {
-    for at in order.with_credit() {
-        if order.lines[at].whole_cost().is_positive() {
-            Box::pin(credit::divide_by_reading(core, store, order, at)).await?;
+    for payers in order.with_credit() {
+        if order.lines[payers.credit].whole_cost().is_positive() {
+            Box::pin(credit::divide_by_reading(core, store, order, payers)).await?;
         }
     }
     Ok(())
@@ -172,71 +176,103 @@ fn differences<'a>(
     actual: ActualCosts<'_>,
 ) -> Option<Vec<LineCharge<'a>>> {
     let mut charges = Vec::<LineCharge<'a>>::with_capacity(receipt.estimates.len());
-    // The index of the estimate of the last charge.
-    let mut last = None;
-    for (index, estimate) in receipt.estimates.iter().enumerate() {
-        let Some(matched) = difference(active, &receipt.estimates, index, actual) else { continue };
-        let mut charge =
-            LineCharge { rule: ChargeRule::Reported, ..matching::resolve(core, active, matched)? };
-        if !charge.is_limited() && !charge.is_meter() {
-            continue;
-        }
-        let at = estimate.window_start.unwrap_or(receipt.windows_at);
-        match charge.counted_window() {
-            Some(window) if window.end <= at => return None,
-            Some(window) if window.start > at => {
-                // The window has ended, so only its usage changes.
-                let window = active.window_at(&charge.policy, charge.name, at)?;
-                let (bucket, now) =
-                    (charge.policy.policy.window_bucket(charge.name, window.start)?, core.time().now()?);
-                (charge.kind, charge.counter) =
-                    (Kind::Unlimited, charge.counter.map(|_| Counter::new(bucket, window, now)));
+    for shared in receipt.estimates.chunk_by(shares_cost) {
+        let (first, mut quotas) = (charges.len(), Vec::new());
+        for estimate in shared {
+            let Some(matched) = difference(active, (estimate, shared), actual) else { continue };
+            let mut charge =
+                LineCharge { rule: ChargeRule::Reported, ..matching::resolve(core, active, matched)? };
+            if !charge.is_limited() && !charge.is_meter() {
+                continue;
             }
-            _ => {}
+            let ended = move_to_estimate(core, active, &mut charge, (receipt, estimate))?;
+            if let Role::Quota { size } = estimate.role {
+                let found = ended.or_else(|| sources::paid_for(&charge));
+                quotas.push((found, size));
+            }
+            if estimate.role == Role::Credit
+                && !join_credit(core, (&mut charges[first..], &quotas), &mut charge)
+            {
+                continue;
+            }
+            charges.push(charge);
         }
-        if estimate.is_only_counted {
-            charge.kind = Kind::Unlimited;
-        }
-        if let Some(now) = core.time().now().filter(|_| receipt.windows_at.is_positive()) {
-            date_refund(&mut charge, now - receipt.windows_at);
-        }
-        let follows_quota = last.replace(index).is_some_and(|last| last + 1 == index) && estimate.is_credit;
-        if let Some(quota) = charges.last().filter(|_| follows_quota && charge.cost() < Tokens::ZERO) {
-            charge.advance =
-                sources::advance((quota, estimate.quota_size), &charge, core.receipt_limits().lifetime);
-        }
-        match charges.last_mut().filter(|quota| follows_quota && quota.window().is_some()) {
-            Some(quota) if charge.window().is_some() => sources::pair(quota, &mut charge, None),
-            _ if estimate.is_credit && charge.cost() == Tokens::ZERO => continue,
-            _ => {}
-        }
-        charges.push(charge);
     }
     Some(charges)
 }
 
-/// The charge for the estimate at `index`. `None` if its policy is gone, or limits permits by now.
+/// Makes a `charge` concern the time of its `estimate`. Returns the quota of that time, if its window has
+/// ended. `None` as for [`differences`].
+fn move_to_estimate(
+    core: &Core,
+    active: &ActivePolicies,
+    charge: &mut LineCharge<'_>,
+    (receipt, estimate): (&Receipt, &Estimate),
+) -> Option<Option<PaidFor>> {
+    let (at, mut ended) = (estimate.window_start.unwrap_or(receipt.windows_at), None);
+    match charge.counted_window() {
+        Some(window) if window.end <= at => return None,
+        Some(window) if window.start > at => {
+            // The window has ended, so only its usage changes.
+            let (window, policy) =
+                (active.window_at(&charge.policy, charge.name, at)?, &charge.policy.policy);
+            let (bucket, now) = (policy.window_bucket(charge.name, window.start)?, core.time().now()?);
+            if let Role::Quota { size } = estimate.role {
+                ended =
+                    Some(PaidFor { payer: Payer { policy: Arc::clone(&policy.name), bucket }, window, size });
+            }
+            charge.kind = Kind::Unlimited;
+            charge.counter = charge.counter.take().map(|_| Counter::new(bucket, window, now));
+        }
+        _ => {}
+    }
+    if estimate.is_only_counted {
+        charge.kind = Kind::Unlimited;
+    }
+    if let Some(now) = core.time().now().filter(|_| receipt.windows_at.is_positive()) {
+        date_refund(charge, now - receipt.windows_at);
+    }
+    Some(ended)
+}
+
+/// Puts a `credit` behind the charges of its `quotas`. `found` has each one's window, and its size in the
+/// receipt. Returns whether the credit has a part in the settlement.
+fn join_credit<'a>(
+    core: &Core,
+    (quotas, found): (&mut [LineCharge<'a>], &[(Option<PaidFor>, i64)]),
+    credit: &mut LineCharge<'a>,
+) -> bool {
+    if credit.cost() != Tokens::ZERO {
+        let as_estimated = found.iter().map(|(quota, size)| Some(PaidFor { size: *size, ..quota.clone()? }));
+        credit.advance =
+            sources::advance(quotas.iter().zip(as_estimated), credit, core.receipt_limits().lifetime);
+    }
+    if credit.window().is_none() || quotas.iter().all(|quota| quota.window().is_none()) {
+        return credit.cost() != Tokens::ZERO;
+    }
+    sources::join(quotas, credit, None);
+    for (quota, (found, _)) in quotas.iter_mut().zip(found).filter(|(quota, _)| quota.window().is_none()) {
+        quota.portion.iter_mut().for_each(|portion| portion.ended = found.clone().map(Box::new));
+    }
+    true
+}
+
+/// The charge for an `estimate`, which is one of those that have `shared` a cost. `None` if its policy is gone,
+/// or limits permits by now.
 fn difference(
     active: &ActivePolicies,
-    estimates: &[Estimate],
-    index: usize,
+    (estimate, shared): (&Estimate, &[Estimate]),
     actual: ActualCosts<'_>,
 ) -> Option<MatchedCharge> {
-    let estimate = &estimates[index];
     let policy = &active.policy(estimate.policy).filter(|policy| policy.policy.permits().is_none())?.policy;
-    let (in_quota, in_credit) = match estimate.is_credit {
-        true => (estimates[..index].last().map_or(0, |quota| quota.cost), estimate.cost),
-        false => (
-            estimate.cost,
-            estimates.get(index + 1).filter(|next| next.is_credit).map_or(0, |next| next.cost),
-        ),
-    };
+    let in_plan = shared.first().map_or(0, |quota| quota.cost);
+    let in_credit = shared.last().filter(|last| last.role == Role::Credit).map_or(0, |credit| credit.cost);
     let named = policy.cost.as_ref().and_then(|name| cost_of(actual.costs, name));
     let cost = named.or(actual.cost.filter(|_| !estimate.is_named));
-    let added = cost.map_or(0, |cost| cost.saturating_sub(in_quota).saturating_sub(in_credit));
+    let added = cost.map_or(0, |cost| cost.saturating_sub(in_plan).saturating_sub(in_credit));
     // Credit was the last to pay, so it is the first to get tokens back.
     let of_credit = if in_credit > 0 { added.max(-in_credit) } else { 0 };
-    let cost = policy.scale.tokens(if estimate.is_credit { of_credit } else { added - of_credit });
+    let cost = policy.scale.tokens(if estimate.role == Role::Credit { of_credit } else { added - of_credit });
     Some(MatchedCharge {
         limit: ChargeLimit::Policy(estimate.policy),
         bucket: estimate.name,

@@ -7,7 +7,7 @@ use super::line::Line;
 use super::order::Order;
 use super::policy::active::ActivePolicies;
 use super::policy::cluster_time::ClusterTime;
-use super::receipt::{Estimate, Receipt, cost_of, digest};
+use super::receipt::{Estimate, Receipt, Role, cost_of, digest, mend_roles, shares_cost};
 use super::state::Core;
 use quorate_quota::amount::Micros;
 use quorate_quota::counted::PermitId;
@@ -121,7 +121,15 @@ impl<'a> Tab<'a> {
     /// Notes how the request was decided.
     pub fn note(&mut self, order: &Order<'_>) {
         (self.needs_store, self.outcome) = (order.needs_store(), order.receipt);
-        let quota_size = |at: usize| order.lines[at].scale().count(order.lines[at].size());
+        let role = |at: usize, line: &Line<'_>| match &line.portion {
+            None => Role::Alone,
+            Some(portion) if portion.is_credit => Role::Credit,
+            Some(_) => {
+                let credit = order.lines[at..].iter().find(|line| line.is_credit());
+                let has_advanced = credit.is_some_and(|credit| credit.advance.is_some());
+                Role::Quota { size: if has_advanced { line.scale().count(line.size()) } else { 0 } }
+            }
+        };
         let estimate = |(at, line): (usize, &Line<'_>)| Estimate {
             policy: line.policy.id,
             name: line.name,
@@ -131,8 +139,7 @@ impl<'a> Tab<'a> {
                 && line.rule == ChargeRule::Fitting
                 && !line.fits()
                 && !line.passes(),
-            is_credit: line.is_credit(),
-            quota_size: if line.is_credit() && line.advance.is_some() { quota_size(at - 1) } else { 0 },
+            role: role(at, line),
             window_start: line
                 .counted_window()
                 .filter(|_| line.policy.policy.plans.is_some())
@@ -152,15 +159,20 @@ impl<'a> Tab<'a> {
     pub fn note_deferred(&mut self, order: &Order<'_>, outcome: ReceiptOutcome) {
         self.outcome = Some(outcome);
         let Some(estimates) = &mut self.estimates else { return };
-        let mut keeps_previous = false;
-        estimates.retain_mut(|estimate| {
-            let waits =
-                order.lines.iter().any(|line| line.policy.id == estimate.policy && line.is_deferrable());
-            estimate.is_credit &= keeps_previous;
+        let waits = |of: &&Estimate| {
+            order.lines.iter().any(|line| line.policy.id == of.policy && line.is_deferrable())
+        };
+        let mut kept = Vec::new();
+        for shared in estimates.chunk_by(shares_cost) {
+            let first = kept.len();
+            kept.extend(shared.iter().filter(waits));
             // Credit that has paid nothing may still pay for what the settlement adds.
-            keeps_previous = waits || estimate.is_credit && estimate.cost == 0;
-            keeps_previous
-        });
+            let idle = shared.last().filter(|of| of.role == Role::Credit && of.cost == 0 && !waits(of));
+            let has_quota = kept.len() > first;
+            kept.extend(idle.filter(|_| has_quota));
+            mend_roles(&mut kept[first..]);
+        }
+        *estimates = kept;
     }
 
     /// Whether the store has found the receipt of an earlier request.

@@ -1,44 +1,45 @@
-//! What credit has paid in a quota's place, and how much of that the quota has repaid.
+//! What credit has paid in the place of its quotas, and how much of that they have repaid.
 //!
-//! Stores count it like usage, apart for each size that the quota had when credit paid. Only room below that
-//! size repays, so a raised quota gives no credit back.
+//! Stores count it like usage, apart for each size that the quotas had when credit paid. Only room below that
+//! size repays, so a raised quota gives no credit back. Each of the quotas must have the room.
 
-use super::usage::Source;
+use super::usage::{REPAID, Source};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::calendar::Window;
 use quorate_quota::customers::{CustomerId, SharedMap};
-use quorate_quota::usage::AdvanceLabel;
+use quorate_quota::usage::{AdvanceLabel, PaidFor};
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 
-/// The most windows with an advance: two for each customer. Credit keeps what it pays in further ones.
+/// The most advances: two for each customer. Credit keeps what it pays in further windows.
 const ADVANCES_MAX: usize = 4_000_000;
-/// The most sizes of one window.
+/// The most sizes of one advance.
 const PARTS_MAX: usize = 64;
 
-/// By the quota's bucket, and empty below feature level 10. Clones are cheap.
+/// By [their ids](AdvanceLabel::id), and empty below feature level 10. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Advances {
     all: SharedMap<(CustomerId, BucketId), Advance>,
-    /// The same buckets, by the end of their windows.
+    /// The same ids, by the end of their first windows.
     ending: SharedMap<(Micros, BucketId), ()>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Advance {
-    /// That of its first count.
+    /// That of its first count, without the quotas whose windows are closed.
     pub(super) label: AdvanceLabel,
-    /// The smallest size first.
+    /// The smallest sizes first.
     parts: Vec<Part>,
+    /// One of its windows is closed, so no count changes it any more.
+    pub(super) is_carried: bool,
 }
 
-/// What credit has paid while the quota had one size, in whole tokens.
+/// What credit has paid while each quota had one size. All are in whole tokens, and in the label's order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Part {
-    size: i64,
-    /// What corrections had added to the quota when credit last paid.
-    corrected: i64,
+    sizes: Vec<i64>,
+    /// What corrections had added to the quotas when credit last paid.
+    corrected: Vec<i64>,
     totals: Vec<(Source, i64)>,
     repaid: i64,
 }
@@ -46,6 +47,13 @@ struct Part {
 impl Part {
     fn owed(&self) -> i64 {
         self.totals.iter().fold(self.repaid.saturating_neg(), |sum, (_, total)| sum.saturating_add(*total))
+    }
+
+    fn room(&self, fills: &[Fill]) -> i64 {
+        let room = |((fill, size), corrected): ((&Fill, &i64), &i64)| {
+            fill.limit.min(size.saturating_add(*corrected)).saturating_sub(fill.spent)
+        };
+        fills.iter().zip(&self.sizes).zip(&self.corrected).map(room).min().unwrap_or(0)
     }
 }
 
@@ -58,7 +66,7 @@ pub(super) struct Fill {
 }
 
 /// What goes back to credit, for each part of an advance. It is negative if refunds have returned to credit
-/// what the quota had repaid.
+/// what the quotas had repaid.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Repayment(Vec<i64>);
 
@@ -69,11 +77,15 @@ impl Repayment {
 }
 
 impl Advance {
-    /// What a quota with this `fill` should repay now, if at `most` so much can move either way.
-    pub(super) fn due(&self, fill: Fill, most: i64) -> Repayment {
-        let owed = self.parts.iter().map(Part::owed).fold(0, i64::saturating_add);
+    pub(super) fn owed(&self) -> i64 {
+        self.parts.iter().map(Part::owed).fold(0, i64::saturating_add)
+    }
+
+    /// What quotas with these `fills` should repay now, if at `most` so much can move either way.
+    pub(super) fn due(&self, fills: &[Fill], most: i64) -> Repayment {
+        let owed = self.owed();
         if owed < 0 {
-            let mut left = owed.max(self.repaid().min(most).saturating_neg());
+            let mut left = self.overpaid().min(most).saturating_neg();
             let undone = |part: &Part| {
                 let tokens = part.owed().max(left).min(0);
                 left = left.saturating_sub(tokens);
@@ -83,21 +95,34 @@ impl Advance {
         }
         let mut moved = 0_i64;
         let repaid = |part: &Part| {
-            let room = fill.limit.min(part.size.saturating_add(part.corrected)).saturating_sub(fill.spent);
-            let tokens = room.min(owed).min(most).saturating_sub(moved).min(part.owed()).max(0);
+            let tokens = part.room(fills).min(owed).min(most).saturating_sub(moved).min(part.owed()).max(0);
             moved = moved.saturating_add(tokens);
             tokens
         };
         Repayment(self.parts.iter().map(repaid).collect())
     }
 
+    /// What its credit has got back twice, by a repayment and by a refund.
+    pub(super) fn overpaid(&self) -> i64 {
+        self.owed().saturating_neg().min(self.repaid()).max(0)
+    }
+
     fn repaid(&self) -> i64 {
         self.parts.iter().map(|part| part.repaid).fold(0, i64::saturating_add)
     }
+
+    /// The buckets of its quotas and its credit.
+    fn buckets(&self) -> impl Iterator<Item = BucketId> {
+        self.label.quotas.iter().map(|quota| quota.payer.bucket).chain([self.label.credit.bucket])
+    }
 }
 
-fn key(bucket: BucketId) -> (CustomerId, BucketId) {
-    (CustomerId::in_bucket(bucket), bucket)
+fn key(id: BucketId) -> (CustomerId, BucketId) {
+    (CustomerId::in_bucket(id), id)
+}
+
+fn sizes(label: &AdvanceLabel) -> Vec<i64> {
+    label.quotas.iter().map(|quota| quota.size).collect()
 }
 
 impl Advances {
@@ -105,77 +130,101 @@ impl Advances {
         self.all.len() == 0
     }
 
-    pub(super) fn get(&self, quota: BucketId) -> Option<&Advance> {
-        self.all.get(&key(quota))
+    pub(super) fn get(&self, id: BucketId) -> Option<&Advance> {
+        self.all.get(&key(id))
     }
 
-    /// The quotas' buckets that follow the one `after`.
+    /// The ids that follow the one `after`.
     pub(super) fn after(&self, after: Option<BucketId>) -> impl Iterator<Item = BucketId> {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(key(after)));
-        self.all.range((from, Bound::Unbounded)).map(|((_, bucket), _)| *bucket)
+        self.all.range((from, Bound::Unbounded)).map(|((_, id), _)| *id)
     }
 
-    pub(super) fn of_customer(&self, customer: CustomerId) -> impl Iterator<Item = &Advance> {
+    /// Each with its id.
+    pub(super) fn of_customer(&self, customer: CustomerId) -> impl Iterator<Item = (BucketId, &Advance)> {
         let all = (customer, BucketId([0; 16]))..=(customer, BucketId([u8::MAX; 16]));
-        self.all.range(all).map(|(_, advance)| advance)
+        self.all.range(all).map(|((_, id), advance)| (*id, advance))
     }
 
-    /// The advances that have this bucket as their quota or their credit.
-    pub(super) fn concerning(&self, bucket: BucketId) -> impl Iterator<Item = &Advance> {
+    /// The advances that have this bucket as a quota or as their credit, each with its id.
+    pub(super) fn concerning(&self, bucket: BucketId) -> impl Iterator<Item = (BucketId, &Advance)> {
         let all = self.of_customer(CustomerId::in_bucket(bucket));
-        all.filter(move |of| [of.label.quota.bucket, of.label.credit.bucket].contains(&bucket))
+        all.filter(move |(_, advance)| advance.buckets().any(|of| of == bucket))
     }
 
-    /// The quotas' buckets whose windows end after a cluster time, each with its end, the earliest first.
+    /// The ids whose first windows end after a cluster time, each with that end, the earliest first.
     pub(super) fn ending_after(&self, time: Micros) -> impl Iterator<Item = (Micros, BucketId)> {
         self.ending.range((time + Micros(1), BucketId([0; 16]))..).map(|(key, ())| *key)
     }
 
     /// What this dataset has counted under a `label`.
     pub(super) fn total(&self, label: &AdvanceLabel, source: Source) -> i64 {
-        let parts = self.get(label.quota.bucket).into_iter().flat_map(|advance| &advance.parts);
-        let mut totals = parts.filter(|part| part.size == label.size).flat_map(|part| &part.totals);
+        let (parts, sizes) = (self.get(label.id()).into_iter().flat_map(|of| &of.parts), sizes(label));
+        let mut totals = parts.filter(|part| part.sizes == sizes).flat_map(|part| &part.totals);
         totals.find(|(of, _)| *of == source).map_or(0, |(_, total)| *total)
     }
 
-    /// Notes the `total` of a dataset, while corrections have `corrected` the quota by so much.
-    pub(super) fn count(&mut self, label: AdvanceLabel, (source, total): (Source, i64), corrected: i64) {
-        let (bucket, size, has_paid) = (label.quota.bucket, label.size, total > self.total(&label, source));
-        if self.get(bucket).is_none() {
-            if self.all.len() >= ADVANCES_MAX {
-                return;
-            }
-            self.ending.insert_cow((label.window.end, bucket), ());
+    /// Notes the `total` of a dataset, while corrections have `corrected` the quotas by so much.
+    pub(super) fn count(&mut self, label: AdvanceLabel, (source, total): (Source, i64), corrected: Vec<i64>) {
+        let (id, sizes, has_paid) = (label.id(), sizes(&label), total > self.total(&label, source));
+        match self.get(id) {
+            Some(advance) if advance.is_carried => return,
+            Some(_) => {}
+            None if self.all.len() >= ADVANCES_MAX => return,
+            None => drop(self.ending.insert_cow((label.window().end, id), ())),
         }
-        let parts =
-            &mut self.all.get_or_insert_cow(key(bucket), || Advance { label, parts: Vec::new() }).parts;
+        let new = || Advance { label, parts: Vec::new(), is_carried: false };
+        let parts = &mut self.all.get_or_insert_cow(key(id), new).parts;
         if let (Err(at), true) =
-            (parts.binary_search_by_key(&size, |part| part.size), parts.len() < PARTS_MAX)
+            (parts.binary_search_by(|part| part.sizes.cmp(&sizes)), parts.len() < PARTS_MAX)
         {
-            parts.insert(at, Part { size, corrected, ..Part::default() });
+            parts.insert(at, Part { sizes: sizes.clone(), corrected: corrected.clone(), ..Part::default() });
         }
-        let Some(part) = parts.iter_mut().find(|part| part.size == size) else { return };
-        part.corrected = if has_paid { corrected } else { part.corrected };
+        let Some(part) = parts.iter_mut().find(|part| part.sizes == sizes) else { return };
+        if has_paid {
+            part.corrected = corrected;
+        }
         part.totals.retain(|(of, _)| *of != source);
         part.totals.push((source, total));
     }
 
-    pub(super) fn note_repaid(&mut self, quota: BucketId, repayment: &Repayment) {
-        let parts = self.all.get_mut_cow(&key(quota)).into_iter().flat_map(|advance| &mut advance.parts);
+    pub(super) fn note_repaid(&mut self, id: BucketId, repayment: &Repayment) {
+        let parts = self.all.get_mut_cow(&key(id)).into_iter().flat_map(|advance| &mut advance.parts);
         parts.zip(&repayment.0).for_each(|(part, tokens)| part.repaid = part.repaid.saturating_add(*tokens));
     }
 
-    /// A restart of the customer has ended the quota's window early.
-    pub(super) fn cut_short(&mut self, quota: BucketId, window: Window) {
-        let Some(advance) = self.all.get_mut_cow(&key(quota)) else { return };
-        let former = std::mem::replace(&mut advance.label.window, window);
-        self.ending.remove_cow(&(former.end, quota));
-        self.ending.insert_cow((window.end, quota), ());
+    /// A restart of the customer has ended windows early. These are the `quotas` as they are now.
+    pub(super) fn cut_short(&mut self, id: BucketId, quotas: Vec<PaidFor>) {
+        self.change(id, |advance| advance.label.quotas = quotas);
     }
 
-    pub(super) fn remove(&mut self, quota: BucketId) {
-        if let Some(advance) = self.all.remove_cow(&key(quota)) {
-            self.ending.remove_cow(&(advance.label.window.end, quota));
+    /// Leaves only the quotas that are `open`, and they owe only what is `due`.
+    pub(super) fn carry(&mut self, id: BucketId, open: &[bool], due: &Repayment) {
+        fn kept<T: Clone>(all: &[T], open: &[bool]) -> Vec<T> {
+            all.iter().zip(open).filter(|(_, is_open)| **is_open).map(|(of, _)| of.clone()).collect()
+        }
+        self.change(id, |advance| {
+            let carried = advance.parts.iter().zip(&due.0).map(|(part, tokens)| Part {
+                sizes: kept(&part.sizes, open),
+                corrected: kept(&part.corrected, open),
+                totals: vec![(REPAID, *tokens)],
+                repaid: 0,
+            });
+            (advance.parts, advance.is_carried) = (carried.collect(), true);
+            advance.label.quotas = kept(&advance.label.quotas, open);
+        });
+    }
+
+    fn change(&mut self, id: BucketId, change: impl FnOnce(&mut Advance)) {
+        let Some(advance) = self.all.get_mut_cow(&key(id)) else { return };
+        self.ending.remove_cow(&(advance.label.window().end, id));
+        change(advance);
+        self.ending.insert_cow((advance.label.window().end, id), ());
+    }
+
+    pub(super) fn remove(&mut self, id: BucketId) {
+        if let Some(advance) = self.all.remove_cow(&key(id)) {
+            self.ending.remove_cow(&(advance.label.window().end, id));
         }
     }
 }

@@ -4,6 +4,7 @@ mod changes;
 mod corrections;
 mod customers;
 mod datasets;
+mod expire;
 mod former_terms;
 mod gaps;
 mod gateways;
@@ -73,6 +74,7 @@ impl Pool {
             self.trail.start(self.limits.policies.version());
         }
         self.cluster.clocks.advance(&self.cluster.members, self.cluster.raft_time);
+        self.expire_credit(&mut applied);
         let step = EVICT_STEP.saturating_add(ops.len());
         let due = self.ledgers.evictions_due(&self.cluster, elapsed);
         self.ledgers.evict(&mut self.limits, &self.cluster, step.max(due));
@@ -176,8 +178,13 @@ impl Pool {
                 }
                 applied.note_customers(outcome);
             }
-            Op::TopUp(top_up) => applied.note_customers(self.top_up(top_up, Direction::Add)),
-            Op::TakeBack(top_up) => applied.note_customers(self.top_up(top_up, Direction::TakeBack)),
+            Op::TopUp(top_up) => applied.note_customers(self.top_up(top_up, Direction::Add, None)),
+            Op::TakeBack(top_up) => applied.note_customers(self.top_up(top_up, Direction::TakeBack, None)),
+            Op::DatedTopUp(dated) => {
+                let direction = if dated.takes_back { Direction::TakeBack } else { Direction::Add };
+                applied.note_customers(self.top_up(&dated.top_up, direction, Some(dated.expires)));
+            }
+            Op::Counted(counted) => self.note_counted(counted),
             Op::Restart(restart) => applied.note_customers(self.restart(restart)),
             Op::Resize(all) => {
                 all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())

@@ -67,9 +67,30 @@ pub struct CustomerEvent {
 pub enum CustomerEventKind {
     Set(Terms),
     Removed,
-    TopUp { policy: Arc<str>, amount: u64, id: String },
-    TakenBack { policy: Arc<str>, amount: u64, id: String },
-    Restarted { id: String },
+    TopUp {
+        policy: Arc<str>,
+        amount: u64,
+        id: String,
+    },
+    TakenBack {
+        policy: Arc<str>,
+        amount: u64,
+        id: String,
+    },
+    Restarted {
+        id: String,
+    },
+    /// The `amount` is negative if it was taken back.
+    DatedTopUp {
+        policy: Arc<str>,
+        amount: i64,
+        id: String,
+        expires: Micros,
+    },
+    /// [The balance](crate::Pool::dated_credit) has the amount, which can still change.
+    Expired {
+        policy: Arc<str>,
+    },
 }
 
 /// What a [`TopUp`] does with its amount.
@@ -81,7 +102,7 @@ pub(super) enum Direction {
 
 impl Direction {
     /// In two's complement. No top-up is large enough to be mistaken for a negative one.
-    fn signed(self, amount: u64) -> u64 {
+    pub(super) fn signed(self, amount: u64) -> u64 {
         match self {
             Self::Add => amount,
             Self::TakeBack => amount.wrapping_neg(),

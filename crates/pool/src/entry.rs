@@ -9,7 +9,8 @@ mod recovery;
 pub use super::legacy::loans::LendReserve;
 pub use books::{AdvanceReport, Reconcile, Reconciled};
 pub use customers::{
-    CustomerChange, CustomerRefusal, Resize, Restart, SetCustomers, TopUp, UsageCount, UsageReport,
+    Counted, CustomerChange, CustomerRefusal, DatedTopUp, Resize, Restart, SetCustomers, TopUp, UsageCount,
+    UsageReport,
 };
 pub use gaps::{GapReport, ReplicaFate};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
@@ -177,6 +178,10 @@ pub enum Op {
     RequestShare(RateRequest, Box<(RateTerms, Mix)>),
     /// Callers have paused these buckets. Repeating it changes nothing.
     Pause(Vec<(BucketId, Pause)>),
+    /// A [`Self::TopUp`] or [`Self::TakeBack`] of credit that expires.
+    DatedTopUp(Box<DatedTopUp>),
+    /// A region says how recent its report of usage is, which comes just before it in the entry.
+    Counted(Counted),
 }
 
 impl Op {
@@ -199,6 +204,7 @@ impl Op {
                 | Self::SetCustomers(_)
                 | Self::TopUp(_)
                 | Self::TakeBack(_)
+                | Self::DatedTopUp(_)
                 | Self::Restart(_)
                 | Self::GiveBack(_)
                 | Self::GiveBackCounted(_)

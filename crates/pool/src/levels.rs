@@ -7,6 +7,7 @@ use super::entry::{
 };
 use super::legacy::declared::released_level_of;
 use quorate_quota::policy::{Mode, OnStoreFailure, Policy};
+use std::collections::BTreeSet;
 
 impl Op {
     /// The feature level that every member needs to apply this operation, with all policies in it.
@@ -22,8 +23,7 @@ impl Op {
             }
             _ => None,
         };
-        let policies = change.into_iter().flat_map(|set| &set.policies);
-        policies.map(feature_level_of).fold(self.feature_level(), u32::max)
+        change.map_or(1, |set| level_of_all(&set.policies)).max(self.feature_level())
     }
 }
 
@@ -37,13 +37,21 @@ pub(super) fn later_level(op: &Op) -> u32 {
         Op::RequestTokens(..) => NAMES_INCARNATIONS,
         Op::ReportFormerUsage(..) | Op::ReportGap(_) => REPORTS_GAPS,
         Op::ReportAdvances(_) | Op::Reconcile(_) | Op::GiveBackCounted(_) => KEEPS_BOOKS,
+        Op::DatedTopUp(_) | Op::Counted(_) => KEEPS_BOOKS,
         Op::RequestShare(..) | Op::Pause(_) => SHARES_LIMITS,
         _ => COUNTS_EXACTLY,
     }
 }
 
+/// The feature level that a member needs to enforce these policies together.
+pub(super) fn level_of_all(policies: &[Policy]) -> u32 {
+    let mut credits = BTreeSet::new();
+    let shares_credit = policies.iter().filter_map(|quota| quota.then.as_ref()).any(|of| !credits.insert(of));
+    policies.iter().map(feature_level_of).fold(if shares_credit { KEEPS_BOOKS } else { 1 }, u32::max)
+}
+
 /// The feature level that a member needs to enforce this policy.
-pub(super) fn feature_level_of(policy: &Policy) -> u32 {
+fn feature_level_of(policy: &Policy) -> u32 {
     if policy.sharing.is_some() {
         return SHARES_LIMITS;
     }

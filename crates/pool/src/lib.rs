@@ -33,7 +33,9 @@ mod compression;
 mod corrections;
 mod customers;
 mod datasets;
+mod dated;
 mod entry;
+mod expiries;
 mod former_terms;
 mod former_ttls;
 mod gaps;
@@ -76,16 +78,17 @@ pub use cluster_time::ClockSample;
 pub use compression::compress;
 pub use corrections::Correction;
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
+pub use dated::{DATES_MAX, DatedCredit, DatedPart, Stage};
 pub use entry::{
     Ack, AckKept, AddRegion, AdvanceReport, Applied, Booking, COUNTS_EXACTLY, ChangeNote, ClockReport,
-    CustomerChange, CustomerRefusal, DescribeDataset, EXPLAINS_LACKS, Entry, FEATURE_LEVEL, FollowGateway,
-    FoundWithWitnesses, GapReport, Gaps, GatewayConfig, GiveBack, Join, KEEPS_BOOKS, KEEPS_ROOM, Keeping,
-    LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT,
-    OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms,
-    Reconcile, Reconciled, Recounted, RegionId, RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket,
-    ResetNote, ResetRefusal, Resize, Restart, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers,
-    SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport,
-    WindowLeaseRequest,
+    Counted, CustomerChange, CustomerRefusal, DatedTopUp, DescribeDataset, EXPLAINS_LACKS, Entry,
+    FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport, Gaps, GatewayConfig, GiveBack, Join,
+    KEEPS_BOOKS, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS,
+    NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome,
+    RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId, RemoveRegion,
+    RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize, Restart, SERVES_THROUGH_FAULTS,
+    SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset,
+    TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use former_terms::FormerTerms;
 pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
@@ -125,6 +128,7 @@ pub use windows::Until;
 use advances::Advances;
 use apply::PauseList;
 use books::Books;
+use expiries::Expiries;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::Tenant;
@@ -136,7 +140,7 @@ use serde::{Deserialize, Serialize, Serializer};
 /// Snapshots serialize this struct field by field. Any change to its layout, or to a nested type, needs a new
 /// snapshot format (see `legacy::formats`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "(PoolV13, Books, Advances, PauseList)")]
+#[serde(from = "(PoolV13, Books, Advances, PauseList, Expiries)")]
 pub struct Pool {
     cluster: Cluster,
     limits: Limits,
@@ -150,18 +154,22 @@ pub struct Pool {
     set_backs: SetBacks,
     advances: Advances,
     pauses: PauseList,
+    expiries: Expiries,
 }
 
 impl Serialize for Pool {
     fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        (self.v13_fields(), &self.limits.books, &self.advances, &self.pauses).serialize(output)
+        (self.v13_fields(), &self.limits.books, &self.advances, &self.pauses, &self.expiries)
+            .serialize(output)
     }
 }
 
-impl From<(PoolV13, Books, Advances, PauseList)> for Pool {
-    fn from((v13, books, advances, pauses): (PoolV13, Books, Advances, PauseList)) -> Self {
+impl From<(PoolV13, Books, Advances, PauseList, Expiries)> for Pool {
+    fn from(
+        (v13, books, advances, pauses, expiries): (PoolV13, Books, Advances, PauseList, Expiries),
+    ) -> Self {
         let pool = Self::from(v13);
-        Self { limits: Limits { books, ..pool.limits }, advances, pauses, ..pool }
+        Self { limits: Limits { books, ..pool.limits }, advances, pauses, expiries, ..pool }
     }
 }
 

@@ -4,6 +4,7 @@ pub(super) mod allotments;
 mod away;
 pub(super) mod balance;
 pub(super) mod customers;
+mod dated;
 pub(super) mod debts;
 pub(super) mod keeping;
 pub(super) mod leases;

@@ -3,6 +3,7 @@
 use super::amount::Micros;
 use super::bucket::BucketId;
 use super::calendar::Window;
+use super::customers::CustomerId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -52,18 +53,37 @@ impl Label {
     }
 }
 
-/// Says what a count of an *advance* stands for: what credit has paid in a quota's place, in one window and
-/// while the quota had one size.
+/// The most quotas whose `then` names one credit.
+pub const PLAN_QUOTAS_MAX: usize = 8;
+
+/// Says what a count of an *advance* stands for: what credit has paid in the place of its quotas, while each
+/// was in one window and had one size.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvanceLabel {
-    pub quota: Payer,
+    /// In the order of their buckets.
+    pub quotas: Vec<PaidFor>,
     pub credit: Payer,
-    /// The quota's.
+    /// Those of their rows of usage. Empty if no policy keeps usage.
+    pub values: Values,
+}
+
+/// A quota in whose place credit has paid.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PaidFor {
+    pub payer: Payer,
     pub window: Window,
     /// The quota with its top-ups, in whole tokens.
     pub size: i64,
-    /// Those of the two rows of usage. Empty if neither policy keeps usage.
-    pub values: Values,
+}
+
+/// One id for several buckets of a customer, in any order. That of a single bucket is its own.
+#[must_use]
+pub fn joint_id(buckets: impl IntoIterator<Item = BucketId>) -> BucketId {
+    let join = |a: BucketId, b: BucketId| {
+        CustomerId::in_bucket(a)
+            .mark(BucketId((u128::from_be_bytes(a.0) ^ u128::from_be_bytes(b.0)).to_be_bytes()))
+    };
+    buckets.into_iter().reduce(join).unwrap_or_default()
 }
 
 /// A quota's bucket in one window, or the credit behind it.
@@ -76,6 +96,19 @@ pub struct Payer {
 impl AdvanceLabel {
     /// No [`Label`] begins with a name that is not UTF-8, so earlier releases skip such a count.
     const MARK: [u8; 2] = [1, 0xff];
+
+    /// Names the quotas' windows together, whatever their sizes.
+    #[must_use]
+    pub fn id(&self) -> BucketId {
+        joint_id(self.quotas.iter().map(|quota| quota.payer.bucket))
+    }
+
+    /// The time that all the quotas' windows share.
+    #[must_use]
+    pub fn window(&self) -> Window {
+        let shared = |a: Window, b: Window| Window { start: a.start.max(b.start), end: a.end.min(b.end) };
+        self.quotas.iter().map(|quota| quota.window).reduce(shared).unwrap_or_default()
+    }
 
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

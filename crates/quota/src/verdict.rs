@@ -154,12 +154,20 @@ impl Verdict {
         Some(fields)
     }
 
-    /// The limit with this index, or the other of a quota and its credit if that is in use.
+    /// The limit with this index. If it shares a cost and is not in use, the one that is: the credit behind a
+    /// quota, or the tightest quota before a credit.
     fn in_use_for(&self, at: usize) -> Option<&LimitVerdict> {
-        self.limits.get(match self.limits.get(at)?.payment {
-            Some(Payment { is_in_use: false, is_credit: true, .. }) => at.checked_sub(1)?,
-            Some(Payment { is_in_use: false, .. }) => at.checked_add(1)?,
-            _ => at,
-        })
+        let (before, rest) = self.limits.split_at_checked(at)?;
+        let is_credit = |limit: &LimitVerdict| limit.payment.map(|payment| payment.is_credit);
+        match rest.first()?.payment {
+            Some(Payment { is_in_use: false, is_credit: true, .. }) => {
+                let quotas = before.iter().rev().take_while(|limit| is_credit(limit) == Some(false));
+                quotas.reduce(|most, next| if next.binds_more_than(most) { next } else { most })
+            }
+            Some(Payment { is_in_use: false, .. }) => {
+                rest.iter().find(|limit| is_credit(limit) == Some(true))
+            }
+            _ => rest.first(),
+        }
     }
 }

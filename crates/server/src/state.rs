@@ -30,8 +30,8 @@ pub use cluster::{
 };
 pub use customers::{
     Balance, CustomerActivity, CustomerHistoryEntry, CustomerMatch, CustomerMatches, CustomerPage,
-    CustomerState, CustomersChanged, DenialCount, GapsEnded, QuotaUse, ToppedUp, UsageGap, UsagePage,
-    UsageState,
+    CustomerState, CustomersChanged, DenialCount, Expiring, GapsEnded, QuotaUse, ToppedUp, UsageGap,
+    UsagePage, UsageState,
 };
 pub use fail_open::{FailOpenOrder, FailOpenState};
 pub use gateway::GatewayState;

@@ -11,7 +11,7 @@ pub(super) fn describe(
     when: &str,
 ) -> String {
     let mut text =
-        table(["BALANCE OF", "LIMIT", "USED", "REMAINING", "UNTIL"], balances.iter().map(balance)) + "\n";
+        table(["BALANCE OF", "LIMIT", "USED", "REMAINING", "UNTIL"], balances.iter().flat_map(rows)) + "\n";
     text += &match denials.is_empty() {
         true => format!("no denials {}\n", escaped(when)),
         false => {
@@ -22,6 +22,14 @@ pub(super) fn describe(
         text += &format!("denials in {} may be missing\n", escaped(&incomplete.join(", ")));
     }
     text
+}
+
+/// A balance, and then each part of it that expires.
+fn rows(of: &Balance) -> impl Iterator<Item = [String; 5]> {
+    let dated = of.expiring.iter().map(|part| {
+        ["  of which".into(), "-".into(), "-".into(), part.amount.to_string(), part.expires.clone()]
+    });
+    [balance(of)].into_iter().chain(dated)
 }
 
 fn balance(of: &Balance) -> [String; 5] {

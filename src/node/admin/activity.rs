@@ -1,6 +1,7 @@
 //! What support needs to know of a customer: the balance of each limit, and its denials.
 
 use super::customers::time_text;
+use super::dated;
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{bucket_view, size};
 use crate::node::status::denials;
@@ -23,8 +24,14 @@ const READS_MAX: usize = 64;
 /// A [`bucket_view`] counts millionths of a token, in which larger limits do not fit.
 const VIEWED_MAX: u64 = 1_000_000_000_000;
 
-/// A balance as far as the pool knows it, with its policy's id and its bucket if it is about one.
-type Draft = (Balance, Option<(u32, BucketId)>);
+/// A balance as far as the pool knows it.
+struct Draft {
+    balance: Balance,
+    /// The policy's id and the bucket, if it is about one.
+    bucket: Option<(u32, BucketId)>,
+    /// The most of a debt that credit which has just expired will pay.
+    cover: u64,
+}
 
 /// `given` is the name in the request, and `stored` its redacted form.
 pub(super) async fn of(
@@ -44,10 +51,9 @@ pub(super) async fn of(
         let sold = pool.policies().filter(|view| view.policy.plans.is_some() && view.policy.meter.is_none());
         sold.flat_map(|view| account.drafts(view.id, view.policy)).collect()
     };
-    let balances = drafts
-        .into_iter()
-        .enumerate()
-        .map(|(at, (balance, bucket))| completed(daemon, (balance, bucket.filter(|_| at < READS_MAX))));
+    let balances = drafts.into_iter().enumerate().map(|(at, draft)| {
+        completed(daemon, Draft { bucket: draft.bucket.filter(|_| at < READS_MAX), ..draft })
+    });
     let ((denials, incomplete), balances) =
         tokio::join!(denials::everywhere(daemon, id, range), join_all(balances));
     let from = Some(denials::text(denials::minutes_of(range).start));
@@ -55,7 +61,7 @@ pub(super) async fn of(
 }
 
 /// Adds what the regions hold. Without an answer from all of them, the usage tells what is left.
-async fn completed(daemon: &MemberDaemon, (balance, bucket): Draft) -> Balance {
+async fn completed(daemon: &MemberDaemon, Draft { balance, bucket, cover }: Draft) -> Balance {
     let left = match bucket.filter(|_| balance.limit <= VIEWED_MAX) {
         Some((policy, bucket)) => bucket_view(daemon, &balance.policy, policy, bucket).await.left,
         None => None,
@@ -64,8 +70,10 @@ async fn completed(daemon: &MemberDaemon, (balance, bucket): Draft) -> Balance {
     let held = left.map(|left| Tokens(left).floor().unsigned_abs().min(balance.limit));
     let remaining = held.or(used.map(|used| balance.limit.saturating_sub(used)));
     // A reset forgives a debt, and leaves the usage as it is.
-    let debt = used.map(|used| if remaining == Some(0) { used.saturating_sub(balance.limit) } else { 0 });
-    Balance { remaining, debt, ..balance }
+    let debt =
+        used.map(|used| if remaining == Some(0) { used.saturating_sub(balance.limit + cover) } else { 0 });
+    let expiring = dated::within(balance.expiring, remaining.unwrap_or(u64::MAX));
+    Balance { remaining, debt, expiring, ..balance }
 }
 
 struct Account<'a> {
@@ -97,13 +105,16 @@ impl Account<'_> {
                 values,
                 limit: limit.unwrap_or_else(|| book.base_limit(policy, self.id)).amount().map_or(0, size),
                 top_ups: bucket.map_or(0, |bucket| book.adjustment(bucket).added),
+                expiring: bucket.map(|bucket| dated::expiring(self.pool, bucket)).unwrap_or_default(),
+                expired: bucket.map_or(0, |bucket| dated::expired(self.pool, bucket).unsigned_abs()),
                 used: policy.keeps_usage.and(bucket).map(used),
                 withheld: withheld.map(|tokens| tokens.0.unsigned_abs()),
                 start: window.map(|window| time_text(window.start)),
                 end: window.map(|window| time_text(window.end)),
                 ..Balance::default()
             };
-            (balance, bucket.map(|bucket| (id, bucket)))
+            let cover = bucket.and_then(|bucket| self.pool.dated_credit(bucket)).map_or(0, |of| of.cover());
+            Draft { balance, bucket: bucket.map(|bucket| (id, bucket)), cover: cover.unsigned_abs() }
         };
         let only = only_bucket(self.redaction, policy, (self.given, self.id)).and_then(|name| {
             match policy.period() {

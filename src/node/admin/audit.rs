@@ -3,6 +3,7 @@
 mod check;
 mod outlook;
 
+use super::dated;
 use super::usage::Selection;
 use crate::node::member::MemberDaemon;
 use crate::node::status::books::BUCKETS_MAX;
@@ -102,7 +103,9 @@ fn report(daemon: &MemberDaemon, selection: &Selection, checks: Vec<Check>) -> A
         let is_read = omissions.is_empty();
         omissions.into_iter().for_each(|omission| *unchecked.entry(omission).or_default() += 1);
         let Some(verdict @ Verdict { statement, .. }) = verdict else { continue };
+        let expired = dated::expired(&daemon.raft().pool().read(), bucket);
         page.checked += 1;
+        page.with_expired_credit += u64::from(expired > 0);
         let difference = verdict.difference();
         let is_unbalanced = difference != Tokens::ZERO;
         let Some((row, customer)) = is_unbalanced.then(|| selection.describe(bucket)).flatten() else {
@@ -118,6 +121,7 @@ fn report(daemon: &MemberDaemon, selection: &Selection, checks: Vec<Check>) -> A
             start: row.start,
             end: row.end,
             limit: statement.limit.0,
+            expired,
             corrected: statement.corrected.0,
             used: statement.used.0,
             remaining: is_read.then_some(remaining.0),

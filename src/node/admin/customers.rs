@@ -3,7 +3,7 @@
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, catch_up, note};
 use super::search::Directory;
 use super::usage::Selection;
-use super::{activity, subscriptions};
+use super::{activity, dated, subscriptions};
 use crate::node::member::MemberDaemon;
 use crate::node::status::denials;
 use futures::FutureExt as _;
@@ -139,14 +139,21 @@ impl CustomerSource for MemberDaemon {
         };
         let pool = self.raft().pool();
         let pool = pool.read();
-        let history = pool
-            .customer_events()
-            .filter(|event| event.customer == name)
-            .take(HISTORY_MAX)
-            .map(history_entry);
+        let events = pool.customer_events().filter(|event| event.customer == name);
+        let changes = events.filter_map(|event| Some((event.note.at, history_entry(event)?)));
+        let mut expiries = dated::history(&pool, CustomerId::of(&name));
+        expiries.sort_by_key(|(at, _)| *at);
+        // Regions' clocks may differ, so the changes keep the order of the log.
+        let mut history = Vec::new();
+        for (changed_at, change) in changes.take(HISTORY_MAX) {
+            let later = expiries.partition_point(|(at, _)| *at <= changed_at);
+            history.extend(expiries.drain(later..).rev().map(|(_, expiry)| expiry).chain([change]));
+        }
+        history.extend(expiries.into_iter().rev().map(|(_, expiry)| expiry));
+        history.truncate(HISTORY_MAX);
         Ok(CustomerState {
             in_force: shop.policies.iter().filter_map(in_force).collect(),
-            history: history.collect(),
+            history,
             ..state(known, terms)
         })
     }
@@ -310,10 +317,14 @@ async fn reach(daemon: &MemberDaemon, revision: u64) {
 }
 
 pub(super) fn refused(refusal: CustomerRefusal) -> ApplyError {
+    use CustomerRefusal::*;
     match refusal {
-        CustomerRefusal::NoTime | CustomerRefusal::TooSoon => ApplyError::Unavailable(refusal.to_string()),
-        CustomerRefusal::NotAdded(_) | CustomerRefusal::TooLarge => {
+        NoTime | TooSoon => ApplyError::Unavailable(refusal.to_string()),
+        NotAdded(_) | NotDated(_) | NotUndated(_) | TooLarge => {
             ApplyError::Refused(format!("amount: {refusal}"))
+        }
+        NotPrepaid | NoUsage | DatePassed | TooManyDates => {
+            ApplyError::Refused(format!("expires: {refusal}"))
         }
         _ => ApplyError::Refused(refusal.to_string()),
     }
@@ -342,8 +353,18 @@ fn state(customer: &Customer, terms: &Terms) -> CustomerState {
     }
 }
 
-fn history_entry(CustomerEvent { change, note, .. }: &CustomerEvent) -> CustomerHistoryEntry {
+/// `None` for an expiry, which [`dated::history`] tells with its amount.
+fn history_entry(CustomerEvent { change, note, .. }: &CustomerEvent) -> Option<CustomerHistoryEntry> {
     let change = match change {
+        CustomerEventKind::Expired { .. } => return None,
+        CustomerEventKind::DatedTopUp { policy, amount, id, expires } => {
+            let done = if *amount < 0 { "taken back from" } else { "added to" };
+            format!(
+                "{} {done} {policy} until {}, with the id {id}",
+                amount.unsigned_abs(),
+                time_text(*expires)
+            )
+        }
         CustomerEventKind::Removed => "removed".into(),
         CustomerEventKind::TopUp { policy, amount, id } => {
             format!("{amount} added to {policy}, with the id {id}")
@@ -366,5 +387,5 @@ fn history_entry(CustomerEvent { change, note, .. }: &CustomerEvent) -> Customer
         }
     };
     let (by, region, reason) = (note.by.clone(), note.region.clone(), note.reason.clone());
-    CustomerHistoryEntry { at: note.at_ms().map(rfc3339), by, region, reason, change }
+    Some(CustomerHistoryEntry { at: note.at_ms().map(rfc3339), by, region, reason, change })
 }

@@ -1,11 +1,12 @@
 //! Top-ups and restarts: what happens to a customer once for each id.
 
 use super::customers::{commit, refused, time_text, unknown};
+use super::dated;
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id};
 use quorate_config::error::excerpt;
-use quorate_pool::{CustomerRefusal, Op, Restart, TopUp};
+use quorate_pool::{CustomerRefusal, DatedTopUp, Op, Restart, TopUp};
 use quorate_quota::customers::{Customer, CustomerId};
 use quorate_quota::limit::Amount;
 use quorate_quota::matching::bucket_of;
@@ -17,9 +18,12 @@ use tokio::time::Instant;
 
 /// The pause between two tries of a restart that must wait for the next second.
 const RESTART_RETRY: Duration = Duration::from_millis(250);
+/// The warning for a negative top-up that may have been meant for a promotion.
+const UNDATED: &str =
+    "this was taken from the credit without a date; to take back credit that expires, give its date";
 
 pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Result<ToppedUp, ResetError> {
-    let TopUpRequest { policy: name, values, amount, id, by, reason } = request;
+    let TopUpRequest { policy: name, values, amount, id, expires, by, reason } = request;
     let (policy_id, _) = (policy_id(daemon, &name)?, find_bucket(daemon, &name, &values)?);
     let (redaction, pairs) =
         (daemon.core().redaction(), Vec::from_iter(values.iter().map(|(key, value)| (&**key, &**value))));
@@ -39,15 +43,32 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
         id: id.clone(),
         note: note(daemon, by.clone(), reason.clone()),
     });
-    let op = if amount < 0 { Op::TakeBack(top_up) } else { Op::TopUp(top_up) };
+    let op = match expires {
+        Some(expires) => {
+            Op::DatedTopUp(Box::new(DatedTopUp { top_up: *top_up, expires, takes_back: amount < 0 }))
+        }
+        None if amount < 0 => Op::TakeBack(top_up),
+        None => Op::TopUp(top_up),
+    };
     commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
     let (bucket, window) = find_bucket(daemon, &name, &values)?;
-    quorate_logging::info!(policy = name, %bucket, amount, id, by, reason, "a bucket was topped up through the admin listener");
+    quorate_logging::info!(policy = name, %bucket, amount, id, expires = expires.map(time_text), by, reason, "a bucket was topped up through the admin listener");
     let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
     let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
     let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
-    let warnings = if amount > 0 { Vec::from_iter(stranger(daemon, &customer)) } else { Vec::new() };
-    Ok(ToppedUp { policy: name, bucket: bucket.to_string(), limit, end, warnings })
+    let expiring = dated::expiring(&daemon.raft().pool().read(), bucket);
+    let warning = match amount {
+        1.. => stranger(daemon, &customer),
+        _ => (expires.is_none() && !expiring.is_empty()).then(|| UNDATED.into()),
+    };
+    Ok(ToppedUp {
+        policy: name,
+        bucket: bucket.to_string(),
+        limit,
+        end,
+        expiring,
+        warnings: Vec::from_iter(warning),
+    })
 }
 
 /// A warning if nothing is known of this name, which may then be misspelt.

@@ -50,14 +50,28 @@ pub fn resets_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
 pub fn customer_changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
     let describe = |CustomerEvent { revision, customer, count, change, note }: &CustomerEvent| {
         let done = match change {
+            CustomerEventKind::Expired { policy } if *count == 1 => {
+                format!("had credit of `{policy}` expire")
+            }
+            CustomerEventKind::Expired { .. } => format!("and {} more had credit expire", count - 1),
             _ if *count > 1 => format!("and {} more were changed", count - 1),
             CustomerEventKind::Set(_) => "was changed".into(),
             CustomerEventKind::Removed => "was removed".into(),
-            CustomerEventKind::TopUp { policy, .. } => format!("got a top-up of `{policy}`"),
-            CustomerEventKind::TakenBack { policy, .. } => format!("had a top-up of `{policy}` taken back"),
+            CustomerEventKind::TopUp { policy, .. }
+            | CustomerEventKind::DatedTopUp { policy, amount: 1.., .. } => {
+                format!("got a top-up of `{policy}`")
+            }
+            CustomerEventKind::TakenBack { policy, .. } | CustomerEventKind::DatedTopUp { policy, .. } => {
+                format!("had a top-up of `{policy}` taken back")
+            }
             CustomerEventKind::Restarted { .. } => "was restarted".into(),
         };
-        (*revision, format!("the customer {} {done} {}", excerpt(customer), attribution(note)))
+        (
+            *revision,
+            format!("the customer {} {done} {}", excerpt(customer), attribution(note).trim_start())
+                .trim_end()
+                .into(),
+        )
     };
     pool.customer_events().take_while(|event| event.revision > seen).map(describe).collect()
 }

@@ -11,7 +11,13 @@ policies:
   - { <<: *plan, name: g, then: credit, shadow: true }
   - { <<: *sold, name: h, then: credit, limit: { rate: 5/s } }
   - { <<: *sold, name: i, then: credit, limit: { quota: 0, per: never } }
-# expect: 6:33: `then` names `credit`, which pays for `a` already; keep `then` on one quota; the others then limit what credit pays for too
+  - { <<: *plan, name: j, then: credit }
+  - { <<: *plan, name: k, then: credit }
+  - { <<: *plan, name: l, then: credit }
+  - { <<: *plan, name: m, then: credit }
+  - { <<: *plan, name: n, then: credit }
+  - { <<: *plan, name: o, then: credit }
+  - { <<: *plan, name: p, then: credit }
 # expect: 7:33: `then` names no policy: `credits`; did you mean `credit`?
 # expect: 8:33: `then` names `a`, which is not prepaid credit; name a policy whose limit has `per: never`
 # expect: 9:33: `then` names `credit`, which has another `cost`; give both policies the same `cost`
@@ -19,3 +25,4 @@ policies:
 # expect: 11:33: `then` would spend a customer's money, and a shadow policy must change nothing; remove one of them
 # expect: 12:33: `then` needs a fixed-window quota; remove it, or write a limit such as `quota: 1000, per: month`
 # expect: 13:33: prepaid credit cannot have `then`: there is one step, and no chain; remove it
+# expect: 20:33: `then` names `credit`, which pays for 8 quotas already; remove it; this quota then limits what credit pays for too

@@ -1,19 +1,22 @@
-//! Judges one customer's answers by a plain quota with a plain balance behind it.
+//! Judges one customer's answers by plain quotas with a plain balance behind them.
 //!
-//! - X1: what the two sources pay adds up to the cost.
+//! - X1: what the two sources pay adds up to the cost, and all quotas pay the same.
 //! - X2: without a fault, credit does not advance for a quota that has never been half full.
 //! - X3: a refund goes to credit as far as credit has paid, and no further.
 //! - X4: a retry is divided like its first attempt.
 //! - X5: checks keep both sources within their bounds. Credit may pay again what the quota can have repaid.
 //! - X6: a check that fits both together is not `over_limit`, and without a fault it is not denied twice.
 
+use super::offer::Offer;
 use quorate_quota::amount::Micros;
 use quorate_quota::verdict::Reason;
 
 /// Indices of the sources.
 const QUOTA: usize = 0;
-const CREDIT: usize = 1;
+pub const CREDIT: usize = 1;
 const OVERSHOOT_PERCENT: i64 = 5;
+/// Cluster time is the simulation's within this.
+pub const CLOCK_ERROR: Micros = Micros::millis(300);
 
 /// A retry and a settlement have what their check has paid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +32,15 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug)]
 pub struct Entry {
     pub at: Micros,
+    /// When the call was sent, or the check that it settles.
+    pub began: Micros,
     pub region: usize,
     pub kind: Kind,
     /// Without the part of a refund that was dropped.
     pub cost: i64,
     pub paid: [i64; 2],
+    /// What the hourly quota has paid, if the answer tells.
+    pub of_hour: Option<i64>,
     pub denial: Option<Reason>,
     pub is_without_store: bool,
     /// The region may not have heard of what others have done since this time.
@@ -45,6 +52,8 @@ pub struct Entry {
 }
 
 pub struct Books {
+    pub offer: Offer,
+    /// The credit's is all that it ever had.
     sizes: [i64; 2],
     is_strict: [bool; 2],
     serves: [bool; 2],
@@ -56,8 +65,18 @@ pub struct Books {
 }
 
 impl Books {
-    pub fn new(sizes: [i64; 2], is_strict: [bool; 2], serves: [bool; 2]) -> Self {
-        Self { sizes, is_strict, serves, entries: Vec::new(), dropped: 0, is_in_doubt: false, broken: None }
+    pub fn new(offer: Offer, is_strict: [bool; 2], serves: [bool; 2]) -> Self {
+        let sizes = [offer.quota, offer.credit_at(Micros::ZERO)];
+        Self {
+            offer,
+            sizes,
+            is_strict,
+            serves,
+            entries: Vec::new(),
+            dropped: 0,
+            is_in_doubt: false,
+            broken: None,
+        }
     }
 
     pub fn doubt(&mut self) {
@@ -70,6 +89,28 @@ impl Books {
 
     pub fn credit(&self) -> i64 {
         self.sizes[CREDIT]
+    }
+
+    /// The most that credit has paid in these `hours`.
+    pub fn credit_paid_in(&self, hours: [bool; 2]) -> i64 {
+        self.most_paid_in(hours, CREDIT, |_| true)
+    }
+
+    /// What a `source` has paid in these `hours` at most, if only the refunds count that `is_known`.
+    fn most_paid_in(&self, hours: [bool; 2], source: usize, is_known: impl Fn(&Entry) -> bool) -> i64 {
+        let counts = |entry: &&Entry| {
+            let own = self.offer.hours_at(entry.began);
+            match entry.paid[source] {
+                0.. => own[0] && hours[0] || own[1] && hours[1],
+                _ => own == hours && hours != [true; 2] && is_known(entry),
+            }
+        };
+        self.charges().filter(counts).map(|entry| entry.paid[source]).sum()
+    }
+
+    /// Whether a refund without a receipt may have gone to another hour than its charge.
+    pub fn has_loose_refunds(&self) -> bool {
+        self.charges().any(|entry| entry.kind == Kind::Refund)
     }
 
     pub fn note_dropped(&mut self, tokens: i64) {
@@ -99,18 +140,14 @@ impl Books {
                 at.ceil_millis()
             )
         };
-        Some(format!(
-            "{rule}, with sizes {:?}{}",
-            self.sizes,
-            self.entries.iter().map(line).collect::<String>()
-        ))
+        Some(format!("{rule}, with {:?}{}", self.offer, self.entries.iter().map(line).collect::<String>()))
     }
 
-    fn charges(&self) -> impl Iterator<Item = &Entry> {
+    pub fn charges(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(|entry| !matches!(entry.kind, Kind::Retry(_)))
     }
 
-    fn paid(&self, source: usize) -> i64 {
+    pub fn paid(&self, source: usize) -> i64 {
         self.charges().map(|entry| entry.paid[source]).sum()
     }
 
@@ -128,8 +165,14 @@ impl Books {
     fn judge(&self, entry: &Entry) -> Option<&'static str> {
         let left = |source: usize| self.sizes[source] - self.paid(source);
         let [in_quota, in_credit] = [QUOTA, CREDIT].map(|of| left(of) - self.unknown_refunds(entry, of));
+        let is_known = |refund: &Entry| {
+            refund.kind != Kind::Refund && self.unknown_to(entry).all(|other| !std::ptr::eq(other, refund))
+        };
+        let in_hour = |size| size - self.most_paid_in(self.offer.hours_at(entry.began), QUOTA, is_known);
+        let in_plan = self.offer.hourly.map_or(in_quota, |size| in_hour(size).min(in_quota));
+        let may_have_expired = self.sizes[CREDIT] - self.offer.credit_at(entry.at + CLOCK_ERROR);
         // What credit has paid beyond its size, the quota has repaid.
-        let known_left = (in_quota.max(0) + in_credit).max(0);
+        let known_left = (in_plan.max(0) + in_credit - may_have_expired).max(0);
         let ever_charged: i64 = self.charges().map(|other| other.cost.max(0)).sum();
         let [of_quota, of_credit] = entry.paid;
         let rule = match entry.kind {
@@ -139,9 +182,12 @@ impl Books {
             _ if of_quota + of_credit != if entry.denial.is_some() { 0 } else { entry.cost } => {
                 "X1: the parts do not add up"
             }
+            _ if entry.cost >= 0 && entry.of_hour.is_some_and(|of_hour| of_hour != of_quota) => {
+                "X1: the quotas pay different amounts"
+            }
             _ if of_credit > 0
                 && !entry.has_had_fault
-                && 2 * (ever_charged + entry.cost) <= self.sizes[QUOTA] =>
+                && 2 * (ever_charged + entry.cost) <= self.offer.hourly.unwrap_or(self.sizes[QUOTA]) =>
             {
                 "X2: credit pays although the quota has tokens"
             }
@@ -151,6 +197,7 @@ impl Books {
             Kind::Check if [QUOTA, CREDIT].into_iter().any(|source| self.exceeds_bound(entry, source)) => {
                 "X5: a check exceeds a bound"
             }
+            Kind::Check if self.exceeds_hourly(entry) => "X5: a check exceeds the hour's bound",
             Kind::Check if entry.cost <= known_left && self.is_untrue_denial(entry) => {
                 "X6: a check that fits is denied"
             }
@@ -163,13 +210,31 @@ impl Books {
     fn due_to_credit(&self, refund: &Entry) -> Option<i64> {
         let here = || self.charges().filter(|other| other.region == refund.region);
         let paid = match refund.kind {
-            Kind::Settlement(estimate) => estimate[CREDIT].min(here().map(|other| other.paid[CREDIT]).sum()),
+            Kind::Settlement(estimate) => estimate[CREDIT],
             _ => {
-                let is_uncounted = |other: &Entry| other.is_without_store && other.paid[CREDIT] != 0;
-                (!here().any(is_uncounted)).then(|| here().map(|other| other.paid[CREDIT]).sum())?
+                let hours = |entry: &Entry| self.offer.hours_at(entry.began);
+                let is_uncounted = |other: &Entry| other.is_without_store || hours(other) == [true; 2];
+                let is_unknown = here().any(|other| other.paid[CREDIT] != 0 && is_uncounted(other));
+                let in_hour = here().filter(|other| hours(other) == hours(refund));
+                let count = || in_hour.fold(0, |sum, other| (sum + other.paid[CREDIT]).max(0));
+                (!is_unknown && hours(refund) != [true; 2]).then(count)?
             }
         };
-        (!refund.has_lost_data).then(|| paid.clamp(0, -refund.cost))
+        let room = here().map(|other| other.paid[CREDIT]).sum();
+        (!refund.has_lost_data).then(|| paid.min(room).clamp(0, -refund.cost))
+    }
+
+    fn exceeds_hourly(&self, check: &Entry) -> bool {
+        let (Some(size), hours) = (self.offer.hourly, self.offer.hours_at(check.began)) else { return false };
+        let is_sure = |other: &Entry| {
+            self.offer.hours_at(other.began) == hours && other.kind == Kind::Check && !other.is_without_store
+        };
+        let counted = self.charges().filter(|other| other.paid[QUOTA] < 0 || is_sure(other));
+        let paid: i64 = counted.chain([check]).map(|other| other.paid[QUOTA]).sum();
+        let overshoot = if self.is_strict[QUOTA] { 0 } else { size * OVERSHOOT_PERCENT / 100 };
+        let is_exempt =
+            check.is_after_gift || check.has_had_fault && self.serves[QUOTA] || hours == [true; 2];
+        check.paid[QUOTA] > 0 && !is_exempt && paid > size + overshoot
     }
 
     fn exceeds_bound(&self, check: &Entry, source: usize) -> bool {
@@ -213,16 +278,19 @@ mod tests {
 
     /// The rule that the last of these answers breaks, for a quota of 100 and a credit of 50.
     fn broken(answers: &[(Kind, i64, [i64; 2], Option<Reason>)]) -> Option<String> {
-        let mut books = Books::new([100, 50], [true; 2], [false; 2]);
+        let mut books =
+            Books::new(Offer { quota: 100, bought: 50, ..Offer::default() }, [true; 2], [false; 2]);
         for &(kind, cost, paid, denial) in answers {
             let (at, unknown_since) = (Micros::ZERO, Micros::ZERO);
             let (is_without_store, has_had_fault, has_lost_data, is_after_gift) = Default::default();
             books.note(Entry {
                 at,
+                began: at,
                 region: 0,
                 kind,
                 cost,
                 paid,
+                of_hour: None,
                 denial,
                 is_without_store,
                 unknown_since,

@@ -1,13 +1,15 @@
 //! One customer's caller: checks with ids, their retries and settlements, reports and refunds.
 
 use super::books::{Books, Entry, Kind};
-use super::{Conditions, KEY, KNOWN_AFTER, QUOTA};
+use super::offer::Offer;
+use super::{Conditions, HOUR, KEY, KNOWN_AFTER, POLICIES};
 use crate::machine::sleep;
 use crate::region::Region;
 use crate::rng::SimRng;
 use quorate_limiter::calls::{Answer, Call};
 use quorate_quota::amount::Micros;
 use quorate_quota::verdict::{Reason, Status, Verdict};
+use std::cell::Cell;
 
 const STEPS: usize = 16;
 /// In milliseconds.
@@ -22,19 +24,22 @@ pub struct Caller<'a> {
     pub books: Books,
     rng: SimRng,
     open: Vec<Estimate>,
+    /// When the last call was sent, or the check that it settles.
+    began: Cell<Micros>,
 }
 
 /// A check that has yet to be settled.
 struct Estimate {
     region: usize,
+    began: Micros,
     receipt: String,
     paid: [i64; 2],
 }
 
 impl<'a> Caller<'a> {
-    pub fn new(conditions: &'a Conditions, rng: SimRng, name: &'a str, credit: i64) -> Self {
-        let books = Books::new([QUOTA, credit], conditions.is_strict, conditions.serves);
-        Self { conditions, name, books, rng, open: Vec::new() }
+    pub fn new(conditions: &'a Conditions, rng: SimRng, name: &'a str, offer: Offer) -> Self {
+        let books = Books::new(offer, conditions.is_strict, conditions.serves);
+        Self { conditions, name, books, rng, open: Vec::new(), began: Cell::default() }
     }
 
     /// The history ends at the first answer that leaves its charge in doubt.
@@ -77,13 +82,15 @@ impl<'a> Caller<'a> {
     }
 
     async fn settle_one(&mut self) -> Option<()> {
-        let Estimate { region, receipt, paid } = self.open.swap_remove(self.rng.index(self.open.len()));
+        let Estimate { region, began, receipt, paid } =
+            self.open.swap_remove(self.rng.index(self.open.len()));
         let (region, cost) = (&self.conditions.world.regions[region], paid[0] + paid[1]);
         sleep(Micros::millis(self.rng.pick(&PAUSES[..4]))).await;
         let most = self.rng.pick(&[cost / 10, cost + cost / 2]);
         let actual = self.rng.int(0, most);
         if region.is_up() {
             let settled = region.settlement(&receipt, actual).await.filter(|settled| settled.is_settled)?;
+            self.began.set(began);
             self.note(region, Kind::Settlement(paid), actual - cost, &settled.verdict);
         }
         Some(())
@@ -99,7 +106,7 @@ impl<'a> Caller<'a> {
         }
         let check = Call { id: Some(&id), ..Call::CHECK };
         let answer = self.send(region, cost, check).await?;
-        let estimate = self.note(region, Kind::Check, cost, &answer.verdict);
+        let (estimate, began) = (self.note(region, Kind::Check, cost, &answer.verdict), self.began.get());
         let Some(mut receipt) = answer.receipt.filter(|_| answer.verdict.allowed) else { return Some(()) };
         let earlier_losses = self.conditions.data_losses.get();
         if self.rng.percent(30) {
@@ -112,7 +119,7 @@ impl<'a> Caller<'a> {
             receipt = again.receipt?;
         }
         match self.rng.int(0, 9) {
-            0..5 => self.open.push(Estimate { region: region.number, receipt, paid: estimate }),
+            0..5 => self.open.push(Estimate { region: region.number, began, receipt, paid: estimate }),
             5 => {
                 sleep(Micros::millis(self.rng.pick(&PAUSES[..4]))).await;
                 let refund = self.send(region, -cost, Call::CHECK).await?;
@@ -124,6 +131,7 @@ impl<'a> Caller<'a> {
     }
 
     async fn send(&self, region: &Region, cost: i64, call: Call<'_>) -> Option<Answer> {
+        self.began.set(self.conditions.world.time.now());
         let answer = region.call((KEY, self.name), cost, call).await?;
         let is_sure = answer.verdict.allowed && answer.verdict.is_deferred
             || !answer.verdict.is_uncertain && answer.verdict.status() != Status::Unavailable;
@@ -134,22 +142,27 @@ impl<'a> Caller<'a> {
     fn note(&mut self, region: &Region, kind: Kind, cost: i64, verdict: &Verdict) -> [i64; 2] {
         let (conditions, at) = (self.conditions, self.conditions.world.time.now());
         let is_charged = verdict.allowed || matches!(kind, Kind::Report | Kind::Settlement(_));
-        let dropped = verdict.limits.iter().map(|limit| limit.not_refunded.cast_signed()).sum::<i64>();
-        let mut payments = verdict.limits.iter().filter_map(|limit| Some(limit.payment?.paid));
+        let of = |policy: &str| verdict.limits.iter().find(|limit| &*limit.policy == policy);
+        let [of_quota, of_credit, of_hour] =
+            [POLICIES[0], POLICIES[1], HOUR].map(|policy| Some(of(policy)?.payment?.paid));
+        let sources = verdict.limits.iter().filter(|limit| &*limit.policy != HOUR);
+        let dropped = sources.map(|limit| limit.not_refunded.cast_signed()).sum::<i64>();
         let mut alone = [if is_charged { cost + dropped } else { 0 }, 0];
         // A receipt from an outage has only the sources that wait in the backlog, which may be credit alone.
         if verdict.limits.first().is_some_and(|limit| &*limit.policy == "credit") {
             alone.reverse();
         }
-        let paid = payments.next().zip(payments.next()).map_or(alone, <[i64; 2]>::from);
+        let paid = of_quota.zip(of_credit).map_or(alone, <[i64; 2]>::from);
         let (troubled, has_lost_data) = (conditions.troubled.get(), conditions.data_losses.get() > 0);
         self.books.note_dropped(dropped);
         self.books.note(Entry {
             at,
+            began: self.began.get(),
             region: region.number,
             kind,
             cost: cost + dropped,
             paid,
+            of_hour,
             denial: verdict.binding().map(|limit| limit.reason).filter(|_| !is_charged),
             is_without_store: verdict.limits.iter().any(|limit| limit.reason == Reason::StoreUnavailable),
             // What a region did just before a fault may have reached nobody.

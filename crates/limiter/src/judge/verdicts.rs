@@ -56,7 +56,7 @@ fn whole_funds(line: &Line<'_>, stored: &Stored, sight: &Sight, used: Option<i64
         (Kind::Unlimited | Kind::Refused(_), _) => Funds::default(),
     };
     // The overshoot may admit a cost above the limit, but no retry can count on it.
-    Funds { most: funds.most.min(line.size()), ..funds }
+    Funds { most: funds.most.min(line.ceiling()), ..funds }
 }
 
 /// For each line, whether it counts as fitting although it did not.

@@ -1,135 +1,165 @@
-//! A quota with `then` and its credit are the two *sources* of one cost. This pairs their charges, and
-//! divides the cost between them as [`credit`](crate::credit) has decided.
+//! A *plan*, which is the quotas that name one credit in `then`, and that credit are the two *sources* of one
+//! cost. This joins their charges, and divides the cost between them as [`credit`](crate::credit) has decided.
+//! Each quota is charged all of the plan's part.
 
 use crate::charge::{ChargeRule, Duty, LineCharge, Portion};
 use crate::line::Line;
-use crate::order::Order;
+use crate::order::{Order, Payers};
 use crate::policy::active::ActivePolicies;
 use crate::state::counter::Counter;
+use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::usage::{AdvanceLabel, Label, Payer, REPORT_WITHIN};
+use quorate_quota::usage::{AdvanceLabel, Label, PaidFor, Payer, REPORT_WITHIN, joint_id};
 use quorate_quota::verdict::{LimitVerdict, Payment};
 use quorate_store::{ReceiptStep, StoreError, UsageCharge, UsageRefund};
+use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// A local count outlasts its use by this much.
 const COUNT_MARGIN: Micros = Micros::seconds(15);
 
-/// Puts each credit behind its quota, which pays all. The credit of a customer who has never had any is left
+/// Puts each credit behind its quotas, which pay all. The credit of a customer who has never had any is left
 /// out. A caller may send the request with this `retried` step again.
 pub fn link<'a>(
     active: &ActivePolicies,
     charges: impl Iterator<Item = LineCharge<'a>>,
     retried: Option<&ReceiptStep>,
 ) -> Vec<LineCharge<'a>> {
-    let (mut credits, others): (Vec<_>, Vec<_>) =
-        charges.partition(|charge| active.is_credit(charge.policy.id) && !charge.is_override());
-    let mut linked = Vec::with_capacity(credits.len() + others.len());
-    for mut quota in others {
-        let wanted = (active.credit_of(quota.policy.id), quota.matched.descriptor);
-        let at = credits.iter().position(|of| (Some(of.policy.id), of.matched.descriptor) == wanted);
-        let mut credit = at.map(|at| credits.remove(at)).filter(|credit| credit.size().is_positive());
-        if let Some(credit) = &mut credit {
-            (credit.rule, credit.matched.cost) = (quota.rule, Tokens::ZERO);
-            pair(&mut quota, credit, retried);
+    let (mut credits, mut linked) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(charges.size_hint().0));
+    for charge in charges {
+        match active.is_credit(charge.policy.id) && !charge.is_override() {
+            true => credits.extend(Some(charge).filter(|credit| credit.size().is_positive())),
+            false => linked.push(charge),
         }
-        linked.push(quota);
-        linked.extend(credit);
+    }
+    for mut credit in credits {
+        let is_of_plan = |quota: &LineCharge<'_>| {
+            let wanted = (Some(credit.policy.id), credit.matched.descriptor);
+            (active.credit_of(quota.policy.id), quota.matched.descriptor) == wanted
+        };
+        let Some(first) = linked.iter().position(is_of_plan) else { continue };
+        let mut end = first + 1;
+        while let Some(further) = linked[end..].iter().position(is_of_plan) {
+            linked[end..=end + further].rotate_right(1);
+            end += 1;
+        }
+        (credit.rule, credit.matched.cost) = (linked[first].rule, Tokens::ZERO);
+        join(&mut linked[first..end], &mut credit, retried);
+        linked.insert(end, credit);
     }
     linked
 }
 
-/// Makes two charges the sources of their costs' sum.
-pub fn pair(quota: &mut LineCharge<'_>, credit: &mut LineCharge<'_>, retried: Option<&ReceiptStep>) {
-    let (whole, credit_pays) = (quota.cost() + credit.cost(), credit.cost() != Tokens::ZERO);
-    let count = |purpose: &[u8]| count_id(quota, purpose);
-    let paid_in_window = quota.window_left().map(|left| (count(&quota.bucket().0), left + COUNT_MARGIN));
-    let paid_for_id = retried.map(|step| {
-        let is_report = quota.rule == ChargeRule::Reported;
-        let repeats_within = if is_report { step.limits.lifetime } else { ReceiptStep::BRIEF_LIFETIME };
-        (count(&step.id.0), repeats_within + COUNT_MARGIN)
+/// Makes the `quotas`, which have one cost, and their `credit` the sources of the two costs' sum.
+pub fn join(quotas: &mut [LineCharge<'_>], credit: &mut LineCharge<'_>, retried: Option<&ReceiptStep>) {
+    let Some(first) = quotas.first() else { return };
+    let (whole, credit_pays) = (first.cost() + credit.cost(), credit.cost() != Tokens::ZERO);
+    let plan = joint_id(quotas.iter().map(|quota| quota.name));
+    let left = quotas.iter().map(LineCharge::window_left).min().flatten();
+    let paid_in_window = left.map(|left| {
+        (count_id(plan, &joint_id(quotas.iter().map(LineCharge::bucket)).0), left + COUNT_MARGIN)
     });
-    let portion = Portion {
-        whole,
-        duty: Duty::idle_if(credit_pays && quota.cost() == Tokens::ZERO),
-        ..Portion::default()
-    };
+    let paid_for_id = retried.map(|step| {
+        let is_report = first.rule == ChargeRule::Reported;
+        let repeats_within = if is_report { step.limits.lifetime } else { ReceiptStep::BRIEF_LIFETIME };
+        (count_id(plan, &step.id.0), repeats_within + COUNT_MARGIN)
+    });
+    let duty = Duty::idle_if(credit_pays && first.cost() == Tokens::ZERO);
     credit.portion = Some(Box::new(Portion {
         is_credit: true,
+        whole,
         duty: Duty::idle_if(!credit_pays),
         paid_in_window,
         paid_for_id,
-        ..portion
+        ..Portion::default()
     }));
-    quota.portion = Some(Box::new(portion));
+    for quota in quotas {
+        quota.portion = Some(Box::new(Portion { whole, duty, ..Portion::default() }));
+    }
 }
 
-/// The id of a count that concerns a quota's credit. It lies on the customer's shard.
-fn count_id(quota: &LineCharge<'_>, purpose: &[u8]) -> BucketId {
+/// The id of a count that concerns the credit of a `plan`, by the joint id of its quotas' names. It lies on the
+/// customer's shard.
+fn count_id(plan: BucketId, purpose: &[u8]) -> BucketId {
     let mut id = BucketId::default();
-    blake3::Hasher::new()
-        .update(b"credit")
-        .update(&quota.name.0)
-        .update(purpose)
-        .finalize_xof()
-        .fill(&mut id.0);
-    CustomerId::in_bucket(quota.name).mark(id)
+    blake3::Hasher::new().update(b"credit").update(&plan.0).update(purpose).finalize_xof().fill(&mut id.0);
+    CustomerId::in_bucket(plan).mark(id)
 }
 
-/// The count of what `credit` pays for a quota of this `size`, in whole tokens. The pool repays it if the
-/// quota proves to have had room. A settlement may follow for the time `settled_within`.
+fn payer(charge: &LineCharge<'_>, bucket: BucketId) -> Payer {
+    Payer { policy: Arc::clone(&charge.policy.policy.name), bucket }
+}
+
+/// A quota as a request finds it. `None` once its policy has no windows.
+pub fn paid_for(quota: &LineCharge<'_>) -> Option<PaidFor> {
+    if let Some(ended) = quota.portion.as_ref().and_then(|portion| portion.ended.as_deref()) {
+        return Some(ended.clone());
+    }
+    let size = quota.scale().count(quota.size());
+    Some(PaidFor { payer: payer(quota, quota.bucket()), window: quota.window()?, size })
+}
+
+/// The count of what `credit` pays for these `quotas`, in whole tokens. The pool repays it if they prove to
+/// have had room. A settlement may follow for the time `settled_within`.
 ///
-/// `None` for a quota of 0, and for an ended window without usage, which nothing repays.
-pub fn advance(
-    (quota, size): (&LineCharge<'_>, i64),
-    credit: &LineCharge<'_>,
+/// `None` if a quota is 0, and so never repays.
+pub fn advance<'c, 'p: 'c>(
+    quotas: impl Iterator<Item = (&'c LineCharge<'p>, Option<PaidFor>)>,
+    credit: &'c LineCharge<'p>,
     settled_within: Micros,
 ) -> Option<Box<Counter>> {
-    let window = quota.counted_window().filter(|_| size > 0)?;
-    let bucket = quota.counter.as_ref().map_or(quota.bucket(), |counter| counter.bucket);
-    let payer = |of: &LineCharge<'_>, bucket| Payer { policy: Arc::clone(&of.policy.policy.name), bucket };
-    let mut labels = [quota, credit].into_iter().filter_map(|of| Label::decode(&of.counter.as_ref()?.label));
+    let with_size = quotas.map(|(charge, quota)| Some((charge, quota.filter(|quota| quota.size > 0)?)));
+    let (charges, mut quotas): (SmallVec<[_; 4]>, Vec<_>) = with_size.collect::<Option<_>>()?;
+    quotas.sort_unstable_by_key(|quota: &PaidFor| quota.payer.bucket);
+    let mut labels =
+        charges.iter().chain([&credit]).filter_map(|of| Label::decode(&of.counter.as_ref()?.label));
     let values = labels.next().map(|label| label.values).unwrap_or_default();
-    let label = AdvanceLabel {
-        quota: payer(quota, bucket),
-        credit: payer(credit, credit.bucket()),
-        window,
-        size,
-        values,
-    };
-    let kept = if window.is_budget() { REPORT_WITHIN } else { settled_within + COUNT_MARGIN };
+    let label = AdvanceLabel { quotas, credit: payer(credit, credit.bucket()), values };
+    let sizes = label.quotas.iter().flat_map(|quota| quota.size.to_le_bytes());
+    let purpose = Vec::from_iter(label.id().0.into_iter().chain(sizes));
+    let is_long = label.quotas.iter().all(|quota| quota.window.is_budget());
+    let kept = if is_long { REPORT_WITHIN } else { settled_within + COUNT_MARGIN };
     Some(Box::new(Counter {
-        bucket: count_id(quota, &[&bucket.0[..], &size.to_le_bytes()].concat()),
-        window,
-        ttl: quota.window_left().unwrap_or_default() + kept,
+        bucket: count_id(joint_id(charges.iter().map(|quota| quota.name)), &purpose),
+        window: label.window(),
+        ttl: charges.iter().map(|quota| quota.window_left().unwrap_or_default()).min()? + kept,
         label: label.encode().into(),
     }))
 }
 
-/// Lets the quota in line `at` pay all.
-pub fn quota_alone(order: &mut Order<'_>, at: usize) {
-    let whole = order.lines[at].whole_cost();
-    assign(&mut order.lines[at], whole, Duty::Pays);
-    assign(&mut order.lines[at + 1], Tokens::ZERO, Duty::Idle);
+/// Lets the plan pay all.
+pub fn plan_alone(order: &mut Order<'_>, payers: Payers) {
+    let whole = order.lines[payers.credit].whole_cost();
+    order.lines[payers.quotas()].iter_mut().for_each(|quota| assign(quota, whole, Duty::Pays));
+    assign(&mut order.lines[payers.credit], Tokens::ZERO, Duty::Idle);
 }
 
-/// Lets the quota in line `at` pay these `tokens`, and its credit the rest.
-pub fn divide(order: &mut Order<'_>, at: usize, tokens: Tokens) {
-    let rest = order.lines[at].whole_cost() - tokens;
+/// Lets the plan pay these `tokens`, and its credit the rest.
+pub fn divide(order: &mut Order<'_>, payers: Payers, tokens: Tokens) {
+    let rest = order.lines[payers.credit].whole_cost() - tokens;
     if rest == Tokens::ZERO && tokens != Tokens::ZERO {
-        return quota_alone(order, at);
+        return plan_alone(order, payers);
     }
-    assign(&mut order.lines[at], tokens, Duty::idle_if(tokens == Tokens::ZERO));
-    assign(&mut order.lines[at + 1], rest, Duty::Pays);
-    let (quota, credit) = (&order.lines[at], &order.lines[at + 1]);
+    for (ordinal, quota) in order.lines[payers.quotas()].iter_mut().enumerate() {
+        let tokens =
+            if ordinal > 0 && planted(Bug::CreditCountsAgainstPlan) { tokens + rest } else { tokens };
+        assign(quota, tokens, Duty::idle_if(tokens == Tokens::ZERO));
+    }
+    assign(&mut order.lines[payers.credit], rest, Duty::Pays);
+    let (quotas, credit) = (&order.lines[payers.quotas()], &order.lines[payers.credit]);
     let settled_within = order.step.as_ref().map_or(Micros::ZERO, |step| step.limits.lifetime);
-    let advance = advance((quota, quota.scale().count(quota.size())), credit, settled_within);
-    order.lines[at + 1] = credit.with(LineCharge { advance, ..LineCharge::clone(credit) });
+    let advance = advance(quotas.iter().map(|quota| (&**quota, paid_for(quota))), credit, settled_within);
+    order.lines[payers.credit] = credit.with(LineCharge { advance, ..LineCharge::clone(credit) });
 }
 
-fn assign(line: &mut Line<'_>, cost: Tokens, duty: Duty) {
+/// Whether one of the plan's running quotas is 0, so that credit pays for everything.
+pub fn is_plan_empty(order: &Order<'_>, payers: Payers) -> bool {
+    order.lines[payers.quotas()].iter().any(|quota| quota.is_limited() && quota.size() == Tokens::ZERO)
+}
+
+pub fn assign(line: &mut Line<'_>, cost: Tokens, duty: Duty) {
     let mut charge = LineCharge::clone(line);
     charge.matched.cost = cost;
     charge.portion.iter_mut().for_each(|portion| portion.duty = duty);
@@ -144,20 +174,20 @@ pub fn change_portion(line: &mut Line<'_>, change: impl FnOnce(&mut Portion)) {
 
 /// Divides the costs of an order that the store has failed with this `error`.
 ///
-/// Without the store nobody knows that a quota is used up, unless it is 0. So the quota decides alone, by its
-/// own `on_store_failure`. But a cost that the store may have taken stays as it was divided, and a refund
+/// Without the store nobody knows that a quota is used up, unless it is 0. So the quotas decide alone, each by
+/// its own `on_store_failure`. But a cost that the store may have taken stays as it was divided, and a refund
 /// fails, since only the store knows what credit has paid.
 pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
-    for at in order.with_credit() {
-        let quota = &order.lines[at];
-        if quota.whole_cost() < Tokens::ZERO && !order.is_settlement() {
-            (at..=at + 1)
-                .for_each(|at| change_portion(&mut order.lines[at], |portion| portion.is_undivided = true));
+    for payers in order.with_credit() {
+        let credit = &order.lines[payers.credit];
+        if credit.whole_cost() < Tokens::ZERO && !order.is_settlement() {
+            let lines = order.lines[payers.all()].iter_mut();
+            lines.for_each(|line| change_portion(line, |portion| portion.is_undivided = true));
         } else if error != StoreError::Unknown
-            && quota.rule == ChargeRule::Fitting
-            && quota.size().is_positive()
+            && credit.rule == ChargeRule::Fitting
+            && !is_plan_empty(order, payers)
         {
-            quota_alone(order, at);
+            plan_alone(order, payers);
         }
     }
 }
@@ -178,26 +208,29 @@ pub fn local_counts(line: &Line<'_>) -> impl Iterator<Item = UsageCharge> + use<
     counts.into_iter().flatten().flatten()
 }
 
-/// What the credit behind line `at` has paid in the quota's window, and for the request's id.
-pub fn paid_by_credit(order: &Order<'_>, at: usize) -> (Tokens, Tokens) {
+/// What the `credit` in this line has paid in its quotas' windows, and for the request's id.
+pub fn paid_by_credit(order: &Order<'_>, credit: usize) -> (Tokens, Tokens) {
     let usage = order.lines.iter().filter(|line| line.counter.is_some()).count();
-    let earlier = order.lines[..at].iter().flat_map(local_counts).count();
+    let earlier = order.lines[..credit].iter().flat_map(local_counts).count();
     let mut totals =
-        order.used.iter().skip(usage + earlier).map(|total| order.lines[at].scale().tokens(*total));
+        order.used.iter().skip(usage + earlier).map(|total| order.lines[credit].scale().tokens(*total));
     let mut next = |count: Option<_>| count.and_then(|_| totals.next()).unwrap_or_default();
-    let Some(portion) = &order.lines[at + 1].portion else { return Default::default() };
+    let Some(portion) = &order.lines[credit].portion else { return Default::default() };
     (next(portion.paid_in_window), next(portion.paid_for_id))
 }
 
 /// Says in the `limits` of an order what each source pays, and which one is in use.
 pub fn describe(order: &Order<'_>, limits: &mut [LimitVerdict]) {
-    for at in order.with_credit() {
-        let (quota, credit) = (&limits[at], &limits[at + 1]);
-        let is_read = order.lines[at].whole_cost() == Tokens::ZERO;
-        let would_pay = is_read && quota.remaining == 0 && !quota.is_count_unknown && credit.remaining > 0;
-        let uses_credit = quota.allowed && (!order.lines[at + 1].is_idle() || would_pay);
-        for (at, is_credit) in [(at, false), (at + 1, true)] {
-            let (line, limit) = (&order.lines[at], &mut limits[at]);
+    for payers in order.with_credit() {
+        let (quotas, credit) = (&limits[payers.quotas()], &order.lines[payers.credit]);
+        let is_used_up =
+            |quota: &LimitVerdict| quota.remaining == 0 && !quota.is_count_unknown && !quota.unlimited;
+        let would_pay = credit.whole_cost() == Tokens::ZERO
+            && quotas.iter().any(is_used_up)
+            && limits[payers.credit].remaining > 0;
+        let uses_credit = quotas.iter().all(|quota| quota.allowed) && (!credit.is_idle() || would_pay);
+        for at in payers.all() {
+            let (line, limit, is_credit) = (&order.lines[at], &mut limits[at], at == payers.credit);
             let paid = line.scale().count(line.cost()).saturating_add_unsigned(limit.not_refunded);
             limit.payment = Some(Payment { paid, is_credit, is_in_use: is_credit == uses_credit });
         }

@@ -121,7 +121,12 @@ impl Pool {
     }
 
     /// Returns the customers' revision.
-    pub(super) fn top_up(&mut self, top_up: &TopUp, direction: Direction) -> Result<u64, CustomerRefusal> {
+    pub(super) fn top_up(
+        &mut self,
+        top_up: &TopUp,
+        direction: Direction,
+        expires: Option<Micros>,
+    ) -> Result<u64, CustomerRefusal> {
         let policy = self.limits.policies.policy(top_up.policy).cloned();
         let policy = policy
             .filter(|_| top_up.id.len().max(top_up.customer.len()) <= RESET_TEXT_MAX)
@@ -134,12 +139,21 @@ impl Pool {
         let window = book.window_at(&policy, top_up.name, now).ok_or(CustomerRefusal::Invalid)?;
         let bucket = policy.window_bucket(top_up.name, window.start).ok_or(CustomerRefusal::Invalid)?;
         check_top_up(book, &policy, bucket, (top_up.amount, direction))?;
+        self.check_date((&policy, bucket), (top_up.amount, direction), expires, now)?;
+        self.cover_debt(bucket);
         self.limits.customers.add((top_up, direction), (bucket, window), now);
+        self.date_top_up((top_up, direction), bucket, expires, now);
         self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
         let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
-        let change = match direction {
-            Direction::Add => CustomerEventKind::TopUp { policy, amount, id },
-            Direction::TakeBack => CustomerEventKind::TakenBack { policy, amount, id },
+        let change = match (expires, direction) {
+            (Some(expires), _) => CustomerEventKind::DatedTopUp {
+                policy,
+                amount: direction.signed(amount).cast_signed(),
+                id,
+                expires,
+            },
+            (None, Direction::Add) => CustomerEventKind::TopUp { policy, amount, id },
+            (None, Direction::TakeBack) => CustomerEventKind::TakenBack { policy, amount, id },
         };
         self.limits.customers.record(&top_up.customer, 1, change, &top_up.note);
         Ok(self.customers().revision())
@@ -208,6 +222,9 @@ impl Pool {
         let ended = report.periods.iter().filter(|(period, _)| period.window.end <= now);
         for count in ended.flat_map(|(_, counts)| counts) {
             self.apply_former_terms(count.bucket);
+        }
+        for count in report.periods.iter().flat_map(|(_, counts)| counts) {
+            self.follow_credit(count.bucket, Some(report.region), applied);
         }
         self.tidy_usage(applied);
     }

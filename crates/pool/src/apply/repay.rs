@@ -5,12 +5,14 @@
 //! store hears of it. So a later refund may return the same tokens to credit again, and the pool then moves
 //! them back.
 //!
-//! The ledger of an ended window is gone. Its usage tells what it repays, just before that becomes final.
+//! The ledger of an ended window is gone. Its usage tells what it repays, just before that becomes final. If
+//! the credit has other quotas whose windows go on, the ended one is charged then, and they *carry* the
+//! advance until their tokens are free.
 
 use super::customers::quota_of;
 use super::subscriptions::cut_short;
 use crate::Pool;
-use crate::advances::{Advance, Fill, Repayment};
+use crate::advances::{Fill, Repayment};
 use crate::books::Account;
 use crate::entry::{AdvanceReport, Applied, Op};
 use crate::usage::Owner;
@@ -19,7 +21,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::usage::{AdvanceLabel, Label, Payer, UsagePeriod};
+use quorate_quota::usage::{AdvanceLabel, Label, PaidFor, Payer, UsagePeriod};
 use std::collections::BTreeSet;
 
 /// The most windows that one entry closes.
@@ -33,10 +35,17 @@ impl Pool {
             return;
         }
         for (label, total) in &report.counts {
-            let Some((_, quota)) = self.policy_named(&label.quota.policy) else { continue };
-            let corrected = quota.scale.count(self.limits.corrections.added(&label.quota.bucket));
-            let label = AdvanceLabel { window: self.window_after_restart(label), ..label.clone() };
-            if label.window.end > self.usage.final_until() {
+            let corrected = |PaidFor { payer, .. }: &PaidFor| {
+                Some(
+                    self.policy_named(&payer.policy)?
+                        .1
+                        .scale
+                        .count(self.limits.corrections.added(&payer.bucket)),
+                )
+            };
+            let Some(corrected) = label.quotas.iter().map(corrected).collect() else { continue };
+            let label = AdvanceLabel { quotas: self.after_restart(label), ..label.clone() };
+            if label.window().end > self.usage.final_until() {
                 self.advances.count(label, ((report.region, report.data), *total), corrected);
             }
         }
@@ -44,19 +53,22 @@ impl Pool {
 
     /// Call this once a customer has restarted.
     pub(super) fn cut_advances_short(&mut self, customer: CustomerId) {
-        let labels = self.advances.of_customer(customer).map(|advance| &advance.label);
-        for (bucket, window) in
-            Vec::from_iter(labels.map(|of| (of.quota.bucket, self.window_after_restart(of))))
-        {
-            self.advances.cut_short(bucket, window);
+        let all = self.advances.of_customer(customer).map(|(id, of)| (id, self.after_restart(&of.label)));
+        for (id, quotas) in Vec::from_iter(all) {
+            self.advances.cut_short(id, quotas);
         }
     }
 
-    fn window_after_restart(&self, label: &AdvanceLabel) -> Window {
-        let quota = self.policy_named(&label.quota.policy);
-        let shorter =
-            quota.and_then(|(_, quota)| cut_short(self.customers(), quota, label.quota.bucket, label.window));
-        shorter.unwrap_or(label.window)
+    /// The label's quotas, with their windows as restarts have left them.
+    fn after_restart(&self, label: &AdvanceLabel) -> Vec<PaidFor> {
+        let as_left = |quota: &PaidFor| {
+            let policy = self.policy_named(&quota.payer.policy);
+            let shorter = policy.and_then(|(_, policy)| {
+                cut_short(self.customers(), policy, quota.payer.bucket, quota.window)
+            });
+            PaidFor { window: shorter.unwrap_or(quota.window), ..quota.clone() }
+        };
+        label.quotas.iter().map(as_left).collect()
     }
 
     /// Repays the advances that these operations may have made due.
@@ -67,12 +79,12 @@ impl Pool {
         let mut touched = BTreeSet::new();
         let mut note = |buckets: &mut dyn Iterator<Item = BucketId>| {
             let advances = buckets.flat_map(|bucket| self.advances.concerning(bucket));
-            touched.extend(advances.map(|advance| advance.label.quota.bucket));
+            touched.extend(advances.map(|(id, _)| id));
         };
         for op in ops {
             match op {
                 Op::RequestAllotment(op) => note(&mut std::iter::once(op.request.bucket)),
-                Op::ReportAdvances(op) => note(&mut op.counts.iter().map(|(label, _)| label.quota.bucket)),
+                Op::ReportAdvances(op) => note(&mut op.counts.iter().map(|(label, _)| label.credit.bucket)),
                 Op::ReportUsage(op) | Op::ReportGap(op) | Op::ReportFormerUsage(op, _) => {
                     note(&mut op.periods.iter().flat_map(|(_, counts)| counts).map(|count| count.bucket));
                 }
@@ -83,80 +95,94 @@ impl Pool {
         if ops.iter().any(|op| matches!(op, Op::GiveBack(_) | Op::GiveBackCounted(_))) {
             touched.extend(self.advances.after(None));
         }
-        touched.into_iter().for_each(|bucket| self.repay(bucket, applied).unwrap_or_default());
+        touched.into_iter().for_each(|id| self.repay(id, applied).unwrap_or_default());
     }
 
-    fn repay(&mut self, bucket: BucketId, applied: &mut Applied) -> Option<()> {
-        let advance = self.advances.get(bucket)?;
-        if advance.label.window.end <= self.cluster.now()? {
-            // Other regions may have yet to report, so nothing is known to be free.
-            return self.transfer(bucket, &advance.due(Fill::default(), i64::MAX), applied);
+    fn repay(&mut self, id: BucketId, applied: &mut Applied) -> Option<()> {
+        let due = self.due_to_credit(self.advances.get(id)?)?;
+        for (policy, awaited, window) in due.awaits {
+            if self.ledger_mut(policy, awaited, Some(window)).is_some() {
+                applied.records.extend(self.cluster.holders().map(|member| (member.id, awaited)));
+            }
         }
-        let due = self.due_to_credit(advance)?;
-        if let Some((policy, awaited, window)) = due.awaits
-            && self.ledger_mut(policy, awaited, Some(window)).is_some()
-        {
-            applied.records.extend(self.cluster.holders().map(|member| (member.id, awaited)));
-        }
-        self.transfer(bucket, &due.now, applied)
+        self.transfer(id, &due.now, applied)
     }
 
-    /// Repays and forgets the advances of the windows that all regions have reported by the cluster time
-    /// `complete`. Returns the time until which that is done.
+    /// Closes the windows of advances that all regions have reported by the cluster time `complete`. Returns
+    /// the time until which that is done.
     pub(super) fn close_advances(&mut self, complete: Micros, applied: &mut Applied) -> Micros {
         let ended = |pool: &Self| {
             let all = pool.advances.ending_after(Micros::ZERO).take_while(|(end, _)| *end <= complete);
             all.take(CLOSED_MAX).collect::<Vec<_>>()
         };
-        for (_, bucket) in ended(self) {
-            let due = self.advances.get(bucket).and_then(|advance| self.due_at_close(advance));
-            due.filter(|_| !planted(Bug::CreditNotRepaid))
-                .and_then(|due| self.transfer(bucket, &due, applied));
-            self.advances.remove(bucket);
+        for (_, id) in ended(self) {
+            if self.close_advance(id, complete, applied).is_none() {
+                self.advances.remove(id);
+            }
         }
         ended(self).first().map_or(complete, |(end, _)| *end - Micros(1))
     }
 
-    fn due_at_close(&self, advance: &Advance) -> Option<Repayment> {
-        let (id, _) = self.policy_named(&advance.label.quota.policy)?;
-        let row = self.usage.row(advance.label.quota.bucket);
-        let fill = match row {
-            _ if !self.counts_usage(id, advance.label.window.start) => Fill::default(),
-            Some(row) => Fill { limit: i64::try_from(row.limit).unwrap_or(i64::MAX), spent: row.used },
-            None => Fill { limit: i64::MAX, spent: 0 },
+    /// `None` unless other quotas carry it on.
+    fn close_advance(&mut self, id: BucketId, complete: Micros, applied: &mut Applied) -> Option<()> {
+        let advance = self.advances.get(id).filter(|_| !planted(Bug::CreditNotRepaid))?;
+        let label = advance.label.clone();
+        let fill = |quota: &PaidFor| {
+            let (fill, others) = (self.fill(quota), self.advances.concerning(quota.payer.bucket));
+            let carried = others.filter(|(other, of)| of.is_carried && *other != id).map(|(_, of)| of.owed());
+            let is_open = quota.window.end > complete;
+            Fill { spent: carried.filter(|_| is_open).fold(fill.spent, i64::saturating_add), ..fill }
         };
-        Some(advance.due(fill, i64::MAX))
+        let due = advance.due(&Vec::from_iter(label.quotas.iter().map(fill)), i64::MAX);
+        let open = Vec::from_iter(label.quotas.iter().map(|quota| quota.window.end > complete));
+        if due.sum() <= 0 || !open.contains(&true) {
+            self.transfer(id, &due, applied);
+            return None;
+        }
+        for quota in label.quotas.iter().filter(|quota| quota.window.end <= complete) {
+            self.charge_quota(&label, quota, due.sum(), applied);
+        }
+        self.advances.carry(id, &open, &due);
+        self.repay(id, applied);
+        Some(())
     }
 
-    /// Moves a cost from the credit to the quota. `None` if there is none, or a policy is gone.
-    fn transfer(&mut self, bucket: BucketId, repayment: &Repayment, applied: &mut Applied) -> Option<()> {
+    /// Moves a cost from the credit to its quotas. `None` if there is none, or the credit is gone.
+    fn transfer(&mut self, id: BucketId, repayment: &Repayment, applied: &mut Applied) -> Option<()> {
         let tokens = Some(repayment.sum()).filter(|tokens| *tokens != 0)?;
-        let label = self.advances.get(bucket)?.label.clone();
+        let label = self.advances.get(id)?.label.clone();
         let (_, credit) =
             self.policy_named(&label.credit.policy).filter(|(_, credit)| credit.is_prepaid())?;
-        let endless = credit.window_at(label.window.start)?;
-        self.advances.note_repaid(bucket, repayment);
-        self.charge((&label, &label.quota), label.window, tokens, applied);
+        let endless = credit.window_at(label.window().start)?;
+        self.advances.note_repaid(id, repayment);
+        let charged = if planted(Bug::OneQuotaRepays) { 1 } else { usize::MAX };
+        label.quotas.iter().take(charged).for_each(|quota| self.charge_quota(&label, quota, tokens, applied));
         let returned = if planted(Bug::RepaymentLost) { 0 } else { tokens };
-        self.charge((&label, &label.credit), endless, returned.saturating_neg(), applied)
+        self.charge((&label, &label.credit), (endless, None), returned.saturating_neg(), applied);
+        self.follow_credit(label.credit.bucket, None, applied);
+        Some(())
     }
 
-    /// Charges one `payer` so many whole `tokens` in its `window`.
+    fn charge_quota(&mut self, label: &AdvanceLabel, quota: &PaidFor, tokens: i64, applied: &mut Applied) {
+        self.charge((label, &quota.payer), (quota.window, quota.size.try_into().ok()), tokens, applied);
+    }
+
+    /// Charges one `payer` so many whole `tokens` in its `window`. If that has ended, it had this `size`.
     fn charge(
         &mut self,
         (label, payer): (&AdvanceLabel, &Payer),
-        window: Window,
+        (window, size): (Window, Option<u64>),
         tokens: i64,
         applied: &mut Applied,
-    ) -> Option<()> {
-        let ((id, policy), bucket) = (self.policy_named(&payer.policy)?, payer.bucket);
+    ) {
+        let (Some((id, policy)), bucket) = (self.policy_named(&payer.policy), payer.bucket) else { return };
         let (book, scale, is_running) =
             (self.customers(), policy.scale, self.cluster.now() < Some(window.end));
         if let Some(keep) = policy.keeps_usage {
-            let mut rows =
-                [&label.quota, &label.credit].into_iter().filter_map(|of| self.usage.row(of.bucket));
+            let payers = label.quotas.iter().map(|quota| &quota.payer).chain([&label.credit]);
+            let mut rows = payers.filter_map(|of| self.usage.row(of.bucket));
             let values = rows.next().map_or(&label.values, |row| row.values).clone();
-            let limit = if is_running { quota_of(book, policy, bucket) } else { label.size.try_into().ok() };
+            let limit = if is_running { quota_of(book, policy, bucket) } else { size };
             let owner = Owner { tenant: book.tenant(policy, bucket), is_meter: false };
             let period = UsagePeriod { policy: payer.policy.clone(), window, keep };
             self.usage.add_repaid(Label { period, bucket, values }, (owner, limit), tokens);
@@ -164,6 +190,5 @@ impl Pool {
         if is_running {
             self.adjust(Account { policy: id, bucket, end: window.end }, -scale.tokens(tokens), applied);
         }
-        Some(())
     }
 }

@@ -53,6 +53,7 @@ impl Pool {
         self.ledgers.drop_future(&mut self.limits, now, wrong.shown.end);
         self.usage.set_back(now);
         self.set_pauses_back(op.by);
+        self.set_expiries_back(now);
         self.gaps.set_back(now);
         self.former_terms.set_back(now, &self.usage);
         self.set_backs.add(wrong, self.cluster.holders().map(|member| member.id));

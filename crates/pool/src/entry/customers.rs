@@ -38,6 +38,25 @@ pub struct TopUp {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatedTopUp {
+    pub top_up: TopUp,
+    /// In cluster time. A repeat of the id with another date changes nothing.
+    pub expires: Micros,
+    /// It takes back from the top-ups with this date.
+    pub takes_back: bool,
+}
+
+/// With the [report](UsageReport) of this epoch and number, a region has told all that it spent before the
+/// cluster time `until`. Settlements may still follow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counted {
+    pub region: RegionId,
+    pub epoch: u64,
+    pub seq: u64,
+    pub until: Micros,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restart {
     pub customer: String,
     /// The operator's id. A second restart of this customer with the same id does nothing.
@@ -86,6 +105,20 @@ pub enum CustomerRefusal {
     Unknown,
     #[error("one of the customer's windows has begun in this very second; try again")]
     TooSoon,
+    #[error("only prepaid credit can have a date, and this top-up ends with its window; leave the date out")]
+    NotPrepaid,
+    #[error("only the usage tells what is unspent at that date; give the policy `usage` first")]
+    NoUsage,
+    #[error("that time has passed; give a later one")]
+    DatePassed,
+    #[error("the balance has {} dates already; give one of those, or wait for the first", crate::DATES_MAX)]
+    TooManyDates,
+    #[error(
+        "the top-ups with this date are {0}; take back at most that, and give the date as the balance shows it"
+    )]
+    NotDated(u64),
+    #[error("the top-ups without a date are {0}; to take back one that expires, give its date too")]
+    NotUndated(u64),
 }
 
 /// Counts are totals of one dataset, so a repeated report changes nothing.

@@ -2,7 +2,7 @@
 
 use crate::Pool;
 use crate::entry::{Applied, ChangeNote, LEASES_STAY, LendReserve, NameDataset, Op, SetPolicies};
-use crate::levels::{feature_level_of, later_level};
+use crate::levels::{later_level, level_of_all};
 use quorate_quota::limit::{Limit, Period, Quota, Unit};
 use quorate_quota::policy::{Charging, Policy};
 
@@ -24,10 +24,11 @@ impl Op {
     /// [`Self::level_to_propose`].
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        let of = |policies: &[Policy]| policies.iter().map(feature_level_of).max().unwrap_or(1);
         match self {
-            Self::Found { policies, .. } | Self::SetPolicies(SetPolicies { policies, .. }) => of(policies),
-            Self::FoundWithWitnesses(found) => of(&found.policies).max(2),
+            Self::Found { policies, .. } | Self::SetPolicies(SetPolicies { policies, .. }) => {
+                level_of_all(policies)
+            }
+            Self::FoundWithWitnesses(found) => level_of_all(&found.policies).max(2),
             Self::RequestLease(_)
             | Self::Join(_)
             | Self::Ack(_)
@@ -64,7 +65,7 @@ impl Op {
         use Op::*;
         matches!(self, RenewLiveness(_) | LendReserve(_) | AckAt(..) | ReportUsage(_))
             || matches!(self, ChangePolicies(..) | FollowGateway(_) | NoteReset(_) | SetBucket(_))
-            || matches!(self, SetCustomers(_) | TopUp(_) | TakeBack(_) | Restart(_))
+            || matches!(self, SetCustomers(_) | TopUp(_) | TakeBack(_) | Restart(_) | DatedTopUp(_))
     }
 }
 

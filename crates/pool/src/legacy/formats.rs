@@ -352,7 +352,10 @@ impl From<PoolV13> for Pool {
 
 impl Pool {
     fn fits_v13(&self) -> bool {
-        self.limits.books == Books::default() && self.advances.is_empty() && self.pauses == Default::default()
+        self.limits.books == Books::default()
+            && self.advances.is_empty()
+            && self.pauses == Default::default()
+            && self.expiries == Default::default()
     }
 
     /// Serializes like [`PoolV13`].

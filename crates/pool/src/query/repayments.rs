@@ -1,4 +1,4 @@
-//! What a quota owes the credit that has paid in its place.
+//! What quotas owe the credit that has paid in their place.
 
 use crate::Pool;
 use crate::advances::{Advance, Fill, Repayment};
@@ -13,14 +13,14 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::policy::Policy;
-use quorate_quota::usage::AdvanceLabel;
+use quorate_quota::usage::{AdvanceLabel, PaidFor};
 
-/// What moves between a running window and its credit now.
+/// What moves between quotas and their credit now.
 #[derive(Debug)]
 pub(crate) struct Due {
     pub(crate) now: Repayment,
-    /// The bucket of which the regions must return their tokens, so that more can move.
-    pub(crate) awaits: Option<BucketInWindow>,
+    /// The buckets of which the regions must return their tokens, so that more can move.
+    pub(crate) awaits: Vec<BucketInWindow>,
 }
 
 /// A policy's id, one of its buckets, and that one's window.
@@ -33,31 +33,59 @@ impl Pool {
         found.map(|(id, policy, _)| (id, &**policy))
     }
 
-    /// Only tokens that are free in a pool move, so that quota and credit together keep their bound. `None`
-    /// unless the window is running.
+    /// Only tokens that are free in a pool move, so that quotas and credit together keep their bound.
     pub(crate) fn due_to_credit(&self, advance: &Advance) -> Option<Due> {
-        let AdvanceLabel { ref quota, ref credit, window, .. } = advance.label;
-        let (id, policy) = self.policy_named(&quota.policy)?;
-        let account = (id, quota.bucket, window);
-        let (capacity, ledger) = self.movable(account)?;
-        let limit = self.quota_size(policy, quota.bucket) + self.limits.corrections.added(&quota.bucket);
-        let spent = match self.counts_usage(id, window.start) {
-            true => self.usage.row(quota.bucket).map_or(0, |row| row.used),
-            false => policy.scale.count(limit - ledger.level.tokens - self.in_regions(&capacity, &ledger)),
+        let (AdvanceLabel { quotas, credit, .. }, now) = (&advance.label, self.cluster.now()?);
+        let has_ended = |quota: &PaidFor| quota.window.end <= now;
+        if quotas.iter().all(has_ended) {
+            return Some(Due { now: advance.due(&[], i64::MAX), awaits: Vec::new() });
+        }
+        // Other regions may have yet to report an ended window, so it is not known to have room.
+        let fill = |quota| if has_ended(quota) { Fill::default() } else { self.fill(quota) };
+        let fills = Vec::from_iter(quotas.iter().map(fill));
+        let wanted = advance.due(&fills, i64::MAX).sum();
+        let payers: Vec<BucketInWindow> = match wanted {
+            0 => return None,
+            1.. => quotas.iter().map(|quota| self.account_of(quota)).collect::<Option<_>>()?,
+            _ => {
+                let (id, policy) = self.policy_named(&credit.policy)?;
+                vec![(id, credit.bucket, policy.window_at(now)?)]
+            }
         };
-        let fill = Fill { limit: policy.scale.count(limit), spent };
-        let wanted = advance.due(fill, i64::MAX).sum();
-        let (from, (capacity, ledger)) = if wanted < 0 {
-            let (id, policy) = self.policy_named(&credit.policy)?;
-            let account = (id, credit.bucket, policy.window_at(window.start)?);
-            (account, self.movable(account)?)
-        } else {
-            (account, (capacity, ledger))
-        };
-        let free = self.scale(from.0).count(allotments::left_for(&capacity, &ledger, Some(REPAID.0)));
-        let is_unbounded = wanted > 0 && planted(Bug::RepaidFromNothing);
-        let now = advance.due(fill, if is_unbounded { i64::MAX } else { free });
-        Some(Due { awaits: (now.sum() != wanted).then_some(from), now })
+        let (mut most, mut awaits) = (i64::MAX, Vec::new());
+        for payer in payers.into_iter().filter(|_| wanted < 0 || !planted(Bug::RepaidFromNothing)) {
+            let (capacity, ledger) = self.movable(payer)?;
+            let free = self.scale(payer.0).count(allotments::left_for(&capacity, &ledger, Some(REPAID.0)));
+            most = most.min(free);
+            awaits.extend((free < wanted.saturating_abs()).then_some(payer));
+        }
+        Some(Due { now: advance.due(&fills, most), awaits })
+    }
+
+    fn account_of(&self, quota: &PaidFor) -> Option<BucketInWindow> {
+        Some((self.policy_named(&quota.payer.policy)?.0, quota.payer.bucket, quota.window))
+    }
+
+    /// How full a quota's window is. An ended one has no ledger, so without usage it has no room.
+    pub(crate) fn fill(&self, quota: &PaidFor) -> Fill {
+        let (PaidFor { payer, window, .. }, bucket) = (quota, quota.payer.bucket);
+        let Some((id, policy)) = self.policy_named(&payer.policy) else { return Fill::default() };
+        let row = self.counts_usage(id, window.start).then(|| self.usage.row(bucket));
+        if self.cluster.now() >= Some(window.end) {
+            return match row {
+                Some(Some(row)) => {
+                    Fill { limit: i64::try_from(row.limit).unwrap_or(i64::MAX), spent: row.used }
+                }
+                Some(None) => Fill { limit: i64::MAX, spent: 0 },
+                None => Fill::default(),
+            };
+        }
+        let limit = self.quota_size(policy, bucket) + self.limits.corrections.added(&bucket);
+        let spent = row.map(|row| row.map_or(0, |row| row.used)).or_else(|| {
+            let (capacity, ledger) = self.movable((id, bucket, *window))?;
+            Some(policy.scale.count(limit - ledger.level.tokens - self.in_regions(&capacity, &ledger)))
+        });
+        spent.map_or_else(Fill::default, |spent| Fill { limit: policy.scale.count(limit), spent })
     }
 
     /// The ledger of a running window, if tokens can be taken from its pool.
@@ -71,9 +99,9 @@ impl Pool {
 
     /// Whether a repayment waits for the tokens that regions hold of this bucket.
     pub(crate) fn is_awaited_for_credit(&self, bucket: BucketId) -> bool {
-        let mut due = self.advances.concerning(bucket).filter_map(|advance| self.due_to_credit(advance));
+        let mut due = self.advances.concerning(bucket).filter_map(|(_, of)| self.due_to_credit(of));
         !self.advances.is_empty()
-            && due.any(|due| due.awaits.is_some_and(|(_, awaited, _)| awaited == bucket))
+            && due.any(|due| due.awaits.iter().any(|(_, awaited, _)| *awaited == bucket))
     }
 
     /// Whether the policy's usage covers all of the window that begins at `start`.
@@ -93,35 +121,37 @@ impl Pool {
         self.cluster.holders().map(|member| of(member.id)).sum()
     }
 
-    /// The quotas' buckets for which credit has paid, after the one `after`, for incremental scans.
+    /// The [ids](AdvanceLabel::id) of the advances after the one `after`, for incremental scans.
     pub fn advanced_after(&self, after: Option<BucketId>) -> impl Iterator<Item = BucketId> {
         self.advances.after(after)
     }
 
-    /// The bucket whose tokens the advance of this `quota` waits for, if the region seems to
-    /// hold some.
+    /// A bucket whose tokens the advance with this `id` waits for, if the region seems to hold some.
     #[must_use]
-    pub fn must_return_for_credit(&self, quota: BucketId, me: RegionId) -> Option<BucketInWindow> {
-        let (id, bucket, window) = self.due_to_credit(self.advances.get(quota)?)?.awaits?;
+    pub fn must_return_for_credit(&self, id: BucketId, me: RegionId) -> Option<BucketInWindow> {
+        let mut awaited = self.due_to_credit(self.advances.get(id)?)?.awaits.into_iter();
+        awaited.find(|bucket| self.held_by(*bucket, me).is_some_and(Tokens::is_positive))
+    }
+
+    fn held_by(&self, (id, bucket, window): BucketInWindow, me: RegionId) -> Option<Tokens> {
         let (capacity, ledger) = self.movable((id, bucket, window))?;
         let reserve = match self.cluster.has_reserve(me, window.start) {
             true => self.limits.reserve(&capacity, me).burst,
             false => Tokens::ZERO,
         };
         let record = ledger.record(me).filter(|record| self.cluster.can_spend(record));
-        let held = match self.reported_use(id, (bucket, window.start), me) {
+        Some(match self.reported_use(id, (bucket, window.start), me) {
             Some(used) => {
                 reserve + record.map_or(Tokens::ZERO, |own| own.burst) - used - self.stated_drift(bucket, me)
             }
             None => record.map_or(reserve, LeaseRecord::unspent),
-        };
-        held.is_positive().then_some((id, bucket, window))
+        })
     }
 
     /// Whether a report that `source` has counted this `total` of an advance would be news.
     #[must_use]
     pub fn lacks_advance(&self, source: Source, label: &AdvanceLabel, total: i64) -> bool {
-        self.advances.total(label, source) != total && label.window.end > self.usage.final_until()
+        self.advances.total(label, source) != total && label.window().end > self.usage.final_until()
     }
 
     /// Whether even an empty report of the region would help, if it is complete `until` this time.

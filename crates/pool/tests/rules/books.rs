@@ -7,6 +7,7 @@ use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
+use quorate_quota::usage::{PaidFor, Payer};
 
 fn shop() -> Pool {
     let mut pool = gaps::shop(FEATURE_LEVEL);
@@ -80,6 +81,51 @@ fn an_ended_window_repays_by_its_usage_before_that_is_final() {
         at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report))]);
     }
     assert_eq!((used(&pool), pool.advanced_after(None).count()), ([1_000, 0], 0));
+}
+
+/// Like [`report`], if credit pays for `served` too, which has used `in_other`. Its window ends at an hour.
+fn report_of_both(pool: &mut Pool, [in_quota, in_other, in_credit]: [i64; 3], ends: i64) -> [i64; 3] {
+    let (mut ops, other) = (totals(pool, [in_quota, in_credit], 1_000), gaps::policies().remove(0));
+    let [Op::ReportAdvances(advances), Op::ReportUsage(usage)] = &mut ops[..] else { unreachable!() };
+    let window = Window { start: hour(0), end: hour(ends) };
+    let payer = Payer { policy: other.name, bucket: bucket_of(0) };
+    advances.counts[0].0.quotas.push(PaidFor { payer, window, size: 1_000 });
+    usage.periods[0].1[0].total = in_other;
+    apply(pool, 1, ops);
+    used_of_all(pool)
+}
+
+fn used_of_all(pool: &Pool) -> [i64; 3] {
+    assert_eq!(pool.check(), Ok(()));
+    [QUOTA, 0, CREDIT].map(|id| pool.usage().row(bucket_of(id)).unwrap().used)
+}
+
+#[test]
+fn several_quotas_repay_what_all_have_room_for_and_each_is_charged_that() {
+    let mut pool = shop();
+    assert_eq!(report_of_both(&mut pool, [500, 1_000, 300], 24), [500, 1_000, 300]);
+    assert_eq!(report_of_both(&mut pool, [500, 900, 300], 24), [600, 1_000, 200]);
+    assert_eq!(report_of_both(&mut pool, [500, 900, 0], 24), [500, 900, 0]);
+}
+
+#[test]
+fn a_running_quota_carries_on_what_it_could_not_repay_before_another_one_s_window_closed() {
+    let mut pool = shop();
+    let [free, _] = free(&pool);
+    at(&mut pool, 14, vec![]);
+    assert_eq!(report_of_both(&mut pool, [0, 10, 1_000], 13), [0, 10, 1_000]);
+    for region in [A, B] {
+        let (epoch, seq) = (pool.epoch(region).0, pool.usage().last_report(region).1 + 1);
+        let report = UsageReport { region, epoch, seq, periods: Vec::new(), complete_until: hour(13) };
+        apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report))]);
+    }
+    assert_eq!(used_of_all(&pool), [free, 1_000, 1_000 - free]);
+    let advance = pool.advanced_after(None).next().unwrap();
+    assert_eq!(pool.must_return_for_credit(advance, B).map(|(policy, ..)| policy), Some(QUOTA));
+
+    let op = reconcile(&pool, 1_000, 0);
+    apply(&mut pool, 1, vec![op]);
+    assert_eq!(used_of_all(&pool), [990, 1_000, 10]);
 }
 
 #[test]

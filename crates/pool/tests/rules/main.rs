@@ -8,6 +8,7 @@ mod changes;
 mod corrections;
 mod counted;
 mod customers;
+mod dated;
 mod debts;
 mod gaps;
 mod kept;

@@ -8,6 +8,16 @@ use quorate_quota::limit::Unit;
 use quorate_quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
 
 #[test]
+fn a_credit_for_several_quotas_needs_the_newest_level() {
+    let mut policies = quorate_fixtures::gaps::policies();
+    let levels = [0, 1].map(|at| {
+        policies[at].then = Some("credit".into());
+        quorate_fixtures::cluster::set(policies.clone())[0].level_to_propose()
+    });
+    assert_eq!(levels.map(|level| level == quorate_pool::KEEPS_BOOKS), [false, true]);
+}
+
+#[test]
 fn a_change_needs_the_level_of_its_policies_in_every_form() {
     let reserve = Reserve { rate: Fraction::percent(10), burst: Fraction::percent(10) };
     let plain = policy("p", 10, Unit::Second, 20, Mode::Strict, reserve);

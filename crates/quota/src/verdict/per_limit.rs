@@ -115,7 +115,7 @@ pub struct LimitVerdict {
     pub shadow: bool,
     /// Set if the policy comes from a gateway.
     pub gateway: Option<Arc<GatewayRule>>,
-    /// Set for a quota with `then` and for its credit, which follows it, if the customer has credit.
+    /// Set for a quota with `then` and for its credit, which follows all its quotas, if the customer has credit.
     pub payment: Option<Payment>,
 }
 
@@ -125,7 +125,7 @@ pub struct Payment {
     /// Whole tokens. Negative if they were returned to it.
     pub paid: i64,
     pub is_credit: bool,
-    /// Responses describe this one of the two.
+    /// Responses describe it. That is either the credit, or all its quotas.
     pub is_in_use: bool,
 }
 

@@ -162,6 +162,8 @@ pub struct TopUpRequest {
     /// A negative one takes top-ups back.
     pub amount: i64,
     pub id: String,
+    /// In cluster time.
+    pub expires: Option<Micros>,
     pub by: String,
     pub reason: String,
 }

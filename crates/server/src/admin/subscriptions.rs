@@ -12,6 +12,7 @@ use axum::extract::{ConnectInfo, Path, Query, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
+use quorate_config::customers::time;
 use quorate_quota::amount::QUOTA_MAX;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -28,6 +29,9 @@ pub(super) struct TopUp {
     /// Makes the top-up count once, such as an invoice's number. Its length counts in bytes.
     #[schemars(length(min = 1, max = ID_BYTES_MAX))]
     id: String,
+    /// When what is unspent of this prepaid credit expires, in RFC 3339 or as a date in UTC. With a negative
+    /// amount, it names the top-ups to take back from.
+    expires: Option<String>,
     /// Why, for the audit trail.
     #[serde(default)]
     #[schemars(length(max = REASON_MAX))]
@@ -55,7 +59,7 @@ pub(super) async fn top_up(
     body: Bytes,
 ) -> Result<Json<ToppedUp>, Problem> {
     office.access.check_back_office(peer.ip(), &headers)?;
-    let TopUp { amount: Whole(amount), id, reason } =
+    let TopUp { amount: Whole(amount), id, expires, reason } =
         read_fields(&body, r#"{"amount": 500000, "id": "invoice-7", "reason": "why"}"#)?;
     if !(1..=QUOTA_MAX).contains(&amount.saturating_abs()) {
         let mend = format!("it may be from 1 to {QUOTA_MAX}, or negative to take a top-up back");
@@ -64,9 +68,11 @@ pub(super) async fn top_up(
     if values.chunks(1).any(|parameter| flag(parameter, "dry_run") == Ok(true)) {
         return Err(bad_request("dry_run: a top-up has no dry run; leave it out".into()));
     }
+    let expires = expires.as_deref().map(time).transpose();
+    let expires = expires.map_err(|error| Problem::at("#/expires", error.to_string()))?;
     let (id, reason) = (checked_id(id, "invoice")?, optional_reason(&reason)?.unwrap_or_default());
     let by = requester(&office.access, peer, &headers);
-    match office.source.top_up(TopUpRequest { policy, values, amount, id, by, reason }).await {
+    match office.source.top_up(TopUpRequest { policy, values, amount, id, expires, by, reason }).await {
         Ok(added) => Ok(Json(added)),
         Err(ResetError::Bucket(error)) => Err(bucket_problem(&error)),
         Err(ResetError::Apply(error)) => Err(refusal(&error)),

@@ -11,6 +11,8 @@ pub struct AuditPage {
     pub unbalanced: Vec<UnbalancedBucket>,
     /// How many buckets this page has checked, if only against the regions that answered.
     pub checked: u64,
+    /// How many of them have lost credit to an expiry. Their limits are that much lower.
+    pub with_expired_credit: u64,
     /// What this page could not check.
     pub unchecked: Vec<Unchecked>,
     /// The `after` of the next page, if there is one.
@@ -31,8 +33,10 @@ pub struct UnbalancedBucket {
     /// Prepaid credit has neither.
     pub start: Option<String>,
     pub end: Option<String>,
-    /// The quota with its top-ups.
+    /// The quota with its top-ups, less what has `expired`.
     pub limit: i64,
+    /// The prepaid credit that has expired unspent.
+    pub expired: i64,
     /// What operators have set or reset.
     pub corrected: i64,
     pub used: i64,

@@ -57,8 +57,12 @@ pub struct Balance {
     pub values: BTreeMap<String, String>,
     /// The quota with its top-ups, the burst, or the permits.
     pub limit: u64,
-    /// The part of `limit` that top-ups have added.
+    /// The part of `limit` that top-ups have added, less what has `expired`.
     pub top_ups: u64,
+    /// The part of `remaining` that has a date, the first to expire first.
+    pub expiring: Vec<Expiring>,
+    /// All prepaid credit that has ever expired unspent.
+    pub expired: u64,
     /// Only a policy with `usage` has it.
     pub used: Option<i64>,
     /// Without `usage`, it is unknown while a region does not answer, and if the name alone picks no bucket.
@@ -71,6 +75,14 @@ pub struct Balance {
     /// The running window, if the limit has one that ends.
     pub start: Option<String>,
     pub end: Option<String>,
+}
+
+/// What is unspent of the top-ups with one date.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Expiring {
+    pub amount: u64,
+    pub expires: String,
 }
 
 /// The requests that one policy denied for one reason, in one region and normally in one minute.
@@ -168,6 +180,9 @@ pub struct ToppedUp {
     pub limit: u64,
     /// The window's end. Prepaid credit has none.
     pub end: Option<String>,
+    /// As in a balance. It is left out if no credit has a date.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expiring: Vec<Expiring>,
     /// Why this may not be what was meant.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

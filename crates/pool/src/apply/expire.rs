@@ -1,0 +1,199 @@
+//! Credit that expires. An expiry takes back what is unspent of a top-up, as an operator's negative top-up
+//! would, and so it costs a request nothing.
+//!
+//! The pool knows what is unspent only by the regions' reports. So the amount goes through
+//! [stages](Stage) in which it can still shrink or grow, and the balance's top-ups follow it.
+
+use crate::Pool;
+use crate::customers::{CustomerEventKind, Direction};
+use crate::dated::{DatedCredit, Stage};
+use crate::entry::{Applied, ChangeNote, Counted, CustomerRefusal, RegionId, TopUp};
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Adjustment, CustomerId};
+use quorate_quota::policy::Policy;
+use std::sync::Arc;
+
+/// For this long after all regions have counted, an expired part takes refunds, and pays a debt that higher
+/// settlements leave. It pays that once, at the end, so that nobody can go on spending it by reports.
+const SETTLED_WITHIN: Micros = Micros::seconds(900);
+/// The most parts that one entry takes from one stage to the next.
+const STEP: usize = 1_024;
+
+impl Pool {
+    /// Whether a top-up of a `policy`'s `bucket` can have this date, or none, at cluster time `now`.
+    pub(super) fn check_date(
+        &self,
+        (policy, bucket): (&Policy, BucketId),
+        (amount, direction): (u64, Direction),
+        expires: Option<Micros>,
+        now: Micros,
+    ) -> Result<(), CustomerRefusal> {
+        let credit = self.expiries.get(bucket);
+        let valid = credit.into_iter().flat_map(DatedCredit::valid);
+        let of_date = valid.filter(|part| expires.is_none_or(|expires| expires == part.expires));
+        let dated = of_date.map(|part| part.amount.unsigned_abs()).fold(0, u64::saturating_add);
+        let undated = self.customers().adjustment(bucket).added.saturating_sub(dated);
+        Err(match (expires, direction) {
+            (None, Direction::TakeBack) if amount > undated => CustomerRefusal::NotUndated(undated),
+            (None, _) => return Ok(()),
+            (Some(_), _) if !policy.is_prepaid() => CustomerRefusal::NotPrepaid,
+            (Some(expires), _) if expires <= now => CustomerRefusal::DatePassed,
+            (Some(_), Direction::TakeBack) if amount > dated => CustomerRefusal::NotDated(dated),
+            (Some(_), Direction::Add) if policy.keeps_usage.is_none() => CustomerRefusal::NoUsage,
+            (Some(expires), Direction::Add) if credit.is_some_and(|of| !of.has_room(expires)) => {
+                CustomerRefusal::TooManyDates
+            }
+            _ => return Ok(()),
+        })
+    }
+
+    /// Lets what has just expired pay a `bucket`'s debt. Call this before a top-up, which would pay it
+    /// otherwise.
+    pub(super) fn cover_debt(&mut self, bucket: BucketId) {
+        self.change_credit(bucket, |credit, size| size.into_iter().for_each(|size| credit.cover_debt(size)));
+    }
+
+    /// Call this after a top-up of the `bucket`, at cluster time `now`.
+    pub(super) fn date_top_up(
+        &mut self,
+        (top_up, direction): (&TopUp, Direction),
+        bucket: BucketId,
+        expires: Option<Micros>,
+        now: Micros,
+    ) {
+        let amount = i64::try_from(top_up.amount).unwrap_or(i64::MAX);
+        if let Some(expires) = expires {
+            let mut credit = self.followed(bucket, None).unwrap_or_else(|| {
+                let mut credit = DatedCredit::new(top_up.policy);
+                credit.follow(self.credit_used(bucket).unwrap_or(0), now);
+                credit
+            });
+            match direction {
+                Direction::Add => credit.add(expires, amount, now),
+                Direction::TakeBack => credit.take_back(expires, amount),
+            }
+            self.expiries.put(bucket, credit);
+        }
+        self.change_credit(bucket, |_, _| {});
+    }
+
+    /// Call this when the usage of a `bucket` has changed, by the report of a `region` or otherwise.
+    pub(super) fn follow_credit(
+        &mut self,
+        bucket: BucketId,
+        region: Option<RegionId>,
+        applied: &mut Applied,
+    ) {
+        if !self.expiries.is_idle() && self.expiries.get(bucket).is_some_and(DatedCredit::is_open) {
+            let followed = self.followed(bucket, region);
+            applied.acknowledged |= followed.is_some_and(|credit| self.keep_credit(bucket, credit));
+        }
+    }
+
+    pub(super) fn note_counted(&mut self, &Counted { region, epoch, seq, until }: &Counted) {
+        if let Some(now) = self.cluster.now().filter(|_| self.usage.last_report(region) == (epoch, seq)) {
+            self.expiries.note_counted(region, until.min(now));
+        }
+    }
+
+    /// Takes the parts that are due to their next stage.
+    pub(super) fn expire_credit(&mut self, applied: &mut Applied) {
+        let Some(now) = self.cluster.now().filter(|_| !self.expiries.is_idle()) else { return };
+        let due = |pool: &Self, stage, until| {
+            let due = pool.expiries.in_stage(stage, Micros::ZERO).take_while(|(date, _)| *date <= until);
+            Vec::from_iter(due.take(STEP))
+        };
+        let revision = self.customers().revision();
+        let mut expired = due(self, Stage::Valid, now);
+        expired.retain(|(date, bucket)| self.expire(*bucket, *date));
+        self.record_expiries(&expired, now);
+        let counted = self.cluster.holders().map(|member| self.expiries.counted_until(member.id)).min();
+        for (date, bucket) in due(self, Stage::Counting, counted.unwrap_or_default()) {
+            self.change_credit(bucket, |credit, _| {
+                set_stage(credit, date, Stage::Settling(now + SETTLED_WITHIN))
+            });
+        }
+        for (date, bucket) in Vec::from_iter(self.expiries.settled_by(now).take(STEP)) {
+            self.cover_debt(bucket);
+            self.change_credit(bucket, |credit, _| {
+                set_stage(credit, date, Stage::Final);
+                credit.forget_oldest();
+            });
+        }
+        applied.acknowledged |= self.customers().revision() != revision;
+    }
+
+    /// Returns whether anything was unspent. If the policy has not counted all along, nobody knows that, and
+    /// the customer keeps the credit.
+    fn expire(&mut self, bucket: BucketId, date: Micros) -> bool {
+        let Some(mut credit) = self.dated_credit(bucket) else { return false };
+        let policy = credit.policy;
+        credit.mark_expiry(date);
+        let Some(part) = credit.part_mut(date) else { return false };
+        part.stage = Stage::Counting;
+        if !self.counts_usage(policy, part.since) || planted(Bug::CreditOutlivesDate) {
+            (part.unspent, part.stage) = (0, Stage::Final);
+        } else if planted(Bug::SpentCreditExpires) {
+            part.unspent = part.amount;
+        }
+        self.keep_credit(bucket, credit)
+    }
+
+    /// One event tells of all, so that a promotion for every customer does not empty the audit trail.
+    fn record_expiries(&mut self, expired: &[(Micros, BucketId)], now: Micros) -> Option<()> {
+        let &(_, bucket) = expired.first()?;
+        let customer = self.customers().get(CustomerId::in_bucket(bucket))?.name.clone();
+        let policy = Arc::clone(&self.limits.policies.policy(self.expiries.get(bucket)?.policy)?.name);
+        let (count, note) = (expired.len().try_into().ok()?, ChangeNote { at: now, ..ChangeNote::default() });
+        self.limits.customers.record(&customer, count, CustomerEventKind::Expired { policy }, &note);
+        Some(())
+    }
+
+    /// What has expired by a wrong clock is valid again at cluster time `now`.
+    pub(super) fn set_expiries_back(&mut self, now: Micros) {
+        self.expiries.set_back(now);
+        for bucket in self.expiries.expired_after(now) {
+            self.change_credit(bucket, |credit, _| {
+                let early = credit.parts.iter_mut().filter(|part| part.expires > now);
+                early.for_each(|part| part.stage = Stage::Valid);
+            });
+        }
+    }
+
+    /// `change` also gets the balance's [size](Self::size_without_expiries).
+    fn change_credit(&mut self, bucket: BucketId, change: impl FnOnce(&mut DatedCredit, Option<i64>)) {
+        let Some(mut credit) = self.followed(bucket, None) else { return };
+        let size = self.size_without_expiries(bucket);
+        change(&mut credit, size);
+        self.keep_credit(bucket, credit);
+    }
+
+    /// Stores the parts of a `bucket`, and lets its top-ups follow what has expired. Returns whether they
+    /// have changed.
+    fn keep_credit(&mut self, bucket: BucketId, mut credit: DatedCredit) -> bool {
+        self.size_without_expiries(bucket).into_iter().for_each(|size| credit.fit(size));
+        let returned =
+            self.expiries.get(bucket).map_or(0, DatedCredit::expired).saturating_sub(credit.expired());
+        let policy = self.limits.policies.policy(credit.policy).filter(|policy| policy.is_prepaid()).cloned();
+        self.expiries.put(bucket, credit);
+        let Some((policy, now)) = policy.zip(self.cluster.now()).filter(|_| returned != 0) else {
+            return false;
+        };
+        let (Some(window), before) = (policy.window_at(now), self.customers().adjustment(bucket)) else {
+            return false;
+        };
+        if returned < 0 {
+            self.limits.customers.note_reduction();
+        }
+        let added = before.added.saturating_add_signed(returned);
+        self.limits.customers.adjust(bucket, window, Adjustment { added, ..before });
+        self.renew_usage_limits(CustomerId::in_bucket(bucket), &[policy], now);
+        true
+    }
+}
+
+fn set_stage(credit: &mut DatedCredit, date: Micros, stage: Stage) {
+    credit.part_mut(date).into_iter().for_each(|part| part.stage = stage);
+}

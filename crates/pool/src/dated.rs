@@ -1,0 +1,222 @@
+//! The dated parts of one balance of prepaid credit, and which of them has paid for its usage.
+//!
+//! The balance is one bucket, and regions know nothing of its parts. They follow from its usage: more usage
+//! takes from the part that expires first, and less returns to the parts that paid last. All amounts are in
+//! whole tokens.
+
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use serde::{Deserialize, Serialize};
+
+/// The most dates of one balance that are still to come. As many past ones are remembered.
+pub const DATES_MAX: usize = 16;
+/// The most payments that a refund can undo. Older ones go back to the credit without a date.
+const PAYMENTS_MAX: usize = 64;
+
+/// The top-ups of a balance that have one date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatedPart {
+    /// In cluster time, like `since`.
+    pub expires: Micros,
+    /// When its first top-up came.
+    pub(super) since: Micros,
+    pub amount: i64,
+    /// After its date, this is what has expired.
+    pub unspent: i64,
+    pub stage: Stage,
+}
+
+/// How far the expiry of a part has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Stage {
+    Valid,
+    /// It has expired, and still pays for what regions have yet to report from before its date.
+    Counting,
+    /// Until this cluster time, requests from before its date may be settled.
+    Settling(Micros),
+    Final,
+}
+
+impl DatedPart {
+    /// Whether it has expired, and the amount may still change.
+    fn is_closing(&self) -> bool {
+        matches!(self.stage, Stage::Counting | Stage::Settling(_))
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatedCredit {
+    /// See [`PolicyView::id`](crate::PolicyView::id).
+    pub policy: u32,
+    /// The usage that the parts have followed.
+    used: i64,
+    /// By their dates.
+    pub(super) parts: Vec<DatedPart>,
+    /// The dates of the parts that have paid, each with its tokens, the last payment last. `None` is the
+    /// credit without a date.
+    payments: Vec<(Option<Micros>, i64)>,
+    /// What has expired of the parts that are no longer remembered.
+    forgotten: i64,
+}
+
+fn unspent<'a>(parts: impl Iterator<Item = &'a DatedPart>) -> i64 {
+    parts.map(|part| part.unspent).fold(0, i64::saturating_add)
+}
+
+impl DatedCredit {
+    pub(super) fn new(policy: u32) -> Self {
+        Self { policy, ..Self::default() }
+    }
+
+    /// The parts whose dates are still to come, the first to expire first.
+    pub fn valid(&self) -> impl Iterator<Item = &DatedPart> {
+        self.parts.iter().filter(|part| part.stage == Stage::Valid)
+    }
+
+    /// The last parts whose dates have passed, the oldest first.
+    pub fn past(&self) -> impl DoubleEndedIterator<Item = &DatedPart> {
+        self.parts.iter().filter(|part| part.stage != Stage::Valid)
+    }
+
+    /// All that has ever expired.
+    #[must_use]
+    pub fn expired(&self) -> i64 {
+        self.forgotten.saturating_add(unspent(self.past()))
+    }
+
+    /// How much of a debt the parts that have just expired will pay.
+    #[must_use]
+    pub fn cover(&self) -> i64 {
+        unspent(self.parts.iter().filter(|part| part.is_closing()))
+    }
+
+    /// Whether usage can change any part.
+    pub(super) fn is_open(&self) -> bool {
+        self.parts.iter().any(|part| part.stage != Stage::Final)
+    }
+
+    pub(super) fn part_mut(&mut self, expires: Micros) -> Option<&mut DatedPart> {
+        self.parts.iter_mut().find(|part| part.expires == expires)
+    }
+
+    /// Follows the usage to `used`. The region that reports it had told all that it spent before the cluster
+    /// time `counted_until`.
+    pub(super) fn follow(&mut self, used: i64, counted_until: Micros) {
+        let more = used.saturating_sub(std::mem::replace(&mut self.used, used));
+        if !self.is_open() {
+            self.payments.clear();
+        } else if more < 0 {
+            self.refund(more.saturating_neg());
+        } else {
+            let is_late = |part: &DatedPart| {
+                part.stage == Stage::Counting
+                    && counted_until < part.expires
+                    && !planted(Bug::LateUsageMissesPromotion)
+            };
+            let rest = self.spend(more, |part| part.stage == Stage::Valid || is_late(part));
+            self.note_payment(None, rest);
+        }
+    }
+
+    /// Keeps the valid parts within the balance, which would have this `size` without any expiry. So they pay
+    /// a debt, and what is taken back beyond the credit without a date.
+    pub(super) fn fit(&mut self, size: i64) {
+        let excess = unspent(self.valid()).saturating_sub(self.balance(size).max(0));
+        self.spend(excess, |part| part.stage == Stage::Valid);
+    }
+
+    /// Lets the parts that have just expired pay the debt of a balance with this `size`, as for [`Self::fit`].
+    pub(super) fn cover_debt(&mut self, size: i64) {
+        self.spend(self.balance(size).saturating_neg(), DatedPart::is_closing);
+    }
+
+    fn balance(&self, size: i64) -> i64 {
+        size.saturating_sub(self.expired()).saturating_sub(self.used)
+    }
+
+    /// Whether a top-up with this date would fit.
+    pub(super) fn has_room(&self, expires: Micros) -> bool {
+        self.valid().count() < DATES_MAX || self.valid().any(|part| part.expires == expires)
+    }
+
+    /// Adds a top-up at cluster time `now`, which is before it `expires`.
+    pub(super) fn add(&mut self, expires: Micros, amount: i64, now: Micros) {
+        if let Err(at) = self.parts.binary_search_by_key(&expires, |part| part.expires) {
+            self.parts
+                .insert(at, DatedPart { expires, since: now, amount: 0, unspent: 0, stage: Stage::Valid });
+        }
+        self.resize(expires, amount);
+    }
+
+    /// What the part had spent of this `amount` is paid by the others.
+    pub(super) fn take_back(&mut self, expires: Micros, amount: i64) {
+        let spent = self.resize(expires, amount.saturating_neg());
+        self.spend(spent, |part| part.stage == Stage::Valid);
+        self.parts.retain(|part| part.amount > 0);
+    }
+
+    /// Returns what the part has then spent beyond its amount.
+    fn resize(&mut self, expires: Micros, more: i64) -> i64 {
+        let Some(part) = self.part_mut(expires) else { return 0 };
+        let unspent = part.unspent.saturating_add(more);
+        (part.amount, part.unspent) = (part.amount.saturating_add(more), unspent.max(0));
+        unspent.min(0).saturating_neg()
+    }
+
+    /// Keeps only the last of the past parts in detail.
+    pub(super) fn forget_oldest(&mut self) {
+        while self.past().count() > DATES_MAX && self.parts.first().is_some_and(|of| of.stage == Stage::Final)
+        {
+            self.forgotten = self.forgotten.saturating_add(self.parts.remove(0).unspent);
+        }
+    }
+
+    /// Takes `tokens` from the parts that `may_pay`. Returns what they lack.
+    fn spend(&mut self, mut tokens: i64, may_pay: impl Fn(&DatedPart) -> bool) -> i64 {
+        let mut order = Vec::from_iter(self.parts.iter_mut().filter(|part| may_pay(part)));
+        if planted(Bug::LatestExpirySpentFirst) {
+            order.reverse();
+        }
+        let pay = |part: &mut DatedPart| {
+            let paid = part.unspent.min(tokens).max(0);
+            (part.unspent, tokens) = (part.unspent.saturating_sub(paid), tokens.saturating_sub(paid));
+            (*part, paid)
+        };
+        for (part, paid) in Vec::from_iter(order.into_iter().map(pay)) {
+            match self.payments.iter_mut().rfind(|(of, _)| part.is_closing() && *of == Some(part.expires)) {
+                Some((_, sum)) => *sum = sum.saturating_add(paid),
+                None => self.note_payment(Some(part.expires), paid),
+            }
+        }
+        tokens
+    }
+
+    /// Keeps a place among the payments for what the part that `expires` now will pay late. The refund of a
+    /// later request must not undo that.
+    pub(super) fn mark_expiry(&mut self, expires: Micros) {
+        self.payments.push((Some(expires), 0));
+    }
+
+    fn note_payment(&mut self, payer: Option<Micros>, tokens: i64) {
+        match self.payments.last_mut() {
+            _ if tokens <= 0 => {}
+            Some((last, sum)) if *last == payer => *sum = sum.saturating_add(tokens),
+            _ => self.payments.push((payer, tokens)),
+        }
+        self.payments.drain(..self.payments.len().saturating_sub(PAYMENTS_MAX));
+    }
+
+    /// What returns to a part that has just expired, expires too. After that the customer keeps it.
+    fn refund(&mut self, mut tokens: i64) {
+        while tokens > 0
+            && let Some((payer, paid)) = self.payments.pop()
+        {
+            let returned = paid.min(tokens);
+            tokens = tokens.saturating_sub(returned);
+            self.note_payment(payer, paid.saturating_sub(returned));
+            if let Some(part) = payer.and_then(|of| self.part_mut(of)).filter(|of| of.stage != Stage::Final) {
+                part.unspent = part.unspent.saturating_add(returned).min(part.amount);
+            }
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! What a balance has of [dated credit](crate::dated).
+
+use crate::Pool;
+use crate::dated::{DatedCredit, Stage};
+use crate::entry::RegionId;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{CustomerId, is_unpaid};
+
+impl Pool {
+    /// The dated parts of a bucket, by the usage that regions have reported.
+    #[must_use]
+    pub fn dated_credit(&self, bucket: BucketId) -> Option<DatedCredit> {
+        let mut credit = self.followed(bucket, None)?;
+        self.size_without_expiries(bucket).into_iter().for_each(|size| credit.fit(size));
+        Some(credit)
+    }
+
+    /// The same for each of a customer's buckets that has had any.
+    pub fn dated_credits(&self, customer: CustomerId) -> impl Iterator<Item = DatedCredit> {
+        self.expiries.of_customer(customer).filter_map(|(bucket, _)| self.dated_credit(bucket))
+    }
+
+    /// Whether an expiry waits to hear that the region has reported all that it spent `until` this time.
+    #[must_use]
+    pub fn awaits_count(&self, region: RegionId, until: Micros) -> bool {
+        let after = self.expiries.counted_until(region) + Micros(1);
+        let firsts = [(Stage::Valid, Micros::ZERO), (Stage::Counting, after)];
+        let mut dates =
+            firsts.into_iter().filter_map(|(stage, from)| self.expiries.in_stage(stage, from).next());
+        dates.any(|(date, _)| date <= until)
+    }
+
+    /// A copy of a bucket's parts that has followed its usage. What is new in that, a `region` has reported.
+    pub(crate) fn followed(&self, bucket: BucketId, region: Option<RegionId>) -> Option<DatedCredit> {
+        let mut credit = self.expiries.get(bucket)?.clone();
+        if let Some(used) = self.credit_used(bucket) {
+            credit.follow(used, region.map_or(Micros::MAX, |region| self.expiries.counted_until(region)));
+        }
+        Some(credit)
+    }
+
+    /// A credit's usage, as it is once the pool has moved back what the credit has got twice.
+    pub(crate) fn credit_used(&self, bucket: BucketId) -> Option<i64> {
+        let overpaid = self.advances.concerning(bucket).map(|(_, advance)| advance.overpaid());
+        Some(overpaid.fold(self.usage.row(bucket)?.used, i64::saturating_add))
+    }
+
+    /// What a bucket with dated parts could have spent, had none expired. `None` while its customer is not
+    /// registered, and so has a limit of 0.
+    pub(crate) fn size_without_expiries(&self, bucket: BucketId) -> Option<i64> {
+        let credit = self.expiries.get(bucket)?;
+        let terms = self.customers().get(CustomerId::in_bucket(bucket)).and_then(|of| of.terms.as_ref());
+        let policy = self.limits.policies.policy(credit.policy).filter(|policy| !is_unpaid(terms, policy))?;
+        let size = self.quota_size(policy, bucket) + self.limits.corrections.added(&bucket);
+        Some(policy.scale.count(size).saturating_add(credit.expired()))
+    }
+}

@@ -1,0 +1,50 @@
+//! Credit that expires, as the admin API shows it.
+
+use super::customers::time_text;
+use quorate_pool::{DatedCredit, DatedPart, Pool};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_server::state::{CustomerHistoryEntry, Expiring};
+
+/// What is unspent of a bucket's dated credit, the first to expire first.
+pub(super) fn expiring(pool: &Pool, bucket: BucketId) -> Vec<Expiring> {
+    let credit = pool.dated_credit(bucket).unwrap_or_default();
+    let unspent = credit.valid().filter(|part| part.unspent > 0);
+    unspent
+        .map(|part| Expiring { amount: part.unspent.unsigned_abs(), expires: time_text(part.expires) })
+        .collect()
+}
+
+pub(super) fn expired(pool: &Pool, bucket: BucketId) -> i64 {
+    pool.dated_credit(bucket).as_ref().map_or(0, DatedCredit::expired)
+}
+
+/// Keeps what is `expiring` within what regions say is `remaining`, which is newer than their usage.
+pub(super) fn within(mut expiring: Vec<Expiring>, mut remaining: u64) -> Vec<Expiring> {
+    for part in expiring.iter_mut().rev() {
+        part.amount = part.amount.min(remaining);
+        remaining -= part.amount;
+    }
+    expiring.retain(|part| part.amount > 0);
+    expiring
+}
+
+/// An entry for each expiry of a customer's credit, with its time.
+pub(super) fn history(pool: &Pool, customer: CustomerId) -> Vec<(Micros, CustomerHistoryEntry)> {
+    let mut entries = Vec::new();
+    for credit in pool.dated_credits(customer) {
+        let Some(view) = pool.policies().find(|view| view.id == credit.policy) else { continue };
+        entries.extend(credit.past().map(|&DatedPart { expires, amount, unspent, .. }| {
+            let change = match unspent {
+                0 => format!(
+                    "{amount} of {} reached its date, and nothing was left to expire",
+                    view.policy.name
+                ),
+                _ => format!("{unspent} of {} expired, the unspent part of {amount}", view.policy.name),
+            };
+            (expires, CustomerHistoryEntry { at: Some(time_text(expires)), change, ..Default::default() })
+        }));
+    }
+    entries
+}
