@@ -144,6 +144,18 @@ fn credit_pays_past_two_quotas_and_only_its_unspent_promotions_expire() {
 }
 
 #[test]
+fn at_length_plans_hold_in_seeds_that_once_failed() {
+    // A debt in an idle cluster, credit beyond its size, and a higher settlement after the hour.
+    for seed in [3, 4, 12] {
+        run_seeds(
+            seed,
+            1,
+            Options { credit: true, plans: true, log: Some(LogKind::Small), ..Options::default() },
+        );
+    }
+}
+
+#[test]
 fn at_length_a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
     run_seeds(62, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }

@@ -121,16 +121,12 @@ impl<'a> Tab<'a> {
     /// Notes how the request was decided.
     pub fn note(&mut self, order: &Order<'_>) {
         (self.needs_store, self.outcome) = (order.needs_store(), order.receipt);
-        let role = |at: usize, line: &Line<'_>| match &line.portion {
+        let role = |line: &Line<'_>| match &line.portion {
             None => Role::Alone,
             Some(portion) if portion.is_credit => Role::Credit,
-            Some(_) => {
-                let credit = order.lines[at..].iter().find(|line| line.is_credit());
-                let has_advanced = credit.is_some_and(|credit| credit.advance.is_some());
-                Role::Quota { size: if has_advanced { line.scale().count(line.size()) } else { 0 } }
-            }
+            Some(_) => Role::Quota { size: line.scale().count(line.size()) },
         };
-        let estimate = |(at, line): (usize, &Line<'_>)| Estimate {
+        let estimate = |line: &Line<'_>| Estimate {
             policy: line.policy.id,
             name: line.name,
             cost: line.scale().count(line.cost()),
@@ -139,14 +135,14 @@ impl<'a> Tab<'a> {
                 && line.rule == ChargeRule::Fitting
                 && !line.fits()
                 && !line.passes(),
-            role: role(at, line),
+            role: role(line),
             window_start: line
                 .counted_window()
                 .filter(|_| line.policy.policy.plans.is_some())
                 .map(|window| window.start),
         };
-        let charged = order.lines.iter().enumerate().filter(|(_, line)| line.is_limited() || line.is_meter());
-        let estimates = charged.filter(|(_, line)| !line.is_permits()).map(estimate);
+        let charged = order.lines.iter().filter(|line| line.is_limited() || line.is_meter());
+        let estimates = charged.filter(|line| !line.is_permits()).map(estimate);
         self.estimates =
             self.needs_receipt(order.lines.iter().map(|line| &**line)).then(|| estimates.collect());
     }

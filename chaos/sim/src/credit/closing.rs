@@ -9,7 +9,7 @@
 use super::caller::Caller;
 use super::offer::{QUOTA, TURN};
 use super::{HOUR, KEY, POLICIES, expiries};
-use quorate_pool::Pool;
+use quorate_pool::{DatedCredit, Pool};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::CustomerId;
@@ -41,8 +41,8 @@ pub async fn close(caller: &mut Caller<'_>) -> Option<String> {
     );
     let is_marked = rows.iter().any(|row| row.is_marked);
     let charged = books.charged().filter(|_| !is_marked);
-    let expired =
-        world.bound.with_pool(|pool| pool.dated_credits(CustomerId::of(name)).map(|of| of.expired()).sum());
+    let dated = world.bound.with_pool(|pool| pool.dated_credits(CustomerId::of(name)).next());
+    let expired = dated.as_ref().map_or(0, DatedCredit::expired);
     let is_hour_overpaid = |(size, rows): (i64, [Row; 2])| {
         let full = rows.map(|row| row.is_full(size));
         let each = [[full[0], false], [false, full[1]]].map(|hours| books.credit_paid_in(hours).max(0));
@@ -79,7 +79,7 @@ pub async fn close(caller: &mut Caller<'_>) -> Option<String> {
     caller
         .books
         .failure(rule)
-        .map(|failure| format!("{failure}\n  the rows were {rows:?}, and {expired} had expired"))
+        .map(|failure| format!("{failure}\n  the rows were {rows:?}\n  and the dates {dated:?}"))
 }
 
 /// A policy's row in the window that has this cluster `time`.

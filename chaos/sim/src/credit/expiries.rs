@@ -32,7 +32,7 @@ pub fn judge(caller: &Caller<'_>, (used, expired): (i64, i64), are_complete: boo
     let most = in_turn(&|date| perhaps_before(caller, date));
     let may_owe = !caller.conditions.is_strict[CREDIT]
         || books.charges().any(|entry| entry.kind != Kind::Check && entry.paid[CREDIT] > 0);
-    let debt = if may_owe { used - books.offer.credit_at(NEVER_REACHED - Micros(1)) } else { 0 };
+    let debt = if may_owe { used + repaid - books.offer.credit_at(NEVER_REACHED - Micros(1)) } else { 0 };
     if expired > 0 && used > books.credit() - expired {
         Some("X13: an expiry has left a debt")
     } else if paid_by_past < if are_complete { least } else { 0 } {

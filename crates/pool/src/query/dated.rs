@@ -21,14 +21,15 @@ impl Pool {
         self.expiries.of_customer(customer).filter_map(|(bucket, _)| self.dated_credit(bucket))
     }
 
-    /// Whether an expiry waits to hear that the region has reported all that it spent `until` this time.
+    /// Whether an expiry waits to hear that the region has reported all that it spent `until` this time. An
+    /// idle log has few entries, so one that is due by then waits for such a report too.
     #[must_use]
     pub fn awaits_count(&self, region: RegionId, until: Micros) -> bool {
         let after = self.expiries.counted_until(region) + Micros(1);
         let firsts = [(Stage::Valid, Micros::ZERO), (Stage::Counting, after)];
         let mut dates =
             firsts.into_iter().filter_map(|(stage, from)| self.expiries.in_stage(stage, from).next());
-        dates.any(|(date, _)| date <= until)
+        dates.any(|(date, _)| date <= until) || self.expiries.settled_by(until).next().is_some()
     }
 
     /// A copy of a bucket's parts that has followed its usage. What is new in that, a `region` has reported.
