@@ -91,6 +91,7 @@ impl World {
             meter: None,
             pooling: Default::default(),
             sharing: None,
+            wording: None,
             on_partition: None,
         };
         let regions: Vec<RegionName> = ["a", "b", "c"].map(RegionName::from).to_vec();

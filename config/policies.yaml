@@ -100,6 +100,8 @@ policies:
     plans:
       pro: { quota: 50000000 }
     usage: { keep: 40d }         # for `quorate usage`, until 40 days after the window
+    # unit: { symbol: $, per: 1000000 }  # if tokens are millionths of a dollar, people then read "$50.00"
+    # explain: true              # a 429 names this limit, the cost and what is left
     # then: credit               # a policy with `per: never`, which pays once the quota is used up
     # Customers are served through a partition or a Redis outage, and their usage still counts.
     mode: approximate

@@ -3,7 +3,7 @@
 use super::client::{self, Admin};
 use super::out::{EXIT_ERROR, EXIT_NO};
 use super::table::{escaped, table};
-use quorate_server::state::{AuditPage, UnbalancedBucket, Unchecked};
+use quorate_server::state::{AuditPage, UnbalancedBucket, Unchecked, amount_text};
 use reqwest::Method;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -157,9 +157,9 @@ fn describe(Unchecked { region, policy, buckets: count, why }: &Unchecked) -> St
 
 fn cells(of: UnbalancedBucket) -> [String; 9] {
     let values = Vec::from_iter(of.values.iter().map(|(key, value)| format!("{key}={value}"))).join(" ");
-    let [limit, corrected, used, difference] =
-        [of.limit, of.corrected, of.used, of.difference].map(|tokens| tokens.to_string());
-    let remaining = of.remaining.map_or("unknown".into(), |tokens| tokens.to_string());
+    let amount = |tokens: i64| amount_text(of.unit.as_ref(), tokens);
+    let [limit, corrected, used, difference] = [of.limit, of.corrected, of.used, of.difference].map(amount);
+    let remaining = of.remaining.map_or("unknown".into(), amount);
     let how = format!("{}: {}", if of.goes_back_by_itself { "by itself" } else { "by hand" }, of.why);
     [of.policy, values, of.end.unwrap_or("-".into()), limit, corrected, used, remaining, difference, how]
 }

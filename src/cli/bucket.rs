@@ -4,7 +4,8 @@ use super::client::{self, Admin};
 use super::table::{escaped, table};
 use quorate_quota::amount::Tokens;
 use quorate_server::state::{
-    BucketRegion, BucketReset, BucketView, PauseList, PauseState, TenantState, ToppedUp,
+    BucketRegion, BucketReset, BucketView, PauseList, PauseState, TenantState, ToppedUp, UnitState,
+    amount_text,
 };
 use reqwest::{Method, RequestBuilder};
 use serde::de::DeserializeOwned;
@@ -163,15 +164,18 @@ impl BucketSelector {
     }
 }
 
-fn added_text(ToppedUp { policy, bucket, limit, end, expiring, warnings }: &ToppedUp) -> String {
+fn added_text(ToppedUp { policy, unit, bucket, limit, end, expiring, warnings }: &ToppedUp) -> String {
     warnings.iter().for_each(|warning| errln!("warning: {}", escaped(warning)));
     let until = end.as_ref().map(|end| format!(" until {end}")).unwrap_or_default();
+    let amount = |tokens: u64| amount_text(unit.as_ref(), tokens);
     let dates =
-        expiring.iter().map(|of| format!("  {} of it expires at {}\n", of.amount, escaped(&of.expires)));
-    format!("bucket {bucket} of {policy} has a quota of {limit}{until}\n{}", dates.collect::<String>())
+        expiring.iter().map(|of| format!("  {} of it expires at {}\n", amount(of.amount), escaped(&of.expires)));
+    format!("bucket {bucket} of {policy} has a quota of {}{until}\n{}", amount(*limit), dates.collect::<String>())
 }
 
 fn view_text(view: &BucketView) -> String {
+    let unit = view.unit.as_ref();
+    let tokens = |millionths| amount(unit, millionths);
     let mut text = format!("bucket {} of {}\n", view.bucket, view.policy);
     if let Some(left) = view.left {
         let _ = writeln!(text, "  {} left in all regions together", tokens(left));
@@ -189,10 +193,15 @@ fn view_text(view: &BucketView) -> String {
         let _ = writeln!(text, "  operators have {done} this window: {}", tokens(amount));
     }
     if let Some(level) = view.pool_level {
-        let _ = writeln!(text, "  pool: {} tokens to lend", tokens(level));
+        let _ = writeln!(
+            text,
+            "  pool: {}{} to lend",
+            tokens(level),
+            if unit.is_some() { "" } else { " tokens" }
+        );
     }
     for region in &view.regions {
-        text.push_str(&region_line(region));
+        text.push_str(&region_line(region, unit));
     }
     if view.books.as_ref().is_some_and(|books| books.frozen) {
         text.push_str(
@@ -201,18 +210,22 @@ fn view_text(view: &BucketView) -> String {
     }
     if !view.tenants.is_empty() {
         let head = ["TENANT", "CLASS", "REGION", "ASKS FOR", "GETS", "YIELDS"];
-        let _ = write!(text, "\n{}", table(head, view.tenants.iter().map(tenant_row)));
+        let _ = write!(text, "\n{}", table(head, view.tenants.iter().map(|tenant| tenant_row(tenant, unit))));
     }
     text
 }
 
-fn tenant_row(TenantState { region, class, tenant, asked, admitted, yielded }: &TenantState) -> [String; 6] {
+fn tenant_row(
+    TenantState { region, class, tenant, asked, admitted, yielded }: &TenantState,
+    unit: Option<&UnitState>,
+) -> [String; 6] {
     let name = match tenant.as_deref() {
         None => "(others)",
         Some("") => "-",
         Some(name) => name,
     };
-    let [asked, admitted, yielded] = [asked, admitted, yielded].map(|rate| format!("{}/s", tokens(*rate)));
+    let [asked, admitted, yielded] =
+        [asked, admitted, yielded].map(|rate| format!("{}/s", amount(unit, *rate)));
     [name.into(), class.clone(), region.clone(), asked, admitted, yielded]
 }
 
@@ -229,7 +242,8 @@ fn seconds(millis: i64) -> String {
     format!("{} s", millis.unsigned_abs().div_ceil(1_000))
 }
 
-fn region_line(region: &BucketRegion) -> String {
+fn region_line(region: &BucketRegion, unit: Option<&UnitState>) -> String {
+    let tokens = |millionths| amount(unit, millionths);
     let mut text = format!("  {}: keeps {}", region.region, tokens(region.reserve_cap));
     if let Some(lease) = &region.lease {
         let _ = write!(
@@ -244,7 +258,7 @@ fn region_line(region: &BucketRegion) -> String {
     if let Some(level) = region.level {
         let _ = match level {
             // The pool counts what a sliding limit has in use beyond its lease.
-            ..0 if region.next_free_ms.is_some() => write!(text, ", 0 left"),
+            ..0 if region.next_free_ms.is_some() => write!(text, ", {} left", tokens(0)),
             ..0 => write!(text, ", owes {}", tokens(level.saturating_neg())),
             _ => write!(text, ", {} left", tokens(level)),
         };
@@ -260,6 +274,7 @@ fn reset_text(reset: &BucketReset) -> String {
     let BucketReset { policy, bucket, number, left, .. } = reset;
     let mut text = match left {
         Some(left) => {
+            let left = amount_text(reset.unit.as_ref(), *left);
             format!(
                 "bucket {bucket} of {policy} was set: {left} left in all regions together (number {number})\n"
             )
@@ -270,6 +285,10 @@ fn reset_text(reset: &BucketReset) -> String {
         let _ = writeln!(text, "  not yet applied in: {}", reset.waits_for.join(", "));
     }
     text
+}
+
+fn amount(unit: Option<&UnitState>, millionths: i64) -> String {
+    unit.map_or_else(|| tokens(millionths), |unit| unit.millionths(millionths))
 }
 
 /// Formats micro-tokens with up to three decimals, rounded down.

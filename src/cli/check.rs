@@ -46,6 +46,12 @@ pub struct Args {
 struct Answer {
     allowed: bool,
     limits: Vec<LimitAnswer>,
+    explanation: Option<Explanation>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Explanation {
+    detail: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -83,7 +89,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.json {
         outln!("{text}");
     } else {
-        outln!("{}", headline(args.report, answer.allowed));
+        let why = answer.explanation.as_ref().map(|why| format!(": {}", why.detail)).unwrap_or_default();
+        outln!("{}{why}", headline(args.report, answer.allowed));
         print(&answer);
     }
     Ok(ExitCode::from(if answer.allowed { 0 } else { EXIT_NO }))

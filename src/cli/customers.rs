@@ -7,7 +7,9 @@ pub mod offline;
 
 use super::client::{self, Admin};
 use super::table::{escaped, table};
-use quorate_server::state::{CustomerActivity, CustomerPage, CustomerState, CustomersChanged};
+use quorate_server::state::{
+    CustomerActivity, CustomerPage, CustomerState, CustomersChanged, UnitState, amount_text,
+};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -208,11 +210,15 @@ async fn show(admin: &Admin, name: &str, json: bool) -> anyhow::Result<()> {
         outln!("{text}");
         return Ok(());
     }
-    let [name, plan, anchor, state, _] = cells(&customer);
+    let [name, plan, anchor, state, _] = cells(&customer, &BTreeMap::new());
     outln!("{}: {state}, plan {plan}, anchor {anchor}", escaped(&name));
     for (policy, amount) in &customer.in_force {
         let whose = if customer.limits.contains_key(policy) { " (its own)" } else { "" };
-        outln!("  {policy}: {}{whose}", amount_text(amount));
+        let balance = customer.balances.iter().flatten().find(|balance| balance.policy == *policy);
+        outln!(
+            "  {policy}: {}{whose}",
+            limit_text(amount, balance.and_then(|balance| balance.unit.as_ref()))
+        );
     }
     for entry in &customer.history {
         let reason = if entry.reason.is_empty() { String::new() } else { format!(": {}", entry.reason) };
@@ -240,7 +246,7 @@ async fn list(admin: &Admin, plan: Option<&str>, json: bool) -> anyhow::Result<(
     loop {
         let query = [("limit", Some("10000")), ("plan", plan), ("after", after.as_deref())];
         let query: Vec<_> = query.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
-        let (_, CustomerPage { customers, next }) =
+        let (_, CustomerPage { customers, next, units }) =
             admin.send(admin.request(Method::GET, "customers", &query)).await?;
         if json {
             out!(
@@ -251,7 +257,13 @@ async fn list(admin: &Admin, plan: Option<&str>, json: bool) -> anyhow::Result<(
                     .collect::<String>()
             );
         } else {
-            out!("{}", table(["NAME", "PLAN", "ANCHOR", "STATE", "OWN LIMITS"], customers.iter().map(cells)));
+            out!(
+                "{}",
+                table(
+                    ["NAME", "PLAN", "ANCHOR", "STATE", "OWN LIMITS"],
+                    customers.iter().map(|customer| cells(customer, &units))
+                )
+            );
         }
         after = next;
         if after.is_none() {
@@ -260,26 +272,29 @@ async fn list(admin: &Admin, plan: Option<&str>, json: bool) -> anyhow::Result<(
     }
 }
 
-fn cells(customer: &CustomerState) -> [String; 5] {
+fn cells(customer: &CustomerState, units: &BTreeMap<String, UnitState>) -> [String; 5] {
     let [plan, anchor] =
         [&customer.plan, &customer.anchor].map(|text| text.clone().unwrap_or_else(|| "none".into()));
     let state = if customer.suspended { "suspended" } else { "active" };
-    [customer.name.clone(), plan, anchor, state.into(), limits_text(&customer.limits)]
+    [customer.name.clone(), plan, anchor, state.into(), limits_text(&customer.limits, units)]
 }
 
-fn limits_text(limits: &BTreeMap<String, Value>) -> String {
+fn limits_text(limits: &BTreeMap<String, Value>, units: &BTreeMap<String, UnitState>) -> String {
     limits
         .iter()
-        .map(|(policy, amount)| format!("{policy}={}", amount_text(amount)))
+        .map(|(policy, amount)| format!("{policy}={}", limit_text(amount, units.get(policy))))
         .collect::<Vec<_>>()
         .join("; ")
 }
 
-/// As `--limit` takes it.
-fn amount_text(amount: &Value) -> String {
-    match amount["rate"].as_str() {
-        Some(rate) => format!("{rate}, burst {}", amount["burst"]),
-        None => amount.get("quota").unwrap_or(&amount["concurrent"]).to_string(),
+/// Without a `unit`, as `--limit` takes it.
+fn limit_text(amount: &Value, unit: Option<&UnitState>) -> String {
+    let shown = |tokens: Option<u64>| amount_text(unit, tokens.unwrap_or(0));
+    match amount["rate"].as_str().and_then(|rate| rate.split_once('/')) {
+        Some((rate, per)) => {
+            format!("{}/{per}, burst {}", shown(rate.parse().ok()), shown(amount["burst"].as_u64()))
+        }
+        None => shown(amount.get("quota").unwrap_or(&amount["concurrent"]).as_u64()),
     }
 }
 

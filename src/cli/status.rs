@@ -212,6 +212,8 @@ fn buckets(state: &State) -> String {
         let _ = writeln!(out, "buckets  (tokens in this region; lease: tokens a second, burst)");
     }
     for bucket in state.buckets.iter().take(BUCKETS_SHOWN) {
+        let unit = state.unit_of(&bucket.policy);
+        let tokens = |micro: i64| unit.map_or_else(|| tokens(micro), |unit| unit.millionths(micro));
         let lease = bucket.lease.as_ref().map_or("none".to_owned(), |l| {
             format!("{} /s, {}, {} ms left", tokens(l.rate), tokens(l.burst), l.left_ms)
         });

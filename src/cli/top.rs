@@ -3,7 +3,7 @@
 use super::client;
 use super::screen::{self, Polling, rate};
 use quorate_logging::text::printable;
-use quorate_server::state::{HotBucket, RegionView, State};
+use quorate_server::state::{HotBucket, RegionView, State, amount_text};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -97,6 +97,11 @@ fn to_table(state: &State, hottest: &[&HotBucket]) -> String {
     }
     out.push('\n');
     for hot in hottest {
+        let unit = state.unit_of(&hot.policy);
+        let rate = |milli: u64| match unit {
+            Some(unit) => format!("{}/s", unit.millionths(i128::from(milli) * 1_000)),
+            None => rate(milli),
+        };
         let _ = write!(
             out,
             "{:<bucket_width$}  {:<policy_width$}  {:>9}  {:>9}",
@@ -109,7 +114,7 @@ fn to_table(state: &State, hottest: &[&HotBucket]) -> String {
             let words = hot.regions.get(name).and_then(|part| {
                 let left = match part.remaining? {
                     u64::MAX => "no limit".to_owned(),
-                    left => format!("left {left}"),
+                    left => format!("left {}", amount_text(unit, left)),
                 };
                 Some(format!("{} -{} {left}", rate(part.admitted), rate(part.denied)))
             });

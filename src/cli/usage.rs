@@ -5,7 +5,7 @@ use super::out::Stdout;
 use super::table::table;
 use anyhow::Context as _;
 use quorate_server::admin::{GAPS_HEADER, STALE_HEADER, UsageQuery};
-use quorate_server::state::{UsageGap, UsagePage, UsageState};
+use quorate_server::state::{UsageGap, UsagePage, UsageState, amount_text};
 use reqwest::Method;
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -158,8 +158,9 @@ fn cells(row: UsageState) -> [String; 8] {
     if row.incomplete {
         state += "; other buckets are missing";
     }
-    let limit = row.limit.map(|limit| limit.to_string());
+    let (unit, used) = (row.unit.as_ref(), row.used);
+    let limit = row.limit.map(|limit| amount_text(unit, limit));
     let [start, end, limit, plan] =
         [row.start, row.end, limit, row.plan].map(|text| text.unwrap_or_else(|| "-".into()));
-    [row.policy, values.join(" "), start, end, row.used.to_string(), limit, state, plan]
+    [row.policy, values.join(" "), start, end, amount_text(unit, used), limit, state, plan]
 }

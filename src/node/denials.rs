@@ -8,7 +8,7 @@ mod files;
 mod history;
 mod hour;
 
-pub use history::{History, KEPT_MINUTES, Span, Spans};
+pub use history::{History, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total};
 
 use super::member::MemberDaemon;
 use quorate_limiter::denial_log::{Minute, Tally};

@@ -238,6 +238,7 @@ mod tests {
             meter: None,
             pooling: Default::default(),
             sharing: None,
+            wording: None,
             on_partition: None,
         };
         let division = policy.divide(&["r".into()]);

@@ -32,6 +32,7 @@ policies:
   - { name: by-model, domain: money, match: [{ key: customer }, { key: model }], cost: tokens, unlimited: true, usage: { per: day, keep: 2d } }
   - { name: asked, domain: money, match: [{ key: customer }, { key: model }], unlimited: true, usage: { per: day, keep: 2d } }
   - { name: second, domain: second, match: [{ key: customer }], cost: usd_micros, limit: { quota: 90000000, per: year }, mode: split, usage: { keep: 1d } }
+  - { name: allowance, domain: explained, match: [{ key: customer }], limit: { quota: 0, per: year }, mode: split, explain: true, unit: { symbol: €, per: 100 } }
   - { name: pausable, domain: pausable, match: [{ key: customer }], limit: { rate: 3000/s, burst: 3000 }, mode: split, pause_max: 2h }
   - { name: classes, domain: classes, match: [{ key: customer }], cost: tokens, limit: { rate: 3000/h, burst: 3000 }, mode: split, yield: [{ key: class, value: batch, leave: 50% }] }
   - { name: tenants, domain: tenants, match: [{ key: customer }], cost: tokens, limit: { rate: 3000/h, burst: 3000 }, mode: split, fair_by: tenant }

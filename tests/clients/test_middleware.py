@@ -47,6 +47,13 @@ def test_a_denial_says_why_and_when(apps: list[str], regions: Regions, customer:
     assert HTTP.head(f"{apps[0]}/app/a", headers={"x-customer": customer}).status_code == 429
 
 
+def test_a_denial_names_a_limit_whose_policy_explains(apps: list[str], regions: Regions, customer: str) -> None:
+    denial = HTTP.get(f"{apps[0]}/explained/a", headers={"x-customer": customer})
+    detail = "the request needs €0.01 of the limit `allowance`, which has €0.00 left"
+    why = {"detail": detail, "policy": "allowance", "cost": 1, "remaining": 0}
+    assert denial.json() == {"title": "Too Many Requests", "status": 429} | why
+
+
 def test_a_denial_says_that_an_account_is_suspended(apps: list[str], regions: Regions, customer: str) -> None:
     HTTP.put(f"{regions.admins[0]}/v1/customers/{customer}", json={"suspended": True}).raise_for_status()
     eventually(lambda: not regions.check("app", customer, 1)["allowed"])

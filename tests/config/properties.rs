@@ -5,7 +5,8 @@ use quorate_config::{policies, print, region};
 use quorate_quota::amount::{Micros, TOKENS_MAX};
 use quorate_quota::limit::{Algorithm, LENGTH_MAX_S, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{
-    Charging, Fraction, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, Sharing, ValueMatch, Yield,
+    Charging, Denomination, Fraction, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, Sharing, ValueMatch,
+    Wording, Yield,
 };
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
@@ -85,6 +86,13 @@ fn sharing() -> impl Strategy<Value = Option<Sharing>> {
     })
 }
 
+fn wording() -> impl Strategy<Value = Option<Wording>> {
+    let unit = ("[$€¥#&*'\":{%a-zA-Z]{1,16}", 0..=15_u32)
+        .prop_map(|(symbol, decimals)| Denomination { symbol: symbol.into(), per: 10_u64.pow(decimals) });
+    (prop::option::of(unit), any::<bool>())
+        .prop_map(|(unit, explains)| Some(Wording { unit, explains }).filter(|of| *of != Wording::default()))
+}
+
 fn policy() -> impl Strategy<Value = Policy> {
     let fraction = || (0..=1_000_000_u32).prop_map(Fraction);
     let mode = prop_oneof![
@@ -99,8 +107,8 @@ fn policy() -> impl Strategy<Value = Policy> {
     let failure =
         prop_oneof![Just(OnStoreFailure::Deny), Just(OnStoreFailure::Allow), Just(OnStoreFailure::Local)];
     let rest = (fraction(), fraction(), 0..=5_000_000_i64, failure, any::<bool>(), any::<bool>());
-    (names, matches, prop::option::weighted(0.9, limit()), mode, weights, rest, sharing()).prop_map(
-        |((name, domain), matches, limit, mode, weights, rest, sharing)| {
+    (names, matches, prop::option::weighted(0.9, limit()), mode, weights, rest, sharing(), wording())
+        .prop_map(|((name, domain), matches, limit, mode, weights, rest, sharing, wording)| {
             let (rate, burst, wait, failure, shadow, always) = rest;
             let mode = if limit.is_some() { mode } else { Mode::Split };
             let limited = limit.is_some();
@@ -145,10 +153,10 @@ fn policy() -> impl Strategy<Value = Policy> {
                 meter: None,
                 pooling: Default::default(),
                 sharing: sharing.filter(|_| limited && !quota).map(Into::into),
+                wording: wording.filter(|_| limited).map(Into::into),
                 on_partition: None,
             }
-        },
-    )
+        })
 }
 
 proptest! {

@@ -6,6 +6,7 @@ mod customers;
 mod events;
 mod fixture;
 mod history;
+mod money;
 mod overview;
 mod replicas;
 mod support;

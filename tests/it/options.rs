@@ -89,6 +89,7 @@ impl Case {
             "yield" => "yield: [{ key: class }],".into(),
             "fair_by" => "fair_by: customer,".into(),
             "pause_max" => "pause_max: 1m,".into(),
+            "unit" => "unit: { symbol: $, per: 100 }, explain: true,".into(),
             "usage" => "usage: { keep: 1d },".into(),
             written => format!("{written},"),
         };

@@ -45,10 +45,11 @@ function left({ headers, limits }: Decision): number {
   return Number(headers["x-ratelimit-remaining"] ?? Math.min(...known.map(({ remaining }) => remaining ?? Infinity)));
 }
 
-/** A denial's body. It is for end users, so it names no policy, region or cause. */
-export function problem({ status, headers, limits }: Decision): string {
+/** A denial's body. It is for end users, so it names no region or cause, and only a policy that has `explain`. */
+export function problem({ status, headers, limits, explanation }: Decision): string {
   const has = (reason: string): boolean => limits.some((limit) => !limit.allowed && limit.reason === reason);
   const detail = DENIALS.find(([reason]) => has(reason))?.[1] ?? "the limits cannot be checked";
   const title = status === 429 ? "Too Many Requests" : "Service Unavailable";
-  return JSON.stringify({ title, status, detail, retry_after: Number(headers["retry-after"]) || undefined });
+  const retry = Number(headers["retry-after"]) || undefined;
+  return JSON.stringify({ title, status, detail, ...explanation, retry_after: retry });
 }

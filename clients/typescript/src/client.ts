@@ -83,6 +83,15 @@ export interface Limit {
   retry_after_ms?: number;
 }
 
+/** What an end user may be told of a denial. Amounts are whole tokens. */
+export interface Explanation {
+  /** A sentence, in the policy's `unit`. */
+  detail: string;
+  policy: string;
+  cost: number;
+  remaining: number | null;
+}
+
 export interface Decision {
   allowed: boolean;
   /** For your own answer: 200, 429, or 503 if the limits could not be checked. */
@@ -94,6 +103,8 @@ export interface Decision {
   /** `RateLimit`, `Retry-After` and the like, to pass on. */
   headers: Record<string, string>;
   limits: Limit[];
+  /** Set if a policy with `explain` has denied the request. */
+  explanation?: Explanation;
   /** What `settle` needs. */
   request: Charge & { id: string; domain: string; attributes: Attributes };
   receipt?: string;
@@ -330,8 +341,9 @@ export class Quorate {
       const headers = Object.fromEntries([...answer.headers].filter(([name]) => LIMIT_HEADER.test(name)));
       const allowed = status === 200 && body.allowed === true;
       if (allowed && !body.limits?.length) this.#noteUnmatched(request);
-      const { limits = [], receipt, remembered } = body;
-      return { allowed, status, decided: true, headers, limits, request, receipt, remembered, url };
+      const { limits = [], explanation, receipt, remembered } = body;
+      const explained = explanation && { explanation };
+      return { allowed, status, decided: true, headers, limits, ...explained, request, receipt, remembered, url };
     }
     if (answer.status < 500) throw new QuorateError(answer.status, answer.text);
     const [allowed, cause, url] = [this.#failsOpen && !answer.isOurFault, answer.cause ?? answer.text, answer.url];

@@ -1,6 +1,6 @@
 /** Which region a call goes to, how often, and for how long. */
 
-import type { Limit, Options } from "./client.js";
+import type { Explanation, Limit, Options } from "./client.js";
 import { Crowd } from "./crowd.js";
 
 export interface Answer {
@@ -18,6 +18,7 @@ export interface Answer {
     allowed?: boolean;
     outcome?: string;
     limits?: Limit[];
+    explanation?: Explanation;
     receipt?: string;
     remembered?: boolean;
     settled?: boolean;

@@ -235,12 +235,12 @@ pub fn to_json(amount: Amount) -> Value {
     }
 }
 
-/// An amount in the short form that [`patched`] reads.
+/// An amount in the short form, with its tokens as `number` writes them.
 #[must_use]
-pub fn to_text(amount: Amount) -> String {
+pub fn to_text(amount: Amount, number: impl Fn(u64) -> String) -> String {
     match amount {
-        Amount::Quota(size) | Amount::Permits(size) => size.to_string(),
-        Amount::Rate(bucket) => format!("{}, burst {}", print::rate(bucket), bucket.burst),
+        Amount::Quota(size) | Amount::Permits(size) => number(size),
+        Amount::Rate(bucket) => Limit::TokenBucket(bucket).text(number),
     }
 }
 

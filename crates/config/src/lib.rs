@@ -28,6 +28,7 @@ pub mod spreadsheet;
 pub mod unchosen;
 mod url;
 pub mod warnings;
+mod wording;
 pub mod yaml;
 mod zones;
 

@@ -4,7 +4,7 @@ use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
 use super::error::{ConfigError, Diagnostics, Mark, did_you_mean, excerpt};
 use super::settings::REGIONS_MAX;
 use super::yaml::{self, Value, YamlNode};
-use super::{faults, file, limits, plans, sharing};
+use super::{faults, file, limits, plans, sharing, wording};
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
@@ -51,6 +51,8 @@ pub const KEYS: &[&str] = &[
     "yield",
     "fair_by",
     "pause_max",
+    "unit",
+    "explain",
 ];
 const MATCH: &[&str] = &["key", "value", "network", "shared"];
 /// Keys that are valid only in a policy with a limit.
@@ -75,9 +77,11 @@ const LIMIT_ONLY_KEYS: &[&str] = &[
     "yield",
     "fair_by",
     "pause_max",
+    "unit",
+    "explain",
 ];
 /// Those of them that a meter has too.
-const METER_KEYS: &[&str] = &["customer_key", "cost", "usage", "charge"];
+const METER_KEYS: &[&str] = &["customer_key", "cost", "usage", "charge", "unit"];
 
 const NAME_BYTES_MAX: usize = 128;
 const WEIGHT_MAX: u64 = 1_000_000;
@@ -165,8 +169,8 @@ impl PolicyReader<'_> {
         let is_meter = fields.get("usage").is_some();
         let mut flag = |key| fields.read_or(key, false, self.errors, decode::boolean);
         let policy = match (flag("unlimited")?, flag("exempt")?) {
-            (false, false) => self.limited(&fields),
-            (true, false) if is_meter => self.meter(&fields),
+            (false, false) => wording::read(&fields, self.limited(&fields), self.errors),
+            (true, false) if is_meter => wording::read(&fields, self.meter(&fields), self.errors),
             (true, false) => Some(self.without_limit(&fields, ("unlimited", Limit::Unlimited), &[])),
             (false, true) => Some(self.without_limit(&fields, ("exempt", Limit::Exempt), &[])),
             (true, true) => {
@@ -476,6 +480,7 @@ pub(super) fn default_policy(limit: Limit, mode: Mode) -> Policy {
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     }
 }

@@ -9,7 +9,7 @@ use super::policies::WAIT_DEFAULT;
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{
-    Charging, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, Sharing, ValueMatch, Yield,
+    Charging, Denomination, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, Sharing, ValueMatch, Yield,
 };
 use std::fmt::{self, Display, Formatter, Write};
 
@@ -71,6 +71,10 @@ fn fields(policy: &Policy) -> Vec<(&'static str, String)> {
     if let Some(sharing) = &policy.sharing {
         push_sharing_fields(sharing, &mut fields);
     }
+    if let Some(Denomination { symbol, per }) = policy.unit() {
+        fields.push(("unit", format!("{{ symbol: {}, per: {per} }}", Quoted(symbol))));
+    }
+    fields.extend(policy.explains().then(|| ("explain", "true".to_owned())));
     fields
 }
 

@@ -16,7 +16,7 @@ use super::state::Core;
 use super::state::backlog::Deferral;
 use super::state::new_buckets::Caller;
 use super::steps::matching::{self, Intent};
-use super::steps::{answer, record, resize, restart, screen, take};
+use super::steps::{answer, denial, record, resize, restart, screen, take};
 use super::tab::Tab;
 use super::{attempt, look, pause, permits, settle};
 use futures::FutureExt as _;
@@ -254,7 +254,11 @@ fn conclude(
         }
     }
     if !tab.is_some_and(|tab| tab.is_repeat()) {
-        record::verdict((core, active), request, order, &verdict, waited);
+        record::verdict(core, request, order, &verdict, waited);
+        if !verdict.allowed {
+            denial::log((core, active), request, order, &verdict);
+            verdict.explanation = denial::explanation(order, &verdict);
+        }
     }
     verdict
 }

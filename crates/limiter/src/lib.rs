@@ -14,7 +14,7 @@
 //! | `calls` `receipt` `permit_token` `tab` | what callers send and get back |
 //! | `judge` | the reason, the numbers and the retry of every kind; pure |
 //! | `look` | reads the pool, debts and faults for the judge |
-//! | `steps` | match, sources, sharing, screen, take, demand, wait, answer, record |
+//! | `steps` | match, sources, sharing, screen, take, demand, wait, answer, denial, record |
 //! | `relief` | the exceptions, which return other terms |
 //! | `attempt` `course` `credit` `decide` `settle` `settle_lost` `permits` `pause` `catch_up` | all control flow |
 

@@ -2,6 +2,7 @@
 
 pub mod answer;
 pub mod demand;
+pub mod denial;
 pub mod matching;
 pub mod record;
 pub mod resize;

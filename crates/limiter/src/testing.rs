@@ -202,6 +202,7 @@ pub fn policy(name: &str, mode: Mode, wait: Micros) -> Policy {
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     }
 }

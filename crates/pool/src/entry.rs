@@ -313,7 +313,7 @@ pub const KEEPS_ROOM: u32 = 9;
 /// From this feature level on, the pool balances each bucket's books, and a quota repays credit.
 pub const KEEPS_BOOKS: u32 = 10;
 
-/// From this feature level on, policies have `yield`, `fair_by` and `pause_max`.
+/// From this feature level on, policies have `yield`, `fair_by`, `pause_max`, `unit` and `explain`.
 pub(super) const SHARES_LIMITS: u32 = 10;
 
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.

@@ -52,7 +52,7 @@ pub(super) fn level_of_all(policies: &[Policy]) -> u32 {
 
 /// The feature level that a member needs to enforce this policy.
 fn feature_level_of(policy: &Policy) -> u32 {
-    if policy.sharing.is_some() {
+    if policy.sharing.is_some() || policy.wording.is_some() {
         return SHARES_LIMITS;
     }
     let serves_permits =

@@ -162,7 +162,7 @@ impl Pool {
             if stays_sliding {
                 policy.counted_as.clone_from(&before.counted_as);
             }
-            if !is_sole || before == policy {
+            if !is_sole || before.decides_like(policy) {
                 continue;
             }
             let is_same = has_same_buckets(before, policy);

@@ -214,6 +214,7 @@ mod tests {
             meter: None,
             pooling: Default::default(),
             sharing: None,
+            wording: None,
             on_partition: None,
         }
     }

@@ -161,26 +161,34 @@ impl Amount {
     }
 }
 
-impl Display for Limit {
-    /// Formats as `10/s, burst 100`, `1000 per month`, `5 per 15m, sliding_log` or `3 at a time, ttl 60s`.
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
+impl Limit {
+    /// Such as `10/s, burst 100`, `1000 per month`, `5 per 15m, sliding_log` or `3 at a time, ttl 60s`.
+    /// `number` writes its amounts.
+    #[must_use]
+    pub fn text(&self, number: impl Fn(u64) -> String) -> String {
+        match *self {
             Self::TokenBucket(TokenBucket { amount, per, burst }) => {
-                write!(f, "{amount}/{}, burst {burst}", per.suffix())
+                format!("{}/{}, burst {}", number(amount), per.suffix(), number(burst))
             }
-            Self::Unlimited => f.write_str("unlimited"),
-            Self::Exempt => f.write_str("exempt"),
-            Self::Quota(Quota { quota, per: Period::Never, .. }) => write!(f, "{quota} prepaid"),
+            Self::Unlimited => "unlimited".into(),
+            Self::Exempt => "exempt".into(),
+            Self::Quota(Quota { quota, per: Period::Never, .. }) => format!("{} prepaid", number(quota)),
             Self::Quota(Quota { quota, per, algorithm: Algorithm::FixedWindow }) => {
-                write!(f, "{quota} per {per}")
+                format!("{} per {per}", number(quota))
             }
             Self::Quota(Quota { quota, per, algorithm }) => {
-                write!(f, "{quota} per {per}, {}", algorithm.name())
+                format!("{} per {per}, {}", number(quota), algorithm.name())
             }
             Self::Concurrent(Concurrent { permits, ttl }) => {
-                write!(f, "{permits} at a time, ttl {}s", ttl.ceil_seconds())
+                format!("{} at a time, ttl {}s", number(permits), ttl.ceil_seconds())
             }
         }
+    }
+}
+
+impl Display for Limit {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text(|amount| amount.to_string()))
     }
 }
 

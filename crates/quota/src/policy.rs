@@ -11,6 +11,7 @@ mod schedule;
 mod sharing;
 mod succession;
 mod wire;
+mod wording;
 
 pub use division::{Division, Fraction, Share, advance, empty_burst_max, unleased_lack_max};
 pub use gateway::{GatewayLevel, GatewayRule};
@@ -27,6 +28,7 @@ pub use layout::{Holdings, Lack, Layout, Layouts};
 pub use schedule::{Schedule, WindowLayout};
 pub use sharing::{Class, LEAVE_DEFAULT, Mark, Sharer, Sharing, YIELDS_MAX, Yield};
 pub use succession::share_counts;
+pub use wording::{Denomination, Wording, money};
 
 use division::{shares_of, whole_shares};
 use serde::{Deserialize, Serialize};
@@ -112,6 +114,8 @@ pub struct Policy {
     pub pooling: Pooling,
     /// Set if requests yield, tenants get equal parts, or callers may pause a bucket.
     pub sharing: Option<Arc<Sharing>>,
+    /// Set if it has a `unit`, or explains its denials.
+    pub wording: Option<Arc<Wording>>,
 }
 
 /// Whether a token bucket has the pool that its written mode gives it.
@@ -380,10 +384,43 @@ impl Policy {
         self.zone()?.name.as_deref()
     }
 
+    /// What its tokens are to people.
+    #[must_use]
+    pub fn unit(&self) -> Option<&Denomination> {
+        self.wording.as_ref()?.unit.as_ref()
+    }
+
+    /// Whether a caller that it denies is told its name, the cost and what is left.
+    #[must_use]
+    pub fn explains(&self) -> bool {
+        self.wording.as_ref().is_some_and(|wording| wording.explains)
+    }
+
+    /// Whole `tokens` for people to read: as money, or else as the bare number.
+    #[must_use]
+    pub fn amount_text(&self, tokens: impl Into<i128>) -> String {
+        let tokens = tokens.into();
+        self.unit().map_or_else(|| tokens.to_string(), |unit| money(&unit.symbol, unit.per.into(), tokens))
+    }
+
+    /// Its limit in another size, such as a plan's, for people to read.
+    #[must_use]
+    pub fn text_of(&self, limit: &Limit) -> String {
+        limit.text(|tokens| self.amount_text(tokens))
+    }
+
+    /// True if both policies are equal apart from their [`Wording`].
+    #[must_use]
+    pub fn decides_like(&self, other: &Self) -> bool {
+        self == other
+            || self.wording != other.wording
+                && Self { wording: other.wording.clone(), ..self.clone() } == *other
+    }
+
     /// The limit for people to read, with its time zone.
     #[must_use]
     pub fn limit_text(&self) -> String {
-        let limit = self.meter.map_or_else(|| self.limit.to_string(), |per| format!("a meter per {per}"));
+        let limit = self.meter.map_or_else(|| self.text_of(&self.limit), |per| format!("a meter per {per}"));
         self.zone_name().map_or_else(|| limit.clone(), |zone| format!("{limit} ({zone})"))
     }
 
@@ -458,7 +495,7 @@ impl Policy {
     pub fn differs_only_in_quota(&self, other: &Self) -> bool {
         let (Limit::Quota(mine), Limit::Quota(theirs)) = (&self.limit, &other.limit) else { return false };
         let limit = Limit::Quota(Quota { quota: theirs.quota, ..*mine });
-        Self { limit, calendar: other.calendar.clone(), ..self.clone() } == *other
+        Self { limit, calendar: other.calendar.clone(), ..self.clone() }.decides_like(other)
     }
 
     /// True if both policies would divide the same limit in the same way.

@@ -1,9 +1,11 @@
 //! The answer to a request: a verdict per limit, an overall verdict, and the header fields that report it.
 
+mod explanation;
 mod headers;
 mod per_limit;
 mod reported;
 
+pub use explanation::Explanation;
 pub use headers::{HeaderChoice, HeaderFamilies, HeaderFields};
 pub use per_limit::{LimitVerdict, Payment, RETRY_HINT, Reason};
 pub use reported::{ReportedLimit, ReportedQuota};
@@ -25,6 +27,8 @@ pub struct Verdict {
     pub is_uncertain: bool,
     /// The store has failed, and the daemon will charge it when it is back.
     pub is_deferred: bool,
+    /// Set if a policy with `explain` has denied the request.
+    pub explanation: Option<Box<Explanation>>,
 }
 
 /// The verdict for one descriptor.
@@ -88,6 +92,7 @@ impl Verdict {
             undecided: false,
             is_uncertain: false,
             is_deferred: false,
+            explanation: None,
         }
     }
 
@@ -103,6 +108,7 @@ impl Verdict {
             undecided: true,
             is_uncertain: false,
             is_deferred: false,
+            explanation: None,
         }
     }
 

@@ -70,7 +70,7 @@ impl RaftNode {
     /// Calls the query handler of `region`. Returns `None` if the call fails.
     pub async fn query(&self, region: &str, body: Vec<u8>) -> Option<Vec<u8>> {
         let peer = self.client.peers.get(region)?;
-        let limits = (self.client.timing.call_timeout() * 2, wire::CALL_BYTES_MAX);
+        let limits = (self.client.timing.call_timeout() * 2, wire::QUERY_REPLY_BYTES_MAX);
         let query = wire::PeerQuery { body };
         // Use the snapshot connection, where no urgent call can queue behind the query.
         let reply = self.client.call(&peer, PeerLane::Bulk, path::QUESTION, &query, limits).await;

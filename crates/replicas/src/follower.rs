@@ -11,7 +11,7 @@ use super::store::ReplicaStore;
 use quorate_clock as clock;
 use quorate_leases::AnswerLog;
 use quorate_limiter::active::ActivePolicies;
-use quorate_limiter::denial_log::{Handover, Minute};
+use quorate_limiter::denial_log::Minute;
 use quorate_limiter::new_buckets::NewBucketConfig;
 use quorate_limiter::remote_pool::RemotePool;
 use quorate_limiter::{Core, alone};
@@ -346,15 +346,14 @@ impl<S: ReplicaLink> Follower<S> {
         {
             self.core.new_buckets().set_stored(stored);
         }
+        let (denials, particulars) =
+            if self.pool.member_is_away() { Default::default() } else { self.core.denial_log().take() };
         let report = Report {
             from: self.identity.id,
             sent_at: shared.now(),
             status: Some(status),
-            denials: if self.pool.member_is_away() {
-                Handover::default()
-            } else {
-                self.core.denial_log().take()
-            },
+            denials,
+            particulars,
             outcomes: take_outcomes(&self.core),
             unmatched: self.core.metrics().unmatched_requests.take(),
             usage: self.signer.status(&self.store, &self.core),
@@ -365,7 +364,7 @@ impl<S: ReplicaLink> Follower<S> {
             self.note_sent(sent.is_ok());
             if sent.is_err() {
                 self.core.denial_log().merge(
-                    &report.denials,
+                    (&report.denials, &report.particulars),
                     &self.core.active().customers.book,
                     Minute::now(),
                 );

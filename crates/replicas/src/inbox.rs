@@ -117,7 +117,11 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             );
             return;
         };
-        self.core.denial_log().merge(&report.denials, &self.core.active().customers.book, Minute::now());
+        self.core.denial_log().merge(
+            (&report.denials, &report.particulars),
+            &self.core.active().customers.book,
+            Minute::now(),
+        );
         if let Some(status) = &report.status {
             self.roster.roll.hear(
                 self.store,

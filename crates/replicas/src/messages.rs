@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_leases::Answers;
 use quorate_limiter::cluster_time::Agreed;
 use quorate_limiter::demand::DemandSample;
-use quorate_limiter::denial_log::Handover;
+use quorate_limiter::denial_log::{Handover, Particulars};
 use quorate_limiter::faults::{Losses, Openings};
 use quorate_limiter::meter::{Decisions, MeterReading};
 use quorate_limiter::shares::{ShareReport, Totals};
@@ -165,6 +165,9 @@ pub(super) struct Report {
     /// Those that no bulletin has had yet.
     #[serde(deserialize_with = "if_present")]
     pub pauses: Vec<(BucketId, Pause)>,
+    /// The rest of `denials`.
+    #[serde(deserialize_with = "if_present")]
+    pub particulars: Particulars,
 }
 
 /// What a replica knows of usage that the log may lack.

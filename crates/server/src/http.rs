@@ -35,8 +35,8 @@ use quorate_telemetry::trace_span;
 use quorate_telemetry::{Metrics, trace};
 use request::{DecisionBody, PauseBody, PermitBody, SettleBody, parse, receipt_wanted};
 use response::{
-    answer_response, json, paused_json, permit_json, permit_problem, released_json, report_response,
-    settlement_response, too_large, undecided, verdict_head,
+    answer_response, forward_auth_response, json, paused_json, permit_json, permit_problem, released_json,
+    report_response, settlement_response, too_large, undecided, verdict_head,
 };
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
@@ -325,7 +325,7 @@ impl<D: Decide> Endpoints<D> {
             Err(problem) => return Err(problem),
         };
         record_verdict(&config.domain, &verdict);
-        let response = verdict_head(&verdict, &self.fields);
+        let response = forward_auth_response(&verdict, &self.fields);
         self.record_decision(&verdict, began);
         Ok(response)
     }

@@ -16,6 +16,7 @@ mod layouts;
 mod money;
 mod release;
 mod sharing;
+mod unit;
 mod withheld;
 
 pub use audit::{AuditPage, UnbalancedBucket, Unchecked};
@@ -40,6 +41,7 @@ pub use layouts::LayoutChangeState;
 pub use money::MoneyState;
 pub use release::{AMBIGUOUS_VERSION, release_after_first};
 pub use sharing::{PauseList, PauseState, TenantState};
+pub use unit::{UnitState, amount_text};
 pub use withheld::{
     GivenBack, UpgradeStep, WithheldInDoubt, WithheldList, WithheldOfPlan, WithholdingCause, WithholdingState,
 };
@@ -276,6 +278,19 @@ pub struct PolicyState {
     /// The length of a pooled sliding limit's window, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slides_over_ms: Option<i64>,
+    /// It is prepaid credit. Left out if false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub prepaid: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<UnitState>,
+}
+
+impl State {
+    /// The `unit` of the policy with this name.
+    #[must_use]
+    pub fn unit_of(&self, policy: &str) -> Option<&UnitState> {
+        self.policies.iter().find(|known| known.name == policy)?.unit.as_ref()
+    }
 }
 
 /// The response to a successful `PUT /v1/policies`.

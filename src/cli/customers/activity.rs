@@ -1,7 +1,7 @@
 //! A customer's balances and denials, for a terminal.
 
 use crate::cli::table::{escaped, table};
-use quorate_server::state::{Balance, CustomerActivity, DenialCount};
+use quorate_server::state::{Balance, CustomerActivity, DenialCount, amount_text};
 
 pub(super) const LAST_HOUR: &str = "in the last hour";
 
@@ -15,7 +15,8 @@ pub(super) fn describe(
     text += &match denials.is_empty() {
         true => format!("no denials {}\n", escaped(when)),
         false => {
-            table(["MINUTE", "POLICY", "REASON", "REGION", "DENIED"], denials.iter().cloned().map(denial))
+            let head = ["MINUTE", "POLICY", "REASON", "REGION", "DENIED", "LAST COST", "LEFT THEN"];
+            table(head, denials.iter().cloned().map(denial)) + &total(denials)
         }
     };
     if !incomplete.is_empty() {
@@ -27,27 +28,41 @@ pub(super) fn describe(
 /// A balance, and then each part of it that expires.
 fn rows(of: &Balance) -> impl Iterator<Item = [String; 5]> {
     let dated = of.expiring.iter().map(|part| {
-        ["  of which".into(), "-".into(), "-".into(), part.amount.to_string(), part.expires.clone()]
+        ["  of which".into(), "-".into(), "-".into(), amount_text(of.unit.as_ref(), part.amount), part.expires.clone()]
     });
     [balance(of)].into_iter().chain(dated)
 }
 
 fn balance(of: &Balance) -> [String; 5] {
     let values: String = of.values.iter().map(|(key, value)| format!(" {key}={value}")).collect();
+    let amount = |tokens: u64| amount_text(of.unit.as_ref(), tokens);
     let mut remaining = match (of.remaining, of.debt) {
-        (_, Some(debt @ 1..)) => format!("0, owes {debt}"),
-        (Some(remaining), _) => remaining.to_string(),
+        (_, Some(debt @ 1..)) => format!("{}, owes {}", amount(0), amount(debt)),
+        (Some(remaining), _) => amount(remaining),
         (None, _) => "unknown".into(),
     };
     if let Some(withheld @ 1..) = of.withheld {
-        remaining += &format!(", {withheld} withheld");
+        remaining += &format!(", {} withheld", amount(withheld));
     }
-    let [used, end] =
-        [of.used.map(|used| used.to_string()), of.end.clone()].map(|cell| cell.unwrap_or("-".into()));
-    [format!("{}{values}", of.policy), of.limit.to_string(), used, remaining, end]
+    let [used, end] = [of.used.map(|used| amount_text(of.unit.as_ref(), used)), of.end.clone()]
+        .map(|cell| cell.unwrap_or("-".into()));
+    [format!("{}{values}", of.policy), amount(of.limit), used, remaining, end]
 }
 
-fn denial(DenialCount { minute, minutes, policy, reason, region, count }: DenialCount) -> [String; 5] {
-    let minute = if minutes > 1 { format!("{minute}, for {minutes} minutes") } else { minute };
-    [minute, policy, reason, region, count.to_string()]
+fn denial(of: DenialCount) -> [String; 7] {
+    let minute =
+        if of.minutes > 1 { format!("{}, for {} minutes", of.minute, of.minutes) } else { of.minute };
+    let policy = if of.shared { format!("{} (shared)", of.policy) } else { of.policy };
+    let [cost, left] = [of.cost, of.remaining]
+        .map(|tokens| tokens.map_or("-".into(), |tokens| amount_text(of.unit.as_ref(), tokens)));
+    [minute, policy, of.reason, of.region, of.count.to_string(), cost, left]
+}
+
+/// A line if the rows do not add up to the requests.
+fn total(denials: &[DenialCount]) -> String {
+    match DenialCount::requests(denials) {
+        _ if denials.iter().all(|row| row.repeats == 0) => String::new(),
+        1 => "1 request was denied, by several limits\n".into(),
+        requests => format!("{requests} requests were denied, some by several limits\n"),
+    }
 }

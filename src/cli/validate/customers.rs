@@ -23,7 +23,7 @@ pub(super) fn describe(policy: &Policy) -> String {
             .iter()
             .filter_map(|(plan, amount)| Some((plan, policy.limit.resized(*amount, policy.mode)?)))
         {
-            let _ = writeln!(text, "    {plan}: {limit}");
+            let _ = writeln!(text, "    {plan}: {}", policy.text_of(&limit));
         }
     }
     if let Some((keep, period)) = policy.keeps_usage.zip(policy.period()) {

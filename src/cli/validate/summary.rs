@@ -33,6 +33,16 @@ pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
     };
     let lines = [
         ("shadow:", policy.shadow.then(|| "nothing is denied; the rest applies once it is enforced".into())),
+        (
+            "unit:",
+            policy.unit().map(|unit| {
+                format!(
+                    "{} tokens are {}; the lines below count tokens",
+                    unit.per,
+                    policy.amount_text(unit.per)
+                )
+            }),
+        ),
         ("bound:", Some(bound(policy, &division, &regions) + &beyond(policy, &division))),
         ("then:", policy.then.as_ref().map(|name| format!("`{name}` pays what this quota is known to lack"))),
         ("waits:", Some(waits(policy, &division, topology) + &too_large(policy, &division))),

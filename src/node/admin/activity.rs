@@ -14,7 +14,7 @@ use quorate_quota::matching::bucket_of;
 use quorate_quota::policy::{Policy, ValueMatch};
 use quorate_quota::redaction::Redaction;
 use quorate_server::admin::TimeRange;
-use quorate_server::state::{Balance, CustomerActivity};
+use quorate_server::state::{Balance, CustomerActivity, DenialCount, UnitState};
 use std::collections::BTreeMap;
 
 /// The most buckets of one policy in an answer.
@@ -57,7 +57,8 @@ pub(super) async fn of(
     let ((denials, incomplete), balances) =
         tokio::join!(denials::everywhere(daemon, id, range), join_all(balances));
     let from = Some(denials::text(denials::minutes_of(range).start));
-    CustomerActivity { registered, balances, denials, from, incomplete }
+    let denied_requests = DenialCount::requests(&denials);
+    CustomerActivity { registered, balances, denials, denied_requests, from, incomplete }
 }
 
 /// Adds what the regions hold. Without an answer from all of them, the usage tells what is left.
@@ -102,6 +103,7 @@ impl Account<'_> {
             let window = window.filter(|_| !policy.is_prepaid());
             let balance = Balance {
                 policy: policy.name.to_string(),
+                unit: UnitState::of(policy),
                 values,
                 limit: limit.unwrap_or_else(|| book.base_limit(policy, self.id)).amount().map_or(0, size),
                 top_ups: bucket.map_or(0, |bucket| book.adjustment(bucket).added),

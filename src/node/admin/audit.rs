@@ -128,6 +128,7 @@ fn report(daemon: &MemberDaemon, selection: &Selection, checks: Vec<Check>) -> A
             difference: difference.0,
             goes_back_by_itself,
             why: why.into(),
+            unit: row.unit,
         });
     }
     page.unbalanced.sort_by(|a, b| (&a.values, &a.policy).cmp(&(&b.values, &b.policy)));

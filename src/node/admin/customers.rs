@@ -26,9 +26,9 @@ use quorate_server::admin::{
 };
 use quorate_server::state::{
     AuditPage, CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged,
-    ToppedUp, rfc3339,
+    ToppedUp, UnitState, amount_text, rfc3339,
 };
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -76,6 +76,13 @@ impl<'a> Shop<'a> {
             )])),
             plan => Ok(plan),
         }
+    }
+
+    fn units(&self) -> BTreeMap<String, UnitState> {
+        self.policies
+            .iter()
+            .filter_map(|policy| Some((policy.name.to_string(), UnitState::of(policy)?)))
+            .collect()
     }
 
     fn find(&self, name: &str) -> Option<(&Customer, &Terms)> {
@@ -137,10 +144,10 @@ impl CustomerSource for MemberDaemon {
                 to_json(shop.book.base_limit(policy, CustomerId::of(&name)).amount()?),
             ))
         };
-        let pool = self.raft().pool();
+        let (pool, units) = (self.raft().pool(), shop.units());
         let pool = pool.read();
         let events = pool.customer_events().filter(|event| event.customer == name);
-        let changes = events.filter_map(|event| Some((event.note.at, history_entry(event)?)));
+        let changes = events.filter_map(|event| Some((event.note.at, history_entry(event, &units)?)));
         let mut expiries = dated::history(&pool, CustomerId::of(&name));
         expiries.sort_by_key(|(at, _)| *at);
         // Regions' clocks may differ, so the changes keep the order of the log.
@@ -178,7 +185,7 @@ impl CustomerSource for MemberDaemon {
         let next = selected.next().and(page.last()).map(|(id, ..)| format!("{:016x}", id.0));
         let mut customers: Vec<_> = page.into_iter().map(|(_, known, terms)| state(known, terms)).collect();
         customers.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(CustomerPage { customers, next })
+        Ok(CustomerPage { customers, next, units: shop.units() })
     }
 
     fn search(&self, search: CustomerSearch) -> BoxFuture<'_, SearchWalk> {
@@ -354,30 +361,35 @@ fn state(customer: &Customer, terms: &Terms) -> CustomerState {
 }
 
 /// `None` for an expiry, which [`dated::history`] tells with its amount.
-fn history_entry(CustomerEvent { change, note, .. }: &CustomerEvent) -> Option<CustomerHistoryEntry> {
+fn history_entry(
+    CustomerEvent { change, note, .. }: &CustomerEvent,
+    units: &BTreeMap<String, UnitState>,
+) -> Option<CustomerHistoryEntry> {
+    let shown = |policy: &str, tokens: u64| amount_text(units.get(policy), tokens);
     let change = match change {
         CustomerEventKind::Expired { .. } => return None,
         CustomerEventKind::DatedTopUp { policy, amount, id, expires } => {
             let done = if *amount < 0 { "taken back from" } else { "added to" };
             format!(
                 "{} {done} {policy} until {}, with the id {id}",
-                amount.unsigned_abs(),
+                shown(policy, amount.unsigned_abs()),
                 time_text(*expires)
             )
         }
         CustomerEventKind::Removed => "removed".into(),
         CustomerEventKind::TopUp { policy, amount, id } => {
-            format!("{amount} added to {policy}, with the id {id}")
+            format!("{} added to {policy}, with the id {id}", shown(policy, *amount))
         }
         CustomerEventKind::TakenBack { policy, amount, id } => {
-            format!("{amount} taken back from {policy}, with the id {id}")
+            format!("{} taken back from {policy}, with the id {id}", shown(policy, *amount))
         }
         CustomerEventKind::Restarted { id } => format!("restarted, with the id {id}"),
         CustomerEventKind::Set(terms) => {
             let plan = terms.plan.as_ref().map_or("no plan".into(), |plan| format!("plan {plan}"));
             let anchor = terms.anchor.map(|anchor| format!("anchor {}", time_text(anchor)));
-            let limits =
-                terms.limits.iter().map(|(policy, amount)| format!("{policy}: {}", to_text(*amount)));
+            let limits = terms.limits.iter().map(|(policy, amount)| {
+                format!("{policy}: {}", to_text(*amount, |tokens| shown(policy, tokens)))
+            });
             let parts = [plan]
                 .into_iter()
                 .chain(anchor)

@@ -36,12 +36,10 @@ pub(super) fn history(pool: &Pool, customer: CustomerId) -> Vec<(Micros, Custome
     for credit in pool.dated_credits(customer) {
         let Some(view) = pool.policies().find(|view| view.id == credit.policy) else { continue };
         entries.extend(credit.past().map(|&DatedPart { expires, amount, unspent, .. }| {
+            let (policy, amount) = (&view.policy.name, view.policy.amount_text(amount));
             let change = match unspent {
-                0 => format!(
-                    "{amount} of {} reached its date, and nothing was left to expire",
-                    view.policy.name
-                ),
-                _ => format!("{unspent} of {} expired, the unspent part of {amount}", view.policy.name),
+                0 => format!("{amount} of {policy} reached its date, and nothing was left to expire"),
+                _ => format!("{} of {policy} expired, the unspent part of {amount}", view.policy.amount_text(unspent)),
             };
             (expires, CustomerHistoryEntry { at: Some(time_text(expires)), change, ..Default::default() })
         }));

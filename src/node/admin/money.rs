@@ -207,7 +207,7 @@ impl Balances {
         let add =
             |(sum, count): (u64, u64), amount| (sum.saturating_add(amount), count + u64::from(amount > 0));
         let (amount, customers) = amounts.fold((0, 0), add);
-        let sum = format!("{}{amount}", if self.are_exact { "" } else { "about " });
+        let sum = format!("{}{}", if self.are_exact { "" } else { "about " }, policy.amount_text(amount));
         let whose = format!("{customers} customer{}", if customers == 1 { "" } else { "s" });
         let text = format!("`{}` {}", policy.name, describe(&sum, &whose));
         MoneyState {

@@ -11,7 +11,7 @@ use quorate_quota::limit::Limit;
 use quorate_quota::matching::bucket_of;
 use quorate_quota::policy::{Mode, Policy};
 use quorate_server::admin::{ApplyError, ResetError, ResetRequest};
-use quorate_server::state::BucketReset;
+use quorate_server::state::{BucketReset, UnitState};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -49,7 +49,14 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
     // Acknowledging takes a few round trips. The answer lists the regions that take longer.
     catch_up(|| unacknowledged(daemon, bucket, number).is_empty()).await;
     let waits_for = unacknowledged(daemon, bucket, number);
-    Ok(BucketReset { policy, bucket: bucket.to_string(), number, left, waits_for })
+    Ok(BucketReset {
+        policy,
+        bucket: bucket.to_string(),
+        number,
+        left,
+        waits_for,
+        unit: UnitState::of(&known),
+    })
 }
 
 /// The operation that must precede a correction of a window with standing allotments.
@@ -132,6 +139,7 @@ fn check_settable(policy: &Policy, left: Option<u64>) -> Result<(), String> {
     };
     match left.filter(|left| *left > whole) {
         Some(left) => {
+            let [whole, left] = [whole, left].map(|tokens| policy.amount_text(tokens));
             Err(format!("`{name}` allows {whole} at most, so {left} cannot be left; raise its limit first"))
         }
         None => Ok(()),

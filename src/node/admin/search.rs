@@ -1,5 +1,6 @@
-//! Finds customers by a part of their name, and ranks them. Free users are known by their usage.
+//! Finds customers by a part of their name, and ranks them. Free users are known by their usage or denials.
 
+use crate::node::denials::Total;
 use quorate_pool::{Usage, UsageRow};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, CustomerId, Plan, Terms};
@@ -18,7 +19,7 @@ pub(super) struct Directory {
     /// The policies with a `customer_key`, by name.
     pub policies: BTreeMap<Arc<str>, Arc<Policy>>,
     /// The denials of the last 24 hours, by customer's id.
-    pub denied: HashMap<u64, u64>,
+    pub denied: HashMap<u64, Total>,
     pub now: Micros,
 }
 
@@ -49,7 +50,7 @@ impl Directory {
     ) -> CustomerMatches {
         let (part, end) = (search.name.to_lowercase(), search.skip.saturating_add(search.limit));
         let (mut best, mut total) = (BTreeMap::new(), 0_usize);
-        for found in self.registered().chain(self.free_users()) {
+        for found in self.registered().chain(self.free_users()).chain(self.denied_free_users()) {
             let name = found.name.to_lowercase();
             let has_plan = |plan: &Plan| found.terms.and_then(|terms| terms.plan.as_ref()) == plan.as_ref();
             if !(name.contains(&part) || found.name == stored) || !plan.is_none_or(has_plan) {
@@ -58,7 +59,7 @@ impl Directory {
             let rank = match search.order {
                 SearchOrder::Name => u128::from(name == part),
                 SearchOrder::Used => self.fullest(found.id).map_or(0, |share| share.rank.1),
-                SearchOrder::Denied => self.denied(found.id).into(),
+                SearchOrder::Denied => self.denied.get(&found.id.0).map_or(0, |total| total.requests.into()),
             };
             total += 1;
             best.insert((Reverse(rank), name, found.id), found);
@@ -78,6 +79,22 @@ impl Directory {
         entries.map(|(id, known)| Candidate { id, name: &known.name, terms: known.terms.as_ref() })
     }
 
+    fn is_registered(&self, id: CustomerId) -> bool {
+        self.book.get(id).is_some_and(|known| known.terms.is_some())
+    }
+
+    /// The name of a free user who was denied lately. A removed customer may still be in the book.
+    fn denied_name(&self, id: CustomerId) -> Option<&str> {
+        let total = self.denied.get(&id.0).filter(|_| !self.is_registered(id))?;
+        total.name.as_deref().or_else(|| Some(&self.book.get(id)?.name))
+    }
+
+    fn denied_free_users(&self) -> impl Iterator<Item = Candidate<'_>> {
+        let ids = self.denied.keys().copied().map(CustomerId);
+        ids.filter_map(|id| Some(Candidate { id, name: self.denied_name(id)?, terms: None }))
+    }
+
+    /// The other free users.
     fn free_users(&self) -> impl Iterator<Item = Candidate<'_>> {
         // A customer's rows are neighbours.
         let mut last = None;
@@ -86,9 +103,9 @@ impl Directory {
             let key = self.policies.get(&row.period.policy)?.customer_key()?;
             let (_, name) = row.values.entries().find(|(of, _)| *of == key)?;
             last = Some(id);
-            let is_registered = self.book.get(id).is_some_and(|known| known.terms.is_some());
+            let is_listed = self.is_registered(id) || self.denied_name(id).is_some();
             // A row from before its policy had this `customer_key` belongs to no customer.
-            (!is_registered && CustomerId::of(name) == id).then_some(Candidate { id, name, terms: None })
+            (!is_listed && CustomerId::of(name) == id).then_some(Candidate { id, name, terms: None })
         })
     }
 
@@ -105,19 +122,17 @@ impl Directory {
         Some(Share { rank: (!policy.is_prepaid(), millionths), policy: &policy.name, used, limit })
     }
 
-    fn denied(&self, id: CustomerId) -> u64 {
-        self.denied.get(&id.0).copied().unwrap_or(0)
-    }
-
     fn describe(&self, &Candidate { id, name, terms }: &Candidate<'_>) -> CustomerMatch {
         let quota = |Share { policy, used, limit, .. }| QuotaUse { policy: policy.into(), used, limit };
+        let denied = self.denied.get(&id.0);
         CustomerMatch {
             name: name.into(),
             registered: terms.is_some(),
             plan: terms.and_then(|terms| terms.plan.as_deref()).map(str::to_owned),
             suspended: terms.is_some_and(|terms| terms.is_suspended),
             fullest: self.fullest(id).map(quota),
-            denied: self.denied(id),
+            denied: denied.map_or(0, |total| total.denials),
+            denied_requests: denied.map_or(0, |total| total.requests),
         }
     }
 }

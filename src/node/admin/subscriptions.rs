@@ -10,8 +10,9 @@ use quorate_pool::{CustomerRefusal, DatedTopUp, Op, Restart, TopUp};
 use quorate_quota::customers::{Customer, CustomerId};
 use quorate_quota::limit::Amount;
 use quorate_quota::matching::bucket_of;
+use quorate_quota::policy::Policy;
 use quorate_server::admin::{ApplyError, ResetError, TopUpRequest, WriteOptions};
-use quorate_server::state::ToppedUp;
+use quorate_server::state::{ToppedUp, UnitState};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -50,7 +51,7 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
         None if amount < 0 => Op::TakeBack(top_up),
         None => Op::TopUp(top_up),
     };
-    commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
+    commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(|refusal| in_unit(policy, refusal))?;
     let (bucket, window) = find_bucket(daemon, &name, &values)?;
     quorate_logging::info!(policy = name, %bucket, amount, id, expires = expires.map(time_text), by, reason, "a bucket was topped up through the admin listener");
     let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
@@ -63,12 +64,24 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
     };
     Ok(ToppedUp {
         policy: name,
+        unit: UnitState::of(policy),
         bucket: bucket.to_string(),
         limit,
         end,
         expiring,
         warnings: Vec::from_iter(warning),
     })
+}
+
+/// The refusal of a top-up, with the tokens in it as money if the policy has a unit.
+fn in_unit(policy: &Policy, refusal: CustomerRefusal) -> ApplyError {
+    use CustomerRefusal::{NotAdded, NotDated, NotUndated};
+    match (refusal, refused(refusal)) {
+        (NotAdded(tokens) | NotDated(tokens) | NotUndated(tokens), ApplyError::Refused(text)) => {
+            ApplyError::Refused(text.replacen(&tokens.to_string(), &policy.amount_text(tokens), 1))
+        }
+        (_, error) => error,
+    }
 }
 
 /// A warning if nothing is known of this name, which may then be misspelt.

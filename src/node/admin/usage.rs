@@ -17,7 +17,7 @@ use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
 use quorate_quota::usage::Values;
 use quorate_server::admin::{ApplyError, UsageQuery, UsageScan};
-use quorate_server::state::{UsageGap, UsagePage, UsageState};
+use quorate_server::state::{UnitState, UsageGap, UsagePage, UsageState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use sums::{BY_WINDOW, Grouping};
@@ -319,6 +319,7 @@ impl Selection {
             // Releases up to 0.5.0 could refund more than was charged.
             used: row.used.max(0),
             limit: self.limit(row),
+            unit: self.policies.get(name).and_then(|policy| UnitState::of(policy)),
             is_final: row.is_final,
             lost: self.lost(row),
             wrong_clock: self.set_backs.concerning(window).next().is_some(),

@@ -11,11 +11,11 @@ use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-/// Another format needs another extension.
+/// A format that releases cannot read needs another extension.
 const EXTENSION: &str = "v1";
 pub const HEAD_BYTES: usize = 8;
 /// Above the size of a full hour.
-const FILE_BYTES_MAX: u64 = 16 << 20;
+const FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// Reads what can be read: a daemon must start without its denials.
 pub fn load(folder: &Path) -> History {
@@ -92,5 +92,5 @@ fn unframed(bytes: &[u8]) -> Option<(Hour, &[u8])> {
     let (sum, rest) = rest.split_first_chunk()?;
     let (body, rest) = rest.split_at_checked(u32::from_le_bytes(*length).try_into().ok()?)?;
     (crc32fast::hash(body) == u32::from_le_bytes(*sum)).then_some(())?;
-    Some((postcard::from_bytes(body).ok()?, rest))
+    Some((Hour::decode(body)?, rest))
 }

@@ -4,9 +4,9 @@
 //! share one. When that is full, the oldest hours are folded, and only then do the largest lose counts. So a
 //! flood costs only the hours in which it lasts.
 
-use super::hour::{Count, Group, Hour, MINUTE_COUNTS_MAX, MINUTES, minutes};
-use quorate_limiter::denial_log::{Minute, Refused, Tally};
-use quorate_quota::customers::{Book, CustomerId};
+use super::hour::{Count, Group, Hour, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
+use quorate_limiter::denial_log::{Detail, Minute, Refused, Tally};
+use quorate_quota::customers::{Book, CustomerId, NAME_BYTES_MAX};
 use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -15,30 +15,46 @@ use std::ops::Range;
 const HOUR: i64 = MINUTES as i64;
 const DAY: i64 = 24 * HOUR;
 pub const KEPT_MINUTES: i64 = 14 * DAY;
+/// How far back the ranking looks. Only it needs the names of strangers.
+pub const RANKED_MINUTES: i64 = DAY;
 /// The most counts of all hours that are not open, of customers and of strangers.
 const CLOSED_COUNTS_MAX: [usize; 2] = [1_000_000, 250_000];
 /// An open hour's file is replaced once it has grown by a quarter and this many bytes.
 const APPEND_BYTES: usize = 256 << 10;
 /// What the manual promises.
-const DISK_BYTES_MAX: usize = 64 << 20;
+const DISK_BYTES_MAX: usize = 128 << 20;
 const _: () = {
-    let (count_bytes, open) = (21, (MINUTE_COUNTS_MAX[0] + MINUTE_COUNTS_MAX[1]) * MINUTES as usize);
+    let (count_bytes, open) = (43, (MINUTE_COUNTS_MAX[0] + MINUTE_COUNTS_MAX[1]) * MINUTES as usize);
     // Two open hours with what was appended, the first minute of a third, and a file that replaces another.
     let counts = CLOSED_COUNTS_MAX[0] + CLOSED_COUNTS_MAX[1] + 2 * (open + open / 4) + open / 60 + open;
+    // The hours of the ranking, the next one, and their shares of what is appended or replaces a file.
+    let names_bytes = 28 * NAMES_MAX * (NAME_BYTES_MAX + 10);
     // Each file also fills its last block.
-    assert!(counts * count_bytes + 3 * APPEND_BYTES + 340 * 4_096 < DISK_BYTES_MAX);
+    assert!(counts * count_bytes + names_bytes + 3 * APPEND_BYTES + 340 * 4_096 < DISK_BYTES_MAX);
 };
 
 /// Hours since the Unix epoch.
 pub type HourNumber = i64;
 
 /// The requests that one policy denied for one reason: the first minute with such a denial, the number of
-/// minutes up to and with the last, the policy's id, the reason and the number of requests.
+/// minutes up to and with the last, the policy's id, the reason, the number of requests and their
+/// detail. Peers send that apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Span(pub Minute, pub u32, pub u32, pub Reason, pub u64);
+pub struct Span(pub Minute, pub u32, pub u32, pub Reason, pub u64, #[serde(skip)] pub Detail);
+
+/// One name's denials in the ranking.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Total {
+    /// Those by its own limits, of which one request may have several.
+    pub denials: u64,
+    /// Its requests that any limit has denied.
+    pub requests: u64,
+    /// A stranger's name, if there was room for it.
+    pub name: Option<Box<str>>,
+}
 
 /// One name's denials in one region.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Spans {
     /// Newest first.
     pub counts: Vec<Span>,
@@ -82,13 +98,14 @@ impl History {
     /// Adds new counts, and makes room once a minute.
     pub fn add(&mut self, tallies: Vec<Tally>, book: &Book, now: Minute) {
         let mut additions = BTreeMap::<HourNumber, Hour>::new();
-        for Tally { minute, by_cause, refused } in tallies {
+        for Tally { minute, by_cause, names, refused } in tallies {
             let (number, at) = split(minute);
             let more = additions.entry(number).or_default();
             more.revision = Some(book.revision());
-            for ((customer, policy, reason), requests) in by_cause {
+            more.names.extend(names);
+            for ((customer, policy, reason), (requests, detail)) in by_cause {
                 let requests = requests.try_into().unwrap_or(u32::MAX);
-                let count = Count { customer, policy, reason, first: at, last: at, requests };
+                let count = Count { customer, policy, reason, first: at, last: at, requests, detail };
                 more.parts[usize::from(book.get(customer).is_none())].push(count);
             }
             for (part, from) in more.parts.iter_mut().zip([Refused::Anybody, Refused::Strangers]) {
@@ -97,14 +114,16 @@ impl History {
         }
         for (number, mut more) in additions {
             let kept = self.hours.entry(number).or_default();
-            more.sort();
+            // The names stay until it is known how often each was denied in the whole hour.
+            more.parts.iter_mut().for_each(Group::sort);
             for ((part, more), room) in kept.hour.parts.iter().zip(&mut more.parts).zip(MINUTE_COUNTS_MAX) {
                 part.make_fit(more, room);
             }
-            for hour in [&mut kept.hour, &mut kept.unsaved] {
-                hour.append(&more);
-                hour.sort();
-            }
+            kept.hour.append(&more);
+            kept.hour.sort();
+            kept.unsaved.append(&more);
+            kept.unsaved.names.retain(|id, _| kept.hour.names.contains_key(id));
+            kept.unsaved.sort();
             self.changed.insert(number);
         }
         if self.tidied_at.replace(now) != Some(now) {
@@ -119,7 +138,11 @@ impl History {
         // A replica's clock may be a little ahead.
         let open = split(now.plus(-HOUR)).0..=split(now.plus(1)).0;
         let mut closed: Vec<_> = self.hours.iter_mut().filter(|(number, _)| !open.contains(number)).collect();
+        let ranked_from = split(now.plus(-RANKED_MINUTES)).0;
         for (number, kept) in &mut closed {
+            if **number < ranked_from && !std::mem::take(&mut kept.hour.names).is_empty() {
+                self.changed.insert(**number);
+            }
             kept.hour.parts.iter_mut().for_each(Group::shrink);
             kept.room = 0;
             self.changed.extend(kept.has_appendix.then_some(**number));
@@ -168,9 +191,9 @@ impl History {
         for (start, wanted, hour) in self.hours_in(within) {
             let counts = hour.parts.iter().flat_map(|part| part.of(customer));
             found.counts.extend(counts.filter(|count| minutes(count.first, count.last) & wanted != 0).map(
-                |&Count { policy, reason, first, last, requests, .. }| {
+                |&Count { policy, reason, first, last, requests, detail, .. }| {
                     let length = u32::from(last.saturating_sub(first)) + 1;
-                    Span(start.plus(first.into()), length, policy, reason, requests.into())
+                    Span(start.plus(first.into()), length, policy, reason, requests.into(), detail)
                 },
             ));
             let was_customer = revision.is_some_and(|revision| Some(revision) <= hour.revision);
@@ -182,13 +205,18 @@ impl History {
     }
 
     /// The number of denials of each name in these minutes.
-    pub fn totals(&self, within: &Range<Minute>) -> HashMap<u64, u64> {
-        let mut totals = HashMap::<u64, u64>::new();
+    pub fn totals(&self, within: &Range<Minute>) -> HashMap<u64, Total> {
+        let mut totals = HashMap::<u64, Total>::new();
         for (_, wanted, hour) in self.hours_in(within) {
             let counts = hour.parts.iter().flat_map(|part| part.counts());
             for count in counts.filter(|count| minutes(count.first, count.last) & wanted != 0) {
-                *totals.entry(count.customer.0).or_default() += u64::from(count.requests);
+                let total = totals.entry(count.customer.0).or_default();
+                total.denials += if count.detail.is_shared { 0 } else { count.requests.into() };
+                total.requests += count.distinct();
             }
+        }
+        for (id, name) in self.hours_in(within).flat_map(|(.., hour)| &hour.names) {
+            totals.entry(id.0).and_modify(|total| _ = total.name.get_or_insert_with(|| name.clone()));
         }
         totals
     }
@@ -206,16 +234,14 @@ impl History {
 
 impl Kept {
     fn take_change(&mut self) -> Change {
-        // Serializing these types to memory cannot fail.
-        let encoded = |hour: &Hour| postcard::to_stdvec(hour).unwrap_or_default();
-        let more = encoded(&std::mem::take(&mut self.unsaved));
+        let more = std::mem::take(&mut self.unsaved).encode();
         let left = self.room.checked_sub(more.len() + super::files::HEAD_BYTES);
         self.has_appendix = left.is_some();
         if let Some(left) = left {
             self.room = left;
             return Change::Append(more);
         }
-        let whole = encoded(&self.hour);
+        let whole = self.hour.encode();
         self.room = whole.len() / 4 + APPEND_BYTES;
         Change::Replace(whole)
     }
@@ -229,10 +255,12 @@ impl Spans {
                 break;
             }
             let mut joined = BTreeMap::<_, Span>::new();
-            for span @ Span(first, length, policy, reason, requests) in self.counts.into_iter().rev() {
+            for span @ Span(first, length, policy, reason, requests, detail) in self.counts.into_iter().rev()
+            {
                 let extend = |sum: &mut Span| {
                     let reach = u32::try_from(first.0 - sum.0.0).unwrap_or(0) + length;
                     (sum.1, sum.4) = (sum.1.max(reach), sum.4.saturating_add(requests));
+                    sum.5.absorb(&detail);
                 };
                 joined.entry((first.0.div_euclid(width), policy, reason)).and_modify(extend).or_insert(span);
             }

@@ -1,14 +1,18 @@
 //! One hour's denials. Callers choose names freely, so strangers have their own room, apart from registered
 //! customers.
 
+use quorate_limiter::denial_log::{Detail, Names};
 use quorate_quota::customers::CustomerId;
 use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 pub const MINUTES: u8 = 60;
 /// The most counts that begin in one minute, of customers and of strangers.
 pub const MINUTE_COUNTS_MAX: [usize; 2] = [4_096, 2_048];
+/// The most names of strangers in one hour. Beyond that, the half with the most denials stays.
+pub const NAMES_MAX: usize = 1_024;
 
 /// The requests of one name that one policy denied for one reason. It is stored, so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +24,9 @@ pub struct Count {
     pub first: u8,
     pub last: u8,
     pub requests: u32,
+    /// Stored behind the hour.
+    #[serde(skip)]
+    pub detail: Detail,
 }
 
 /// The denials of the customers, or those of the strangers. It is stored, so it must not change.
@@ -39,6 +46,9 @@ pub struct Hour {
     /// The lowest revision of the book by which names were sorted into the parts. A customer who has not
     /// changed since was no stranger in this hour.
     pub revision: Option<u64>,
+    /// Stored behind the hour.
+    #[serde(skip)]
+    pub names: Names,
 }
 
 impl Count {
@@ -53,6 +63,12 @@ impl Count {
     fn absorb(&mut self, later: &Self) {
         (self.last, self.requests) =
             (self.last.max(later.last), self.requests.saturating_add(later.requests));
+        self.detail.absorb(&later.detail);
+    }
+
+    /// The requests that no other count has.
+    pub fn distinct(&self) -> u64 {
+        self.requests.saturating_sub(self.detail.repeats).into()
     }
 }
 
@@ -132,6 +148,24 @@ impl Group {
 }
 
 impl Hour {
+    /// The hour as 0.6.0 stores it, and then the details and names, which that release ignores.
+    pub fn encode(&self) -> Vec<u8> {
+        let details = self.parts.iter().flat_map(|part| &part.counts).map(|count| &count.detail);
+        // Serializing these types to memory cannot fail.
+        postcard::to_stdvec(&(self, Vec::from_iter(details), &self.names)).unwrap_or_default()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (mut hour, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
+        if !rest.is_empty() {
+            let (details, names): (Vec<Detail>, _) = postcard::from_bytes(rest).ok()?;
+            let counts = hour.parts.iter_mut().flat_map(|part| &mut part.counts);
+            counts.zip(details).for_each(|(count, detail)| count.detail = detail);
+            hour.names = names;
+        }
+        Some(hour)
+    }
+
     /// Adds `more` in any place, until the next [`Self::sort`].
     pub fn append(&mut self, more: &Self) {
         for (part, more) in self.parts.iter_mut().zip(&more.parts) {
@@ -139,9 +173,22 @@ impl Hour {
             part.lose(more.lost);
         }
         self.revision = self.revision.into_iter().chain(more.revision).min();
+        self.names.extend(more.names.clone());
     }
 
     pub fn sort(&mut self) {
         self.parts.iter_mut().for_each(Group::sort);
+        if self.names.len() > NAMES_MAX {
+            self.keep_most_denied_names();
+        }
+    }
+
+    /// A name that is dropped keeps its counts, and returns with its next denial.
+    fn keep_most_denied_names(&mut self) {
+        let [_, strangers] = &self.parts;
+        let mut ids = Vec::from_iter(self.names.keys().copied());
+        ids.sort_by_cached_key(|id| Reverse(strangers.of(*id).map(Count::distinct).sum::<u64>()));
+        let kept = BTreeSet::from_iter(ids.into_iter().take(NAMES_MAX / 2));
+        self.names.retain(|id, _| kept.contains(id));
     }
 }

@@ -15,7 +15,7 @@ use quorate_quota::limit::Amount;
 use quorate_quota::matching::{CHARGES_MAX, bucket_of};
 use quorate_quota::policy::RegionName;
 use quorate_server::admin::BucketError;
-use quorate_server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery, TenantState};
+use quorate_server::state::{BucketRegion, BucketView, PeerBucket, StatusQuery, TenantState, UnitState};
 use quorate_store::{Charge, ChargeWindow, RegionStore as _, Store as _, Take};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, HashMap};
@@ -142,6 +142,7 @@ pub async fn bucket_view(daemon: &MemberDaemon, policy: &str, id: u32, bucket: B
         slides_over_ms: slides_over.map(|window| window.ceil_millis()),
         paused_for_ms: paused_for.map(|left| left.ceil_millis()),
         tenants,
+        unit: pool.policies().find(|view| view.id == id).and_then(|view| UnitState::of(view.policy)),
     }
 }
 

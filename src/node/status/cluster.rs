@@ -77,7 +77,7 @@ pub fn describe_cluster(
 fn own_limit(pool: &Pool, view: &PolicyView<'_>, bucket: &str) -> Option<OwnLimit> {
     let bucket = parse_bucket_id(bucket)?;
     Some(OwnLimit {
-        limit: pool.customers().limit(view.policy, bucket)?.to_string(),
+        limit: view.policy.text_of(&pool.customers().limit(view.policy, bucket)?),
         rate: pool.division_of(view.id, bucket)?.rate.0,
         parts: shares(pool, view.id, |region| Some(pool.reserve(view.id, bucket, region))),
     })

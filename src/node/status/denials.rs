@@ -2,15 +2,17 @@
 
 use super::bucket::ask_peers;
 use super::cluster::present;
-use crate::node::denials::{self, KEPT_MINUTES, Span, Spans};
+use crate::node::denials::{self, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total};
 use crate::node::member::MemberDaemon;
-use quorate_limiter::denial_log::Minute;
+use quorate_limiter::denial_log::{Detail, Minute};
+use quorate_pool::KEEPS_BOOKS;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::policy::{RegionName, STANDBY_SUFFIX};
+use quorate_quota::policy::{Policy, RegionName, STANDBY_SUFFIX};
 use quorate_quota::verdict::Reason;
 use quorate_server::admin::TimeRange;
-use quorate_server::state::{DenialCount, StatusQuery, rfc3339};
+use quorate_server::state::{DenialCount, StatusQuery, UnitState, rfc3339};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -19,18 +21,30 @@ use std::ops::Range;
 /// The most counts in one region's answer. As JSON they fit a call between peers.
 const COUNTS_MAX: usize = 900;
 
-/// The answer to [`StatusQuery::Denials`], as all releases give it.
+/// One region's answer about a customer.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct LastHour {
-    /// The minute, the policy's id, the reason and the number of requests. Newest first.
-    counts: Vec<(Minute, u32, Reason, u64)>,
+pub struct Told<T> {
+    /// Newest first.
+    counts: Vec<T>,
     is_incomplete: bool,
+    /// That of each count, if they were asked for. Releases before 0.7.0 have none.
+    #[serde(default)]
+    details: Vec<Detail>,
 }
 
-impl From<LastHour> for Spans {
-    fn from(LastHour { counts, is_incomplete }: LastHour) -> Self {
-        let span = |(minute, policy, reason, count)| Span(minute, 1, policy, reason, count);
-        Self { counts: counts.into_iter().map(span).collect(), is_incomplete }
+/// A count of [`StatusQuery::Denials`]: the minute, the policy's id, the reason and the number of requests.
+type OfMinute = (Minute, u32, Reason, u64);
+
+impl<T> Told<T> {
+    fn of(Spans { counts, is_incomplete }: Spans, detailed: bool, count: impl Fn(Span) -> T) -> Self {
+        let details = counts.iter().filter(|_| detailed).map(|span| span.5).collect();
+        Self { counts: counts.into_iter().map(count).collect(), is_incomplete, details }
+    }
+
+    fn spans(self, span: impl Fn(T, Detail) -> Span) -> Spans {
+        let details = self.details.into_iter().chain(std::iter::repeat(Detail::default()));
+        let counts = self.counts.into_iter().zip(details).map(|(count, detail)| span(count, detail));
+        Spans { counts: counts.collect(), is_incomplete: self.is_incomplete }
     }
 }
 
@@ -49,19 +63,50 @@ pub fn minutes_of(range: TimeRange) -> Range<Minute> {
     start..range.to.map_or(kept.end, |to| Minute::at(to - Micros(1)).plus(1)).max(start)
 }
 
-pub async fn last_hour_here(daemon: &MemberDaemon, customer: CustomerId) -> Option<LastHour> {
-    let Spans { counts, is_incomplete } = read(daemon, customer, last(60)).await?.newest(COUNTS_MAX);
-    let count = |Span(minute, _, policy, reason, count)| (minute, policy, reason, count);
-    Some(LastHour { counts: counts.into_iter().map(count).collect(), is_incomplete })
+pub async fn last_hour_here(
+    daemon: &MemberDaemon,
+    customer: CustomerId,
+    detailed: bool,
+) -> Option<Told<OfMinute>> {
+    let spans = read(daemon, customer, last(60), detailed).await?.newest(COUNTS_MAX);
+    Some(Told::of(spans, detailed, |Span(minute, _, policy, reason, count, _)| {
+        (minute, policy, reason, count)
+    }))
 }
 
-pub async fn here(daemon: &MemberDaemon, customer: CustomerId, within: Range<Minute>) -> Option<Spans> {
-    Some(read(daemon, customer, within).await?.coarsened(COUNTS_MAX))
+pub async fn here(
+    daemon: &MemberDaemon,
+    customer: CustomerId,
+    within: Range<Minute>,
+    detailed: bool,
+) -> Option<Told<Span>> {
+    Some(Told::of(read(daemon, customer, within, detailed).await?.coarsened(COUNTS_MAX), detailed, |span| {
+        span
+    }))
 }
 
-async fn read(daemon: &MemberDaemon, customer: CustomerId, within: Range<Minute>) -> Option<Spans> {
+async fn read(
+    daemon: &MemberDaemon,
+    customer: CustomerId,
+    within: Range<Minute>,
+    with_shared: bool,
+) -> Option<Spans> {
     let revision = daemon.raft().pool().read().customers().get(customer).map(|known| known.revision);
-    denials::read(daemon, move |history| history.of(customer, revision, &within)).await
+    let mut found = denials::read(daemon, move |history| history.of(customer, revision, &within)).await?;
+    found.counts.retain(|span| with_shared || !span.5.is_shared);
+    Some(found)
+}
+
+/// The answers of this region and of its peers to a `query`.
+async fn gather<T: DeserializeOwned>(
+    daemon: &MemberDaemon,
+    mine: impl Future<Output = Option<Told<T>>>,
+    query: StatusQuery,
+    span: fn(T, Detail) -> Span,
+) -> BTreeMap<RegionName, Spans> {
+    let (mine, others) = tokio::join!(mine, ask_peers::<Told<T>>(daemon, &query));
+    let all = others.into_iter().chain(mine.map(|mine| (daemon.config().region.clone(), mine)));
+    all.map(|(node, told)| (node, told.spans(span))).collect()
 }
 
 /// The counts, newest first, and the regions that may have denied more.
@@ -70,39 +115,48 @@ pub async fn everywhere(
     customer: CustomerId,
     range: TimeRange,
 ) -> (Vec<DenialCount>, Vec<String>) {
-    let (mine, mut answers): (_, BTreeMap<RegionName, Spans>) = if range.is_open() {
-        let query = StatusQuery::Denials { customer: customer.0 };
-        let (mine, others) =
-            tokio::join!(last_hour_here(daemon, customer), ask_peers::<LastHour>(daemon, &query));
-        (mine.map(Spans::from), others.into_iter().map(|(node, answer)| (node, answer.into())).collect())
+    let answers = if range.is_open() {
+        let query = StatusQuery::Denials { customer: customer.0, detailed: true };
+        let span = |(minute, policy, reason, count), detail| Span(minute, 1, policy, reason, count, detail);
+        gather(daemon, last_hour_here(daemon, customer, true), query, span).await
     } else {
         let within = minutes_of(range);
-        let query =
-            StatusQuery::DenialsWithin { customer: customer.0, from: within.start.0, to: within.end.0 };
-        tokio::join!(here(daemon, customer, within), ask_peers(daemon, &query))
+        let (from, to) = (within.start.0, within.end.0);
+        let query = StatusQuery::DenialsWithin { customer: customer.0, from, to, detailed: true };
+        gather(daemon, here(daemon, customer, within, true), query, |span, detail| Span { 5: detail, ..span })
+            .await
     };
-    answers.extend(mine.map(|mine| (daemon.config().region.clone(), mine)));
     let pool = daemon.raft().pool();
     let pool = pool.read();
-    let names: BTreeMap<u32, &str> = pool.policies().map(|view| (view.id, &*view.policy.name)).collect();
-    let mut sums = BTreeMap::<_, u64>::new();
+    let policies: BTreeMap<u32, &Policy> = pool.policies().map(|view| (view.id, &**view.policy)).collect();
+    let stand_in = daemon.core().active().overrides.id;
+    let mut sums = BTreeMap::<_, (u64, Detail, Option<&Policy>)>::new();
     for (node, denied) in &answers {
         let region = node.strip_suffix(STANDBY_SUFFIX).unwrap_or(node);
-        for &Span(minute, minutes, policy, reason, count) in &denied.counts {
-            let policy = names.get(&policy).copied().unwrap_or("(removed)");
-            let sum = sums.entry((Reverse(minute), policy, reason, region, minutes)).or_default();
-            *sum = sum.saturating_add(count);
+        for &Span(minute, minutes, id, reason, count, detail) in &denied.counts {
+            let (policy, nameless) =
+                (policies.get(&id).copied(), if id == stand_in { "(override)" } else { "(removed)" });
+            let name = policy.map_or(nameless, |policy| &policy.name);
+            let sum = sums.entry((Reverse(minute), name, reason, region, minutes)).or_default();
+            (sum.0, sum.2) = (sum.0.saturating_add(count), policy);
+            sum.1.absorb(&detail);
         }
     }
-    let counts =
-        sums.into_iter().map(|((Reverse(minute), policy, reason, region, minutes), count)| DenialCount {
+    let counts = sums.into_iter().map(
+        |((Reverse(minute), name, reason, region, minutes), (count, detail, policy))| DenialCount {
             minute: text(minute),
             minutes,
-            policy: policy.into(),
+            policy: name.into(),
             reason: reason.name().into(),
             region: region.into(),
             count,
-        });
+            repeats: count.min(detail.repeats.into()),
+            shared: detail.is_shared,
+            cost: detail.cost.get(),
+            remaining: detail.left.get(),
+            unit: policy.and_then(UnitState::of),
+        },
+    );
     let serving = present(&pool).filter(|member| !member.witness);
     let unsure = serving.filter(|member| answers.get(&member.name).is_none_or(|denied| denied.is_incomplete));
     (counts.collect(), unsure.map(|member| member.name.to_string()).collect())
@@ -112,11 +166,21 @@ pub fn text(minute: Minute) -> String {
     rfc3339(u64::try_from(minute.start().ceil_millis()).unwrap_or(0))
 }
 
-/// The ids that this region has denied most often in the last 24 hours, with their numbers.
+/// The ids that this region's own limits have denied most often, with their numbers.
 pub async fn most_denied_here(daemon: &MemberDaemon) -> Option<Vec<(u64, u64)>> {
-    let most = denials::read(daemon, |history| {
-        let mut totals = Vec::from_iter(history.totals(&last(24 * 60)));
-        totals.sort_unstable_by_key(|(_, count)| Reverse(*count));
+    let most = largest(daemon, |total| total.denials).await?;
+    Some(most.into_iter().map(|(id, total)| (id, total.denials)).collect())
+}
+
+/// The ids of which this region has denied the most requests.
+pub async fn most_requests_here(daemon: &MemberDaemon) -> Option<Vec<(u64, Total)>> {
+    largest(daemon, |total| total.requests).await
+}
+
+async fn largest(daemon: &MemberDaemon, size: fn(&Total) -> u64) -> Option<Vec<(u64, Total)>> {
+    let most = denials::read(daemon, move |history| {
+        let mut totals = Vec::from_iter(history.totals(&last(RANKED_MINUTES)));
+        totals.sort_unstable_by_key(|(_, total)| Reverse(size(total)));
         totals.truncate(COUNTS_MAX);
         totals
     });
@@ -124,14 +188,29 @@ pub async fn most_denied_here(daemon: &MemberDaemon) -> Option<Vec<(u64, u64)>> 
 }
 
 /// The denials of the last 24 hours by customer's id: all of this region, and the largest of the others.
-pub async fn last_day(daemon: &MemberDaemon) -> HashMap<u64, u64> {
-    let (mine, others) = tokio::join!(
-        denials::read(daemon, |history| history.totals(&last(24 * 60))),
-        ask_peers::<Vec<(u64, u64)>>(daemon, &StatusQuery::MostDenied)
+pub async fn last_day(daemon: &MemberDaemon) -> HashMap<u64, Total> {
+    let may_have_older_peers = daemon.raft().pool().read().cluster().feature_level() < KEEPS_BOOKS;
+    let of_older_peers = async {
+        match may_have_older_peers {
+            true => ask_peers::<Vec<(u64, u64)>>(daemon, &StatusQuery::MostDenied).await,
+            false => BTreeMap::new(),
+        }
+    };
+    let (mine, mut others, older) = tokio::join!(
+        denials::read(daemon, |history| history.totals(&last(RANKED_MINUTES))),
+        ask_peers::<Vec<(u64, Total)>>(daemon, &StatusQuery::MostDeniedRequests),
+        of_older_peers
     );
+    for (node, counts) in older {
+        let total = |(id, denials)| (id, Total { denials, requests: denials, name: None });
+        others.entry(node).or_insert_with(|| counts.into_iter().map(total).collect());
+    }
     let mut totals = mine.unwrap_or_default();
-    for (id, count) in others.into_values().flatten() {
-        totals.entry(id).and_modify(|sum| *sum = sum.saturating_add(count)).or_insert(count);
+    for (id, Total { denials, requests, name }) in others.into_values().flatten() {
+        let sum = totals.entry(id).or_default();
+        (sum.denials, sum.requests) =
+            (sum.denials.saturating_add(denials), sum.requests.saturating_add(requests));
+        sum.name = sum.name.take().or(name);
     }
     totals
 }

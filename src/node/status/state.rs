@@ -12,7 +12,7 @@ use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Tokens;
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::Policy;
-use quorate_server::state::{BucketState, PeerState, PolicyState, RaftState, State};
+use quorate_server::state::{BucketState, PeerState, PolicyState, RaftState, State, UnitState};
 use std::collections::BTreeMap;
 
 /// The most buckets in `/v1/state`.
@@ -147,6 +147,8 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                     .collect(),
                 plan_limits: plan_limits(policy),
                 cost: policy.cost.as_deref().map(str::to_owned),
+                prepaid: policy.is_prepaid(),
+                unit: UnitState::of(policy),
                 keeps_usage: policy.keeps_usage.is_some(),
                 holds: match policy.limit {
                     Limit::Quota(_) => "quota",
@@ -170,7 +172,7 @@ fn plan_limits(policy: &Policy) -> BTreeMap<String, String> {
     let plans = policy.plans.iter().flat_map(|plans| &plans.amounts).take(PLANS_SHOWN);
     plans
         .filter_map(|(plan, amount)| {
-            Some((plan.to_string(), policy.limit.resized(*amount, policy.mode)?.to_string()))
+            Some((plan.to_string(), policy.text_of(&policy.limit.resized(*amount, policy.mode)?)))
         })
         .collect()
 }

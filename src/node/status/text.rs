@@ -22,7 +22,7 @@ pub fn guarantee_text(policy: &Policy) -> String {
 
 fn bound_text(policy: &Policy) -> String {
     if let Some(CountedGuarantee { kind, limit, span, .. }) = CountedGuarantee::of(policy, &[]) {
-        let seconds = span.ceil_seconds();
+        let (limit, seconds) = (policy.amount_text(limit), span.ceil_seconds());
         return match kind {
             CountKind::Counters => format!("{limit} + {limit} T / {seconds} s"),
             CountKind::Log => format!("{limit} in any {seconds} s"),
@@ -31,26 +31,36 @@ fn bound_text(policy: &Policy) -> String {
     }
     let overshoot = |whole: Tokens| match policy.mode {
         Mode::Approximate { .. } => {
-            format!(" + {}", policy.scale.count(policy.mode.overshoot().of_tokens(whole)))
+            format!(" + {}", policy.amount_text(policy.scale.count(policy.mode.overshoot().of_tokens(whole))))
         }
         Mode::Strict | Mode::Split => String::new(),
     };
     match policy.limit {
         Limit::TokenBucket(limit) => {
             let overshoot = overshoot(limit.burst());
-            format!("{}{overshoot} + {} T / {} s", limit.burst, limit.amount, limit.per.seconds())
+            format!(
+                "{}{overshoot} + {} T / {} s",
+                policy.amount_text(limit.burst),
+                policy.amount_text(limit.amount),
+                limit.per.seconds()
+            )
         }
         Limit::Quota(Quota { per: Period::Never, .. }) => "what is prepaid".into(),
         Limit::Quota(quota) if policy.slides_over().is_some() => {
             format!(
                 "{}{} in any {} s",
-                quota.quota,
+                policy.amount_text(quota.quota),
                 overshoot(quota.tokens_in(policy.scale)),
                 quota.per.seconds()
             )
         }
         Limit::Quota(quota) => {
-            format!("{}{} per {}", quota.quota, overshoot(quota.tokens_in(policy.scale)), quota.per)
+            format!(
+                "{}{} per {}",
+                policy.amount_text(quota.quota),
+                overshoot(quota.tokens_in(policy.scale)),
+                quota.per
+            )
         }
         Limit::Concurrent(_) | Limit::Unlimited | Limit::Exempt => "no bound".into(),
     }

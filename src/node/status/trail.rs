@@ -3,7 +3,7 @@
 use crate::node::overview::now_ms;
 use quorate_config::error::excerpt;
 use quorate_pool::{ChangeNote, CustomerEvent, CustomerEventKind, Pool, ResetNote};
-use quorate_server::state::rfc3339;
+use quorate_server::state::{UnitState, amount_text, rfc3339};
 use std::collections::BTreeMap;
 
 /// An event that a region notices later than this says when it happened.
@@ -26,21 +26,28 @@ pub fn changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
 /// A message for each reset after this reset number.
 pub fn resets_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
     let noted = pool.trail().resets().filter(|(number, _)| *number > seen);
-    let mut messages: BTreeMap<_, _> = noted.map(|(number, reset)| (number, describe(reset))).collect();
+    let mut messages: BTreeMap<_, _> = noted.map(|(number, reset)| (number, describe(pool, reset))).collect();
     // A cluster with older members keeps no trail, and knows the bucket only by its id.
     for (bucket, reset) in pool.resets().filter(|(_, reset)| reset.number > seen) {
         messages.entry(reset.number).or_insert_with(|| {
             let policy = pool.policies().find(|view| view.id == reset.policy);
-            describe(&ResetNote {
-                policy: policy.map(|view| view.policy.name.to_string()).unwrap_or_default(),
-                bucket,
-                values: bucket.to_string(),
-                left: pool
-                    .correction(&bucket)
-                    .and_then(|correction| correction.left)
-                    .map(|left| pool.scale(reset.policy).shown(left)),
-                note: ChangeNote { by: reset.by.clone(), reason: reset.reason.clone(), ..Default::default() },
-            })
+            describe(
+                pool,
+                &ResetNote {
+                    policy: policy.map(|view| view.policy.name.to_string()).unwrap_or_default(),
+                    bucket,
+                    values: bucket.to_string(),
+                    left: pool
+                        .correction(&bucket)
+                        .and_then(|correction| correction.left)
+                        .map(|left| pool.scale(reset.policy).shown(left)),
+                    note: ChangeNote {
+                        by: reset.by.clone(),
+                        reason: reset.reason.clone(),
+                        ..Default::default()
+                    },
+                },
+            )
         });
     }
     messages
@@ -76,7 +83,7 @@ pub fn customer_changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
     pool.customer_events().take_while(|event| event.revision > seen).map(describe).collect()
 }
 
-fn describe(reset @ ResetNote { policy, values, left, note, .. }: &ResetNote) -> String {
+fn describe(pool: &Pool, reset @ ResetNote { policy, values, left, note, .. }: &ResetNote) -> String {
     if let Some(order) = reset.order() {
         return format!("{order} {}", attribution(note));
     }
@@ -87,7 +94,14 @@ fn describe(reset @ ResetNote { policy, values, left, note, .. }: &ResetNote) ->
             attribution(note)
         );
     }
-    let done = left.map_or_else(|| "reset".into(), |left| format!("set to {}", left.floor()));
+    let unit = pool
+        .policies()
+        .find(|view| *view.policy.name == **policy)
+        .and_then(|view| UnitState::of(view.policy));
+    let done = left.map_or_else(
+        || "reset".into(),
+        |left| format!("set to {}", amount_text(unit.as_ref(), left.floor())),
+    );
     format!("`{policy}`: the bucket {values} was {done} {}", attribution(note))
 }
 

@@ -55,7 +55,7 @@ pub async fn find(
     policies.retain(|id| !is_done && !parts.contains_key(id));
     let now = daemon.core().time().now().unwrap_or_default();
     let lasting = parts.into_iter().filter(|(_, part)| part.lasts(now));
-    let parts = lasting.map(|(id, part)| (id, describe(part, Vec::new(), now))).collect();
+    let parts = lasting.map(|(id, part)| (id, describe(&pool.read(), part, Vec::new(), now))).collect();
     Unbalanced { parts, undecided: policies }
 }
 

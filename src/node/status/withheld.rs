@@ -3,7 +3,7 @@
 use crate::node::member::MemberDaemon;
 use quorate_pool::{PlanWithholding, Pool, WithheldBy, Withholding};
 use quorate_quota::amount::Micros;
-use quorate_server::state::{WithheldInDoubt, WithheldOfPlan, WithholdingCause, WithholdingState};
+use quorate_server::state::{UnitState, WithheldInDoubt, WithheldOfPlan, WithholdingCause, WithholdingState};
 use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,7 @@ fn list(
     let mut plans = find_plans(&pool, &of_all, now);
     let described = lasting.into_iter().map(|part| {
         let (id, plans) = (part.id, plans.remove(&part.id).unwrap_or_default());
-        (id, WithholdingState { has_customers: sold.contains(&id), ..describe(part, plans, now) })
+        (id, WithholdingState { has_customers: sold.contains(&id), ..describe(&pool, part, plans, now) })
     });
     let mut all: Vec<_> = described.collect();
     all.sort_by(|(_, a), (_, b)| ratio(b).total_cmp(&ratio(a)));
@@ -63,7 +63,12 @@ fn ratio(part: &WithholdingState) -> f64 {
     part.tokens as f64 / part.of.max(1) as f64
 }
 
-pub(super) fn describe(part: Withholding, plans: Vec<PlanWithholding>, now: Micros) -> WithholdingState {
+pub(super) fn describe(
+    pool: &Pool,
+    part: Withholding,
+    plans: Vec<PlanWithholding>,
+    now: Micros,
+) -> WithholdingState {
     let (scale, obstacle) = (part.scale, obstacle(&part));
     let plan = |PlanWithholding { plan, tokens, whole }| WithheldOfPlan {
         plan: plan.to_string(),
@@ -82,6 +87,7 @@ pub(super) fn describe(part: Withholding, plans: Vec<PlanWithholding>, now: Micr
         policy: part.policy.to_string(),
         tokens: scale.count(scale.up(part.tokens + part.allotted)),
         of: scale.count(part.whole),
+        unit: pool.policies().find(|view| view.id == part.id).and_then(|view| UnitState::of(view.policy)),
         has_customers: false,
         plans: plans.into_iter().map(plan).collect(),
         until_ms: u64::try_from(part.until.ceil_millis()).ok().filter(|_| part.until - now < NEVER),

@@ -8,7 +8,7 @@ import { limit } from "quorate/express";
 
 const app = express();
 const quorate = new Quorate({ url: process.env.QUORATE_URL ?? "", onFailure: "open" });
-for (const domain of ["app", "slots"]) {
+for (const domain of ["app", "slots", "explained"]) {
   app.use(
     `/${domain}`,
     limit(quorate, domain, (req) => ({ customer: (req.get("x-customer") ?? "").repeat(req.path === "/huge" ? 2000 : 1) })),

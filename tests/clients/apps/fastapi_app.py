@@ -12,7 +12,7 @@ from quorate.asgi import QuorateMiddleware, Scope
 app = FastAPI()
 client = AsyncClient(os.environ["QUORATE_URL"], on_failure="open")
 
-for domain in ("app", "slots"):
+for domain in ("app", "slots", "explained"):
 
     def attributes(scope: Scope, start: str = f"/{domain}/") -> Mapping[str, str] | None:
         customer = Request(scope).headers.get("x-customer", "")

@@ -9,7 +9,7 @@ import { limit } from "quorate/hono";
 
 const app = new Hono<{ Variables: { quorate: Permit } }>();
 const quorate = new Quorate({ url: process.env.QUORATE_URL ?? "", onFailure: "open" });
-for (const domain of ["app", "slots"]) {
+for (const domain of ["app", "slots", "explained"]) {
   app.use(
     `/${domain}/*`,
     limit(quorate, domain, ({ req }) => ({

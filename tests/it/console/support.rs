@@ -10,7 +10,7 @@ use serde_json::json;
 
 const ENTER: &str = "\u{e007}";
 /// The text that reaches beyond the screen.
-const CUT_OFF: &str = "return [...document.querySelectorAll('main :is(th, td, h1, h3, li, p, select)')]
+pub const CUT_OFF: &str = "return [...document.querySelectorAll('main :is(th, td, h1, h3, li, p, select)')]
     .filter((element) => element.getBoundingClientRect().right > innerWidth).map((element) => element.innerText)";
 /// The left edge and the words of each bar, in each panel.
 const BARS: &str = "return [...document.querySelectorAll('.columns')].map((panel) =>

@@ -53,13 +53,13 @@ pub async fn ask(daemon: &Daemon, (customer, model): (&str, &str), tokens: i64) 
     daemon.api().post("/v1/check", &body).await.unwrap().status
 }
 
-async fn printed(admin: &Api, line: &str) -> String {
+pub async fn printed(admin: &Api, line: &str) -> String {
     let output = quorate(&Vec::from_iter(line.split(' ').chain(["--admin", &admin.url()]))).await;
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
 /// Waits until the entries of the `list` in an answer have these values at the `pointers`.
-async fn lists(admin: &Api, path: &str, (list, pointers): (&str, &[&str]), expected: Value) -> Value {
+pub async fn lists(admin: &Api, path: &str, (list, pointers): (&str, &[&str]), expected: Value) -> Value {
     eventually(&format!("{path} lists {expected}"), DEADLINE, || async {
         let answer = admin.get(path).await?.json();
         let entries = answer[list].as_array().into_iter().flatten();
@@ -119,7 +119,7 @@ async fn denials_outlive_a_kill_a_restart_and_a_damaged_file_for_14_days() {
         assert_eq!(denied_days(&daemon, query).await, (days(expected), false), "{query}");
     }
     for (flags, says) in [
-        ("--from 2041-03-02 --to 2041-03-03", "credit  suspended  solo    1\n"),
+        ("--from 2041-03-02 --to 2041-03-03", "credit  suspended  solo    1       -          -\n"),
         ("--from 2041-02-20 --to 2041-03-01", "no denials since 2041-02-20T00:00:00Z and before 2041-03-01"),
         ("--from yesterday", "from: is no time"),
         ("--from 2041-03-02 --to 2041-03-01", "swap them"),

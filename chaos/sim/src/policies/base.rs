@@ -62,6 +62,7 @@ pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     }
 }

@@ -16,6 +16,7 @@ TIGHTEST = "x-ratelimit-"
 def problem(scope: Scope, decision: Decision) -> App:
     status = decision.status
     fields: Json = {"title": HTTPStatus(status).phrase, "status": status, "detail": why_denied(decision)}
+    fields |= decision.explanation or {}
     if seconds := _number(decision, "retry-after"):
         fields["retry_after"] = seconds
     body = json.dumps(fields).encode()

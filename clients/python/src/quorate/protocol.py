@@ -115,6 +115,12 @@ class Decision:
     unremembered: dict[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     @property
+    def explanation(self) -> Json | None:
+        """If a policy with `explain` has denied: a `detail` for end users, the `policy`, `cost` and `remaining`."""
+        explanation: Json | None = self.answer.get("explanation")
+        return explanation
+
+    @property
     def paid(self) -> Mapping[str, int]:
         """By policy, what a quota with `then` and its credit have each paid. Empty without credit."""
         return {limit["policy"]: limit["paid"] for limit in self.limits if "paid" in limit}
@@ -324,7 +330,9 @@ def log_unconfirmed(request: Json, what: str, why: str) -> None:
 
 
 def why_denied(decision: Decision) -> str:
-    """For end users, so it names no policy, region or cause."""
+    """For end users, so it names no region or cause, and only a policy that has `explain`."""
+    if decision.explanation:
+        return str(decision.explanation["detail"])
     reasons = {limit["reason"] for limit in decision.limits if not limit["allowed"]}
     return next((text for reason, text in DENIALS.items() if reason in reasons), "the limits cannot be checked")
 

@@ -18,6 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// The most keys in which a denied request is searched for a customer's name.
+const CUSTOMER_KEYS_MAX: usize = 16;
+
 /// Tells one set of policies and customers from all others. A clone may be changed, so it gets a new number.
 #[derive(Debug)]
 pub(crate) struct Revision(u64);
@@ -72,6 +75,7 @@ pub struct ActivePolicies {
     order: Arc<[u32]>,
     /// `None` unless a quota has `then`.
     credits: Option<Arc<Credits>>,
+    customer_keys: Arc<[Box<str>]>,
 }
 
 /// The ids of the quotas with `then`, and of their credits.
@@ -117,6 +121,8 @@ impl ActivePolicies {
         let has_windows = policies.iter().any(|p| p.policy.window_period().is_some());
         let has_sharing = policies.iter().any(|p| p.policy.sharing.is_some());
         let keeps_usage = policies.iter().any(|p| p.policy.keeps_usage.is_some());
+        let customer_keys = BTreeSet::from_iter(policies.iter().filter_map(|p| p.policy.customer_key()));
+        let customer_keys = customer_keys.into_iter().take(CUSTOMER_KEYS_MAX).map(Box::from).collect();
         let needs_liveness = policies.iter().any(|p| {
             p.policy.needs_liveness()
                 || p.policy.holds_permits_alone()
@@ -141,7 +147,13 @@ impl ActivePolicies {
             policies,
             order,
             credits,
+            customer_keys,
         }
+    }
+
+    /// The keys that are some policy's `customer_key`.
+    pub(crate) fn customer_keys(&self) -> &[Box<str>] {
+        &self.customer_keys
     }
 
     /// Whether any quota has `then`.
@@ -264,6 +276,7 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     };
     let mut policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);

@@ -16,7 +16,7 @@ impl ActivePolicies {
         let mut all = Slowdowns::default();
         let has_changed = |policy: &&ActivePolicy| {
             let former = before.policy(policy.id).filter(|_| !policy.versions.0.is_empty());
-            former.is_some_and(|former| former.policy != policy.policy)
+            former.is_some_and(|former| !former.policy.decides_like(&policy.policy))
         };
         for policy in self.policies().filter(|_| !self.has_policies_of(before)).filter(has_changed) {
             let versions = policy.versions.0.iter().map(|(_, version)| &version.policy);

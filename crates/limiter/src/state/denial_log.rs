@@ -8,17 +8,18 @@
 
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Book, CustomerId};
+use quorate_quota::customers::{Book, CustomerId, NAME_BYTES_MAX};
 use quorate_quota::verdict::Reason;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::iter::repeat;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const MINUTE: Micros = Micros::seconds(60);
 /// The past minutes that are kept beside the running one.
 const MINUTES_KEPT: i64 = 60;
 const SHARDS: usize = 16;
-/// The most counts of one shard and minute. A full log takes about 12 MiB.
+/// The most counts of one shard and minute. A full log takes about 25 MiB, and at most 40 MiB more for names.
 const COUNTS_MAX: usize = 256;
 
 /// Minutes since the Unix epoch.
@@ -55,11 +56,55 @@ impl Minute {
 /// Who was denied, by the policy with which id, and why.
 pub type Cause = (CustomerId, u32, Reason);
 
+/// The names of those that are not registered, which nothing else may know.
+pub type Names = BTreeMap<CustomerId, Box<str>>;
+
+/// What is known of one cause's denials beside their number. It is stored and sent, so it must not change.
+/// The counts of releases before 0.7.0 have the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Detail {
+    /// How many of the requests also count under an earlier limit that denied them.
+    pub repeats: u32,
+    /// The limit is not the customer's own.
+    pub is_shared: bool,
+    /// What the latest of them needed of the limit, and what that had left.
+    pub cost: Figure,
+    pub left: Figure,
+}
+
+impl Detail {
+    pub fn absorb(&mut self, later: &Self) {
+        self.repeats = self.repeats.saturating_add(later.repeats);
+        self.is_shared |= later.is_shared;
+        if later.cost.get().is_some() {
+            (self.cost, self.left) = (later.cost, later.left);
+        }
+    }
+}
+
+/// Whole tokens, if they are known. It takes half the room of an `Option`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Figure(u64);
+
+impl Figure {
+    #[must_use]
+    pub fn get(self) -> Option<u64> {
+        self.0.checked_sub(1)
+    }
+}
+
+impl From<Option<u64>> for Figure {
+    fn from(tokens: Option<u64>) -> Self {
+        Self(tokens.map_or(0, |tokens| tokens.saturating_add(1)))
+    }
+}
+
 /// Some denials of one minute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tally {
     pub minute: Minute,
-    pub by_cause: BTreeMap<Cause, u64>,
+    pub by_cause: BTreeMap<Cause, (u64, Detail)>,
+    pub names: Names,
     pub refused: Refused,
 }
 
@@ -73,12 +118,23 @@ pub enum Refused {
 
 /// Counts on their way from a replica to its member, each with its shard and minute.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Handover(Vec<(usize, Minute, Counts)>);
+pub struct Handover(Vec<(usize, Minute, Sums)>);
 
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Sums {
+    by_cause: BTreeMap<Cause, u64>,
+    has_overflowed: bool,
+}
+
+/// The rest of each entry of a [`Handover`]. Replicas of 0.6.0 send none.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Particulars(Vec<(Vec<Detail>, Names)>);
+
+#[derive(Debug, Default)]
 struct Counts {
     /// At most [`COUNTS_MAX`].
-    by_cause: BTreeMap<Cause, u64>,
+    by_cause: BTreeMap<Cause, (u64, Detail)>,
+    names: Names,
     has_overflowed: bool,
 }
 
@@ -89,39 +145,57 @@ struct Shard(BTreeMap<Minute, Counts>);
 pub struct DenialLog([Mutex<Shard>; SHARDS]);
 
 impl DenialLog {
-    /// Counts one denied request.
-    pub fn count(&self, cause: Cause, book: &Book, now: Minute) {
-        self.shard(shard_of(cause.0)).counts(now, now).add(cause, 1, book);
+    /// Counts one limit's denial of a request. `name` is asked only for a new count of a stranger.
+    pub fn count(
+        &self,
+        (cause, detail): (Cause, Detail),
+        name: impl FnOnce() -> Option<Box<str>>,
+        book: &Book,
+        now: Minute,
+    ) {
+        self.shard(shard_of(cause.0)).counts(now, now).add(cause, (1, detail), name, book);
     }
 
     /// Removes all counts.
     #[must_use]
     pub fn drain(&self) -> Vec<Tally> {
-        let tally = |(minute, Counts { by_cause, has_overflowed })| {
+        let tally = |(minute, Counts { by_cause, names, has_overflowed })| {
             let refused = match has_overflowed {
                 false => Refused::Nobody,
                 true if by_cause.len() < COUNTS_MAX => Refused::Strangers,
                 true => Refused::Anybody,
             };
-            Tally { minute, by_cause, refused }
+            Tally { minute, by_cause, names, refused }
         };
         (0..SHARDS).flat_map(|index| std::mem::take(&mut self.shard(index).0)).map(tally).collect()
     }
 
     /// Removes the oldest minute of each shard, which bounds the message.
     #[must_use]
-    pub fn take(&self) -> Handover {
-        let oldest = |index| self.shard(index).0.pop_first().map(|(minute, counts)| (index, minute, counts));
-        Handover((0..SHARDS).filter_map(oldest).collect())
+    pub fn take(&self) -> (Handover, Particulars) {
+        let oldest = |index| {
+            let (minute, Counts { by_cause, names, has_overflowed }) = self.shard(index).0.pop_first()?;
+            let (by_cause, details) =
+                by_cause.into_iter().map(|(cause, (count, detail))| ((cause, count), detail)).unzip();
+            Some(((index, minute, Sums { by_cause, has_overflowed }), (details, names)))
+        };
+        let (sums, rest) = (0..SHARDS).filter_map(oldest).unzip();
+        (Handover(sums), Particulars(rest))
     }
 
     /// Adds what was [taken](Self::take), here or in another daemon.
-    pub fn merge(&self, handover: &Handover, book: &Book, now: Minute) {
-        for (index, minute, more) in handover.0.iter().filter(|(_, minute, _)| minute.is_kept(now)) {
+    pub fn merge(&self, (handover, rest): (&Handover, &Particulars), book: &Book, now: Minute) {
+        let none = Default::default();
+        let all = handover.0.iter().zip(rest.0.iter().chain(repeat(&none)));
+        for ((index, minute, more), (details, names)) in all.filter(|((_, minute, _), _)| minute.is_kept(now))
+        {
             let mut shard = self.shard(*index);
             let counts = shard.counts(*minute, now);
             counts.has_overflowed |= more.has_overflowed;
-            more.by_cause.iter().for_each(|(cause, count)| counts.add(*cause, *count, book));
+            let details = details.iter().copied().chain(repeat(Detail::default()));
+            for ((cause, count), detail) in more.by_cause.iter().zip(details) {
+                counts.add(*cause, (*count, detail), || names.get(&cause.0).cloned(), book);
+            }
         }
     }
 
@@ -144,14 +218,26 @@ impl Shard {
 }
 
 impl Counts {
-    fn add(&mut self, cause: Cause, more: u64, book: &Book) {
-        let room = || if book.get(cause.0).is_some() { COUNTS_MAX } else { COUNTS_MAX / 2 };
-        if let Some(count) = self.by_cause.get_mut(&cause) {
-            *count = count.saturating_add(more);
-        } else if self.by_cause.len() < room() {
-            self.by_cause.insert(cause, more);
-        } else {
+    fn add(
+        &mut self,
+        cause: Cause,
+        more: (u64, Detail),
+        name: impl FnOnce() -> Option<Box<str>>,
+        book: &Book,
+    ) {
+        if let Some((count, detail)) = self.by_cause.get_mut(&cause) {
+            *count = count.saturating_add(more.0);
+            return detail.absorb(&more.1);
+        }
+        let known = book.get(cause.0);
+        if self.by_cause.len() >= if known.is_some() { COUNTS_MAX } else { COUNTS_MAX / 2 } {
             self.has_overflowed = true;
+            return;
+        }
+        self.by_cause.insert(cause, more);
+        if known.is_none() {
+            let fits = |name: &str| name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control);
+            self.names.extend(name().filter(|name| fits(name)).map(|name| (cause.0, name)));
         }
     }
 }
@@ -168,16 +254,16 @@ mod tests {
         let size = || -> usize {
             (0..SHARDS).map(|at| log.shard(at).0.values().map(|of| of.by_cause.len()).sum::<usize>()).sum()
         };
-        (0..10_000).for_each(|n| log.count((CustomerId(n), 0, Reason::OverLimit), &book, Minute(0)));
+        (0..10_000).for_each(|n| deny(&log, (CustomerId(n), 0, Reason::OverLimit), &book, Minute(0)));
         assert_eq!(size(), SHARDS * COUNTS_MAX / 2);
         for minute in [0, 0, 30] {
-            log.count((acme, 7, Reason::NoLease), &book, Minute(minute));
+            deny(&log, (acme, 7, Reason::NoLease), &book, Minute(minute));
         }
         let copy = DenialLog::default();
-        (0..2).for_each(|_| copy.merge(&log.take(), &book, Minute(30)));
+        (0..2).for_each(|_| hand_over(&log, &copy, &book, Minute(30)));
         assert_eq!(of(&copy, acme), [(Minute(0), 2, Refused::Strangers), (Minute(30), 1, Refused::Nobody)]);
         for minute in [0, 30, 61] {
-            log.count((acme, 7, Reason::NoLease), &book, Minute(minute));
+            deny(&log, (acme, 7, Reason::NoLease), &book, Minute(minute));
         }
         assert_eq!(of(&log, acme), [(Minute(30), 1, Refused::Nobody), (Minute(61), 1, Refused::Nobody)]);
         assert_eq!(size(), 0);
@@ -187,7 +273,7 @@ mod tests {
     fn a_full_minute_says_that_customers_may_be_missing() {
         let (log, mut book, acme) = (DenialLog::default(), Book::default(), CustomerId::of("acme"));
         book.put(Customer::unknown("acme"));
-        (0..300).for_each(|policy| log.count((acme, policy, Reason::OverLimit), &book, Minute(0)));
+        (0..300).for_each(|policy| deny(&log, (acme, policy, Reason::OverLimit), &book, Minute(0)));
         assert_eq!(of(&log, acme), [(Minute(0), 256, Refused::Anybody)]);
     }
 
@@ -195,18 +281,47 @@ mod tests {
     fn a_member_gets_each_count_of_a_replica_once() {
         let (replica, member, book) = (DenialLog::default(), DenialLog::default(), Book::default());
         for (log, minute) in [(&replica, 1), (&replica, 2), (&member, 2)] {
-            log.count((CustomerId(99), 0, Reason::Suspended), &book, Minute(minute));
+            deny(log, (CustomerId(99), 0, Reason::Suspended), &book, Minute(minute));
         }
-        (0..3).for_each(|_| member.merge(&replica.take(), &book, Minute(2)));
+        (0..3).for_each(|_| hand_over(&replica, &member, &book, Minute(2)));
         let counts = [(Minute(1), 1, Refused::Nobody), (Minute(2), 2, Refused::Nobody)];
         assert_eq!(of(&member, CustomerId(99)), counts);
     }
 
+    #[test]
+    fn a_member_gets_the_details_and_names_of_a_replica_unless_that_has_none() {
+        let (replica, book, cause) =
+            (DenialLog::default(), Book::default(), (CustomerId(9), 0, Reason::OverLimit));
+        let detail =
+            |cost| Detail { repeats: 1, is_shared: true, cost: Some(cost).into(), left: Some(0).into() };
+        for cost in [5, 7] {
+            replica.count((cause, detail(cost)), || Some("zoe".into()), &book, Minute(0));
+        }
+        let (handover, rest) = replica.take();
+        let received = |rest| {
+            let member = DenialLog::default();
+            member.merge((&handover, &rest), &book, Minute(0));
+            let Tally { by_cause, names, .. } = member.drain().remove(0);
+            (by_cause[&cause], Vec::from_iter(names.into_values()))
+        };
+        assert_eq!(received(rest), ((2, Detail { repeats: 2, ..detail(7) }), vec!["zoe".into()]));
+        assert_eq!(received(Particulars::default()), ((2, Detail::default()), vec![]));
+    }
+
+    fn deny(log: &DenialLog, cause: Cause, book: &Book, now: Minute) {
+        log.count((cause, Detail::default()), || None, book, now);
+    }
+
+    fn hand_over(from: &DenialLog, to: &DenialLog, book: &Book, now: Minute) {
+        let (handover, rest) = from.take();
+        to.merge((&handover, &rest), book, now);
+    }
+
     /// Drains the log, and returns a customer's sum in each minute.
     fn of(log: &DenialLog, customer: CustomerId) -> Vec<(Minute, u64, Refused)> {
-        let sums = log.drain().into_iter().map(|Tally { minute, by_cause, refused }| {
+        let sums = log.drain().into_iter().map(|Tally { minute, by_cause, refused, .. }| {
             let own = by_cause.iter().filter(|(cause, _)| cause.0 == customer);
-            (minute, own.map(|(_, count)| count).sum(), refused)
+            (minute, own.map(|(_, (count, _))| count).sum(), refused)
         });
         sums.filter(|(_, sum, _)| *sum > 0).collect()
     }

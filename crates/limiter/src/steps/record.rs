@@ -3,18 +3,15 @@
 use super::sharing;
 use crate::charge::ChargeRule;
 use crate::order::Order;
-use crate::policy::active::ActivePolicies;
 use crate::state::Core;
-use crate::state::denial_log::Minute;
 use crate::state::meter::{Decisions, MeteredCharge};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::Request;
 use quorate_quota::verdict::{Reason, Verdict};
 
 /// `waited` names the buckets whose leases the request waited for.
 pub fn verdict(
-    (core, active): (&Core, &ActivePolicies),
+    core: &Core,
     request: &Request<'_>,
     order: &Order<'_>,
     verdict: &Verdict,
@@ -27,14 +24,6 @@ pub fn verdict(
             line.policy.metrics.reported(line.shown_cost());
         } else {
             line.policy.metrics.count(limit, line.shown_cost(), verdict.allowed, has_waited);
-        }
-        if !limit.allowed && !verdict.allowed && !reported && line.policy.policy.plans.is_some() {
-            let cause = (CustomerId::in_bucket(line.name), line.policy.id, limit.reason);
-            core.denial_log().count(
-                cause,
-                &active.customers.book,
-                Minute::at(core.time().steady_clock().read()),
-            );
         }
         if order.is_shared {
             sharing::record(core, line, limit, verdict.allowed);

@@ -38,6 +38,7 @@ fn policy(name: &str, bucket: TokenBucket) -> Policy {
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     }
 }

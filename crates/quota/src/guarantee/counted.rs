@@ -86,6 +86,7 @@ mod tests {
             meter: None,
             pooling: Default::default(),
             sharing: None,
+            wording: None,
             on_partition: None,
         };
         let regions: Vec<RegionName> = ["a", "b"].map(Into::into).to_vec();

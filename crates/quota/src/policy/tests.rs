@@ -30,6 +30,7 @@ fn policy(mode: Mode) -> Policy {
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     }
 }
@@ -137,6 +138,7 @@ fn policy_with_flags(shadow: bool, charge: Charging) -> Policy {
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     Charging, GatewayRule, KeyMatch, Mode, OnPartition, OnStoreFailure, Plans, Policy, Pooling, RegionName,
-    Reserve, Sharing,
+    Reserve, Sharing, Wording,
 };
 use crate::amount::{Micros, Scale};
 use crate::limit::{Limit, Period};
@@ -37,6 +37,7 @@ enum Tail {
     Moved(bool, Extension, Metering, Option<OnPartition>, u32),
     Sold(bool, Extension, Metering, Option<OnPartition>, u32, Selling),
     Shared(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Arc<Sharing>),
+    Worded(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Option<Arc<Sharing>>, Arc<Wording>),
 }
 
 /// The fields of feature level 5.
@@ -75,8 +76,11 @@ impl From<Policy> for WirePolicy {
         let extension = Extension { charge, calendar, gateway };
         let metering = Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as };
         let selling = Selling { then: policy.then, meter: policy.meter, pooling: policy.pooling };
-        let tail = match (policy.on_partition, policy.sharing) {
-            (chosen, Some(sharing)) => {
+        let tail = match (policy.on_partition, (policy.sharing, policy.wording)) {
+            (chosen, (sharing, Some(wording))) => {
+                Tail::Worded(shadow, extension, metering, chosen, policy.moves, selling, sharing, wording)
+            }
+            (chosen, (Some(sharing), _)) => {
                 Tail::Shared(shadow, extension, metering, chosen, policy.moves, selling, sharing)
             }
             (chosen, _) if selling != Selling::default() => {
@@ -97,7 +101,7 @@ impl From<WirePolicy> for Policy {
     fn from(wire: WirePolicy) -> Self {
         let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
             wire;
-        let (mut moves, mut selling, mut sharing) = Default::default();
+        let (mut moves, mut selling, mut sharing, mut wording) = Default::default();
         let (shadow, extension, metering, on_partition) = match tail {
             Tail::Enforced => (false, Extension::default(), Metering::default(), None),
             Tail::Shadow => (true, Extension::default(), Metering::default(), None),
@@ -116,6 +120,10 @@ impl From<WirePolicy> for Policy {
             }
             Tail::Shared(shadow, extension, metering, chosen, count, sold, shared) => {
                 (moves, selling, sharing) = (count, sold, Some(shared));
+                (shadow, extension, metering, chosen)
+            }
+            Tail::Worded(shadow, extension, metering, chosen, count, sold, shared, worded) => {
+                (moves, selling, sharing, wording) = (count, sold, shared, Some(worded));
                 (shadow, extension, metering, chosen)
             }
         };
@@ -148,6 +156,7 @@ impl From<WirePolicy> for Policy {
             meter,
             pooling,
             sharing,
+            wording,
         }
     }
 }

@@ -222,6 +222,13 @@ impl LimitVerdict {
         }
     }
 
+    /// What was left for the request, unless nothing has counted it, or a pause or suspension hides it.
+    #[must_use]
+    pub fn known_remaining(&self) -> Option<u64> {
+        let is_hidden = self.is_count_unknown || matches!(self.reason, Reason::Paused | Reason::Suspended);
+        (!is_hidden).then_some(self.remaining)
+    }
+
     /// Whether nothing could decide or count the request, because the store is down.
     #[must_use]
     pub fn is_undecided(&self) -> bool {
@@ -260,7 +267,7 @@ impl LimitVerdict {
 
     /// True if this limit is more restrictive than `other`, so a response should report it instead.
     #[must_use]
-    pub(super) fn binds_more_than(&self, other: &Self) -> bool {
+    pub fn binds_more_than(&self, other: &Self) -> bool {
         self.rank() > other.rank()
     }
 

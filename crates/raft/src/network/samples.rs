@@ -123,6 +123,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-gap-reports", &propose(quorate_fixtures::gaps::ops()));
     samples.check("propose-books", &propose(quorate_fixtures::books::ops()));
     samples.check("propose-sharing", &propose(quorate_fixtures::sharing::ops()));
+    samples.check("propose-wording", &propose(quorate_fixtures::sharing::worded_ops()));
     samples.check("propose-gateways", &propose(gateways()));
     let applied = Applied {
         refused: false,
@@ -474,6 +475,7 @@ fn policies() -> Vec<Policy> {
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     };
     let max_overshoot = Fraction::percent(10);

@@ -27,6 +27,7 @@ const FILES: &[File] = files! {
     "/console/main.js", "text/javascript; charset=utf-8", "main.js";
     "/console/dom.js", "text/javascript; charset=utf-8", "dom.js";
     "/console/format.js", "text/javascript; charset=utf-8", "format.js";
+    "/console/money.js", "text/javascript; charset=utf-8", "money.js";
     "/console/model.js", "text/javascript; charset=utf-8", "model.js";
     "/console/parts.js", "text/javascript; charset=utf-8", "parts.js";
     "/console/chart.js", "text/javascript; charset=utf-8", "chart.js";

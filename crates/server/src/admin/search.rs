@@ -32,7 +32,7 @@ pub enum SearchOrder {
     Name,
     /// The largest share of a running quota comes first.
     Used,
-    /// The most denials in the last 24 hours come first.
+    /// The most denied requests in the last 24 hours come first.
     Denied,
 }
 

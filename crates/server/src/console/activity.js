@@ -8,10 +8,12 @@ import { exact, gauge, policies, shortTime, table, utc } from "./office.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
- * @typedef {{ policy: string, values: Record<string, string>, limit: number, top_ups: number, used: number | null, remaining: number | null, debt: number | null, withheld?: number | null, end: string | null }} Balance
- * @typedef {{ minute: string, minutes: number, policy: string, reason: string, region: string, count: number }} Denial
- * @typedef {{ registered: boolean, balances: Balance[], denials: Denial[], from: string, incomplete: string[] }} Activity
- * @typedef {{ first: number, last: number, policy: string, reason: string, region: string, count: number }} Episode
+ * @typedef {import("./money.js").Unit} Unit
+ * @typedef {{ amount: number, expires: string }} Expiring
+ * @typedef {{ policy: string, values: Record<string, string>, limit: number, top_ups: number, used: number | null, remaining: number | null, debt: number | null, withheld?: number | null, end: string | null, unit?: Unit, expiring?: Expiring[], expired?: number }} Balance
+ * @typedef {{ minute: string, minutes: number, policy: string, reason: string, region: string, count: number, repeats: number, shared: boolean, cost: number | null, remaining: number | null, unit?: Unit }} Denial
+ * @typedef {{ registered: boolean, balances: Balance[], denials: Denial[], denied_requests: number, from: string, incomplete: string[] }} Activity
+ * @typedef {Denial & { first: number, last: number }} Episode Its `cost` and `remaining` are those of its last denial.
  */
 
 /** Earlier episodes are folded away. */
@@ -32,12 +34,15 @@ const MEANINGS = {
   too_many_buckets: "the region took no new buckets",
 };
 
+/** @type {Record<string, string>} Where a limit that is not the customer's own needs other words. */
+const SHARED_MEANINGS = { over_limit: "the cost did not fit a limit that it shares", paused: "a caller had paused a limit that it shares", suspended: "another customer in its request was suspended" };
+
 /**
  * @param {Balance[]} balances
  * @returns {Drawing}
  */
 export function balanceCards(balances) {
-  return h("div", { class: "balances" }, [...balances].sort(byValues).map(balanceCard));
+  return h("div", { class: balances.some(({ unit }) => unit) ? "balances money" : "balances" }, [...balances].sort(byValues).map(balanceCard));
 }
 
 /**
@@ -55,22 +60,23 @@ function byValues(a, b) {
  * @param {Balance} balance
  * @returns {Drawing}
  */
-function balanceCard({ policy, values, limit, top_ups: added, used, remaining, debt, withheld, end }) {
+function balanceCard({ policy, values, limit, top_ups: added, used, remaining, debt, withheld, end, unit, expiring = [], expired = 0 }) {
   const name = [policy, ...Object.entries(values).map(([key, value]) => `${key}=${value}`)].join(" ");
   const { holds, cost } = policies().find((known) => known.name === policy) ?? {};
   const taken = remaining === null ? null : limit - remaining;
   const spent = used ?? taken;
-  const size = h("b", {}, f.count(limit));
+  const size = h("b", {}, f.count(limit, unit));
   const verb = holds === "permits" ? " in use" : " used";
-  const notes = [cost, holds === "burst" && "a burst, which refills", end && `until ${shortTime(end)} UTC`, added > 0 && `${exact(added)} of it from top-ups`];
-  const left = debt ? badge("bad", `owes ${exact(debt)}`) : remaining === null ? "What is left is not known" : [h("b", {}, exact(remaining)), ` of ${exact(limit)} left`];
+  const notes = [!unit && cost, holds === "burst" && "a burst, which refills", end && `until ${shortTime(end)} UTC`, added > 0 && `${exact(added, unit)} of it from top-ups`, expired > 0 && `${exact(expired, unit)} has expired`];
+  const left = debt ? badge("bad", `owes ${exact(debt, unit)}`) : remaining === null ? "What is left is not known" : [h("b", {}, exact(remaining, unit)), ` of ${exact(limit, unit)} left`];
   return h(
     "article",
     { class: "card balance", key: name, "aria-label": `Balance of ${name}` },
     h("h3", { class: "bucket" }, name),
-    h("p", { class: "size" }, spent === null ? ["A limit of ", size] : [h("b", {}, f.count(spent)), " of ", size, h("span", { class: "muted" }, verb)]),
+    h("p", { class: "size" }, spent === null ? ["A limit of ", size] : [h("b", {}, f.count(spent, unit)), " of ", size, h("span", { class: "muted" }, verb)]),
     gauge(debt ? 1 : (taken ?? 0), debt ? 1 : limit),
-    h("p", {}, left, withheld ? [" ", badge("warn", `${exact(withheld)} withheld`)] : null),
+    h("p", {}, left, withheld ? [" ", badge("warn", `${exact(withheld, unit)} withheld`)] : null),
+    expiring.length > 0 && h("ul", { class: "expiring small", key: "expiring" }, expiring.map(({ amount, expires }) => h("li", {}, h("b", {}, exact(amount, unit)), ` expires on ${shortTime(expires)} UTC`))),
     h("p", { class: "muted small" }, notes.filter(Boolean).join(" · ")),
   );
 }
@@ -81,18 +87,30 @@ function balanceCard({ policy, values, limit, top_ups: added, used, remaining, d
  */
 export function lastDenial({ denials }) {
   const latest = episodes(denials).at(0);
-  return latest && h("p", { class: "last-denial", key: "last" }, "Last denied on ", h("b", {}, `${utc(latest.last)} UTC`), " by ", h("b", {}, latest.policy), `: ${MEANINGS[latest.reason] ?? latest.reason}.`);
+  if (!latest) return undefined;
+  const { last, policy, reason, cost, remaining, unit } = latest;
+  const amounts = cost !== null && remaining !== null && [" It needed ", h("b", {}, exact(cost, unit)), ", with ", h("b", {}, exact(remaining, unit)), " left."];
+  return h("p", { class: "last-denial", key: "last" }, "Last denied on ", h("b", {}, `${utc(last)} UTC`), " by ", h("b", {}, policy), `: ${meaning(latest) ?? reason}.`, amounts);
+}
+
+/**
+ * @param {Denial} denial
+ * @returns {string | undefined}
+ */
+function meaning({ reason, shared }) {
+  return (shared ? SHARED_MEANINGS[reason] : undefined) ?? MEANINGS[reason];
 }
 
 /**
  * @param {Activity} activity
  * @returns {Drawing}
  */
-export function denialList({ denials, from, incomplete }) {
+export function denialList({ denials, denied_requests: requests, from, incomplete }) {
   const all = episodes(denials);
   const [latest, earlier] = [all.slice(0, EPISODES_SHOWN), all.slice(EPISODES_SHOWN)];
   return [
     incomplete.length > 0 && h("p", { class: "note" }, `Denials in ${incomplete.join(", ")} may be missing.`),
+    latest.length > 0 && h("p", { class: "muted denied-total", key: "total" }, `${exact(requests)} ${requests === 1 ? "request was" : "requests were"} denied since ${shortTime(from)} UTC.`, denials.some(({ repeats }) => repeats > 0) && " One that several limits denied is listed under each."),
     latest.length > 0 ? episodeTable("Denials, the newest first", latest) : empty(`No request was denied since ${shortTime(from)} UTC.`),
     earlier.length > 0 && h("details", { key: "earlier" }, h("summary", {}, `${exact(earlier.length)} more`), episodeTable("Earlier denials", earlier)),
   ];
@@ -108,13 +126,14 @@ function episodes(denials) {
   const all = [];
   /** @type {Map<string, Episode>} */
   const earliest = new Map();
-  for (const { minute, minutes, policy, reason, region, count } of denials) {
+  for (const denial of denials) {
+    const { minute, minutes, policy, reason, region, count } = denial;
     const [first, cause] = [Date.parse(minute), `${policy} ${reason} ${region}`];
     const [last, later] = [first + (minutes - 1) * MINUTE_MS, earliest.get(cause)];
     if (later && later.first - last <= PAUSE_MS) {
       Object.assign(later, { first, last: Math.max(last, later.last), count: later.count + count });
     } else {
-      const episode = { first, last, policy, reason, region, count };
+      const episode = { ...denial, first, last };
       earliest.set(cause, episode);
       all.push(episode);
     }
@@ -128,7 +147,8 @@ function episodes(denials) {
  * @returns {Drawing}
  */
 function episodeTable(label, list) {
-  const rows = list.map(({ first, last, policy, reason, region, count }) => {
+  const rows = list.map((episode) => {
+    const { first, last, policy, reason, region, count, shared, cost, remaining, unit } = episode;
     const [begin, end] = [utc(first), utc(last)];
     const until = first === last ? "" : ` to ${begin.slice(0, 10) === end.slice(0, 10) ? end.slice(11) : end}`;
     return h(
@@ -136,10 +156,11 @@ function episodeTable(label, list) {
       { key: `${first} ${policy} ${reason} ${region}` },
       h("th", { scope: "row" }, begin, until),
       h("td", { class: "n" }, exact(count)),
-      h("td", { class: "window" }, policy),
-      h("td", { class: "long" }, h("code", {}, reason), h("span", { class: "muted" }, ` ${MEANINGS[reason] ?? ""}`)),
+      h("td", { class: "window" }, policy, shared && [" ", badge("plain", "shared", "This limit is not the customer's own")]),
+      [cost, remaining].map((tokens) => h("td", { class: "n" }, tokens === null ? "–" : exact(tokens, unit))),
+      h("td", { class: "long" }, h("code", {}, reason), h("span", { class: "muted" }, ` ${meaning(episode) ?? ""}`)),
       !isOneRegion() && h("td", {}, regionName(region)),
     );
   });
-  return table(label, ["Time (UTC)", "Requests", "Policy", "Reason", ...(isOneRegion() ? [] : ["Region"])], rows, ["Requests"]);
+  return table(label, ["Time (UTC)", "Requests", "Policy", "Last cost", "Left then", "Reason", ...(isOneRegion() ? [] : ["Region"])], rows, ["Requests", "Last cost", "Left then"]);
 }

@@ -10,7 +10,7 @@ import { exact, table, utc } from "./office.js";
  * @typedef {{ from: number, to: number, step: number }} Axis In milliseconds. `step` is an hour or a day.
  * @typedef {{ start: number, end: number, series: string, amount: number }} Amount
  * @typedef {{ start: number, end: number, sum: number, parts: Map<string, number> }} Bar
- * @typedef {{ title: string, amounts: Amount[], height: number, none: string, colours?: Record<string, string>, knownFrom?: number }} Panel
+ * @typedef {{ title: string, amounts: Amount[], unit?: import("./money.js").Unit, height: number, none: string, colours?: Record<string, string>, knownFrom?: number }} Panel
  */
 
 export const HOUR_MS = 3_600_000;
@@ -26,8 +26,8 @@ const TICKS_MAX = 7;
  * @param {Panel} panel
  * @returns {Drawing}
  */
-export function barPanel(axis, { title, amounts, height, none, colours = {}, knownFrom = axis.from }) {
-  const totals = seriesTotals(amounts);
+export function barPanel(axis, { title, amounts, unit, height, none, colours = {}, knownFrom = axis.from }) {
+  const totals = seriesTotals(amounts.filter(({ amount }) => amount > 0));
   const names = [...totals.keys()];
   const bars = stack(axis, amounts, (series) => (totals.has(series) ? series : OTHERS));
   const top = niceTop(Math.max(2, ...bars.map((bar) => bar.sum)));
@@ -36,22 +36,22 @@ export function barPanel(axis, { title, amounts, height, none, colours = {}, kno
   /** @type {(bar: Bar) => Drawing} */
   const column = (bar) => {
     const present = names.filter((name) => bar.parts.get(name));
-    const words = [spanWords(bar), ...present.map((name) => `${name}: ${exact(bar.parts.get(name) ?? 0)}`)].join("\n");
+    const words = [spanWords(bar), ...present.map((name) => `${name}: ${exact(bar.parts.get(name) ?? 0, unit)}`)].join("\n");
     const parts = present.map((name) => h("span", { style: { "flex-grow": String((bar.parts.get(name) ?? 0) * 1000 / bar.sum), background: colour(name) } }));
     return h("div", { class: "column", key: String(bar.start), title: words, style: { ...place(axis, bar), height: `${(100 * bar.sum) / top}%` } }, parts);
   };
-  const legend = names.map((name) => h("li", { key: name }, h("span", { class: "swatch", style: { background: colour(name) } }), ` ${name} `, h("b", {}, exact(totals.get(name) ?? 0))));
-  const rows = bars.map((bar) => h("tr", { key: String(bar.start) }, h("th", { scope: "row" }, spanWords(bar)), names.map((name) => h("td", { class: "n" }, exact(bar.parts.get(name) ?? 0)))));
+  const legend = names.map((name) => h("li", { key: name }, h("span", { class: "swatch", style: { background: colour(name) } }), ` ${name} `, h("b", {}, exact(totals.get(name) ?? 0, unit))));
+  const rows = bars.map((bar) => h("tr", { key: String(bar.start) }, h("th", { scope: "row" }, spanWords(bar)), names.map((name) => h("td", { class: "n" }, exact(bar.parts.get(name) ?? 0, unit)))));
   return h(
     "div",
     { class: "panel", key: title },
     h("div", { class: "panel-head" }, h("h3", { class: "bucket" }, title), h("ul", { class: "legend" }, legend)),
     h(
       "div",
-      { class: "plot columns", role: "img", "aria-label": `${title}: ${bars.length > 0 ? `at most ${exact(Math.max(...bars.map((bar) => bar.sum)))}` : none}`, style: { height: `${height}px` } },
+      { class: "plot columns", role: "img", "aria-label": `${title}: ${bars.length > 0 ? `at most ${exact(Math.max(...bars.map((bar) => bar.sum)), unit)}` : none}`, style: { height: `${height}px` } },
       knownFrom > axis.from && h("div", { class: "unknown", key: "unknown", style: place(axis, { start: axis.from, end: knownFrom }) }, "not kept"),
       bars.length > 0 ? bars.map(column) : h("p", { class: "muted", key: "none", style: place(axis, { start: knownFrom, end: axis.to }) }, none),
-      bars.length > 0 && [1, 0.5].map((part) => h("span", { class: "tick", key: `tick ${part}`, style: { top: `${100 - 100 * part}%` } }, f.count(top * part))),
+      bars.length > 0 && [1, 0.5].map((part) => h("span", { class: "tick", key: `tick ${part}`, style: { top: `${100 - 100 * part}%` } }, f.count(top * part, unit))),
     ),
     h("div", { class: "dates", "aria-hidden": "true" }, ticks(axis)),
     bars.length > 0 && h("details", { class: "numbers", key: "numbers" }, h("summary", {}, "As a table"), table(title, ["Time (UTC)", ...names], rows.reverse(), names)),

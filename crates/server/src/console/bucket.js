@@ -128,13 +128,13 @@ function result(policyName, id) {
     h(
       "p",
       {},
-      typeof view.left === "number" && [h("b", {}, f.tokens(view.left)), " left in all regions together. "],
+      typeof view.left === "number" && [h("b", {}, f.tokens(view.left, view.unit)), " left in all regions together. "],
       view.slides_over_ms && `Each token counts for ${f.duration(view.slides_over_ms)} after its use. `,
-      view.books?.added ? `Operators have ${view.books.added < 0 ? "taken from" : "added to"} this window: ${f.tokens(Math.abs(view.books.added))}.` : "",
+      view.books?.added ? `Operators have ${view.books.added < 0 ? "taken from" : "added to"} this window: ${f.tokens(Math.abs(view.books.added), view.unit)}.` : "",
     ),
     view.books && ledger(view, model.state.policies.find(({ name }) => name === view.policy)),
     table(view),
-    view.tenants && tenantTable(view.tenants),
+    view.tenants && tenantTable(view.tenants, view.unit),
     h("p", { class: "muted small" }, "Refreshed every two seconds. Levels are what each region's own store says."),
   );
 }
@@ -145,7 +145,7 @@ function ledger({ books: all, limit }, policy) {
     "div",
     { class: "pair" },
     bars.map((unit) => {
-      const share = ledgerShares(all, unit);
+      const share = ledgerShares(all, unit, policy);
       const name = unit === "rate" ? "Rate" : holds(policy);
       // The ledger also has the overshoot, which nobody was sold.
       const size = unit === "burst" && typeof limit === "number" ? limit * MICRO : share.whole;
@@ -158,8 +158,8 @@ function ledger({ books: all, limit }, policy) {
 function table(view) {
   const slides = Boolean(view.slides_over_ms);
   const head = ["Region", "Holds now", slides ? "In use" : "Refills by", "Reserve", "Lease"];
-  const part = (burst, rate) => (slides ? f.tokens(burst) : `${f.tokens(burst)} + ${f.microRate(rate)}`);
-  const inUse = (region) => f.tokens(region.cap - region.level) + (region.next_free_ms ? `, the next is free in ${f.duration(region.next_free_ms)}` : "");
+  const part = (burst, rate) => (slides ? f.tokens(burst, view.unit) : `${f.tokens(burst, view.unit)} + ${f.microRate(rate, view.unit)}`);
+  const inUse = (region) => f.tokens(region.cap - region.level, view.unit) + (region.next_free_ms ? `, the next is free in ${f.duration(region.next_free_ms)}` : "");
   return h(
     "div",
     { class: "scroll", tabindex: "0", role: "region", "aria-label": "This bucket in every region" },
@@ -176,8 +176,8 @@ function table(view) {
             "tr",
             { key: region.region, class: region.reachable ? "" : "silent" },
             h("th", { scope: "row" }, regionName(region.region), !region.reachable && [" ", badge(silence().kind, silence().text)]),
-            h("td", { class: "n" }, level === undefined ? (region.reachable ? "no answer" : "not known") : `${f.tokens(slides ? Math.max(0, level) : level)} of ${f.tokens(region.cap)}`),
-            h("td", { class: "n" }, level === undefined ? "–" : slides ? inUse(region) : f.microRate(region.rate)),
+            h("td", { class: "n" }, level === undefined ? (region.reachable ? "no answer" : "not known") : `${f.tokens(slides ? Math.max(0, level) : level, view.unit)} of ${f.tokens(region.cap, view.unit)}`),
+            h("td", { class: "n" }, level === undefined ? "–" : slides ? inUse(region) : f.microRate(region.rate, view.unit)),
             h("td", { class: "n" }, part(region.reserve_cap, region.reserve_rate)),
             h("td", { class: "n" }, region.lease ? `${part(region.lease.burst, region.lease.rate)} for ${f.duration(region.lease.left_ms)}` : "none"),
           );
@@ -188,8 +188,8 @@ function table(view) {
             "tr",
             { key: "pool" },
             h("th", { scope: "row" }, "Free pool"),
-            h("td", { class: "n" }, f.tokens(view.pool_level)),
-            h("td", { class: "n" }, slides ? "–" : f.microRate(Math.max(0, view.pool_rate ?? 0))),
+            h("td", { class: "n" }, f.tokens(view.pool_level, view.unit)),
+            h("td", { class: "n" }, slides ? "–" : f.microRate(Math.max(0, view.pool_rate ?? 0), view.unit)),
             h("td", { class: "n" }, "–"),
             h("td", { class: "n" }, "–"),
           ),

@@ -2,6 +2,7 @@
 
 import { ask, h, say } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
+import { Mistyped, money, tokensOf, unitName } from "./money.js";
 import { badge, bound, regionName } from "./parts.js";
 
 /** Prompts for the admin token, if the daemon has one. */
@@ -81,7 +82,7 @@ export async function confirm(title, text, button, act, fields = [], kind = "pri
           const problem = event.target.querySelector(".problem");
           submit.disabled = true;
           problem.textContent = "";
-          const wrong = await act(event.target.elements, done).catch(() => "no answer: look whether it has happened before you try again");
+          const wrong = await act(event.target.elements, done).catch((error) => (error instanceof Mistyped ? error.message : "no answer: look whether it has happened before you try again"));
           submit.disabled = false;
           if (wrong) problem.textContent = wrong;
         },
@@ -112,6 +113,7 @@ export function lead(region) {
 
 /** Resets or sets a bucket in every region. Resolves to `unknown` if the daemon is too old for that. */
 export function reset(policy, keys, what, known) {
+  const counted = model.state.policies.find(({ name }) => name === policy);
   const field = (key, i) => h("label", {}, key, h("input", { name: `key ${i}`, required: true, autocomplete: "off", value: known[i] ?? valueIn(what, key) }));
   return confirm(
     "Reset a bucket",
@@ -119,10 +121,12 @@ export function reset(policy, keys, what, known) {
     "Reset",
     async (elements, done) => {
       const which = new URLSearchParams(keys.map((key, i) => [key, elements[`key ${i}`].value]));
-      const left = elements.left.value;
-      const body = JSON.stringify({ ...(left && { left: Number(left) }), reason: elements.reason.value });
+      const isSet = elements.left.value.trim() !== "";
+      const left = isSet ? tokensOf("Left", elements.left.value, counted?.unit) : undefined;
+      if (left < 0) return "Left: is negative; write 0 or more";
+      const body = JSON.stringify({ left, reason: elements.reason.value });
       const headers = { "content-type": "application/json" };
-      const path = `v1/buckets/${encodeURIComponent(policy)}/${left ? "set" : "reset"}?${which}`;
+      const path = `v1/buckets/${encodeURIComponent(policy)}/${isSet ? "set" : "reset"}?${which}`;
       const answer = await api(path, { method: "POST", headers, body });
       if (answer.status === 404 || answer.status === 405) {
         say("This daemon cannot reset buckets.");
@@ -130,11 +134,11 @@ export function reset(policy, keys, what, known) {
       }
       if (!answer.ok) return reason(answer);
       const late = answer.json?.waits_for ?? [];
-      const what = left ? `set to ${left}` : "reset";
+      const what = isSet ? `set to ${counted?.unit ? money(left, counted.unit) : left}` : "reset";
       say(late.length ? `The bucket was ${what}; not yet applied in: ${late.join(", ")}.` : `The bucket was ${what} in every region.`);
       return done(true);
     },
-    [keys.map(field), h("label", {}, "Left (empty: all)", h("input", { name: "left", type: "number", min: "0", step: "1" })), h("label", {}, "Reason", h("input", { name: "reason", required: true, autocomplete: "off", maxlength: "200" }))],
+    [keys.map(field), h("label", {}, `Left, in ${unitName(counted)} (empty: all)`, h("input", { name: "left", inputmode: "decimal", autocomplete: "off" })), h("label", {}, "Reason", h("input", { name: "reason", required: true, autocomplete: "off", maxlength: "200" }))],
     "danger",
   );
 }

@@ -1,7 +1,7 @@
 // Charts of recent rates: one stacked layer per region, and the limit as a line.
 
 import { h, s } from "./dom.js";
-import { model } from "./model.js";
+import { model, unitOf } from "./model.js";
 import { colour, regionNames, shape } from "./parts.js";
 import * as f from "./format.js";
 
@@ -109,7 +109,7 @@ export function sparkline(policy, limit) {
   const y = (v) => height - (v / top) * height;
   const last = points.length - 1;
   const sum = last >= 0 ? totals([points[last]], regions, 0)[0] : 0;
-  const label = `The last five minutes: ${f.rate(sum)} admitted and ${f.rate(denied[last] ?? 0)} denied now${limit ? `, limit ${f.rate(limit)}` : ""}`;
+  const label = `The last five minutes: ${f.rate(sum, unitOf(policy))} admitted and ${f.rate(denied[last] ?? 0, unitOf(policy))} denied now${limit ? `, limit ${f.rate(limit, unitOf(policy))}` : ""}`;
   return s(
     "svg",
     { class: "spark", viewBox: `0 0 ${width} ${height}`, preserveAspectRatio: "none", role: "img", "aria-label": label },
@@ -132,9 +132,9 @@ export function chart(policy, limit, words) {
   const last = points[points.length - 1];
   return h(
     "figure",
-    { class: "chart" },
-    panel("Admitted", 0, { regions, from, now, points, limit, words, height: 200 }),
-    panel("Denied", 1, { regions, from, now, points, height: 90 }),
+    { class: unitOf(policy) ? "chart money" : "chart" },
+    panel("Admitted", 0, { regions, from, now, points, limit, words, unit: unitOf(policy), height: 200 }),
+    panel("Denied", 1, { regions, from, now, points, unit: unitOf(policy), height: 90 }),
     h(
       "details",
       { class: "numbers" },
@@ -148,7 +148,7 @@ export function chart(policy, limit, words) {
           {},
           regions.map((region) => {
             const pair = last?.values[region];
-            const cell = (v) => h("td", { class: "n" }, pair === null ? "not heard" : f.rate(v ?? 0));
+            const cell = (v) => h("td", { class: "n" }, pair === null ? "not heard" : f.rate(v ?? 0, unitOf(policy)));
             return h("tr", { key: region }, h("th", { scope: "row" }, region), cell(pair?.[0]), cell(pair?.[1]));
           }),
         ),
@@ -157,31 +157,31 @@ export function chart(policy, limit, words) {
   );
 }
 
-function panel(title, field, { regions, from, now, points, limit, words, height }) {
+function panel(title, field, { regions, from, now, points, limit, words, unit, height }) {
   const width = 1000;
   const layers = stack(points, regions, field);
   const all = totals(points, regions, field);
   const { top: most, beyond } = ceiling(limit, all);
-  const top = niceTop(most * 1.02);
+  const top = niceTop(Math.max(most, unit?.per ?? 0) * 1.02);
   const x = (t) => ((t - from) / (now - from)) * width;
   const y = (v) => height - (v / top) * height;
   const ticks = [0, 0.5, 1].map((part) => part * top);
   const sum = all[all.length - 1] ?? 0;
-  const summary = `${title}: ${f.rate(sum)} in all regions now${limit ? `; ${words}` : ""}`;
+  const summary = `${title}: ${f.rate(sum, unit)} in all regions now${limit ? `; ${words}` : ""}`;
   return h(
     "div",
     { class: "panel", key: title },
     h(
       "div",
       { class: "panel-head" },
-      h("h3", {}, title, " ", h("b", {}, f.rate(sum))),
+      h("h3", {}, title, " ", h("b", {}, f.rate(sum, unit))),
       h(
         "ul",
         { class: "legend" },
         regions.map((region) => {
           const point = points[points.length - 1];
           const v = point ? value(point, region, field) : 0;
-          return h("li", { key: region, class: v === null ? "silent" : "" }, shape(region), ` ${region} `, h("b", {}, v === null ? "not heard" : f.rate(v)));
+          return h("li", { key: region, class: v === null ? "silent" : "" }, shape(region), ` ${region} `, h("b", {}, v === null ? "not heard" : f.rate(v, unit)));
         }),
         words && h("li", { key: "limit" }, limit && h("span", { class: "swatch limit-line", "aria-hidden": "true" }), " ", words, beyond && limit > top ? " (above the chart)" : ""),
       ),
@@ -196,7 +196,7 @@ function panel(title, field, { regions, from, now, points, limit, words, height 
           preserveAspectRatio: "none",
           role: "img",
           "aria-label": summary,
-          onpointermove: (event) => read(event, { points, regions, field, from, now }),
+          onpointermove: (event) => read(event, { points, regions, field, from, now, unit }),
           onpointerleave: (event) => event.currentTarget.parentElement.querySelector(".reading")?.setAttribute("hidden", ""),
         },
         gapBands(points, regions, x, height),
@@ -205,14 +205,14 @@ function panel(title, field, { regions, from, now, points, limit, words, height 
         limit && s("path", { class: "limit", d: `M0,${Math.max(1, y(limit)).toFixed(1)}H${width}` }),
         s("path", { class: "ground", d: `M0,${height}H${width}` }),
       ),
-      ticks.slice(1).map((v, i) => h("span", { class: "tick", key: `t${i}`, style: { top: `${(1 - v / top) * 100}%` } }, f.rate(v))),
+      ticks.slice(1).map((v, i) => h("span", { class: "tick", key: `t${i}`, style: { top: `${(1 - v / top) * 100}%` } }, f.rate(v, unit))),
       h("div", { class: "reading", hidden: true, key: "reading", "data-keep": "" }),
     ),
     field === 1 && h("div", { class: "times", "aria-hidden": "true" }, ["−5 min", "−4", "−3", "−2", "−1", "now"].map((t) => h("span", {}, t))),
   );
 }
 
-function read(event, { points, regions, field, from, now }) {
+function read(event, { points, regions, field, from, now, unit }) {
   const svg = event.currentTarget;
   const box = svg.getBoundingClientRect();
   const t = from + ((event.clientX - box.left) / box.width) * (now - from);
@@ -221,7 +221,7 @@ function read(event, { points, regions, field, from, now }) {
   if (!point || !reading) return;
   const lines = regions.map((region) => {
     const v = value(point, region, field);
-    return `${region} ${v === null ? "not heard" : f.rate(v)}`;
+    return `${region} ${v === null ? "not heard" : f.rate(v, unit)}`;
   });
   reading.textContent = [f.clock(point.t), ...lines].join("\n");
   const part = (point.t - from) / (now - from);

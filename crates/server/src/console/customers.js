@@ -80,7 +80,7 @@ function list() {
     isSearching = false;
     if (total === 1 && isNamed) location.hash = customerLink(customers[0].name);
   }
-  const hint = policies().some((policy) => policy.customer_key) ? "A free user is listed once it has usage." : "No policy has a `customer_key`.";
+  const hint = policies().some((policy) => policy.customer_key) ? "A free user is listed once it has usage or is denied." : "No policy has a `customer_key`.";
   return [
     h("h1", {}, "Customers"),
     h(
@@ -212,7 +212,7 @@ function limitTable(customer) {
     const source = customer.limits[policy.name] ? "its own" : policy.plans?.includes(customer.plan ?? "") ? "its plan" : "the policy";
     const add = amount.quota !== undefined && action(`Top up ${policy.name}…`, () => topUp(customer, policy));
     const link = h("a", { href: policyLink(policy.name) }, policy.name);
-    return [h("tr", { key: policy.name }, h("th", { scope: "row" }, link), h("td", {}, f.grouped(amountText(amount))), h("td", { class: "window" }, source), h("td", {}, add))];
+    return [h("tr", { key: policy.name }, h("th", { scope: "row" }, link), h("td", {}, amountText(amount, policy.unit)), h("td", { class: "window" }, source), h("td", {}, add))];
   });
   return table("Limits in force", ["Policy", "Limit without top-ups", "From", "Actions"], rows);
 }

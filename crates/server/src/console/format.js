@@ -1,8 +1,11 @@
-// Formats numbers with their units.
+// Formats numbers with their units. With a policy's `unit`, tokens are shown as money.
+
+import { roughMoney } from "./money.js";
 
 const MICRO = 1_000_000;
 
-function digits(n) {
+function digits(n, unit) {
+  if (unit) return roughMoney(n, unit);
   const abs = Math.abs(n);
   if (abs >= 1e9) return `${trim(n / 1e9)}G`;
   if (abs >= 1e6) return `${trim(n / 1e6)}M`;
@@ -17,25 +20,25 @@ function trim(n) {
 }
 
 /** Formats thousandths of a token per second. */
-export function rate(milli) {
-  return perSecond((milli ?? 0) / 1000);
+export function rate(milli, unit) {
+  return perSecond((milli ?? 0) / 1000, unit);
 }
 
 /** Formats micro-tokens per second. */
-export function microRate(micro) {
-  return perSecond((micro ?? 0) / MICRO);
+export function microRate(micro, unit) {
+  return perSecond((micro ?? 0) / MICRO, unit);
 }
 
 /** Uses one unit so that a column is easy to compare. Only very low rates get another. */
-function perSecond(n) {
-  const abs = Math.abs(n);
-  if (abs === 0 || abs >= 0.01) return `${digits(n)}/s`;
-  return abs * 3600 >= 0.5 ? `${digits(n * 3600)}/h` : `${digits(n * 86_400)}/d`;
+function perSecond(n, unit) {
+  const abs = Math.abs(n) / (unit?.per ?? 1);
+  if (abs === 0 || abs >= 0.01) return `${digits(n, unit)}/s`;
+  return abs * 3600 >= 0.5 ? `${digits(n * 3600, unit)}/h` : `${digits(n * 86_400, unit)}/d`;
 }
 
 /** Formats micro-tokens. */
-export function tokens(micro) {
-  return micro === undefined || micro === null ? "–" : digits(micro / MICRO);
+export function tokens(micro, unit) {
+  return micro === undefined || micro === null ? "–" : digits(micro / MICRO, unit);
 }
 
 /** Groups the digits of the long whole numbers in a limit's text. */
@@ -43,8 +46,8 @@ export function grouped(text) {
   return text.replace(/(?<![\d.])\d{5,}/g, (number) => Number(number).toLocaleString("en"));
 }
 
-export function count(n) {
-  return digits(n);
+export function count(n, unit) {
+  return digits(n, unit);
 }
 
 /** Formats `part` of `whole`, rounded down so that 100% means all. */

@@ -2,13 +2,14 @@
 // Lists of customers with their use and denials, as a search finds them and as the first page ranks them.
 
 import { h } from "./dom.js";
+import { unitOf } from "./model.js";
 import * as f from "./format.js";
 import { badge, empty } from "./parts.js";
 import { Reading, customerLink, exact, gauge, locked, query, table } from "./office.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
- * @typedef {{ name: string, registered: boolean, plan: string | null, suspended: boolean, fullest: { policy: string, used: number, limit: number } | null, denied: number }} Match
+ * @typedef {{ name: string, registered: boolean, plan: string | null, suspended: boolean, fullest: { policy: string, used: number, limit: number } | null, denied_requests: number }} Match
  * @typedef {{ customers: Match[], total: number, next: string | null }} Matches
  */
 
@@ -38,7 +39,7 @@ export function standing({ registered, suspended }) {
 export function matchTable(label, matches) {
   const rows = matches.map((match) => {
     const quota = match.fullest;
-    const share = quota && [gauge(quota.used, quota.limit), h("b", {}, f.percent(quota.used, quota.limit)), h("span", { class: "muted" }, ` of ${f.count(quota.limit)} in ${quota.policy}`)];
+    const share = quota && [gauge(quota.used, quota.limit), h("b", {}, f.percent(quota.used, quota.limit)), h("span", { class: "muted" }, ` of ${f.count(quota.limit, unitOf(quota.policy))} in ${quota.policy}`)];
     return h(
       "tr",
       { key: match.name },
@@ -46,7 +47,7 @@ export function matchTable(label, matches) {
       h("td", {}, match.plan ?? "–"),
       h("td", {}, standing(match)),
       h("td", { class: "long used" }, share ?? "–"),
-      h("td", { class: "n" }, exact(match.denied)),
+      h("td", { class: "n" }, exact(match.denied_requests)),
     );
   });
   return table(label, ["Customer", "Plan", "State", "Share used", "Denied in 24 hours"], rows, ["Denied in 24 hours"]);
@@ -65,6 +66,6 @@ export function rankings() {
   };
   return [
     ranking("Customers closest to a limit", fullest, (match) => match.fullest, "No customer has used a quota that counts usage."),
-    ranking("Customers with the most denials", denied, (match) => match.denied, "No customer was denied in the last 24 hours."),
+    ranking("Customers with the most denials", denied, (match) => match.denied_requests, "No customer was denied in the last 24 hours."),
   ];
 }

@@ -46,6 +46,11 @@ export function watchEvents(listener) {
   eventListeners.add(listener);
 }
 
+/** The `unit` of the policy with this name, if it has one. */
+export function unitOf(name) {
+  return model.state.policies.find((policy) => policy.name === name)?.unit;
+}
+
 export function changed() {
   for (const listener of listeners) listener();
 }

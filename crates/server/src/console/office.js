@@ -3,11 +3,13 @@
 
 import { h } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
+import { money } from "./money.js";
 import { unlock } from "./change.js";
 
 /**
  * @typedef {Node | string | false | null | undefined | unknown[]} Drawing
- * @typedef {{ name: string, customer_key?: string | null, plans?: string[], keeps_usage?: boolean, holds?: string, cost?: string | null, keys: string[] }} Policy
+ * @typedef {import("./money.js").Unit} Unit
+ * @typedef {{ name: string, mode: string, customer_key?: string | null, plans?: string[], keeps_usage?: boolean, holds?: string, cost?: string | null, unit?: Unit, prepaid?: boolean, keys: string[] }} Policy
  */
 
 /** The rows of one page. */
@@ -213,10 +215,11 @@ export function customerLink(name) {
 /**
  * Invoices need every digit.
  * @param {number} n
+ * @param {Unit} [unit]
  * @returns {string}
  */
-export function exact(n) {
-  return n.toLocaleString("en");
+export function exact(n, unit) {
+  return unit ? money(n, unit) : n.toLocaleString("en");
 }
 
 /**

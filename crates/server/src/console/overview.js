@@ -2,7 +2,7 @@
 // and customers come first.
 
 import { h } from "./dom.js";
-import { model } from "./model.js";
+import { model, unitOf } from "./model.js";
 import * as f from "./format.js";
 import { badge, bar, bucketLink, busiest, empty, health, isOneRegion, limitRate, limitWords, offeredWords, onPartition, policyLink, regionName, regionNames, runningMode, shares, stale, sums, total, withoutWaiting } from "./parts.js";
 import { sparkline } from "./chart.js";
@@ -199,8 +199,8 @@ function policyCard(policy) {
       h(
         "div",
         { class: "now" },
-        h("span", {}, "admits ", h("b", {}, f.rate(totals.admitted)), policy.cost && ` ${policy.cost}`, unheard()),
-        denials(totals),
+        h("span", {}, "admits ", h("b", {}, f.rate(totals.admitted, policy.unit)), !policy.unit && policy.cost && ` ${policy.cost}`, unheard()),
+        denials(policy, totals),
       ),
       sparkline(policy.name, limit),
       h("p", { class: "muted small" }, "last 5 min", limited && limitWords(policy, traffic) && ` · ${limitWords(policy, traffic)}`),
@@ -217,13 +217,13 @@ function partitionBadge(policy) {
 }
 
 /** Only those that a fault has caused are red. */
-function denials({ denied, lawfulShare }) {
+function denials(policy, { denied, lawfulShare }) {
   const lawful = denied * lawfulShare;
   return h(
     "span",
     { class: "denials" },
-    lawful > 0 && h("span", { class: "denies" }, "denies ", h("b", {}, f.rate(lawful)), " within the limit"),
-    h("span", { class: "muted" }, lawful > 0 ? "and " : "denies ", h("b", {}, f.rate(denied - lawful)), denied > 0 && " over the limit"),
+    lawful > 0 && h("span", { class: "denies" }, "denies ", h("b", {}, f.rate(lawful, policy.unit)), " within the limit"),
+    h("span", { class: "muted" }, lawful > 0 ? "and " : "denies ", h("b", {}, f.rate(denied - lawful, policy.unit)), denied > 0 && " over the limit"),
   );
 }
 
@@ -241,7 +241,7 @@ function busiestWords(policy) {
     "p",
     { class: "small busiest" },
     h("a", { href: bucketLink(policy.name, found.bucket.bucket) }, found.bucket.what || found.bucket.bucket),
-    h("span", { class: "muted" }, percent > 100 ? ` admits ${f.rate(found.bucket.admitted)}, out of its burst` : ` uses ${percent}% of its rate`),
+    h("span", { class: "muted" }, percent > 100 ? ` admits ${f.rate(found.bucket.admitted, policy.unit)}, out of its burst` : ` uses ${percent}% of its rate`),
   );
 }
 
@@ -320,13 +320,13 @@ export function hotTable(hot, withPolicy = true) {
             h("th", { scope: "row" }, h("a", { href: bucketLink(bucket.policy, bucket.bucket), class: "bucket" }, bucket.what || bucket.bucket)),
             withPolicy && h("td", {}, bucket.policy),
             hasOwn && h("td", { class: "wide" }, f.grouped(limitOf(bucket) ?? "")),
-            h("td", { class: "n" }, f.rate(bucket.admitted)),
-            h("td", { class: "n" }, f.rate(bucket.denied)),
+            h("td", { class: "n" }, f.rate(bucket.admitted, unitOf(bucket.policy))),
+            h("td", { class: "n" }, f.rate(bucket.denied, unitOf(bucket.policy))),
             names.map((name) => {
               const part = bucket.regions?.[name];
               const silent = !model.state.regions[name].reachable;
               const left = part?.remaining ?? undefined;
-              const words = part?.admitted === undefined || left === undefined ? "–" : `${f.rate(part.admitted)} · ${left < 2 ** 63 ? f.count(left) : "no limit"}`;
+              const words = part?.admitted === undefined || left === undefined ? "–" : `${f.rate(part.admitted, unitOf(bucket.policy))} · ${left < 2 ** 63 ? f.count(left, unitOf(bucket.policy)) : "no limit"}`;
               return h("td", { class: `n wide ${silent ? "silent" : ""}`, key: name }, words);
             }),
           ),

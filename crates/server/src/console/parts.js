@@ -96,12 +96,12 @@ export function runningMode(policy) {
 export function shares(policy, traffic) {
   const books = traffic?.books;
   const unit = policy.rate > 0 ? "rate" : "burst";
-  const show = unit === "rate" ? f.microRate : f.tokens;
+  const show = shown(unit, policy);
   if (runningMode(policy) === "split") {
     const segments = policy.parts.map((part) => ({ kind: "part", region: part.region, value: part[unit] }));
     return { unit, show, whole: policy[unit], segments, buckets: 1 };
   }
-  if (books) return { ...ledgerShares(books, unit), show, buckets: traffic.buckets };
+  if (books) return { ...ledgerShares(books, unit, policy), show, buckets: traffic.buckets };
   const reserved = policy.parts.reduce((sum, part) => sum + part[unit] + (unit === "burst" ? part.overdraft : 0), 0);
   const whole = policy[unit] + (unit === "burst" ? policy.overshoot : 0);
   const segments = [
@@ -111,14 +111,19 @@ export function shares(policy, traffic) {
   return { unit, show, whole, segments, buckets: 0 };
 }
 
+/** Formats a policy's `rate` or `burst`. */
+function shown(unit, policy) {
+  return (micro) => (unit === "rate" ? f.microRate : f.tokens)(micro, policy?.unit);
+}
+
 /** Like `shares`, for a bucket's ledger. */
-export function ledgerShares(books, unit) {
+export function ledgerShares(books, unit, policy) {
   const segments = [
     { kind: "reserve", value: books[`reserved_${unit}`] },
     ...books.lent.filter((lent) => lent[unit] > 0).map((lent) => ({ kind: "lease", region: lent.region, value: lent[unit] })),
     { kind: "free", value: Math.max(0, books[`free_${unit}`]) },
   ];
-  const show = unit === "rate" ? f.microRate : f.tokens;
+  const show = shown(unit, policy);
   return { unit, show, whole: books[`whole_${unit}`], segments, frozen: books.frozen, over: Math.max(0, -books[`free_${unit}`]) };
 }
 
@@ -226,13 +231,13 @@ export function offeredWords(policy) {
 export function limitWords(policy, traffic) {
   if (policy.customer_key) {
     const sum = limitRate(policy, traffic);
-    return sum ? `limit ${f.rate(sum)} for ${f.plural(traffic.buckets, "busy bucket")}` : "";
+    return sum ? `limit ${f.rate(sum, policy.unit)} for ${f.plural(traffic.buckets, "busy bucket")}` : "";
   }
   if (!(policy.rate > 0)) return "";
-  if (!traffic) return `limit ${f.microRate(policy.rate)}`;
+  if (!traffic) return `limit ${f.microRate(policy.rate, policy.unit)}`;
   const buckets = traffic.buckets ?? undefined;
-  if (buckets === undefined) return `${f.microRate(policy.rate)} for each bucket (more of them than are followed)`;
-  return buckets > 1 ? `limit ${f.microRate(policy.rate)} × ${buckets} buckets` : `limit ${f.microRate(policy.rate)}`;
+  if (buckets === undefined) return `${f.microRate(policy.rate, policy.unit)} for each bucket (more of them than are followed)`;
+  return buckets > 1 ? `limit ${f.microRate(policy.rate, policy.unit)} × ${buckets} buckets` : `limit ${f.microRate(policy.rate, policy.unit)}`;
 }
 
 /** A policy's busiest bucket and the fraction of the limit that it uses: `{ bucket, part }`. */
@@ -249,14 +254,15 @@ export function holds(policy) {
 }
 
 /** What a quota withholds, as a sentence. */
-export function withholds({ policy, tokens, of, until_ms: until, calendar_until_ms: usual, has_customers: sold, causes, in_doubt: doubt }) {
-  const part = sold ? `every ${f.count(of)} in a caller's limit` : `${f.count(of)} from every caller`;
+export function withholds({ policy, tokens, of, until_ms: until, calendar_until_ms: usual, has_customers: sold, causes, in_doubt: doubt, unit }) {
+  const part = sold ? `every ${f.count(of, unit)} in a caller's limit` : `${f.count(of, unit)} from every caller`;
   const unknown = sold && until ? "a part of its customers' limits" : "what its callers had leased";
-  const what = tokens > 0 ? `up to ${f.count(tokens)} of ${part}` : unknown;
+  const what = tokens > 0 ? `up to ${f.count(tokens, unit)} of ${part}` : unknown;
   const words = { restore: "a restore", change: "a change of its shares" };
   const why = causes.map(({ cause, region }) => words[cause] ?? `data loss in ${region}`).join(", ");
   if (doubt) {
-    const lack = doubt.buckets === 1 ? `1 bucket lacks ${f.count(doubt.tokens)} tokens` : `${f.count(doubt.buckets)} buckets lack ${f.count(doubt.tokens)} tokens together`;
+    const lacking = `${f.count(doubt.tokens, unit)}${unit ? "" : " tokens"}`;
+    const lack = doubt.buckets === 1 ? `1 bucket lacks ${lacking}` : `${f.count(doubt.buckets)} buckets lack ${lacking} together`;
     return `${policy}: ${lack}, after ${why}; see quorate audit.`;
   }
   const anchored = usual ? ` (with an anchor, at most until ${f.dateTime(until)})` : "";

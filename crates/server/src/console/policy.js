@@ -51,7 +51,7 @@ function promise(policy) {
     approximate: "Never more than that. A region that is cut off goes on with its reserve and its part of the overshoot.",
     split: "Each region has a fixed part, and needs no word from the others.",
   }[runningMode(policy)];
-  const unit = policy.cost ? ` of ${policy.cost}` : policy.holds === "burst" ? " tokens" : "";
+  const unit = policy.unit ? "" : policy.cost ? ` of ${policy.cost}` : policy.holds === "burst" ? " tokens" : "";
   const chosen = {
     keep: policy.rate || policy.slides_over_ms ? `${cut} For an hour it also keeps a part of its lease (on_partition: keep).` : cut,
     local: "A region that is cut off serves the whole limit, less what it knows to be used (on_partition: local).",
@@ -152,9 +152,9 @@ function cutOffRow(policy, part, hot, known) {
   const region = model.state.regions[part.region];
   const silent = region && !region.reachable;
   const level = hot?.level ?? undefined;
-  const atOnce = level !== undefined ? f.tokens(level) : known ? `at most ${f.tokens(part.burst + part.overdraft)}` : f.tokens(part.burst + part.overdraft);
+  const atOnce = level !== undefined ? f.tokens(level, policy.unit) : known ? `at most ${f.tokens(part.burst + part.overdraft, policy.unit)}` : f.tokens(part.burst + part.overdraft, policy.unit);
   const lease = hot?.lease;
-  const flow = (rate, burst) => (policy.slides_over_ms ? `${f.tokens(burst + part.overdraft)} in any ${f.duration(policy.slides_over_ms)}` : f.microRate(rate));
+  const flow = (rate, burst) => (policy.slides_over_ms ? `${f.tokens(burst + part.overdraft, policy.unit)} in any ${f.duration(policy.slides_over_ms)}` : f.microRate(rate, policy.unit));
   const leased = lease ? `${flow(lease.rate + part.rate, lease.burst + part.burst)} for ${f.duration(lease.left_ms)}` : "no lease";
   return h(
     "tr",

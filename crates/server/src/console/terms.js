@@ -4,9 +4,11 @@
 import { say } from "./dom.js";
 import { api, reason } from "./model.js";
 import { confirm, reasonField } from "./change.js";
+import { decimal, tokensOf, unitName } from "./money.js";
 import { choice, customerLink, exact, field, policies, query } from "./office.js";
 
 /**
+ * @typedef {import("./money.js").Unit} Unit
  * @typedef {{ quota?: number, concurrent?: number, rate?: string, burst?: number }} Amount
  * @typedef {{ at: string | null, by: string, reason: string, change: string }} Change
  * @typedef {{ name: string, plan: string | null, anchor: string | null, suspended: boolean, limits: Record<string, Amount>, revision: number, in_force?: Record<string, Amount>, history?: Change[] }} Customer
@@ -28,11 +30,26 @@ export function customerPath(name) {
 
 /**
  * @param {Amount} amount
- * @param {(n: number) => string} [number]
+ * @param {Unit | undefined} unit
+ * @param {(tokens: number, unit: Unit | undefined) => string} [number]
  * @returns {string}
  */
-export function amountText({ quota, concurrent, rate, burst = 0 }, number = exact) {
-  return rate ? `${rate}, burst ${number(burst)}` : number(quota ?? concurrent ?? 0);
+export function amountText({ quota, concurrent, rate, burst = 0 }, unit, number = exact) {
+  if (!rate) return number(quota ?? concurrent ?? 0, unit);
+  const [tokens, per] = rate.split("/");
+  return `${number(Number(tokens), unit)}/${per}, burst ${number(burst, unit)}`;
+}
+
+/**
+ * @param {string} text An own limit as it was typed, such as `2.50` or `0.10/s, burst 5`.
+ * @param {import("./office.js").Policy} policy
+ * @returns {string | null} The same in tokens.
+ */
+function ownLimit(text, { name, unit }) {
+  if (!text || !unit) return text || null;
+  const [, amount, per = "", burst] = /^(.*?)(\/\w+)?(?:,?\s*burst(.*))?$/.exec(text) ?? [];
+  const label = `Own limit under ${name}`;
+  return `${tokensOf(label, amount, unit)}${per}${burst === undefined ? "" : `, burst ${tokensOf(label, burst, unit)}`}`;
 }
 
 /**
@@ -62,10 +79,10 @@ function dialog([title, text, button, kind], fields, request) {
  * @returns {Promise<unknown>}
  */
 export function edit(customer, name) {
-  const sold = policies().filter((policy) => policy.customer_key).map((policy) => policy.name);
+  const sold = policies().filter((policy) => policy.customer_key && policy.mode !== "unlimited");
   const own = sold.map((policy) => {
-    const amount = customer?.limits[policy];
-    return field(`Own limit under ${policy} (empty: its plan's)`, `limit ${policy}`, amount ? amountText(amount, String) : "");
+    const amount = customer?.limits[policy.name];
+    return field(`Own limit under ${policy.name}, in ${unitName(policy)} (empty: its plan's)`, `limit ${policy.name}`, amount ? amountText(amount, policy.unit, decimal) : "");
   });
   const fields = [
     !customer && field("Name", "name", name, { required: true }),
@@ -76,7 +93,7 @@ export function edit(customer, name) {
   const title = customer ? "Edit the customer" : "New customer";
   return dialog([title, "What it has used stays counted. The change is in force within seconds.", "Save"], fields, (value) => {
     const given = customer?.name ?? value("name");
-    const limits = Object.fromEntries(sold.map((policy) => [policy, value(`limit ${policy}`) || null]));
+    const limits = Object.fromEntries(sold.map((policy) => [policy.name, ownLimit(value(`limit ${policy.name}`), policy)]));
     return {
       path: `${customerPath(given)}?${query({ reason: value("reason") })}`,
       method: customer ? "PATCH" : "PUT",
@@ -140,16 +157,20 @@ export function topUp({ name }, policy) {
   const asked = policy.keys.filter((key) => key !== policy.customer_key || name.startsWith("#"));
   const fields = [
     asked.map((key) => field(key, `key ${key}`, "", { required: true })),
-    field("Amount (negative: take a top-up back)", "amount", "", { type: "number", required: true }),
+    field(`Amount, in ${unitName(policy)} (negative: take a top-up back)`, "amount", "", { required: true }),
+    policy.prepaid && field("Expires, in UTC (empty: never)", "expires", "", { type: "datetime-local" }),
     field("Id, such as the invoice's number", "id", "", { required: true }),
   ];
-  return dialog([`Top up ${policy.name}`, `${name} gets this much more in the running window. The same id adds only once.`, "Top up"], fields, (value) => {
+  return dialog([`Top up ${policy.name}`, `${name} gets this much more ${policy.prepaid ? "credit" : "in the running window"}. The same id adds only once.`, "Top up"], fields, (value) => {
     const values = Object.fromEntries(policy.keys.map((key) => [key, asked.includes(key) ? value(`key ${key}`) : name]));
+    const amount = tokensOf("Amount", value("amount"), policy.unit);
+    const expires = policy.prepaid && value("expires") ? `${value("expires")}:00Z` : undefined;
+    const shown = policy.unit ? exact(Math.abs(amount), policy.unit) : `${exact(Math.abs(amount))} ${unitName(policy)}`;
     return {
       path: `v1/buckets/${encodeURIComponent(policy.name)}/add?${query(values)}`,
       method: "POST",
-      body: { amount: Number(value("amount")), id: value("id"), reason: value("reason") },
-      done: Number(value("amount")) < 0 ? `The top-up of ${name} was taken back.` : `${name} was topped up.`,
+      body: { amount, expires, id: value("id"), reason: value("reason") },
+      done: amount < 0 ? `${shown} was taken back from ${name}.` : `${name} was topped up by ${shown}.`,
     };
   });
 }

@@ -2,7 +2,7 @@
 // A customer's use and denials over time, on one axis.
 
 import { h } from "./dom.js";
-import { changed, model } from "./model.js";
+import { changed, model, unitOf } from "./model.js";
 import { Reading, policies, query } from "./office.js";
 import { DAY_MS, HOUR_MS, barPanel } from "./bars.js";
 
@@ -68,8 +68,8 @@ export function timeline(customer, { denials, from: denialsFrom }) {
   const used = rows.flatMap(({ start, end, values, used: amount, policy }) =>
     start && end ? [{ start: Date.parse(start), end: Date.parse(end), series: key ? (values[key] ?? "none") : policy, amount }] : [],
   );
-  // A denial counts in the step of its first minute.
-  const denied = denials.map(({ minute, reason, count }) => ({ start: Date.parse(minute), end: Date.parse(minute), series: reason, amount: count }));
+  // A request counts once, in the step of its first minute.
+  const denied = denials.map(({ minute, reason, count, repeats }) => ({ start: Date.parse(minute), end: Date.parse(minute), series: reason, amount: count - repeats }));
   const per = axis.step === DAY_MS ? "day" : "hour";
   return [
     h(
@@ -80,8 +80,8 @@ export function timeline(customer, { denials, from: denialsFrom }) {
     ),
     h(
       "figure",
-      { class: "chart" },
-      barPanel(axis, { title: useTitle(source, key, axis), amounts: used, height: 170, none: reading.problem ?? (reading.value ? "No usage was counted in this time." : "Asking…") }),
+      { class: unitOf(source?.policy) ? "chart money" : "chart" },
+      barPanel(axis, { title: useTitle(source, key, axis), amounts: used, unit: unitOf(source?.policy), height: 170, none: reading.problem ?? (reading.value ? "No usage was counted in this time." : "Asking…") }),
       reading.value?.next && h("p", { class: "problem", key: "more" }, "There are too many rows, so some are missing here. Choose a shorter time."),
       rows.some((row) => row.lost.length > 0 || row.incomplete) && h("p", { class: "muted small", key: "gaps" }, "Some usage may be missing: the rows below say where."),
       barPanel(axis, { title: `Denied requests per ${per}`, amounts: denied, height: 64, none: "None.", colours: REASON_COLOURS, knownFrom: Date.parse(denialsFrom) }),
@@ -117,7 +117,7 @@ function useTitle(source, key, { step }) {
   if (!source) return "Use";
   const days = (source.length <= step / 2 ? step : source.length) / DAY_MS;
   const window = WINDOWS.find(([usual]) => Math.abs(days / usual - 1) < 0.1)?.[1] ?? "window";
-  const cost = policies().find(({ name }) => name === source.policy)?.cost;
+  const cost = !unitOf(source.policy) && policies().find(({ name }) => name === source.policy)?.cost;
   return `Use${cost ? ` of ${cost}` : ""} per ${window}${key ? `, by ${key}` : ""}`;
 }
 

@@ -4,12 +4,13 @@
 import { h, say } from "./dom.js";
 import { api, changed, reason } from "./model.js";
 import * as f from "./format.js";
+import { Mistyped, tokensOf, unitName } from "./money.js";
 import { badge, empty } from "./parts.js";
 import { Listing, choice, customerLink, exact, field, locked, policies, query, shortTime, submitted, table } from "./office.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
- * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number | null, final: boolean, lost: string[], wrong_clock?: boolean, incomplete: boolean, plan?: string | null }} Row
+ * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number | null, final: boolean, lost: string[], wrong_clock?: boolean, incomplete: boolean, plan?: string | null, unit?: import("./money.js").Unit }} Row
  * @typedef {{ usage: Row[], next: string | null }} Page
  */
 
@@ -20,7 +21,9 @@ const [ABOVE, LEFT_BELOW, SUM_BY, SELECT_BY] = ["used.above", "used.left_below",
 const listing = new Listing();
 /** @type {Record<string, string>} */
 let filter = {};
-let exportProblem = "";
+/** What is typed for `LEFT_BELOW`, and the policy that the form shows. Both may be ahead of the filter. */
+let typed = { left: "", policy: "" };
+let formProblem = "";
 
 /** @returns {Drawing} */
 export function usageView() {
@@ -31,11 +34,11 @@ export function usageView() {
   const counted = policies().filter((policy) => policy.keeps_usage).map((policy) => policy.name);
   const form = h(
     "form",
-    { class: "card lookup", key: "usage", role: "search", "aria-label": "Select usage", onsubmit: select },
-    choice("Policy", "policy", filter.policy ?? "", counted, "all"),
+    { class: "card lookup", key: "usage", role: "search", "aria-label": "Select usage", onsubmit: select, onchange: pick },
+    choice("Policy", "policy", typed.policy, counted, "all"),
     field("Customer", "customer", filter.customer ?? ""),
     choice("Near the limit", ABOVE, filter[ABOVE] ?? "", ["50%", "80%", "90%", "100%"], "all"),
-    field("Less left than", LEFT_BELOW, filter[LEFT_BELOW] ?? "", { type: "number", min: "0" }),
+    field(`Less left than, in ${unitName(selected())}`, LEFT_BELOW, typed.left, { inputmode: "decimal" }),
     field("Sum by", SUM_BY, filter[SUM_BY] ?? "", { placeholder: "Keys, such as customer,model", autocapitalize: "none" }),
     field("From", "from", filter.from ?? "", { type: "date" }),
     field("Before", "to", filter.to ?? "", { type: "date" }),
@@ -44,13 +47,32 @@ export function usageView() {
     h("button", { type: "button", class: "quiet", onclick: download }, "Download CSV"),
   );
   const none = empty(filter[ABOVE] ? `Nobody has used ${filter[ABOVE]} of a limit.` : "No usage to show.", counted.length === 0 && "A policy with `usage` counts it.");
-  const problem = h("p", { class: "problem", role: "alert" }, exportProblem);
+  const problem = h("p", { class: "problem", role: "alert" }, formProblem);
   return [title, form, problem, h("section", {}, listing.notice(), rows && (rows.length > 0 ? usageTable(rows) : none), listing.pager())];
+}
+
+/** @returns {import("./office.js").Policy | undefined} One of the form's policies, if they all count the same. */
+function selected() {
+  const all = policies().filter(({ name, keeps_usage: isCounted }) => isCounted && [name, ""].includes(typed.policy));
+  return all.every((policy) => unitName(policy) === unitName(all[0]) && policy.unit?.per === all[0].unit?.per) ? all[0] : undefined;
+}
+
+/** @param {Event} event */
+function pick(event) {
+  typed.policy = String(new FormData(/** @type {HTMLFormElement} */ (event.currentTarget)).get("policy"));
+  changed();
 }
 
 /** @param {SubmitEvent} event */
 function select(event) {
-  filter = submitted(event);
+  const fields = submitted(event);
+  [typed, formProblem] = [{ left: fields[LEFT_BELOW].trim(), policy: fields.policy }, ""];
+  try {
+    filter = { ...fields, [LEFT_BELOW]: typed.left && String(tokensOf("Less left than", typed.left, selected()?.unit)) };
+  } catch (error) {
+    if (!(error instanceof Mistyped)) throw error;
+    formProblem = error.message;
+  }
   listing.expire();
   changed();
 }
@@ -61,8 +83,9 @@ function select(event) {
  */
 async function download(event) {
   /** @type {HTMLButtonElement} */ (event.currentTarget).form?.requestSubmit();
+  if (formProblem) return;
   const answer = await api(`v1/usage?${query({ ...filter, format: "csv" })}`).catch(() => undefined);
-  exportProblem = answer?.ok ? "" : answer ? reason(answer) : "The export broke off.";
+  formProblem = answer?.ok ? "" : answer ? reason(answer) : "The export broke off.";
   changed();
   if (!answer?.ok) return;
   // Without the byte order mark, spreadsheets misread UTF-8.
@@ -85,8 +108,8 @@ export function usageTable(rows) {
       h("td", {}, row.policy),
       h("td", {}, row.plan ?? "–"),
       h("td", { class: "window long" }, row.start && row.end ? `${shortTime(row.start)} to ${shortTime(row.end)}` : "prepaid"),
-      h("td", { class: row.limit !== null && row.used > row.limit ? "n denies" : "n" }, exact(row.used)),
-      h("td", { class: "n" }, row.limit === null ? "–" : exact(row.limit)),
+      h("td", { class: row.limit !== null && row.used > row.limit ? "n denies" : "n" }, exact(row.used, row.unit)),
+      h("td", { class: "n" }, row.limit === null ? "–" : exact(row.limit, row.unit)),
       h("td", { class: "n" }, row.limit === null ? "–" : f.percent(row.used, row.limit)),
       h(
         "td",

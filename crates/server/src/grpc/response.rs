@@ -31,6 +31,10 @@ pub fn encode(verdict: &Verdict, descriptors: usize, fields: &HeaderChoice) -> V
         message(&mut out, 2, |out| status(out, descriptor, limit));
     }
     headers(&mut out, verdict, fields);
+    if let Some(explanation) = &verdict.explanation {
+        // `raw_body`, which Envoy sends as the text of its 429.
+        text(&mut out, 5, &explanation.detail);
+    }
     if let Some(limit) = verdict.binding() {
         message(&mut out, 6, |out| metadata(out, limit));
     }

@@ -2,7 +2,7 @@
 //! escapes, at a twentieth of a request's cost. A test holds it to what serde writes.
 
 use quorate_quota::amount::Micros;
-use quorate_quota::verdict::{LimitVerdict, Verdict};
+use quorate_quota::verdict::{Explanation, LimitVerdict, Verdict};
 use schemars::JsonSchema;
 
 /// A decision.
@@ -37,6 +37,28 @@ pub struct AnswerJson<'a> {
     /// The names in `costs` that no matching policy has.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     pub unknown_costs: &'a [String],
+    /// If a policy with `explain` has denied the request: what its end user may be told.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub explanation: Option<ExplanationJson<'a>>,
+}
+
+/// Why a limit has denied a request.
+#[derive(serde::Serialize, JsonSchema)]
+#[schemars(rename = "Explanation")]
+pub struct ExplanationJson<'a> {
+    /// A sentence for end users, in the policy's `unit`.
+    detail: &'a str,
+    policy: &'a str,
+    /// The whole tokens that the request needed of this limit.
+    cost: u64,
+    /// What it had left, with the credit behind it. Null in a pause, and if nothing counts it.
+    remaining: Option<u64>,
+}
+
+impl<'a> From<&'a Explanation> for ExplanationJson<'a> {
+    fn from(Explanation { policy, cost, remaining, detail }: &'a Explanation) -> Self {
+        Self { detail, policy, cost: *cost, remaining: *remaining }
+    }
 }
 
 /// One limit's part in a decision.
@@ -79,7 +101,19 @@ impl<'a> AnswerJson<'a> {
         let (allowed, limits) = (verdict.allowed, &verdict.limits[..]);
         let outcome = verdict.is_uncertain.then_some("unknown");
         let (remembered, receipt, settled, lease, expires_ms) = Default::default();
-        Self { allowed, limits, outcome, remembered, receipt, settled, lease, expires_ms, unknown_costs }
+        let explanation = verdict.explanation.as_deref().map(Into::into);
+        Self {
+            allowed,
+            limits,
+            outcome,
+            remembered,
+            receipt,
+            settled,
+            lease,
+            expires_ms,
+            unknown_costs,
+            explanation,
+        }
     }
 
     pub fn to_vec(&self) -> Vec<u8> {
@@ -97,6 +131,7 @@ impl<'a> AnswerJson<'a> {
             .escaped(r#","lease":"#, self.lease)
             .number(r#","expires_ms":"#, self.expires_ms)
             .escaped(r#","unknown_costs":"#, Some(self.unknown_costs).filter(|names| !names.is_empty()))
+            .escaped(r#","explanation":"#, self.explanation.as_ref())
             .raw("}");
         body.0
     }
@@ -201,6 +236,7 @@ mod tests {
             settled: Some(true),
             lease: Some("a\\b"),
             expires_ms: Some(-1),
+            explanation: Some(ExplanationJson { detail: "\"€\"", policy: "p", cost: 3, remaining: None }),
             ..AnswerJson::of(&verdict, &names)
         };
         for answer in [AnswerJson::of(&verdict, &[]), full] {

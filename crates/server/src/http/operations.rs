@@ -105,7 +105,7 @@ fn forward_auth(api: &mut Document) {
         .operation("GET /v1/forward-auth", "forwardAuth", "Decide about a request that a proxy describes")
         .with("description", about.into())
         .answers_empty(200, "Admitted.")
-        .answers_empty(429, "Denied.")
+        .answers_empty(429, "Denied. Under a policy with `explain`, a problem in the body says why.")
         .answers_empty(503, NO_DECISION)
         .fails(&[
             (400, "The forwarded headers contradict each other, or have too many readings."),

@@ -1,6 +1,6 @@
 //! Renders verdicts, permit handles and errors as HTTP responses.
 
-use super::answer::AnswerJson;
+use super::answer::{AnswerJson, ExplanationJson};
 use crate::body_limits::BODY_MAX;
 use crate::problem::Problem;
 use bytes::{Bytes, BytesMut};
@@ -52,6 +52,20 @@ pub fn settlement_response(settlement: &Settlement) -> Response<Full<Bytes>> {
         ..AnswerJson::of(&settlement.verdict, &settlement.unknown_costs)
     };
     json(Response::default(), body.to_vec())
+}
+
+/// The answer to a proxy. Only an explained denial has a body, which is the same as that of the clients'
+/// middleware.
+pub fn forward_auth_response(verdict: &Verdict, fields: &HeaderChoice) -> Response<Full<Bytes>> {
+    let head = verdict_head(verdict, fields);
+    let Some(explanation) = verdict.explanation.as_deref() else { return head };
+    let (status, retry_after) =
+        (head.status(), verdict.header_fields().and_then(|fields| fields.retry_after));
+    let title = status.canonical_reason();
+    let body = Explained { title, status: status.as_u16(), retry_after, explanation: explanation.into() };
+    let mut response = head.map(|_| Full::from(serde_json::to_vec(&body).unwrap_or_default()));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+    response
 }
 
 /// Attaches a JSON body to `head`.
@@ -132,6 +146,16 @@ pub fn undecided() -> Problem {
 
 pub fn too_large() -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body is larger than {BODY_MAX} bytes"))
+}
+
+#[derive(Serialize)]
+struct Explained<'a> {
+    title: Option<&'static str>,
+    status: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after: Option<u64>,
+    #[serde(flatten)]
+    explanation: ExplanationJson<'a>,
 }
 
 /// Permits that are held.

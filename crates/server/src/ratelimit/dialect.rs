@@ -77,10 +77,12 @@ impl Dialect {
                 "Redis is unavailable"
             });
         }
+        let explanation = verdict.explanation.as_ref().filter(|_| !options.shadow_mode);
         Ok(RateLimitResponse {
             overall_code: code(verdict.allowed || options.shadow_mode),
             statuses: verdict.descriptors.iter().map(|descriptor| status(descriptor, verdict)).collect(),
             response_headers_to_add: self.headers(verdict).unwrap_or_default(),
+            raw_body: explanation.map(|explanation| explanation.detail.clone().into()).unwrap_or_default(),
             dynamic_metadata: options.dynamic_metadata.then(|| metadata::of_request(request, verdict)),
             ..RateLimitResponse::default()
         })

@@ -1,5 +1,6 @@
 //! The JSON types of `/v1/audit`. Amounts are whole tokens, and times are in RFC 3339.
 
+use super::unit::UnitState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -48,6 +49,8 @@ pub struct UnbalancedBucket {
     pub goes_back_by_itself: bool,
     /// Why it does or does not, for people to read.
     pub why: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<UnitState>,
 }
 
 /// Buckets that were not checked, or not in full. It names either a `region` or a `policy`.

@@ -1,6 +1,7 @@
 //! The admin types that describe one bucket.
 
 use super::sharing::TenantState;
+use super::unit::UnitState;
 use quorate_quota::amount::Tokens;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -87,6 +88,8 @@ pub struct BucketView {
     /// With `yield` or `fair_by`: who has lately asked for most in each region that answers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tenants: Vec<TenantState>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<UnitState>,
 }
 
 /// A bucket's ledger. For both rate and burst, `reserved + lent + free = whole`.
@@ -169,6 +172,8 @@ pub struct BucketReset {
     pub left: Option<u64>,
     /// The regions that have not acknowledged the reset yet.
     pub waits_for: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<UnitState>,
 }
 
 fn is_zero(tokens: &i64) -> bool {

@@ -327,11 +327,22 @@ pub enum StatusQuery {
     Denials {
         /// The customer's id.
         customer: u64,
+        /// Also those by shared limits, and the details. Releases before 0.7.0 ignore this.
+        #[serde(default)]
+        detailed: bool,
     },
     /// Requests a customer's denials in a range of minutes since the Unix epoch, without the minute `to`.
-    DenialsWithin { customer: u64, from: i64, to: i64 },
+    DenialsWithin {
+        customer: u64,
+        from: i64,
+        to: i64,
+        #[serde(default)]
+        detailed: bool,
+    },
     /// Requests the customers with the most denials in the last 24 hours.
     MostDenied,
+    /// The same by requests, and with the names of free users. Releases before 0.7.0 give no answer.
+    MostDeniedRequests,
     /// Requests how far buckets have drifted from their counts of usage in the region's store.
     Books {
         /// Each bucket's id in hex, after that of its policy.

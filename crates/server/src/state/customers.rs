@@ -1,5 +1,6 @@
 //! The JSON types of `/v1/customers`, `/v1/usage` and top-ups. Times are in RFC 3339.
 
+use super::unit::UnitState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -42,6 +43,8 @@ pub struct CustomerActivity {
     pub balances: Vec<Balance>,
     /// Those of the last hour, or those between `from` and `to`. Newest first.
     pub denials: Vec<DenialCount>,
+    /// The requests in `denials`. Each counts once, however many limits denied it.
+    pub denied_requests: u64,
     /// The first minute that `denials` covers, which is at most 14 days ago.
     pub from: Option<String>,
     /// The regions that may have denied more: they gave no answer, had no room to count, or lost a file.
@@ -53,6 +56,8 @@ pub struct CustomerActivity {
 #[serde(default)]
 pub struct Balance {
     pub policy: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<UnitState>,
     /// The bucket's other values, if the policy gives a customer several buckets.
     pub values: BTreeMap<String, String>,
     /// The quota with its top-ups, the burst, or the permits.
@@ -99,6 +104,26 @@ pub struct DenialCount {
     pub reason: String,
     pub region: String,
     pub count: u64,
+    /// How many of them another row has too, because several limits denied them. Totals leave these out.
+    pub repeats: u64,
+    /// The limit is not the customer's own, but one such as a provider's.
+    pub shared: bool,
+    /// The whole tokens that the last of them needed of this limit. Unknown in a suspension, and for denials
+    /// by releases before 0.7.0.
+    pub cost: Option<u64>,
+    /// What the limit had left for that request, with the credit behind it. Unknown in a pause, a
+    /// suspension or an outage.
+    pub remaining: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<UnitState>,
+}
+
+impl DenialCount {
+    /// The requests in these `rows`, each once.
+    #[must_use]
+    pub fn requests(rows: &[Self]) -> u64 {
+        rows.iter().fold(0, |sum, row| sum.saturating_add(row.count.saturating_sub(row.repeats)))
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -119,6 +144,9 @@ pub struct CustomerPage {
     pub customers: Vec<CustomerState>,
     /// The `after` of the next page, if there is one.
     pub next: Option<String>,
+    /// By policy, for those that have a `customer_key` and a `unit`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub units: BTreeMap<String, UnitState>,
 }
 
 /// `GET /v1/customer-search`.
@@ -132,7 +160,7 @@ pub struct CustomerMatches {
     pub next: Option<String>,
 }
 
-/// A registered customer, or a free user who has usage.
+/// A registered customer, or a free user who has usage or was denied in the last 24 hours.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CustomerMatch {
@@ -143,8 +171,11 @@ pub struct CustomerMatch {
     /// The running quota of which it has used the largest share. That is prepaid credit only if it has used
     /// no other.
     pub fullest: Option<QuotaUse>,
-    /// Its denials in the last 24 hours. Each other region tells only of the 900 names with the most.
+    /// Its own limits' denials in the last 24 hours. A request that three of them denied counts three times.
     pub denied: u64,
+    /// Its requests that any limit denied in the last 24 hours, by which `sort=denied` ranks. Each other
+    /// region tells only of the 900 names with the most.
+    pub denied_requests: u64,
 }
 
 /// What a customer has used of one quota.
@@ -174,6 +205,8 @@ pub struct CustomersChanged {
 #[serde(default)]
 pub struct ToppedUp {
     pub policy: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<UnitState>,
     /// The id of the running window's bucket, in hex.
     pub bucket: String,
     /// That bucket's quota with all its top-ups.
@@ -251,4 +284,6 @@ pub struct UsageState {
     pub incomplete: bool,
     /// The customer's plan, or the one with which the window ended. Windows that ended under 0.4.0 have none.
     pub plan: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<UnitState>,
 }

@@ -1,6 +1,7 @@
 //! What quotas withhold, and the answers of the endpoints that give it back and finish an upgrade.
 
 use super::rfc3339;
+use super::unit::{UnitState, amount_text};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,8 @@ pub struct WithholdingState {
     /// the most.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub in_doubt: Option<WithheldInDoubt>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<UnitState>,
 }
 
 /// The buckets whose books do not balance. `/v1/audit` lists them.
@@ -45,13 +48,14 @@ pub struct WithheldInDoubt {
     pub tokens: i64,
 }
 
-impl std::fmt::Display for WithheldInDoubt {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match *self {
-            Self { buckets: 1, tokens: 0 } => write!(f, "1 bucket has too much"),
-            Self { buckets, tokens: 0 } => write!(f, "{buckets} buckets have too much"),
-            Self { buckets: 1, tokens } => write!(f, "1 bucket lacks {tokens} tokens"),
-            Self { buckets, tokens } => write!(f, "{buckets} buckets lack {tokens} tokens together"),
+impl WithheldInDoubt {
+    fn text(self, unit: Option<&UnitState>) -> String {
+        let lacking = amount_text(unit, self.tokens) + if unit.is_some() { "" } else { " tokens" };
+        match self {
+            Self { buckets: 1, tokens: 0 } => "1 bucket has too much".into(),
+            Self { buckets, tokens: 0 } => format!("{buckets} buckets have too much"),
+            Self { buckets: 1, .. } => format!("1 bucket lacks {lacking}"),
+            Self { buckets, .. } => format!("{buckets} buckets lack {lacking} together"),
         }
     }
 }
@@ -77,6 +81,10 @@ pub struct WithholdingCause {
 }
 
 impl WithholdingState {
+    fn amount(&self, tokens: i64) -> String {
+        amount_text(self.unit.as_ref(), tokens)
+    }
+
     /// What may pass twice once it is given back.
     #[must_use]
     pub fn risk(&self) -> String {
@@ -84,7 +92,7 @@ impl WithholdingState {
         match self.knows_usage || is_prepaid {
             true => "what a bucket has used since its last report".to_owned(),
             false if self.has_customers => "what each customer lacks".to_owned(),
-            false => format!("up to {} of each bucket's {}", self.tokens, self.of),
+            false => format!("up to {} of each bucket's {}", self.amount(self.tokens), self.amount(self.of)),
         }
     }
 
@@ -92,7 +100,7 @@ impl WithholdingState {
     #[must_use]
     pub fn plan_lines(&self) -> String {
         let line = |WithheldOfPlan { plan, tokens, of }: &WithheldOfPlan| {
-            format!("\n  plan `{plan}`: up to {tokens} of {of}")
+            format!("\n  plan `{plan}`: up to {} of {}", self.amount(*tokens), self.amount(*of))
         };
         self.plans.iter().map(line).collect()
     }
@@ -100,10 +108,10 @@ impl WithholdingState {
 
 impl std::fmt::Display for WithholdingState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { policy, tokens, of, .. } = self;
+        let (policy, tokens, of) = (&self.policy, self.amount(self.tokens), self.amount(self.of));
         write!(f, "`{policy}`")?;
-        match (self.in_doubt, tokens, self.has_customers) {
-            (Some(in_doubt), ..) => write!(f, ": {in_doubt}")?,
+        match (self.in_doubt, self.tokens, self.has_customers) {
+            (Some(in_doubt), ..) => write!(f, ": {}", in_doubt.text(self.unit.as_ref()))?,
             (_, 0, true) if self.until_ms.is_some() => {
                 write!(f, " withholds a part of its customers' limits")?
             }

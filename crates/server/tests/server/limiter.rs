@@ -191,6 +191,7 @@ pub fn policy(name: &str, keys: &[&str], amount: u64, per: Unit, burst: u64) -> 
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     }
 }

@@ -87,6 +87,7 @@ fn decisions_are_counted_by_reason() {
         meter: None,
         pooling: Default::default(),
         sharing: None,
+        wording: None,
         on_partition: None,
     };
     let metrics = Metrics::new("r");

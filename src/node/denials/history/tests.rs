@@ -1,5 +1,6 @@
 use super::super::files;
 use super::*;
+use quorate_limiter::denial_log::Names;
 use quorate_quota::customers::Customer;
 use std::fs;
 use std::path::Path;
@@ -20,8 +21,22 @@ impl Member {
     }
 
     fn deny(&mut self, names: impl IntoIterator<Item = CustomerId>, requests: u64, minute: i64) {
-        let by_cause = names.into_iter().map(|name| ((name, 7, Reason::OverLimit), requests)).collect();
-        let tally = Tally { minute: Minute(minute), by_cause, refused: Refused::Nobody };
+        let by_cause = names
+            .into_iter()
+            .map(|name| ((name, 7, Reason::OverLimit), (requests, Detail::default())))
+            .collect();
+        let tally = Tally { minute: Minute(minute), by_cause, names: Names::new(), refused: Refused::Nobody };
+        self.history.add(vec![tally], &self.book, Minute(minute));
+    }
+
+    /// Each of these names is denied by a limit that had 1 left for this `cost`, and by a shared one.
+    fn deny_twice(&mut self, names: &[String], cost: u64, minute: i64) {
+        let own = Detail { cost: Some(cost).into(), left: Some(1).into(), ..Detail::default() };
+        let details = [(7, own), (8, Detail { repeats: 1, is_shared: true, ..own })];
+        let names: Names = names.iter().map(|name| (CustomerId::of(name), name.as_str().into())).collect();
+        let counts = |id| details.map(|(policy, detail)| ((id, policy, Reason::OverLimit), (1, detail)));
+        let by_cause = names.keys().copied().flat_map(counts).collect();
+        let tally = Tally { minute: Minute(minute), by_cause, names, refused: Refused::Nobody };
         self.history.add(vec![tally], &self.book, Minute(minute));
     }
 
@@ -101,7 +116,10 @@ fn an_answer_that_is_too_long_keeps_its_sum() {
         let found = member.history.of(member.acme, Some(1), &ALWAYS).coarsened(most);
         assert_eq!((found.counts.len(), found.is_incomplete), (counts, false));
         assert_eq!(found.counts.iter().map(|span| span.4).sum::<u64>(), 2_850);
-        assert_eq!(found.counts.last(), Some(&Span(Minute(30), oldest, 7, Reason::OverLimit, oldest.into())));
+        assert_eq!(
+            found.counts.last(),
+            Some(&Span(Minute(30), oldest, 7, Reason::OverLimit, oldest.into(), Detail::default()))
+        );
     }
 }
 
@@ -152,21 +170,73 @@ fn a_file_does_not_grow_with_the_number_of_saves() {
     for _ in 0..60 {
         member.deny((0..1_000).map(CustomerId), 1, 0);
         member.save(folder.path());
-        assert!(size() < 20_000 + APPEND_BYTES);
+        assert!(size() < 25_000 + APPEND_BYTES);
     }
     member.deny([], 0, 180);
     member.save(folder.path());
-    assert!(size() < 14_000);
+    assert!(size() < 18_000);
     member.history = files::load(folder.path());
     assert_eq!(member.of(CustomerId(5), ALWAYS).0, [(0, 1, 60)]);
 }
 
 #[test]
-fn the_format_of_a_file_stays() {
-    let (mut member, folder) = (Member::new(), tempfile::tempdir().unwrap());
-    member.deny([CustomerId(0x0102)], 300, 125);
+fn the_last_cost_and_the_number_of_requests_outlive_a_restart_and_a_fold() {
+    let (mut member, folder, zoe) = (Member::new(), tempfile::tempdir().unwrap(), CustomerId::of("zoe"));
+    for (cost, minute) in [(30, 0), (50, 1), (40, 1)] {
+        member.deny_twice(&["zoe".into()], cost, minute);
+        member.save(folder.path());
+    }
+    member.history = files::load(folder.path());
+    let costs =
+        |spans: Spans| Vec::from_iter(spans.counts.iter().map(|span| (span.4, span.5.cost.get().unwrap())));
+    assert_eq!(costs(member.history.of(zoe, None, &ALWAYS)), [(2, 40), (2, 40), (1, 30), (1, 30)]);
+    assert_eq!(costs(member.history.of(zoe, None, &ALWAYS).coarsened(2)), [(3, 40); 2]);
+    member.history.tidy(Minute(600), [0, 2]);
+    assert_eq!(costs(member.history.of(zoe, None, &ALWAYS)), [(3, 40); 2]);
+    assert_eq!(
+        member.history.totals(&ALWAYS)[&zoe.0],
+        Total { denials: 3, requests: 3, name: Some("zoe".into()) }
+    );
+}
+
+#[test]
+fn a_flood_of_names_is_bounded_and_spares_the_most_denied_for_a_day() {
+    let (mut member, folder, zoe) = (Member::new(), tempfile::tempdir().unwrap(), CustomerId::of("zoe"));
+    (0..2).for_each(|_| member.deny_twice(&["zoe".into()], 1, 0));
+    for minute in 1..6 {
+        member.deny_twice(&Vec::from_iter((0..900).map(|n| format!("{minute}-{n}"))), 1, minute);
+        member.save(folder.path());
+        assert!(member.history.hours[&0].hour.names.len() <= NAMES_MAX);
+    }
+    for (minute, name) in [(6, Some("zoe")), (RANKED_MINUTES + 59, Some("zoe")), (RANKED_MINUTES + 60, None)]
+    {
+        member.deny([], 0, minute);
+        member.save(folder.path());
+        member.history = files::load(folder.path());
+        assert!(member.history.hours[&0].hour.names.len() <= NAMES_MAX);
+        assert_eq!(member.history.totals(&ALWAYS)[&zoe.0].name.as_deref(), name, "{minute}");
+    }
+}
+
+#[test]
+fn a_file_of_0_6_0_opens_and_one_of_today_begins_like_it() {
+    let (mut member, folder, id) = (Member::new(), tempfile::tempdir().unwrap(), CustomerId(0x0102));
+    let path = folder.path().join("2.v1");
+    let frame = |body: &[u8]| {
+        [&[body.len().try_into().unwrap(), 0, 0, 0][..], &crc32fast::hash(body).to_le_bytes(), body].concat()
+    };
+    let released = [0, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0, 7, 1, 5, 5, 172, 2, 0, 1, 1];
+    fs::write(&path, frame(&released)).unwrap();
+    member.history = files::load(folder.path());
+    assert_eq!(member.of(id, ALWAYS), (vec![(125, 1, 300)], false));
+    assert_eq!(member.history.totals(&ALWAYS)[&id.0], Total { denials: 300, requests: 300, name: None });
+
+    let detail = Detail { repeats: 2, is_shared: true, cost: Some(8).into(), left: Some(0).into() };
+    let (by_cause, names) = ([((id, 7, Reason::OverLimit), (300, detail))].into(), [(id, "z".into())].into());
+    member.history = History::default();
+    let tally = Tally { minute: Minute(125), by_cause, names, refused: Refused::Nobody };
+    member.history.add(vec![tally], &member.book, Minute(125));
     member.save(folder.path());
-    let body = [0, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0, 7, 1, 5, 5, 172, 2, 0, 1, 1];
-    let frame = [&[20, 0, 0, 0][..], &crc32fast::hash(&body).to_le_bytes(), &body].concat();
-    assert_eq!(fs::read(folder.path().join("2.v1")).unwrap(), frame);
+    let rest = [1, 2, 1, 9, 1, 1, 2, 1, 0, 0, 0, 0, 0, 0, 1, b'z'];
+    assert_eq!(fs::read(path).unwrap(), frame(&[&released[..], &rest].concat()));
 }

@@ -1,0 +1,141 @@
+//! Explains a denied request to its caller, and logs it for support. No decision depends on either.
+
+use crate::charge::{ChargeRule, Duty};
+use crate::line::Line;
+use crate::order::Order;
+use crate::policy::active::ActivePolicies;
+use crate::state::Core;
+use crate::state::denial_log::{Detail, Minute};
+use quorate_quota::customers::CustomerId;
+use quorate_quota::matching::Request;
+use quorate_quota::verdict::{Explanation, LimitVerdict, Reason, Verdict};
+use smallvec::SmallVec;
+
+/// A customer that a request names.
+struct Named<'a> {
+    id: CustomerId,
+    key: &'a str,
+    /// The descriptor in which the key has the name.
+    descriptor: usize,
+}
+
+/// That of the most restrictive limit that has one.
+#[cold]
+pub fn explanation(order: &Order<'_>, verdict: &Verdict) -> Option<Box<Explanation>> {
+    // More of a limit would not help a suspended customer.
+    if order.is_report() || verdict.limits.iter().any(|limit| limit.reason == Reason::Suspended) {
+        return None;
+    }
+    let all = denying(order, verdict).filter_map(|(line, limit)| {
+        Some((
+            limit,
+            Explanation::of(
+                &line.policy.policy,
+                limit,
+                cost(line, verdict)?,
+                credit_behind(line, order, verdict),
+            )?,
+        ))
+    });
+    all.reduce(|most, next| if next.0.binds_more_than(most.0) { next } else { most })
+        .map(|(_, explanation)| Box::new(explanation))
+}
+
+/// Counts the request for each customer that it names: under its own limits, and under those that it shares.
+#[cold]
+pub fn log(
+    (core, active): (&Core, &ActivePolicies),
+    request: &Request<'_>,
+    order: &Order<'_>,
+    verdict: &Verdict,
+) {
+    if active.customer_keys().is_empty() {
+        return;
+    }
+    let now = Minute::at(core.time().steady_clock().read());
+    for Named { id, key, descriptor } in named((core, active), request, order) {
+        let name = || {
+            let mut names =
+                request.values_of(key, descriptor).map(|value| core.redaction().display(key, value));
+            names.find(|name| CustomerId::of(name) == id).map(Into::into)
+        };
+        let mut is_counted = false;
+        for (line, limit) in denying(order, verdict) {
+            let is_shared = customer_of(line) != Some(id);
+            // That is another customer's limit, in another descriptor.
+            if is_shared && line.policy.policy.customer_key() == Some(key) {
+                continue;
+            }
+            let detail = Detail {
+                repeats: std::mem::replace(&mut is_counted, true).into(),
+                is_shared,
+                cost: cost(line, verdict).into(),
+                left: limit
+                    .known_remaining()
+                    .map(|left| left.saturating_add(credit_behind(line, order, verdict)))
+                    .into(),
+            };
+            let cause = (id, line.policy.id, limit.reason);
+            core.denial_log().count((cause, detail), name, &active.customers.book, now);
+        }
+    }
+}
+
+fn denying<'o, 'a>(
+    order: &'o Order<'a>,
+    verdict: &'o Verdict,
+) -> impl Iterator<Item = (&'o Line<'a>, &'o LimitVerdict)> {
+    let all = order.lines.iter().zip(&verdict.limits);
+    all.filter(|(line, limit)| !limit.allowed && !line.is_idle() && line.rule != ChargeRule::Reported)
+}
+
+/// The whole tokens that the request needs of this limit. A request that was stopped before the store has
+/// only read its limits, and only a paused one still knows its cost.
+fn cost(line: &Line<'_>, verdict: &Verdict) -> Option<u64> {
+    let is_stopped =
+        verdict.limits.iter().any(|limit| matches!(limit.reason, Reason::Suspended | Reason::Paused))
+            || verdict.descriptors.iter().any(|descriptor| !descriptor.allowed && descriptor.limit.is_none());
+    let tokens = line.paused().map(|pause| pause.cost).or((!is_stopped).then(|| line.cost()))?;
+    u64::try_from(line.scale().count(tokens)).ok()
+}
+
+/// What is left of the credit behind a quota that was asked for the whole cost, since both are too little.
+fn credit_behind(quota: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> u64 {
+    let is_behind = |line: &Line<'_>| {
+        line.duty() == Duty::TooLittle
+            && quota.policy.policy.then.as_ref() == Some(&line.policy.policy.name)
+            && customer_of(line) == customer_of(quota)
+    };
+    let credit = order.lines.iter().zip(&verdict.limits).find(|(line, _)| is_behind(line));
+    credit.and_then(|(_, limit)| limit.known_remaining()).unwrap_or(0)
+}
+
+fn customer_of(line: &Line<'_>) -> Option<CustomerId> {
+    line.policy.policy.plans.is_some().then(|| CustomerId::in_bucket(line.name))
+}
+
+/// The customers of the request's limits. A `customer_key` of any other policy names one too, since a request
+/// to a provider may match only the provider's limit.
+fn named<'a>(
+    (core, active): (&Core, &'a ActivePolicies),
+    request: &Request<'_>,
+    order: &'a Order<'_>,
+) -> SmallVec<[Named<'a>; 2]> {
+    let mut all = SmallVec::<[Named<'a>; 2]>::new();
+    let own = order.lines.iter().filter_map(|line| {
+        let key = line.policy.policy.customer_key()?;
+        Some(Named { id: customer_of(line)?, key, descriptor: line.matched.descriptor })
+    });
+    let is_matched =
+        |key: &str| order.lines.iter().any(|line| line.policy.policy.customer_key() == Some(key));
+    let others = active.customer_keys().iter().filter(|key| !is_matched(key)).filter_map(|key| {
+        let value = request.values_of(key, 0).find(|value| !value.is_empty())?;
+        Some(Named { id: CustomerId::of(&core.redaction().display(key, value)), key, descriptor: 0 })
+    });
+    for found in own.chain(others) {
+        if all.iter().all(|known| known.id != found.id) {
+            all.push(found);
+        }
+    }
+    all
+}

@@ -1,0 +1,42 @@
+//! A policy's `unit` in answers, and amounts as people read them.
+
+use quorate_quota::amount::MICROS_PER_TOKEN;
+use quorate_quota::policy::{Policy, money};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// A policy's `unit`, for showing amounts to people. The amounts beside it stay as they are without one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct UnitState {
+    /// Such as `$`.
+    pub symbol: String,
+    /// How many tokens make one: a power of ten.
+    pub per: u64,
+}
+
+impl UnitState {
+    #[must_use]
+    pub fn of(policy: &Policy) -> Option<Self> {
+        policy.unit().map(|unit| Self { symbol: unit.symbol.to_string(), per: unit.per })
+    }
+
+    /// Formats millionths of a token. It leaves out the fraction of a token, unless that is all.
+    #[must_use]
+    pub fn millionths(&self, millionths: impl Into<i128>) -> String {
+        let (millionths, million) = (millionths.into(), i128::from(MICROS_PER_TOKEN));
+        match millionths / million {
+            0 if millionths != 0 => {
+                money(&self.symbol, u128::from(self.per) * million.unsigned_abs(), millionths)
+            }
+            tokens => money(&self.symbol, self.per.into(), tokens),
+        }
+    }
+}
+
+/// Whole `tokens` as money, or without a `unit` as the bare number.
+#[must_use]
+pub fn amount_text(unit: Option<&UnitState>, tokens: impl Into<i128>) -> String {
+    let tokens = tokens.into();
+    unit.map_or_else(|| tokens.to_string(), |unit| money(&unit.symbol, unit.per.into(), tokens))
+}
