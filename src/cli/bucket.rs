@@ -168,9 +168,14 @@ fn added_text(ToppedUp { policy, unit, bucket, limit, end, expiring, warnings }:
     warnings.iter().for_each(|warning| errln!("warning: {}", escaped(warning)));
     let until = end.as_ref().map(|end| format!(" until {end}")).unwrap_or_default();
     let amount = |tokens: u64| amount_text(unit.as_ref(), tokens);
-    let dates =
-        expiring.iter().map(|of| format!("  {} of it expires at {}\n", amount(of.amount), escaped(&of.expires)));
-    format!("bucket {bucket} of {policy} has a quota of {}{until}\n{}", amount(*limit), dates.collect::<String>())
+    let dates = expiring
+        .iter()
+        .map(|of| format!("  {} of it expires at {}\n", amount(of.amount), escaped(&of.expires)));
+    format!(
+        "bucket {bucket} of {policy} has a quota of {}{until}\n{}",
+        amount(*limit),
+        dates.collect::<String>()
+    )
 }
 
 fn view_text(view: &BucketView) -> String {

@@ -28,7 +28,13 @@ pub(super) fn describe(
 /// A balance, and then each part of it that expires.
 fn rows(of: &Balance) -> impl Iterator<Item = [String; 5]> {
     let dated = of.expiring.iter().map(|part| {
-        ["  of which".into(), "-".into(), "-".into(), amount_text(of.unit.as_ref(), part.amount), part.expires.clone()]
+        [
+            "  of which".into(),
+            "-".into(),
+            "-".into(),
+            amount_text(of.unit.as_ref(), part.amount),
+            part.expires.clone(),
+        ]
     });
     [balance(of)].into_iter().chain(dated)
 }

@@ -39,7 +39,10 @@ pub(super) fn history(pool: &Pool, customer: CustomerId) -> Vec<(Micros, Custome
             let (policy, amount) = (&view.policy.name, view.policy.amount_text(amount));
             let change = match unspent {
                 0 => format!("{amount} of {policy} reached its date, and nothing was left to expire"),
-                _ => format!("{} of {policy} expired, the unspent part of {amount}", view.policy.amount_text(unspent)),
+                _ => format!(
+                    "{} of {policy} expired, the unspent part of {amount}",
+                    view.policy.amount_text(unspent)
+                ),
             };
             (expires, CustomerHistoryEntry { at: Some(time_text(expires)), change, ..Default::default() })
         }));

@@ -150,7 +150,9 @@ async fn support_grants_credit_that_expires_and_sees_what_became_of_it() {
     let top_up = async |amount: &str, expires: &str| {
         open_dialog(&browser, "Top up credit").await;
         // What is typed into a field for dates depends on the browser's language.
-        browser.run("document.querySelector(\"[name='expires']\").value = arguments[0]", json!([expires])).await;
+        browser
+            .run("document.querySelector(\"[name='expires']\").value = arguments[0]", json!([expires]))
+            .await;
         submit(&browser, &[("amount", amount), ("id", amount)]).await;
     };
     for (amount, expires) in [("20", ""), ("2.5", "2041-04-01T09:30"), ("5", "2041-03-02T00:00")] {
@@ -161,7 +163,9 @@ async fn support_grants_credit_that_expires_and_sees_what_became_of_it() {
     browser.shows("dialog .problem", "that time has passed", SOON).await;
     browser.click("dialog button", "Cancel").await;
     spend(&daemon.api(), ("credit", "acme"), 1_250_000).await;
-    browser.shows(credit, "$3.75 expires on 2041-03-02 UTC\n$2.50 expires on 2041-04-01 09:30 UTC", SOON).await;
+    browser
+        .shows(credit, "$3.75 expires on 2041-03-02 UTC\n$2.50 expires on 2041-04-01 09:30 UTC", SOON)
+        .await;
     reads_well(&browser, "expiring").await;
 
     daemon.set_clock(offset("2041-03-02T12:00Z"));

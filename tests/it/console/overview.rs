@@ -28,7 +28,8 @@ async fn shows_the_cluster_and_follows_a_partition_without_a_reload() {
     fixture.pictures("overview-load").await;
 
     let numbers = json!([[0.25, 7, 950, 9_999, 10_000, 100_000, 950_000, 1_500_000, 100_000_000]]);
-    let script = "return import('/console/format.js').then((format) => arguments[0].map((n) => format.count(n)))";
+    let script =
+        "return import('/console/format.js').then((format) => arguments[0].map((n) => format.count(n)))";
     let wanted = json!(["0.25", "7", "950", "9,999", "10k", "100k", "950k", "1.5M", "100M"]);
     assert_eq!(browser.run(script, numbers).await, wanted, "no zero is lost that counts");
 

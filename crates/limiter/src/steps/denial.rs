@@ -32,8 +32,8 @@ pub fn explanation(order: &Order<'_>, verdict: &Verdict) -> Option<Box<Explanati
             Explanation::of(
                 &line.policy.policy,
                 limit,
-                cost(line, verdict)?,
-                credit_behind(line, order, verdict),
+                cost(line, order, verdict)?,
+                credit_behind(line, order, verdict).unwrap_or(0),
             )?,
         ))
     });
@@ -69,10 +69,10 @@ pub fn log(
             let detail = Detail {
                 repeats: std::mem::replace(&mut is_counted, true).into(),
                 is_shared,
-                cost: cost(line, verdict).into(),
+                cost: cost(line, order, verdict).into(),
                 left: limit
                     .known_remaining()
-                    .map(|left| left.saturating_add(credit_behind(line, order, verdict)))
+                    .map(|left| left.saturating_add(credit_behind(line, order, verdict).unwrap_or(0)))
                     .into(),
             };
             let cause = (id, line.policy.id, limit.reason);
@@ -91,23 +91,24 @@ fn denying<'o, 'a>(
 
 /// The whole tokens that the request needs of this limit. A request that was stopped before the store has
 /// only read its limits, and only a paused one still knows its cost.
-fn cost(line: &Line<'_>, verdict: &Verdict) -> Option<u64> {
+fn cost(line: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> Option<u64> {
     let is_stopped =
         verdict.limits.iter().any(|limit| matches!(limit.reason, Reason::Suspended | Reason::Paused))
             || verdict.descriptors.iter().any(|descriptor| !descriptor.allowed && descriptor.limit.is_none());
-    let tokens = line.paused().map(|pause| pause.cost).or((!is_stopped).then(|| line.cost()))?;
+    let asked = if credit_behind(line, order, verdict).is_some() { line.whole_cost() } else { line.cost() };
+    let tokens = line.paused().map(|pause| pause.cost).or((!is_stopped).then_some(asked))?;
     u64::try_from(line.scale().count(tokens)).ok()
 }
 
-/// What is left of the credit behind a quota that was asked for the whole cost, since both are too little.
-fn credit_behind(quota: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> u64 {
+/// What is left of the credit behind a quota, if both together are too little for the whole cost.
+fn credit_behind(quota: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> Option<u64> {
     let is_behind = |line: &Line<'_>| {
         line.duty() == Duty::TooLittle
             && quota.policy.policy.then.as_ref() == Some(&line.policy.policy.name)
             && customer_of(line) == customer_of(quota)
     };
     let credit = order.lines.iter().zip(&verdict.limits).find(|(line, _)| is_behind(line));
-    credit.and_then(|(_, limit)| limit.known_remaining()).unwrap_or(0)
+    credit.map(|(_, limit)| limit.known_remaining().unwrap_or(0))
 }
 
 fn customer_of(line: &Line<'_>) -> Option<CustomerId> {
