@@ -34,7 +34,8 @@ fn symbol(text: &str) -> Result<Arc<str>, ValueError> {
     let confuses = |c: char| c.is_numeric() || c.is_whitespace() || "+-.,/".contains(c) || misleads(c);
     if text.contains(confuses) || !(1..=SYMBOL_CHARS_MAX).contains(&text.chars().count()) {
         let hint = format!(
-            "write one such as `$` or `EUR`: up to {SYMBOL_CHARS_MAX} characters, without digits, spaces or `+-.,/`"
+            "write one such as `$` or `EUR`: up to {SYMBOL_CHARS_MAX} characters, \
+             without digits, spaces or `+-.,/`"
         );
         return Err(ValueError::new(format!("is no symbol: {}", excerpt(text)), hint));
     }

@@ -107,7 +107,8 @@ async fn support_reads_and_types_dollars_and_every_dialog_names_its_unit() {
         browser.click("dialog button", "Cancel").await;
     }
 
-    let own = json!({"plan": {"quota": 1_234_500_001}, "pace": {"rate": "100000/s", "burst": 5_000_000}, "calls": {"quota": 7}});
+    let own = json!({"plan": {"quota": 1_234_500_001},
+        "pace": {"rate": "100000/s", "burst": 5_000_000}, "calls": {"quota": 7}});
     open_dialog(&browser, "Edit").await;
     browser.shows("dialog label", "under streams, in permits", SOON).await;
     submit(

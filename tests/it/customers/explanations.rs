@@ -209,7 +209,8 @@ async fn a_429_names_the_limit_the_cost_and_what_is_left_only_if_its_policy_says
     assert_eq!(yielded["explanation"]["detail"], detail, "{yielded}");
     let pause = json!({"domain": "words", "attributes": {"tenant": "a"}, "for_ms": 60_000});
     api.post("/v1/pause", &pause).await.unwrap();
-    let paused = json!({"detail": "the limit `words` is paused for now", "policy": "words", "cost": 1, "remaining": null});
+    let paused = json!({"detail": "the limit `words` is paused for now", "policy": "words",
+        "cost": 1, "remaining": null});
     assert_eq!(explained("words", "a", 1).await, paused);
     let report = api.post("/v1/report", &check_body("api", &[("tenant", "a")], 9)).await.unwrap().json();
     assert_eq!((&report["allowed"], &report["explanation"]), (&json!(false), &Value::Null));
