@@ -9,7 +9,8 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime, timedelta, timezone
+from dataclasses import replace
+from datetime import UTC, date, datetime, timedelta, timezone
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
@@ -24,11 +25,13 @@ from quorate import (
     BackOffice,
     Balance,
     Client,
+    Expiring,
     QuorateError,
     TopUp,
     UnavailableError,
     UsageRow,
     descriptors,
+    office_protocol,
 )
 from servers import NODE_APPS, Redis, admin_of, daemon, one_region
 from support import DEAD_URL, HERE, Link
@@ -178,6 +181,31 @@ def test_a_top_up_counts_once_and_can_be_taken_back(office: Any, customer: str) 
     assert office.top_up("teams", values, amount=-20, id=8).limit == 130
 
 
+def test_dated_credit_is_spent_first_and_expires(office: Any, region: str, customer: str) -> None:
+    def add(amount: int, id: str, expires: object = None) -> TopUp:
+        return office.top_up("credit", {"customer": customer}, amount=amount, id=id, expires=expires)
+
+    office.set_customer(customer)
+    late = Expiring(amount=300, expires=datetime(date.today().year + 2, 3, 17, tzinfo=UTC))
+    assert add(500, "bought").expiring == ()
+    assert add(100, "date", late.expires.date()).expiring == (replace(late, amount=100),)
+    assert add(250, "text", f"{late.expires:%F}T01:00:00+01:00").limit == 850
+    assert add(-50, "back", late.expires).expiring == add(100, "date", "2020-01-01").expiring == (late,)
+    with pytest.raises(QuorateError, match="409: top_up at .*expires: that time has passed"):
+        add(1, "past", "2020-01-01")
+    with pytest.raises(QuorateError, match="400: top_up at .*expires: is no time"):
+        add(1, "vague", "soon")
+
+    soon = datetime.now(timezone(timedelta(hours=-7))).replace(microsecond=0) + timedelta(seconds=8)
+    assert add(70, "soon", soon).expiring == (Expiring(amount=70, expires=soon), late)
+    spend(region, 1030, customer=customer)
+    eventually(lambda: balance(office, customer, "credit").expiring == (Expiring(amount=40, expires=soon), late))
+    whole: dict[str, Any] = {"policy": "credit", "values": {}, "debt": 0, "withheld": 0, "start": None, "end": None}
+    left = Balance(limit=830, top_ups=830, expiring=(late,), expired=40, used=30, remaining=800, **whole)
+    eventually(lambda: balance(office, customer, "credit") == left, 60)
+    assert "expired" in office.customer(customer).history[0].change
+
+
 def test_each_name_reaches_its_own_customer(office: Any, region: str, customer: str) -> None:
     unique = [*(name + customer for name in NAMES), uuid.UUID(customer), uuid.UUID(customer).int]
     names = {name: amount for amount, name in enumerate(unique, 1)}
@@ -317,6 +345,7 @@ def test_wrong_arguments_are_not_sent(open_office: Open) -> None:
         "policy is '..'": lambda: office.top_up("..", {"customer": "acme"}, amount=1, id="a"),
         "values is no mapping": lambda: office.top_up("credit", "acme", amount=1, id="a"),
         "amount is 19.99": lambda: office.top_up("credit", {"customer": "acme"}, amount=19.99, id="a"),
+        "expires has no time zone": lambda: office.top_up("credit", {}, amount=1, id=1, expires=datetime(2036, 3, 17)),
         "id is None": lambda: office.top_up("credit", {"customer": "acme"}, amount=1, id=None),
         "url must be one": lambda: open_office("localhost:8083"),
         "timeout is 0": lambda: open_office(DEAD_URL, timeout=0),
@@ -356,6 +385,18 @@ def test_fields_of_a_later_daemon_are_ignored(open_office: Open, office: Any, re
     answer["balances"] = [balance | {"later": [{"a": 1}]} for balance in answer["balances"]]
     with answering((200, json.dumps(answer))) as (url, _):
         assert open_office(url).balances(customer) == office.balances(customer) != []
+
+
+def test_a_balance_of_0_6_0_has_nothing_that_expires(open_office: Open) -> None:
+    old: dict[str, Any] = {"policy": "credit", "values": {}, "limit": 5, "top_ups": 5, "used": 0, "remaining": 5}
+    old |= {"debt": 0, "start": None, "end": None}
+    with answering((200, json.dumps({"balances": [old]}))) as (url, _):
+        assert open_office(url).balances("acme") == [Balance(**old, expiring=(), expired=0)]
+
+
+def test_a_top_up_without_a_date_has_only_the_fields_of_0_6_0() -> None:
+    request = office_protocol.top_up("credit", {"customer": "acme"}, 5, "pay-1", None, "")
+    assert json.loads(request.content) == {"amount": 5, "id": "pay-1", "reason": ""}
 
 
 def test_slow_calls_hold_up_no_decision(region: str, customer: str, monkeypatch: pytest.MonkeyPatch) -> None:

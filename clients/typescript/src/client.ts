@@ -12,7 +12,7 @@ export { QuorateError };
 export { UnavailableError } from "./listener.js";
 export { BackOffice } from "./office.js";
 export type { BackOfficeOptions, CustomerOptions, Name, TopUpOptions, UsageQuery } from "./office.js";
-export type { Amount, Balance, Change, Customer, Gap, TopUp, UsageRow, UsageRows } from "./records.js";
+export type { Amount, Balance, Change, Customer, Expiring, Gap, TopUp, UsageRow, UsageRows } from "./records.js";
 
 export type Attributes = Record<string, string>;
 /** A missing value is left out. If all are missing, they count as empty. */
@@ -77,9 +77,14 @@ export interface Limit {
   limit?: number;
   remaining?: number;
   used?: number;
-  /** For a quota with `then` and for its credit: the part of the cost that this one has paid. */
+  /**
+   * For the quotas with `then`, and for their credit, which follows them: the part of the cost that this one has paid.
+   * The quotas of one credit are each charged the same part, so do not add them up.
+   */
   paid?: number;
   reset_ms?: number;
+  /** Until a quota or an unused token bucket has all of its limit again. Prepaid credit has none. */
+  full_ms?: number;
   retry_after_ms?: number;
 }
 
@@ -135,7 +140,7 @@ export interface Permit {
  * - If the answer to `begin` is lost, the client asks again in the background. A call that `open` let run is billed
  *   once. One that `closed` denied is refunded, unless it has your own `id`, which you may repeat.
  * - A call without a receipt, as after the region's `receipts.ttl`, reports the difference from its estimate. That
- *   counts in the window in which the call ends, and returns no credit once the quota's window has ended.
+ *   counts in the window in which the call ends, and returns no credit once a quota's window has ended.
  * - On Cloudflare Workers, a cost that you add over 5 s after the end is not reported.
  */
 export interface MeteredCall {

@@ -60,6 +60,12 @@ export interface TopUpOptions {
   amount: number | bigint;
   /** One id, such as a payment's, adds to a bucket only once. With another amount it is refused with 409. */
   id: Name;
+  /**
+   * When the unspent part of this credit goes. Text is a time in RFC 3339, or a date, which means its first moment in
+   * UTC. Dated credit is spent first, and needs a policy with `usage`. A time that has passed is refused with 409, but
+   * a repeated `id` changes nothing, whatever its date. To take dated credit back, give its date.
+   */
+  expires?: Date | string | null;
   /** For the audit trail. */
   reason?: string;
 }
@@ -100,7 +106,10 @@ export class BackOffice {
    */
   async balances(customer: Name): Promise<Balance[]> {
     const path = `/v1/customers/${segment("customer", customer)}/activity`;
-    return this.#listener.ask<{ balances: Balance[] }, Balance[]>({ call: "balances", path, read: (b) => b.balances });
+    // Daemons up to 0.6.0 have no credit that expires.
+    const read = ({ balances }: { balances?: Balance[] }): Balance[] | undefined =>
+      balances?.map(({ expiring = [], expired = 0, ...others }) => ({ ...others, expiring, expired }));
+    return this.#listener.ask({ call: "balances", path, read });
   }
 
   /**
@@ -142,14 +151,16 @@ export class BackOffice {
    *
    * `values` has each key of the policy: `{ customer: "acme" }`. Only registered customers have credit.
    */
-  async topUp(policy: string, values: Record<string, Name>, { id, ...others }: TopUpOptions): Promise<TopUp> {
+  async topUp(policy: string, values: Record<string, Name>, options: TopUpOptions): Promise<TopUp> {
+    const { id, expires, ...others } = options;
     return this.#listener.ask<TopUp, TopUp>({
       call: "topUp",
       path: `/v1/buckets/${segment("policy", policy)}/add`,
       query: pairs(values),
-      body: encode({ ...exact("", others), id: text("id", id) }),
-      read: ({ limit, end = null, warnings = [] }) =>
-        limit === undefined ? undefined : { policy, limit, end, warnings },
+      // Daemons up to 0.6.0 refuse `expires`, even as null.
+      body: encode({ ...exact("", others), id: text("id", id), expires: time("expires", expires) ?? undefined }),
+      read: ({ limit, end = null, expiring = [], warnings = [] }) =>
+        limit === undefined ? undefined : { policy, limit, end, expiring, warnings },
     });
   }
 }
@@ -254,7 +265,7 @@ function pairs(values: Record<string, Name>): [string, string][] {
   return Object.entries(values).map(([key, value]) => [text("a key of values", key), text(`values.${key}`, value)]);
 }
 
-/** In JSON an invalid date would be null, which removes an anchor. */
+/** In JSON an invalid date would be null, which removes an anchor or a date of expiry. */
 function time(place: string, value?: Date | string | null): string | null | undefined {
   if (typeof value !== "object" || value === null) return value;
   if (Number.isNaN(value.getTime())) throw new TypeError(`${place} is an invalid date; give a valid one`);

@@ -1,5 +1,11 @@
 /** What the back office's calls return. The fields have the names of the HTTP API, and times are in RFC 3339. */
 
+/** What is unspent of the top-ups of prepaid credit that have one date. */
+export interface Expiring {
+  amount: number;
+  expires: string;
+}
+
 /** What a customer has left of one limit in all regions together, in whole tokens or permits. */
 export interface Balance {
   policy: string;
@@ -9,6 +15,10 @@ export interface Balance {
   limit: number;
   /** The part of `limit` that top-ups have added. */
   top_ups: number;
+  /** The parts of `remaining` that have a date, soonest first. They are spent in this order, before the rest. */
+  expiring: Expiring[];
+  /** All that has expired unspent. It is no longer in `limit` and `top_ups`. */
+  expired: number;
   /** Null unless the policy has `usage`. */
   used: number | null;
   /** Null if it is unknown, as for a policy without `usage` while a region does not answer. */
@@ -63,10 +73,12 @@ export interface Customer {
 /** A quota after a top-up. */
 export interface TopUp {
   policy: string;
-  /** The quota with all its top-ups. For prepaid credit that is all that was ever bought, not what is left. */
+  /** The quota with all its top-ups. For prepaid credit that is all that was added and has not expired, even if spent. */
   limit: number;
   /** When the window and its top-ups end. Null for prepaid credit. */
   end: string | null;
+  /** As in a `Balance`: also what earlier top-ups have left. */
+  expiring: Expiring[];
   /** Why this may not be what was meant, such as a name that Quorate has never seen. */
   warnings: string[];
 }

@@ -7,7 +7,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 import { BackOffice, Quorate, QuorateError, UnavailableError } from "quorate";
-import type { Balance, Name, UsageQuery, UsageRow, Values } from "quorate";
+import type { Balance, Name, TopUp, UsageQuery, UsageRow, Values } from "quorate";
 
 const { QUORATE_URL = "", ADMIN_URL: url = "", DEAD_URL = "", TOKEN: token, NAMES = "" } = process.env;
 const quorate = new Quorate({ url: QUORATE_URL, onFailure: "closed", timeoutMs: 30_000 });
@@ -63,10 +63,10 @@ function proxied(...answers: [number, string][]): { office: BackOffice; targets:
 test("balances show the quota and the credit", async () => {
   const customer = crypto.randomUUID();
   const free = { policy: "plan", values: {}, limit: 1000, top_ups: 0, used: 0, remaining: 1000, debt: 0, start, end };
-  assert.deepEqual(await balance(customer, "plan"), { ...free, withheld: 0 });
+  assert.deepEqual(await balance(customer, "plan"), { ...free, withheld: 0, expiring: [], expired: 0 });
   await office.setCustomer(customer);
   const bought = await office.topUp("credit", { customer }, { amount: 500n, id: "pay-1" });
-  assert.deepEqual(bought, { policy: "credit", limit: 500, end: null, warnings: [] });
+  assert.deepEqual(bought, { policy: "credit", limit: 500, end: null, expiring: [], warnings: [] });
   await spend(1200, { customer });
   await becomes(async () => (await balance(customer, "credit"))?.remaining, 300);
 });
@@ -97,6 +97,41 @@ test("a top-up counts once and can be taken back", async () => {
   assert.equal((await office.topUp("teams", values, { amount: 50, id: "7" })).limit, 150);
   await assert.rejects(office.topUp("teams", values, { amount: 51, id: 7 }), { quorateStatus: 409 });
   assert.equal((await office.topUp("teams", values, { amount: -20, id: 8 })).limit, 130);
+});
+
+test("dated credit is spent first and expires", async () => {
+  const [customer, day] = [crypto.randomUUID(), `${new Date().getUTCFullYear() + 2}-03-17`];
+  const add = (amount: number, id: string, expires: Date | string | null): Promise<TopUp> =>
+    office.topUp("credit", { customer }, { amount, id, expires });
+  const late = { amount: 300, expires: `${day}T00:00:00Z` };
+  await office.setCustomer(customer);
+  assert.deepEqual((await add(500, "bought", null)).expiring, []);
+  assert.deepEqual((await add(350, "date", day)).expiring, [{ ...late, amount: 350 }]);
+  assert.deepEqual((await add(-50, "back", new Date(day))).expiring, [late]);
+  assert.deepEqual((await add(350, "date", "2020-01-01")).expiring, [late]);
+  await assert.rejects(add(1, "past", "2020-01-01"), /409: topUp at .*expires: that time has passed/);
+
+  const soon = new Date(Math.floor(Date.now() / 1000 + 8) * 1000);
+  const expires = soon.toISOString().replace(".000", "");
+  assert.deepEqual((await add(70, "soon", soon)).expiring, [{ amount: 70, expires }, late]);
+  await spend(1030, { customer });
+  const credit = async (): Promise<unknown[]> => {
+    const found = await balance(customer, "credit");
+    return [found?.limit, found?.remaining, found?.expiring, found?.expired];
+  };
+  await becomes(credit, [870, 840, [{ amount: 40, expires }, late], 0]);
+  await becomes(credit, [830, 800, [late], 40]);
+});
+
+test("0.6.0 has nothing that expires, and gets no such field", async () => {
+  const old = { policy: "credit", values: {}, limit: 5, top_ups: 5, used: 0, remaining: 5, debt: 0, start, end };
+  const { office } = proxied([200, JSON.stringify({ balances: [old] })]);
+  assert.deepEqual(await office.balances("acme"), [{ ...old, expiring: [], expired: 0 }]);
+  const send: typeof fetch = async (_, options) => {
+    assert.deepEqual(await new Response(options?.body).json(), { amount: 5, id: "1" });
+    return Response.json({ limit: 5 });
+  };
+  await new BackOffice({ url, fetch: send }).topUp("credit", { customer: "acme" }, { amount: 5, id: 1, expires: null });
 });
 
 test("each name reaches its own customer", async () => {
@@ -216,6 +251,7 @@ test("wrong arguments are not sent", async () => {
     "values is no object": () => office.topUp("credit", customer as never, { amount: 1, id: 1 }),
     "amount is 19.99": () => office.topUp("credit", { customer }, { amount: 19.99, id: 1 }),
     "amount is 9007199254740993": () => office.topUp("credit", { customer }, { amount: 2n ** 53n + 1n, id: 1 }),
+    "expires is an invalid date": () => office.topUp("credit", {}, { amount: 1, id: 1, expires: new Date("") }),
     "id is undefined": () => office.topUp("credit", { customer }, { amount: 1 } as never),
     "url must be one": () => new BackOffice({ url: "localhost:8083" }),
     "timeoutMs is 0": () => new BackOffice({ url, timeoutMs: 0 }),

@@ -5,7 +5,7 @@ from .metering import AsyncMeteredCall, MeteredCall
 from .office import AsyncBackOffice, AsyncUsageRows, BackOffice, UsageRows
 from .office_protocol import UnavailableError
 from .protocol import Decision, Permit, QuorateError
-from .records import Balance, Change, Customer, Gap, TopUp, UsageRow
+from .records import Balance, Change, Customer, Expiring, Gap, TopUp, UsageRow
 from .sync import Client
 
 __all__ = [
@@ -19,6 +19,7 @@ __all__ = [
     "Client",
     "Customer",
     "Decision",
+    "Expiring",
     "Gap",
     "MeteredCall",
     "Permit",

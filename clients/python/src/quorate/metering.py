@@ -50,7 +50,7 @@ class MeteredCall(_Metered):
     - If the answer to `begin` is lost, the client asks again in the background. A call that `open` let run is billed
       once. One that `closed` denied is refunded, unless it has your own `id`, which you may repeat.
     - A call without a receipt, as after the region's `receipts.ttl`, reports the difference from its estimate. That
-      counts in the window in which the call ends, and returns no credit once the quota's window has ended.
+      counts in the window in which the call ends, and returns no credit once a quota's window has ended.
     - A call that is garbage-collected before its end is ended then, with a warning.
     """
 

@@ -124,13 +124,26 @@ class BackOffice:
         """
         self._ask(office_protocol.set_customer(name, plan, anchor, suspended, limits, reason))
 
-    def top_up(self, policy: str, values: Mapping[str, Name], *, amount: int, id: Name, reason: str = "") -> TopUp:
+    def top_up(
+        self,
+        policy: str,
+        values: Mapping[str, Name],
+        *,
+        amount: int,
+        id: Name,
+        expires: Time | None = None,
+        reason: str = "",
+    ) -> TopUp:
         """Adds prepaid credit, or raises a quota until its window ends. A negative `amount` takes top-ups back.
 
         `values` has each key of the policy: `{"customer": "acme"}`. Only registered customers have credit.
         One `id`, such as a payment's, adds to a bucket only once. With another amount it is refused with 409.
+
+        `expires` is when the unspent part of this credit goes; a date means its first moment in UTC. Dated credit is
+        spent first, and needs a policy with `usage`. A time that has passed is refused with 409, but a repeated `id`
+        changes nothing, whatever its date. To take dated credit back, give its date.
         """
-        return self._ask(office_protocol.top_up(policy, values, amount, id, reason))
+        return self._ask(office_protocol.top_up(policy, values, amount, id, expires, reason))
 
     def close(self) -> None:
         """Closes the connections."""
@@ -204,10 +217,17 @@ class AsyncBackOffice:
         await self._ask(office_protocol.set_customer(name, plan, anchor, suspended, limits, reason))
 
     async def top_up(
-        self, policy: str, values: Mapping[str, Name], *, amount: int, id: Name, reason: str = ""
+        self,
+        policy: str,
+        values: Mapping[str, Name],
+        *,
+        amount: int,
+        id: Name,
+        expires: Time | None = None,
+        reason: str = "",
     ) -> TopUp:
         """Adds prepaid credit, or raises a quota until its window ends. One `id` adds to a bucket only once."""
-        return await self._ask(office_protocol.top_up(policy, values, amount, id, reason))
+        return await self._ask(office_protocol.top_up(policy, values, amount, id, expires, reason))
 
     async def close(self) -> None:
         """Closes this loop's connections, unless another client uses them."""

@@ -13,7 +13,7 @@ from urllib.parse import quote, urlencode
 
 from . import protocol
 from .protocol import Json, QuorateError, Reply
-from .records import Balance, Change, Customer, Gap, TopUp, UsageRow
+from .records import Balance, Change, Customer, Expiring, Gap, TopUp, UsageRow
 from .regions import Attempt, Region
 
 T = TypeVar("T")
@@ -155,7 +155,7 @@ class Listing:
 
 def balances(customer: Name) -> Request[list[Balance]]:
     target = _target(f"/v1/customers/{_segment('customer', customer)}/activity", {})
-    return Request("balances", target, lambda body: [_record(Balance, one) for one in body["balances"]])
+    return Request("balances", target, lambda body: [_with_expiring(Balance, one) for one in body["balances"]])
 
 
 def customer(name: Name) -> Request[Customer | None]:
@@ -184,12 +184,16 @@ def set_customer(
     return Request("set_customer", target, lambda body: bool(body["added"]), content)
 
 
-def top_up(policy: str, values: Mapping[str, Name], amount: int, id: Name, reason: str) -> Request[TopUp]:
+def top_up(
+    policy: str, values: Mapping[str, Name], amount: int, id: Name, expires: Time | None, reason: str
+) -> Request[TopUp]:
     if not isinstance(amount, int) or isinstance(amount, bool):
         raise ValueError(f"amount is {amount!r}; give an int, such as money in millionths of a dollar")
     target = _target(f"/v1/buckets/{_segment('policy', policy)}/add", _values(values))
-    content = protocol.encode({"amount": amount, "id": _text("id", id), "reason": reason})
-    return Request("top_up", target, lambda body: _record(TopUp, body), content)
+    # Daemons up to 0.6.0 refuse this field, even as null.
+    dated = {} if expires is None else {"expires": _time("expires", expires)}
+    content = protocol.encode({"amount": amount, "id": _text("id", id), "reason": reason, **dated})
+    return Request("top_up", target, lambda body: _with_expiring(TopUp, body), content)
 
 
 def usage(
@@ -266,6 +270,10 @@ def _target(path: str, query: Mapping[str, str | None]) -> str:
     if len(target) > TARGET_MAX:
         raise QuorateError(414, f"the path and query have over {TARGET_MAX} bytes; shorten the names or reason")
     return target
+
+
+def _with_expiring(kind: type[T], answer: Json) -> T:
+    return _record(kind, answer, expiring=[_record(Expiring, part) for part in answer.get("expiring", ())])
 
 
 def _record(kind: type[T], answer: Json, **replaced: Any) -> T:

@@ -122,7 +122,10 @@ class Decision:
 
     @property
     def paid(self) -> Mapping[str, int]:
-        """By policy, what a quota with `then` and its credit have each paid. Empty without credit."""
+        """By policy, what the quotas with `then` and their credit have each paid. Empty without credit.
+
+        The quotas of one credit are each charged the same part, so do not add them up.
+        """
         return {limit["policy"]: limit["paid"] for limit in self.limits if "paid" in limit}
 
 

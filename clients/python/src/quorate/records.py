@@ -6,6 +6,14 @@ from datetime import datetime
 
 
 @dataclass(frozen=True, kw_only=True)
+class Expiring:
+    """What is unspent of the top-ups of prepaid credit that have one date."""
+
+    amount: int
+    expires: datetime
+
+
+@dataclass(frozen=True, kw_only=True)
 class Balance:
     """What a customer has left of one limit in all regions together, in whole tokens or permits."""
 
@@ -16,6 +24,10 @@ class Balance:
     limit: int
     #: The part of `limit` that top-ups have added.
     top_ups: int
+    #: The parts of `remaining` that have a date, soonest first. They are spent in this order, before the rest.
+    expiring: tuple[Expiring, ...] = ()
+    #: All that has expired unspent. It is no longer in `limit` and `top_ups`.
+    expired: int = 0
     #: `None` unless the policy has `usage`.
     used: int | None
     #: `None` if it is unknown, as for a policy without `usage` while a region does not answer.
@@ -65,10 +77,12 @@ class TopUp:
     """A quota after a top-up."""
 
     policy: str
-    #: The quota with all its top-ups. For prepaid credit that is all that was ever bought, not what is left.
+    #: The quota with all its top-ups. For prepaid credit that is all that was added and has not expired, even if spent.
     limit: int
     #: When the window and its top-ups end. `None` for prepaid credit.
     end: datetime | None
+    #: As in a `Balance`: also what earlier top-ups have left.
+    expiring: tuple[Expiring, ...] = ()
     #: Why this may not be what was meant, such as a name that Quorate has never seen.
     warnings: tuple[str, ...] = ()
 
