@@ -1,17 +1,19 @@
-"""Metered calls of both clients under a quota of 1,000 with `then: credit`, and a meter."""
+"""Both clients under a quota of 1,000 with `then: credit` and a meter, and under two quotas with one credit."""
 
 import json
 import subprocess
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 from processes import HTTP, eventually, free_ports
-from quorate import Client
+from quorate import BackOffice, Client
 from servers import NODE_APPS, Redis, admin_of, daemon, one_region
 from support import HERE
 
@@ -27,16 +29,30 @@ class Call(NamedTuple):
 class Shop:
     def __init__(self, url: str, stack: ExitStack) -> None:
         self.url, self.admin, self.stack = url, admin_of(url), stack
+        self.office = stack.enter_context(BackOffice(self.admin))
+        self.client = stack.enter_context(Client(url, on_failure="closed", timeout=30))
 
-    def customer(self) -> str:
-        """A new one, with 500 tokens of credit."""
+    def customer(self, domain: str = "llm", credit: str = "credit", tokens: int = 500) -> str:
+        """A new one, with so many tokens of this credit."""
         name = str(uuid.uuid4())
-        HTTP.put(f"{self.admin}/v1/customers/{name}", json={}).raise_for_status()
-        top_up = {"amount": 500, "id": name}
-        HTTP.post(f"{self.admin}/v1/buckets/credit/add?customer={name}", json=top_up).raise_for_status()
-        with Client(self.url, on_failure="closed") as client:
-            eventually(lambda: "credit" in client.check("llm", {"customer": name}, cost=0).paid, 60)
+        self.office.set_customer(name)
+        self.office.top_up(credit, {"customer": name}, amount=tokens, id=name)
+        eventually(lambda: credit in self.client.check(domain, {"customer": name}, cost=0).paid, 60)
         return name
+
+    def wait(self, language: str, domain: str, customer: str, tokens: int) -> Future[bool]:
+        """Whether these tokens fit within a day."""
+        thread = self.stack.enter_context(ThreadPoolExecutor(1))
+        if language == "python":
+            cancel = threading.Event()
+            self.stack.callback(cancel.set)
+            terms = {"within": 86_400, "costs": {"tokens": tokens}, "cancel": cancel}
+            return thread.submit(lambda: self.client.wait(domain, {"customer": customer}, **terms).allowed)
+        program = ["node", NODE_APPS / "credit_wait.js", self.url, domain, customer, str(tokens)]
+        node = self.stack.enter_context(subprocess.Popen(program, stdout=subprocess.PIPE, text=True))
+        self.stack.callback(node.kill)
+        assert node.stdout.readline() == "waiting\n"
+        return thread.submit(lambda: json.loads(node.stdout.readline()))
 
     def begin(self, language: str, customer: str, estimate: int, receipt: str = "always") -> Call:
         if language == "python":
@@ -94,6 +110,34 @@ def test_credit_pays_only_what_the_quota_lacks_of_the_true_cost(
     customer = shop.customer()
     assert shop.begin(language, customer, estimate, receipt).end(cost)
     shop.bills(customer, min(cost, 1000), max(cost - 1000, 0))
+
+
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_a_call_waits_for_the_next_window_although_credit_never_grows(shop: Shop, language: str) -> None:
+    customer = shop.customer("caps", "extra", 10)
+    # Each needs a window of its own, and the third leaves 10 of the long quota.
+    for _ in range(3):
+        assert shop.wait(language, "caps", customer, 80).result(60)
+    assert not shop.wait(language, "caps", customer, 21).result(60)
+    assert shop.wait(language, "caps", customer, 20).result(60)
+
+
+@pytest.mark.parametrize("language", LANGUAGES)
+@pytest.mark.parametrize("change", ["settlement", "top-up"])
+def test_a_call_wakes_when_quotas_and_credit_together_have_room(shop: Shop, language: str, change: str) -> None:
+    # A new day would bring a new quota.
+    eventually(lambda: time.time() % 86_400 < 86_340, 70)
+    customer = shop.customer("day", "spare", 30)
+    estimate = shop.client.check("day", {"customer": customer}, costs={"tokens": 110})
+    assert estimate.paid == {"day": 100, "year": 100, "spare": 10}
+    call = shop.wait(language, "day", customer, 60)
+    time.sleep(1.5)
+    assert not call.done()
+    if change == "settlement":
+        assert shop.client.settle(estimate, {"tokens": 70})
+    else:
+        shop.office.top_up("spare", {"customer": customer}, amount=40, id="more")
+    assert call.result(20)
 
 
 def test_calls_that_outlast_their_receipts(shop: Shop) -> None:

@@ -1,6 +1,6 @@
 /** When a call that waits its turn asks again. */
 
-import type { Charge, Decision } from "./client.js";
+import type { Charge, Decision, Limit } from "./client.js";
 import { DOUBT_MAX_MS, lacksStore, type Answer } from "./regions.js";
 
 const WITHIN_MAX_MS = 24 * 60 * 60 * 1000;
@@ -77,7 +77,7 @@ export class Turn {
   /** Only a free check may be repeated at will: `charge: always` charges each denial. */
   seesRoom({ body: { limits = [] } }: Answer): boolean {
     this.#lookedAt = performance.now();
-    const left = new Map(limits.map(({ policy, remaining }) => [policy, remaining]));
+    const left = new Map(withCredit(limits).map(({ policy, remaining }) => [policy, remaining]));
     const hasRoom = this.#needs.every(([policy, need]) => (left.get(policy) ?? 0) >= need);
     if (hasRoom) this.#earlyAttempts++;
     return hasRoom;
@@ -133,9 +133,41 @@ function costsMore(ours: Charge, theirs: Charge): boolean {
   return Math.min(...excess) >= 0 && Math.max(...excess) > 0;
 }
 
+/**
+ * Counts each credit as part of the quotas before it, since a cost needs only their sum.
+ *
+ * Credit does not grow, so its denial has no retry time. It stays in the list only if none of its quotas denies.
+ */
+function withCredit(limits: Limit[]): Limit[] {
+  const [all, quotas]: Limit[][] = [[], []];
+  for (const limit of limits) {
+    if (limit.paid === undefined) {
+      all.push(limit);
+    } else if (typeof limit.full_ms === "number") {
+      quotas.push(limit);
+    } else {
+      if (quotas.every(({ allowed }) => allowed)) all.push(limit);
+      all.push(...quotas.splice(0).map((quota) => joined(quota, limit)));
+    }
+  }
+  return [...all, ...quotas];
+}
+
+function joined(quota: Limit, credit: Limit): Limit {
+  if (quota.reason === "paused") return quota;
+  const sum = (field: "limit" | "remaining"): number => (quota[field] ?? 0) + (credit[field] ?? 0);
+  const retry_after_ms = Math.min(...retryTimesMs([quota, credit]));
+  return { ...quota, limit: sum("limit"), remaining: sum("remaining"), retry_after_ms };
+}
+
+/** Those of the denials. */
+function retryTimesMs(limits: Limit[]): number[] {
+  return limits.filter(({ allowed }) => !allowed).map(({ retry_after_ms }) => retry_after_ms ?? Infinity);
+}
+
 /** An answer does not say which cost a limit charges. So try the smallest that it lacks, and then the next. */
 function needsOf({ limits, request }: Decision, earlyAttempts: number): [string, number][] {
-  const denials = limits.filter(({ allowed }) => !allowed);
+  const denials = withCredit(limits).filter(({ allowed }) => !allowed);
   if (denials.some(({ reason }) => !ENDS_EARLY.includes(reason))) return [];
   return denials.map(({ policy, remaining = 0, limit = Infinity }) => {
     const costs = [...new Set(Object.values(request.costs ?? {}))].filter((cost) => remaining < cost && cost <= limit);
@@ -148,7 +180,7 @@ function needsOf({ limits, request }: Decision, earlyAttempts: number): [string,
 function retryTimeMs({ allowed, status, limits }: Decision): number {
   if (allowed) return Infinity;
   if (status !== 429) return SLEEP_AFTER_FAILURE_MS;
-  const times = limits.filter((limit) => !limit.allowed).map((limit) => limit.retry_after_ms ?? Infinity);
+  const times = retryTimesMs(withCredit(limits));
   return times.length > 0 ? Math.max(SLEEP_MIN_MS, ...times) : Infinity;
 }
 

@@ -5,7 +5,7 @@ import math
 import random
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
@@ -80,7 +80,7 @@ class Turn:
     def sees_room(self, look: Reply) -> bool:
         """Only a free check may be repeated at will: `charge: always` charges each denial."""
         self._looked_at = time.monotonic()
-        left = {limit["policy"]: limit.get("remaining", 0) for limit in look.body.get("limits", ())}
+        left = {limit["policy"]: limit.get("remaining", 0) for limit in _with_credit(look.body.get("limits", ()))}
         has_room = all(left.get(policy, 0) >= need for policy, need in self._needs.items())
         self._early_attempts += has_room
         return has_room
@@ -132,10 +132,37 @@ def _costs_more(request: Json, other: Json) -> bool:
     return ours != theirs and all(ours.get(name, 0) >= cost for name, cost in theirs.items())
 
 
+def _with_credit(limits: Iterable[Json]) -> Iterator[Json]:
+    """Counts each credit as part of the quotas before it, since a cost needs only their sum.
+
+    Credit does not grow, so its denial has no retry time. It stays in the list only if none of its quotas denies.
+    """
+    quotas: list[Json] = []
+    for limit in limits:
+        if "paid" not in limit:
+            yield limit
+        elif limit.get("full_ms") is not None:
+            quotas.append(limit)
+        else:
+            yield from (_joined(quota, limit) for quota in quotas)
+            if all(quota["allowed"] for quota in quotas):
+                yield limit
+            quotas = []
+    yield from quotas
+
+
+def _joined(quota: Json, credit: Json) -> Json:
+    if quota.get("reason") == "paused":
+        return quota
+    times = [one.get("retry_after_ms") for one in (quota, credit) if not one["allowed"]]
+    sums = {field: quota.get(field, 0) + credit.get(field, 0) for field in ("limit", "remaining")}
+    return quota | sums | {"retry_after_ms": min((ms for ms in times if ms is not None), default=None)}
+
+
 def _needs(decision: Decision, early_attempts: int) -> dict[str, int]:
     """An answer does not say which cost a limit charges. So try the smallest that it lacks, and then the next."""
     request, needs = decision.request, {}
-    for limit in decision.limits:
+    for limit in _with_credit(decision.limits):
         if limit["allowed"]:
             continue
         if limit.get("reason") not in ENDS_EARLY:
@@ -152,7 +179,7 @@ def _retry_time(decision: Decision) -> float:
         return math.inf
     if decision.status != 429:
         return SLEEP_AFTER_FAILURE
-    times = [limit.get("retry_after_ms") for limit in decision.limits if not limit["allowed"]]
+    times = [limit.get("retry_after_ms") for limit in _with_credit(decision.limits) if not limit["allowed"]]
     seconds = max((math.inf if ms is None else ms / 1000 for ms in times), default=math.inf)
     return max(seconds, SLEEP_MIN)
 
