@@ -8,7 +8,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 import httpx
@@ -60,12 +60,44 @@ class Redis:
     def start(self) -> None:
         options = ["--bind", "127.0.0.1", "--port", self.port, "--save", "", "--dir", self.folder]
         self.stack.enter_context(running(["redis-server", *options, "--loglevel", "warning"]))
-        ping = ["redis-cli", "-p", str(self.port), "ping"]
-        eventually(lambda: subprocess.run(ping, capture_output=True).stdout == b"PONG\n", 60)
+        eventually(lambda: _ask(self.port, "ping") == "PONG\n", 60)
 
     def stop(self, *, saves: bool) -> None:
         command = ["redis-cli", "-p", str(self.port), "shutdown", "save" if saves else "nosave"]
         subprocess.run(command, check=True)
+
+
+class WatchedRedis:
+    """A primary, its replica and a Sentinel, on three ports from `port`. They end with `stack`."""
+
+    def __init__(self, folder: Path, port: int, stack: ExitStack) -> None:
+        self._replica, self._sentinel = port + 1, port + 2
+        self.url = f"redis-sentinel://127.0.0.1:{self._sentinel}?sentinelServiceName=main"
+
+        def start(port: int, *lines: str, options: tuple[str, ...] = ()) -> AbstractContextManager[None]:
+            (own := folder / f"redis-{port}").mkdir()
+            common = [f"port {port}", "bind 127.0.0.1", f"dir {own}", "loglevel warning"]
+            (own / "redis.conf").write_text("\n".join([*common, *lines, ""]))
+            return running(["redis-server", own / "redis.conf", *options])
+
+        self._primary = stack.enter_context(ExitStack())
+        self._primary.enter_context(start(port, 'save ""', "repl-diskless-sync-delay 0"))
+        eventually(lambda: "PONG" in _ask(port, "ping"), 60)
+        stack.enter_context(start(self._replica, 'save ""', f"replicaof 127.0.0.1 {port}"))
+        eventually(lambda: "master_link_status:up" in _ask(self._replica, "info", "replication"), 60)
+        watch = [f"sentinel monitor main 127.0.0.1 {port} 1", "sentinel down-after-milliseconds main 2000"]
+        stack.enter_context(start(self._sentinel, *watch, options=("--sentinel",)))
+        eventually(lambda: "master-link-status\nok" in _ask(self._sentinel, "sentinel", "replicas", "main"), 60)
+
+    def kill_primary(self) -> None:
+        self._primary.close()
+
+    def has_failed_over(self) -> bool:
+        return str(self._replica) in _ask(self._sentinel, "sentinel", "get-master-addr-by-name", "main").split()
+
+
+def _ask(port: int, *command: str) -> str:
+    return subprocess.run(["redis-cli", "-p", str(port), *command], capture_output=True, text=True).stdout
 
 
 @contextmanager
@@ -78,10 +110,11 @@ def one_region(folder: Path, **settings: object) -> Iterator[tuple[str, int]]:
 
 
 @contextmanager
-def daemon(folder: Path, port: int, redis_timeout: str = "", **settings: object) -> Iterator[str]:
-    """Gives the URL of a region on four ports from `port`. Its Redis must be on the fifth."""
+def daemon(folder: Path, port: int, redis_timeout: str = "", redis_url: str = "", **settings: object) -> Iterator[str]:
+    """Gives the URL of a region on four ports from `port`. Without `redis_url`, its Redis must be on the fifth."""
     listen = {name: f"127.0.0.1:{port + offset}" for offset, name in enumerate(["http", "grpc", "peer", "admin"])}
-    redis = {"url": f"redis://127.0.0.1:{port + 4}"} | ({"timeout": redis_timeout} if redis_timeout else {})
+    redis = {"url": redis_url or f"redis://127.0.0.1:{port + 4}"}
+    redis |= {"timeout": redis_timeout} if redis_timeout else {}
     region = {
         "region": "only",
         "cluster": {"name": "only", "regions": {"only": f"http://{listen['peer']}"}},

@@ -35,18 +35,14 @@ def find_key(secret: str) -> Key | None:
     return Key(*rows[0]) if rows else None
 
 
-def offer_plan(organisation: str, plan: str, version: int) -> None:
-    """Stores the plan, unless a later version is stored."""
+def newest_plan(organisation: str, plan: str, version: int) -> str:
+    """Stores the plan, unless a later version is stored. Returns the one that stays."""
     statement = """
         INSERT INTO plans VALUES (?, ?, ?) ON CONFLICT (organisation)
         DO UPDATE SET plan = excluded.plan, version = excluded.version WHERE excluded.version > version
     """
     _execute(statement, organisation, plan, version)
-
-
-def plan_of(organisation: str) -> str:
-    rows = _execute("SELECT plan FROM plans WHERE organisation = ?", organisation)
-    return str(rows[0][0]) if rows else "free"
+    return str(_execute("SELECT plan FROM plans WHERE organisation = ?", organisation)[0][0])
 
 
 def _digest(secret: str) -> str:

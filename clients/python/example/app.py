@@ -16,7 +16,7 @@ from fastapi import Depends, FastAPI, Header, HTTPException, Request
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import StreamingResponse
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
-from pydantic import BaseModel, Field
+from pydantic import AwareDatetime, BaseModel, Field, PositiveInt, validate_call
 from quorate import AsyncBackOffice, AsyncClient, asgi
 
 WEBHOOK_SECRET = os.environ["WEBHOOK_SECRET"].encode()
@@ -56,7 +56,7 @@ async def chat(body: Chat, key: Key, request: Request) -> StreamingResponse:
     prompt_tokens = llm.count_tokens(body.prompt)
     attributes = {"customer": key.organisation, "key": key.id, "model": body.model}
     # Only the estimate is checked against the limits, so it is the most that the call can cost.
-    most = prices.micros(body.model, input=prompt_tokens, cached=0, output=body.max_tokens)
+    most = prices.micros(body.model, input=prompt_tokens, output=body.max_tokens)
     call = await asgi.begin(request, "llm", attributes, costs={"usd_micros": most})
 
     async def stream() -> AsyncIterator[str]:
@@ -77,35 +77,25 @@ async def chat(body: Chat, key: Key, request: Request) -> StreamingResponse:
     return StreamingResponse(stream(), media_type="text/event-stream")
 
 
-class PlanChanged(BaseModel):
-    organisation: str
-    plan: Literal["free", "pro", "scale"]
-    #: Grows with each change of the subscription.
-    version: int
-
-
-class CreditBought(BaseModel):
-    organisation: str
-    payment: str
-    cents: int = Field(gt=0)
-
-
-async def change_plan(change: PlanChanged) -> None:
-    # Events come twice, late and at once. So the database keeps the newest plan, and Quorate gets that one,
-    # again if another event has replaced it meanwhile.
-    await run_in_threadpool(accounts.offer_plan, change.organisation, change.plan, change.version)
+@validate_call
+async def change_plan(organisation: str, plan: Literal["free", "pro", "scale"], version: int, **_: object) -> None:
+    # Events come twice, late and at once. So the database keeps the plan with the highest version, and Quorate gets
+    # that one, again if another event has replaced it meanwhile.
     sent = None
-    while (plan := await run_in_threadpool(accounts.plan_of, change.organisation)) != sent:
-        await office.set_customer(change.organisation, plan=plan, reason="billing")
-        sent = plan
+    while (newest := await run_in_threadpool(accounts.newest_plan, organisation, plan, version)) != sent:
+        await office.set_customer(organisation, plan=newest, reason="billing")
+        sent = newest
 
 
-async def add_credit(bought: CreditBought) -> None:
+@validate_call
+async def add_credit(organisation: str, id: str, cents: PositiveInt, expires: AwareDatetime | None = None) -> None:
+    if expires and expires <= datetime.now(UTC):  # The event has come too late, and Quorate would refuse it.
+        return
     # Only registered customers have credit. One that is registered already keeps its plan.
-    await office.set_customer(bought.organisation)
+    await office.set_customer(organisation)
     # The same id adds only once.
-    micros = bought.cents * prices.MICROS_PER_CENT
-    await office.top_up("credit", {"customer": bought.organisation}, amount=micros, id=bought.payment, reason="payment")
+    micros = cents * prices.MICROS_PER_CENT
+    await office.top_up("credit", {"customer": organisation}, amount=micros, id=id, expires=expires, reason="billing")
 
 
 @app.post("/webhooks/payments", status_code=204)
@@ -120,9 +110,11 @@ async def payments(
         raise HTTPException(400, "the signature is wrong or too old")
     match json.loads(body):
         case {"type": "plan.changed", "data": data}:
-            await change_plan(PlanChanged.model_validate(data))
+            await change_plan(**data)
         case {"type": "credit.bought", "data": data}:
-            await add_credit(CreditBought.model_validate(data))
+            await add_credit(data["organisation"], data["payment"], data["cents"])
+        case {"type": "promotion.granted", "data": data}:
+            await add_credit(data["organisation"], f"promotion {data['code']}", data["cents"], data["expires"])
 
 
 @app.get("/v1/usage")
@@ -135,13 +127,15 @@ async def usage(key: Key) -> dict[str, Any]:
     since = datetime.now(UTC).date() - timedelta(days=29)
     meter = office.usage(policy="by-model", customer=name, since=since, select_by="start")
     rows = [row async for row in meter]
+    customer = await office.customer(name)
     return {
-        "plan": await run_in_threadpool(accounts.plan_of, name),
+        "plan": (customer and customer.plan) or "free",
         "balances": {
             balance.policy: {field: prices.dollars(getattr(balance, field)) for field in ("limit", "used", "remaining")}
-            | {"end": balance.end and f"{balance.end:%FT%TZ}"}
+            | {"end": balance.end, "expired": prices.dollars(balance.expired)}
+            | {"expiring": [{"usd": prices.dollars(part.amount), "expires": part.expires} for part in balance.expiring]}
             for balance in await office.balances(name)
-            if balance.policy in ("month", "credit")
+            if balance.policy in ("five-hours", "month", "credit")
         },
         "days": [
             {"day": f"{row.start:%F}", "model": row.values["model"], "usd": prices.dollars(row.used)} for row in rows

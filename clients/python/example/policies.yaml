@@ -1,31 +1,34 @@
 # Three plans: `limit` is the free one, and `plans` has the other two. The customer is the organisation.
-# Money is in millionths of a dollar.
 x-sold: &sold
   domain: llm
   match: [{ key: customer }]
   customer_key: customer
+# Money is in millionths of a dollar.
+x-billed: &billed
+  cost: usd_micros
+  usage: { keep: 40d }
 # Goes on serving while Redis is away or a region is cut off, and counts afterwards.
-x-served: &served
-  mode: approximate
-  on_fault: serve
+x-served: &served { mode: approximate, on_fault: serve }
 
 policies:
-  # All keys of an organisation share its $0.25, $25 or $1,000 a month. What the month lacks comes from `credit`.
+  # All keys of an organisation share its two caps. What either of them lacks comes from `credit`.
+  - name: five-hours
+    <<: [*sold, *billed, *served]
+    limit: { quota: 250000, per: 5h }
+    plans: { pro: { quota: 2500000 }, scale: { quota: 100000000 } }
+    then: credit
+
   - name: month
-    <<: [*sold, *served]
-    cost: usd_micros
-    limit: { quota: 250000, per: month }
+    <<: [*sold, *billed, *served]
+    limit: { quota: 1000000, per: month }
     plans: { pro: { quota: 25000000 }, scale: { quota: 1000000000 } }
     then: credit
-    usage: { keep: 40d }
 
-  # Prepaid money, which never expires. `strict` never spends more than was bought.
+  # Bought credit, promotions and rollovers. `strict` never spends more than was added.
   - name: credit
-    <<: *sold
-    cost: usd_micros
+    <<: [*sold, *billed]
     limit: { quota: 0, per: never }
     mode: strict
-    usage: { keep: 40d }
 
   - name: streams
     <<: [*sold, *served]
@@ -41,9 +44,8 @@ policies:
 
   # A meter, for the usage page. It never denies.
   - name: by-model
-    <<: *sold
+    <<: [*sold, *billed]
     match: [{ key: customer }, { key: model }]
-    cost: usd_micros
     unlimited: true
     usage: { per: day, keep: 40d }
 

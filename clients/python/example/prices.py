@@ -2,29 +2,18 @@
 
 import math
 from decimal import Decimal
-from typing import NamedTuple
 
 MICROS_PER_CENT = 10_000
-
-
-class Price(NamedTuple):
-    """In dollars for a million tokens, which is also millionths of a dollar for one."""
-
-    input: Decimal
-    cached: Decimal
-    output: Decimal
-
-
+#: In dollars for a million tokens, which is also millionths of a dollar for one.
 PRICES = {
-    "small": Price(input=Decimal("1.00"), cached=Decimal("0.10"), output=Decimal("5.00")),
-    "large": Price(input=Decimal("5.00"), cached=Decimal("0.50"), output=Decimal("25.00")),
+    "small": {"input": Decimal("1.00"), "cached": Decimal("0.10"), "output": Decimal("5.00")},
+    "large": {"input": Decimal("5.00"), "cached": Decimal("0.50"), "output": Decimal("25.00")},
 }
 
 
-def micros(model: str, *, input: int, cached: int, output: int) -> int:
+def micros(model: str, **tokens: int) -> int:
     """`input` is without the cached tokens. Give a call's totals, so that it is rounded up only once."""
-    price = PRICES[model]
-    return math.ceil(input * price.input + cached * price.cached + output * price.output)
+    return math.ceil(sum(count * PRICES[model][kind] for kind, count in tokens.items()))
 
 
 def dollars(micros: int) -> str:

@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,8 @@ SECRET = secrets.token_hex(32)
 PATIENCE = 60
 #: A stream of 40 seconds.
 LONG: dict[str, Any] = {"model": "large", "max_tokens": 4000}
+#: It costs $0.245025, so the free plan's $0.25 for five hours pays for one.
+DEAR: dict[str, Any] = {"model": "large", "prompt": "a " * 49_000, "max_tokens": 1}
 
 
 @contextmanager
@@ -113,6 +116,13 @@ def acme(service: httpx.Client) -> Organisation:
     return Organisation(service)
 
 
+@pytest.fixture
+def one_window() -> None:
+    """Waits for the next five hours, if these end soon."""
+    if (left := -time.time() % (5 * 3600)) < PATIENCE:
+        time.sleep(left + 2)
+
+
 def test_the_keys_of_an_organisation_share_its_bill(acme: Organisation) -> None:
     assert acme.chat().text.endswith('data: {"type": "done", "usd": "0.000103"}\n\n')
     assert acme.chat(accounts.create_key(acme.name), model="large", max_tokens=50).is_success
@@ -151,20 +161,35 @@ def test_the_free_plan_has_two_streams(acme: Organisation) -> None:
     acme.usage_once(lambda _: acme.chat().is_success)
 
 
-def test_credit_pays_for_what_the_month_lacks(acme: Organisation) -> None:
-    # Each of these costs $0.245025, so the month's $0.25 pays for one.
-    dear: dict[str, Any] = {"model": "large", "prompt": "a " * 49_000, "max_tokens": 1}
-    assert acme.chat(**dear).is_success
-    denied = acme.chat(**dear)
+@pytest.mark.usefixtures("one_window")
+def test_credit_pays_for_what_the_five_hours_lack(acme: Organisation) -> None:
+    assert acme.chat(**DEAR).is_success
+    denied = acme.chat(**DEAR)
     assert (denied.status_code, denied.json()["detail"]) == (429, "a limit is used up")
     assert acme.notify("credit.bought", payment=f"{acme.name}-1", cents=30) == 204
-    acme.usage_once(lambda _: acme.chat(**dear).is_success)
+    acme.usage_once(lambda _: acme.chat(**DEAR).is_success)
     acme.has("used", month="0.25", credit="0.24005")
-    assert acme.chat(**dear).status_code == 429
+    assert acme.chat(**DEAR).status_code == 429
 
     assert acme.notify("plan.changed", plan="pro", version=1) == 204
-    acme.usage_once(lambda _: acme.chat(**dear).is_success)
+    acme.usage_once(lambda _: acme.chat(**DEAR).is_success)
     acme.has("used", month="0.495025", credit="0.24005")
+
+
+@pytest.mark.usefixtures("one_window")
+def test_a_promotion_is_spent_first_and_its_rest_expires(acme: Organisation) -> None:
+    def credit_has(**fields: object) -> None:
+        acme.usage_once(lambda page: fields.items() <= page["balances"].get("credit", {}).items())
+
+    soon, later, past = (f"{datetime.now(UTC) + timedelta(seconds=s):%FT%TZ}" for s in (15, 3600, -1))
+    assert acme.notify("credit.bought", payment=f"{acme.name}-1", cents=500) == 204
+    for code, expires in [("later", later), ("soon", soon), ("soon", later), ("past", past)]:
+        assert acme.notify("promotion.granted", code=code, cents=100, expires=expires) == 204
+    assert acme.chat(**DEAR).is_success
+    acme.usage_once(lambda _: acme.chat(**DEAR).is_success)
+    parts = [{"usd": "0.759950", "expires": soon}, {"usd": "1.000000", "expires": later}]
+    credit_has(remaining="6.759950", expiring=parts, expired="0.000000")
+    credit_has(remaining="6.000000", expiring=parts[1:], expired="0.759950")
 
 
 def test_a_payment_counts_once_and_keeps_the_plan(acme: Organisation) -> None:
@@ -179,7 +204,7 @@ def test_a_late_event_does_not_bring_an_old_plan_back(acme: Organisation) -> Non
         assert acme.notify("plan.changed", plan=plan, version=version) == 204
     acme.has("limit", month="1000")
     assert acme.notify("plan.changed", plan="free", version=3) == 204
-    acme.has("limit", month="0.25")
+    acme.has("limit", month="1")
 
 
 def test_only_fresh_events_with_the_right_signature_count(acme: Organisation) -> None:
@@ -187,4 +212,4 @@ def test_only_fresh_events_with_the_right_signature_count(acme: Organisation) ->
     assert acme.notify("credit.bought", age=3600, payment=f"{acme.name}-2", cents=500) == 400
     assert acme.notify("invoice.printed") == 204
     assert acme.notify("credit.bought", payment=f"{acme.name}-3", cents=7) == 204
-    acme.has("limit", month="0.25", credit="0.07")
+    acme.has("limit", month="1", credit="0.07")

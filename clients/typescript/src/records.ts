@@ -73,7 +73,7 @@ export interface Customer {
 /** A quota after a top-up. */
 export interface TopUp {
   policy: string;
-  /** The quota with all its top-ups. For prepaid credit that is all that was added and has not expired, even if spent. */
+  /** The quota with all its top-ups. For prepaid credit that is all that was added, less what has expired. */
   limit: number;
   /** When the window and its top-ups end. Null for prepaid credit. */
   end: string | null;

@@ -9,16 +9,17 @@ from quorate.asgi import Message, Receive, Scope, Send
 
 #: By the header `x-account`.
 micros = Counter[str]()
-requests = Counter[str]()
+#: By organisation.
+open_requests = Counter[str]()
 
 
 async def app(scope: Scope, receive: Receive, send: Send) -> None:
     if scope.get("path") == "/sent":
-        return await JSONResponse({"micros": micros, "open": requests["open"]})(scope, receive, send)
+        return await JSONResponse({"micros": micros, "open": open_requests})(scope, receive, send)
     if scope.get("path") != "/v1/chat":
         return await example.app(scope, receive, send)
     account = dict(scope["headers"])[b"x-account"].decode()
-    model, sent = account.partition("/")[2], bytearray()
+    (name, model), sent = account.split("/"), bytearray()
 
     async def count_and_send(message: Message) -> None:
         before = micros_of(model, sent)
@@ -26,8 +27,8 @@ async def app(scope: Scope, receive: Receive, send: Send) -> None:
         micros[account] += micros_of(model, sent) - before
         await send(message)
 
-    requests["open"] += 1
+    open_requests[name] += 1
     try:
         await example.app(scope, receive, count_and_send)
     finally:
-        requests["open"] -= 1
+        open_requests[name] -= 1

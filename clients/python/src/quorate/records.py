@@ -77,7 +77,7 @@ class TopUp:
     """A quota after a top-up."""
 
     policy: str
-    #: The quota with all its top-ups. For prepaid credit that is all that was added and has not expired, even if spent.
+    #: The quota with all its top-ups. For prepaid credit that is all that was added, less what has expired.
     limit: int
     #: When the window and its top-ups end. `None` for prepaid credit.
     end: datetime | None
