@@ -7,6 +7,7 @@ x-sold: &sold
 x-billed: &billed
   cost: usd_micros
   usage: { keep: 40d }
+  unit: { symbol: $, per: 1000000 }
 # Goes on serving while Redis is away or a region is cut off, and counts afterwards.
 x-served: &served { mode: approximate, on_fault: serve }
 
