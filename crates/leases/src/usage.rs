@@ -541,8 +541,8 @@ fn row_limit(region: &Region<impl Log, impl RegionStore>) -> Option<Op> {
     (usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && keeps_room(region)).then_some(Op::LimitUsage(rows))
 }
 
-/// The cluster time before which a report has all that the region spent, if an expiry of credit waits for that.
-/// With all settlements too, it is `complete_until` an earlier time.
+/// The cluster time before which a report has all that the region spent, if an expiry of credit waits for
+/// that. With all settlements too, it is `complete_until` an earlier time.
 fn awaited_count(
     region: &Region<impl Log, impl RegionStore>,
     me: RegionId,

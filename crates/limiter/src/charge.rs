@@ -255,8 +255,8 @@ impl<'a> LineCharge<'a> {
         self.reported_limit().size()
     }
 
-    /// The largest cost that can pass. Credit may have more than its size, for as long as a refund has returned
-    /// to it what its quotas have repaid already.
+    /// The largest cost that can pass. Credit may have more than its size, for as long as a refund has
+    /// returned to it what its quotas have repaid already.
     pub fn ceiling(&self) -> Tokens {
         if self.is_credit() { self.size().max(self.cost()) } else { self.size() }
     }

@@ -1,9 +1,9 @@
 //! `then`: a request takes its *plan*, the quotas that name one credit, as far as all of them reach. It takes
 //! the rest from that prepaid credit.
 //!
-//! Credit pays whenever the plan cannot pay now. So a check asks the plan for all of its cost first, and waits
-//! for leases like any other. If it is denied, it starts again and asks the plan for less. What credit pays is
-//! counted as an *advance*, which the pool repays if the plan proves to have had room.
+//! Credit pays whenever the plan cannot pay now. So a check asks the plan for all of its cost first, and
+//! waits for leases like any other. If it is denied, it starts again and asks the plan for less. What credit
+//! pays is counted as an *advance*, which the pool repays if the plan proves to have had room.
 //!
 //! | cost | how it is divided |
 //! | --- | --- |
@@ -52,8 +52,8 @@ enum Finding {
     NoCredit,
 }
 
-/// What a finding is about: the quotas of some lines, each in one window and at one size. So it says nothing of
-/// a next window, or of the quotas after a change of plan.
+/// What a finding is about: the quotas of some lines, each in one window and at one size. So it says nothing
+/// of a next window, or of the quotas after a change of plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SizedPlan {
     payers: Payers,
@@ -422,8 +422,8 @@ fn share_of(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
     (tokens.min(order.lines[at].size()) - asked_earlier(order, at)).or_zero()
 }
 
-/// Says that the credit is too little. The time to retry is that at which the quotas have the rest, so one that
-/// has it now no longer denies.
+/// Says that the credit is too little. The time to retry is that at which the quotas have the rest, so one
+/// that has it now no longer denies.
 fn deny_for_credit((order, sights): (&mut Order<'_>, &[Sight]), payers: Payers) {
     let rest = order.lines[payers.credit].whole_cost() - left(order, sights, payers.credit).or_zero();
     let has_rest = |at: &usize| rest <= share_of(order, *at, left(order, sights, *at));

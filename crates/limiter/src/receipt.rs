@@ -69,8 +69,8 @@ pub(super) struct Estimate {
 pub(super) enum Role {
     #[default]
     Alone,
-    /// It is the plan's part, and the next credit has paid the rest. The `size` of the quota names the count of
-    /// that advance. It is 0 in a receipt of 0.6.0.
+    /// It is the plan's part, and the next credit has paid the rest. The `size` of the quota names the count
+    /// of that advance. It is 0 in a receipt of 0.6.0.
     Quota {
         size: i64,
     },

@@ -257,8 +257,8 @@ fn join_credit<'a>(
     true
 }
 
-/// The charge for an `estimate`, which is one of those that have `shared` a cost. `None` if its policy is gone,
-/// or limits permits by now.
+/// The charge for an `estimate`, which is one of those that have `shared` a cost. `None` if its policy is
+/// gone, or limits permits by now.
 fn difference(
     active: &ActivePolicies,
     (estimate, shared): (&Estimate, &[Estimate]),

@@ -125,7 +125,8 @@ impl DatedCredit {
         self.spend(excess, |part| part.stage == Stage::Valid);
     }
 
-    /// Lets the parts that have just expired pay the debt of a balance with this `size`, as for [`Self::fit`].
+    /// Lets the parts that have just expired pay the debt of a balance with this `size`, as for
+    /// [`Self::fit`].
     pub(super) fn cover_debt(&mut self, size: i64) {
         self.spend(self.balance(size).saturating_neg(), DatedPart::is_closing);
     }

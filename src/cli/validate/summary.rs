@@ -44,7 +44,7 @@ pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
             }),
         ),
         ("bound:", Some(bound(policy, &division, &regions) + &beyond(policy, &division))),
-        ("then:", policy.then.as_ref().map(|name| format!("`{name}` pays what this quota is known to lack"))),
+        ("then:", policy.then.as_ref().map(|name| format!("`{name}` pays what this quota cannot"))),
         ("waits:", Some(waits(policy, &division, topology) + &too_large(policy, &division))),
         ("partition:", Partition::of(policy, topology).map(|partition| partition.line())),
         ("no Redis:", without_store(policy).map(Into::into)),

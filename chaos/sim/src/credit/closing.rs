@@ -1,8 +1,8 @@
 //! Judges one customer's quota and credit once all is settled and healed.
 //!
 //! - X2: credit has paid only if a quota is used up, and in an hour with room only if the other quota is.
-//! - X7: the rows of both add up to what was charged, and the meter's to what was asked. The hours add up to the
-//!   other quota.
+//! - X7: the rows of both add up to what was charged, and the meter's to what was asked. The hours add up to
+//!   the other quota.
 //! - X8: something is withheld only from a row that is marked, and nothing once an operator has given back.
 //! - X9: what the rows say is left can be spent. X5 then sees whether more can.
 

@@ -1,6 +1,6 @@
 //! A *plan*, which is the quotas that name one credit in `then`, and that credit are the two *sources* of one
-//! cost. This joins their charges, and divides the cost between them as [`credit`](crate::credit) has decided.
-//! Each quota is charged all of the plan's part.
+//! cost. This joins their charges, and divides the cost between them as [`credit`](crate::credit) has
+//! decided. Each quota is charged all of the plan's part.
 
 use crate::charge::{ChargeRule, Duty, LineCharge, Portion};
 use crate::line::Line;
@@ -80,8 +80,8 @@ pub fn join(quotas: &mut [LineCharge<'_>], credit: &mut LineCharge<'_>, retried:
     }
 }
 
-/// The id of a count that concerns the credit of a `plan`, by the joint id of its quotas' names. It lies on the
-/// customer's shard.
+/// The id of a count that concerns the credit of a `plan`, by the joint id of its quotas' names. It lies on
+/// the customer's shard.
 fn count_id(plan: BucketId, purpose: &[u8]) -> BucketId {
     let mut id = BucketId::default();
     blake3::Hasher::new().update(b"credit").update(&plan.0).update(purpose).finalize_xof().fill(&mut id.0);
@@ -174,9 +174,9 @@ pub fn change_portion(line: &mut Line<'_>, change: impl FnOnce(&mut Portion)) {
 
 /// Divides the costs of an order that the store has failed with this `error`.
 ///
-/// Without the store nobody knows that a quota is used up, unless it is 0. So the quotas decide alone, each by
-/// its own `on_store_failure`. But a cost that the store may have taken stays as it was divided, and a refund
-/// fails, since only the store knows what credit has paid.
+/// Without the store nobody knows that a quota is used up, unless it is 0. So the quotas decide alone, each
+/// by its own `on_store_failure`. But a cost that the store may have taken stays as it was divided, and a
+/// refund fails, since only the store knows what credit has paid.
 pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
     for payers in order.with_credit() {
         let credit = &order.lines[payers.credit];

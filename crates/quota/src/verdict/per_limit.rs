@@ -115,7 +115,8 @@ pub struct LimitVerdict {
     pub shadow: bool,
     /// Set if the policy comes from a gateway.
     pub gateway: Option<Arc<GatewayRule>>,
-    /// Set for a quota with `then` and for its credit, which follows all its quotas, if the customer has credit.
+    /// Set for a quota with `then` and for its credit, which follows all its quotas, if the customer has
+    /// credit.
     pub payment: Option<Payment>,
 }
 
