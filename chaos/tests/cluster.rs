@@ -213,6 +213,29 @@ expect:
 }
 
 #[test]
+fn plain_checks_use_up_the_smaller_of_two_quotas_and_their_credit_without_an_alarm() {
+    let folder = with_files();
+    let week = SOLD.lines().nth(1).expect("a quota").replace("month", "week").replace("1500", "800");
+    std::fs::write(folder.path().join("sold.yaml"), format!("{SOLD}{week}\n")).expect("a file");
+    let yaml = "
+title: Two quotas
+length: 8s
+topology: { regions: [a, b, c], rtt: 10ms }
+policies: sold.yaml
+customers: customers.csv
+load:
+  - { policy: month, bucket: { k: acme }, rate: { a: 20 }, cost: 25 }
+  - { policy: week, bucket: { k: free }, rate: { a: 20 }, cost: 25 }
+expect:
+  must: [strict-bound, conservation, usage-exact]
+  recovery: 1s
+";
+    let (output, text) = run_scenario(yaml, folder.path(), &[]);
+    assert_eq!(output.status.code(), Some(0), "{text}");
+    assert!(text.contains(" of 60 requests within the limit denied"), "800, and 700 of credit: {text}");
+}
+
+#[test]
 fn an_application_calls_a_user_s_files_in_any_scenario_and_a_bug_is_caught() {
     let folder = with_files();
     let file = |name: &str| folder.path().join(name).display().to_string();
@@ -298,6 +321,14 @@ fn an_attached_run_reads_a_customer_s_limits_and_removes_its_own_customers() {
         text.contains(" of 20 requests within the limit denied"),
         "a plan of 1,500, and 500 of credit: {text}"
     );
+
+    let soon = jiff::Timestamp::now() + std::time::Duration::from_secs(3_000);
+    let promotion = format!(r#"{{"amount": 70, "id": "gift", "expires": "{soon}"}}"#);
+    daemon.curl("POST", "buckets/credit/add?k=acme", &promotion).expect("a promotion");
+    let args = ["cluster", "--attach", &daemon.urls, "--bucket", "month:k=acme", "--duration", "1h"];
+    let refusal = Command::new(CHAOS).args(args).current_dir(&folder).output().expect("it starts").stderr;
+    let refusal = String::from_utf8_lossy(&refusal);
+    assert!(refusal.contains("70 of its `credit` expires at"), "{refusal}");
 
     let text = daemon.attach(folder.path(), "--application --duration 4s", "pull the plug\nhealed\n");
     assert!(

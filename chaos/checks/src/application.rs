@@ -20,19 +20,21 @@ mod offer;
 mod sizing;
 mod statements;
 
-pub use api::{Api, Reply, Settled};
+pub use api::{Api, DatesUnknown, Reply, Settled, TopUp};
 pub use offer::{Offer, is_behind_quota};
 
 use crate::ledger::Ledger;
 use crate::oracle::{FaultSpan, Outcome};
 use crate::rng::SimRng;
-use caller::Caller;
+use anyhow::Context as _;
+use caller::{Caller, PATIENCE, RETRY_AFTER};
 use cast::Part;
 use futures::future::{join_all, try_join_all};
+use habits::EXPIRES_AT;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::Terms;
 use quorate_quota::policy::RegionName;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use tokio::time::Instant;
 
 /// Customers are registered this long before their first request.
@@ -64,13 +66,15 @@ pub struct Application<'a, A> {
     /// By customer.
     parts: Vec<Part>,
     ledger: RefCell<Ledger>,
+    /// When the promotions expire, once they are given.
+    date: Cell<Option<Instant>>,
 }
 
 impl<'a, A: Api> Application<'a, A> {
     #[must_use]
     pub fn new(api: &'a A, offer: &Offer, setting: Setting) -> Self {
         let (parts, ledger) = cast::of(offer, &setting);
-        Self { api, setting, parts, ledger: ledger.into() }
+        Self { api, setting, parts, ledger: ledger.into(), date: Cell::new(None) }
     }
 
     /// The names under which it registers its customers.
@@ -80,20 +84,39 @@ impl<'a, A: Api> Application<'a, A> {
         names.into_iter().zip(&self.parts).filter_map(|(name, part)| part.registers.then_some(name)).collect()
     }
 
-    /// Registers the customers, and sells them their first credit.
+    /// Registers the customers, sells them their first credit, and gives them their promotions.
     ///
     /// # Errors
     /// The cluster does not confirm that.
     pub async fn open(&self) -> anyhow::Result<()> {
         try_join_all(self.callers(Instant::now()).iter().map(Caller::sign_up)).await?;
+        if self.parts.iter().any(|part| !part.promotions.is_empty()) {
+            self.promote().await?;
+        }
         sleep(LEAD).await;
         Ok(())
+    }
+
+    async fn promote(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + PATIENCE.to_duration();
+        let now = loop {
+            match self.api.time().await {
+                Err(_) if Instant::now() < deadline => sleep(RETRY_AFTER).await,
+                time => break time.context("the cluster does not tell its time")?,
+            }
+        };
+        let expires = Micros::seconds((now + LEAD + self.setting.length.percent(EXPIRES_AT)).ceil_seconds());
+        self.date.set(Some(Instant::now() + (expires - now).to_duration()));
+        let callers = self.callers(Instant::now());
+        try_join_all(callers.iter().map(|caller| caller.take_promotions(expires))).await.map(drop)
     }
 
     /// Sends all requests. The run `began` at this instant, which is the Unix time `wall`. `answered` hears
     /// of each request's region and outcome at once.
     pub async fn play(&self, began: Instant, wall: Micros, answered: &dyn Fn(usize, Outcome)) {
         self.ledger.borrow_mut().wall_start = wall;
+        self.ledger.borrow_mut().promotions_expire =
+            self.date.get().map(|date| Micros::from_duration(date.saturating_duration_since(began)));
         join_all(self.callers(began).iter().map(|caller| caller.play(answered))).await;
     }
 

@@ -5,7 +5,7 @@
 //! | `finding` | one kind of harm under one policy, and who is to blame |
 //! | `room` | whether the limits had room for a request |
 //! | `denials` | the requests that a customer could have paid for |
-//! | `books` | credit, balances and rows |
+//! | `books` | credit and its expiry, balances and rows |
 //! | `advice` | the setting that would have avoided a cost |
 
 mod advice;

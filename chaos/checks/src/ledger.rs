@@ -4,9 +4,11 @@
 //! amounts are whole tokens. Field names are keys of `history.json`.
 
 mod charges;
+mod promotions;
 
 pub use charges::Between;
 pub(crate) use charges::paid_by;
+pub use promotions::Promotion;
 
 use crate::judge::history::Span;
 use crate::observed::{FaultSpan, Outcome};
@@ -29,6 +31,8 @@ pub struct Ledger {
     pub wall_start: Micros,
     /// When the statements were read.
     pub end: Micros,
+    /// The date of all promotions.
+    pub promotions_expire: Option<Micros>,
     /// Whether the cluster was new, so that nobody else has used it.
     pub is_fresh: bool,
     pub customers: Vec<Customer>,
@@ -59,7 +63,7 @@ pub struct Bucket {
     pub callers: Vec<usize>,
     /// The customer whose terms set its limit.
     pub owner: Option<usize>,
-    /// The bucket that pays once this one is used up.
+    /// The bucket that pays once this one is used up. The quotas that have the same are a *plan*.
     pub credit: Option<usize>,
     /// Whether its values are the same for every caller, so that strangers may use it too.
     pub is_shared: bool,
@@ -74,6 +78,8 @@ pub struct Statement {
     pub remaining: Option<i64>,
     /// What remains once all that is withheld has been given back. `None` if nothing was.
     pub remaining_after_give_back: Option<i64>,
+    /// What has expired of its promotion. `None` without one, or if the cluster does not show the bucket.
+    pub expired: Option<i64>,
     /// Whether its policy still withholds tokens at the end.
     pub is_withholding: bool,
 }
@@ -159,6 +165,8 @@ pub struct Change {
 pub enum Purchase {
     Plan(Terms),
     Credit { bucket: usize, amount: i64 },
+    /// Credit that lasts until [`Ledger::promotions_expire`].
+    Promotion { bucket: usize, amount: i64 },
 }
 
 impl Ledger {
@@ -170,6 +178,20 @@ impl Ledger {
     #[must_use]
     pub fn credit_of(&self, bucket: &Bucket) -> Option<&Bucket> {
         bucket.credit.map(|credit| &self.buckets[credit])
+    }
+
+    /// The quotas for which this bucket pays.
+    pub fn plan_of<'a>(&'a self, credit: &'a Bucket) -> impl Iterator<Item = &'a Bucket> + Clone {
+        let own = credit.callers.first().into_iter().flat_map(|caller| &self.customers[*caller].buckets);
+        own.map(|quota| &self.buckets[*quota])
+            .filter(move |quota| self.credit_of(quota).is_some_and(|of| std::ptr::eq(of, credit)))
+    }
+
+    /// Adds a note, unless it is there.
+    pub fn note(&mut self, note: String) {
+        if !self.notes.contains(&note) {
+            self.notes.push(note);
+        }
     }
 
     /// The calls that charge a bucket.
@@ -189,6 +211,11 @@ impl Ledger {
 }
 
 impl Call {
+    /// When it was answered, or its settlement.
+    pub(crate) fn last_answer(&self) -> Micros {
+        self.settlement.as_ref().map_or(self.span.to, |settled| settled.span.to)
+    }
+
     /// Whether this fault has disabled its region at about the time of its answer.
     fn is_answered_in(&self, fault: &FaultSpan) -> bool {
         fault.disables

@@ -3,7 +3,7 @@
 use quorate_bugs::{Bug, plant};
 use quorate_checks::application::Offer;
 use quorate_checks::audit::{Audit, Blame, Finding, Harm, Topic};
-use quorate_checks::ledger::Ledger;
+use quorate_checks::ledger::{Customer, Ledger, Purchase};
 use quorate_checks::oracle::Outcome;
 use quorate_quota::verdict::Reason;
 use quorate_sim::rehearsal::fault::Fault;
@@ -13,6 +13,8 @@ use quorate_sim::rehearsal::together::Business;
 const EXAMPLE: &str = include_str!("../../../clients/python/example/policies.yaml");
 const MODES: [&str; 4] =
     ["mode: strict", "mode: approximate", "mode: approximate, on_fault: serve", "mode: split"];
+const STRICT: &str = "mode: strict, usage: { keep: 40d }";
+const SERVED: &str = "mode: approximate, on_fault: serve, usage: { keep: 40d }";
 const LIMITS: [&str; 9] = [
     "limit: { rate: 2/s, burst: 10 }",
     "cost: tokens, limit: { rate: 100000/m }",
@@ -40,6 +42,28 @@ fn play(yaml: &str, regions: usize, fault: Fault, seed: u64) -> Ledger {
 fn guide() -> &'static str {
     let (_, rest) = include_str!("../../../docs/plans.md").split_once("```yaml").expect("a block");
     rest.split_once("```").expect("its end").0
+}
+
+/// A quota with this window and one per month, which both name one credit. `settings` are those of the three.
+fn two_quotas(per: &str, [short, month, credit]: [&str; 3]) -> String {
+    let sold = "domain: d, match: [{ key: c }], customer_key: c, cost: tokens";
+    format!(
+        "policies:
+  - {{ name: short, {sold}, limit: {{ quota: 20000, per: {per} }}, then: credit, {short} }}
+  - {{ name: month, {sold}, limit: {{ quota: 90000, per: month }}, then: credit, {month} }}
+  - {{ name: credit, {sold}, limit: {{ quota: 0, per: never }}, {credit} }}"
+    )
+}
+
+/// Runs through every usual fault in one region and in three.
+fn assert_no_alarm_in_any_fault(yaml: &str) {
+    for regions in [1, 3] {
+        for fault in Fault::usual(regions) {
+            let audit = Audit::of(&play(yaml, regions, fault, 1));
+            assert!(!audit.is_broken(), "{fault:?} in {regions}: {:#?}\n{yaml}", audit.findings);
+            assert!(audit.count_judged(Topic::Balances) > 0 && audit.count_judged(Topic::Rows) > 0);
+        }
+    }
 }
 
 fn assert_no_alarm_without_a_fault(regions: usize, mode: &str) {
@@ -133,5 +157,118 @@ fn each_check_catches_its_bug() {
         let audit = Audit::of(&play(guide(), 3, Fault::None, 1));
         let is_caught = audit.findings.iter().any(|found| (found.harm, found.blame) == (harm, Blame::Broken));
         assert!(is_caught, "{bug}: {:#?}", audit.findings);
+    }
+}
+
+#[test]
+fn each_quota_of_a_plan_ends_first_for_some_and_their_credit_is_bought_once() {
+    let ledger = play(&two_quotas("5h", [STRICT; 3]), 3, Fault::None, 1);
+    let audit = Audit::of(&ledger);
+    assert!(!audit.is_broken() && audit.unjudged.is_empty(), "{audit:#?}");
+    assert_eq!(audit.count_judged(Topic::Credit), ledger.customers.len());
+    for customer in &ledger.customers {
+        let first = customer.changes.iter().filter(|change| !change.span.to.is_positive());
+        assert!(first.filter(|change| matches!(change.what, Purchase::Credit { .. })).count() <= 1);
+    }
+    for quota in [0, 1] {
+        let is_first_to_end = |customer: &Customer| {
+            let left = |of: usize| ledger.buckets[customer.buckets[of]].statement.remaining;
+            left(quota) == Some(0) && left(1 - quota) > Some(0)
+        };
+        assert!(ledger.customers.iter().any(is_first_to_end), "{}", ledger.policies[quota].name);
+    }
+}
+
+#[test]
+fn promotions_are_spent_in_part_and_expire_where_credit_has_usage() {
+    let alone = |settings: &str| {
+        let limit = "limit: { quota: 0, per: never }";
+        format!("policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, {limit}, {settings} }}]")
+    };
+    for (yaml, count) in [(alone(STRICT), 4), (two_quotas("5h", [STRICT; 3]), 4), (alone("mode: strict"), 0)] {
+        let ledger = play(&yaml, 3, Fault::None, 1);
+        let promoted = Vec::from_iter(ledger.buckets.iter().filter_map(|of| Some((of, ledger.promotion(of)?))));
+        assert!(promoted.len() == count && !Audit::of(&ledger).is_broken(), "{:#?}", Audit::of(&ledger));
+        for (bucket, promotion) in promoted {
+            let (least, most) = (promotion.least_paid(), promotion.most_paid());
+            assert!(0 < least && most < least * 3 / 2, "the bounds {least} and {most} tell little");
+            assert!(bucket.statement.expired > Some(0), "{bucket:?}");
+        }
+    }
+}
+
+#[test]
+fn strict_quotas_with_one_credit_break_no_promise_in_any_fault() {
+    assert_no_alarm_in_any_fault(&two_quotas("5h", [STRICT; 3]));
+}
+
+#[test]
+fn served_quotas_with_one_credit_break_no_promise_in_any_fault() {
+    assert_no_alarm_in_any_fault(&two_quotas("5h", [SERVED; 3]));
+}
+
+#[test]
+fn quotas_with_one_credit_without_usage_break_no_promise_in_any_fault() {
+    assert_no_alarm_in_any_fault(&two_quotas("5h", [SERVED, STRICT, "mode: strict"]));
+}
+
+#[test]
+fn quotas_with_one_credit_and_a_window_that_ends_break_no_promise_in_any_fault() {
+    let yaml = two_quotas("90s", [STRICT, SERVED, STRICT]);
+    let unjudged = Audit::of(&play(&yaml, 1, Fault::None, 1)).unjudged;
+    assert!(unjudged.iter().any(|note| note.starts_with("A window of `short` has ended")), "{unjudged:?}");
+    assert_no_alarm_in_any_fault(&yaml);
+}
+
+#[test]
+fn the_bugs_of_plans_and_of_expiries_are_caught() {
+    let (strict, unbilled) = (two_quotas("5h", [STRICT; 3]), two_quotas("5h", [STRICT, STRICT, "mode: strict"]));
+    for (bug, harms, files) in [
+        (Bug::CreditCountsAgainstPlan, &[Harm::RowOver][..], &[EXAMPLE, &strict, &unbilled][..]),
+        (Bug::OneQuotaRepays, &[Harm::RowShort], &[EXAMPLE, &strict, &unbilled]),
+        (Bug::CreditNotRepaid, &[Harm::CreditMisspent], &[EXAMPLE]),
+        (Bug::CreditOutlivesDate, &[Harm::ExpiredSpent], &[EXAMPLE, &strict]),
+        (Bug::SpentCreditExpires, &[Harm::BoughtExpired, Harm::DebtFromExpiry], &[EXAMPLE, &strict]),
+    ] {
+        plant(Some(bug)).expect("a build with hooks");
+        for yaml in files {
+            let findings = Audit::of(&play(yaml, 3, Fault::None, 1)).findings;
+            let is_caught = |harm: &Harm| findings.iter().any(|of| (of.harm, of.blame) == (*harm, Blame::Broken));
+            assert!(harms.iter().all(is_caught), "{bug}: {findings:#?}\n{yaml}");
+        }
+    }
+}
+
+#[test]
+fn a_promotion_must_pay_for_what_a_region_reports_late() {
+    plant(Some(Bug::LateUsageMissesPromotion)).expect("a build with hooks");
+    let findings = Audit::of(&play(&two_quotas("5h", [SERVED; 3]), 3, Fault::Partition, 1)).findings;
+    assert!(findings.iter().any(|of| (of.harm, of.blame) == (Harm::BoughtExpired, Blame::Broken)), "{findings:#?}");
+}
+
+#[test]
+#[ignore = "tmp"]
+fn zz_sweep() {
+    let var = |name| std::env::var(name).unwrap();
+    let yaml = std::fs::read_to_string(var("Y")).unwrap();
+    let policies = quorate_config::policies::parse("p".as_ref(), &yaml, None).expect("policies");
+    for seed in var("S").split(',').map(|s| s.parse().unwrap()) {
+      for regions in [3, 1] {
+        for fault in Fault::usual(regions) {
+            if !std::env::var("F").map_or(true, |f| f.contains(&format!("{regions}{fault:?}"))) { continue; }
+            let business = Business { offer: Offer::new(&policies, &[]).unwrap(), regions: ["a", "b", "c"].into_iter().take(regions).map(Into::into).collect(), terms: Vec::new() };
+            let plan = Plan { faults: Vec::new(), fault_seconds: var("L").parse().unwrap(), regions, replicas: false, seed, threads: 1 };
+            let ledger = match plan.ledger(&business, &policies, fault) { Ok(l) => l, Err(e) => { println!("ERR {seed} {regions}{fault:?} {e:#}"); continue } };
+            let audit = Audit::of(&ledger);
+            println!("run {seed} {regions}{fault:?}");
+            for f in audit.findings.iter().filter(|f| f.blame == Blame::Broken || matches!(f.harm, Harm::BoughtExpired | Harm::DebtFromExpiry | Harm::ExpiredSpent)) { println!("  {:?} {} ({})", f.blame, f.line(), f.example); }
+            if let Ok(who) = std::env::var("D") { for c in ledger.customers.iter().filter(|c| c.name == who) {
+                println!("{:?} {:?} date {:?}", c.terms, c.changes, ledger.promotions_expire);
+                for b in ledger.buckets.iter().filter(|b| ledger.customers[b.callers[0]].name == who) { println!("{} {:?}", ledger.policy_of(b).name, b.statement); }
+                let e = |es: &[quorate_checks::ledger::Entry]| es.iter().map(|e| format!("{}:{}:{:?}:{:?}/{:?}", e.policy, e.allowed, e.reason, e.paid, e.remaining)).collect::<Vec<_>>().join(" ").replace("Some", "");
+                for k in &c.calls { println!("{} r{} {:?} {:?} d{} [{}] {:?}", k.span.from.0 / 1000, k.region, k.outcome, k.estimate.named.values(), k.doubts, e(&k.entries), k.settlement.as_ref().map(|s| (s.span.to.0 / 1000, s.actual.named.values(), e(&s.entries)))); }
+            } }
+        }
+      }
     }
 }

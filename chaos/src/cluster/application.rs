@@ -2,12 +2,14 @@
 
 use super::admin::Admin;
 use crate::workload::client;
-use quorate_checks::application::{Api, Offer, Reply, Settled};
+use anyhow::{Context as _, anyhow};
+use quorate_checks::application::{Api, DatesUnknown, Offer, Reply, Settled, TopUp};
 use quorate_checks::ledger::{Bucket, Costs, Entry, Row};
 use quorate_checks::oracle::Outcome;
 use quorate_checks::play::Decision;
 use quorate_config::customers::to_json;
 use quorate_limiter::calls::Operation;
+use quorate_quota::amount::Micros;
 use quorate_quota::customers::Terms;
 use quorate_quota::policy::Policy;
 use quorate_quota::verdict::Reason;
@@ -23,6 +25,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 /// Of each customer in a run. A ledger keeps them all.
 pub const REQUESTS_MAX: i64 = 5_000;
 const REASON: &str = "quorate-chaos";
+/// How a daemon of an earlier release refuses a date, and a new one until its upgrade is finished.
+const DATE_REFUSALS: [&str; 2] = ["unknown field `expires`", "the cluster is too old"];
 
 /// What an application sells, and to whom.
 #[derive(Clone, Debug)]
@@ -120,16 +124,30 @@ impl Api for Http {
         self.admin.change(region, (Method::PUT, &["customers", name]), &[], &fields(terms)).await
     }
 
-    async fn top_up(
-        &self,
-        region: usize,
-        of: (&Policy, &Bucket),
-        amount: i64,
-        id: &str,
-    ) -> anyhow::Result<()> {
-        let (path, body) =
-            (["buckets", &of.0.name, "add"], json!({ "amount": amount, "id": id, "reason": REASON }));
-        self.admin.change(region, (Method::POST, &path), &of.1.values, &body).await
+    async fn top_up(&self, region: usize, top_up: TopUp<'_>) -> anyhow::Result<()> {
+        let TopUp { policy, bucket, amount, id, expires } = top_up;
+        let mut body = json!({ "amount": amount, "id": id, "reason": REASON });
+        if let Some(expires) = expires {
+            body["expires"] = time_text(expires).context("the date is out of range")?.into();
+        }
+        let path = ["buckets", &policy.name, "add"];
+        let done = self.admin.change(region, (Method::POST, &path), &bucket.values, &body).await;
+        let refuses_date = |why: &str| expires.is_some() && DATE_REFUSALS.iter().any(|own| why.contains(own));
+        done.map_err(|error| if refuses_date(&error.to_string()) { anyhow!(DatesUnknown) } else { error })
+    }
+
+    async fn time(&self) -> anyhow::Result<Micros> {
+        let state = self.admin.state(0).await?;
+        Ok(Micros::millis(state.time_of_day_ms.unwrap_or(state.now_ms).try_into()?))
+    }
+
+    async fn expired(&self, policy: &Policy, bucket: &Bucket) -> anyhow::Result<Option<i64>> {
+        let name = bucket.values.iter().find(|(key, _)| Some(&**key) == policy.customer_key());
+        let customer = self.admin.customer(&name.context("no customer")?.1).await?;
+        // Without `used`, the balance is of no particular bucket.
+        let mut balances = customer.and_then(|customer| customer.balances).into_iter().flatten();
+        let own = balances.find(|balance| *balance.policy == *policy.name && balance.used.is_some());
+        Ok(own.map(|balance| balance.expired.cast_signed()))
     }
 
     async fn usage(&self, policy: &Policy, bucket: &Bucket) -> anyhow::Result<Row> {
@@ -174,7 +192,10 @@ pub fn object<T: Copy + Into<Value>>(pairs: &[(&str, T)]) -> Value {
 pub fn fields(terms: &Terms) -> Value {
     let limits =
         Map::from_iter(terms.limits.iter().map(|(policy, amount)| (policy.to_string(), to_json(*amount))));
-    let anchor = terms.anchor.and_then(|anchor| jiff::Timestamp::from_microsecond(anchor.0).ok());
-    let anchor = anchor.map(|anchor| anchor.to_string());
+    let anchor = terms.anchor.and_then(time_text);
     json!({ "plan": terms.plan, "anchor": anchor, "suspended": terms.is_suspended, "limits": limits })
+}
+
+fn time_text(time: Micros) -> Option<String> {
+    jiff::Timestamp::from_microsecond(time.0).ok().map(|time| time.to_string())
 }

@@ -3,6 +3,7 @@
 use crate::ledger::{Bucket, Costs, Entry, Row};
 use crate::oracle::Outcome;
 use crate::play::Decision;
+use quorate_quota::amount::Micros;
 use quorate_quota::customers::Terms;
 use quorate_quota::policy::Policy;
 
@@ -26,13 +27,14 @@ pub trait Api {
     /// Registers a customer, or replaces its terms.
     async fn set_customer(&self, region: usize, name: &str, terms: &Terms) -> anyhow::Result<()>;
 
-    async fn top_up(
-        &self,
-        region: usize,
-        of: (&Policy, &Bucket),
-        amount: i64,
-        id: &str,
-    ) -> anyhow::Result<()>;
+    /// The error is [`DatesUnknown`] if the cluster is too old for a top-up that expires.
+    async fn top_up(&self, region: usize, top_up: TopUp<'_>) -> anyhow::Result<()>;
+
+    /// The Unix time by the cluster's clock, which may differ from this machine's.
+    async fn time(&self) -> anyhow::Result<Micros>;
+
+    /// How much of a customer's credit has expired. `None` if the cluster does not show the bucket.
+    async fn expired(&self, policy: &Policy, bucket: &Bucket) -> anyhow::Result<Option<i64>>;
 
     async fn usage(&self, policy: &Policy, bucket: &Bucket) -> anyhow::Result<Row>;
 
@@ -41,6 +43,26 @@ pub trait Api {
 
     /// Gives back all that can be given back by now.
     async fn give_back(&self) -> anyhow::Result<()>;
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct TopUp<'a> {
+    pub policy: &'a Policy,
+    pub bucket: &'a Bucket,
+    pub amount: i64,
+    pub id: &'a str,
+    /// By [the cluster's clock](Api::time), in whole seconds.
+    pub expires: Option<Micros>,
+}
+
+/// A cluster of an earlier release has refused a top-up for its date.
+#[derive(Clone, Copy, Debug)]
+pub struct DatesUnknown;
+
+impl std::fmt::Display for DatesUnknown {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("The cluster is too old for credit that expires, so nobody has got a promotion.")
+    }
 }
 
 #[derive(Clone, Debug)]

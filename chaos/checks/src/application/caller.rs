@@ -1,6 +1,6 @@
 //! One customer's requests and purchases.
 
-use super::api::{Api, Reply};
+use super::api::{Api, DatesUnknown, Reply, TopUp};
 use super::cast::Part;
 use super::habits::BUYS_AT;
 use super::{LEAD, Setting, sleep};
@@ -19,11 +19,12 @@ use tokio::time::Instant;
 
 /// A request whose outcome is in doubt is sent so often, with the same id.
 const ATTEMPTS_MAX: i64 = 3;
-const RETRY_AFTER: Micros = Micros::millis(500);
+pub(super) const RETRY_AFTER: Micros = Micros::millis(500);
 /// Settlements and purchases are sent again until this long after the run, or after the first registration.
-const PATIENCE: Micros = Micros::seconds(20);
+pub(super) const PATIENCE: Micros = Micros::seconds(20);
 /// So many admitted requests are sent twice, as if their answer had been lost.
 const REPEATED_PERCENT: i64 = 10;
+const BEFORE_RUN: Span = Span { from: Micros(-LEAD.0), to: Micros(-LEAD.0) };
 
 pub(super) struct Caller<'a, A> {
     pub api: &'a A,
@@ -48,12 +49,26 @@ impl<A: Api> Caller<'_, A> {
     pub async fn sign_up(&self) -> anyhow::Result<()> {
         let terms = self.part.registers.then(|| Purchase::Plan(self.part.demand.terms.clone()));
         for (number, what) in terms.iter().chain(&self.part.first_purchases).enumerate() {
-            let bought = self.buy(what, &format!("first-{number}"), PATIENCE).await;
+            let bought = self.buy(what, &format!("first-{number}"), None, PATIENCE).await;
             bought.with_context(|| format!("cannot sign up the customer {}", self.name()))?;
         }
-        let span = Span { from: -LEAD, to: -LEAD };
-        let changes = self.part.first_purchases.iter().map(|what| Change { span, what: what.clone() });
+        let changes = self.part.first_purchases.iter().map(|what| Change { span: BEFORE_RUN, what: what.clone() });
         self.ledger.borrow_mut().customers[self.number].changes.extend(changes);
+        Ok(())
+    }
+
+    /// They all expire at this time of the cluster. One that is too old for that gives none.
+    pub async fn take_promotions(&self, expires: Micros) -> anyhow::Result<()> {
+        for (number, what) in self.part.promotions.iter().enumerate() {
+            let given = self.buy(what, &format!("promotion-{number}"), Some(expires), PATIENCE).await;
+            if given.as_ref().is_err_and(anyhow::Error::is::<DatesUnknown>) {
+                self.ledger.borrow_mut().note(DatesUnknown.to_string());
+                continue;
+            }
+            given.with_context(|| format!("cannot give the customer {} a promotion", self.name()))?;
+            let change = Change { span: BEFORE_RUN, what: what.clone() };
+            self.ledger.borrow_mut().customers[self.number].changes.push(change);
+        }
         Ok(())
     }
 
@@ -166,27 +181,28 @@ impl<A: Api> Caller<'_, A> {
         for (number, what) in self.part.later_purchases.iter().enumerate() {
             sleep(self.setting.length.percent(BUYS_AT) - self.now()).await;
             let from = self.now();
-            let bought = self.buy(what, &format!("later-{number}"), self.setting.length + PATIENCE).await;
+            let bought = self.buy(what, &format!("later-{number}"), None, self.setting.length + PATIENCE).await;
             let span = Span { from, to: if bought.is_ok() { self.now() } else { Micros::MAX } };
             self.ledger.borrow_mut().customers[self.number].changes.push(Change { span, what: what.clone() });
         }
     }
 
     /// Tries one region after another. A top-up is delivered twice, as a payment's webhook can be.
-    async fn buy(&self, what: &Purchase, id: &str, until: Micros) -> anyhow::Result<()> {
+    async fn buy(&self, what: &Purchase, id: &str, expires: Option<Micros>, until: Micros) -> anyhow::Result<()> {
         let (name, mut region) = (self.name(), self.part.home);
         let id = format!("{name}-{id}");
         loop {
             let done = match what {
                 Purchase::Plan(terms) => self.api.set_customer(region, &name, terms).await,
-                Purchase::Credit { bucket, amount } => {
+                Purchase::Credit { bucket, amount } | Purchase::Promotion { bucket, amount } => {
                     let bucket = self.ledger.borrow().buckets[*bucket].clone();
                     let policy = self.ledger.borrow().policy_of(&bucket).clone();
-                    let send = || self.api.top_up(region, (&policy, &bucket), *amount, &id);
+                    let top_up = TopUp { policy: &policy, bucket: &bucket, amount: *amount, id: &id, expires };
+                    let send = || self.api.top_up(region, top_up);
                     send().await.and(send().await)
                 }
             };
-            if done.is_ok() || self.now() >= until {
+            if done.as_ref().err().is_none_or(anyhow::Error::is::<DatesUnknown>) || self.now() >= until {
                 return done;
             }
             region = (region + 1) % self.setting.called;

@@ -7,7 +7,8 @@ use super::sizing::{Demand, Sizing};
 use crate::judge::size_of;
 use crate::ledger::{Bucket, Customer, Ledger, Purchase};
 use quorate_quota::customers::{Catalogue, Terms, limit_of};
-use quorate_quota::policy::Policy;
+use quorate_quota::policy::{Mode, Policy};
+use std::collections::BTreeSet;
 
 /// Where nothing passes without credit, each customer buys at least this percentage of its estimates.
 const CREDIT_MIN: i64 = 30;
@@ -25,6 +26,7 @@ pub(super) struct Part {
     pub demand: Demand,
     pub first_purchases: Vec<Purchase>,
     pub later_purchases: Vec<Purchase>,
+    pub promotions: Vec<Purchase>,
 }
 
 struct Cast<'a> {
@@ -83,7 +85,9 @@ impl Cast<'_> {
     fn habits(&self, route: &Route) -> Vec<(Habit, usize)> {
         let any = |has: fn(&Policy) -> bool| self.policies(route).any(has);
         let has_credit = any(|policy| policy.then.is_some() || policy.is_prepaid());
+        let payer = |policy| self.offer.credit_of(policy).map_or(policy, |at| &self.offer.policies[at]);
         let suits = |habit: &Habit| match habit.buys {
+            None if habit.promotion > 0 => self.policies(route).map(payer).any(takes_dates),
             Some(Buys::Credit) => has_credit,
             Some(Buys::LargerPlan) => any(|policy| policy.plans.is_some()),
             None if habit.spending == Spending::Overestimates => any(|policy| policy.then.is_some()),
@@ -112,15 +116,14 @@ impl Cast<'_> {
             length: self.setting.length,
             requests_max: self.setting.requests_max,
             regions: self.setting.regions.len() as i64,
+            turn: number,
             sharers: (self.habits(route).len() * offer.routes.len()) as i64,
         }
         .demand();
         for policy in &demand.out_of_reach {
             let note =
                 format!("The requests do not reach the end of `{policy}`: its other limits are too tight.");
-            if !self.ledger.notes.contains(&note) {
-                self.ledger.notes.push(note);
-            }
+            self.ledger.note(note);
         }
         let customer = Customer {
             name: name.unwrap_or(&given).clone(),
@@ -138,13 +141,19 @@ impl Cast<'_> {
             demand,
             first_purchases: Vec::new(),
             later_purchases: Vec::new(),
+            promotions: Vec::new(),
         };
+        // Several quotas may name one credit.
+        let mut payers = BTreeSet::new();
         for policy in &route.policies {
             let bucket = self.bucket(*policy, &part);
             let credit = offer.credit_of(&offer.policies[*policy]).map(|credit| self.bucket(credit, &part));
             self.ledger.buckets[bucket].credit = credit;
             self.ledger.customers[number].buckets.push(bucket);
-            self.plan_credit(credit.unwrap_or(bucket), credit.is_none(), &mut part);
+            payers.insert((credit.unwrap_or(bucket), credit.is_none()));
+        }
+        for (bucket, pays_alone) in payers {
+            self.plan_credit(bucket, pays_alone, &mut part);
         }
         if habit.buys == Some(Buys::LargerPlan) && part.registers {
             part.later_purchases.push(Purchase::Plan(largest.clone()));
@@ -174,7 +183,8 @@ impl Cast<'_> {
             });
             self.ledger.buckets.len() - 1
         });
-        self.ledger.buckets[at].callers.push(customer);
+        let callers = &mut self.ledger.buckets[at].callers;
+        callers.extend((callers.last() != Some(&customer)).then_some(customer));
         at
     }
 
@@ -185,17 +195,26 @@ impl Cast<'_> {
             return;
         }
         let all = part.demand.estimate.under(policy) * part.demand.requests;
-        let first = if pays_alone { part.habit.credit.max(CREDIT_MIN) } else { part.habit.credit };
+        let promotion = if takes_dates(policy) { part.habit.promotion } else { 0 };
+        let first = part.habit.credit.max(if pays_alone && promotion == 0 { CREDIT_MIN } else { 0 });
         // A top-up is refused if it takes the customer's starting credit above the largest limit.
         let limit = limit_of(Some(&part.demand.terms), policy);
-        let room = limit.size_max(policy.mode) as i64 - size_of(&limit);
-        let purchase =
-            |amount: i64| (room > 0).then(|| Purchase::Credit { bucket, amount: amount.clamp(1, room) });
-        if first > 0 {
-            part.first_purchases.extend(purchase(all * first / 100));
-        }
+        let mut room = limit.size_max(policy.mode) as i64 - size_of(&limit);
+        let mut fitting = |percent: i64| {
+            let amount = (percent > 0 && room > 0).then(|| (all * percent / 100).clamp(1, room))?;
+            room -= amount;
+            Some(amount)
+        };
+        let purchase = |amount| Purchase::Credit { bucket, amount };
+        part.first_purchases.extend(fitting(first).map(purchase));
+        part.promotions.extend(fitting(promotion).map(|amount| Purchase::Promotion { bucket, amount }));
         if part.habit.buys == Some(Buys::Credit) {
-            part.later_purchases.extend(purchase(all));
+            part.later_purchases.extend(fitting(100).map(purchase));
         }
     }
+}
+
+/// Whether it is credit whose top-ups can expire, and which has one balance.
+fn takes_dates(policy: &Policy) -> bool {
+    policy.is_prepaid() && policy.keeps_usage.is_some() && policy.mode != Mode::Split && !policy.shadow
 }

@@ -17,10 +17,13 @@ pub(super) struct Habit {
     pub work: Micros,
     /// The credit that it buys before the run, as a percentage of all its estimates.
     pub credit: i64,
+    /// The credit that it is given before the run, in the same unit. It expires at [`EXPIRES_AT`].
+    pub promotion: i64,
     /// What it buys at [`BUYS_AT`].
     pub buys: Option<Buys>,
 }
 
+pub(super) const EXPIRES_AT: i64 = 50;
 pub(super) const BUYS_AT: i64 = 60;
 
 /// Which of the terms on offer it gets.
@@ -60,12 +63,15 @@ const USUAL: Habit = Habit {
     spending: Spending::Modest,
     work: Micros::millis(400),
     credit: 150,
+    promotion: 0,
     buys: None,
 };
+/// It cannot use up its promotion, so a part of that must expire.
+const PROMOTED: Habit = Habit { spending: Spending::OnCredit, promotion: 150, ..USUAL };
 /// A stream, which outlasts a short fault.
 const LONG: Micros = Micros::seconds(8);
 
-pub(super) const ALL: [Habit; 9] = [
+pub(super) const ALL: [Habit; 11] = [
     Habit { role: "spender", is_everywhere: true, spending: Spending::UsesUp(45), ..USUAL },
     Habit { role: "newcomer", is_everywhere: true, begins: 40, ..USUAL },
     Habit {
@@ -103,4 +109,6 @@ pub(super) const ALL: [Habit; 9] = [
         credit: 0,
         ..USUAL
     },
+    Habit { role: "trial", credit: 0, ..PROMOTED },
+    Habit { role: "gifted", is_everywhere: true, ..PROMOTED },
 ];

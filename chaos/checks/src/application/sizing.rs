@@ -2,7 +2,8 @@
 //!
 //! A *stock* is a quota that does not come back during the run. Every other limit is a *flow*. The pace keeps
 //! a customer within its flows. Its costs make a stock end when its habit says. Where the flows do not allow
-//! that, it gets a smaller stock of its own.
+//! that, it gets a smaller stock of its own. So it does if several stocks name one credit, so that each of them
+//! is the first to end for some customers.
 
 use super::habits::{Habit, Spending};
 use super::offer::is_shared;
@@ -31,6 +32,8 @@ pub(super) struct Sizing<'a> {
     pub length: Micros,
     pub requests_max: i64,
     pub regions: i64,
+    /// The customer's number, which picks the stock that ends first.
+    pub turn: usize,
     /// So many customers call a shared bucket.
     pub sharers: i64,
 }
@@ -89,8 +92,9 @@ impl Sizing<'_> {
             |policy: &Policy| Some((self.allowance(policy)? / demand.requests).min(self.size(policy) / 4));
         let most = charging().filter_map(fitting).fold(most, i64::min).max(1);
         let own = || charging().filter(|policy| !is_shared(policy) && policy.limit.amount().is_some());
-        let stocks = own().filter(|policy| self.is_stock(policy) && !policy.is_prepaid());
-        let Some(stock) = stocks.filter(|stock| self.size(stock) > 0).min_by_key(|stock| self.size(stock))
+        let stocks =
+            || own().filter(|policy| self.is_stock(policy) && !policy.is_prepaid() && self.size(policy) > 0);
+        let Some(stock) = stocks().min_by_key(|stock| self.size(stock))
         else {
             let flows = own().filter(|policy| !self.is_stock(policy));
             let greedy =
@@ -113,12 +117,19 @@ impl Sizing<'_> {
             Spending::Overestimates => 170,
             Spending::Greedy => 30 * demand.requests,
         };
-        let wanted = self.size(stock).saturating_mul(100) / lasts;
+        let ends = !matches!(spending, Spending::Modest | Spending::Greedy);
+        let plan = Vec::from_iter(stocks().filter(|other| stock.then.is_some() && other.then == stock.then));
+        let in_turn = plan.get(self.turn % plan.len().max(1)).copied();
+        let other = in_turn.filter(|other| ends && other.plans.is_some() && other.name != stock.name);
+        let size = if other.is_some() { (self.size(stock) / 2).max(1) } else { self.size(stock) };
+        let wanted = size.saturating_mul(100) / lasts;
         // Half of a large plan would be no likely estimate.
         let is_scaled = spending == Spending::OnCredit && stock.plans.is_some();
         let most = if is_scaled { most.min(wanted / 100).max(1) } else { most };
-        if wanted > most && !matches!(spending, Spending::Modest | Spending::Greedy) {
-            self.shrink(stock, (most * lasts / 100).max(1), demand);
+        if wanted > most && ends {
+            self.shrink(other.unwrap_or(stock), (most * lasts / 100).max(1), demand);
+        } else if let Some(other) = other {
+            self.shrink(other, size, demand);
         }
         wanted.clamp(1, most)
     }

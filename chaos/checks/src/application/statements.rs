@@ -100,6 +100,10 @@ impl<A: Api> Reader<'_, A> {
                 },
                 remaining: own.find(|(name, _)| **name == *policy.name).map(|(_, remaining)| *remaining),
                 remaining_after_give_back: None,
+                expired: match ledger.promotion(bucket) {
+                    Some(_) => self.api.expired(policy, bucket).await.context("balances")?,
+                    None => None,
+                },
                 is_withholding: withholding.iter().any(|name| **name == *policy.name),
             });
         }

@@ -1,5 +1,7 @@
 //! Holds each bucket's statement against what its customers have bought and used.
 
+mod expiry;
+
 use super::finding::{Blame, Finding, Harm, Topic};
 use super::{Audit, advice};
 use crate::figures::whole;
@@ -11,16 +13,18 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::policy::{Charging, Division, Mode, OnStoreFailure, Policy, Share};
 
 pub(super) fn judge(ledger: &Ledger, audit: &mut Audit) {
-    for (number, bucket) in ledger.buckets.iter().enumerate() {
+    for bucket in &ledger.buckets {
         let mut books = Books { ledger, bucket, policy: ledger.policy_of(bucket), audit };
         if !ledger.knows(bucket) {
             continue;
         }
         books.balance();
-        // Credit behind a quota is judged with it.
-        if ledger.buckets.iter().all(|quota| quota.credit != Some(number)) {
-            books.rows();
+        books.expiry();
+        // Credit behind quotas is judged with each of them.
+        if ledger.plan_of(bucket).next().is_some() {
             books.credit();
+        } else {
+            books.rows();
             books.plan();
         }
     }
@@ -33,17 +37,19 @@ struct Books<'a> {
     audit: &'a mut Audit,
 }
 
-impl Books<'_> {
+impl<'a> Books<'a> {
     /// A quota and its credit are judged together, since either may pay.
     fn rows(&mut self) {
         let ledger = self.ledger;
         let own = Vec::from_iter([self.bucket].into_iter().chain(ledger.credit_of(self.bucket)));
         let rows = Vec::from_iter(own.iter().filter_map(|bucket| bucket.statement.row));
-        let counted: Between = match rows.len() {
+        let mut counted: Between = match rows.len() {
             0 => return,
             read if read == own.len() => self.calls().map(|call| ledger.cost(call, self.policy)).sum(),
             _ => own.iter().filter(|bucket| bucket.statement.row.is_some()).map(|own| self.paid(own)).sum(),
         };
+        counted.most += self.most_carried();
+        counted.least = counted.least.max(self.least_by_other_quotas());
         self.audit.count(Topic::Rows, 1);
         let used = rows.iter().map(|row| row.used).sum();
         let is_marked = rows.iter().any(|row| row.is_marked);
@@ -64,7 +70,38 @@ impl Books<'_> {
         self.find((self.policy, harm, blame), difference, example, advice.into());
     }
 
-    /// What remains is what was bought, less what was billed.
+    /// The other quotas that name this one's credit.
+    fn other_quotas(&self) -> impl Iterator<Item = &'a Bucket> + use<'a> {
+        let (ledger, bucket) = (self.ledger, self.bucket);
+        let plan = ledger.credit_of(bucket).into_iter().flat_map(move |credit| ledger.plan_of(credit));
+        plan.filter(move |other| !std::ptr::eq(*other, bucket))
+    }
+
+    /// An ended window is charged what it repays even if another quota is then used up, so that credit does
+    /// not get it. Returns the most that this quota's rows may have of that.
+    fn most_carried(&self) -> i64 {
+        let ledger = self.ledger;
+        let may_be_used_up = |other: &Bucket| {
+            !ledger.has_one_window(other)
+                || other.statement.is_withholding
+                || self.billed(other).most >= ledger.size(other, self.run()).least
+        };
+        let may_carry = !ledger.has_one_window(self.bucket) && self.other_quotas().any(may_be_used_up);
+        ledger.credit_of(self.bucket).filter(|_| may_carry).map_or(0, |credit| self.billed(credit).most)
+    }
+
+    /// All quotas of a plan are charged the same. That tells more than the answers do, if credit has no rows.
+    fn least_by_other_quotas(&self) -> i64 {
+        let ledger = self.ledger;
+        let has_rows = ledger.credit_of(self.bucket).is_some_and(|credit| credit.statement.row.is_some());
+        if has_rows || ledger.faults.iter().any(|fault| fault.disables) {
+            return i64::MIN;
+        }
+        let running = self.other_quotas().filter(|other| ledger.has_one_window(other));
+        running.filter_map(|other| Some(other.statement.row?.used)).max().unwrap_or(i64::MIN)
+    }
+
+    /// What remains is what was bought, less what was billed and what has expired.
     fn balance(&mut self) {
         let (ledger, statement) = (self.ledger, &self.bucket.statement);
         let Some(before) = statement.remaining.filter(|_| !self.policy.shadow) else { return };
@@ -75,17 +112,18 @@ impl Books<'_> {
         }
         self.audit.count(Topic::Balances, 1);
         let bought = ledger.size(self.bucket, Span { from: ledger.end, to: ledger.end });
-        let billed = self.billed(self.bucket);
+        let (billed, expired) = (self.billed(self.bucket), self.expired());
         // Without usage, a region does not know what the others have spent of their reserves.
         let unseen = if statement.row.is_some() { 0 } else { self.shares(bought.most, |share| share.cap()) };
         let due = Between {
-            least: (bought.least - billed.most - unseen).max(0),
-            most: (bought.most - billed.least + unseen).max(0),
+            least: (bought.least - expired.most - billed.most - unseen).max(0),
+            most: (bought.most - expired.least - billed.least + unseen).max(0),
         };
         let last = statement.remaining_after_give_back.unwrap_or(before);
         let example = |left| {
             let [bought, billed, left] = [bought.most, billed.most, left].map(whole);
-            format!("has bought {bought}, is billed {billed}, and has {left} left")
+            let expired = (expired.least > 0).then(|| format!(" of which {} has expired,", whole(expired.least)));
+            format!("has bought {bought},{} is billed {billed}, and has {left} left", expired.unwrap_or_default())
         };
         let (first_difference, difference) = (due.difference(before), due.difference(last));
         let stays_withheld = if statement.is_withholding { (-difference).max(0) } else { 0 };
@@ -109,12 +147,14 @@ impl Books<'_> {
         self.find((self.policy, harm, self.blame_loss(after_loss)), lost.abs(), example(last), String::new());
     }
 
-    /// Once all is settled, credit has paid only what exceeded the plan.
+    /// Once all is settled, credit has paid only what exceeded the plan: the smallest of its quotas.
     fn credit(&mut self) {
-        let ledger = self.ledger;
-        let Some(credit) = ledger.credit_of(self.bucket).filter(|_| self.has_one_window()) else { return };
+        let (ledger, credit) = (self.ledger, self.bucket);
+        if !ledger.plan_of(credit).all(|quota| self.has_one_window(quota)) {
+            return;
+        }
         self.audit.count(Topic::Credit, 1);
-        let plan = ledger.size(self.bucket, self.run()).least;
+        let plan = ledger.plan_of(credit).map(|quota| ledger.size(quota, self.run()).least).min().unwrap_or(0);
         let cost: Between = self.calls().map(|call| ledger.cost(call, self.policy)).sum();
         let paid = match (
             credit.statement.row,
@@ -132,7 +172,7 @@ impl Books<'_> {
         let [used, plan, paid] = [cost.most, plan, paid].map(whole);
         let example = format!("has used {used} on a plan of {plan}, and credit has paid {paid}");
         self.find(
-            (ledger.policy_of(credit), Harm::CreditMisspent, Blame::Broken),
+            (self.policy, Harm::CreditMisspent, Blame::Broken),
             misspent,
             example,
             String::new(),
@@ -169,9 +209,9 @@ impl Books<'_> {
         self.find((policy, Harm::AbovePlan, blame), served - bought, example, advice.into());
     }
 
-    fn has_one_window(&mut self) -> bool {
-        let has_one = self.ledger.has_one_window(self.bucket);
-        let note = || format!("A window of `{}` has ended, so who has paid is not judged.", self.policy.name);
+    fn has_one_window(&mut self, quota: &Bucket) -> bool {
+        let (has_one, name) = (self.ledger.has_one_window(quota), &self.ledger.policy_of(quota).name);
+        let note = || format!("A window of `{name}` has ended, so who has paid is not judged.");
         self.audit.unjudged.extend((!has_one).then(note));
         has_one
     }
@@ -180,15 +220,19 @@ impl Books<'_> {
         bucket.statement.row.map_or_else(|| self.paid(bucket), |row| Between::exactly(row.used))
     }
 
-    /// What the answers say that a bucket has paid, with what a quota may have repaid since.
+    /// What the answers say that a bucket has paid, with what a plan may have repaid since.
     fn paid(&self, bucket: &Bucket) -> Between {
         let (ledger, mut billed) = (self.ledger, self.ledger.paid(bucket));
-        for (quota, credit) in ledger.buckets.iter().filter_map(|of| Some((of, ledger.credit_of(of)?))) {
-            let room = ledger.size(quota, self.run()).most - ledger.paid(quota).least;
-            let advanced = ledger.paid(credit).most;
-            let repaid = if ledger.has_one_window(quota) { advanced.min(room) } else { advanced }.max(0);
-            billed.most += if std::ptr::eq(bucket, quota) { repaid } else { 0 };
-            billed.least -= if std::ptr::eq(bucket, credit) { repaid } else { 0 };
+        let credit = ledger.credit_of(bucket).unwrap_or(bucket);
+        let advanced = ledger.paid(credit).most;
+        let most_repaid = |quota: &Bucket| match ledger.has_one_window(quota) {
+            true => advanced.min(ledger.size(quota, self.run()).most - ledger.paid(quota).least),
+            false => advanced,
+        };
+        let repaid = ledger.plan_of(credit).map(most_repaid).min().unwrap_or(0).max(0);
+        match bucket.credit {
+            Some(_) => billed.most += repaid,
+            None => billed.least -= repaid,
         }
         billed
     }

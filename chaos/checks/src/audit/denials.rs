@@ -167,7 +167,7 @@ impl Denial<'_> {
     }
 
     fn has_credit(&self) -> bool {
-        self.customer.changes.iter().any(|change| matches!(change.what, Purchase::Credit { .. }))
+        self.customer.changes.iter().any(|change| !matches!(change.what, Purchase::Plan(_)))
     }
 
     /// What data loss withholds stays so until somebody gives it back.

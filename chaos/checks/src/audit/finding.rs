@@ -41,6 +41,11 @@ pub enum Harm {
     /// A balance is less, or more, than what was bought less what was billed.
     BalanceShort,
     BalanceOver,
+    /// More has expired than was unspent of a promotion, so bought credit is gone, or the customer owes it.
+    BoughtExpired,
+    DebtFromExpiry,
+    /// A promotion has paid, or is still there, after its date.
+    ExpiredSpent,
     /// A row has less, or more, than the application has counted.
     RowShort,
     RowOver,
@@ -78,6 +83,7 @@ impl Harm {
             Self::Denied(_) | Self::Unanswered => Topic::Requests,
             Self::CreditMisspent => Topic::Credit,
             Self::Withheld | Self::BalanceShort | Self::BalanceOver => Topic::Balances,
+            Self::BoughtExpired | Self::DebtFromExpiry | Self::ExpiredSpent => Topic::Balances,
             Self::RowShort | Self::RowOver | Self::RowMarked => Topic::Rows,
             Self::AbovePlan => Topic::Plans,
         }
@@ -127,6 +133,9 @@ impl Finding {
             Harm::Withheld => format!("withholds {tokens} from {customers} until an operator gives it back"),
             Harm::BalanceShort => format!("{customers} lost {tokens} that was bought and not billed"),
             Harm::BalanceOver => format!("{customers} kept {tokens} more than was bought and not billed"),
+            Harm::BoughtExpired => format!("{customers} lost {tokens} of bought credit when a promotion expired"),
+            Harm::DebtFromExpiry => format!("an expiry left {customers} with a debt of {tokens}"),
+            Harm::ExpiredSpent => format!("{customers} spent or kept {tokens} of credit after its date"),
             Harm::RowShort => format!("billed {tokens} too little, in {rows}"),
             Harm::RowOver => format!("billed {tokens} too much, in {rows}"),
             Harm::RowMarked => format!("marked {rows} without need"),

@@ -2,6 +2,8 @@
 //!
 //! The room is what the cluster's own admissions have left, so a greedy customer is judged like any other. A
 //! charge counts from its sending, and what comes back counts a moment after it was confirmed.
+//!
+//! Each quota of a plan is taken with all of the credit. A request had room if it had under every one.
 
 use crate::judge::history::Span;
 use crate::ledger::{Bucket, Call, Ledger, paid_by};
@@ -49,13 +51,16 @@ impl Room {
                 Vec::from_iter((0..ledger.regions.len()).map(|region| sure(ledger, policy, &limit, region))),
             )
         }));
+        let promotion = ledger.promotion(ledger.credit_of(bucket).unwrap_or(bucket));
+        let expiry = promotion.map(|own| (own.valid_until(), own.amount - own.least_paid()));
         // Beside each counter, what it would be if it had admitted all that fitted since its last charge.
         let mut counters = vec![(Reference::default(), None::<Reference>); ledger.regions.len()];
         for (at, region, event) in events(ledger, bucket) {
             let (counter, ideal) = &mut counters[if policy.mode == Mode::Split { region } else { 0 }];
             let in_force = || limits.iter().filter(|(span, _)| (span.from..=span.to).contains(&at));
             let sizes = in_force().map(|(_, by_region)| by_region[region].0);
-            let bought = bought(ledger, bucket, Span { from: at, to: at });
+            let expired = expiry.filter(|(from, _)| at >= *from).map_or(0, |(_, most)| most);
+            let bought = bought(ledger, bucket, Span { from: at, to: at }) - expired;
             counter.advance(at).size = sizes.min().unwrap_or_default() + Tokens::whole(bought);
             counter.rate = in_force().map(|(_, by_region)| by_region[region].1).min().unwrap_or_default();
             match event {
@@ -135,7 +140,7 @@ fn sure(ledger: &Ledger, policy: &Policy, limit: &Limit, region: usize) -> (Toke
 
 /// When a call's charge ends, unless a rate repays it.
 fn counts_until(ledger: &Ledger, bucket: &Bucket, call: &Call) -> Option<Micros> {
-    let (policy, last) = (ledger.policy_of(bucket), last_answer(call));
+    let (policy, last) = (ledger.policy_of(bucket), call.last_answer());
     match policy.limit {
         Limit::Concurrent(permits) => {
             let is_sure = ledger.cost(call, policy).most == call.estimate.under(policy);
@@ -149,10 +154,6 @@ fn counts_until(ledger: &Ledger, bucket: &Bucket, call: &Call) -> Option<Micros>
         }
         _ => ledger.window_end(bucket, last),
     }
-}
-
-fn last_answer(call: &Call) -> Micros {
-    call.settlement.as_ref().map_or(call.span.to, |settled| settled.span.to)
 }
 
 /// The most that a call has charged at any time, each with the time from which it counts.
@@ -172,7 +173,7 @@ fn charges(ledger: &Ledger, bucket: &Bucket, call: &Call) -> Vec<(Micros, Event)
         (call.span.from, Event::Charge(by_credit, Some(Micros::MAX))),
     ];
     if policy.period().is_some() {
-        let (refund, at) = (peak - cost.most, last_answer(call) + RETURNED_AFTER);
+        let (refund, at) = (peak - cost.most, call.last_answer() + RETURNED_AFTER);
         charges.push((at, Event::Charge(-refund.min(by_credit), Some(Micros::MAX))));
         charges.push((at, Event::Charge(-(refund - by_credit).max(0), until)));
     }

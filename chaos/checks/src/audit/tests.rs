@@ -5,6 +5,7 @@ use crate::judge::history::Span;
 use crate::ledger::{Bucket, Call, Change, Costs, Customer, Entry, Purchase, Row, Settlement};
 use crate::oracle::{FaultSpan, Outcome};
 use quorate_quota::amount::Micros;
+use quorate_quota::limit::Amount;
 use quorate_quota::verdict::Reason;
 
 const QUOTA: usize = 0;
@@ -232,4 +233,126 @@ fn a_shared_bucket_of_a_cluster_in_use_is_said_to_be_unjudged() {
     (ledger.is_fresh, ledger.buckets[QUOTA].is_shared) = (false, true);
     let audit = Audit::of(&ledger);
     assert!(audit.findings.is_empty() && audit.unjudged.iter().any(|note| note.contains("`month`")));
+}
+
+const HOURS: usize = 2;
+
+/// The same with a second quota of this `limit` that names the credit too.
+fn with_two_quotas(limit: &str) -> Ledger {
+    let text = format!(
+        "policies:
+  - {{ name: hours, domain: d, match: [{{ key: c }}], customer_key: c, limit: {limit}, mode: strict }}"
+    );
+    let (mut ledger, hours) = (ledger(SERVED), quorate_config::policies::parse("p".as_ref(), &text, None));
+    ledger.policies.extend(hours.unwrap());
+    ledger.policies[HOURS].then = ledger.policies[QUOTA].then.clone();
+    ledger.buckets.push(Bucket { policy: HOURS, ..ledger.buckets[QUOTA].clone() });
+    ledger.customers[0].buckets.push(HOURS);
+    ledger
+}
+
+#[test]
+fn a_plan_has_room_only_if_all_of_its_quotas_have() {
+    let found = |by_plan: i64, denied| {
+        let mut ledger = with_two_quotas("{ quota: 300, per: 5h }");
+        ledger.admit(0, 700);
+        ledger.deny(1..2, denied, Reason::OverLimit);
+        ledger.state(QUOTA, by_plan, 1_000 - by_plan);
+        ledger.state(HOURS, by_plan, 300 - by_plan);
+        ledger.state(CREDIT, 700 - by_plan, by_plan - 200);
+        ledger.found()
+    };
+    assert_eq!(found(300, 101), []);
+    assert_eq!(found(300, 100), [(Harm::Denied(Reason::OverLimit), Blame::Price, 1, 0)]);
+    assert_eq!(found(290, 101), [(Harm::CreditMisspent, Blame::Broken, 1, 10)], "once, and not for each quota");
+}
+
+#[test]
+fn each_quota_s_rows_add_up_with_the_credit_s_unless_one_carries_what_an_ended_window_has_repaid() {
+    let found = |per: &str, cost: i64, (by_month, by_hours): (i64, i64)| {
+        let mut ledger = with_two_quotas(&format!("{{ quota: 2000, per: {per} }}"));
+        ledger.admit(0, cost);
+        ledger.state(QUOTA, by_month, 1_000 - by_month);
+        ledger.state(CREDIT, cost - by_month, 500 - cost + by_month);
+        ledger.buckets[HOURS].statement.row = Some(Row { used: by_hours, is_marked: false });
+        ledger.found()
+    };
+    assert_eq!(found("5h", 1_200, (1_000, 990)), [(Harm::RowShort, Blame::Broken, 1, 10)]);
+    assert_eq!(found("5h", 1_200, (1_000, 1_010)), [(Harm::RowOver, Blame::Broken, 1, 10)]);
+    assert_eq!(found("minute", 1_200, (1_000, 1_010)), []);
+    assert_eq!(found("minute", 900, (800, 810)), [(Harm::RowOver, Blame::Broken, 1, 10)], "the month has room");
+}
+
+/// The customer has a plan of 0, and has used 200 of a promotion of 600 that expires in the 15th second.
+fn promoted(settings: &str, bought: i64) -> Ledger {
+    let mut ledger = ledger(settings);
+    let given = [Purchase::Credit { bucket: CREDIT, amount: bought }, Purchase::Promotion { bucket: CREDIT, amount: 600 }];
+    ledger.customers[0].changes = given.map(|what| Change { span: at(-4), what }).into();
+    ledger.promotions_expire = Some(Micros::seconds(15));
+    ledger.customers[0].terms.limits = [("month".into(), Amount::Quota(0))].into();
+    ledger.admit(0, 200);
+    ledger.state(QUOTA, 0, 0);
+    ledger
+}
+
+impl Ledger {
+    /// What is found if the credit's balance follows from this usage and this expiry.
+    fn found_after_expiry(&mut self, used: i64, expired: i64) -> Vec<(Harm, i64)> {
+        let size = self.size(&self.buckets[CREDIT], at(100)).most;
+        self.state(CREDIT, used, (size - expired - used).max(0));
+        self.buckets[CREDIT].statement.expired = Some(expired);
+        self.found().into_iter().map(|(harm, _, _, tokens)| (harm, tokens)).collect()
+    }
+}
+
+#[test]
+fn exactly_what_is_unspent_of_a_promotion_expires() {
+    let mut ledger = promoted("mode: strict", 500);
+    ledger.admit(30, 100);
+    assert_eq!(ledger.found_after_expiry(300, 400), []);
+    assert_eq!(ledger.found_after_expiry(300, 401), [(Harm::BoughtExpired, 1)]);
+    assert_eq!(ledger.found_after_expiry(300, 399), [(Harm::ExpiredSpent, 1)]);
+    ledger.state(CREDIT, 300, 800);
+    ledger.buckets[CREDIT].statement.expired = Some(400);
+    assert_eq!(ledger.found(), [(Harm::BalanceOver, Blame::Broken, 1, 400)], "it only says so");
+
+    let mut ledger = promoted("mode: strict", 50);
+    assert_eq!(ledger.found_after_expiry(200, 600), [(Harm::BoughtExpired, 50), (Harm::DebtFromExpiry, 150)]);
+    ledger.admit(30, 80);
+    assert_eq!(ledger.found_after_expiry(280, 400), [(Harm::ExpiredSpent, 30)], "served without a balance");
+}
+
+#[test]
+fn a_promotion_pays_later_only_in_a_region_that_is_late() {
+    let is_found = |settings, second, change: fn(&mut Ledger)| {
+        let mut ledger = promoted(settings, 500);
+        ledger.admit(second, 100);
+        change(&mut ledger);
+        !ledger.found_after_expiry(300, 300).is_empty()
+    };
+    let cut_off = |ledger: &mut Ledger| _ = ledger.fault(0, false);
+    assert_eq!([19, 21].map(|second| is_found("mode: strict", second, |_| ())), [false, true]);
+    assert_eq!([29, 31].map(|second| is_found("mode: strict", second, cut_off)), [false, true]);
+    assert_eq!([64, 66].map(|second| is_found(SERVED, second, |_| ())), [false, true]);
+    assert_eq!([89, 91].map(|second| is_found(SERVED, second, cut_off)), [false, true]);
+}
+
+#[test]
+fn a_higher_settlement_may_be_owed_only_while_the_expiry_settles() {
+    let mut ledger = promoted("mode: strict", 0);
+    ledger.admit(10, 100).settle(40, 130);
+    assert_eq!(ledger.found_after_expiry(330, 300), []);
+    ledger.end = Micros::seconds(1_000);
+    assert_eq!(ledger.found_after_expiry(330, 300), [(Harm::DebtFromExpiry, 30)]);
+    assert_eq!(ledger.found_after_expiry(330, 270), []);
+}
+
+#[test]
+fn a_promotion_gives_room_until_its_date_and_leaves_the_bought_credit() {
+    let is_wronged = |second, cost| {
+        let mut ledger = promoted(SERVED, 50);
+        ledger.deny(second..second + 1, cost, Reason::OverLimit);
+        !ledger.found_after_expiry(200, 400).is_empty()
+    };
+    assert_eq!([is_wronged(13, 450), is_wronged(16, 50), is_wronged(16, 51)], [true, true, false]);
 }

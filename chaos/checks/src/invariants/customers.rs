@@ -24,9 +24,10 @@ impl Invariant for ToCustomers {
             Topic::Requests => {
                 "A customer who can pay is not locked out, except by a fault that its policies do not serve through."
             }
-            Topic::Credit => "Once all is settled, credit has paid only what exceeded the plan.",
+            Topic::Credit => "Once all is settled, credit has paid only what exceeded a quota of the plan.",
             Topic::Balances => {
-                "A balance is what was bought less what was billed, or the rest is withheld after a loss."
+                "A balance is what was bought less what was billed, or the rest is withheld after a loss. \
+                 Exactly what is unspent of a promotion expires."
             }
             Topic::Rows => {
                 "A row is the application's own count. It is marked only after a fault that can lose usage."

@@ -13,8 +13,8 @@ use quorate_quota::verdict::Reason;
 
 /// A confirmed change has reached every connected daemon after this time.
 const KNOWN_AFTER: Micros = Micros::seconds(3);
-/// A call this close to a window's end may belong to either window.
-const BOUNDARY: Micros = Micros::seconds(1);
+/// A call this close to a window's end, or to a date, may be on either side of it.
+pub(super) const BOUNDARY: Micros = Micros::seconds(1);
 
 /// An amount of which a caller knows only its bounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -119,12 +119,13 @@ impl Ledger {
         }
     }
 
-    /// The top-ups that a bucket has surely had all this time, and those that it may have had.
+    /// The top-ups that a bucket has surely had all this time, and those that it may have had. A promotion
+    /// counts whole, also after its date.
     #[must_use]
     pub fn added(&self, bucket: &Bucket, during: Span) -> Between {
         let changes = bucket.owner.iter().flat_map(|owner| &self.customers[*owner].changes);
         let amounts = changes.filter_map(|change| match change.what {
-            Purchase::Credit { bucket: of, amount } if self.buckets[of].policy == bucket.policy => {
+            Purchase::Credit { bucket: of, amount } | Purchase::Promotion { bucket: of, amount } if self.buckets[of].policy == bucket.policy => {
                 Some(Between {
                     least: if change.span.to + KNOWN_AFTER <= during.from { amount } else { 0 },
                     most: if change.span.from <= during.to { amount } else { 0 },

@@ -5,14 +5,14 @@ use crate::customers::operator;
 use crate::daemon::Daemon;
 use crate::world::World;
 use anyhow::{Context as _, bail};
-use quorate_checks::application::{Api, Reply, Settled};
+use quorate_checks::application::{self, Api, Reply, Settled};
 use quorate_checks::ledger::{Bucket, Costs, Entry, Row};
 use quorate_checks::oracle::Outcome;
 use quorate_checks::play::Decision;
 use quorate_limiter::Decide as _;
 use quorate_limiter::calls::Call;
 use quorate_limiter::receipt::ActualCosts;
-use quorate_pool::{ChangeNote, GiveBack, Op, PolicyOutcome, Pool, TopUp, Withholding};
+use quorate_pool::{ChangeNote, DatedTopUp, GiveBack, Op, PolicyOutcome, Pool, TopUp, Withholding};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::Terms;
@@ -107,14 +107,8 @@ impl Api for Simulated {
         self.change_customers(region, operator::set(name, revision, Some(terms.clone()))).await
     }
 
-    async fn top_up(
-        &self,
-        region: usize,
-        of: (&Policy, &Bucket),
-        amount: i64,
-        id: &str,
-    ) -> anyhow::Result<()> {
-        let (policy, bucket) = of;
+    async fn top_up(&self, region: usize, top_up: application::TopUp<'_>) -> anyhow::Result<()> {
+        let application::TopUp { policy, bucket, amount, id, expires } = top_up;
         let customer = bucket.values.iter().find(|(key, _)| Some(&**key) == policy.customer_key());
         let number =
             |pool: &Pool| pool.policies().find(|view| view.policy.name == policy.name).map(|view| view.id);
@@ -126,7 +120,23 @@ impl Api for Simulated {
             id: id.into(),
             note: ChangeNote::default(),
         };
-        self.change_customers(region, Op::TopUp(Box::new(top_up))).await
+        let op = match expires {
+            Some(expires) => Op::DatedTopUp(Box::new(DatedTopUp { top_up, expires, takes_back: false })),
+            None => Op::TopUp(Box::new(top_up)),
+        };
+        self.change_customers(region, op).await
+    }
+
+    async fn time(&self) -> anyhow::Result<Micros> {
+        Ok(self.world.wall_start.context("the world has no time of day")? + self.world.time.now())
+    }
+
+    async fn expired(&self, policy: &Policy, bucket: &Bucket) -> anyhow::Result<Option<i64>> {
+        let name = name_of(policy, bucket)?;
+        Ok(self.world.bound.with_pool(|pool| {
+            let bucket = policy.window_bucket(name, policy.window_at(now(pool))?.start)?;
+            Some(pool.dated_credit(bucket).map_or(0, |credit| credit.expired()))
+        }))
     }
 
     async fn usage(&self, policy: &Policy, bucket: &Bucket) -> anyhow::Result<Row> {

@@ -1,13 +1,16 @@
 //! Reads what an attached cluster knows of a bucket's customer, and what the bucket has spent before the run.
 
+use crate::cluster::accounts::charged;
 use crate::cluster::admin::Admin;
 use crate::cluster::application::object;
 use crate::workload::{Load, client};
-use anyhow::{Context as _, anyhow};
-use quorate_config::customers::{FieldError, patched};
+use anyhow::{Context as _, anyhow, bail};
+use quorate_config::customers::{FieldError, patched, time};
+use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Catalogue, Terms};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::{Mode, Policy};
+use quorate_server::state::CustomerState;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -30,10 +33,15 @@ struct Balance {
 pub async fn read(load: &mut Load, policies: &[Policy], (admin, http): (&Admin, &str)) -> anyhow::Result<()> {
     let own = policies.iter().find(|policy| *policy.name == *load.policy).context("no such policy")?;
     let name = load.customer(own).map(str::to_owned);
-    let mut terms = match &name {
-        Some(name) => terms_of(name, policies, admin).await?,
+    let shown = match &name {
+        Some(name) => admin.customer(name).await?,
         None => None,
     };
+    let payers = charged(policies, &load.domain, &load.bucket).into_iter();
+    for credit in payers.map(|policy| policy.then.as_ref().unwrap_or(&policy.name)) {
+        shown.iter().try_for_each(|shown| check_no_expiry(shown, credit, load.to))?;
+    }
+    let mut terms = name.as_deref().zip(shown).map(|(name, shown)| terms_of(name, shown, policies)).transpose()?;
     for Balance { policy, limit, remaining } in balances(load, http).await? {
         let quota = policies.iter().find(|quota| *quota.name == *policy && quota.period().is_some());
         let (Some(quota), Some(limit), Some(remaining)) = (quota, limit, remaining) else { continue };
@@ -51,9 +59,22 @@ pub async fn read(load: &mut Load, policies: &[Policy], (admin, http): (&Admin, 
     Ok(())
 }
 
-/// `None` for a name that is not registered.
-async fn terms_of(name: &str, policies: &[Policy], admin: &Admin) -> anyhow::Result<Option<Terms>> {
-    let Some(shown) = admin.customer(name).await? else { return Ok(None) };
+/// A bucket is held against the limit that it has at first, so its `credit` must last for the run's `length`.
+fn check_no_expiry(shown: &CustomerState, credit: &str, length: Duration) -> anyhow::Result<()> {
+    let end = quorate_clock::wall() + Micros::from_duration(length + ANSWER_TIMEOUT);
+    let balances = shown.balances.iter().flatten().filter(|balance| balance.policy == credit);
+    let mut parts = balances.flat_map(|balance| &balance.expiring);
+    match parts.find(|part| time(&part.expires).is_ok_and(|date| date <= end)) {
+        Some(part) => bail!(
+            "{} of its `{credit}` expires at {}, during the run; shorten --duration, or use --application",
+            part.amount,
+            part.expires
+        ),
+        None => Ok(()),
+    }
+}
+
+fn terms_of(name: &str, shown: CustomerState, policies: &[Policy]) -> anyhow::Result<Terms> {
     let catalogue = Catalogue::of(policies);
     // A limit may have outlived its policy.
     let limits =
@@ -62,7 +83,7 @@ async fn terms_of(name: &str, policies: &[Policy], admin: &Admin) -> anyhow::Res
     let fields =
         json!({ "plan": shown.plan, "anchor": shown.anchor, "suspended": shown.suspended, "limits": limits });
     let terms = patched((name, None), Terms::default(), &fields, &catalogue);
-    terms.map(Some).map_err(|FieldError { path, error }| anyhow!("its `{}` {error}", path.join(".")))
+    terms.map_err(|FieldError { path, error }| anyhow!("its `{}` {error}", path.join(".")))
 }
 
 /// Asks with a cost of 0.
