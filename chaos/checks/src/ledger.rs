@@ -164,9 +164,15 @@ pub struct Change {
 #[serde(rename_all = "snake_case")]
 pub enum Purchase {
     Plan(Terms),
-    Credit { bucket: usize, amount: i64 },
+    Credit {
+        bucket: usize,
+        amount: i64,
+    },
     /// Credit that lasts until [`Ledger::promotions_expire`].
-    Promotion { bucket: usize, amount: i64 },
+    Promotion {
+        bucket: usize,
+        amount: i64,
+    },
 }
 
 impl Ledger {

@@ -183,11 +183,15 @@ fn each_quota_of_a_plan_ends_first_for_some_and_their_credit_is_bought_once() {
 fn promotions_are_spent_in_part_and_expire_where_credit_has_usage() {
     let alone = |settings: &str| {
         let limit = "limit: { quota: 0, per: never }";
-        format!("policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, {limit}, {settings} }}]")
+        format!(
+            "policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, {limit}, {settings} }}]"
+        )
     };
-    for (yaml, count) in [(alone(STRICT), 4), (two_quotas("5h", [STRICT; 3]), 4), (alone("mode: strict"), 0)] {
+    for (yaml, count) in [(alone(STRICT), 4), (two_quotas("5h", [STRICT; 3]), 4), (alone("mode: strict"), 0)]
+    {
         let ledger = play(&yaml, 3, Fault::None, 1);
-        let promoted = Vec::from_iter(ledger.buckets.iter().filter_map(|of| Some((of, ledger.promotion(of)?))));
+        let promoted =
+            Vec::from_iter(ledger.buckets.iter().filter_map(|of| Some((of, ledger.promotion(of)?))));
         assert!(promoted.len() == count && !Audit::of(&ledger).is_broken(), "{:#?}", Audit::of(&ledger));
         for (bucket, promotion) in promoted {
             let (least, most) = (promotion.least_paid(), promotion.most_paid());
@@ -222,7 +226,8 @@ fn quotas_with_one_credit_and_a_window_that_ends_break_no_promise_in_any_fault()
 
 #[test]
 fn the_bugs_of_plans_and_of_expiries_are_caught() {
-    let (strict, unbilled) = (two_quotas("5h", [STRICT; 3]), two_quotas("5h", [STRICT, STRICT, "mode: strict"]));
+    let (strict, unbilled) =
+        (two_quotas("5h", [STRICT; 3]), two_quotas("5h", [STRICT, STRICT, "mode: strict"]));
     for (bug, harms, files) in [
         (Bug::CreditCountsAgainstPlan, &[Harm::RowOver][..], &[EXAMPLE, &strict, &unbilled][..]),
         (Bug::OneQuotaRepays, &[Harm::RowShort], &[EXAMPLE, &strict, &unbilled]),
@@ -233,7 +238,8 @@ fn the_bugs_of_plans_and_of_expiries_are_caught() {
         plant(Some(bug)).expect("a build with hooks");
         for yaml in files {
             let findings = Audit::of(&play(yaml, 3, Fault::None, 1)).findings;
-            let is_caught = |harm: &Harm| findings.iter().any(|of| (of.harm, of.blame) == (*harm, Blame::Broken));
+            let is_caught =
+                |harm: &Harm| findings.iter().any(|of| (of.harm, of.blame) == (*harm, Blame::Broken));
             assert!(harms.iter().all(is_caught), "{bug}: {findings:#?}\n{yaml}");
         }
     }
@@ -243,7 +249,10 @@ fn the_bugs_of_plans_and_of_expiries_are_caught() {
 fn a_promotion_must_pay_for_what_a_region_reports_late() {
     plant(Some(Bug::LateUsageMissesPromotion)).expect("a build with hooks");
     let findings = Audit::of(&play(&two_quotas("5h", [SERVED; 3]), 3, Fault::Partition, 1)).findings;
-    assert!(findings.iter().any(|of| (of.harm, of.blame) == (Harm::BoughtExpired, Blame::Broken)), "{findings:#?}");
+    assert!(
+        findings.iter().any(|of| (of.harm, of.blame) == (Harm::BoughtExpired, Blame::Broken)),
+        "{findings:#?}"
+    );
 }
 
 #[test]
@@ -253,22 +262,77 @@ fn zz_sweep() {
     let yaml = std::fs::read_to_string(var("Y")).unwrap();
     let policies = quorate_config::policies::parse("p".as_ref(), &yaml, None).expect("policies");
     for seed in var("S").split(',').map(|s| s.parse().unwrap()) {
-      for regions in [3, 1] {
-        for fault in Fault::usual(regions) {
-            if !std::env::var("F").map_or(true, |f| f.contains(&format!("{regions}{fault:?}"))) { continue; }
-            let business = Business { offer: Offer::new(&policies, &[]).unwrap(), regions: ["a", "b", "c"].into_iter().take(regions).map(Into::into).collect(), terms: Vec::new() };
-            let plan = Plan { faults: Vec::new(), fault_seconds: var("L").parse().unwrap(), regions, replicas: false, seed, threads: 1 };
-            let ledger = match plan.ledger(&business, &policies, fault) { Ok(l) => l, Err(e) => { println!("ERR {seed} {regions}{fault:?} {e:#}"); continue } };
-            let audit = Audit::of(&ledger);
-            println!("run {seed} {regions}{fault:?}");
-            for f in audit.findings.iter().filter(|f| f.blame == Blame::Broken || matches!(f.harm, Harm::BoughtExpired | Harm::DebtFromExpiry | Harm::ExpiredSpent)) { println!("  {:?} {} ({})", f.blame, f.line(), f.example); }
-            if let Ok(who) = std::env::var("D") { for c in ledger.customers.iter().filter(|c| c.name == who) {
-                println!("{:?} {:?} date {:?}", c.terms, c.changes, ledger.promotions_expire);
-                for b in ledger.buckets.iter().filter(|b| ledger.customers[b.callers[0]].name == who) { println!("{} {:?}", ledger.policy_of(b).name, b.statement); }
-                let e = |es: &[quorate_checks::ledger::Entry]| es.iter().map(|e| format!("{}:{}:{:?}:{:?}/{:?}", e.policy, e.allowed, e.reason, e.paid, e.remaining)).collect::<Vec<_>>().join(" ").replace("Some", "");
-                for k in &c.calls { println!("{} r{} {:?} {:?} d{} [{}] {:?}", k.span.from.0 / 1000, k.region, k.outcome, k.estimate.named.values(), k.doubts, e(&k.entries), k.settlement.as_ref().map(|s| (s.span.to.0 / 1000, s.actual.named.values(), e(&s.entries)))); }
-            } }
+        for regions in [3, 1] {
+            for fault in Fault::usual(regions) {
+                if !std::env::var("F").map_or(true, |f| f.contains(&format!("{regions}{fault:?}"))) {
+                    continue;
+                }
+                let business = Business {
+                    offer: Offer::new(&policies, &[]).unwrap(),
+                    regions: ["a", "b", "c"].into_iter().take(regions).map(Into::into).collect(),
+                    terms: Vec::new(),
+                };
+                let plan = Plan {
+                    faults: Vec::new(),
+                    fault_seconds: var("L").parse().unwrap(),
+                    regions,
+                    replicas: false,
+                    seed,
+                    threads: 1,
+                };
+                let ledger = match plan.ledger(&business, &policies, fault) {
+                    Ok(l) => l,
+                    Err(e) => {
+                        println!("ERR {seed} {regions}{fault:?} {e:#}");
+                        continue;
+                    }
+                };
+                let audit = Audit::of(&ledger);
+                println!("run {seed} {regions}{fault:?}");
+                for f in audit.findings.iter().filter(|f| {
+                    f.blame == Blame::Broken
+                        || matches!(f.harm, Harm::BoughtExpired | Harm::DebtFromExpiry | Harm::ExpiredSpent)
+                }) {
+                    println!("  {:?} {} ({})", f.blame, f.line(), f.example);
+                }
+                if let Ok(who) = std::env::var("D") {
+                    for c in ledger.customers.iter().filter(|c| c.name == who) {
+                        println!("{:?} {:?} date {:?}", c.terms, c.changes, ledger.promotions_expire);
+                        for b in ledger.buckets.iter().filter(|b| ledger.customers[b.callers[0]].name == who)
+                        {
+                            println!("{} {:?}", ledger.policy_of(b).name, b.statement);
+                        }
+                        let e = |es: &[quorate_checks::ledger::Entry]| {
+                            es.iter()
+                                .map(|e| {
+                                    format!(
+                                        "{}:{}:{:?}:{:?}/{:?}",
+                                        e.policy, e.allowed, e.reason, e.paid, e.remaining
+                                    )
+                                })
+                                .collect::<Vec<_>>()
+                                .join(" ")
+                                .replace("Some", "")
+                        };
+                        for k in &c.calls {
+                            println!(
+                                "{} r{} {:?} {:?} d{} [{}] {:?}",
+                                k.span.from.0 / 1000,
+                                k.region,
+                                k.outcome,
+                                k.estimate.named.values(),
+                                k.doubts,
+                                e(&k.entries),
+                                k.settlement.as_ref().map(|s| (
+                                    s.span.to.0 / 1000,
+                                    s.actual.named.values(),
+                                    e(&s.entries)
+                                ))
+                            );
+                        }
+                    }
+                }
+            }
         }
-      }
     }
 }

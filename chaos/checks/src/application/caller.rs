@@ -52,7 +52,8 @@ impl<A: Api> Caller<'_, A> {
             let bought = self.buy(what, &format!("first-{number}"), None, PATIENCE).await;
             bought.with_context(|| format!("cannot sign up the customer {}", self.name()))?;
         }
-        let changes = self.part.first_purchases.iter().map(|what| Change { span: BEFORE_RUN, what: what.clone() });
+        let changes =
+            self.part.first_purchases.iter().map(|what| Change { span: BEFORE_RUN, what: what.clone() });
         self.ledger.borrow_mut().customers[self.number].changes.extend(changes);
         Ok(())
     }
@@ -181,14 +182,21 @@ impl<A: Api> Caller<'_, A> {
         for (number, what) in self.part.later_purchases.iter().enumerate() {
             sleep(self.setting.length.percent(BUYS_AT) - self.now()).await;
             let from = self.now();
-            let bought = self.buy(what, &format!("later-{number}"), None, self.setting.length + PATIENCE).await;
+            let bought =
+                self.buy(what, &format!("later-{number}"), None, self.setting.length + PATIENCE).await;
             let span = Span { from, to: if bought.is_ok() { self.now() } else { Micros::MAX } };
             self.ledger.borrow_mut().customers[self.number].changes.push(Change { span, what: what.clone() });
         }
     }
 
     /// Tries one region after another. A top-up is delivered twice, as a payment's webhook can be.
-    async fn buy(&self, what: &Purchase, id: &str, expires: Option<Micros>, until: Micros) -> anyhow::Result<()> {
+    async fn buy(
+        &self,
+        what: &Purchase,
+        id: &str,
+        expires: Option<Micros>,
+        until: Micros,
+    ) -> anyhow::Result<()> {
         let (name, mut region) = (self.name(), self.part.home);
         let id = format!("{name}-{id}");
         loop {
@@ -197,7 +205,8 @@ impl<A: Api> Caller<'_, A> {
                 Purchase::Credit { bucket, amount } | Purchase::Promotion { bucket, amount } => {
                     let bucket = self.ledger.borrow().buckets[*bucket].clone();
                     let policy = self.ledger.borrow().policy_of(&bucket).clone();
-                    let top_up = TopUp { policy: &policy, bucket: &bucket, amount: *amount, id: &id, expires };
+                    let top_up =
+                        TopUp { policy: &policy, bucket: &bucket, amount: *amount, id: &id, expires };
                     let send = || self.api.top_up(region, top_up);
                     send().await.and(send().await)
                 }

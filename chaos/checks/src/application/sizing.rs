@@ -94,8 +94,7 @@ impl Sizing<'_> {
         let own = || charging().filter(|policy| !is_shared(policy) && policy.limit.amount().is_some());
         let stocks =
             || own().filter(|policy| self.is_stock(policy) && !policy.is_prepaid() && self.size(policy) > 0);
-        let Some(stock) = stocks().min_by_key(|stock| self.size(stock))
-        else {
+        let Some(stock) = stocks().min_by_key(|stock| self.size(stock)) else {
             let flows = own().filter(|policy| !self.is_stock(policy));
             let greedy =
                 flows.map(|flow| (2 * self.total(flow) / demand.requests).min(self.size(flow) / 4)).min();

@@ -122,8 +122,12 @@ impl<'a> Books<'a> {
         let last = statement.remaining_after_give_back.unwrap_or(before);
         let example = |left| {
             let [bought, billed, left] = [bought.most, billed.most, left].map(whole);
-            let expired = (expired.least > 0).then(|| format!(" of which {} has expired,", whole(expired.least)));
-            format!("has bought {bought},{} is billed {billed}, and has {left} left", expired.unwrap_or_default())
+            let expired =
+                (expired.least > 0).then(|| format!(" of which {} has expired,", whole(expired.least)));
+            format!(
+                "has bought {bought},{} is billed {billed}, and has {left} left",
+                expired.unwrap_or_default()
+            )
         };
         let (first_difference, difference) = (due.difference(before), due.difference(last));
         let stays_withheld = if statement.is_withholding { (-difference).max(0) } else { 0 };
@@ -154,7 +158,8 @@ impl<'a> Books<'a> {
             return;
         }
         self.audit.count(Topic::Credit, 1);
-        let plan = ledger.plan_of(credit).map(|quota| ledger.size(quota, self.run()).least).min().unwrap_or(0);
+        let plan =
+            ledger.plan_of(credit).map(|quota| ledger.size(quota, self.run()).least).min().unwrap_or(0);
         let cost: Between = self.calls().map(|call| ledger.cost(call, self.policy)).sum();
         let paid = match (
             credit.statement.row,
@@ -171,12 +176,7 @@ impl<'a> Books<'a> {
         }
         let [used, plan, paid] = [cost.most, plan, paid].map(whole);
         let example = format!("has used {used} on a plan of {plan}, and credit has paid {paid}");
-        self.find(
-            (self.policy, Harm::CreditMisspent, Blame::Broken),
-            misspent,
-            example,
-            String::new(),
-        );
+        self.find((self.policy, Harm::CreditMisspent, Blame::Broken), misspent, example, String::new());
     }
 
     /// Nobody is served more than its plan and its credit, apart from settlements above their estimates.

@@ -133,7 +133,9 @@ impl Finding {
             Harm::Withheld => format!("withholds {tokens} from {customers} until an operator gives it back"),
             Harm::BalanceShort => format!("{customers} lost {tokens} that was bought and not billed"),
             Harm::BalanceOver => format!("{customers} kept {tokens} more than was bought and not billed"),
-            Harm::BoughtExpired => format!("{customers} lost {tokens} of bought credit when a promotion expired"),
+            Harm::BoughtExpired => {
+                format!("{customers} lost {tokens} of bought credit when a promotion expired")
+            }
             Harm::DebtFromExpiry => format!("an expiry left {customers} with a debt of {tokens}"),
             Harm::ExpiredSpent => format!("{customers} spent or kept {tokens} of credit after its date"),
             Harm::RowShort => format!("billed {tokens} too little, in {rows}"),

@@ -264,7 +264,11 @@ fn a_plan_has_room_only_if_all_of_its_quotas_have() {
     };
     assert_eq!(found(300, 101), []);
     assert_eq!(found(300, 100), [(Harm::Denied(Reason::OverLimit), Blame::Price, 1, 0)]);
-    assert_eq!(found(290, 101), [(Harm::CreditMisspent, Blame::Broken, 1, 10)], "once, and not for each quota");
+    assert_eq!(
+        found(290, 101),
+        [(Harm::CreditMisspent, Blame::Broken, 1, 10)],
+        "once, and not for each quota"
+    );
 }
 
 #[test]
@@ -280,13 +284,20 @@ fn each_quota_s_rows_add_up_with_the_credit_s_unless_one_carries_what_an_ended_w
     assert_eq!(found("5h", 1_200, (1_000, 990)), [(Harm::RowShort, Blame::Broken, 1, 10)]);
     assert_eq!(found("5h", 1_200, (1_000, 1_010)), [(Harm::RowOver, Blame::Broken, 1, 10)]);
     assert_eq!(found("minute", 1_200, (1_000, 1_010)), []);
-    assert_eq!(found("minute", 900, (800, 810)), [(Harm::RowOver, Blame::Broken, 1, 10)], "the month has room");
+    assert_eq!(
+        found("minute", 900, (800, 810)),
+        [(Harm::RowOver, Blame::Broken, 1, 10)],
+        "the month has room"
+    );
 }
 
 /// The customer has a plan of 0, and has used 200 of a promotion of 600 that expires in the 15th second.
 fn promoted(settings: &str, bought: i64) -> Ledger {
     let mut ledger = ledger(settings);
-    let given = [Purchase::Credit { bucket: CREDIT, amount: bought }, Purchase::Promotion { bucket: CREDIT, amount: 600 }];
+    let given = [
+        Purchase::Credit { bucket: CREDIT, amount: bought },
+        Purchase::Promotion { bucket: CREDIT, amount: 600 },
+    ];
     ledger.customers[0].changes = given.map(|what| Change { span: at(-4), what }).into();
     ledger.promotions_expire = Some(Micros::seconds(15));
     ledger.customers[0].terms.limits = [("month".into(), Amount::Quota(0))].into();

@@ -125,7 +125,9 @@ impl Ledger {
     pub fn added(&self, bucket: &Bucket, during: Span) -> Between {
         let changes = bucket.owner.iter().flat_map(|owner| &self.customers[*owner].changes);
         let amounts = changes.filter_map(|change| match change.what {
-            Purchase::Credit { bucket: of, amount } | Purchase::Promotion { bucket: of, amount } if self.buckets[of].policy == bucket.policy => {
+            Purchase::Credit { bucket: of, amount } | Purchase::Promotion { bucket: of, amount }
+                if self.buckets[of].policy == bucket.policy =>
+            {
                 Some(Between {
                     least: if change.span.to + KNOWN_AFTER <= during.from { amount } else { 0 },
                     most: if change.span.from <= during.to { amount } else { 0 },

@@ -76,7 +76,8 @@ impl Promotion<'_> {
     /// What the settlements of later calls have added to their estimates. No balance holds that back.
     #[must_use]
     pub fn raised_later(&self) -> i64 {
-        let raise = |call: &Call| self.ledger.cost(call, self.policy()).most - call.estimate.under(self.policy());
+        let raise =
+            |call: &Call| self.ledger.cost(call, self.policy()).most - call.estimate.under(self.policy());
         self.calls().filter(|call| self.is_after(call)).map(|call| raise(call).max(0)).sum()
     }
 

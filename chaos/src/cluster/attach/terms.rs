@@ -41,7 +41,8 @@ pub async fn read(load: &mut Load, policies: &[Policy], (admin, http): (&Admin, 
     for credit in payers.map(|policy| policy.then.as_ref().unwrap_or(&policy.name)) {
         shown.iter().try_for_each(|shown| check_no_expiry(shown, credit, load.to))?;
     }
-    let mut terms = name.as_deref().zip(shown).map(|(name, shown)| terms_of(name, shown, policies)).transpose()?;
+    let mut terms =
+        name.as_deref().zip(shown).map(|(name, shown)| terms_of(name, shown, policies)).transpose()?;
     for Balance { policy, limit, remaining } in balances(load, http).await? {
         let quota = policies.iter().find(|quota| *quota.name == *policy && quota.period().is_some());
         let (Some(quota), Some(limit), Some(remaining)) = (quota, limit, remaining) else { continue };

@@ -18,7 +18,8 @@ impl Books<'_> {
         let (ledger, policy, statement) = (self.ledger, self.policy, &self.bucket.statement);
         let Some((promotion, row)) = ledger.promotion(self.bucket).zip(statement.row) else { return };
         let Some(expired) = statement.expired else {
-            let note = format!("The cluster shows no balance of `{}`, so an expiry is not judged.", policy.name);
+            let note =
+                format!("The cluster shows no balance of `{}`, so an expiry is not judged.", policy.name);
             self.audit.unjudged.insert(note);
             return;
         };
@@ -27,8 +28,9 @@ impl Books<'_> {
         let beyond_bought = row.used - (ledger.size(self.bucket, self.run()).most - promotion.amount);
         let debt = beyond_bought - paid;
         // Such credit admits no more than it has, so only settlements can leave a debt.
-        let is_exact =
-            policy.mode == Mode::Strict && policy.charge != Charging::Always && !policy.on_store_failure.allows();
+        let is_exact = policy.mode == Mode::Strict
+            && policy.charge != Charging::Always
+            && !policy.on_store_failure.allows();
 
         let wrongly_expired = (least - paid).max(0);
         let mut owed = debt.clamp(0, wrongly_expired);
@@ -37,7 +39,8 @@ impl Books<'_> {
             owed = owed.max((debt - promotion.raised_later()).min(expired));
         }
         // While it settles, the promotion pays any debt.
-        let may_owe = if is_exact { beyond_bought.min(most + promotion.raised_later()) } else { beyond_bought };
+        let may_owe =
+            if is_exact { beyond_bought.min(most + promotion.raised_later()) } else { beyond_bought };
         let overspent = paid.max(beyond_bought.min(promotion.amount)) - most.max(may_owe);
 
         let [amount, expired, used] = [promotion.amount, expired, row.used].map(whole);
