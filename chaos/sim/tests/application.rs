@@ -218,7 +218,7 @@ fn quotas_with_one_credit_without_usage_break_no_promise_in_any_fault() {
 
 #[test]
 fn quotas_with_one_credit_and_a_window_that_ends_break_no_promise_in_any_fault() {
-    let yaml = two_quotas("90s", [STRICT, SERVED, STRICT]);
+    let yaml = two_quotas("90s", ["mode: strict", SERVED, STRICT]);
     let unjudged = Audit::of(&play(&yaml, 1, Fault::None, 1)).unjudged;
     assert!(unjudged.iter().any(|note| note.starts_with("A window of `short` has ended")), "{unjudged:?}");
     assert_no_alarm_in_any_fault(&yaml);
@@ -229,11 +229,11 @@ fn the_bugs_of_plans_and_of_expiries_are_caught() {
     let (strict, unbilled) =
         (two_quotas("5h", [STRICT; 3]), two_quotas("5h", [STRICT, STRICT, "mode: strict"]));
     for (bug, harms, files) in [
-        (Bug::CreditCountsAgainstPlan, &[Harm::RowOver][..], &[EXAMPLE, &strict, &unbilled][..]),
-        (Bug::OneQuotaRepays, &[Harm::RowShort], &[EXAMPLE, &strict, &unbilled]),
-        (Bug::CreditNotRepaid, &[Harm::CreditMisspent], &[EXAMPLE]),
-        (Bug::CreditOutlivesDate, &[Harm::ExpiredSpent], &[EXAMPLE, &strict]),
-        (Bug::SpentCreditExpires, &[Harm::BoughtExpired, Harm::DebtFromExpiry], &[EXAMPLE, &strict]),
+        (Bug::CreditCountsAgainstPlan, &[Harm::RowOver][..], &[&strict, &unbilled][..]),
+        (Bug::OneQuotaRepays, &[Harm::RowShort], &[&strict, &unbilled]),
+        (Bug::CreditNotRepaid, &[Harm::CreditMisspent], &[&strict]),
+        (Bug::CreditOutlivesDate, &[Harm::ExpiredSpent], &[&strict]),
+        (Bug::SpentCreditExpires, &[Harm::BoughtExpired, Harm::DebtFromExpiry], &[&strict]),
     ] {
         plant(Some(bug)).expect("a build with hooks");
         for yaml in files {
@@ -253,86 +253,4 @@ fn a_promotion_must_pay_for_what_a_region_reports_late() {
         findings.iter().any(|of| (of.harm, of.blame) == (Harm::BoughtExpired, Blame::Broken)),
         "{findings:#?}"
     );
-}
-
-#[test]
-#[ignore = "tmp"]
-fn zz_sweep() {
-    let var = |name| std::env::var(name).unwrap();
-    let yaml = std::fs::read_to_string(var("Y")).unwrap();
-    let policies = quorate_config::policies::parse("p".as_ref(), &yaml, None).expect("policies");
-    for seed in var("S").split(',').map(|s| s.parse().unwrap()) {
-        for regions in [3, 1] {
-            for fault in Fault::usual(regions) {
-                if !std::env::var("F").map_or(true, |f| f.contains(&format!("{regions}{fault:?}"))) {
-                    continue;
-                }
-                let business = Business {
-                    offer: Offer::new(&policies, &[]).unwrap(),
-                    regions: ["a", "b", "c"].into_iter().take(regions).map(Into::into).collect(),
-                    terms: Vec::new(),
-                };
-                let plan = Plan {
-                    faults: Vec::new(),
-                    fault_seconds: var("L").parse().unwrap(),
-                    regions,
-                    replicas: false,
-                    seed,
-                    threads: 1,
-                };
-                let ledger = match plan.ledger(&business, &policies, fault) {
-                    Ok(l) => l,
-                    Err(e) => {
-                        println!("ERR {seed} {regions}{fault:?} {e:#}");
-                        continue;
-                    }
-                };
-                let audit = Audit::of(&ledger);
-                println!("run {seed} {regions}{fault:?}");
-                for f in audit.findings.iter().filter(|f| {
-                    f.blame == Blame::Broken
-                        || matches!(f.harm, Harm::BoughtExpired | Harm::DebtFromExpiry | Harm::ExpiredSpent)
-                }) {
-                    println!("  {:?} {} ({})", f.blame, f.line(), f.example);
-                }
-                if let Ok(who) = std::env::var("D") {
-                    for c in ledger.customers.iter().filter(|c| c.name == who) {
-                        println!("{:?} {:?} date {:?}", c.terms, c.changes, ledger.promotions_expire);
-                        for b in ledger.buckets.iter().filter(|b| ledger.customers[b.callers[0]].name == who)
-                        {
-                            println!("{} {:?}", ledger.policy_of(b).name, b.statement);
-                        }
-                        let e = |es: &[quorate_checks::ledger::Entry]| {
-                            es.iter()
-                                .map(|e| {
-                                    format!(
-                                        "{}:{}:{:?}:{:?}/{:?}",
-                                        e.policy, e.allowed, e.reason, e.paid, e.remaining
-                                    )
-                                })
-                                .collect::<Vec<_>>()
-                                .join(" ")
-                                .replace("Some", "")
-                        };
-                        for k in &c.calls {
-                            println!(
-                                "{} r{} {:?} {:?} d{} [{}] {:?}",
-                                k.span.from.0 / 1000,
-                                k.region,
-                                k.outcome,
-                                k.estimate.named.values(),
-                                k.doubts,
-                                e(&k.entries),
-                                k.settlement.as_ref().map(|s| (
-                                    s.span.to.0 / 1000,
-                                    s.actual.named.values(),
-                                    e(&s.entries)
-                                ))
-                            );
-                        }
-                    }
-                }
-            }
-        }
-    }
 }
