@@ -295,6 +295,9 @@ pub struct LimitVersion {
     /// The credit that pays once this quota is used up, and how much more its bound allows.
     #[serde(default)]
     pub credit: (Tokens, Tokens),
+    /// The least that another quota with the same credit has left for the whole run.
+    #[serde(default)]
+    pub plan_left: Option<Tokens>,
     /// What a quota had spent before the run.
     #[serde(default)]
     pub spent: Tokens,
@@ -357,6 +360,7 @@ impl LimitVersion {
             renewal: self.renewal.or(next.renewal),
             on_store_failure: if self.on_store_failure.allows() { self } else { next }.on_store_failure,
             credit: (self.credit.0.max(next.credit.0), self.credit.1.max(next.credit.1)),
+            plan_left: self.plan_left.zip(next.plan_left).map(|(own, next)| own.max(next)),
             spent: self.spent,
         }
     }

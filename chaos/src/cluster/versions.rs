@@ -73,6 +73,7 @@ pub fn version(
     let division = divide(policy, load, config.members)?;
     let mut version = LimitVersion {
         credit: credit_behind(policy, load, config).unwrap_or_default(),
+        plan_left: plan_left(policy, load, config),
         spent: spent(policy, load),
         on_partition: policy.on_partition,
         on_store_failure: policy.on_store_failure,
@@ -103,6 +104,14 @@ fn credit_behind(quota: &Policy, load: &Load, config: ClusterConfig<'_>) -> Opti
     let opens = credit.on_partition == Some(OnPartition::Local) || credit.on_store_failure.allows();
     let in_faults = division.burst.mul_div(if opens { config.members.len() as i64 } else { 0 }, 1);
     Some((division.burst - spent, spent + division.overshoot() + in_faults))
+}
+
+/// See [`LimitVersion::plan_left`]. A quota whose windows are shorter than the load comes back, and is left out.
+fn plan_left(quota: &Policy, load: &Load, config: ClusterConfig<'_>) -> Option<Tokens> {
+    let lasts = |other: &Policy| matches!(other.limit, Limit::Quota(own) if own.per.shortest() > Micros::from_duration(load.to));
+    let plan = config.policies.iter().filter(|other| quota.then.is_some() && other.then == quota.then);
+    let others = plan.filter(|other| other.name != quota.name && lasts(other));
+    others.filter_map(|other| Some(divide(other, load, config.members)?.burst - spent(other, load))).min()
 }
 
 fn spent(policy: &Policy, load: &Load) -> Tokens {

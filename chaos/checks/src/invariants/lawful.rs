@@ -116,10 +116,11 @@ pub fn causes(history: &History) -> BTreeMap<(&str, Reason), usize> {
     causes
 }
 
-/// One counter, and the credit behind it.
+/// One counter, the other quotas of its plan, and the credit behind them.
 #[derive(Default)]
 struct Ideal {
     counter: Reference,
+    plan_spent: Tokens,
     credit_spent: Tokens,
     has_begun: bool,
 }
@@ -137,10 +138,16 @@ impl Ideal {
         if !std::mem::replace(&mut self.has_begun, true) {
             self.counter.charge(version.spent, until);
         }
-        let lacking = (cost - self.counter.advance(sent).left().or_zero()).or_zero();
-        let by_credit = if self.credit_spent + lacking <= version.credit.0 { lacking } else { Tokens::ZERO };
-        self.credit_spent += by_credit;
-        self.counter.admit(cost - by_credit, until)
+        let left = self.counter.advance(sent).left();
+        let left = version.plan_left.map_or(left, |others| left.min(others - self.plan_spent));
+        let by_credit = (cost - left.or_zero()).or_zero();
+        let fits = by_credit == Tokens::ZERO || self.credit_spent + by_credit <= version.credit.0;
+        if fits {
+            self.counter.charge(cost - by_credit, until);
+            self.plan_spent += cost - by_credit;
+            self.credit_spent += by_credit;
+        }
+        fits
     }
 }
 
@@ -180,6 +187,17 @@ mod tests {
             history.limits[0].name = "p k=x".into();
             history.object(1, reason);
             assert_eq!((of(&history)[0].1.lawful, history.demand(0).count()), (count, count));
+        }
+    }
+
+    #[test]
+    fn credit_pays_once_another_quota_of_the_plan_is_used_up() {
+        for (plan_left, lawful) in [(None, 7), (Some(9), 7), (Some(1), 3)] {
+            let (plan_left, credit) = (plan_left.map(Tokens::whole), (Tokens::whole(2), Tokens::ZERO));
+            let version = LimitVersion { plan_left, credit, ..version(0, Mode::Strict, 0, 5) };
+            let mut history = history_of(1, vec![version]);
+            (0..9).for_each(|at| history.add_request(0, ms(at), ms(at), Unknown));
+            assert_eq!(of(&history)[0].1.lawful, lawful, "{plan_left:?}");
         }
     }
 
