@@ -182,10 +182,8 @@ fn each_quota_of_a_plan_ends_first_for_some_and_their_credit_is_bought_once() {
 #[test]
 fn promotions_are_spent_in_part_and_expire_where_credit_has_usage() {
     let alone = |settings: &str| {
-        let limit = "limit: { quota: 0, per: never }";
-        format!(
-            "policies: [{{ name: p, domain: d, match: [{{ key: c }}], customer_key: c, {limit}, {settings} }}]"
-        )
+        let limit = "customer_key: c, limit: { quota: 0, per: never }";
+        format!("policies: [{{ name: p, domain: d, match: [{{ key: c }}], {limit}, {settings} }}]")
     };
     for (yaml, count) in [(alone(STRICT), 4), (two_quotas("5h", [STRICT; 3]), 4), (alone("mode: strict"), 0)]
     {

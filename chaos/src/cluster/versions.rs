@@ -106,9 +106,10 @@ fn credit_behind(quota: &Policy, load: &Load, config: ClusterConfig<'_>) -> Opti
     Some((division.burst - spent, spent + division.overshoot() + in_faults))
 }
 
-/// See [`LimitVersion::plan_left`]. A quota whose windows are shorter than the load comes back, and is left out.
+/// See [`LimitVersion::plan_left`]. It leaves out the quotas whose windows are shorter than the load.
 fn plan_left(quota: &Policy, load: &Load, config: ClusterConfig<'_>) -> Option<Tokens> {
-    let lasts = |other: &Policy| matches!(other.limit, Limit::Quota(own) if own.per.shortest() > Micros::from_duration(load.to));
+    let length = Micros::from_duration(load.to);
+    let lasts = |other: &Policy| matches!(other.limit, Limit::Quota(own) if own.per.shortest() > length);
     let plan = config.policies.iter().filter(|other| quota.then.is_some() && other.then == quota.then);
     let others = plan.filter(|other| other.name != quota.name && lasts(other));
     others.filter_map(|other| Some(divide(other, load, config.members)?.burst - spent(other, load))).min()

@@ -2,8 +2,8 @@
 //!
 //! A *stock* is a quota that does not come back during the run. Every other limit is a *flow*. The pace keeps
 //! a customer within its flows. Its costs make a stock end when its habit says. Where the flows do not allow
-//! that, it gets a smaller stock of its own. So it does if several stocks name one credit, so that each of them
-//! is the first to end for some customers.
+//! that, it gets a smaller stock of its own. So it does if several stocks name one credit, so that each of
+//! them is the first to end for some customers.
 
 use super::habits::{Habit, Spending};
 use super::offer::is_shared;

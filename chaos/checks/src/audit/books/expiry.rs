@@ -46,8 +46,8 @@ impl Books<'_> {
         let [amount, expired, used] = [promotion.amount, expired, row.used].map(whole);
         let example = |bound: &str, spent: i64| {
             format!(
-                "had spent {bound} {} of a promotion of {amount} by its date; {expired} has expired, and {used} is \
-                 billed",
+                "had spent {bound} {} of a promotion of {amount} by its date; {expired} has expired, and \
+                 {used} is billed",
                 whole(spent)
             )
         };
