@@ -239,6 +239,7 @@ impl Pool {
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
         !self.is_settled()
+            || self.has_steps_left()
             || self.limits.layouts.awaits_time()
             || self.ledgers.scans_by_time(&self.cluster) && !self.cluster.liveness.is_any_live()
     }

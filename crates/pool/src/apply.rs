@@ -17,11 +17,11 @@ mod set_back;
 mod slots;
 mod standing;
 mod subscriptions;
+mod walks;
 
 pub(crate) use self::customers::quota_in;
 pub(crate) use self::pauses::PauseList;
 
-use self::give_back::Scope;
 use super::Pool;
 use super::compression;
 use super::customers::Direction;
@@ -31,6 +31,7 @@ use super::entry::{
 };
 use super::members::MemberPhase;
 use super::usage::USAGE_ROWS_MAX;
+use super::walks::Scope;
 use quorate_bugs::{Bug, planted};
 
 /// The most operations applied from one entry. The pool ignores the rest, and their proposers retry.
@@ -70,6 +71,7 @@ impl Pool {
             };
         }
         self.repay_after(ops, &mut applied);
+        self.walk_on(&mut applied);
         if self.cluster.feature_level() >= ChangeNote::FEATURE_LEVEL {
             self.trail.start(self.limits.policies.version());
         }

@@ -19,6 +19,16 @@ pub(super) struct Books {
     ending: SharedMap<(Micros, BucketId), ()>,
     /// By policy id: the cluster time at which an operator last gave back, whatever its usage lacked.
     vouched: BTreeMap<u32, Micros>,
+    /// By policy id.
+    ahead: BTreeMap<u32, Ahead>,
+}
+
+/// What an unfinished give-back has added to a policy's buckets. The next one that finishes replaces it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Ahead {
+    buckets: SharedMap<BucketId, Tokens>,
+    /// The end of their last window.
+    until: Micros,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +69,25 @@ impl Books {
         }
     }
 
+    /// See [`Ahead`]. `None` if no such give-back has come to the bucket.
+    pub(super) fn ahead(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
+        self.ahead.get(&policy)?.buckets.get(&bucket).copied()
+    }
+
+    pub(super) fn add_ahead(&mut self, Account { policy, bucket, end }: Account, tokens: Tokens) {
+        let ahead = self.ahead.entry(policy).or_default();
+        *ahead.buckets.get_or_insert_cow(bucket, Tokens::default) += tokens;
+        ahead.until = ahead.until.max(end);
+    }
+
+    pub(super) fn take_ahead(&mut self, policy: u32) -> Option<Ahead> {
+        self.ahead.remove(&policy)
+    }
+
+    pub(super) fn put_ahead(&mut self, policy: u32, ahead: Ahead) {
+        self.ahead.insert(policy, ahead);
+    }
+
     pub(super) fn set_drift(
         &mut self,
         account: Account,
@@ -85,6 +114,7 @@ impl Books {
     pub(super) fn drop_ended(&mut self, now: Micros) {
         let ended = self.ending.into_iter().map(|(key, ())| *key).take_while(|(end, _)| *end <= now);
         self.remove(ended.take(SWEEP_STEP).collect());
+        self.ahead.retain(|_, ahead| now < ahead.until);
     }
 
     /// Keeps only what concerns the `selected` policies.
@@ -92,6 +122,7 @@ impl Books {
         let stays = |bucket| self.entries.get(&bucket).is_some_and(|entry| selected(entry.policy));
         self.remove(self.ending.into_iter().map(|(key, ())| *key).filter(|key| !stays(key.1)).collect());
         self.vouched.retain(|policy, _| selected(*policy));
+        self.ahead.retain(|policy, _| selected(*policy));
     }
 
     /// Nobody has vouched for a gap that ends after cluster time `now`.

@@ -64,6 +64,10 @@ impl GivenBack {
         self.gifts.insert(policy, gift);
     }
 
+    pub(super) fn take(&mut self, policy: u32) -> Option<Gift> {
+        self.gifts.remove(&policy)
+    }
+
     pub(super) fn keep_gifts_of(&mut self, policies: &BTreeSet<u32>) {
         self.gifts.retain(|policy, _| policies.contains(policy));
     }

@@ -8,7 +8,7 @@ use super::entry::KEEPS_ROOM;
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::limits::Limits;
-use super::lost::LostAllotments;
+use super::lost::{LostAllotments, Noting};
 use super::policies::Policies;
 use super::policies::slot::KEEPS_UNSPENT;
 use super::resets::Resets;
@@ -44,6 +44,9 @@ pub struct Ledgers {
     pub(super) standing: StandingAllotments,
     pub(super) resets: Resets,
     pub(super) lost: LostAllotments,
+    /// Snapshots have it near their end.
+    #[serde(skip)]
+    pub(super) noting: Option<Noting>,
 }
 
 impl Ledgers {
@@ -89,6 +92,7 @@ impl Ledgers {
             open.rebase(capacity, &mut ledger);
         }
         ledger.advance(capacity, raft_time);
+        self.noting.iter().for_each(|noting| noting.set_aside(capacity, &mut ledger));
         ledger
     }
 
@@ -114,8 +118,12 @@ impl Ledgers {
             return None;
         }
         ledger.policy = policy;
+        if let Some(noting) = &self.noting {
+            self.lost.add_not_lacking(bucket, noting.spent_reserves(&capacity, ledger));
+        }
         self.windows.entry(bucket).and_modify(|open| open.rebase(&capacity, ledger));
         ledger.advance(&capacity, cluster.raft_time);
+        self.noting.iter().for_each(|noting| noting.set_aside(&capacity, ledger));
         Some((capacity, ledger))
     }
 

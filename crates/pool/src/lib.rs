@@ -68,6 +68,7 @@ mod standing;
 mod trail;
 mod unpooled;
 mod usage;
+mod walks;
 mod windows;
 
 pub use apply::APPLIED_OPS_MAX;
@@ -123,24 +124,27 @@ pub use set_backs::{SetBacks, WrongTime};
 pub use sole::Stock;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
 pub use usage::{Loss, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
+pub use walks::{WALK_LOOKS, WALK_STEP};
 pub use windows::Until;
 
 use advances::Advances;
 use apply::PauseList;
 use books::Books;
 use expiries::Expiries;
+use lost::Noting;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::Tenant;
 use restore::Restore;
 use serde::{Deserialize, Serialize, Serializer};
+use walks::Walks;
 
 /// One copy of the cluster's replicated state. Only [`Pool::apply`] changes that of a running cluster.
 ///
 /// Snapshots serialize this struct field by field. Any change to its layout, or to a nested type, needs a new
 /// snapshot format (see `legacy::formats`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "(PoolV13, Books, Advances, PauseList, Expiries)")]
+#[serde(from = "Stored")]
 pub struct Pool {
     cluster: Cluster,
     limits: Limits,
@@ -155,21 +159,24 @@ pub struct Pool {
     advances: Advances,
     pauses: PauseList,
     expiries: Expiries,
+    walks: Walks,
 }
+
+type Stored = (PoolV13, Books, Advances, PauseList, Expiries, Option<Noting>, Walks);
 
 impl Serialize for Pool {
     fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        (self.v13_fields(), &self.limits.books, &self.advances, &self.pauses, &self.expiries)
+        let Self { limits, ledgers, advances, pauses, expiries, walks, .. } = self;
+        (self.v13_fields(), &limits.books, advances, pauses, expiries, &ledgers.noting, walks)
             .serialize(output)
     }
 }
 
-impl From<(PoolV13, Books, Advances, PauseList, Expiries)> for Pool {
-    fn from(
-        (v13, books, advances, pauses, expiries): (PoolV13, Books, Advances, PauseList, Expiries),
-    ) -> Self {
+impl From<Stored> for Pool {
+    fn from((v13, books, advances, pauses, expiries, noting, walks): Stored) -> Self {
         let pool = Self::from(v13);
-        Self { limits: Limits { books, ..pool.limits }, advances, pauses, expiries, ..pool }
+        let (limits, ledgers) = (Limits { books, ..pool.limits }, Ledgers { noting, ..pool.ledgers });
+        Self { limits, ledgers, advances, pauses, expiries, walks, ..pool }
     }
 }
 

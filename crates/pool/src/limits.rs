@@ -1,6 +1,6 @@
 //! The part of the pool that says what each holder may have of a bucket. It knows nothing of what they use.
 
-use super::books::Books;
+use super::books::{Ahead, Books};
 use super::calendars::LateRegions;
 use super::capacity::{Divided, Known, PoolCapacity};
 use super::cluster::Cluster;
@@ -50,6 +50,12 @@ pub struct Limits {
     /// Snapshots have it near their end.
     #[serde(skip)]
     pub(super) books: Books,
+}
+
+/// All that [`Limits::give_back`] changes, as it was.
+pub(super) struct BeforeGifts {
+    shares: (Caps, PolicyLayouts, Schedules, LateRegions),
+    gifts: Vec<(u32, Option<Gift>, Option<Ahead>)>,
 }
 
 impl Limits {
@@ -107,6 +113,8 @@ impl Limits {
         bucket: BucketId,
         Known { start, holdings }: Known<'a>,
     ) -> Option<PoolCapacity<'a>> {
+        #[cfg(feature = "probes")]
+        crate::probes::note_work();
         let slot = self.policies.slot(id)?;
         let (policy, usual) = (slot.policy(), slot.division()?);
         let is_newest = self.schedules.of(slot).zip(start).is_some_and(|(all, start)| all.is_newest(start));
@@ -137,7 +145,10 @@ impl Limits {
             division,
             scale: policy.map(|policy| policy.scale).unwrap_or_default(),
             rate,
-            burst: burst + self.corrections.added(&bucket) + self.books.added(bucket),
+            burst: burst
+                + self.corrections.added(&bucket)
+                + self.books.added(bucket)
+                + self.books.ahead(id, bucket).unwrap_or_default(),
             windowed,
             permits,
             slides_over: policy.and_then(|policy| policy.slides_over()),
@@ -322,6 +333,30 @@ impl Limits {
         self.schedules.give_back(id, gift.at);
         self.late_regions.forget(id);
         self.given_back.set(id, gift);
+        self.books.take_ahead(id);
+    }
+
+    /// Gives back until [`Self::take_gifts_back`].
+    pub(super) fn try_gifts(&mut self, gifts: Vec<(u32, Gift)>) -> BeforeGifts {
+        let Self { caps, layouts, schedules, late_regions, given_back, books, .. } = self;
+        let before = BeforeGifts {
+            shares: (caps.clone(), layouts.clone(), schedules.clone(), late_regions.clone()),
+            gifts: gifts.iter().map(|(id, _)| (*id, given_back.take(*id), books.take_ahead(*id))).collect(),
+        };
+        gifts.into_iter().for_each(|(id, gift)| self.give_back(id, gift));
+        before
+    }
+
+    /// Returns the gifts that were tried.
+    pub(super) fn take_gifts_back(&mut self, before: BeforeGifts) -> Vec<(u32, Gift)> {
+        (self.caps, self.layouts, self.schedules, self.late_regions) = before.shares;
+        let mut tried = Vec::new();
+        for (id, gift, ahead) in before.gifts {
+            tried.extend(self.given_back.take(id).map(|gift| (id, gift)));
+            gift.into_iter().for_each(|gift| self.given_back.set(id, gift));
+            ahead.into_iter().for_each(|ahead| self.books.put_ahead(id, ahead));
+        }
+        tried
     }
 
     /// Leaves nothing of the quotas' windows, until all regions have acknowledged the next version. The

@@ -4,12 +4,16 @@
 //! it is given back. What the region had returned of its reserve is a negative orphan, so that the pool keeps
 //! room for those tokens.
 
+use super::capacity::PoolCapacity;
 use super::cluster::Cluster;
 use super::entry::{RECOVERS_LOSSES, RegionId};
+use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::ledgers::Ledgers;
 use super::limits::Limits;
+use super::policies::slot::PolicySlot;
 use super::record::{LeaseRecord, OrphanedLease};
+use super::walks::{WALK_LOOKS, step};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
@@ -60,57 +64,107 @@ impl LostAllotments {
         }
     }
 
+    /// Call this when all of the policy's lost allotments are free.
+    pub(super) fn give_back(&mut self, policy: u32) {
+        self.worst.remove(&policy);
+    }
+
     /// Call this when a ledger is dropped.
     pub(super) fn forget(&mut self, bucket: &BucketId) {
         self.not_lacking.remove(bucket);
     }
 }
 
-impl Ledgers {
-    /// Sets aside what the region held in the data that it has just lost.
-    pub(super) fn lose_allotments(&mut self, (limits, cluster): (&Limits, &Cluster), region: RegionId) {
-        let is_budget =
-            |id| limits.policies.policy(id).is_some_and(|p| p.period().is_some() && !p.has_short_windows());
-        let recovers = cluster.feature_level() >= RECOVERS_LOSSES;
-        self.note_spent_reserves(region, is_budget, recovers);
-        let has_windows = |id| limits.policies.policy(id).is_some_and(|policy| policy.period().is_some());
-        let is_kept = |id| is_budget(id) || recovers && has_windows(id);
-        let (now, mut found) = (cluster.now().unwrap_or_default(), BTreeMap::new());
-        self.advance((limits, cluster), &is_kept, |capacity, ledger, window| {
-            for record in ledger.records.iter_mut().filter(|r| r.region == region && r.is_allotment()) {
-                // The reserve is withheld by itself.
-                let reserve =
-                    if capacity.has_layout() { record.reserve() } else { capacity.share_of(region).burst };
-                record.lose_beyond(reserve);
-                if recovers {
-                    record.set_aside(record.burst.min(Tokens::ZERO));
-                }
+/// A walk over the ledgers that sets aside what lost data held. A ledger that is read or used before the walk
+/// gets there is treated then, and treating it again changes nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Noting {
+    /// The regions that have lost data, each with the first epoch of its new data.
+    since: BTreeMap<RegionId, u64>,
+    after: Option<BucketId>,
+}
+
+impl Noting {
+    fn is_lost(&self, record: &LeaseRecord) -> bool {
+        self.since.get(&record.region).is_some_and(|since| record.epoch < *since)
+    }
+
+    /// What the lost records of a budget show as spent of their reserves. Below feature level 8, that
+    /// includes what they had returned.
+    pub(super) fn spent_reserves(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
+        let keeps_returns = capacity.feature_level >= RECOVERS_LOSSES;
+        let spent = |record: &LeaseRecord| {
+            let returned = if keeps_returns { (-record.burst).or_zero() } else { Tokens::ZERO };
+            (record.reserve() - returned - record.balance().or_zero()).or_zero()
+        };
+        ledger.records.iter().filter(|of| self.is_lost(of) && is_budget(capacity.slot)).map(spent).sum()
+    }
+
+    pub(super) fn set_aside(&self, capacity: &PoolCapacity<'_>, ledger: &mut Ledger) {
+        if !keeps_losses(capacity.slot, capacity.feature_level) {
+            return;
+        }
+        for record in ledger.records.iter_mut().filter(|of| self.is_lost(of) && of.is_allotment()) {
+            // The reserve is withheld by itself.
+            let reserve =
+                if capacity.has_layout() { record.reserve() } else { capacity.share_of(record.region).burst };
+            record.lose_beyond(reserve);
+            if capacity.feature_level >= RECOVERS_LOSSES {
+                record.set_aside(record.burst.min(Tokens::ZERO));
             }
+        }
+    }
+}
+
+fn is_budget(slot: &PolicySlot) -> bool {
+    slot.policy().is_some_and(|policy| policy.period().is_some() && !policy.has_short_windows())
+}
+
+fn keeps_losses(slot: &PolicySlot, feature_level: u32) -> bool {
+    is_budget(slot) || feature_level >= RECOVERS_LOSSES && slot.policy().is_some_and(|p| p.period().is_some())
+}
+
+impl Ledgers {
+    /// Begins to set aside what the region held in the data that it has just lost.
+    pub(super) fn lose_allotments(&mut self, (limits, cluster): (&Limits, &Cluster), region: RegionId) {
+        let (most, noting) = (step(WALK_LOOKS, cluster.feature_level()), self.noting.get_or_insert_default());
+        // If this step is the only one, all of the region's records are of the lost data.
+        let since = cluster.datasets.first_epoch(region).filter(|_| self.buckets.len() >= most);
+        noting.since.insert(region, since.unwrap_or(u64::MAX));
+        noting.after = None;
+        self.lost.worst.clear();
+        self.note_losses((limits, cluster), most);
+    }
+
+    /// Goes on with that for the next `count` ledgers.
+    pub(super) fn note_losses(&mut self, (limits, cluster): (&Limits, &Cluster), count: usize) {
+        let Some(mut noting) = self.noting.take() else { return };
+        let (now, mut left) = (cluster.now().unwrap_or_default(), count);
+        for (&bucket, ledger) in self.buckets.after_mut(noting.after).take(count) {
+            (noting.after, left) = (Some(bucket), left.saturating_sub(1));
+            let slot = limits.policies.slot(ledger.policy);
+            if !slot.is_some_and(|slot| keeps_losses(slot, cluster.feature_level())) {
+                continue;
+            }
+            let open = self.windows.get_mut(&bucket);
+            let window = open.as_ref().map(|open| open.window);
+            let start = window.map(|window| window.start);
+            let Some(capacity) = limits.capacity(cluster, ledger.policy, bucket, start) else { continue };
+            self.lost.add_not_lacking(bucket, noting.spent_reserves(&capacity, ledger));
+            open.into_iter().for_each(|open| open.rebase(&capacity, ledger));
+            ledger.advance(&capacity, cluster.raft_time);
+            noting.set_aside(&capacity, ledger);
             let lost: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
             let usual = capacity.slot.division().map_or(0, |usual| usual.burst.0);
             let tokens = lost.mul_div(usual, capacity.division.burst.0);
             if let Some(until) =
                 window.map(|window| window.end).filter(|end| now < *end && lost.is_positive())
             {
-                let worst = found.entry(ledger.policy).or_insert(Worst { tokens, until });
+                let worst = self.lost.worst.entry(ledger.policy).or_insert(Worst { tokens, until });
                 *worst = Worst { tokens: tokens.max(worst.tokens), until: until.max(worst.until) };
             }
-        });
-        self.lost.worst = found;
-    }
-
-    /// What was returned of a reserve counts as spent, unless the record `keeps_returns`.
-    fn note_spent_reserves(
-        &mut self,
-        region: RegionId,
-        is_budget: impl Fn(u32) -> bool,
-        keeps_returns: bool,
-    ) {
-        for (bucket, ledger) in self.buckets.iter().filter(|(_, ledger)| is_budget(ledger.policy)) {
-            let Some(record) = ledger.record(region) else { continue };
-            let returned = if keeps_returns { (-record.burst).or_zero() } else { Tokens::ZERO };
-            self.lost.add_not_lacking(*bucket, record.reserve() - returned - record.balance().or_zero());
         }
+        self.noting = (left == 0).then_some(noting);
     }
 
     /// Forgets what the policies have lost, except the `spared` ones.
@@ -124,14 +178,19 @@ impl Ledgers {
         self.lost.worst = before.worst.into_iter().filter(|(policy, _)| spared.contains(policy)).collect();
     }
 
-    /// Puts the policy's lost allotments back into their pools, with those of the records that are `stale`.
-    pub(super) fn free_lost(&mut self, policy: u32, stale: impl Fn(&LeaseRecord) -> bool) {
-        self.lost.worst.remove(&policy);
-        for (_, ledger) in self.buckets.of_policies_mut(&|id| id == policy) {
-            ledger.records.iter_mut().filter(|r| stale(r)).for_each(|r| r.lose_beyond(Tokens::ZERO));
-            let lost = ledger.records.iter_mut().filter_map(LeaseRecord::take_lost);
-            ledger.level.tokens += lost.map(|lost| lost.burst).sum();
-        }
+    /// Puts a bucket's lost allotments back into its pool, with those of the records that are `stale`.
+    /// Returns how many tokens that is.
+    pub(super) fn free_lost(
+        &mut self,
+        (policy, bucket): (u32, BucketId),
+        stale: impl Fn(&LeaseRecord) -> bool,
+    ) -> Tokens {
+        let ledger = self.buckets.get_mut(&bucket).filter(|ledger| ledger.policy == policy);
+        let Some(ledger) = ledger else { return Tokens::ZERO };
+        ledger.records.iter_mut().filter(|r| stale(r)).for_each(|r| r.lose_beyond(Tokens::ZERO));
+        let freed = ledger.records.iter_mut().filter_map(LeaseRecord::take_lost).map(|lost| lost.burst).sum();
+        ledger.level.tokens += freed;
+        freed
     }
 }
 

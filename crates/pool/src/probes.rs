@@ -5,6 +5,21 @@ use crate::{LeaseRecord, Pool, RegionId, UsageRow};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
+use std::cell::Cell;
+
+thread_local! {
+    static WORK: Cell<usize> = const { Cell::new(0) };
+}
+
+pub(crate) fn note_work() {
+    WORK.set(WORK.get().saturating_add(1));
+}
+
+/// How often this thread has read a row of usage or worked out a bucket's capacity, since the last call.
+#[must_use]
+pub fn take_work() -> usize {
+    WORK.take()
+}
 
 /// How long a loan of 0.2.0 lasts.
 pub const LOAN_LENGTH: Micros = crate::legacy::loans::LOAN_LENGTH;

@@ -26,6 +26,7 @@ use super::limits::Limits;
 use super::members::{Member, MemberPhase, REGIONS_MAX};
 use super::policies::Returning;
 use super::standing::StandingAllotments;
+use super::walks::Walks;
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::LEASE_MIN;
 use quorate_quota::limit::Limit;
@@ -72,6 +73,8 @@ impl Pool {
         if self.cluster.members.names().is_empty() || serving == 0 || members.len() > REGIONS_MAX {
             return None;
         }
+        self.ledgers.note_losses((&self.limits, &self.cluster), usize::MAX);
+        self.walks = Walks::default();
         self.raise_feature_level(FEATURE_LEVEL);
         self.limits.start_schedules(&self.cluster);
         let policies: Vec<Policy> =

@@ -12,6 +12,8 @@ const SERIES_MAX: usize = 100;
 /// A window that ends later than this is that of prepaid credit.
 const NEVER: Micros = Micros::seconds(100 * 365 * 86_400);
 
+const BUSY: &str = "the cluster is noting a loss or giving back, which takes minutes for a million buckets";
+
 /// The largest part first, with the version of the policies.
 pub fn withheld(daemon: &MemberDaemon) -> (u64, Vec<(u32, WithholdingState)>) {
     list(daemon, |_, _, _| BTreeMap::new())
@@ -41,7 +43,16 @@ fn list(
     let mut plans = find_plans(&pool, &of_all, now);
     let described = lasting.into_iter().map(|part| {
         let (id, plans) = (part.id, plans.remove(&part.id).unwrap_or_default());
-        (id, WithholdingState { has_customers: sold.contains(&id), ..describe(&pool, part, plans, now) })
+        let busy = (pool.is_walking() && part.can_ever_be_given_back).then(|| BUSY.to_owned());
+        let state = describe(&pool, part, plans, now);
+        (
+            id,
+            WithholdingState {
+                has_customers: sold.contains(&id),
+                obstacle: busy.or(state.obstacle),
+                ..state
+            },
+        )
     });
     let mut all: Vec<_> = described.collect();
     all.sort_by(|(_, a), (_, b)| ratio(b).total_cmp(&ratio(a)));

@@ -23,6 +23,7 @@ impl Pool {
             self.note_unknown_permits();
             if self.cluster.feature_level() >= KEEPS_BALANCES {
                 self.ledgers.lose_allotments((&self.limits, &self.cluster), name.region);
+                self.pace_walks();
             }
         }
     }
@@ -68,6 +69,9 @@ impl Pool {
             false => last + self.limits.permit_lifetime(id, self.cluster.raft_time),
         };
         let ends: BTreeMap<u32, Micros> = leased.map(|(id, policy, _)| (id, end(id, policy))).collect();
+        if ends.is_empty() {
+            return;
+        }
         for (_, ledger) in self.ledgers.buckets.of_policies_mut(&|policy| ends.contains_key(&policy)) {
             let Some(end) = ends.get(&ledger.policy).copied() else { continue };
             let Some(record) = ledger.records.iter_mut().find(|record| record.region == region) else {

@@ -10,31 +10,24 @@
 //! - **A corrected bucket** gets nothing that its correction has made up for.
 //! - **A `split` quota** has no pool. Its regions count the window as if it began now.
 //! - **A token bucket whose shares have moved** gets what its pool lacks, and its absent reserves are full.
+//!
+//! For many buckets this takes [several entries](super::walks).
 
 use crate::Pool;
 use crate::capacity::PoolCapacity;
 use crate::entry::{
-    Applied, GiveBack, KEEPS_BOOKS, PolicyOutcome, RECOVERS_LOSSES, RegionId, ResetNote,
-    SERVES_THROUGH_FAULTS,
+    Applied, GiveBack, PolicyOutcome, RECOVERS_LOSSES, RegionId, ResetNote, SERVES_THROUGH_FAULTS,
 };
 use crate::given_back::Gift;
 use crate::ledger::Ledger;
 use crate::members::{Member, MemberPhase};
-use crate::policies::slot::PolicySlot;
 use crate::query::withheld::Withholding;
 use crate::usage::REPAID;
+use crate::walks::{Cursor, Giving, Scope};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Which buckets get back what they lack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
-    All,
-    /// Those whose usage is complete.
-    Counted,
-}
 
 impl Pool {
     pub(super) fn give_back(
@@ -54,30 +47,31 @@ impl Pool {
             |part: &Withholding| named.contains(&part.id) && (scope == Scope::All || is_proven(part));
         due.retain(|part| is_meant(part) && part.can_be_given_back && part.in_doubt.is_none());
         let mut given = Vec::from_iter(due.iter().map(|part| part.id));
-        let kept = match scope {
-            Scope::Counted if !given.is_empty() => self.differences_in_doubt(&given),
-            _ => BTreeMap::new(),
-        };
-        let (buckets, counted): (Vec<u32>, Vec<u32>) = due
+        let (buckets, counted): (Vec<u32>, Vec<u32>) = given
             .iter()
-            .map(|withheld| withheld.id)
-            .partition(|id| self.limits.policies.policy(*id).is_some_and(|policy| policy.is_token_bucket()));
-        buckets.into_iter().for_each(|id| self.refill_moved_shares(id, now));
-        if !due.is_empty() {
-            self.give_back_counts(&counted, now);
+            .partition(|id| self.limits.policies.policy(**id).is_some_and(|policy| policy.is_token_bucket()));
+        if counted.is_empty() && !buckets.is_empty() {
+            self.limits.customers.note_reduction();
         }
-        if self.cluster.feature_level() >= KEEPS_BOOKS {
-            self.balance_all(&counted, &kept);
-            if scope == Scope::All {
-                let is_rest = |id: &u32| !given.contains(id) && self.may_reconcile(*id);
-                let rest = Vec::from_iter(named.iter().copied().filter(is_rest));
-                self.balance_unreported(&counted);
-                let has_changed =
-                    |id: &u32| self.balance_all(&[*id], &kept) | self.balance_unreported(&[*id]);
-                given.extend(rest.into_iter().filter(has_changed));
-                let vouched = Vec::from_iter(self.statements().policies().filter(|id| given.contains(id)));
-                vouched.into_iter().for_each(|id| self.limits.books.vouch(id, now));
-            }
+        buckets.into_iter().for_each(|id| self.refill_moved_shares(id, now));
+        let with_books = Vec::from_iter(self.statements().policies().filter(|_| scope == Scope::All));
+        let is_rest = |id: &u32| named.contains(id) && !given.contains(id) && self.may_reconcile(*id);
+        let rest = BTreeSet::from_iter(with_books.iter().copied().filter(is_rest));
+        if !counted.is_empty() || !rest.is_empty() {
+            let giving = Giving {
+                scope,
+                at: now,
+                basis: self.basis(),
+                gifts: counted.into_iter().map(|id| (id, BTreeMap::new())).collect(),
+                rest: rest.clone(),
+                mended: BTreeSet::new(),
+                with_all_rows: self.with_all_rows(with_books),
+                ledgers: Some(Cursor::default()),
+                rows: Cursor::default(),
+            };
+            // A walk that goes on may yet find a difference in any of the rest.
+            given.extend(self.give_on(giving, applied).map_or(rest, |done| done.mended));
+            self.pace_walks();
         }
         if given.is_empty() {
             return PolicyOutcome::Refused;
@@ -99,42 +93,25 @@ impl Pool {
         self.limits.given_back.set(id, Gift { at: now, ..Gift::default() });
     }
 
-    /// For these quotas and sliding limits.
-    fn give_back_counts(&mut self, policies: &[u32], now: Micros) {
-        for &id in policies {
-            let is_prepaid = self.keeps_lost_credit(id);
-            self.ledgers.free_lost(id, |record| is_prepaid && !self.cluster.can_spend(record));
-        }
-        let mut unused = self.unused_in_lost_data(&policies.iter().copied().collect(), now);
-        for (id, bucket, tokens) in self.not_to_give_back() {
-            let unused = unused.entry(id).or_default().entry(bucket).or_insert(-tokens);
-            *unused = (-tokens).min(*unused);
-        }
-        for &id in policies {
-            let (reserves, unused) = (self.lost_reserves(id, now), unused.remove(&id).unwrap_or_default());
-            self.limits.give_back(id, Gift { at: now, reserves, unused });
-            if self.leases_slots(id) {
-                self.give_back_slots(id);
-            }
-        }
-        // A region must return a share that has come back, if the bucket's pool has spent it.
-        self.limits.customers.note_reduction();
+    /// A bucket's part of [`Gift::unused`]. Call this once its lost allotments are free.
+    pub(super) fn unused_of(&self, id: u32, bucket: BucketId, now: Micros) -> Tokens {
+        let unused = self.unused_in_lost_data(id, bucket, now).unwrap_or_default();
+        self.not_to_give_back(id, bucket).map_or(unused, |tokens| unused.min(-tokens))
     }
 
-    /// What buckets must not get back beyond what their usage shows, each with its policy. A correction has
-    /// made up for it, or a record shows a lost reserve as spent.
-    fn not_to_give_back(&self) -> impl Iterator<Item = (u32, BucketId, Tokens)> {
-        let is_known = self.cluster.feature_level() >= RECOVERS_LOSSES;
-        self.ledgers.lost.all_not_lacking().filter(move |_| is_known).filter_map(|(bucket, tokens)| {
-            let id = self.ledgers.policy_of(bucket)?;
-            let goes_by_usage =
-                self.limits.policies.policy(id)?.keeps_usage.is_some() && self.usage.row(bucket).is_some();
-            (!goes_by_usage || self.limits.corrections.has_adjusted(&bucket)).then_some((id, bucket, tokens))
-        })
+    /// What a bucket must not get back beyond what its usage shows. A correction has made up for it, or a
+    /// record shows a lost reserve as spent.
+    fn not_to_give_back(&self, id: u32, bucket: BucketId) -> Option<Tokens> {
+        let tokens = Some(self.ledgers.lost.not_lacking(bucket)).filter(|tokens| tokens.is_positive())?;
+        let is_known =
+            self.cluster.feature_level() >= RECOVERS_LOSSES && self.ledgers.policy_of(bucket) == Some(id);
+        let goes_by_usage =
+            self.limits.policies.policy(id)?.keeps_usage.is_some() && self.usage.row(bucket).is_some();
+        (is_known && (!goes_by_usage || self.limits.corrections.has_adjusted(&bucket))).then_some(tokens)
     }
 
     /// The regions whose reserves the pool of a quota takes over, each with the end of its store's gap.
-    fn lost_reserves(&self, policy: u32, now: Micros) -> Vec<(RegionId, Micros)> {
+    pub(super) fn lost_reserves(&self, policy: u32, now: Micros) -> Vec<(RegionId, Micros)> {
         let is_pooled = self.limits.may_be_pooled(policy);
         let lost = self.cluster.holders().filter(|_| is_pooled).filter_map(|member| {
             match self.cluster.gaps(member.id)?.store {
@@ -157,38 +134,21 @@ impl Pool {
         self.cluster.members.all().filter(move |m| is_kept && m.phase == MemberPhase::Removed && !m.witness)
     }
 
-    /// See [`Gift::unused`], for each of these policies.
-    fn unused_in_lost_data(
-        &self,
-        policies: &BTreeSet<u32>,
-        now: Micros,
-    ) -> BTreeMap<u32, BTreeMap<BucketId, Tokens>> {
-        let slots = policies.iter().filter_map(|id| self.limits.policies.slot(*id));
-        let counted: BTreeMap<&str, &PolicySlot> = slots
-            .filter(|slot| self.limits.may_be_pooled(slot.id))
-            .filter_map(|slot| Some((&*slot.policy().filter(|p| p.keeps_usage.is_some())?.name, slot)))
-            .collect();
-        let mut all = BTreeMap::<u32, BTreeMap<BucketId, Tokens>>::new();
-        let rows = (!counted.is_empty()).then(|| self.usage.rows(None, None)).into_iter().flatten();
-        for row in rows.filter(|row| now < row.period.window.end) {
-            let Some(slot) = counted.get(&*row.period.policy) else { continue };
-            let lost = row
-                .totals
-                .iter()
-                .filter(|(of, _)| *of != REPAID && self.cluster.live_data(of.0) != Some(of.1));
-            let used = self.scale(slot.id).tokens(lost.map(|(_, total)| *total).fold(0, i64::saturating_add));
-            let ledger = self.ledger_at(slot.id, row.bucket, self.cluster.raft_time);
-            let allotted = ledger.map(|(capacity, ledger)| self.allotted_to_lost_data(&capacity, &ledger));
-            let unused = allotted.unwrap_or_default() - used.or_zero();
-            // Usage says too little of a window that began before it, or that an operator has corrected.
-            let is_whole = self.limits.given_back.has_counted(slot.id, row.period.window.start)
-                && !self.limits.corrections.has_adjusted(&row.bucket);
-            let unused = if is_whole { unused } else { unused.min(Tokens::ZERO) };
-            if unused != Tokens::ZERO {
-                all.entry(slot.id).or_default().insert(row.bucket, unused);
-            }
-        }
-        all
+    /// What lost stores had been allotted of a bucket, less what they had used. `None` without usage.
+    fn unused_in_lost_data(&self, id: u32, bucket: BucketId, now: Micros) -> Option<Tokens> {
+        let policy = self.limits.policies.policy(id).filter(|policy| policy.keeps_usage.is_some())?;
+        let row = self.usage.row(bucket).filter(|row| row.period.policy == policy.name)?;
+        (self.limits.may_be_pooled(id) && now < row.period.window.end).then_some(())?;
+        let lost =
+            row.totals.iter().filter(|(of, _)| *of != REPAID && self.cluster.live_data(of.0) != Some(of.1));
+        let used = self.scale(id).tokens(lost.map(|(_, total)| *total).fold(0, i64::saturating_add));
+        let ledger = self.ledger_at(id, bucket, self.cluster.raft_time);
+        let allotted = ledger.map(|(capacity, ledger)| self.allotted_to_lost_data(&capacity, &ledger));
+        let unused = allotted.unwrap_or_default() - used.or_zero();
+        // Usage says too little of a window that began before it, or that an operator has corrected.
+        let is_whole = self.limits.given_back.has_counted(id, row.period.window.start)
+            && !self.limits.corrections.has_adjusted(&bucket);
+        Some(if is_whole { unused } else { unused.min(Tokens::ZERO) })
     }
 
     /// What has left a bucket's pool for stores that have since lost their data.

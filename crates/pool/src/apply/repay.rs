@@ -73,7 +73,7 @@ impl Pool {
 
     /// Repays the advances that these operations may have made due.
     pub(super) fn repay_after(&mut self, ops: &[Op], applied: &mut Applied) {
-        if self.advances.is_empty() || planted(Bug::CreditNotRepaid) {
+        if self.advances.is_empty() {
             return;
         }
         let mut touched = BTreeSet::new();
@@ -92,10 +92,12 @@ impl Pool {
                 _ => {}
             }
         }
-        if ops.iter().any(|op| matches!(op, Op::GiveBack(_) | Op::GiveBackCounted(_))) {
-            touched.extend(self.advances.after(None));
-        }
-        touched.into_iter().for_each(|id| self.repay(id, applied).unwrap_or_default());
+        self.repay_all(touched, applied);
+    }
+
+    pub(super) fn repay_all(&mut self, ids: impl IntoIterator<Item = BucketId>, applied: &mut Applied) {
+        let due = ids.into_iter().filter(|_| !planted(Bug::CreditNotRepaid));
+        due.for_each(|id| self.repay(id, applied).unwrap_or_default());
     }
 
     fn repay(&mut self, id: BucketId, applied: &mut Applied) -> Option<()> {

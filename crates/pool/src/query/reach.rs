@@ -526,9 +526,10 @@ impl Reach {
 
 /// The part of a quota's window that nobody holds.
 fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: BucketId) -> Tokens {
-    let booked = pool.limits.books.added(bucket);
+    let (id, booked) = (capacity.slot.id, pool.limits.books.added(bucket));
+    let is_ahead = pool.limits.books.ahead(id, bucket).is_some();
     if let Some(statement) =
-        (booked != Tokens::ZERO).then(|| pool.statement(capacity.slot.id, bucket)).flatten()
+        (booked != Tokens::ZERO || is_ahead).then(|| pool.statement(id, bucket)).flatten()
     {
         return statement.difference.or_zero();
     }
@@ -536,7 +537,8 @@ fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: B
         capacity.burst - pool.limits.corrections.added(&bucket) - booked + pool.intact_reserves(capacity);
     let allotments: Tokens = ledger.records.iter().filter_map(|r| Some(r.extra.orphan()?.burst)).sum();
     // A give-back has left out what the usage shows as spent.
-    let spent = -pool.limits.given_back.unused(capacity.slot.id, bucket);
+    let coming = pool.walks.giving.as_ref().and_then(|giving| giving.gifts.get(&id)?.get(&bucket).copied());
+    let spent = -coming.unwrap_or_else(|| pool.limits.given_back.unused(id, bucket));
     (capacity.division.burst - held - spent.max(pool.ledgers.lost.not_lacking(bucket)) + allotments).or_zero()
 }
 

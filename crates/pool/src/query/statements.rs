@@ -207,6 +207,7 @@ impl Pool {
         };
         self.cluster.feature_level() >= KEEPS_BOOKS
             && self.is_settled()
+            && !self.is_walking()
             && self.limits.schedule(id).is_none_or(|schedule| schedule.awaited_version().is_none())
             && self.cluster.holders().all(|member| is_told(member.id) && !self.awaits_recount(member.id))
     }

@@ -32,7 +32,8 @@ pub struct Withholding {
     /// If customers have anchors: that time for the buckets without one.
     pub calendar_until: Option<Micros>,
     pub causes: Vec<WithheldBy>,
-    /// False for sliding limits in `split`, and while the cause has yet to settle.
+    /// False for sliding limits in `split`, while the cause has yet to settle, and during
+    /// another give-back.
     pub can_be_given_back: bool,
     /// False for sliding limits in `split`.
     pub can_ever_be_given_back: bool,
@@ -102,7 +103,12 @@ impl Pool {
         let quotas = Running::all(self, now).filter(|limit| limit.policy.permits().is_none());
         let of_quota =
             |quota: Running<'_>| quota.of_any_size().or_else(|| self.withheld_in_doubt(quota.id, now));
-        quotas.filter_map(of_quota).chain(self.withheld_by_moves(now)).collect()
+        let all = quotas.filter_map(of_quota).chain(self.withheld_by_moves(now));
+        all.map(|part| Withholding {
+            can_be_given_back: part.can_be_given_back && !self.is_walking(),
+            ..part
+        })
+        .collect()
     }
 
     /// What one quota withholds from all its buckets.

@@ -1,7 +1,7 @@
 //! Each bucket's books, and what a quota repays its credit.
 
 use quorate_fixtures::books::*;
-use quorate_fixtures::cluster::{A, B, ack, apply, request};
+use quorate_fixtures::cluster::{A, B, apply, request};
 use quorate_fixtures::gaps::{self, at, hour, new_data, tell};
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
@@ -10,13 +10,7 @@ use quorate_quota::calendar::Window;
 use quorate_quota::usage::{PaidFor, Payer};
 
 fn shop() -> Pool {
-    let mut pool = gaps::shop(FEATURE_LEVEL);
-    let version = pool.version();
-    let described =
-        DescribeDataset { region: B, nonce: pool.epoch(B).1, gaps: Gaps::default(), starts_in: None };
-    at(&mut pool, 12, vec![ack(A, version), ack(B, version), Op::DescribeDataset(described)]);
-    apply(&mut pool, 70_000, vec![]);
-    pool
+    quorate_fixtures::crowd::shop(FEATURE_LEVEL)
 }
 
 /// What the rows of the quota and the credit have used.

@@ -35,6 +35,7 @@ mod standing;
 mod staying;
 mod trail;
 mod unpooled;
+mod walks;
 mod windows;
 mod witness;
 mod zones;

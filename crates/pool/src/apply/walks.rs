@@ -1,0 +1,233 @@
+//! Takes the steps of the [walks](crate::walks).
+//!
+//! A give-back has one part for a whole policy: the lost reserves, and the shares that become whole. That
+//! part is safe only together with what each bucket has spent of it, so the last step adds it. Each earlier
+//! step tries it out for its own buckets, and advances their pools what they will gain.
+
+use crate::Pool;
+use crate::books::Account;
+use crate::entry::{Applied, KEEPS_BOOKS};
+use crate::given_back::Gift;
+use crate::walks::{Basis, Cursor, Giving, Scope, WALK_LOOKS, WALK_STEP, step};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use std::collections::BTreeMap;
+
+/// The Raft time between two steps, which leaves the log to other work.
+const STEP_GAP: Micros = Micros::millis(100);
+
+/// A bucket that a step gives back to.
+struct Visit {
+    policy: u32,
+    bucket: BucketId,
+    /// The difference that its books must keep, because its usage is in doubt.
+    kept: Tokens,
+    /// The size of its pool at which the level is the same as before.
+    size: Option<Tokens>,
+}
+
+impl Pool {
+    /// Whether the pool is still noting a loss of data, or giving back. No other give-back begins meanwhile.
+    #[must_use]
+    pub fn is_walking(&self) -> bool {
+        self.ledgers.noting.is_some() || self.walks.giving.is_some()
+    }
+
+    /// The same, or whether quotas have yet to repay credit from what they have got back.
+    #[must_use]
+    pub fn has_steps_left(&self) -> bool {
+        self.is_walking() || self.walks.repaying.is_some()
+    }
+
+    /// Takes the next step, if one is due.
+    pub(super) fn walk_on(&mut self, applied: &mut Applied) {
+        if self.cluster.raft_time < self.walks.next_at {
+            return;
+        }
+        self.ledgers.note_losses((&self.limits, &self.cluster), WALK_LOOKS);
+        if let Some(giving) = self.walks.giving.take().filter(|giving| giving.basis == self.basis()) {
+            self.give_on(giving, applied);
+        }
+        if let Some(Cursor { after }) = self.walks.repaying {
+            let page = Vec::from_iter(self.advances.after(after).take(WALK_STEP));
+            let last = page.last().copied().filter(|_| page.len() == WALK_STEP);
+            self.walks.repaying = last.map(|last| Cursor { after: Some(last) });
+            self.repay_all(page, applied);
+        }
+        self.pace_walks();
+    }
+
+    /// Call this after a step.
+    pub(super) fn pace_walks(&mut self) {
+        if self.is_walking() || self.walks.repaying.is_some_and(|cursor| cursor.after.is_some()) {
+            self.walks.next_at = self.cluster.raft_time + STEP_GAP;
+        }
+    }
+
+    pub(super) fn basis(&self) -> Basis {
+        let data = self.cluster.members.all().map(|member| self.cluster.live_data(member.id)).collect();
+        Basis { version: self.version(), set_backs: self.set_backs.count(), data }
+    }
+
+    /// Takes a step of a give-back. Returns the give-back if that was the last.
+    pub(super) fn give_on(&mut self, mut giving: Giving, applied: &mut Applied) -> Option<Giving> {
+        if let Some(now) = self.cluster.agreed_time() {
+            let (page, is_last) = self.next_page(&mut giving, now);
+            if is_last {
+                self.finish_giving(&mut giving, &page, now);
+                applied.acknowledged |= !giving.gifts.is_empty() || !giving.mended.is_empty();
+                return Some(giving);
+            }
+            self.give_ahead(&mut giving, &page, now);
+        }
+        self.walks.giving = Some(giving);
+        None
+    }
+
+    /// Call this after a correction. The walk may have passed the bucket before it had a ledger.
+    pub(super) fn give_to_corrected(&mut self, policy: u32, bucket: BucketId) {
+        let Some(mut giving) = self.walks.giving.take().filter(|of| of.basis == self.basis()) else { return };
+        // Without books, a second visit would take back what the correction has counted on.
+        let is_due =
+            self.limits.books.ahead(policy, bucket).is_none() || self.statement(policy, bucket).is_some();
+        if let Some(now) = self.cluster.agreed_time().filter(|_| is_due && giving.concerns(policy)) {
+            self.give_ahead(&mut giving, &[(policy, bucket)], now);
+        }
+        self.walks.giving = Some(giving);
+    }
+
+    /// The buckets of the next step with their policies, and whether they are the last. Those without a row
+    /// come first, so that a bucket is not missed if it gets one meanwhile.
+    fn next_page(&self, giving: &mut Giving, now: Micros) -> (Vec<(u32, BucketId)>, bool) {
+        let policies = self.limits.policies.iter().filter(|(id, ..)| giving.concerns(*id));
+        let ids: BTreeMap<&str, u32> = policies.map(|(id, policy, _)| (&*policy.name, id)).collect();
+        let [most, mut looks] = [WALK_STEP, WALK_LOOKS].map(|size| step(size, self.cluster.feature_level()));
+        let mut page = Vec::new();
+        if ids.is_empty() {
+            return (page, true);
+        }
+        let mut is_full = |page: &Vec<_>| {
+            looks = looks.saturating_sub(1);
+            looks == 0 || page.len() >= most
+        };
+        if let Some(Cursor { after }) = giving.ledgers.take() {
+            for (bucket, id) in self.ledgers.buckets_after(after) {
+                let has_row =
+                    || self.usage.row(bucket).is_some_and(|row| ids.get(&*row.period.policy) == Some(&id));
+                page.extend((giving.concerns(id) && !has_row()).then_some((id, bucket)));
+                if is_full(&page) {
+                    giving.ledgers = Some(Cursor { after: Some(bucket) });
+                    return (page, false);
+                }
+            }
+        }
+        for row in self.usage.rows(None, giving.rows.after) {
+            let is_open = || now < row.period.window.end || self.ledgers.policy_of(row.bucket).is_some();
+            page.extend(ids.get(&*row.period.policy).filter(|_| is_open()).map(|id| (*id, row.bucket)));
+            if is_full(&page) {
+                giving.rows.after = Some(row.bucket);
+                return (page, false);
+            }
+        }
+        (page, true)
+    }
+
+    fn finish_giving(&mut self, giving: &mut Giving, page: &[(u32, BucketId)], now: Micros) {
+        let visits = self.free_page(giving, page, now);
+        for (&id, unused) in &mut giving.gifts {
+            let gift =
+                Gift { at: now, reserves: self.lost_reserves(id, now), unused: std::mem::take(unused) };
+            self.limits.give_back(id, gift);
+            self.ledgers.lost.give_back(id);
+            if self.leases_slots(id) {
+                self.give_back_slots(id);
+            }
+        }
+        self.balance_page(giving, &visits);
+        if !giving.gifts.is_empty() {
+            // A region must return a share that has come back, if the bucket's pool has spent it.
+            self.limits.customers.note_reduction();
+        }
+        if self.cluster.feature_level() < KEEPS_BOOKS {
+            return;
+        }
+        let is_given = |id: &u32| giving.gifts.contains_key(id) || giving.mended.contains(id);
+        if giving.scope == Scope::All {
+            for id in Vec::from_iter(self.statements().policies().filter(is_given)) {
+                self.limits.books.vouch(id, giving.at);
+            }
+        }
+        self.walks.repaying = Some(Cursor::default());
+    }
+
+    /// Gives these buckets' pools what they will gain by the last step. What they will lose by it, they keep
+    /// until then.
+    fn give_ahead(&mut self, giving: &mut Giving, page: &[(u32, BucketId)], now: Micros) {
+        let visits = self.free_page(giving, page, now);
+        let gifts = Vec::from_iter(giving.gifts.iter_mut().map(|(&id, unused)| {
+            (id, Gift { at: now, reserves: self.lost_reserves(id, now), unused: std::mem::take(unused) })
+        }));
+        let former = self.limits.try_gifts(gifts);
+        self.balance_page(giving, &visits);
+        let sizes = Vec::from_iter(visits.iter().map(|visit| self.pool_size(visit.policy, visit.bucket)));
+        giving.gifts =
+            self.limits.take_gifts_back(former).into_iter().map(|(id, gift)| (id, gift.unused)).collect();
+        for (Visit { policy, bucket, size, .. }, last) in visits.into_iter().zip(sizes) {
+            if giving.gifts.contains_key(&policy)
+                && let Some(window) = self.window_of(bucket)
+                && let Some((due, present)) = size.max(last).zip(self.pool_size(policy, bucket))
+            {
+                self.limits.books.add_ahead(Account { policy, bucket, end: window.end }, due - present);
+            }
+        }
+    }
+
+    /// Puts the buckets' lost allotments back into their pools, and notes their parts of the gifts.
+    fn free_page(&mut self, giving: &mut Giving, page: &[(u32, BucketId)], now: Micros) -> Vec<Visit> {
+        let visit = |&(policy, bucket): &(u32, BucketId)| {
+            let Some(unused) = giving.gifts.get_mut(&policy) else {
+                return Visit { policy, bucket, kept: Tokens::ZERO, size: None };
+            };
+            let found = (giving.scope == Scope::Counted).then(|| self.statement(policy, bucket)).flatten();
+            let kept = found.filter(|found| !found.is_complete).map_or(Tokens::ZERO, |of| of.difference);
+            let (size, is_prepaid) = (self.pool_size(policy, bucket), self.keeps_lost_credit(policy));
+            let freed =
+                self.ledgers.free_lost((policy, bucket), |of| is_prepaid && !self.cluster.can_spend(of));
+            match self.unused_of(policy, bucket, now) {
+                Tokens::ZERO => unused.remove(&bucket),
+                tokens => unused.insert(bucket, tokens),
+            };
+            Visit { policy, bucket, kept, size: size.map(|size| size - freed) }
+        };
+        page.iter().map(visit).collect()
+    }
+
+    /// Leaves no difference in these buckets' books but what they must keep.
+    fn balance_page(&mut self, giving: &mut Giving, visits: &[Visit]) {
+        if self.cluster.feature_level() < KEEPS_BOOKS {
+            return;
+        }
+        for &Visit { policy, bucket, kept, .. } in visits {
+            let due = match self.statement(policy, bucket) {
+                Some(found) => Some((found.account(), found.difference - kept)),
+                None if giving.with_all_rows.contains(&policy) => self.lacking_unreported(policy, bucket),
+                None => None,
+            };
+            if let Some((account, tokens)) = due.filter(|(_, tokens)| *tokens != Tokens::ZERO) {
+                self.limits.books.add(account, tokens);
+                giving.mended.extend(giving.rest.get(&policy));
+            }
+        }
+    }
+
+    fn window_of(&self, bucket: BucketId) -> Option<Window> {
+        self.ledgers.window(bucket).or_else(|| Some(self.usage.row(bucket)?.period.window))
+    }
+
+    /// What the pool of a quota's bucket holds when nothing is allotted.
+    fn pool_size(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
+        let start = self.window_of(bucket)?.start;
+        Some(self.limits.capacity(&self.cluster, policy, bucket, Some(start))?.burst)
+    }
+}

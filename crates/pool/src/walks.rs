@@ -1,0 +1,76 @@
+//! What a loss of data leaves to do for each bucket. The entries that follow do it in steps, since one
+//! entry for millions of buckets would outlast the leases. `apply/walks.rs` takes the steps.
+
+use super::entry::KEEPS_BOOKS;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One step gives back to so many buckets, or repays so many advances.
+pub const WALK_STEP: usize = 2_048;
+/// A step may look at so many buckets, as it does to note a loss.
+pub const WALK_LOOKS: usize = 4 * WALK_STEP;
+
+/// The size of a step. Below feature level 10, one entry does all.
+pub(super) fn step(size: usize, feature_level: u32) -> usize {
+    if feature_level >= KEEPS_BOOKS { size } else { usize::MAX }
+}
+
+/// [`Ledgers`](crate::Ledgers) has the walk that notes a loss, which comes before these.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Walks {
+    /// The Raft time of the next step.
+    pub(super) next_at: Micros,
+    pub(super) giving: Option<Giving>,
+    /// The walk over the advances, which follows a give-back.
+    pub(super) repaying: Option<Cursor>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Cursor {
+    pub(super) after: Option<BucketId>,
+}
+
+/// Which buckets get back what they lack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Scope {
+    All,
+    /// Those whose usage is complete.
+    Counted,
+}
+
+/// A give-back under way.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Giving {
+    pub(super) scope: Scope,
+    /// The cluster time at which it began.
+    pub(super) at: Micros,
+    pub(super) basis: Basis,
+    /// The policies that get a gift, each with its [`unused`](crate::given_back::Gift::unused) so far.
+    pub(super) gifts: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
+    /// The policies whose books are only balanced.
+    pub(super) rest: BTreeSet<u32>,
+    /// Those of the `rest` in which a bucket had a difference.
+    pub(super) mended: BTreeSet<u32>,
+    /// The policies whose books are balanced even for buckets without a row.
+    pub(super) with_all_rows: BTreeSet<u32>,
+    /// `None` once the walk has passed the ledgers. It then goes over the rows.
+    pub(super) ledgers: Option<Cursor>,
+    pub(super) rows: Cursor,
+}
+
+/// A give-back stops if any of this changes, since it would give what nobody has asked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Basis {
+    pub(super) version: u64,
+    pub(super) set_backs: u64,
+    /// Each region's dataset.
+    pub(super) data: Vec<Option<u64>>,
+}
+
+impl Giving {
+    pub(super) fn concerns(&self, policy: u32) -> bool {
+        self.gifts.contains_key(&policy) || self.rest.contains(&policy)
+    }
+}
