@@ -47,11 +47,6 @@ const OPEN: &[(Rule, &[Kind])] = &[
     (Rule::WrongReset, &[Sliding]),
 ];
 
-/// What they can also get wrong under `yield` and `fair_by`. A check without a cost may get `no_lease` for
-/// its mark, and a replica may keep too little back just after a lease.
-const OPEN_WITH_MARKS: &[(Rule, &[Kind])] =
-    &[(Rule::UnexplainedDenial, &[Bucket]), (Rule::AdmittedBelowMark, &[Bucket])];
-
 fn simulated(seed: u64) -> History {
     simulated_with(seed, Options::default())
 }
@@ -109,21 +104,13 @@ fn assert_plain_counter(runs: impl IntoIterator<Item = (u64, History)>) {
     assert_eq!(survey.untrue, [0, 0], "some histories have an untrue answer");
 }
 
-fn assert_only_open_classes(most: usize, runs: impl IntoIterator<Item = (u64, History)>) {
-    assert_only_classes(OPEN, most, runs);
-}
-
 /// At `most` this many of a thousand histories have an untrue answer.
-fn assert_only_classes(
-    listed: &[(Rule, &[Kind])],
-    most: usize,
-    runs: impl IntoIterator<Item = (u64, History)>,
-) {
+fn assert_only_open_classes(most: usize, runs: impl IntoIterator<Item = (u64, History)>) {
     let survey = survey(runs);
     let is_open =
-        |(rule, kind): &(Rule, Kind)| listed.iter().any(|(open, kinds)| open == rule && kinds.contains(kind));
+        |(rule, kind): &(Rule, Kind)| OPEN.iter().any(|(open, kinds)| open == rule && kinds.contains(kind));
     let new = BTreeSet::from_iter(survey.classes().into_keys().filter(|class| !is_open(class)));
-    assert!(!listed.iter().any(|(rule, _)| rule.costs_money()), "a class that costs money must be fixed");
+    assert!(!OPEN.iter().any(|(rule, _)| rule.costs_money()), "a class that costs money must be fixed");
     assert!(new.is_empty(), "not listed: {new:?}");
     let [untrue, all] = [survey.untrue, survey.histories].map(|counts| counts.iter().sum::<usize>());
     assert!(untrue * 1_000 <= all * most, "{untrue} of {all} histories have an untrue answer");
@@ -182,11 +169,7 @@ fn at_length_one_region_keeps_marks_and_pauses_in_a_thousand_histories() {
 
 #[test]
 fn at_length_several_regions_keep_marks_and_pauses_in_two_thousand_histories() {
-    assert_only_classes(
-        &[OPEN, OPEN_WITH_MARKS].concat(),
-        15,
-        (1..=20).map(|seed| shared(seed, false, None)),
-    );
+    assert_only_open_classes(15, (1..=20).map(|seed| shared(seed, false, None)));
 }
 
 #[test]

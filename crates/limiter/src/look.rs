@@ -226,8 +226,8 @@ pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option
     }
 }
 
-/// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt denies, or
-/// that callers budget by.
+/// On a replica, waits briefly for young copies of the levels that decide whether a bucket in debt denies or
+/// a request leaves its mark, or that callers budget by.
 pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     let Some(pool) = core.pool().remote() else { return };
     let mut all = Vec::new();
@@ -236,12 +236,22 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
         let is_forgotten = pool.follow_capacity(line.bucket(), line.policy.pool_capacity);
         let needs_level = line.window().is_some_and(|window| is_forgotten || window.is_budget());
         let minds_debt = line.whole_cost() <= Tokens::ZERO || line.rule != ChargeRule::Fitting;
-        let age_max = if minds_debt { Some(LEVEL_AGE_MAX) } else { needs_level.then_some(BUDGET_AGE_MAX) };
+        let age_max = if minds_debt || has_mark_in_pool(line) {
+            Some(LEVEL_AGE_MAX)
+        } else {
+            needs_level.then_some(BUDGET_AGE_MAX)
+        };
         all.extend(age_max.map(|age_max| pool.refresh(line.policy.id, line.bucket(), age_max)));
     }
     if !all.is_empty() {
         Box::pin(futures::future::join_all(all)).await;
     }
+}
+
+/// Whether the line must leave more than the region's reserve, so that the pool's tokens stand in for some.
+fn has_mark_in_pool(line: &Line<'_>) -> bool {
+    let mark = line.seat().zip(line.policy.policy.marks()).map(|(seat, sharing)| seat.mark(sharing));
+    mark.is_some_and(|mark| mark.tokens(line.size(), line.cost()) > line.policy.share.burst)
 }
 
 /// See [`Line::owed`]. `None` if no other region has a debt.

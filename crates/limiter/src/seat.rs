@@ -3,7 +3,7 @@
 use super::state::shares::SharedBucket;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::Overdraw;
-use quorate_quota::policy::{Mark, Sharer};
+use quorate_quota::policy::{Mark, Sharer, Sharing};
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -52,6 +52,11 @@ pub struct KeptBack {
 impl Seat {
     pub fn who(&self) -> (Sharer, &Arc<str>) {
         (self.sharer, &self.name)
+    }
+
+    /// What the tenant's next request must leave.
+    pub fn mark(&self, sharing: &Sharing) -> Mark {
+        sharing.mark(self.sharer.class, self.bucket.take(self.who(), Tokens::ZERO), self.bucket.limit)
     }
 }
 

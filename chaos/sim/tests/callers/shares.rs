@@ -284,3 +284,16 @@ fn a_region_that_is_cut_off_still_serves_live_first() {
     let got = measure(&mut sim, &policy, &[batch(2, 300), live(2, "a", 8)], (s(15), s(30)));
     assert!(got.of_requests[1] >= 98.0 && got.used() >= 19.0, "{}", got.figures("cut off"));
 }
+
+#[test]
+fn a_replica_s_first_request_leaves_the_mark_in_a_pool_that_another_region_has_drained() {
+    let policy = sharing(true, false, waiting(s(1), strict(1_000, Hour, 1_000)));
+    let mut sim = Script::with_replicas(policy, &apart(3, 80), 1).expect("the simulation starts");
+    idle(&mut sim, s(3));
+    assert!(sim.request_as(live(1, "a", 0).costing(800).sender).admitted);
+    idle(&mut sim, s(5));
+    for daemon in 0..3 {
+        let call = sim.request_as(batch(0, 0).at_daemon(daemon).sender);
+        assert_eq!(call.reason, Some(Reason::Yielded), "daemon {daemon}");
+    }
+}

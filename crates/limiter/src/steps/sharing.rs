@@ -47,8 +47,7 @@ pub fn place(
 
 /// The mark that a line has now.
 fn mark(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Mark> {
-    let (seat, sharing) = (seat(core, request, line)?, line.policy.policy.marks()?);
-    Some(sharing.mark(seat.sharer.class, seat.bucket.take(seat.who(), Tokens::ZERO), seat.bucket.limit))
+    Some(seat(core, request, line)?.mark(line.policy.policy.marks()?))
 }
 
 fn seat(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Seat> {

@@ -322,9 +322,14 @@ fn lacks_kept_part(core: &Core, line: &Line<'_>) -> bool {
         && policy.policy.on_partition.map_or(may_be_alone, |chosen| chosen == OnPartition::Keep)
 }
 
-/// The tokens that a waiting line needs. If it has no cost to take, any lease that pays the debt is enough.
+/// The tokens that a waiting line needs. If it has no cost to take, any lease that pays the debt is enough, or one
+/// that brings the store up to the line's mark.
 fn cost_to_await(line: &Line<'_>) -> Tokens {
-    line.cost_to_take().max(Tokens(1))
+    let below_mark = line.stored().map(|got| line.kept_in_store() - (got.level - line.overdraft()).or_zero());
+    match line.cost_to_take() {
+        cost if cost.is_positive() => cost,
+        _ => below_mark.unwrap_or_default().max(Tokens(1)),
+    }
 }
 
 /// The time until the first window of the denying lines ends. The pool grants nothing for it afterwards.
