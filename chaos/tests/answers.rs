@@ -156,15 +156,9 @@ fn one_region_keeps_marks_and_pauses() {
     assert_plain_counter([(seed, history)]);
 }
 
-/// In the first seed, two buckets lose refill after a change of their reserve, and then show too little.
 #[test]
 fn at_length_one_region_keeps_marks_and_pauses_in_a_thousand_histories() {
-    let first = survey([shared(1, true, None)]);
-    assert!(
-        first.untrue[0] <= 2
-            && first.classes().into_keys().all(|class| class == (Rule::RemainingLow, Bucket))
-    );
-    assert_plain_counter((2..=10).map(|seed| shared(seed, true, None)));
+    assert_plain_counter((1..=10).map(|seed| shared(seed, true, None)));
 }
 
 #[test]

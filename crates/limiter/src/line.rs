@@ -206,6 +206,7 @@ impl<'a> Line<'a> {
                 ..Stored::default()
             },
         };
+        stored.fits |= self.cost_of_retry().is_some();
         if let Some(debt_max) = self.debt_max() {
             stored.written_off = (-debt_max - stored.level).or_zero().min(self.cost_to_take().or_zero());
             stored.level += stored.written_off;
@@ -286,6 +287,15 @@ impl<'a> Line<'a> {
 
     pub fn paused(&self) -> Option<Paused> {
         if let Place::Paused(pause) = self.place.as_deref()? { Some(*pause) } else { None }
+    }
+
+    /// On a paused sliding limit: the cost that the line has dropped. Only the store knows when that fits, so
+    /// it is asked to leave as much, which takes nothing.
+    pub fn cost_of_retry(&self) -> Option<Tokens> {
+        let (pause, is_counted) = (self.paused()?, matches!(self.kind, Kind::Slots | Kind::Count(..)));
+        let is_dropped =
+            self.cost() == Tokens::ZERO && pause.cost.is_positive() && pause.cost <= self.bound();
+        (is_counted && is_dropped && !self.is_permits()).then_some(pause.cost)
     }
 
     /// What the charge must leave for other classes and tenants.

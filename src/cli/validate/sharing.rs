@@ -36,11 +36,11 @@ impl Figures {
         );
         let room = |&(class, mark): &(Class, Mark)| {
             let leaves = mark.fixed.of_tokens(burst);
-            let at_once = (burst - leaves).mul_div(all, all + i64::from(mark.recent.0));
+            let at_once = (burst - leaves).mul_div(all, all + i64::from(mark.for_tenants().0));
             Room { name: sharing.name_of(class), leaves: leaves.floor(), at_once: at_once.floor().max(1) }
         };
         // A tenant that takes all of the rate has half of the burst as its recent use.
-        let by_tenant = marks.iter().map(|(_, mark)| mark.recent.of_tokens(burst).percent(50));
+        let by_tenant = marks.iter().map(|(_, mark)| mark.for_tenants().of_tokens(burst).percent(50));
         let by_class =
             marks.windows(2).map(|pair| pair[1].1.fixed.of_tokens(burst) - pair[0].1.fixed.of_tokens(burst));
         let kept =

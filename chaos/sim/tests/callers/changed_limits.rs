@@ -143,3 +143,18 @@ fn idle_buckets_follow_the_changes_from_before_a_restart() {
     }
     cases.assert_all_met();
 }
+
+#[test]
+fn a_bucket_in_use_refills_at_its_whole_rate_after_its_reserve_has_grown() {
+    for has_replicas in [false, true] {
+        let usual = strict(20, Minute, 100).as_written();
+        let mut sim = one_region(&usual, has_replicas);
+        assert!(ask(&sim, 0, 6).allowed);
+        idle(&mut sim, s(5));
+        sim.change_policy(reserving(30, usual));
+        idle(&mut sim, s(1));
+        (0..3).for_each(|_| assert!(ask(&sim, 0, 2).allowed));
+        idle(&mut sim, s(35));
+        assert_eq!(sim.remaining(0), Some(100), "replicas: {has_replicas}");
+    }
+}

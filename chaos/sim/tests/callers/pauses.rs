@@ -1,7 +1,8 @@
 //! A caller stops a bucket for a time.
 
 use crate::support::*;
-use quorate_quota::policy::Sharing;
+use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
+use quorate_quota::policy::{Mode, Sharing};
 use quorate_quota::verdict::Reason;
 use std::sync::Arc;
 
@@ -97,4 +98,33 @@ fn a_paused_request_costs_nothing_and_a_refund_goes_through() {
     assert!(ask(&sim, 0, -10).allowed);
     idle(&mut sim, s(6));
     assert_eq!(sim.remaining(0), Some(20));
+}
+
+#[test]
+fn a_large_cost_passes_a_paused_sliding_limit_at_its_retry_time() {
+    let mut cases = Cases::default();
+    for algorithm in [Algorithm::SlidingLog, Algorithm::SlidingWindow] {
+        for (regions, mode) in [(1, Mode::Split), (1, Mode::Strict), (3, Mode::Strict)] {
+            let limit = Limit::Quota(Quota { quota: 100, per: Period::Length { seconds: 60 }, algorithm });
+            let policy =
+                pausable(s(60), Policy { mode, ..waiting(s(1), Script::policy(limit)) }.as_written());
+            let mut sim = start(&policy, &apart(regions, 80), 1);
+            idle(&mut sim, s(3));
+            for _ in 0..4 {
+                assert!(ask(&sim, 0, 20).allowed);
+                idle(&mut sim, s(10));
+            }
+            assert!(sim.pause(0, s(5)).is_some());
+            let [small, large] = [10, 70].map(|cost| ask(&sim, 0, cost).retry_after.expect("a retry time"));
+            idle(&mut sim, s(6));
+            let usual = ask(&sim, 0, 70).retry_after.expect("a retry time") + s(6);
+            idle(&mut sim, large - s(6));
+            let is_met = small <= s(5) && large <= usual + s(1) && ask(&sim, 0, 70).allowed;
+            cases.check(
+                is_met,
+                format!("{algorithm:?}, {mode:?} in {regions}: {small:?}, {large:?}, {usual:?}"),
+            );
+        }
+    }
+    cases.assert_all_met();
 }

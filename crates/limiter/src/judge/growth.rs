@@ -128,7 +128,7 @@ impl Above {
                 .time_for(cost + (self.mark.after(time).tokens(self.size, cost) - self.outside).or_zero())
         };
         let (mut early, mut late) = (Micros::ZERO, with_mark_after(Micros::ZERO)?);
-        while self.mark.recent.0 > 0 && late - early > RETRY_STEP.max(late.percent(1)) {
+        while self.mark.sinks() && late - early > RETRY_STEP.max(late.percent(1)) {
             let middle = (early + late).percent(50);
             *if with_mark_after(middle).is_some_and(|time| time <= middle) {
                 &mut late

@@ -53,7 +53,12 @@ pub(super) fn wait_after(line: &Line<'_>, pause: Paused, funds: Option<Funds>) -
             line.window_left()
         }
         (Some(_), Kind::Quota(_)) => None,
-        (Some(funds), Kind::TokenBucket) => {
+        // The store's level is less the cost already. It tells no time while a loss caps its share.
+        (Some(funds), Kind::Count(..)) if line.cost_of_retry().is_some() => {
+            let until_fits = line.stored().and_then(|stored| stored.until_fits);
+            until_fits.or(funds.withheld.is_positive().then_some(funds.reset))
+        }
+        (Some(funds), kind) if kind == Kind::TokenBucket || line.cost_of_retry().is_some() => {
             funds.verdict(line.reported_limit(), 0, pause.cost + kept, false).retry_after
         }
         (funds, _) => funds.map(|funds| funds.reset),

@@ -63,7 +63,7 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
             demand.set_level(stored.level, now);
             core.demand().flag(demand);
         }
-        if count(line, demand, (stored.level, now), is_hopeless) {
+        if count(line, demand, (stored.level, now), is_hopeless) || lacks_rate(line, &stored) {
             core.demand().flag(demand);
         }
     }
@@ -123,8 +123,14 @@ fn is_worth_tracking(line: &Line<'_>, stored: &Stored) -> bool {
     // The pool's refill should make up for what a lease lacks.
     let is_draining =
         || line.window().is_none() && has_lease && lacks > empty_burst_max(policy.pool_capacity, line.cost());
-    let lacks_rate = || line.kind == Kind::TokenBucket && policy.needs_whole_rate(lacks, stored.rate);
+    let lacks_rate = || lacks_rate(line, stored);
     !line.fits() || is_refund || is_half_spent || is_forecast || is_missed() || is_draining() || lacks_rate()
+}
+
+/// Whether a sole region's bucket refills too slowly. A change of the reserve drops its lease, of which the
+/// lease loop hears only from a request.
+fn lacks_rate(line: &Line<'_>, stored: &Stored) -> bool {
+    line.kind == Kind::TokenBucket && line.policy.needs_whole_rate(stored.cap - stored.level, stored.rate)
 }
 
 /// What a refund has paid of a quota's debt, or freed of slots. The lease loop must hear of that by itself:

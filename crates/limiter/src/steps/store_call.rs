@@ -7,7 +7,7 @@ use crate::policy::active::ActivePolicy;
 use crate::seat::KeptBack;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
-use quorate_quota::counted::CountAction;
+use quorate_quota::counted::{Allowance, CountAction, whole_cost};
 use quorate_quota::policy::OnStoreFailure;
 use quorate_store::{
     CHARGES_MAX, Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
@@ -118,6 +118,10 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
     if let Some(kept) = line.kept_back() {
         keep_back(&mut debt, line, kept);
     }
+    if let Some(again) = line.cost_of_retry() {
+        debt.must_leave = line.overdraft() + line.owed + again;
+        return TakeCharge { bucket, shape, initial, cost, enforce: false, debt };
+    }
     TakeCharge { bucket, shape, initial, cost, enforce: line.is_enforced() || spent_min.is_some(), debt }
 }
 
@@ -155,6 +159,14 @@ fn count_charge(line: &Line<'_>) -> Option<CountCharge> {
         enforce: line.is_enforced(),
         debt_max: line.debt_max(),
     };
+    if let Some(again) = line.cost_of_retry().map(whole_cost) {
+        let [limit, cap] = [allowance.limit, allowance.cap].map(|most| (most - again).max(0));
+        return Some(CountCharge {
+            allowance: Allowance { limit, cap, ..allowance },
+            enforce: false,
+            ..charge
+        });
+    }
     if charge.cost == Tokens::ZERO && line.least_to_pass().is_positive() {
         // Nothing is counted: the allowance is empty, and this action holds no permit.
         let cost = line.least_to_pass();

@@ -57,9 +57,11 @@ pub struct Sharer {
 pub struct Mark {
     /// For the classes that it yields to.
     pub fixed: Fraction,
-    /// For tenants that have lately taken less. It shrinks while its tenant takes nothing.
-    pub recent: Fraction,
-    pub half_life: Micros,
+    /// Grows with its tenant's recent use, in millionths. It shrinks while that takes nothing.
+    recent: i64,
+    /// The most of that which counts. A tenant beyond it keeps this mark for a while.
+    room: Fraction,
+    half_life: Micros,
 }
 
 impl Sharing {
@@ -104,10 +106,10 @@ impl Sharing {
     pub fn mark(&self, class: Class, lately: Tokens, limit: TokenBucket) -> Mark {
         let mut leaves = self.leaves().skip(class.0.into());
         let (fixed, next) = (leaves.next().unwrap_or(Fraction::NONE), leaves.next().unwrap_or(Fraction::ALL));
-        let room = Tokens(next.0.saturating_sub(fixed.0).into());
-        let lately = if self.fair_by.is_some() { lately.or_zero().min(limit.burst()) } else { Tokens::ZERO };
-        let recent = Fraction(u32::try_from(room.mul_div(lately.0, limit.burst().0).0).unwrap_or(0));
-        Mark { fixed, recent, half_life: Self::half_life(limit) }
+        let room = Fraction(next.0.saturating_sub(fixed.0));
+        let lately = if self.fair_by.is_some() { lately.or_zero() } else { Tokens::ZERO };
+        let recent = Tokens(room.0.into()).mul_div(lately.0, limit.burst().0).0;
+        Mark { fixed, recent, room, half_life: Self::half_life(limit) }
     }
 
     /// The time after which what a tenant has taken of this `limit` counts for half.
@@ -122,7 +124,19 @@ impl Mark {
     /// The tokens that a request of this `cost` must leave in a bucket of this `size`. A full one admits it.
     #[must_use]
     pub fn tokens(self, size: Tokens, cost: Tokens) -> Tokens {
-        (self.fixed.of_tokens(size) + self.recent.of_tokens(size)).min(size - cost).or_zero()
+        (self.fixed.of_tokens(size) + self.for_tenants().of_tokens(size)).min(size - cost).or_zero()
+    }
+
+    /// The part for tenants that have lately taken less.
+    #[must_use]
+    pub fn for_tenants(self) -> Fraction {
+        u32::try_from(self.recent).map_or(self.room, Fraction).min(self.room)
+    }
+
+    /// Whether time lowers it.
+    #[must_use]
+    pub fn sinks(self) -> bool {
+        self.recent > 0
     }
 
     /// The most that it is after this `time`, if the tenant takes nothing meanwhile.
@@ -130,10 +144,10 @@ impl Mark {
     pub fn after(self, time: Micros) -> Self {
         let halvings = time.or_zero().0.checked_div(self.half_life.0).and_then(|n| u32::try_from(n).ok());
         let begun = time.or_zero().0.checked_rem(self.half_life.0).unwrap_or(0);
-        let halved = Tokens(halvings.and_then(|n| self.recent.0.checked_shr(n)).unwrap_or(0).into());
+        let halved = Tokens(halvings.and_then(|n| self.recent.checked_shr(n)).unwrap_or(0));
         // A straight line to the next half lies above the curve.
         let left = halved - halved.mul_div(begun, self.half_life.0).percent(50);
-        Self { recent: Fraction(u32::try_from(left.0).unwrap_or(0)), ..self }
+        Self { recent: left.0, ..self }
     }
 }
 
@@ -174,9 +188,14 @@ mod tests {
 
     #[test]
     fn a_mark_never_falls_sooner_than_its_tenant_s_use() {
-        let mark =
-            Mark { fixed: Fraction::NONE, recent: Fraction::percent(80), half_life: Micros::seconds(2) };
-        let after = [0, 1, 2, 4, 900].map(|seconds| mark.after(Micros::seconds(seconds)).recent);
-        assert_eq!(after, [80, 60, 40, 20, 0].map(Fraction::percent));
+        let fair = Sharing { yields: Vec::new(), ..sharing() };
+        let after = |lately| {
+            let mark = fair.mark(Class::LIVE, Tokens::whole(lately), LIMIT);
+            let left =
+                |halves| mark.after(mark.half_life.mul_div(halves, 2)).tokens(LIMIT.burst(), Tokens::ZERO);
+            [0, 1, 2, 4, 900].map(|halves| left(halves).floor())
+        };
+        assert_eq!(after(80), [80, 60, 40, 20, 0]);
+        assert_eq!(after(320), [100, 100, 100, 80, 0], "a use beyond the burst");
     }
 }
