@@ -399,6 +399,18 @@ def test_a_pause_lasts_as_long_as_the_provider_says(proxy: Proxy, pausing: str, 
     is_paused_for(proxy, pausing, "gpt", RETRY_TIMES[headers])
 
 
+@pytest.mark.parametrize("keys", ["customer", ["model", "customer"]])
+def test_the_hook_refuses_to_pause_by_customer(proxy: Proxy, keys: str | list[str]) -> None:
+    code = f"""
+from quorate import AsyncClient
+from quorate.litellm import QuorateHook
+QuorateHook(AsyncClient({DEAD_URL!r}, on_failure="closed"), domain="upstream", pause_by={keys!r})
+"""
+    environment = proxy.provider.environment()
+    started = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
+    assert 'ValueError: pause_by has "customer", which would pause plans' in started.stderr
+
+
 def test_a_pause_spares_the_provider_in_all_regions_and_leaves_the_plan(proxies: list[Proxy], pausing: str) -> None:
     proxy = proxies[0]
     assert proxy.call(Case(CHAT, "gpt", "Throttle"), pausing) == 429

@@ -415,6 +415,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.sweep.run(region, borrowed, &self.memory, self.proposals.len(), now);
         self.overuse.run(region, borrowed, now);
         self.debts.renew(region, now);
+        region.core().shares().rank(region.core().replicas().alive() + 1);
         let mut ops = Vec::new();
         ops.extend(self.joining.join(region, now));
         ops.extend(self.joining.report_data(region, self.usage.reported_epoch(), now));

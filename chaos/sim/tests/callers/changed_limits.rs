@@ -33,8 +33,9 @@ fn check(cases: &mut Cases, sim: &Script, tenants: &[String], refill: u64, name:
     cases.check(wrong.is_empty(), figures);
 }
 
-#[test]
-fn idle_buckets_follow_a_policy_that_changes_and_changes_back() {
+/// Checks drained buckets after each detour of their policy and what happens `then`, which adds so many
+/// `seconds` of refill.
+fn check_detours_of_policy(then: impl Fn(&mut Script), seconds: u64) {
     let (mut cases, usual) = (Cases::default(), strict(1, Second, 100).as_written());
     let tenants = Vec::from_iter((0..TENANTS).map(|number| format!("tenant-{number}")));
     for ((amount, per, refill), has_replicas) in DETOURS.into_iter().flat_map(|d| [(d, false), (d, true)]) {
@@ -44,10 +45,16 @@ fn idle_buckets_follow_a_policy_that_changes_and_changes_back() {
         sim.change_policy(detour.clone());
         idle(&mut sim, STAY);
         sim.change_policy(usual.clone());
-        idle(&mut sim, s(3));
-        check(&mut cases, &sim, &tenants, refill, &format!("{}, replicas: {has_replicas}", name(&detour)));
+        then(&mut sim);
+        let case = format!("{}, replicas: {has_replicas}", name(&detour));
+        check(&mut cases, &sim, &tenants, refill + seconds, &case);
     }
     cases.assert_all_met();
+}
+
+#[test]
+fn idle_buckets_follow_a_policy_that_changes_and_changes_back() {
+    check_detours_of_policy(|sim| idle(sim, s(3)), 0);
 }
 
 #[test]
@@ -121,27 +128,12 @@ fn an_idle_bucket_outlasts_the_time_in_which_its_former_rate_would_have_filled_i
 
 #[test]
 fn idle_buckets_follow_the_changes_from_before_a_restart() {
-    let (mut cases, usual) = (Cases::default(), strict(1, Second, 100).as_written());
-    let tenants = Vec::from_iter((0..TENANTS).map(|number| format!("tenant-{number}")));
-    for ((amount, per, refill), has_replicas) in DETOURS.into_iter().flat_map(|d| [(d, false), (d, true)]) {
-        let (mut sim, detour) = (one_region(&usual, has_replicas), strict(amount, per, 100).as_written());
-        tenants.iter().for_each(|tenant| drain(&sim, tenant));
-        idle(&mut sim, s(1));
-        sim.change_policy(detour.clone());
-        idle(&mut sim, STAY);
-        sim.change_policy(usual.clone());
-        idle(&mut sim, s(1));
+    let restart = |sim: &mut Script| {
+        idle(sim, s(1));
         sim.restart_all(0);
-        idle(&mut sim, s(9));
-        check(
-            &mut cases,
-            &sim,
-            &tenants,
-            refill + 7,
-            &format!("{}, replicas: {has_replicas}", name(&detour)),
-        );
-    }
-    cases.assert_all_met();
+        idle(sim, s(9));
+    };
+    check_detours_of_policy(restart, 7);
 }
 
 #[test]

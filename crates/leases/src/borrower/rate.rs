@@ -170,9 +170,8 @@ impl<'a> Planner<'a> {
         let turns = || s.pool.turns(s.policy, s.bucket, s.raft_time(), (s.region, o.largest_cost));
         let turns = view.is_shared.then(turns).flatten();
         let stock = s.pool.stock(s.policy, s.bucket, s.raft_time(), o.largest_cost);
-        let goes_by_rate =
-            !fills_slowly && !is_scattered && goes_by_rate(division.rate, o.largest_cost, o.mix);
-        let is_flooded = view.is_contended && view.is_shared && goes_by_rate;
+        let is_steady = !fills_slowly && !is_scattered && goes_by_rate(division.rate, o.largest_cost, o.mix);
+        let is_flooded = view.is_contended && view.is_shared && is_steady;
         let is_denying = o.denying_for > OVERLOADED_AFTER || o.kept_back.is_positive();
         let is_light = is_flooded && view.is_met && demand.is_positive();
         let is_beyond_share = is_flooded && !view.is_met && is_denying && view.needed_elsewhere.is_positive();
@@ -407,7 +406,8 @@ impl<'a> Planner<'a> {
         let awaited = self.o.s.waiting().min(self.o.s.level);
         let above = self.burst - view.due_of_rest.min(needed).max(self.room()).max(awaited);
         // What is little to this lease may be much to a light region.
-        let slack = self.burst.percent(SLACK_PERCENT).min(view.due).min(view.short_elsewhere.percent(50));
+        let felt = if view.is_shortage_vague { Tokens::MAX } else { view.short_elsewhere.percent(50) };
+        let slack = self.burst.percent(SLACK_PERCENT).min(view.due).min(felt);
         let is_unfair = view.short_elsewhere.is_positive() && above > slack;
         if is_unfair { above } else { Tokens::ZERO }
     }

@@ -13,14 +13,16 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::TokenBucket;
 use room::{ENTRIES_MAX, Room};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 const SHARDS: usize = 16;
 /// A shard drops its unused buckets at most this often.
 const SWEEP_EVERY: Micros = Micros::seconds(5);
 /// The most buckets in one report of a replica.
 const REPORTED_MAX: usize = 256;
+/// The most buckets that one turn of the lease loop ranks.
+const RANKED_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub struct Shares {
@@ -28,6 +30,9 @@ pub struct Shares {
     room: Arc<Room>,
     /// On a replica: the buckets that have counts for the member.
     unreported: Mutex<BTreeSet<BucketId>>,
+    /// On a member: the buckets with `fair_by` that have had requests since they were ranked, each with the
+    /// time to rank it again.
+    unranked: Mutex<VecDeque<(Micros, Weak<SharedBucket>)>>,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +75,24 @@ impl Shares {
     pub(crate) fn note_unreported(&self, bucket: BucketId) -> bool {
         let mut unreported = lock(&self.unreported);
         unreported.len() < ENTRIES_MAX && unreported.insert(bucket) && unreported.len() == 1
+    }
+
+    pub(crate) fn note_unranked(&self, shared: &Arc<SharedBucket>) {
+        let mut unranked = lock(&self.unranked);
+        if unranked.len() < ENTRIES_MAX {
+            unranked.push_back((clock::now() + bucket::SUMMARY_FOR, Arc::downgrade(shared)));
+        } else {
+            shared.forget_news();
+        }
+    }
+
+    /// On a member of a region with so many `daemons`: ranks the tenants of the buckets that are due.
+    pub fn rank(&self, daemons: usize) {
+        let (mut unranked, now) = (lock(&self.unranked), clock::now());
+        let count = unranked.iter().take(RANKED_MAX).take_while(|(at, _)| *at <= now).count();
+        let due = Vec::from_iter(unranked.drain(..count));
+        drop(unranked);
+        due.iter().filter_map(|(_, shared)| shared.upgrade()).for_each(|shared| shared.rank(daemons));
     }
 
     pub fn has_unreported(&self) -> bool {

@@ -13,7 +13,7 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, Overdraw};
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::Request;
-use quorate_quota::policy::{Class, Mark, Sharer};
+use quorate_quota::policy::{Class, Mark, Sharer, Sharing};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 
 /// The names of the `charges` whose buckets are paused. Refunds go through.
@@ -68,9 +68,6 @@ fn seat(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Seat> {
         (u128::from_le_bytes(hash) as u64, meter::short_value(&core.redaction().display(key, value)))
     });
     let bucket = core.shares().get_or_insert(line.policy.id, line.bucket(), *limit);
-    if sharing.fair_by.is_some() && !core.pool().is_replica() {
-        bucket.totals(core.replicas().alive() + 1);
-    }
     let sharer = Sharer { class, tenant };
     Some(Seat { bucket, sharer, name, kept_back: None, is_taking: false, has_asked: false })
 }
@@ -155,12 +152,11 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         if asks {
             let is_unknown = line.cost() == Tokens::ZERO && line.denies();
             let asked = if is_unknown { seat.bucket.usual_cost() } else { line.cost().or_zero() };
-            count(core, seat, Counts { asked, largest: asked, ..Counts::default() });
+            count(core, line, Counts { asked, largest: asked, ..Counts::default() });
         }
         // The answer says what remains for the tenant's next request, whose mark this one has raised.
-        let sharing = line.policy.policy.marks().filter(|_| is_taken && line.rule == ChargeRule::Fitting);
-        let lately = || seat.bucket.take(seat.who(), Tokens::ZERO);
-        let next = sharing.map(|sharing| sharing.mark(seat.sharer.class, lately(), seat.bucket.limit));
+        let is_raised = is_taken && line.rule == ChargeRule::Fitting;
+        let next = fair(line).filter(|_| is_raised).map(|sharing| seat.mark(sharing));
         let Some(seat) = line.seat_mut() else { continue };
         (seat.is_taking, seat.has_asked) = (false, seat.has_asked || asks);
         if let Some((kept_back, mark)) = seat.kept_back.as_mut().zip(next) {
@@ -178,20 +174,27 @@ pub fn after_take_apart(line: &Line<'_>) {
 
 /// Counts what has become of a request, for operators.
 pub fn record(core: &Core, line: &Line<'_>, limit: &LimitVerdict, is_admitted: bool) {
-    let Some(seat) = line.seat() else { return };
     let cost_if = |counts: bool| if counts { line.cost().or_zero() } else { Tokens::ZERO };
     let admitted = cost_if(is_admitted || line.rule != ChargeRule::Fitting);
     count(
         core,
-        seat,
+        line,
         Counts { admitted, yielded: cost_if(limit.reason == Reason::Yielded), ..Counts::default() },
     );
 }
 
-fn count(core: &Core, seat: &Seat, counts: Counts) {
+fn count(core: &Core, line: &Line<'_>, counts: Counts) {
+    let Some(seat) = line.seat() else { return };
     let is_replica = core.pool().is_replica();
-    seat.bucket.count(seat.who(), counts, is_replica);
+    let is_first = seat.bucket.count(seat.who(), counts, is_replica);
     if is_replica && core.shares().note_unreported(seat.bucket.bucket) {
         core.demand().wake();
+    } else if !is_replica && is_first && fair(line).is_some() {
+        core.shares().note_unranked(&seat.bucket);
     }
+}
+
+/// The line's sharing, if it has `fair_by`.
+fn fair<'l>(line: &'l Line<'_>) -> Option<&'l Sharing> {
+    line.policy.policy.marks().filter(|sharing| sharing.fair_by.is_some())
 }

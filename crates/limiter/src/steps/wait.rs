@@ -322,8 +322,8 @@ fn lacks_kept_part(core: &Core, line: &Line<'_>) -> bool {
         && policy.policy.on_partition.map_or(may_be_alone, |chosen| chosen == OnPartition::Keep)
 }
 
-/// The tokens that a waiting line needs. If it has no cost to take, any lease that pays the debt is enough, or one
-/// that brings the store up to the line's mark.
+/// The tokens that a waiting line needs. If it has no cost to take, any lease that pays the debt is enough,
+/// or one that brings the store up to the line's mark.
 fn cost_to_await(line: &Line<'_>) -> Tokens {
     let below_mark = line.stored().map(|got| line.kept_in_store() - (got.level - line.overdraft()).or_zero());
     match line.cost_to_take() {

@@ -41,9 +41,10 @@ pub struct RateView {
     pub lacked_elsewhere: Tokens,
     /// The burst that those regions lack to hold one request.
     pub room_lacked_elsewhere: Tokens,
-    /// The burst that other regions lack of their fair shares, and have just asked for in vain. For
-    /// one that does not [go by its rate](goes_by_rate), it is the whole burst.
+    /// The burst that other regions lack of their fair shares, and have just asked for in vain.
     pub short_elsewhere: Tokens,
+    /// One of them does not [go by its rate](goes_by_rate), so that amount says little of what it needs.
+    pub is_shortage_vague: bool,
     /// Another region has booked a turn.
     pub is_booked_elsewhere: bool,
     /// The tokens that this region has just asked for in vain.
@@ -165,9 +166,9 @@ impl Pool {
             let least =
                 due.percent(if r.extra.mix().is_some() { SHORT_OF_MIX_PERCENT } else { SHORT_PERCENT });
             let is_short = is_new && rate::is_claiming(&ledger, r) && r.rate < least.min(r.demand);
-            let lacked = if is_exact { rate::burst_for(&capacity, *due - r.rate) } else { capacity.burst };
-            if is_short { lacked.max(Tokens(1)) } else { Tokens::ZERO }
+            is_short.then(|| (rate::burst_for(&capacity, *due - r.rate).max(Tokens(1)), is_exact))
         };
+        let shortages = || others().zip(&attainable).filter_map(short);
         let heard =
             |r: &LeaseRecord| if self.cluster.is_silent(r) { Tokens::ZERO } else { spare(&ledger, r) };
         let needed = |(r, due): (&LeaseRecord, &Rate)| {
@@ -193,7 +194,8 @@ impl Pool {
             needed_elsewhere: others().zip(&dues).map(needed).sum(),
             lacked_elsewhere: others().map(|r| rate::lacks(&ledger, r)).sum(),
             room_lacked_elsewhere: lacking().map(room).max().unwrap_or_default(),
-            short_elsewhere: others().zip(&attainable).map(short).sum(),
+            short_elsewhere: shortages().map(|(lacked, _)| lacked).sum(),
+            is_shortage_vague: shortages().any(|(_, is_exact)| !is_exact),
             is_booked_elsewhere: others().any(|r| r.is_booked(ledger.at)),
             lacked_here: own.map_or(Tokens::ZERO, |r| rate::lacks(&ledger, r)),
             spare_on_record: own.map_or(Tokens::ZERO, |r| spare(&ledger, r)),

@@ -12,8 +12,9 @@ use quorate_quota::matching::{
     ATTRIBUTES_MAX, CHARGES_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX, Request,
     RequestError, RequestPart, Subject,
 };
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema};
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
+use serde_json::{Value, json};
 use serde_path_to_error::{Path, Segment};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -53,26 +54,19 @@ pub fn receipt_wanted(query: Option<&str>) -> Result<ReceiptWanted, Problem> {
 /// The body of `/v1/check`, `/v1/report` and `/v1/acquire`. It has either `attributes` or `descriptors`.
 #[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-// As `oneOf`, this would make generators of clients drop the fields.
-#[schemars(rename = "Charge", extend(
-    "if" = { "required": ["descriptors"], "properties": { "descriptors": { "type": "array" } } },
-    "then" = { "properties": { "attributes": { "type": "null" } } },
-    "else" = { "required": ["attributes"], "properties": { "attributes": { "type": "object" } } },
-))]
+#[schemars(rename = "Charge", transform = subject_schema)]
 pub struct DecisionBody<'a> {
     /// The domain of the policies to check. Its length counts in bytes.
     #[serde(borrow)]
-    #[schemars(with = "String", length(min = 1, max = DOMAIN_BYTES_MAX))]
+    #[schemars(with = "String")]
     domain: Option<Text<'a>>,
     /// Each policy picks the keys that it matches.
     #[serde(borrow)]
     #[schemars(with = "Option<BTreeMap<String, String>>")]
-    #[schemars(extend("minProperties" = 1, "maxProperties" = ATTRIBUTES_MAX, "propertyNames" = { "minLength": 1 }))]
     attributes: Option<Attributes<'a>>,
     /// Each is matched as Envoy's are: with all of its entries, in their order.
     #[serde(borrow)]
     #[schemars(with = "Option<Vec<Vec<Entry>>>")]
-    #[schemars(length(min = 1, max = DESCRIPTORS_MAX), inner(length(min = 1, max = ENTRIES_MAX)))]
     descriptors: Option<Descriptors<'a>>,
     /// 1 by default, but 0 in a report with `costs`. 0 asks without spending, and a negative cost is a
     /// refund.
@@ -133,6 +127,30 @@ impl DecisionBody<'_> {
 type Attributes<'a> = Members<'a, Text<'a>>;
 type Descriptors<'a> = Vec<Vec<Object<Entry<'a>>>>;
 
+/// Adds to a body's schema what [`subject`] demands of its `domain`, `attributes` and `descriptors`.
+fn subject_schema(body: &mut Schema) {
+    let attributes =
+        json!({ "minProperties": 1, "maxProperties": ATTRIBUTES_MAX, "propertyNames": { "minLength": 1 } });
+    // As `oneOf`, this would make generators of clients drop the fields.
+    let one_of_both = json!({
+        "if": { "required": ["descriptors"], "properties": { "descriptors": { "type": "array" } } },
+        "then": { "properties": { "attributes": { "type": "null" } } },
+        "else": { "required": ["attributes"], "properties": { "attributes": { "type": "object" } } },
+    });
+    let rules = [
+        ("/properties/domain", json!({ "minLength": 1, "maxLength": DOMAIN_BYTES_MAX })),
+        ("/properties/attributes", attributes),
+        ("/properties/descriptors", json!({ "minItems": 1, "maxItems": DESCRIPTORS_MAX })),
+        ("/properties/descriptors/items", json!({ "minItems": 1, "maxItems": ENTRIES_MAX })),
+        ("", one_of_both),
+    ];
+    for (place, rules) in rules {
+        if let (Some(Value::Object(schema)), Value::Object(rules)) = (body.pointer_mut(place), rules) {
+            schema.extend(rules);
+        }
+    }
+}
+
 /// What policies match of a body. It lies in `entries` and `descriptors`, which are empty at first.
 #[inline]
 fn subject<'s, 'b: 's>(
@@ -180,23 +198,17 @@ fn invalid_request(error: &RequestError) -> Problem {
 /// The body of `/v1/pause`. It has either `attributes` or `descriptors`, as a check of the buckets would.
 #[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "Pause", extend(
-    "if" = { "required": ["descriptors"], "properties": { "descriptors": { "type": "array" } } },
-    "then" = { "properties": { "attributes": { "type": "null" } } },
-    "else" = { "required": ["attributes"], "properties": { "attributes": { "type": "object" } } },
-))]
+#[schemars(rename = "Pause", transform = subject_schema)]
 pub struct PauseBody<'a> {
     /// The domain of the policies. Its length counts in bytes.
     #[serde(borrow)]
-    #[schemars(with = "String", length(min = 1, max = DOMAIN_BYTES_MAX))]
+    #[schemars(with = "String")]
     domain: Option<Text<'a>>,
     #[serde(borrow)]
     #[schemars(with = "Option<BTreeMap<String, String>>")]
-    #[schemars(extend("minProperties" = 1, "maxProperties" = ATTRIBUTES_MAX, "propertyNames" = { "minLength": 1 }))]
     attributes: Option<Attributes<'a>>,
     #[serde(borrow)]
     #[schemars(with = "Option<Vec<Vec<Entry>>>")]
-    #[schemars(length(min = 1, max = DESCRIPTORS_MAX), inner(length(min = 1, max = ENTRIES_MAX)))]
     descriptors: Option<Descriptors<'a>>,
     /// Each policy cuts it to its `pause_max`.
     #[schemars(with = "i64", range(min = 1, max = PAUSE_MS_MAX))]
@@ -260,8 +272,8 @@ impl SettleBody<'_> {
     }
 }
 
-fn cost_schema(least: i64) -> serde_json::Value {
-    serde_json::json!({ "type": "integer", "format": "int64", "minimum": least, "maximum": COST_MAX })
+fn cost_schema(least: i64) -> Value {
+    json!({ "type": "integer", "format": "int64", "minimum": least, "maximum": COST_MAX })
 }
 
 /// Checks the members of `costs`, of which none may be below `least`.

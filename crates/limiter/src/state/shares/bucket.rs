@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 /// The tenants are ranked anew at most this often.
-const SUMMARY_FOR: Micros = Micros::millis(250);
+pub(super) const SUMMARY_FOR: Micros = Micros::millis(250);
 /// A bucket is forgotten after so many half-lives without a request, within these bounds.
 const UNUSED_HALF_LIVES: i64 = 5;
 const UNUSED_AFTER: (Micros, Micros) = (Micros::seconds(60), Micros::seconds(3_600));
@@ -41,6 +41,8 @@ struct State {
     kept_back: Option<Tokens>,
     /// On a replica: the counts for its next report.
     unreported: BTreeMap<Sharer, Counts>,
+    /// A request has come since the tenants were last ranked.
+    has_news: bool,
     /// On a member: its last summary, and when it was made.
     summary: Option<(Arc<[MixPart]>, Arc<Totals>, Micros)>,
 }
@@ -65,10 +67,20 @@ pub struct ShareReport {
 
 impl SharedBucket {
     pub(super) fn new((policy, bucket): (u32, BucketId), limit: TokenBucket, room: Arc<Room>) -> Self {
-        let (surroundings, usual_cost, classes, kept_back, unreported, summary) = Default::default();
+        let (surroundings, usual_cost, classes, kept_back, unreported, has_news, summary) =
+            Default::default();
         let (tenants, used_at) = (TenantTable::new(Sharing::half_life(limit)), clock::now());
-        let state =
-            State { tenants, used_at, surroundings, usual_cost, classes, kept_back, unreported, summary };
+        let state = State {
+            tenants,
+            used_at,
+            surroundings,
+            usual_cost,
+            classes,
+            kept_back,
+            unreported,
+            has_news,
+            summary,
+        };
         room.replace(0, 1);
         Self { policy, bucket, limit, room, state: Mutex::new(state) }
     }
@@ -98,15 +110,34 @@ impl SharedBucket {
         self.update(|state, now| state.tenants.take((sharer, name), tokens, now))
     }
 
-    /// Counts a request of this daemon. A replica keeps it for its next report too.
-    pub(crate) fn count(&self, (sharer, name): (Sharer, &Arc<str>), counts: Counts, is_replica: bool) {
+    /// Counts a request of this daemon. A replica keeps it for its next report too. Returns whether it is the
+    /// first since [`Self::rank`].
+    pub(crate) fn count(
+        &self,
+        (sharer, name): (Sharer, &Arc<str>),
+        counts: Counts,
+        is_replica: bool,
+    ) -> bool {
         self.update(|state, now| {
             state.add((sharer, name), counts, true, now);
             if is_replica && (state.unreported.len() < REPORTED_MAX || state.unreported.contains_key(&sharer))
             {
                 state.unreported.entry(sharer).or_default().add(counts);
             }
-        });
+            !std::mem::replace(&mut state.has_news, true)
+        })
+    }
+
+    /// On a member of a region with so many `daemons`: lets its own requests go by what their tenants ask for
+    /// everywhere.
+    pub(super) fn rank(&self, daemons: usize) {
+        self.forget_news();
+        self.totals(daemons);
+    }
+
+    /// Makes the next request the first again.
+    pub(super) fn forget_news(&self) {
+        lock(&self.state).has_news = false;
     }
 
     /// What a request that costs nothing now will probably report.
@@ -158,8 +189,7 @@ impl SharedBucket {
         lock(&self.state).note_kept_back(report.kept_back);
     }
 
-    /// On a member of a region with so many `daemons`: what its tenants ask for everywhere. Reading it keeps
-    /// the member's own requests up to date with that.
+    /// On a member of a region with so many `daemons`: what its tenants ask for everywhere.
     pub fn totals(&self, daemons: usize) -> Arc<Totals> {
         lock(&self.state).summary(true, daemons).1
     }
