@@ -5,7 +5,7 @@
 //! The same happens when a region is back whose lease the pool has not [counted](Ledger::counts).
 
 use super::capacity::PoolCapacity;
-use super::entry::{EXPLAINS_LACKS, LeaseRequest, RegionId};
+use super::entry::{EXPLAINS_LACKS, KEEPS_BOOKS, LeaseRequest, RegionId};
 use super::record::{LeaseRecord, Need, OrphanedLease, Tenure};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
@@ -77,7 +77,15 @@ impl Ledger {
                 None if capacity.ends_permits_with_liveness() => {
                     record.end_with_liveness(capacity, raft_time)
                 }
-                None => record.note_liveness(capacity),
+                None => {
+                    record.note_liveness(capacity);
+                    if capacity.feature_level >= KEEPS_BOOKS
+                        && !capacity.windowed
+                        && !capacity.has_no_tokens()
+                    {
+                        record.end_with_former_data(capacity);
+                    }
+                }
             }
         }
         while let Some(end) = self.next_end(capacity)

@@ -2,8 +2,9 @@
 //! one lease in etcd (also: volume leases, Yin and others, 1999).
 //!
 //! A lease belongs to the [`Incarnation`] in which it was granted. An incarnation ends when its liveness
-//! lapses, when the store has other data, and at a restore. Its leases then end at its last deadline. Each
-//! ledger finds that out when it is next advanced, so nothing walks over them.
+//! lapses, when the store has other data, and at a restore. Its leases then end at its last deadline,
+//! or once nobody can use the lost data. Each ledger finds that out when it is next advanced, so nothing
+//! walks over them.
 //!
 //! The *kept part* of a lease hangs on a [`Run`] of incarnations in the same way. A run outlasts a lapse by
 //! an hour.
@@ -142,6 +143,11 @@ impl Lives {
     /// Notes that nobody uses the region's former data after the Raft time `last`.
     pub(super) fn end_former_runs(&mut self, region: RegionId, last: Micros) {
         self.runs.entry(region).and_modify(|run| run.former_until = run.former_until.min(last));
+    }
+
+    /// The same for its leases. Call this only if no incarnation has ended early since the loss.
+    pub(super) fn end_former_leases(&mut self, region: RegionId, last: Micros) {
+        self.lives.entry(region).and_modify(|life| life.former_until = life.former_until.min(last));
     }
 
     pub(super) fn end_run(&mut self, region: RegionId) {

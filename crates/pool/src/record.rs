@@ -328,6 +328,17 @@ impl LeaseRecord {
         (self.tenure, self.offer_or_balance, self.expires) = (Tenure::default(), self.burst, until);
     }
 
+    /// Ends what a token bucket's region can no longer return, by the end that the pool knows now.
+    pub(super) fn end_with_former_data(&mut self, capacity: &PoolCapacity<'_>) {
+        let (lives, region) = (capacity.liveness, self.region);
+        if self.state.shortage == Shortage::Forfeit && self.timed_end().is_some() {
+            self.expires = self.expires.min(lives.former_until(region));
+        }
+        if let Some(orphan) = self.extra.orphan_mut().filter(|orphan| !orphan.is_trace()) {
+            orphan.end_by(lives.former_until(region));
+        }
+    }
+
     /// Ends a timed lease of permits if the region has gone away, or its liveness has lapsed, since it asked
     /// for that.
     pub(super) fn end_with_liveness(&mut self, capacity: &PoolCapacity<'_>, raft_time: Micros) {

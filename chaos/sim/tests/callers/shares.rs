@@ -297,3 +297,20 @@ fn a_replica_s_first_request_leaves_the_mark_in_a_pool_that_another_region_has_d
         assert_eq!(call.reason, Some(Reason::Yielded), "daemon {daemon}");
     }
 }
+
+#[test]
+fn a_flooded_region_that_loses_its_data_soon_serves_live_again() {
+    let mut cases = Cases::default();
+    // With replicas, the lost lease may be in use until its deadline.
+    for (has_replicas, percent) in [(false, 65), (false, 20), (true, 20)] {
+        let (policy, flows) = (sharing(true, false, hundred()), [batch(1, 300), live(2, "a", percent)]);
+        let start = if has_replicas { Script::with_replicas } else { Script::start };
+        let mut sim = start(policy.clone(), &apart(3, 80), 1).expect("the simulation starts");
+        measure(&mut sim, &policy, &flows, (s(8), s(4)));
+        sim.lose_data(2);
+        let got = measure(&mut sim, &policy, &flows, (s(3), s(7)));
+        cases
+            .check(got.of_requests[1] >= 90.0, got.figures(&format!("{percent}%, replicas: {has_replicas}")));
+    }
+    cases.assert_all_met();
+}

@@ -26,7 +26,7 @@ fn a_region_acknowledges_a_reduction_only_once_its_leases_fit() {
 fn a_reduction_waits_for_the_leases_of_an_ended_incarnation() {
     let (mut pool, mut sweep) = (leased(), Sweep::default());
     apply(&mut pool, 1, set(vec![limit(10, 10, 0)]));
-    kept::lose_data(&mut pool, Micros::ZERO);
+    kept::lose_data(&mut pool, Micros::seconds(11));
     for (seconds, has_fitted) in [(11, false), (1, true)] {
         live(&mut pool, seconds, &[A, B]);
         chores(&mut sweep, &pool, false);

@@ -1,7 +1,7 @@
 //! What regions say about the data in their stores.
 
 use crate::Pool;
-use crate::entry::{DescribeDataset, EXPLAINS_LACKS, KEEPS_BALANCES, NameDataset, RegionId};
+use crate::entry::{DescribeDataset, EXPLAINS_LACKS, KEEPS_BALANCES, KEEPS_BOOKS, NameDataset, RegionId};
 use crate::gaps::{End, GapCause};
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::stored_ttl;
@@ -34,6 +34,10 @@ impl Pool {
         if let Some(starts_in) = op.starts_in {
             let last = self.cluster.raft_time + stored_ttl(starts_in.or_zero());
             self.end_lost_permits(op.region, since, last);
+            // A later daemon may have ended an incarnation on the present data.
+            if self.cluster.feature_level() >= KEEPS_BOOKS && self.epoch(op.region).0 == since {
+                self.cluster.liveness.end_former_leases(op.region, last);
+            }
             self.end_former_runs(op.region, last);
         }
     }
@@ -43,7 +47,10 @@ impl Pool {
         let before = self.cluster.liveness.former_until(region);
         self.cluster.liveness.end_former_runs(region, last);
         let end = self.cluster.liveness.former_until(region);
-        if end == before {
+        // From this level, only the ledgers of slots do not find it out by themselves.
+        let is_followed = self.cluster.feature_level() >= KEEPS_BOOKS
+            && !self.limits.policies.iter().any(|(id, ..)| self.leases_slots(id));
+        if end == before || is_followed {
             return;
         }
         let has_traces = self.cluster.feature_level() >= EXPLAINS_LACKS;

@@ -27,7 +27,7 @@ pub struct RateView {
     pub spare_elsewhere: Tokens,
     /// The burst of this region's fair share.
     pub due: Tokens,
-    /// The same, of what regions that seem partitioned do not hold.
+    /// The same, of what neither orphans nor regions that seem partitioned hold.
     pub due_of_rest: Tokens,
     /// Another region has asked lately.
     pub is_shared: bool,
@@ -108,7 +108,8 @@ pub struct PermitsView {
     pub elsewhere: Tokens,
 }
 
-/// The fair shares of the rate that silent regions leave, in the order of `dues`: the others, then `me`.
+/// The fair shares of the rate that silent regions and orphans leave, in the order of `dues`: the others,
+/// then `me`.
 ///
 /// A connected region soon gives back what exceeds its fair share. One that keeps it may be partitioned.
 fn attainable_rates(
@@ -122,7 +123,9 @@ fn attainable_rates(
     let is_silent = |(r, due): (&LeaseRecord, &Rate)| {
         r.rate.percent(SHORT_PERCENT) > *due && !rate::is_claiming(ledger, r)
     };
-    let kept: Rate = others().filter(|other| is_silent(*other)).map(|(r, _)| r.rate).sum();
+    let silent = others().filter(|other| is_silent(*other)).map(|(r, _)| r.rate);
+    let counted = ledger.records.iter().filter(|r| ledger.counts(capacity, r));
+    let kept: Rate = silent.chain(counted.filter_map(|r| Some(r.extra.orphan()?.rate))).sum();
     let demands = others().map(|(r, due)| {
         let rate = if is_silent((r, due)) { Rate::ZERO } else { r.demand };
         (r.region, RegionDemand { rate, ..r.region_demand() })

@@ -48,10 +48,14 @@ fn a_lease_request_continues_a_lapsed_lease() {
 fn the_lease_of_lost_data_counts_beside_the_next() {
     let mut pool = holding_slots();
     apply(&mut pool, 0, vec![Op::Join(Join { region: A, previous: 1, nonce: 5 })]);
-    lose_data(&mut pool, Micros::ZERO);
-    live(&mut pool, 1, &[A, B]);
-    ask(&mut pool, LeaseRequest { epoch: 2, want: Tokens(3), ..request(A, 1) }, &[]);
-    frees(&mut pool, &[A, B], &[(110, 1), (1, 7)]);
+    // The slots are taken until the lease's deadline, or while anyone can use the lost data.
+    for (starts_in, taken_for) in [(32, 110), (0, 98)] {
+        let mut pool = pool.clone();
+        lose_data(&mut pool, Micros::seconds(starts_in));
+        live(&mut pool, 1, &[A, B]);
+        ask(&mut pool, LeaseRequest { epoch: 2, want: Tokens(3), ..request(A, 1) }, &[]);
+        frees(&mut pool, &[A, B], &[(taken_for, 1), (1, 7)]);
+    }
 }
 
 /// The log of an older release must replay as it did.

@@ -65,7 +65,7 @@ fn the_stores_deadline_counts_from_before_the_request_and_allows_for_drift() {
 #[test]
 fn the_leases_of_lost_data_last_until_their_deadline() {
     let mut pool = leased();
-    quorate_fixtures::kept::lose_data(&mut pool, Micros::ZERO);
+    quorate_fixtures::kept::lose_data(&mut pool, Micros::seconds(12));
     live(&mut pool, 11, &[A, B]);
     assert!(pool.cluster().has_former_leases(A));
     ask(&mut pool, request(B, 1));
@@ -75,10 +75,32 @@ fn the_leases_of_lost_data_last_until_their_deadline() {
     assert!(held(&pool, B).is_positive() && !pool.cluster().has_former_leases(A));
 }
 
+/// The log of an older release must replay as it did.
+#[test]
+fn they_end_sooner_once_nobody_can_use_the_lost_data() {
+    let asks =
+        [None, Some(LeaseRequest { epoch: 2, want: Tokens::ZERO, ..request(A, 1) }), Some(request(B, 1))];
+    for (level, meanwhile) in
+        [KEEPS_BOOKS - 1, KEEPS_BOOKS].into_iter().flat_map(|l| asks.clone().map(|ask| (l, ask)))
+    {
+        let mut pool = live_cluster_of(vec![limit(100, 100, 0)], level, Micros::seconds(1_800_000_000));
+        ask(&mut pool, LeaseRequest { want: WHOLE, ..request(A, 1) });
+        let named = Op::NameDataset(NameDataset { region: A, nonce: 5, data: 2 });
+        apply(&mut pool, 0, vec![Op::Join(Join { region: A, previous: 1, nonce: 5 }), named, renewal(A, 5)]);
+        meanwhile.iter().for_each(|request| ask(&mut pool, request.clone()));
+        quorate_fixtures::kept::lose_data(&mut pool, Micros::seconds(3));
+        let free = [3, 2].map(|seconds| {
+            live(&mut pool, seconds, &[A, B]);
+            pool.free(0, BUCKET, pool.raft_time()).floor()
+        });
+        assert_eq!(free, [0, if level == KEEPS_BOOKS { 100 } else { 0 }], "{level}, {meanwhile:?}");
+    }
+}
+
 #[test]
 fn what_a_lost_lease_held_is_out_of_reach_until_the_pool_has_refilled() {
     let mut pool = leased();
-    quorate_fixtures::kept::lose_data(&mut pool, Micros::ZERO);
+    quorate_fixtures::kept::lose_data(&mut pool, Micros::seconds(12));
     ask(&mut pool, LeaseRequest { want: Tokens::ZERO, ..request(A, 2) });
     live(&mut pool, 11, &[A, B]);
     let lacks = |pool: &Pool| pool.reach(0, BUCKET, pool.raft_time(), B).out_of_reach();
