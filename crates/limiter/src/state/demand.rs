@@ -3,6 +3,9 @@
 //! A bucket of a pooled policy gets an entry only when it runs low, so sparse demand costs no
 //! memory. Everything except [`BucketDemand::changed`] is advisory.
 
+mod latecomers;
+
+use self::latecomers::Latecomers;
 use super::room::Room;
 use crate::lock;
 use quorate_clock as clock;
@@ -98,6 +101,7 @@ pub struct BucketDemand {
     incoming: AtomicI64,
     last_request: Mutex<LastRequest>,
     request_state: AtomicU8,
+    latecomers: Latecomers,
     /// When the request state last left [`RequestState::Idle`].
     awaited_since: AtomicI64,
     /// The time until which the bucket [is blocked](Self::is_blocked), or zero.
@@ -236,6 +240,7 @@ impl BucketDemand {
 
     /// Takes the demand since the last call.
     pub fn take_sample(&self) -> DemandSample {
+        self.latecomers.note_sample();
         self.unsampled.take(self.waiting())
     }
 
@@ -290,6 +295,7 @@ impl BucketDemand {
     pub fn wait(self: &Arc<Self>, cost: Tokens, max: Tokens) -> Option<WaitGuard> {
         let with_cost = |queued: i64| queued.checked_add(cost.0).filter(|sum| *sum <= max.0);
         self.queued(Queue::Here).fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_cost).ok()?;
+        self.latecomers.note_wait();
         // `count` has recorded the request as denied.
         self.unsampled.denied.fetch_sub(cost.0, Ordering::Relaxed);
         Some(WaitGuard { demand: self.clone(), queue: Queue::Here, cost })
@@ -433,12 +439,20 @@ impl BucketDemand {
 
     /// Sets the state. [`RequestState::Idle`] wakes the waiting requests.
     pub fn set_request_state(&self, request_state: RequestState) {
+        if request_state == RequestState::Idle {
+            self.latecomers.note_idle();
+        }
         let was_idle = self.request_state.swap(request_state as u8, Ordering::AcqRel) == 0;
         if request_state == RequestState::Idle {
             self.changed.notify_waiters();
         } else if was_idle {
             self.begin_awaiting();
         }
+    }
+
+    /// Whether the bucket has become idle by a sample that lacked a request which waits.
+    pub(crate) fn has_latecomers(&self) -> bool {
+        self.latecomers.has_any()
     }
 
     fn begin_awaiting(&self) {

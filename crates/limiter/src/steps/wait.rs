@@ -152,10 +152,11 @@ impl<'c> Wait<'c> {
         let changed = futures::future::select_all(changed.collect::<Vec<_>>());
         if demands().all(|demand| demand.request_state() == RequestState::Idle) {
             let installs = installs(order);
+            let was_overlooked = || !core.pool().is_replica() && demands().any(|of| of.has_latecomers());
             if lacking.iter().any(|&at| installs[at] != self.installs_seen[at]) {
                 // A lease was too small, or other requests have used it up. The pool may have more.
                 (self.installs_seen, self.has_insisted) = (installs, false);
-            } else if !self.has_insisted && lines().all(pool_can_supply) {
+            } else if !self.has_insisted && (lines().all(pool_can_supply) || was_overlooked()) {
                 // Answers overtake each other, so the lease loop may have counted tokens that were spent.
                 self.has_insisted = true;
             } else {

@@ -119,6 +119,24 @@ async fn a_request_asks_once_more_if_the_pool_has_what_the_store_lacks() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_request_goes_on_waiting_if_the_lease_loop_has_decided_without_it() {
+    let region = Region::new(&[waiting(5)]);
+    assert_eq!(at_once(&region, 50, None), None);
+    let demand = region.core.demand().take_flagged().pop().expect("the bucket is flagged");
+    // Only other regions have tokens.
+    demand.set_pool_level(Tokens::ZERO);
+    assert_eq!(demand.take_sample().queued, Tokens::ZERO);
+    let mut request = std::pin::pin!(region.check("tenant", 50));
+    assert!((&mut request).now_or_never().is_none());
+    demand.set_request_state(RequestState::Idle);
+    assert!((&mut request).now_or_never().is_none(), "the lease loop has not seen it");
+
+    assert_eq!((region.core.demand().take_flagged().len(), demand.take_sample().queued.floor()), (1, 50));
+    demand.set_request_state(RequestState::Idle);
+    assert!((&mut request).now_or_never().is_some_and(|verdict| !verdict.allowed));
+}
+
 #[tokio::test]
 async fn only_requests_of_its_own_fill_a_daemon_s_queue() {
     for (queue, waits) in [(Queue::Here, false), (Queue::Reported, true)] {
