@@ -320,11 +320,12 @@ pub async fn review(
                     deny_for_credit((order, sights), payers);
                     has_rivals = false;
                 }
-                Some(finding) => {
+                Some(finding) if findings.of(order, payers) != Some(finding) => {
                     findings.of_plans.push((SizedPlan::of(order, payers), finding));
                     has_news = true;
                 }
-                None => {}
+                // The same finding would lead to the same attempt, without end.
+                Some(_) | None => {}
             }
         }
     }

@@ -145,10 +145,7 @@ impl Limits {
             division,
             scale: policy.map(|policy| policy.scale).unwrap_or_default(),
             rate,
-            burst: burst
-                + self.corrections.added(&bucket)
-                + self.books.added(bucket)
-                + self.books.ahead(id, bucket).unwrap_or_default(),
+            burst: burst + self.added(id, bucket),
             windowed,
             permits,
             slides_over: policy.and_then(|policy| policy.slides_over()),
@@ -165,6 +162,12 @@ impl Limits {
             capacity.burst += gift.tokens(bucket, start, |region| self.reserve(&capacity, region));
         }
         Some(capacity)
+    }
+
+    /// What corrections and the books have added to a bucket's pool. It may be negative.
+    pub(super) fn added(&self, id: u32, bucket: BucketId) -> Tokens {
+        let booked = self.books.added(bucket) + self.books.ahead(id, bucket).unwrap_or_default();
+        self.corrections.added(&bucket) + booked
     }
 
     /// What a region may use of the bucket that has this `capacity`.

@@ -31,8 +31,8 @@ pub struct LedgerView {
 /// include the overshoot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LedgerBalance {
-    /// The whole limit, including [`Self::added`]. Until regions acknowledge a reduction, also their old
-    /// reserves.
+    /// The whole limit, including [`Self::added`] and what the books have moved. Until regions acknowledge a
+    /// reduction, also their old reserves.
     pub whole: (Rate, Tokens),
     /// An operator's signed adjustment to a quota's window.
     pub added: Tokens,
@@ -101,7 +101,7 @@ impl Pool {
         Some(LedgerBalance {
             whole: shown((
                 rate.max(reserved + capacity.rate),
-                (burst + added).max(reserved_burst + capacity.burst),
+                (burst + self.limits.added(policy, bucket)).max(reserved_burst + capacity.burst),
             )),
             added: capacity.scale.shown(added),
             reserved: shown((reserved - lent, reserved_burst)),

@@ -26,6 +26,11 @@ fn report(pool: &mut Pool, counted: [i64; 2], size: i64) -> [i64; 2] {
     let ops = totals(pool, counted, size);
     apply(pool, 1, ops);
     assert_eq!(pool.check(), Ok(()));
+    for id in [QUOTA, CREDIT] {
+        let shown = pool.balance(id, bucket_of(id), pool.raft_time()).unwrap();
+        let leased: Tokens = shown.leased.iter().map(|(_, burst)| *burst).sum();
+        assert_eq!(shown.reserved.1 + leased + shown.free.1, shown.whole.1);
+    }
     used(pool)
 }
 
