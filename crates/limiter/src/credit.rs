@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | a check | as above. If a quota was used up last time, credit pays at once, and the store makes sure. |
 //! | a check without a cost | It passes unless both are used up and one is in debt, which a reading tells. |
-//! | a report, or what a settlement adds | by a reading of both. A customer without a balance owes the plan. |
+//! | a report, or what a settlement adds | by a reading of both. Without a balance, the plan is owed. |
 //! | a refund | credit gets back what it has paid in the quotas' windows, and the plan the rest |
 //! | a retry | as the first time, which a local count remembers |
 

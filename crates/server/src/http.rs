@@ -54,8 +54,6 @@ pub(super) const FORWARDED_FIELDS_MAX: usize = 1024;
 /// An oversized body is read and discarded up to this many bytes. Closing the connection while the caller
 /// still sends would lose the response.
 const DISCARD_MAX: usize = 16 * BODY_MAX;
-/// The most memory allocated for a body before its first byte arrives.
-const INITIAL_BUFFER_BYTES: usize = 4 * 1024;
 
 /// Serves the connections of the HTTP listener.
 #[derive(Clone, Debug)]
@@ -356,7 +354,7 @@ impl<D: Decide> Endpoints<D> {
             return Err(too_large());
         }
         let all = async {
-            let mut all = Vec::with_capacity(announced.min(INITIAL_BUFFER_BYTES));
+            let mut all = Vec::new();
             let mut length = 0_usize;
             let mut reservation = BodyReservation::empty();
             while let Some(frame) = body.frame().await {
@@ -367,6 +365,9 @@ impl<D: Decide> Endpoints<D> {
                     break;
                 }
                 if length <= BODY_MAX {
+                    if all.is_empty() && body.is_end_stream() {
+                        return Ok(data);
+                    }
                     if !body.is_end_stream() && !reservation.grow(data.len()) {
                         return Err(Problem::new(
                             StatusCode::SERVICE_UNAVAILABLE,

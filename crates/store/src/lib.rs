@@ -19,6 +19,7 @@ mod lifetimes;
 pub mod link;
 pub mod maps;
 pub mod memory;
+pub mod plain_bytes;
 mod receipt;
 pub mod redis;
 pub mod resend;

@@ -23,7 +23,7 @@ const RETIRED_LIFETIME: Micros = Micros::seconds(12);
 pub struct ReceiptId(pub [u8; 16]);
 
 /// How long a store keeps receipts, and how many.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ReceiptLimits {
     pub lifetime: Micros,
     /// The room, in receipts that are in pages.
@@ -75,7 +75,7 @@ impl ReceiptHome {
 }
 
 /// What a request does with its receipt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ReceiptStep {
     pub id: ReceiptId,
     pub home: ReceiptHome,

@@ -67,6 +67,7 @@ mod roll_call;
 mod salvage;
 mod sample;
 mod scripts;
+mod sent;
 mod sentinel;
 mod server_info;
 mod shard_clock;

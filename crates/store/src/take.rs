@@ -12,7 +12,7 @@ use thin_vec::ThinVec;
 use tokio::time::Instant;
 
 /// The charges of one request. The store applies all of them or none.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Take {
     /// One for each limit that the request matched, in request order. At most
     /// [`CHARGES_MAX`](quorate_quota::matching::CHARGES_MAX).
@@ -32,7 +32,7 @@ pub struct Take {
 }
 
 /// What becomes of a request's charges if the store learns of them after it has returned an error.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum IfLate {
     #[default]
     Stands,
@@ -157,7 +157,7 @@ impl Take {
 }
 
 /// A charge on one limit.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub enum Charge {
     Bucket(TakeCharge),
     Count(CountCharge),
@@ -195,7 +195,7 @@ impl Charge {
 }
 
 /// A charge on one token bucket.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub struct TakeCharge {
     pub bucket: BucketId,
     /// The bucket's reserve in this region.
@@ -212,7 +212,7 @@ pub struct TakeCharge {
 }
 
 /// A charge on one bucket of a counted limit.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub struct CountCharge {
     /// See [`CountKind::bucket_id`].
     pub bucket: BucketId,
@@ -228,16 +228,20 @@ pub struct CountCharge {
     pub debt_max: Option<Tokens>,
 }
 
-/// The charges of a request on quotas with [accounts](crate::accounts).
-#[derive(Clone, Debug, Default)]
+/// The charges of a request on quotas with [accounts](crate::accounts). Only what the store's script
+/// depends on is serialized.
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct AccountedCharges {
     /// One for each such charge.
+    #[serde(skip)]
     pub windows: ThinVec<ChargeWindow>,
     /// For the refund that applies an operator's correction: the level that it must be able to reach.
+    #[serde(skip)]
     pub corrected_to: Option<Tokens>,
     /// The only dataset that may serve the request, because the opened capacity depends on it.
     pub(super) dataset_id: Option<u64>,
     /// When the first attempt began, so that retries share its deadline.
+    #[serde(skip)]
     pub(super) started_at: Option<Instant>,
 }
 

@@ -10,13 +10,14 @@ use bytes::Bytes;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The label of a *local* count, which is never reported. Any label of one byte means the same.
 const LOCAL_LABEL: &[u8] = &[0];
 
 /// What a request adds to the usage of one window's bucket.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UsageCharge {
     pub bucket: BucketId,
     /// Whole tokens. Zero only reads, and a negative cost is a refund.
@@ -27,11 +28,12 @@ pub struct UsageCharge {
     /// How long the store must keep the count from now on.
     pub ttl: Micros,
     /// An encoded [`Label`](quorate_quota::usage::Label). Without one, an absent count stays absent.
+    #[serde(with = "crate::plain_bytes")]
     pub label: Bytes,
 }
 
 /// How much of a refund leaves the count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UsageRefund {
     Whole,
     /// No more than leaves this total.

@@ -48,7 +48,7 @@ pub struct LastAnswer {
     /// Zero if no call was answered.
     pub(super) at: Micros,
     pub(super) total: i64,
-    #[serde(with = "as_vec")]
+    #[serde(with = "quorate_store::plain_bytes")]
     pub(super) label: Bytes,
     /// When a call last stayed without an answer, although it may have counted. Zero if none has.
     pub(super) failed_at: Micros,
@@ -56,19 +56,6 @@ pub struct LastAnswer {
     has_refund: bool,
     /// Nobody knows which of those calls was the last.
     pub(super) is_unordered: bool,
-}
-
-mod as_vec {
-    use bytes::Bytes;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub fn serialize<S: Serializer>(bytes: &Bytes, output: S) -> Result<S::Ok, S::Error> {
-        output.serialize_bytes(bytes)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Bytes, D::Error> {
-        Vec::<u8>::deserialize(input).map(Bytes::from)
-    }
 }
 
 impl LastAnswer {

@@ -48,7 +48,7 @@ pub(super) struct Version {
 }
 
 /// What the store is told of the changes of a bucket's limit.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
     pub(super) last: Option<Micros>,
     /// With the time after which no bucket needs it.

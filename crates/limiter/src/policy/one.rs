@@ -143,6 +143,22 @@ impl ActivePolicy {
         Self { edition, permit_lifetime, past, is_sole, ..resized }
     }
 
+    /// Whether this copy for one bucket will do for the bucket of the `other`.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        // The pattern must name every field.
+        macro_rules! same {
+            ($($field:ident),*) => {{
+                let Self { $($field,)* versions: _, checked_first: _, metrics } = self;
+                Arc::ptr_eq(metrics, &other.metrics) $(&& *$field == other.$field)*
+            }};
+        }
+        same! {
+            id, policy, division, edition, share, settled_share, shape, count, initial, changes, period,
+            permit_lifetime, previous_share, was_never_pooled, may_be_pooled, past, pooled, is_sole,
+            pool_capacity, settled_pool, topped_up, bound
+        }
+    }
+
     /// This policy where one region serves, or several do. Call this once [`Self::pool_capacity`] is set.
     #[must_use]
     pub fn where_sole(self, is_sole: bool) -> Self {

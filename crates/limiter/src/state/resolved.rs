@@ -89,6 +89,9 @@ struct Shard {
     revision: u64,
     bytes: usize,
     entries: HashMap<Key, Arc<Resolved>, ProcessKeyed>,
+    /// The latest [`Resolved::own`] for each policy and size. Customers on one plan share it, which keeps it
+    /// in the processor's cache.
+    own: HashMap<(u32, Tokens, Tokens), Arc<ActivePolicy>, ProcessKeyed>,
 }
 
 impl Default for ResolvedCache {
@@ -112,9 +115,9 @@ impl ResolvedCache {
         if known.as_ref().is_some_and(|known| known.window.is_none_or(|(window, _)| is_current(window))) {
             return known;
         }
-        let new = Arc::new(work_out()?);
+        let new = work_out()?;
         // Dropped once the lock is free.
-        let _replaced = lock().insert(revision, key, Arc::clone(&new));
+        let (new, _replaced) = lock().insert(revision, key, new);
         Some(new)
     }
 }
@@ -124,24 +127,45 @@ impl Shard {
         self.entries.get(&key).filter(|_| self.revision == revision.number()).cloned()
     }
 
-    /// Returns the former shard, if it was full or of another revision.
-    fn insert(&mut self, revision: &Revision, key: Key, entry: Arc<Resolved>) -> Option<Self> {
-        let history = entry.own.as_ref().and_then(|own| own.history());
-        let bytes = ENTRY_BYTES
-            + if entry.own.is_some() { OWN_POLICY_BYTES } else { 0 }
-            + history.map_or(0, |history| size_of_val(&**history.steps()));
-        let is_over = self.revision != revision.number() || self.bytes + bytes > SHARD_BYTES_MAX;
+    /// Also returns the former shard, if it was full or of another revision.
+    fn insert(
+        &mut self,
+        revision: &Revision,
+        key: Key,
+        mut entry: Resolved,
+    ) -> (Arc<Resolved>, Option<Self>) {
+        let own_bytes = |own: &ActivePolicy| {
+            OWN_POLICY_BYTES + own.history().map_or(0, |history| size_of_val(&**history.steps()))
+        };
+        let most = ENTRY_BYTES + entry.own.as_deref().map_or(0, own_bytes);
+        let is_over = self.revision != revision.number() || self.bytes + most > SHARD_BYTES_MAX;
         let former = is_over.then(|| std::mem::take(self));
-        (self.revision, self.bytes) = (revision.number(), self.bytes + bytes);
-        self.entries.insert(key, entry);
-        former
+        let is_shared = entry.own.as_mut().is_some_and(|own| self.share(own));
+        self.revision = revision.number();
+        self.bytes += if is_shared { ENTRY_BYTES } else { most };
+        let entry = Arc::new(entry);
+        self.entries.insert(key, Arc::clone(&entry));
+        (entry, former)
+    }
+
+    /// Replaces `own` with an earlier copy that is like it. Returns whether there is one.
+    fn share(&mut self, own: &mut Arc<ActivePolicy>) -> bool {
+        let size = (own.id, own.pool_capacity, own.share.burst);
+        let Some(earlier) = self.own.get(&size).filter(|earlier| earlier.is_like(own)) else {
+            self.own.insert(size, Arc::clone(own));
+            return false;
+        };
+        *own = Arc::clone(earlier);
+        true
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_quota::amount::Micros;
+    use crate::testing::policy;
+    use quorate_quota::policy::{Mode, Share};
+    use quorate_telemetry::Metrics;
 
     /// Asks for the bucket `number` in this second. Returns whether it was worked out.
     fn misses(all: &ResolvedCache, revision: &Revision, number: u32, second: i64) -> bool {
@@ -164,6 +188,22 @@ mod tests {
         let asked = [(&first, 0), (&first, 0), (&first, 1), (&first, 1), (&copy, 1), (&copy, 1)];
         let missed = asked.map(|(revision, second)| misses(&all, revision, 7, second));
         assert_eq!(missed, [true, false, true, false, true, false]);
+    }
+
+    #[test]
+    fn buckets_share_their_own_policy_only_if_all_of_it_is_the_same() {
+        let (all, revision, metrics) = (ResolvedCache::default(), Revision::default(), Metrics::new("here"));
+        let policy = Arc::new(policy("a", Mode::Split, Micros::ZERO));
+        let new = || ActivePolicy::new(1, Arc::clone(&policy), None, Share::default(), None, &metrics);
+        let counters = new().metrics;
+        let [a, b, c] = [(1, 0), (2, 0), (3, 5)].map(|(number, topped_up)| {
+            let (mut name, mut own) = (BucketId([0; 16]), new());
+            (name.0[0], own.topped_up, own.metrics) = (number, Tokens(topped_up), Arc::clone(&counters));
+            let work_out = || Some(Resolved::new(name, Some(Arc::new(own)), None, false));
+            all.get(&revision, (1, name), |_| true, work_out).unwrap().own.clone().unwrap()
+        });
+        assert!(Arc::ptr_eq(&a, &b));
+        assert_eq!((a.topped_up, c.topped_up), (Tokens::ZERO, Tokens(5)));
     }
 
     #[test]

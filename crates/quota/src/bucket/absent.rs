@@ -77,7 +77,7 @@ pub struct Since {
 }
 
 /// What a store assumes of a bucket that it does not hold.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Initial {
     /// A token bucket that only data loss can have lowered.
     #[default]
@@ -124,7 +124,7 @@ impl Initial {
 
 /// A quota's window as a store must know it. The times are on the daemon's monotonic clock until a call is
 /// sent, because a window can outlive a session, and the next store may have another clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreWindow {
     pub start: WindowStart,
     /// The store may evict the window's buckets after this.
@@ -132,7 +132,7 @@ pub struct StoreWindow {
 }
 
 /// Tells whether an absent bucket of a window is unused, and so full. Otherwise it is empty.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WindowStart {
     /// No earlier than this. It is unused if the store's dataset has recorded everything since.
     At(Micros),

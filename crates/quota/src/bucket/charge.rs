@@ -11,9 +11,10 @@ use super::shape::EXACT_MAX;
 use super::state::Bucket;
 use crate::amount::{Level, Micros, Tokens};
 use quorate_bugs::{Bug, planted};
+use serde::{Deserialize, Serialize};
 
 /// How a charge accounts for debt. The default assumes no debt and allows none.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DebtRule {
     /// The level that must remain after the charge: the overdraft, and what covers other regions' debts. It
     /// is lower by the tokens that the charge may owe.
@@ -29,7 +30,7 @@ pub struct DebtRule {
 }
 
 /// Lets a charge spend some of the overdraft, because the region knows of as many tokens outside its store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overdraw {
     pub tokens: Tokens,
     /// The bucket's capacity when they were counted. A lease that has come since may have brought them, and

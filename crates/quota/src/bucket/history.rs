@@ -8,13 +8,14 @@ use super::absent::{DatasetOrigin, Since};
 use super::shape::ReserveShape;
 use super::state::{Bucket, Moment};
 use crate::amount::Micros;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The most steps of a history. A bucket that is older than all of them keeps its rate until the first.
 pub const STEPS_MAX: usize = 16;
 
 /// The reserves that a token bucket has had. Clones are cheap.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// When the last step began. Like [`Initial::Changed`](super::Initial), it is on the daemon's monotonic
     /// clock until a call is sent.
@@ -23,7 +24,7 @@ pub struct History {
 }
 
 /// One reserve of a [`History`], which lasts until the next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// How long before the last step it began.
     pub lead: Micros,

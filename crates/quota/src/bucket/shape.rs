@@ -2,6 +2,7 @@
 
 use super::slots::Slide;
 use crate::amount::{Micros, Rate, Tokens};
+use serde::{Deserialize, Serialize};
 
 /// The largest amount in a bucket, 2^53 - 1: Lua's doubles hold it exactly.
 pub const EXACT_MAX: i64 = 9_007_199_254_740_991;
@@ -13,7 +14,7 @@ pub const KEEP_MAX: Micros = Micros::seconds(100 * 365 * 86_400);
 pub const KEEP_MARGIN: Micros = Micros::seconds(10);
 
 /// A region's bucket without a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReserveShape {
     pub refill: Refill,
     /// The capacity, including the overdraft.
@@ -27,7 +28,7 @@ pub struct ReserveShape {
 /// where one region serves. The bucket then keeps what it lacks, and drops its lease: the pool starts full.
 ///
 /// All amounts are zero if several regions serve and nothing has ever moved.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moves {
     /// See [`Policy::moves`](crate::policy::Policy::moves).
     pub count: u32,
@@ -38,7 +39,7 @@ pub struct Moves {
 }
 
 /// How a reserve gets tokens.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refill {
     /// A token bucket's rate, discounted for clock drift.
     At(Rate),

@@ -8,13 +8,14 @@ use super::state::{Bucket, Moment, cap_sum};
 use crate::amount::{DRIFT_PPM, Micros, Tokens};
 use crate::limit::{Algorithm, Quota};
 use quorate_bugs::{Bug, planted};
+use serde::{Deserialize, Serialize};
 use thin_vec::ThinVec;
 
 /// The most that a log counts: far above any limit, and exact in Lua's sums.
 const USED_MAX: Tokens = Tokens(EXACT_MAX / 2);
 
 /// How a store frees the slots of one limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slide {
     /// The window, lengthened so that a fast clock frees no slot early.
     pub span: Micros,

@@ -1,11 +1,13 @@
 //! The operations that a charge can perform on a counted limit.
 
 /// The unguessable id of the permits that a caller acquired in one request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct PermitId(pub [u8; 16]);
 
 /// The operation that a charge performs on a counted limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum CountAction {
     /// Counts the cost. A negative cost refunds the newest usage. For permits, it only checks availability.
     #[default]

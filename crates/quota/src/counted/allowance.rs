@@ -3,12 +3,13 @@
 use crate::amount::Micros;
 use crate::bucket::{Bucket, DatasetOrigin, Moment};
 use quorate_bugs::{Bug, planted};
+use serde::{Deserialize, Serialize};
 
 /// A new permit lasts at least its full lifetime divided by this.
 const NEW_LIFETIME_DIVISOR: i64 = 4;
 
 /// A region's share of a counted limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allowance {
     /// The most tokens within any span, or the most concurrent permits.
     pub limit: i64,
@@ -96,7 +97,7 @@ impl Allowance {
 }
 
 /// The permits that a region holds on lease.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeasedPermits {
     pub permits: i64,
     /// The store time at which the lease ends.

@@ -7,12 +7,14 @@ use super::backoff::Backoff;
 use super::connection::ask;
 use super::error::CallError;
 use super::scripts::{SCRIPTS, run};
+use super::sent::{PackedTakes, SentTakes};
 use super::state::{ConnectionCell, LiveConnection, ShardSession, ShardState};
 use super::timeouts::{ABANDON_AFTER, BUSY_MAX};
 use super::wire::{
-    AnswerCopy, CallOptions, TakeBatch, decode_numbers, decode_take, is_numbered, lacks_setrange,
+    AnswerCopy, CallOptions, TakeBatch, decode_numbers, decode_take, is_numbered, lacks_own_keys,
+    lacks_setrange,
 };
-use super::writers::{AnsweredTakes, BusyWriter, Call, SentTakes};
+use super::writers::{BusyWriter, Call};
 use crate::{Charge, Session, Take, Taken};
 use bytes::Bytes;
 use fred::types::Value;
@@ -28,7 +30,8 @@ const RECALL_WITHIN: Duration = Duration::from_secs(12 * 3_600);
 
 /// A batch that Redis has run.
 pub(super) struct Answered {
-    call: Arc<AnsweredTakes>,
+    sent: SentTakes,
+    answer: Bytes,
     /// One for each request.
     pub(super) taken: Vec<Taken>,
 }
@@ -36,11 +39,11 @@ pub(super) struct Answered {
 impl Answered {
     fn decode(sent: SentTakes, answer: Bytes) -> Result<Self, CallError> {
         let taken = decode_take(answer.clone(), &sent.layout)?;
-        Ok(Self { call: Arc::new(AnsweredTakes { sent, answer }), taken })
+        Ok(Self { sent, answer, taken })
     }
 
     pub(super) fn takes(&self) -> &[Take] {
-        &self.call.sent.takes
+        &self.sent.takes
     }
 
     /// Has the `writer` remember it, unless it was all denials. See [`BusyWriter::answered`].
@@ -52,7 +55,7 @@ impl Answered {
         let has_changed =
             self.taken.iter().any(|taken| taken.allowed) || self.takes().iter().any(is_unconditional);
         let at = self.taken.first().filter(|_| has_changed).map(|taken| taken.now);
-        writer.answered(on, at.map(|at| (at, Call::Takes(Arc::clone(&self.call)))))
+        writer.answered(on, at.map(|at| (at, Call::Takes(PackedTakes::new(&self.sent, &self.answer)))))
     }
 }
 
@@ -119,6 +122,7 @@ pub(super) async fn take(
         turn: writer.as_ref().map(|writer| (&writer.writers.key, writer.turn)),
         copy: writer.as_ref().filter(|_| batch.needs_copy()).map(copy_of),
         lacks_setrange: live.lacks_setrange.load(Relaxed),
+        lacks_own_keys: live.lacks_own_keys.load(Relaxed),
     };
     let has_copy = options.copy.is_some();
     let (script, call, layout) = batch.into_call(&attached.keys, time_range, options);
@@ -141,6 +145,7 @@ pub(super) async fn take(
             "Redis refuses SETRANGE, so decisions cost it more; add +setrange to the user's rights"
         );
     }
+    live.lacks_own_keys.fetch_or(lacks_own_keys(&answer), Relaxed);
     let writer = writer.filter(|_| is_numbered(&answer));
     let answered = Answered::decode(sent, answer)?;
     match writer {

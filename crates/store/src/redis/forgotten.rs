@@ -2,9 +2,10 @@
 
 use super::error::CallError;
 use super::scripts::{SCRIPTS, ScriptCall, run};
+use super::sent::PackedTakes;
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{AnswerReader, CallOptions, SessionKeys, TakeBatch, decode_take, resent_range};
-use super::writers::{AnsweredTakes, Call};
+use super::writers::Call;
 use crate::resend::{Remembered, takes_again};
 use fred::clients::Client;
 use fred::types::Key;
@@ -52,8 +53,9 @@ impl Forgotten {
     }
 }
 
-fn batch_again(AnsweredTakes { sent, answer }: &AnsweredTakes, age: Micros) -> Option<TakeBatch> {
-    let taken = decode_take(answer.clone(), &sent.layout).ok()?;
+fn batch_again(call: &PackedTakes, age: Micros) -> Option<TakeBatch> {
+    let (sent, answer) = call.unpack()?;
+    let taken = decode_take(answer, &sent.layout).ok()?;
     let takes = takes_again(sent.takes.iter().zip(&taken), age);
     let is_counted = takes.iter().flat_map(|take| &take.charges).any(|charge| charge.as_bucket().is_none());
     let mut batch = if is_counted { TakeBatch::counted() } else { TakeBatch::default() };

@@ -384,8 +384,12 @@ impl RedisStore {
 
 impl AccountedStore for RedisStore {
     fn dataset(&self) -> Option<Dataset> {
-        let id = self.shards.lanes.first()?.shard.attached.borrow().as_ref()?.keys.dataset_id;
-        Some(Dataset { id, origin: self.dataset_origin(), clock_offset: self.now() - quorate_clock::now() })
+        let attached = &self.shards.lanes.first()?.shard.attached;
+        let (id, of_first) =
+            attached.borrow().as_ref().map(|of| (of.keys.dataset_id, of.dataset_origin()))?;
+        let origin = if self.shards.lanes.len() == 1 { of_first } else { self.dataset_origin() };
+        let now = quorate_clock::now();
+        Some(Dataset { id, origin, clock_offset: self.shards.time_at(now) - now })
     }
 
     async fn take_direct(&self, take: Take) -> Result<Taken, StoreError> {

@@ -12,7 +12,7 @@ use super::linger::Linger;
 use super::patience::{Patience, Stalls};
 use super::placement::Placement;
 use super::state::{ConnectionCell, LiveConnection, ShardState};
-use super::wire::TakeBatch;
+use super::wire::{TAKES_MAX, TakeBatch};
 use crate::{StoreError, Take, Taken};
 use futures::future::{BoxFuture, join};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -223,6 +223,12 @@ fn gather(
             continue;
         }
         let Gathered { batch, takes, waiters } = if job.take.is_plain() { &mut plain } else { &mut counted };
+        if takes.is_empty() {
+            let expected = TAKES_MAX.min(1 + jobs.len());
+            batch.reserve(&job.take, expected);
+            takes.reserve_exact(expected);
+            waiters.reserve_exact(expected);
+        }
         // A full Redis refuses a whole call, unless it only releases permits.
         let needs_own_call = batch.would_mix_releases(&job.take) && shard.is_down();
         if !needs_own_call && batch.push(&job.take) {

@@ -34,15 +34,14 @@ impl Shards {
     /// A Redis Cluster has several clocks, so its store time is the daemon's clock plus the first shard's
     /// initial offset.
     pub(super) fn now(&self) -> Micros {
+        self.time_at(quorate_clock::now())
+    }
+
+    /// The same at this time of the daemon's clock.
+    pub(super) fn time_at(&self, now: Micros) -> Micros {
         match &*self.lanes {
-            [lane] => lane
-                .shard
-                .time_range(quorate_clock::now(), Duration::ZERO)
-                .map_or(Micros::ZERO, |(low, _)| low),
-            _ => self
-                .state
-                .clock_offset()
-                .map_or(Micros::ZERO, |clock_offset| quorate_clock::now() + clock_offset),
+            [lane] => lane.shard.time_range(now, Duration::ZERO).map_or(Micros::ZERO, |(low, _)| low),
+            _ => self.state.clock_offset().map_or(Micros::ZERO, |clock_offset| now + clock_offset),
         }
     }
 

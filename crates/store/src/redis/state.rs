@@ -191,11 +191,14 @@ pub(super) struct LiveConnection {
     pub(super) broken: Notify,
     /// A script was refused that command, so later ones do not try it.
     pub(super) lacks_setrange: AtomicBool,
+    /// A script has found no receipts of 0.4.0 or older, so later ones are not told their keys.
+    pub(super) lacks_own_keys: AtomicBool,
 }
 
 impl LiveConnection {
     pub(super) fn new(client: Client, attached: Arc<ShardSession>) -> Arc<Self> {
-        Arc::new(Self { client, attached, broken: Notify::new(), lacks_setrange: AtomicBool::new(false) })
+        let (broken, lacks_setrange, lacks_own_keys) = Default::default();
+        Arc::new(Self { client, attached, broken, lacks_setrange, lacks_own_keys })
     }
 }
 

@@ -16,7 +16,7 @@ pub(super) use answers::{
     AttachAnswer, HELD, HeartbeatAnswer, KEPT, KeyCount, LOST, NOT_STARTED, decode_attach, decode_contains,
     decode_heartbeat, decode_install, decode_prepare, decode_prepare_permits, decode_probe, decode_time,
 };
-pub(super) use batch::{CallOptions, TakeBatch, TakeScript};
+pub(super) use batch::{CallOptions, TAKES_MAX, TakeBatch, TakeScript};
 pub(super) use calls::{AttachCall, DatasetMark, KeyPrefix, SessionKeys};
 pub(super) use encoding::AnswerReader;
 pub(super) use installation::{FoundTraces, decode_recorded, decode_traces};
@@ -26,5 +26,5 @@ pub(super) use roll::{
     EnrolStep, Enrolment, Listed, OpenCall, RollCallStep, Standing, Terms, decode_deposits, decode_enrolment,
     decode_numbers, decode_open, decode_terms, resent_range,
 };
-pub(super) use taken::{BatchLayout, decode_take, is_numbered, lacks_setrange};
+pub(super) use taken::{BatchLayout, decode_take, is_numbered, lacks_own_keys, lacks_setrange};
 pub(super) use usage::AnswerCopy;

@@ -2,10 +2,10 @@
 
 use super::error::CallError;
 use super::scripts::{ScriptCall, run};
+use super::sent::PackedTakes;
 use super::state::{LiveConnection, ShardSession, lock};
-use super::wire::{BatchLayout, decode_time};
+use super::wire::decode_time;
 use crate::resend::{Memory, PrepareAgain, Remembered, Turn};
-use crate::{Charge, Take, UsageCharge};
 use bytes::Bytes;
 use fred::types::Key;
 use fred::types::scripts::Script;
@@ -23,7 +23,7 @@ const CALL_BYTES: usize = 256;
 /// An answered call that has changed Redis.
 #[derive(Clone)]
 pub(super) enum Call {
-    Takes(Arc<AnsweredTakes>),
+    Takes(PackedTakes),
     Prepares(Vec<PrepareAgain>),
     /// It does the same whenever it is sent.
     Script(&'static Script, ScriptCall),
@@ -31,33 +31,10 @@ pub(super) enum Call {
     Admission(Vec<u64>, ScriptCall),
 }
 
-/// The requests of one call, as they were sent.
-pub(super) struct SentTakes {
-    pub(super) takes: Vec<Take>,
-    pub(super) layout: BatchLayout,
-    /// How far Redis' clock was ahead of the daemon's.
-    pub(super) clock_offset: Micros,
-}
-
-pub(super) struct AnsweredTakes {
-    pub(super) sent: SentTakes,
-    pub(super) answer: Bytes,
-}
-
 impl Call {
     fn bytes(&self) -> usize {
-        let of_take = |take: &Take| {
-            take.charges.capacity() * size_of::<Charge>()
-                + take.usage.iter().map(|usage| size_of::<UsageCharge>() + usage.label.len()).sum::<usize>()
-                + take.receipt.as_deref().map_or(0, size_of_val)
-        };
         let held = match self {
-            Self::Takes(call) => {
-                let takes = &call.sent.takes;
-                takes.capacity() * size_of::<Take>()
-                    + takes.iter().map(of_take).sum::<usize>()
-                    + call.answer.len()
-            }
+            Self::Takes(call) => call.bytes(),
             Self::Prepares(prepares) => size_of_val(&prepares[..]),
             Self::Script(_, call) | Self::Admission(_, call) => {
                 let keys = call.keys.iter().map(|key| size_of::<Key>() + key.as_bytes().len());

@@ -12,7 +12,7 @@ local REPEATED, SETTLED = 2, 3
 local DENIED, APPLIED, NO_ROOM, ABSENT, FOUND = 0, 1, 2, 3, 4
 local HEAD_BYTES, STEP_BYTES, DIGEST_AT, PAGE_AT = 16, 43, 23, 39
 local OWN_KEY_ROOM, RETIRED_LIFETIME, BRIEF_LIFETIME = 7, 12000000, 60000000
-local begin_step, finish_step
+local begin_step, finish_step, has_own_keys
 
 if step_count > 0 then
   local steps, lifetime, tally_key, find = ARGV[7], tally.lifetime, last_count + 1, string.find
@@ -28,9 +28,10 @@ if step_count > 0 then
   end
 
   -- Where else receipts may be, from before an upgrade or under another `receipts.memory_mib`: see Tally.
-  local other_layouts = room_of_0_3 > 0 and not tally.layouts[0] and { 0 } or {}
+  has_own_keys = room_of_0_3 > 0 or tally.layouts[0]
+  local other_layouts = has_own_keys and own_key_count > 0 and { 0 } or {}
   for layout in pairs(tally.layouts) do
-    if layout ~= page_count then
+    if layout ~= page_count and layout > 0 then
       other_layouts[#other_layouts + 1] = layout
     end
   end

@@ -3,9 +3,10 @@
 --
 -- KEYS[2..]  buckets; leases of permits; counts of usage; with receipts two tallies and each step's page;
 --            with a turn the daemon's numbers; counted limits; with usage the set of unreported counts; with
---            ARGV[9] the key for a copy of the answer; each step's own key
+--            ARGV[9] the key for a copy of the answer; the steps' own keys
 -- ARGV[4]    doubles. First the numbers of buckets, leases of permits, counts of usage and steps; 1 if
---            SETRANGE may be tried; 0 if all requests only release permits, which a full Redis allows.
+--            SETRANGE may be tried; 0 if all requests only release permits, which a full Redis allows; the
+--            number of own keys, which is that of the steps or 0.
 --            For each request: the number of its charges, plus WITH_STEP, plus UNUSUAL. For each charge:
 --            the number of its key plus PER_RULE times its rule; its cost (0 reads, negative refunds). A
 --            bucket's rule is 1 if the charge is not enforced; plus 8 if `DebtRule::spent_min`
@@ -15,7 +16,8 @@
 -- ARGV[5..]  those of take_counts.lua, receipts.lua, usage.lua and tables.lua. One that is not needed is
 --            empty or absent.
 -- Answer     K; '<H': the number of flags; the flags, a byte each; doubles.
---            The flags: 1 if SETRANGE was refused, and 2 if Redis takes no writes, not even the number.
+--            The flags: 1 if SETRANGE was refused, and 2 if Redis takes no writes, not even the number; plus
+--            4 if the steps have found that no receipt has a key of its own.
 --            For each request: ALL_FIT, or else whether it is allowed and whether each charge on a bucket
 --            fits; then the outcome of its step.
 --            The doubles: now; for each bucket and lease its rate and cap; for each request the new level of
@@ -29,7 +31,7 @@ local ALL_FIT = 2
 
 -- By charge of the current request. `debt_maxes` is negative unless the charge is unconditional.
 local charged, costs, debt_maxes, wanted = {}, {}, {}, {}
-local at, last = 7, #requests - 1
+local at, last = 8, #requests - 1
 while at <= last do
   local n, has_step, is_skipped, is_usual = requests[at], false, false, true
   if n >= WITH_STEP then

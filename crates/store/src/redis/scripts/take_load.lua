@@ -15,7 +15,7 @@ local PER_RULE = 4096
 local keys, call, try = KEYS, redis.call, redis.pcall
 ---@type number[]
 local requests = { unpack_at('<' .. string.rep('d', #ARGV[4] / 8), ARGV[4]) }
-local step_count, may_patch = requests[4], requests[5] == 1
+local step_count, may_patch, own_key_count = requests[4], requests[5] == 1, requests[7]
 -- Numbers of keys.
 local last_plain = 1 + requests[1]
 local last_bucket = last_plain + requests[2]

@@ -76,7 +76,7 @@ end
 
 -- The counts of usage.lua. Their lifetime follows from their window, so it is renewed only with the bucket's.
 local has_copy = ARGV[9] and ARGV[9] ~= ''
-local set_key = #keys - step_count - (has_copy and 1 or 0)
+local set_key = #keys - own_key_count - (has_copy and 1 or 0)
 if last_count > last_bucket then
   local counts, now_ms = ARGV[8], format('%d', floor(now / 1000 + 0.5))
   -- The arguments of ZADD.
@@ -118,6 +118,9 @@ if numbers then
   end
 end
 
+if step_count > 0 and not has_own_keys then
+  flags[1] = flags[1] + 4
+end
 local packed = pack('<c1Hc0' .. string.rep('d', size), 'K', flag_count,
   string.char(unpack(flags, 1, flag_count)), unpack(answer, 1, size))
 if has_copy then

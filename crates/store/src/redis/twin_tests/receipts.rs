@@ -7,9 +7,11 @@ use crate::ReceiptOutcome::{Applied, Found, NoRoom};
 use crate::redis::server_info::info_field;
 use crate::redis::wire::{self, CallOptions, TakeBatch};
 use crate::{ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts, Take};
+use bytes::Bytes;
 use fred::prelude::*;
 use fred::types::InfoKind;
 use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use rand::Rng;
 use std::num::NonZeroU32;
 
@@ -179,4 +181,36 @@ async fn no_key_of_receipts_counts_as_a_bucket() {
         trace.send_after(Micros::millis(50), &steps).await;
         assert_eq!(trace.keys_without_receipts().await, 2, "the meta key and the clock");
     }
+}
+
+#[tokio::test]
+async fn calls_name_the_own_keys_of_receipts_for_as_long_as_0_3_0_may_have_left_any() {
+    let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
+    let mut trace = Trace::begin(&client, &scripts, 1).await;
+    let (step, now) = (trace.new_receipts(1, ReceiptLimits::new(LIFETIME, 1))[0], trace.now as f64);
+    let doubles = |all: &[f64]| Vec::from_iter(all.iter().flat_map(|number| number.to_le_bytes()));
+    let receipt = [&[1], &step.digest[..], &doubles(&[now, 0.0])].concat();
+    for (key, value) in [
+        (Key::from(format!("{}receipts", trace.keys.prefix)), doubles(&[now, 1.0, 0.0])),
+        (
+            trace.keys.bucket(&BucketId(step.id.0)).as_str().map(|key| format!("{key}r")).unwrap().into(),
+            receipt,
+        ),
+    ] {
+        let _: () = client.set(key, Bytes::from(value), None, None, false).await.unwrap();
+    }
+    let mut after = async |time: Micros, lacks_own_keys| {
+        trace.now += time.0;
+        let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
+        let mut batch = TakeBatch::default();
+        assert!(batch.push(&Take { receipt: Some(Box::new(step)), ..Take::default() }));
+        let options = CallOptions { lacks_own_keys, ..CallOptions::default() };
+        let (_, call, layout) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)), options);
+        let answer = trace.run(&scripts.take, call).await.unwrap();
+        let said = wire::lacks_own_keys(&answer);
+        (matches!(wire::decode_take(answer, &layout).unwrap()[0].receipt, Some(Found(_))), said)
+    };
+    assert_eq!(after(Micros::seconds(1), false).await, (true, false));
+    assert_eq!(after(LIFETIME + LIFETIME, false).await, (false, true));
+    assert_eq!(after(Micros::ZERO, true).await, (true, true));
 }

@@ -420,8 +420,8 @@ impl<'a> Trace<'a> {
         self.calls.end(turn);
         when.inspect(|_| self.calls.answered(turn));
         let copy = self.rng.random_bool(0.3).then(|| AnswerCopy::of(1, turn)).filter(|_| batch.has_usage());
-        let options =
-            CallOptions { turn: Some((&numbers, turn)), copy, lacks_setrange: self.rng.random_bool(0.1) };
+        let (lacks_setrange, lacks_own_keys) = (self.rng.random_bool(0.1), turn.number % 2 == 0);
+        let options = CallOptions { turn: Some((&numbers, turn)), copy, lacks_setrange, lacks_own_keys };
         let (script, call, layout) = batch.into_call(&self.keys, time_range, options);
         assert_eq!(script == TakeScript::Counts, counted);
         let script = if counted { &self.scripts.take_counts } else { &self.scripts.take };

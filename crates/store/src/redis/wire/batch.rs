@@ -20,7 +20,7 @@ use quorate_quota::counted::{self, Allowance, CountKind};
 use std::collections::hash_map::Entry;
 
 /// The most requests in one call.
-const TAKES_MAX: usize = 128;
+pub(in crate::redis) const TAKES_MAX: usize = 128;
 /// The most charges in one call. It bounds how long a call blocks Redis.
 const CALL_CHARGES_MAX: usize = 512;
 /// These are added to the number of a request's charges.
@@ -77,12 +77,29 @@ pub(in crate::redis) struct CallOptions<'a> {
     pub copy: Option<AnswerCopy>,
     /// The server has refused `SETRANGE`, so whole values are written.
     pub lacks_setrange: bool,
+    /// The server has said that no receipt has a key of its own, so the call names none.
+    pub lacks_own_keys: bool,
 }
 
 impl TakeBatch {
     /// A batch that accepts any request.
     pub fn counted() -> Self {
         Self { counted: true, ..Self::default() }
+    }
+
+    /// Makes room for `count` requests like this one, which spares the lists growing.
+    pub fn reserve(&mut self, take: &Take, count: usize) {
+        let [charges, usage] =
+            [take.charges.len(), take.usage.len()].map(|each| (count * each).min(CALL_CHARGES_MAX));
+        self.buckets.reserve(charges);
+        self.order.reserve(charges);
+        self.shapes.reserve(charges * SHAPE_BYTES);
+        self.requests.reserve(count + 2 * (charges + usage));
+        self.usage_places.reserve(usage);
+        self.usage.reserve(usage);
+        self.receipts.reserve(count * usize::from(take.receipt.is_some()));
+        self.layout.requests.reserve(count);
+        self.layout.charged.reserve(charges);
     }
 
     /// Adds a request. Returns `false` if the batch is full, or describes one of the request's buckets
@@ -143,11 +160,12 @@ impl TakeBatch {
     /// [`Initial::on_store_clock`].
     pub fn convert_times(&mut self, clock_offset: Micros) {
         self.histories.convert_times(clock_offset);
+        let mut bytes = Vec::new();
         for (index, shape, initial) in self.buckets.values() {
             if !shape.is_windowed() && !matches!(initial, Initial::Changed(_)) {
                 continue;
             }
-            let mut bytes = Vec::with_capacity(SHAPE_BYTES);
+            bytes.clear();
             put_shape(&mut bytes, *shape, initial.on_store_clock(clock_offset));
             let from = usize::from(*index) * SHAPE_BYTES;
             if let Some(encoded) = self.shapes.get_mut(from..from + SHAPE_BYTES) {
@@ -182,8 +200,8 @@ impl TakeBatch {
         options: CallOptions<'_>,
     ) -> (TakeScript, ScriptCall, BatchLayout) {
         let copy = options.copy.filter(|_| self.has_usage());
-        let numbers = options.turn.map(|(key, _)| key.clone());
-        let (keys, requests) = (self.keys(session_keys, numbers, copy), self.encoded_requests(options));
+        let keys = self.keys(session_keys, CallOptions { copy, ..options });
+        let requests = self.encoded_requests(options);
         for _ in &self.permit_leases {
             put_shape(&mut self.shapes, ReserveShape::default(), Initial::Full);
         }
@@ -214,7 +232,7 @@ impl TakeBatch {
         (if self.counted { TakeScript::Counts } else { TakeScript::Buckets }, call, self.layout)
     }
 
-    fn keys(&self, session: &SessionKeys, numbers: Option<Key>, copy: Option<AnswerCopy>) -> Vec<Key> {
+    fn keys(&self, session: &SessionKeys, options: CallOptions<'_>) -> Vec<Key> {
         let most =
             self.order.len() + 2 * (self.count_order.len() + self.receipts.len()) + self.usage.len() + 6;
         let mut keys = Vec::with_capacity(most);
@@ -223,11 +241,13 @@ impl TakeBatch {
         keys.extend(self.permit_leases.iter().map(|id| session.permit_lease(id)));
         keys.extend(session.usage(self.usage.buckets()));
         self.receipts.push_pages(session, &mut keys);
-        keys.extend(numbers);
+        keys.extend(options.turn.map(|(numbers, _)| numbers.clone()));
         keys.extend(self.count_order.iter().map(|id| session.bucket(id)));
         keys.extend(self.has_usage().then(|| session.unreported()));
-        keys.extend(copy.map(|copy| session.answer_copy(copy)));
-        keys.extend(self.receipts.own_keys(session));
+        keys.extend(options.copy.map(|copy| session.answer_copy(copy)));
+        if !options.lacks_own_keys {
+            keys.extend(self.receipts.own_keys(session));
+        }
         keys
     }
 
@@ -238,8 +258,8 @@ impl TakeBatch {
         for place in &self.usage_places {
             self.requests[*place] += i64::from(FIRST_KEY) + buckets + leases;
         }
-        let head =
-            [buckets, leases, usage, steps, (!options.lacks_setrange).into(), self.needs_memory.into()];
+        let (may_patch, own_keys) = (!options.lacks_setrange, if options.lacks_own_keys { 0 } else { steps });
+        let head = [buckets, leases, usage, steps, may_patch.into(), self.needs_memory.into(), own_keys];
         let mut encoded = Vec::with_capacity(8 * (head.len() + self.requests.len()));
         head.iter().chain(&self.requests).for_each(|number| put(&mut encoded, *number));
         encoded

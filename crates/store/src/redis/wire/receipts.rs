@@ -15,6 +15,8 @@ use std::num::NonZeroU32;
 
 /// Added to the action of a step that [is brief](ReceiptStep::is_brief).
 const BRIEF: u8 = 8;
+/// The length of an encoded step.
+const STEP_BYTES: usize = 43;
 
 /// The steps of one call.
 #[derive(Debug, Default)]
@@ -32,6 +34,11 @@ impl ReceiptSteps {
 
     pub fn accepts(&self, step: &ReceiptStep) -> bool {
         self.limits.is_none_or(|first| first == ReceiptLimits { max: first.max, ..step.limits })
+    }
+
+    pub fn reserve(&mut self, steps: usize) {
+        self.ids.reserve(steps);
+        self.encoded.reserve(if steps > 0 { (steps + 1) * STEP_BYTES } else { 0 });
     }
 
     pub fn push(&mut self, step: &ReceiptStep) {

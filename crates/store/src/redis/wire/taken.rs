@@ -7,13 +7,14 @@ use bytes::{Buf as _, Bytes};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::SlotOutcome;
 use quorate_quota::counted::CountOutcome;
+use serde::{Deserialize, Serialize};
 
 /// The verdicts. After the second, no flags follow for the request's charges.
 const DENIED: u8 = 0;
 const ALL_FIT: u8 = 2;
 
 /// What is needed to decode the answer to a [`TakeBatch`](super::TakeBatch).
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(in crate::redis) struct BatchLayout {
     pub(super) requests: Vec<RequestLayout>,
     /// For each charge on a bucket, the bucket's index in the call.
@@ -30,7 +31,7 @@ impl BatchLayout {
 }
 
 /// The script answers a request's buckets first. This restores the request's order.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct RequestLayout {
     /// The number of charges on buckets.
     pub buckets: u8,
@@ -65,12 +66,17 @@ impl RequestLayout {
 
 /// Whether the script has found that it may not use `SETRANGE`.
 pub(in crate::redis) fn lacks_setrange(answer: &[u8]) -> bool {
-    matches!(answer, [b'K', _, _, 1, ..])
+    matches!(answer, [b'K', _, _, 1 | 5, ..])
+}
+
+/// Whether the script has found that no receipt has a key of its own. Only older releases wrote such.
+pub(in crate::redis) fn lacks_own_keys(answer: &[u8]) -> bool {
+    matches!(answer, [b'K', _, _, 4..=6, ..])
 }
 
 /// Whether Redis has stored the call's number. Otherwise the call has changed nothing.
 pub(in crate::redis) fn is_numbered(answer: &[u8]) -> bool {
-    matches!(answer, [b'K', _, _, 0 | 1, ..])
+    matches!(answer, [b'K', _, _, 0 | 1 | 4 | 5, ..])
 }
 
 /// Decodes the answer to a batch, in the order of its requests.
@@ -79,7 +85,7 @@ pub(in crate::redis) fn decode_take(answer: Bytes, layout: &BatchLayout) -> Resu
     let flag_count =
         numbers.0.try_get_u16_le().ok().map(usize::from).filter(|count| *count <= numbers.0.len());
     let mut flags = AnswerReader(numbers.0.split_to(flag_count.ok_or_else(malformed)?));
-    // See `lacks_setrange` and `is_numbered`.
+    // See `lacks_setrange`, `lacks_own_keys` and `is_numbered`.
     flags.byte()?;
     let now = Micros(numbers.number()?);
     let mut buckets = Vec::with_capacity(layout.buckets);

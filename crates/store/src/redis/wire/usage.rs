@@ -141,6 +141,12 @@ impl BatchUsage {
         &self.buckets
     }
 
+    pub fn reserve(&mut self, counts: usize) {
+        self.indexes.reserve(counts);
+        self.buckets.reserve(counts);
+        self.details.reserve(counts);
+    }
+
     /// The index of the charge's count, which it adds if need be.
     pub fn index_of(&mut self, charge: &UsageCharge) -> u16 {
         let next = u16::try_from(self.len()).unwrap_or(u16::MAX);

@@ -1,0 +1,16 @@
+//! Lets serde write [`Bytes`] as it would a vector of them, but in one piece.
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serializer};
+
+/// # Errors
+/// Those of the `output`.
+pub fn serialize<S: Serializer>(bytes: &Bytes, output: S) -> Result<S::Ok, S::Error> {
+    output.serialize_bytes(bytes)
+}
+
+/// # Errors
+/// Those of the `input`.
+pub fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Bytes, D::Error> {
+    Vec::<u8>::deserialize(input).map(Bytes::from)
+}
