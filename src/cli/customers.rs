@@ -222,10 +222,11 @@ async fn show(admin: &Admin, name: &str, json: bool) -> anyhow::Result<()> {
     }
     for entry in &customer.history {
         let reason = if entry.reason.is_empty() { String::new() } else { format!(": {}", entry.reason) };
+        let by = if entry.by.is_empty() { String::new() } else { format!(", by {}", entry.by) };
         outln!(
             "  {} {}",
             entry.at.as_deref().unwrap_or_default(),
-            escaped(&format!("{}, by {}{reason}", entry.change, entry.by))
+            escaped(&format!("{}{by}{reason}", entry.change))
         );
     }
     if let CustomerState {

@@ -34,7 +34,7 @@ use quorate_pool::{
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::policy::OnStoreFailure;
+use quorate_quota::policy::{OnStoreFailure, Policy};
 use quorate_quota::usage::{AdvanceLabel, Label, UsagePeriod};
 use quorate_raft::Log;
 use quorate_store::{Listing, Mark, RegionStore, Session, StoreError, StoredCount, Unreported};
@@ -354,17 +354,22 @@ impl UsageReports {
     ) {
         let (core, data) = (region.core(), session.dataset_id);
         core.metrics().usage_backlog.set(backlog.ceil_seconds());
-        let awaits_deferred = is_partial || self.awaits_deferred(region, now) || self.is_held;
-        let complete_until = match self.pace.fit(&mut counts, backlog, at) && !awaits_deferred {
-            true => cluster_time - backlog - core.receipt_limits().lifetime - LATE_MAX,
-            false => Micros::ZERO,
+        let is_whole = self.pace.fit(&mut counts, backlog, at) && !is_partial && !self.is_held;
+        if !is_partial {
+            self.note_answer(now);
+        }
+        // The cluster time before which the report has all that was spent under these policies.
+        let spent_until = |is_meant: fn(&Policy) -> bool| {
+            (is_whole && !self.awaits_deferred(core, is_meant, now)).then_some(cluster_time - backlog)
         };
+        let complete_until = spent_until(|_| true)
+            .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - LATE_MAX);
+        let counted = spent_until(Policy::is_prepaid).filter(|until| region.pool().awaits_count(me, *until));
         if !self.pace.has_more() && !is_partial {
             self.copies.keep_only(data, &counts);
         }
         let gap = core.gaps().unlogged();
-        let is_awaited = awaited_count(region, me, complete_until).is_some()
-            || region.pool().awaits_report(me, complete_until);
+        let is_awaited = counted.is_some() || region.pool().awaits_report(me, complete_until);
         if !counts.is_empty() || gap.is_some() || is_awaited {
             self.report(
                 region,
@@ -374,6 +379,9 @@ impl UsageReports {
                 complete_until,
                 now,
             );
+            let counted =
+                counted.map(|until| Op::Counted(Counted { region: me, epoch, seq: self.seq, until }));
+            self.unsent.iter_mut().zip(counted).for_each(|(unsent, counted)| unsent.report.push(counted));
         }
     }
 
@@ -408,18 +416,15 @@ impl UsageReports {
         session: Session,
         now: Micros,
     ) {
-        let (mut ops, mut counted) = (Vec::new(), None);
+        let mut ops = Vec::new();
         if let Op::ReportUsage(told) | Op::ReportGap(told) | Op::ReportFormerUsage(told, _) = &report {
             let former = if let Op::ReportFormerUsage(_, data) = report { Some(data) } else { None };
             let of_store = counts.iter().filter(|count| former.is_none() && !count.label.is_empty());
             let totals = of_store.map(|count| (count.bucket, count.total));
             self.copies.follow(session.dataset_id, (told.epoch, told.seq), totals);
             ops.extend(advances(region, told, former.unwrap_or(session.dataset_id), counts));
-            let UsageReport { region: me, epoch, seq, complete_until, .. } = **told;
-            counted = awaited_count(region, me, complete_until)
-                .map(|until| Op::Counted(Counted { region: me, epoch, seq, until }));
         }
-        ops.extend(row_limit(region).into_iter().chain([report]).chain(counted));
+        ops.extend(row_limit(region).into_iter().chain([report]));
         self.unsent =
             Some(Unsent { report: ops, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
     }
@@ -502,15 +507,18 @@ impl UsageReports {
         self.call.spawn(async move { store.mark_counts(counts, mark).await.map(|()| Called::Dropped(pass)) });
     }
 
-    /// Notes an answer of the store. Returns whether usage of past windows may still be on its way there.
-    fn awaits_deferred(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
+    fn note_answer(&mut self, now: Micros) {
         if !self.answered.is_within(LATE_MAX, now) {
             self.resumed.set(now);
         }
         self.answered.set(now);
-        let active = region.core().active();
+    }
+
+    /// Whether past usage of the policies that are meant may still be on its way to the store.
+    fn awaits_deferred(&self, core: &Core, is_meant: fn(&Policy) -> bool, now: Micros) -> bool {
+        let defers = |policy: &Policy| policy.on_store_failure == OnStoreFailure::AllowAndCount;
         self.resumed.is_within(DEFERRED_WITHIN, now)
-            && active.policies().any(|p| p.policy.on_store_failure == OnStoreFailure::AllowAndCount)
+            && core.active().policies().any(|of| defers(&of.policy) && is_meant(&of.policy))
     }
 
     fn show(&mut self, region: &Region<impl Log, impl RegionStore>, usage: &Usage) {
@@ -539,17 +547,6 @@ fn is_counting(core: &Core) -> bool {
 fn row_limit(region: &Region<impl Log, impl RegionStore>) -> Option<Op> {
     let rows = region.core().usage_rows_max();
     (usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && keeps_room(region)).then_some(Op::LimitUsage(rows))
-}
-
-/// The cluster time before which a report has all that the region spent, if an expiry of credit waits for
-/// that. With all settlements too, it is `complete_until` an earlier time.
-fn awaited_count(
-    region: &Region<impl Log, impl RegionStore>,
-    me: RegionId,
-    complete_until: Micros,
-) -> Option<Micros> {
-    let until = complete_until + region.core().receipt_limits().lifetime + LATE_MAX;
-    (complete_until.is_positive() && region.pool().awaits_count(me, until)).then_some(until)
 }
 
 /// The advances among the `counts` that a `report` has read in the dataset `data`.

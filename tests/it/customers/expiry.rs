@@ -71,10 +71,34 @@ async fn only_what_is_unspent_expires_and_the_history_tells_of_it() {
     let history = admin.get("/v1/customers/acme").await.unwrap().json()["history"].take();
     assert_eq!(history[0]["change"], "380 of credit expired, the unspent part of 500", "{history}");
     assert_eq!(history[1]["change"], "500 added to credit until 2041-03-02T00:00:00Z, with the id a");
+    let said = printed(&admin, "customers show acme").await;
+    assert!(said.contains("the unspent part of 500\n"), "{said}");
     let said = printed(&admin, "audit").await;
     assert!(said.contains("credit has expired in 1 bucket") && said.contains("the books balance"), "{said}");
     assert_eq!(send(&api, "check", "acme", 1_301, None).await.status, 429);
     assert_eq!(send(&api, "check", "acme", 1_300, None).await.status, 200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_credit_pays_nothing_on_a_new_daemon_whose_quotas_are_served_through_outages() {
+    let policies = POLICIES.replace("name: month,", "name: month, on_store_failure: allow_and_count,");
+    let (_redis, member) = alone_at("2041-03-01T12:00Z", &policies).await;
+    let (api, admin) = (member.api(), member.admin());
+    put(&admin, "acme", json!({})).await;
+    top_up(&admin, ("credit", "acme"), 1_000, "order").await;
+    promote(&admin, "credit", 300, "2041-03-02").await;
+    member.set_clock(offset("2041-03-02T00:00Z"));
+    has_balance(&admin, json!({ "expired": 300 })).await;
+
+    // The report that tells of this also says that the region has counted past the date.
+    for used in [1, 2] {
+        assert_eq!(send(&api, "check", "acme", 1, None).await.status, 200);
+        has_balance(&admin, json!({ "used": used })).await;
+    }
+    assert_eq!(send(&api, "check", "acme", 400, None).await.status, 200);
+    has_balance(&admin, json!({ "used": 402 })).await;
+    let balance = admin.get("/v1/customers/acme/activity").await.unwrap().json()["balances"][0].take();
+    assert!(balance["expired"].as_i64() >= Some(298), "{balance}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

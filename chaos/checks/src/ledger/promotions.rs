@@ -95,7 +95,8 @@ impl Promotion<'_> {
 
     /// When a region has surely said that its reports cover the date.
     fn counted_by(&self, region: usize) -> Micros {
-        let counts_later = |policy: &Policy| policy.on_store_failure == OnStoreFailure::AllowAndCount;
+        let counts_later =
+            |policy: &Policy| policy.is_prepaid() && policy.on_store_failure == OnStoreFailure::AllowAndCount;
         match self.ledger.policies.iter().any(counts_later) {
             // Its daemon may have started just before the run.
             true => self.reported_by(self.expires.max(CAUGHT_UP_WITHIN), Some(region)),
