@@ -155,7 +155,7 @@ def test_the_tests_of_an_express_application(tmp_path: Path) -> None:
     (tmp_path / "llm.yaml").write_text(example("metering.md", "policies:"))
     (tmp_path / "package.json").write_text('{"type": "module"}')
     (tmp_path / "app.js").write_text(NODE + express + "export { app };")
-    (tmp_path / "app.test.js").write_text(example("reference/clients.md", "node:test").replace("8000", port))
+    (tmp_path / "app.test.js").write_text(example("../clients/typescript/README.md", "node:test").replace("8000", port))
     (tmp_path / "node_modules").symlink_to(NODE_APPS / "node_modules")
     (tmp_path / "quorate").symlink_to(os.environ["DAEMON_BINARY"])
     variables = {"QUORATE_URL": f"http://127.0.0.1:{port}", "CHUNKS": "3", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
