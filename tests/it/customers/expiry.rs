@@ -81,7 +81,7 @@ async fn only_what_is_unspent_expires_and_the_history_tells_of_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_credit_pays_nothing_on_a_new_daemon_whose_quotas_are_served_through_outages() {
-    let policies = POLICIES.replace("name: month,", "name: month, on_store_failure: allow_and_count,");
+    let policies = POLICIES.replace("name: month,", "name: month, mode: approximate, on_fault: serve,");
     let (_redis, member) = alone_at("2041-03-01T12:00Z", &policies).await;
     let (api, admin) = (member.api(), member.admin());
     put(&admin, "acme", json!({})).await;

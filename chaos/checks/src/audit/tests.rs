@@ -6,6 +6,7 @@ use crate::ledger::{Bucket, Call, Change, Costs, Customer, Entry, Purchase, Row,
 use crate::oracle::{FaultSpan, Outcome};
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::Amount;
+use quorate_quota::policy::OnStoreFailure;
 use quorate_quota::verdict::Reason;
 
 const QUOTA: usize = 0;
@@ -335,6 +336,9 @@ fn exactly_what_is_unspent_of_a_promotion_expires() {
 
 #[test]
 fn a_promotion_pays_later_only_in_a_region_that_is_late() {
+    fn serve_credit(ledger: &mut Ledger) {
+        ledger.policies.iter_mut().for_each(|of| of.on_store_failure = OnStoreFailure::AllowAndCount);
+    }
     let is_found = |settings, second, change: fn(&mut Ledger)| {
         let mut ledger = promoted(settings, 500);
         ledger.admit(second, 100);
@@ -344,8 +348,13 @@ fn a_promotion_pays_later_only_in_a_region_that_is_late() {
     let cut_off = |ledger: &mut Ledger| _ = ledger.fault(0, false);
     assert_eq!([19, 21].map(|second| is_found("mode: strict", second, |_| ())), [false, true]);
     assert_eq!([29, 31].map(|second| is_found("mode: strict", second, cut_off)), [false, true]);
-    assert_eq!([64, 66].map(|second| is_found(SERVED, second, |_| ())), [false, true]);
-    assert_eq!([89, 91].map(|second| is_found(SERVED, second, cut_off)), [false, true]);
+    assert_eq!([19, 21].map(|second| is_found(SERVED, second, |_| ())), [false, true]);
+    assert_eq!([64, 66].map(|second| is_found(SERVED, second, serve_credit)), [false, true]);
+    let both = |ledger: &mut Ledger| {
+        serve_credit(ledger);
+        ledger.fault(0, false);
+    };
+    assert_eq!([89, 91].map(|second| is_found(SERVED, second, both)), [false, true]);
 }
 
 #[test]
