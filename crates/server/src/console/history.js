@@ -49,7 +49,7 @@ function entryCard(entry, index) {
     "article",
     { class: "card", key: version, "aria-label": `Version ${version}` },
     h("h2", {}, `Version ${version} `, entry.restores && badge("plain", `rollback to ${entry.restores}`)),
-    entry.at && h("p", { class: "muted" }, h("time", { datetime: entry.at }, f.dateTime(entry.at)), entry.by ? ` by ${entry.by} via ${entry.region}` : ""),
+    entry.at && h("p", { class: "muted" }, h("time", { datetime: entry.at }, f.dateTime(entry.at)), ` by ${entry.by} via ${entry.region}`),
     h("p", {}, entry.added ? entry.reason || "No reason was given." : "The oldest version that is kept."),
     kinds.map(([level, kind, list]) => h("p", { key: kind }, badge(level, kind), " ", names(list))),
     h(
