@@ -71,8 +71,8 @@ NEVER, PER_RULE = 0, 0
 ---@type string[], (string|false)[], integer[], string
 keys, stored, requests, shapes = {}, {}, {}, ''
 call, try = redis.call, redis.pcall
----@type integer, integer, integer, integer
-last_bucket, last_count, last_fetched, step_count = 0, 0, 0, 0
+---@type integer, integer, integer, integer, integer
+last_bucket, last_count, last_fetched, step_count, own_key_count = 0, 0, 0, 0, 0
 ---@type number[], string|false
 floors, numbers = {}, false
 ---@type boolean, boolean
@@ -101,6 +101,8 @@ write_receipt = nil
 begin_step = nil
 ---@type fun(is_allowed: boolean, is_skipped: boolean)
 finish_step = nil
+---@type boolean|number|nil
+has_own_keys = nil
 ---@type integer, integer
 COUNT_BYTES, LOCAL_BYTES = 0, 0
 ---@type fun(at: integer, is_allowed: boolean, is_skipped: boolean): integer
