@@ -18,8 +18,8 @@ policies:
   - { <<: *sold, name: credit, limit: { quota: 0, per: never } }
   - { <<: *sold, name: month, limit: { quota: 1000, per: month }, then: credit }
 ";
-/// One in each of the first short windows.
-const TIMES: [&str; 3] = ["2041-03-02T12:00Z", "2041-03-02T17:00Z", "2041-03-02T22:00Z"];
+/// One in each of the first short windows. At the second, the first window's rows are not final yet.
+const TIMES: [&str; 3] = ["2041-03-02T12:00Z", "2041-03-02T13:01Z", "2041-03-02T22:00Z"];
 
 async fn buy(member: &Daemon, apis: &[Api], credit: u64) {
     put(&member.admin(), "acme", json!({})).await;
