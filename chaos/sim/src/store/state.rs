@@ -196,8 +196,8 @@ impl StoreState {
         for (((id, ..), bucket), before) in charged.into_iter().zip(buckets).zip(before) {
             self.note_refund(take, id, before.level(), bucket.level());
             // Write a stored bucket back even after a denial, because its shape may have changed or its lease
-            // ended.
-            if allowed || self.data.buckets.contains_key(&id) {
+            // ended. An unconditional charge creates one.
+            if allowed || bucket != before || self.data.buckets.contains_key(&id) {
                 self.data.buckets.insert(id, bucket);
             }
         }

@@ -91,8 +91,10 @@ struct Planner<'a> {
     fills_slowly: bool,
     /// The region takes small leases, and gives up their empty burst.
     is_slow: bool,
-    /// Several regions use the bucket, and a request takes seconds to refill. Leased rate would gather parts
-    /// of one in each region, so regions take only tokens.
+    /// A request takes seconds to refill.
+    is_coarse: bool,
+    /// Several regions use a coarse bucket. Leased rate would gather parts of a request in each region, so
+    /// regions take only tokens.
     is_scattered: bool,
     /// Others flood the bucket, and the region's fair share covers its demand.
     is_light: bool,
@@ -157,7 +159,8 @@ impl<'a> Planner<'a> {
                 RegionDemand { rate: demand, mix: o.mix },
             )
         };
-        let is_scattered = division.rate.during(TURNS_WITHIN) < o.largest_cost && view(Rate::ZERO)?.is_shared;
+        let is_coarse = division.rate.during(TURNS_WITHIN) < o.largest_cost;
+        let is_scattered = is_coarse && view(Rate::ZERO)?.is_shared;
         let fills_slowly = division.rate.during(FILL_MAX).percent(101) < division.burst;
         // A slow bucket's small leases would leave nothing to keep.
         let is_slow = is_scattered || fills_slowly && !s.pool.chooses_keep(s.policy);
@@ -186,6 +189,7 @@ impl<'a> Planner<'a> {
             ahead,
             fills_slowly,
             is_slow,
+            is_coarse,
             is_scattered,
             is_light,
             is_beyond_share,
@@ -486,11 +490,13 @@ impl<'a> Planner<'a> {
     /// The tokens to claim. A scattered bucket's claim is served whole or not at all, so a large request of
     /// the past must not stand in the way of a small one that waits.
     fn shortfall(&self) -> Tokens {
-        if self.is_scattered && self.o.s.debt().is_positive() {
-            // The pool counts a served claim as spent, so other regions would not see a token claimed ahead.
-            return self.lacks().max(self.o.s.debt());
+        let s = self.o.s;
+        if self.is_coarse && s.debt().is_positive() {
+            // The pool counts a served claim as spent, so other regions would not see what is claimed ahead,
+            // even those whose first request is still on its way. Less than a token waits only for the debt.
+            return s.debt() + s.scale().down(s.waiting());
         }
-        let usual = (self.o.s.queued.max(self.least()) - self.o.s.level).or_zero();
+        let usual = (s.queued.max(self.least()) - s.level).or_zero();
         if self.is_scattered && self.needs_next().is_positive() {
             let (lacks, free) = (self.lacks().max(self.needs_next()), self.view.free_tokens);
             let (beside_overdraft, obtainable) =
