@@ -1,7 +1,7 @@
 //! Checks of customers. Their limits are worked out here from their terms, and not taken from the pool.
 //!
 //! - U1: a window admits at most the largest quota that the pool or a daemon had while it was in use, plus
-//!   each top-up once.
+//!   each top-up once. What settlements refund does not count.
 //! - U2: whatever its anchor, a customer's windows begin a whole period apart, unless it restarts.
 //! - U3: a token bucket admits at most its largest burst and rate, and what each change may add at once.
 //! - U4: no more permits are held than the customer's largest limit.

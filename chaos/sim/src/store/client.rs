@@ -166,6 +166,7 @@ impl AccountedStore for SimStore {
             // Such a charge admits nobody, and its tokens come back. A refund's may be spent meanwhile.
             spent.retain(|spent| fate != Fate::Undone || !spent.cost.is_positive());
             spent.iter().for_each(|spent| on_spent(server.time.now(), spent));
+            spent.extend(Spent::of_lost_receipt(&take, &taken, session.dataset_id));
             route.report_take(&take, &spent);
             state.replica_spends += u64::from(is_replica && taken.allowed);
             let is_kept =

@@ -36,6 +36,19 @@ impl Spent {
         );
         spent.collect()
     }
+
+    /// The refunds of a settlement whose receipt was lost. They leave only the usage, and the pool returns
+    /// their tokens later.
+    pub fn of_lost_receipt(take: &Take, taken: &Taken, data: u64) -> impl Iterator<Item = Self> {
+        let has_effect = take.charges.is_empty() && !taken.is_skipped();
+        take.usage.iter().filter(move |usage| has_effect && usage.cost < 0).map(move |usage| Self {
+            bucket: usage.bucket,
+            cost: Tokens(usage.cost),
+            written_off: Tokens::ZERO,
+            reported: false,
+            data,
+        })
+    }
 }
 
 /// A region's attempt to add what its bucket lacks after a correction.
