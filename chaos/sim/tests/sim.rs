@@ -145,8 +145,8 @@ fn credit_pays_past_two_quotas_and_only_its_unspent_promotions_expire() {
 
 #[test]
 fn at_length_plans_hold_in_seeds_that_once_failed() {
-    // A debt in an idle cluster, credit beyond its size, and a higher settlement after the hour.
-    for seed in [3, 4, 12] {
+    // A debt in an idle cluster, credit beyond its size, a higher settlement after the hour, and a lost debt.
+    for seed in [3, 4, 12, 41] {
         run_seeds(
             seed,
             1,
@@ -179,6 +179,11 @@ fn at_length_bills_and_balances_are_right_after_faults() {
     for seed in [9_009, 9_039, 9_083, 9_087, 9_103] {
         run_seeds(seed, 1, Options { credit: true, ..Options::default() });
     }
+}
+
+#[test]
+fn at_length_a_customer_may_spend_what_settlements_of_lost_receipts_have_refunded() {
+    run_seeds(3, 1, Options { customers: true, members: true, ..Options::default() });
 }
 
 #[test]

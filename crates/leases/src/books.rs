@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | another allotment in the store than on its record, or more tokens | sends a lease request |
 //! | a drift that the pool does not know | states it |
-//! | a difference in a complete row | has the pool give it back, if the region leads |
+//! | a difference that the usage proves | has the pool mend it, if the region leads |
 //!
 //! What stays is withheld, and goes into the metrics at the end of each pass.
 
@@ -154,7 +154,7 @@ impl Reconciler {
     ) -> Option<Finding> {
         let found = pool.statement(policy, bucket)?;
         let is_due = found.difference != Tokens::ZERO
-            && found.is_complete
+            && found.is_proven
             && region.raft().is_leader()
             && pool.may_reconcile(policy);
         let finding = Finding {

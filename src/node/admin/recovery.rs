@@ -16,7 +16,7 @@ use tokio::time::Instant;
 pub async fn withheld(daemon: &MemberDaemon) -> Vec<WithholdingState> {
     let (_, all) = withheld_with_plans(daemon);
     let is_unlisted = |id| all.iter().all(|(listed, _)| *listed != id);
-    let Unbalanced { parts, .. } = unbalanced::find(daemon, is_unlisted, |found| !found.is_complete).await;
+    let Unbalanced { parts, .. } = unbalanced::find(daemon, is_unlisted, |found| !found.is_proven).await;
     all.into_iter().chain(parts).map(|(_, part)| part).collect()
 }
 

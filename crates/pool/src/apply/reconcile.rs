@@ -22,8 +22,7 @@ impl Pool {
                 self.limits.books.set_drift(found.account(), (op.region, op.data), drift);
                 tokens += if planted(Bug::DriftGivenTwice) { drift + drift } else { drift } - former_drift;
             }
-            if found.is_complete && *may_reconcile.entry(policy).or_insert_with(|| self.may_reconcile(policy))
-            {
+            if found.is_proven && *may_reconcile.entry(policy).or_insert_with(|| self.may_reconcile(policy)) {
                 tokens += found.difference;
             }
             self.adjust(found.account(), tokens, applied);

@@ -190,7 +190,7 @@ impl Pool {
                 return Visit { policy, bucket, kept: Tokens::ZERO, size: None };
             };
             let found = (giving.scope == Scope::Counted).then(|| self.statement(policy, bucket)).flatten();
-            let kept = found.filter(|found| !found.is_complete).map_or(Tokens::ZERO, |of| of.difference);
+            let kept = found.filter(|found| !found.is_proven).map_or(Tokens::ZERO, |of| of.difference);
             let (size, is_prepaid) = (self.pool_size(policy, bucket), self.keeps_lost_credit(policy));
             let freed =
                 self.ledgers.free_lost((policy, bucket), |of| is_prepaid && !self.cluster.can_spend(of));

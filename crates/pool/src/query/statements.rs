@@ -44,6 +44,8 @@ pub struct Statement {
     pub difference: Tokens,
     /// No gap may have left the usage short, so it is the truth.
     pub is_complete: bool,
+    /// The difference needs no operator. Usage that a gap has left short only makes a negative one larger.
+    pub is_proven: bool,
 }
 
 impl Statement {
@@ -115,6 +117,7 @@ impl Pool {
             corrected: self.limits.corrections.added(&bucket),
             difference,
             is_complete: !is_doubted && !is_frozen,
+            is_proven: (!is_doubted || difference < Tokens::ZERO) && !is_frozen,
         })
     }
 

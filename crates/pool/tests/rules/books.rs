@@ -167,6 +167,20 @@ fn a_loss_goes_back_without_an_operator_only_if_the_usage_is_complete() {
 }
 
 #[test]
+fn a_debt_that_the_usage_shows_outlives_its_data_even_in_a_marked_row() {
+    let mut pool = shop();
+    report(&mut pool, [1_400, 0], 1_000);
+    lose_data(&mut pool, None);
+    let ((owed, is_complete), [before, _]) = (difference(&pool), free(&pool));
+    assert!(owed < 0 && !is_complete, "{owed}, {is_complete}");
+
+    let op = reconcile(&pool, 0, 0);
+    apply(&mut pool, 1, vec![op]);
+    assert_eq!((difference(&pool), pool.check()), ((0, false), Ok(())));
+    assert!(free(&pool)[0] < before);
+}
+
+#[test]
 fn an_operator_gives_back_to_a_bucket_whose_only_usage_was_lost() {
     let (mut pool, policy) = (shop(), &gaps::policies()[QUOTA as usize]);
     let (bucket, day) = (gaps::bucket(policy, "new", 12), Window { start: hour(0), end: hour(24) });

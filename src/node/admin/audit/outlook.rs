@@ -24,7 +24,8 @@ impl Outlooks {
             Some(Hindrance::Upgrade) => (false, "no books are mended before `quorate upgrade finish`"),
             _ if found.difference == Tokens::ZERO => (true, "a store's own count of usage proves it"),
             Some(Hindrance::Restore) => (false, "what a restore withholds is the operator's choice"),
-            _ if !found.is_complete => (false, "a gap may have left its usage short"),
+            _ if !found.is_proven => (false, "a gap may have left its usage short"),
+            _ if !found.is_complete => (true, "its usage shows a debt that Redis has lost"),
             Some(Hindrance::Unsettled) => {
                 (true, "its usage is complete, but a loss or change has yet to settle")
             }
