@@ -239,7 +239,7 @@ async fn data_that_is_lost_with_its_daemon_shows_everywhere_until_it_is_given_ba
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_loss_only_the_buckets_with_an_unanswered_charge_wait_for_an_operator() {
+async fn after_a_loss_only_what_an_unanswered_charge_may_have_spent_waits_for_an_operator() {
     let (mut redis, daemon) = alone().await;
     let (api, idle, debtor) = (daemon.api(), ("plan", "idle"), ("other", "debtor"));
     for bucket in [ACME, idle] {
@@ -257,10 +257,13 @@ async fn after_a_loss_only_the_buckets_with_an_unanswered_charge_wait_for_an_ope
     redis.up().await;
 
     lists(&daemon, "`plan`: 1 bucket lacks 26000 tokens until ").await;
-    lists(&daemon, "`other`: 1 bucket has too much until ").await;
     answers(&[daemon.api()], idle, "remaining", 89_000).await;
-    let told = audit(&daemon, 1, "2 unbalanced, 2 waiting for `quorate withheld give-back --all").await;
-    assert!(told.contains("customer=acme") && !told.contains("customer=idle"), "{told}");
+    // The unanswered charge could only add to a debt, so that needs no operator.
+    let told =
+        audit(&daemon, 1, "1 unbalanced, 1 waiting for `quorate withheld give-back --policy plan").await;
+    assert!(told.contains("customer=acme"), "{told}");
+    assert_eq!(top_up(&daemon.admin(), debtor, 6_000, "order 1").await.status, 200);
+    answers(&[daemon.api()], debtor, "remaining", 1_000).await;
     let (_, status) = command(&daemon, &["status"]).await;
     assert!(status.contains("withheld `plan`: 1 bucket lacks 26000 tokens"), "{status}");
     let browser = Browser::start().await;
@@ -273,9 +276,7 @@ async fn after_a_loss_only_the_buckets_with_an_unanswered_charge_wait_for_an_ope
     })
     .await;
 
-    for policy in ["plan", "other"] {
-        give_back(&daemon, policy).await;
-    }
+    give_back(&daemon, "plan").await;
     audit(&daemon, 0, "checked 3 buckets: the books balance").await;
     lists(&daemon, "nothing is withheld").await;
     answers(&[daemon.api()], ACME, "remaining", 89_000).await;
