@@ -9,7 +9,7 @@ A prompt names its account as "account-NAME", and each of its words is a token. 
 | Oversize | 429, as OpenAI answers a request that is larger than the limit |
 | Hold, Wait | nothing is sent before `resume` |
 | Late | a stream pauses before its first word, as for "Pause" |
-| Stuck | a stream gets no further than its first word |
+| Stuck | a stream gets no further than its first word, and is given up after half a minute |
 | Pause | a stream pauses halfway, until `resume` or until its connection closes |
 | Break | a stream pauses halfway, and then its connection breaks |
 | Stop, Fail | a stream ends halfway, in good order or with an error |
@@ -131,7 +131,8 @@ class _Handler(BaseHTTPRequestHandler):
             return
         if "Stuck" in self.text:
             self.write(spelling, 1)
-            select.select([self.connection], [], [], PATIENCE)
+            # On some routes, LiteLLM never hangs up if its caller has left before it has read the answer's head.
+            select.select([self.connection], [], [], 30)
             return
         self.write(spelling, *[WORDS // 8] * 4)
         if ("Pause" in self.text or "Break" in self.text) and not self.is_resumed() or "Break" in self.text:

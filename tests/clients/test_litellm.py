@@ -191,8 +191,9 @@ REPEATED = {
 
 
 @pytest.mark.parametrize("name", REPEATED)
-def test_an_answer_from_the_proxys_cache_costs_no_money(proxy: Proxy, customer: str, name: str) -> None:
-    case, tokens = REPEATED[name]
+def test_an_answer_from_the_proxys_cache_costs_no_money(proxy: Proxy, name: str) -> None:
+    # The prompt names the customer, so a random name would change its tokens.
+    (case, tokens), customer = REPEATED[name], f"cached-{name}"
     for total in 3612, 3612 + tokens:
         assert proxy.call(replace(case, fields={"cache": {"use-cache": True}}), customer) == 200
         rows = {"gpt": pytest.approx(total, abs=case.tolerance * tokens)}
