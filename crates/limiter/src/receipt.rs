@@ -16,6 +16,7 @@ use quorate_quota::policy::RegionName;
 use quorate_quota::verdict::Verdict;
 use quorate_store::{ReceiptHome, ReceiptId};
 use serde::{Deserialize, Serialize};
+use smallvec::{SmallVec, smallvec};
 use std::iter::once;
 
 /// The first byte of an encoded receipt.
@@ -218,19 +219,19 @@ pub(super) fn digest(
 ) -> [u8; 16] {
     let of = |entries: &[(&str, &str)]| core.redaction().bucket_id("", entries.iter().copied()).0;
     let sorted = |attributes: &[(&str, &str)]| {
-        let mut attributes = attributes.to_vec();
+        let mut attributes = SmallVec::<[_; 8]>::from_slice(attributes);
         attributes.sort_unstable();
         of(&attributes)
     };
-    let parts: Vec<[u8; 16]> = match subject {
-        Some(Subject::Attributes(attributes)) => vec![sorted(attributes)],
+    let parts: SmallVec<[[u8; 16]; 1]> = match subject {
+        Some(Subject::Attributes(attributes)) => smallvec![sorted(attributes)],
         Some(Subject::Descriptors(all)) => all.iter().map(|descriptor| of(descriptor.entries)).collect(),
         Some(Subject::Readings(all)) => all.iter().map(|reading| sorted(reading)).collect(),
-        None => Vec::new(),
+        None => SmallVec::new(),
     };
-    let mut costs = costs.map(<[_]>::to_vec);
+    let mut costs = costs.map(SmallVec::<[_; 4]>::from_slice);
     costs.iter_mut().for_each(|costs| costs.sort_unstable());
-    short_hash(&to_bytes(&(parts, cost, costs)))
+    short_hash(&to_bytes(&(&*parts, cost, costs.as_deref())))
 }
 
 fn to_bytes(value: &impl Serialize) -> Vec<u8> {

@@ -22,6 +22,7 @@ use super::calendar::Window;
 use super::limit::{Amount, Limit};
 use super::policy::Policy;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use std::ops::Bound;
 use std::sync::Arc;
 use windows::Bridge;
@@ -39,9 +40,10 @@ pub struct CustomerId(#[serde(with = "postcard::fixint::le")] pub u64);
 impl CustomerId {
     #[must_use]
     pub fn of(name: &str) -> Self {
-        let mut id = [0; 8];
-        blake3::Hasher::new().update(b"customer").update(name.as_bytes()).finalize_xof().fill(&mut id);
-        Self(u64::from_be_bytes(id))
+        // BLAKE3 is faster with its input in one piece.
+        let mut input = SmallVec::<[u8; 64]>::from_slice(b"customer");
+        input.extend_from_slice(name.as_bytes());
+        Self(u64::from_be_bytes(blake3::hash(&input).as_bytes().first_chunk().copied().unwrap_or_default()))
     }
 
     /// The customer of a bucket whose policy has a `customer_key`.

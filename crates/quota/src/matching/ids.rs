@@ -82,16 +82,21 @@ pub fn bucket_of(redaction: &Redaction, policy: &Policy, values: &[(&str, &str)]
         (&policy.bucket_name(), policy.customer_key()),
         &policy.matches,
         entries?.into_iter(),
+        &mut None,
     ))
 }
+
+/// The customer that a request has last named, with that key and value. Its limits mostly name the same.
+pub(super) type LastCustomer<'a> = Option<((&'a str, &'a str), CustomerId)>;
 
 /// Hashes a shared value as its prefix or network. This is unambiguous, because all of a policy's buckets
 /// share at the same keys.
 pub(super) fn policy_bucket_id<'a>(
     redaction: &Redaction,
-    (policy, customer_key): (&str, Option<&str>),
+    (policy, customer_key): (&str, Option<&'a str>),
     matches: &'a [KeyMatch],
     entries: impl Iterator<Item = (&'a str, &'a str)>,
+    last: &mut LastCustomer<'a>,
 ) -> BucketId {
     let named =
         matches.iter().zip(entries).map(|(m, (key, value))| (key, m.value.shared_as().unwrap_or(value)));
@@ -99,7 +104,9 @@ pub(super) fn policy_bucket_id<'a>(
     let mut customer = "";
     let named = named.inspect(|(key, value)| customer = if *key == customer_key { value } else { customer });
     let bucket = redaction.bucket_id(policy, named);
-    CustomerId::of(&redaction.display(customer_key, customer)).mark(bucket)
+    last.take_if(|(entry, _)| *entry != (customer_key, customer));
+    let hash = || ((customer_key, customer), CustomerId::of(&redaction.display(customer_key, customer)));
+    last.get_or_insert_with(hash).1.mark(bucket)
 }
 
 impl Policy {
@@ -134,6 +141,7 @@ struct FramedHasher {
 }
 
 impl FramedHasher {
+    #[inline]
     fn new(kind: &[u8]) -> Self {
         let mut hasher = Self { short: [0; 128], length: 0, long: Vec::new() };
         hasher.bytes(kind);
@@ -142,16 +150,19 @@ impl FramedHasher {
 
     #[inline]
     fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
-        let (from, to) = (self.length, self.length.saturating_add(bytes.len()));
-        match self.short.get_mut(from..to) {
+        let to = self.length.saturating_add(bytes.len());
+        match self.short.get_mut(self.length..).and_then(|rest| rest.get_mut(..bytes.len())) {
             Some(place) => place.copy_from_slice(bytes),
-            None if self.long.is_empty() => {
-                self.long = [self.short.get(..from).unwrap_or_default(), bytes].concat()
-            }
-            None => self.long.extend_from_slice(bytes),
+            None => self.spill(bytes),
         }
         self.length = to;
         self
+    }
+
+    #[cold]
+    fn spill(&mut self, bytes: &[u8]) {
+        self.long.extend_from_slice(self.short.get(..self.length).unwrap_or_default());
+        self.long.extend_from_slice(bytes);
     }
 
     fn text(&mut self, text: &str) -> &mut Self {
@@ -166,6 +177,7 @@ impl FramedHasher {
         }
     }
 
+    #[inline]
     fn number(&mut self, number: u64) -> &mut Self {
         self.bytes(&number.to_le_bytes())
     }
@@ -179,6 +191,7 @@ impl FramedHasher {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::policy::ValueMatch;
     use std::sync::Arc;
 
     fn redaction(keys: &[&str], secret: &str) -> Redaction {
@@ -194,6 +207,18 @@ mod tests {
                 [b"policy".to_vec(), framed("p"), framed("a"), framed(&value), framed("b"), framed("")];
             let id = bucket_id("p", [("a", value.as_str()), ("b", "")]);
             assert_eq!(id.0, blake3::hash(&parts.concat()).as_bytes()[..16]);
+        }
+    }
+
+    #[test]
+    fn each_limit_of_a_request_has_its_own_customer() {
+        let (redaction, mut last) = (redaction(&["secret"], "one"), None);
+        let entries = [("org", "a"), ("org", "a"), ("org", "b"), ("secret", "b")];
+        let matches = entries.map(|(key, _)| [KeyMatch { key: key.into(), value: ValueMatch::Any }]);
+        for ((key, value), matches) in entries.into_iter().zip(&matches) {
+            let entry = [(key, value)].into_iter();
+            let bucket = policy_bucket_id(&redaction, ("p", Some(key)), matches, entry, &mut last);
+            assert_eq!(CustomerId::in_bucket(bucket), CustomerId::of(&redaction.display(key, value)));
         }
     }
 

@@ -1,7 +1,7 @@
 //! The index of one domain's policies: a trie for descriptors, and a lookup by key for attributes.
 
 use super::gateway::GatewayTree;
-use super::ids::policy_bucket_id;
+use super::ids::{LastCustomer, policy_bucket_id};
 use super::request::{CHARGES_MAX, ChargeLimit, Descriptor, MatchedCharge, Request, Subject};
 use super::validate::RequestError;
 use crate::amount::Scale;
@@ -211,9 +211,9 @@ impl DomainIndex {
         for rule in self.matching_rules(&self.anchors, attributes) {
             fits.push(rule)?;
         }
-        let mut charges = Vec::with_capacity(fits.len);
+        let (mut charges, mut customer) = (Vec::with_capacity(fits.len), None);
         for rule in fits.sorted().iter().filter_map(|&rule| self.rules.get(rule)) {
-            charges.push(rule.charge(rule.entries(attributes), cost, 0, redaction));
+            charges.push(rule.charge_after(&mut customer, rule.entries(attributes), cost, 0, redaction));
         }
         Ok(charges)
     }
@@ -272,8 +272,19 @@ impl Rule {
         descriptor: usize,
         redaction: &Redaction,
     ) -> MatchedCharge {
-        let bucket =
-            policy_bucket_id(redaction, (&self.name, self.customer_key.as_deref()), &self.matches, entries);
+        self.charge_after(&mut None, entries, cost, descriptor, redaction)
+    }
+
+    fn charge_after<'a>(
+        &'a self,
+        customer: &mut LastCustomer<'a>,
+        entries: impl Iterator<Item = (&'a str, &'a str)>,
+        cost: i64,
+        descriptor: usize,
+        redaction: &Redaction,
+    ) -> MatchedCharge {
+        let names = (&*self.name, self.customer_key.as_deref());
+        let bucket = policy_bucket_id(redaction, names, &self.matches, entries, customer);
         MatchedCharge {
             limit: ChargeLimit::Policy(self.id),
             bucket,
