@@ -4,7 +4,9 @@ use super::authority::AuthorityMask;
 use super::callers::{BearerTokens, CallerTls, ConnectionIdentity};
 use super::head_timer::HeadTimer;
 use super::listen::Accepted;
-use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use hyper::body::{Body, Incoming};
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -144,40 +146,47 @@ async fn serve_stream<S, B>(
     let mask = matches!(protocol, Protocol::Grpc).then(AuthorityMask::new);
     let stream = HttpStream { stream, mask, head: activity.head.clone() };
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), counted));
-    // Ages vary, so that connections opened together do not all close together.
-    let age = limits.age_max.map(|age| rand::random_range(age - age / 10..=age));
-    let mut aged = pin!(tokio::time::sleep(age.unwrap_or_default()));
     let (mut wait, mut seen, mut closing) = (limits.head_timeout, 0, false);
     let (mut quiet, mut is_stopping) = (Duration::ZERO, false);
     let linger = if protocol == Protocol::Http { LINGER } else { Duration::ZERO };
-    let mut stopped = pin!(stopped_for(linger, stopping));
+    let stop = || stopped_for(linger, stopping.clone()).map(|()| Event::Stop).boxed();
+    // The set polls only those that have woken, so they cost a request next to nothing.
+    let mut events = FuturesUnordered::from_iter([stop(), Event::IdleCheck.after(wait)]);
+    // Ages vary, so that connections opened together do not all close together.
+    events.extend(limits.age_max.map(|age| Event::Aged.after(rand::random_range(age - age / 10..=age))));
     loop {
-        tokio::select! {
+        let event = tokio::select! {
+            biased;
+            Some(event) = events.next() => event,
             result = connection.as_mut() => {
                 if let Err(error) = result {
                     quorate_logging::debug!(%error, %peer, ?protocol, "a connection broke");
                 }
                 break;
             }
-            () = &mut stopped, if !is_stopping => {
-                // A request that has arrived must be read first, or the connection would count as idle.
-                if futures::poll!(connection.as_mut()).is_ready() {
-                    break;
-                }
-                (closing, is_stopping) = (true, true);
-                let started = activity.started.load(Ordering::Relaxed);
-                seen = started.saturating_sub(activity.running.load(Ordering::Relaxed));
+        };
+        // A request that has arrived must be read first, or the connection would count as idle.
+        if futures::poll!(connection.as_mut()).is_ready() {
+            break;
+        }
+        let started = activity.started.load(Ordering::Relaxed);
+        let running = activity.running.load(Ordering::Relaxed);
+        match event {
+            Event::Stop => {
+                (closing, is_stopping, seen) = (true, true, started.saturating_sub(running));
                 wait = if started == 0 { STOP_GRACE_UNUSED } else { STOP_GRACE };
                 connection.as_mut().graceful_shutdown();
+                events.clear();
             }
-            () = &mut aged, if age.is_some() && !closing => {
+            Event::Aged if closing => continue,
+            Event::Aged => {
                 closing = true;
                 connection.as_mut().graceful_shutdown();
+                events = FuturesUnordered::from_iter([stop()]);
             }
-            () = tokio::time::sleep(wait) => {
-                let started = activity.started.load(Ordering::Relaxed);
+            Event::IdleCheck => {
                 quiet += wait;
-                if started != seen || activity.running.load(Ordering::Relaxed) > 0 {
+                if started != seen || running > 0 {
                     (seen, quiet) = (started, Duration::ZERO);
                     wait = if is_stopping { STOP_GRACE } else { limits.idle_timeout / IDLE_CHECKS };
                 } else if closing {
@@ -189,6 +198,20 @@ async fn serve_stream<S, B>(
                 }
             }
         }
+        events.push(Event::IdleCheck.after(wait));
+    }
+}
+
+/// What happens to a connection beside its requests.
+enum Event {
+    Stop,
+    Aged,
+    IdleCheck,
+}
+
+impl Event {
+    fn after(self, time: Duration) -> BoxFuture<'static, Self> {
+        tokio::time::sleep(time).map(|()| self).boxed()
     }
 }
 

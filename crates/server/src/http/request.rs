@@ -20,6 +20,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::marker::PhantomData;
+use std::pin::pin;
 
 /// The largest cost or refund of one request.
 const COST_MAX: i64 = QUOTA_MAX;
@@ -104,7 +105,9 @@ impl DecisionBody<'_> {
         let call = Call { operation, id, costs: costs.as_deref(), receipt, deadline: None };
         let (mut entries, mut descriptors) = (Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
-        decide.call(&Request { domain, subject, cost }, call).await.map_err(|error| match &error {
+        let request = Request { domain, subject, cost };
+        // Pinned in place, because `await` would copy this large future.
+        pin!(decide.call(&request, call)).await.map_err(|error| match &error {
             CallError::Request(invalid) => invalid_request(invalid),
             CallError::Conflict(_) => Problem::new(StatusCode::CONFLICT, error.to_string()),
             CallError::Permits(error) => permit_problem(error),

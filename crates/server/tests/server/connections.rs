@@ -71,6 +71,15 @@ async fn slow_and_silent_connections_are_closed() {
     assert_eq!(front.check(r#"{"domain":"api","attributes":{"a":"b"}}"#).await.status, 200);
 }
 
+#[tokio::test]
+async fn an_old_connection_is_closed_long_before_it_is_idle() {
+    let connection =
+        ConnectionLimits { age_max: Some(Duration::from_secs(1)), ..ConnectionLimits::default() };
+    let front = Fixture::with(Limiter::new(policies()), Options { connection, ..short_timeouts() }).await;
+    let answer = send(front.server.http(), CHECK).await;
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+}
+
 /// A trickle of bytes keeps the socket active without ever completing a request.
 #[tokio::test]
 async fn trickling_connections_are_closed() {
