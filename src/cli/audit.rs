@@ -163,3 +163,26 @@ fn cells(of: UnbalancedBucket) -> [String; 9] {
     let how = format!("{}: {}", if of.goes_back_by_itself { "by itself" } else { "by hand" }, of.why);
     [of.policy, values, of.end.unwrap_or("-".into()), limit, corrected, used, remaining, difference, how]
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_covers_all_policies_that_wait_for_an_operator() {
+        let bucket = |policy: &str, goes_back_by_itself| UnbalancedBucket {
+            policy: policy.into(),
+            goes_back_by_itself,
+            ..UnbalancedBucket::default()
+        };
+        let mut totals = Totals::default();
+        for (found, advice) in [
+            (bucket("a", true), "1 unbalanced, which needs no operator"),
+            (bucket("b", false), "1 waiting for `quorate withheld give-back --policy b "),
+            (bucket("c", false), "2 waiting for `quorate withheld give-back --all "),
+        ] {
+            totals.add(&AuditPage { unbalanced: vec![found], ..AuditPage::default() });
+            assert!(totals.conclusion().contains(advice), "{}", totals.conclusion());
+        }
+    }
+}

@@ -166,3 +166,20 @@ pub struct UpgradeStep {
     /// Otherwise, why the request must be repeated.
     pub waits_for: Option<String>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buckets_in_doubt_lack_tokens_or_have_too_much() {
+        for (buckets, tokens, text) in [
+            (1, 0, "1 bucket has too much"),
+            (2, 0, "2 buckets have too much"),
+            (1, 5, "1 bucket lacks 5 tokens"),
+            (2, 5, "2 buckets lack 5 tokens together"),
+        ] {
+            assert_eq!(WithheldInDoubt { buckets, tokens }.text(None), text);
+        }
+    }
+}
