@@ -82,6 +82,7 @@ impl Pool {
     }
 
     /// What the region's present data has spent of the window that begins at `start`, if usage tells that.
+    /// It includes the stated drift, which the pool's level has been given or has given up.
     pub(crate) fn reported_use(
         &self,
         id: u32,
@@ -94,7 +95,7 @@ impl Pool {
         }
         let used =
             self.cluster.dataset_id(region).map_or(0, |data| self.usage.of_source(bucket, (region, data)));
-        Some(policy.scale.tokens(used))
+        Some(policy.scale.tokens(used) + self.stated_drift(bucket, region))
     }
 
     /// Whether the region has used more of a running `window` than a lowered quota leaves it, and has not

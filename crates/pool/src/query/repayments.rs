@@ -141,9 +141,7 @@ impl Pool {
         };
         let record = ledger.record(me).filter(|record| self.cluster.can_spend(record));
         Some(match self.reported_use(id, (bucket, window.start), me) {
-            Some(used) => {
-                reserve + record.map_or(Tokens::ZERO, |own| own.burst) - used - self.stated_drift(bucket, me)
-            }
+            Some(used) => reserve + record.map_or(Tokens::ZERO, |own| own.burst) - used,
             None => record.map_or(reserve, LeaseRecord::unspent),
         })
     }

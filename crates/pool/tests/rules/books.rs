@@ -167,6 +167,25 @@ fn a_loss_goes_back_without_an_operator_only_if_the_usage_is_complete() {
 }
 
 #[test]
+fn a_refund_that_fills_a_lost_reserve_leaves_other_regions_the_same_balance() {
+    let (mut pool, bucket) = (shop(), bucket_of(QUOTA));
+    lose_data(&mut pool, Some(Vec::new()));
+    let op = Op::GiveBack(give_back(&pool));
+    apply(&mut pool, 1, vec![op]);
+    let seen_by_b = |pool: &Pool| pool.reach(QUOTA, bucket, pool.raft_time(), B).level();
+    let (before, refund) = (seen_by_b(&pool), 20);
+
+    // The store has these tokens although its usage has not fallen, so the pool gives them up.
+    let (seen, level) = (Stamp { term: 1, raft_time: pool.raft_time() }, Tokens(refund));
+    let (epoch, want) = (pool.epoch(A).0, Tokens::ZERO);
+    let request = LeaseRequest { policy: QUOTA, bucket, epoch, seen, level, want, ..request(A, 1) };
+    let report = Op::RequestAllotment(WindowLeaseRequest { start: hour(0), request });
+    let ops = vec![report, reconcile(&pool, -refund, 0)];
+    apply(&mut pool, 1, ops);
+    assert_eq!((seen_by_b(&pool), difference(&pool)), (before, (0, true)));
+}
+
+#[test]
 fn a_debt_that_the_usage_shows_outlives_its_data_even_in_a_marked_row() {
     let mut pool = shop();
     report(&mut pool, [1_400, 0], 1_000);
