@@ -131,7 +131,9 @@ impl BorrowedBucket {
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
         let BucketDemand { policy, bucket, window, .. } = *self.demand;
-        self.demand.set_reach(pool.reach_knowing((policy, bucket, Known::only(window)), raft_time, me));
+        if let Some(reach) = pool.reach_knowing((policy, bucket, Known::only(window)), raft_time, me) {
+            self.demand.set_reach(reach);
+        }
     }
 
     pub fn is_window_over(&self, time: &ClusterTime) -> bool {

@@ -430,6 +430,11 @@ impl Policies {
         self.slots.get(at)
     }
 
+    /// Whether a policy has, or once had, this id.
+    pub(super) fn has_issued(&self, id: u32) -> bool {
+        id < self.next_id
+    }
+
     /// Whether two ids are the same, or those of quotas that [share their counts](share_counts).
     pub(super) fn share_buckets(&self, one: u32, other: u32) -> bool {
         let name = |id| self.slot(id)?.latest_policy().map(Policy::bucket_name);

@@ -33,7 +33,7 @@ pub struct Sight {
     /// The part of a quota's overdraft that the store has lost with its data. The tenant does not owe it.
     pub lost_overdraft: Tokens,
 
-    /// `None` while a member's pool is busy, or if a replica has not heard of the bucket.
+    /// `None` while a member's pool is busy or lacks the limit, or if a replica has not heard of the bucket.
     pub news: Option<News>,
     /// The request meets other limits too, as the tenant's requests in other regions then probably do.
     pub is_stacked: bool,

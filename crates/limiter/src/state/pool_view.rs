@@ -82,9 +82,9 @@ impl PoolView {
         matches!(self.source, PoolSource::Local(_))
     }
 
-    /// On a member: what waiting could bring a bucket. `None` while the pool is busy.
+    /// On a member: what waiting could bring a bucket. `None` if the pool is busy or the limit is gone.
     pub fn reach(&self, policy: u32, bucket: BucketId, known: Known<'_>) -> Option<Reach> {
-        self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), self.time_in(pool, now), me))
+        self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), self.time_in(pool, now), me))?
     }
 
     /// The view stands still in an outage, or the end of the region's leases would look like spending.
@@ -172,7 +172,7 @@ impl PoolView {
                 let reach = self.read(|pool, now, me| {
                     let has_moved = policy.differs_in_moves(|| pool.moves(policy.id));
                     let of = (policy.id, bucket, policy.known_in(window));
-                    (!has_moved).then(|| pool.reach_knowing(of, self.time_in(pool, now), me))
+                    (!has_moved).then(|| pool.reach_knowing(of, self.time_in(pool, now), me))?
                 })??;
                 PoolCopy::of(reach.level(), Some(reach))
             }

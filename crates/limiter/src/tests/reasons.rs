@@ -8,7 +8,7 @@ use crate::testing::{self, Region};
 use crate::{Core, Decide as _};
 use futures::FutureExt as _;
 use quorate_clock as clock;
-use quorate_fixtures::cluster::{A, B, apply, limit, live_cluster_of, rate_ops, request};
+use quorate_fixtures::cluster::{A, B, apply, limit, live_cluster_of, rate_ops, request, set};
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Initial, Lease, LeaseEnd, ReserveShape};
@@ -74,6 +74,33 @@ async fn a_member_counts_an_allotment_on_its_way_while_its_pool_is_busy() {
         for has_timed_out in [false, true] {
             demand.set_blocked(has_timed_out);
             assert_eq!(reason(&member).await, expected);
+        }
+    }
+}
+
+/// The pool follows a change before the policies in force do, and a request keeps those that it began with.
+#[tokio::test(start_paused = true)]
+async fn a_pool_that_has_gone_with_its_limit_does_not_count_as_spent() {
+    let quota = Quota { quota: 1_000, per: Period::Length { seconds: 20 }, algorithm: Algorithm::SlidingLog };
+    let sliding = Policy { limit: Limit::Quota(quota), ..yearly(Micros::ZERO) }.as_written();
+    let split = Policy { mode: Mode::Split, ..sliding.clone() };
+    let bucket = testing::policy("tenant", Mode::Strict, Micros::ZERO);
+    let unlimited = Policy { limit: Limit::Unlimited, ..bucket.clone() };
+    for (before, after) in [(sliding.clone(), Some(split)), (sliding, None), (bucket, Some(unlimited))] {
+        let mut pool = live_cluster_of(vec![limit(1, 1, 0), before.clone()], FEATURE_LEVEL, clock::wall());
+        let unchanged = pool.clone();
+        let applied = apply(&mut pool, 0, set([limit(1, 1, 0)].into_iter().chain(after.clone()).collect()));
+        assert!(matches!(applied.policies, Some(PolicyOutcome::Set(_))));
+        for is_sole in [true, false] {
+            let remaining = async |pool: &Pool| {
+                let member = member(Some(pool.clone()), before.clone());
+                member.set_sole(is_sole);
+                let charged = member.check("tenant", 2).await.limits[0].remaining;
+                [charged, member.check("tenant", -1).await.limits[0].remaining]
+            };
+            let expected = remaining(&unchanged).await;
+            assert!(expected[0] > 300, "the pool counts: {expected:?}");
+            assert_eq!(remaining(&pool).await, expected, "sole: {is_sole}, {after:?}");
         }
     }
 }

@@ -124,30 +124,33 @@ impl Pool {
     /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
     #[must_use]
     pub fn reach(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Reach {
-        self.reach_knowing((policy, bucket, Known::default()), raft_time, region)
+        self.reach_knowing((policy, bucket, Known::default()), raft_time, region).unwrap_or_default()
     }
 
-    /// The same for a request, which need not have its limit divided again.
+    /// The same for a request, which need not have its limit divided again. `None` if the policy has been
+    /// removed or replaced, or has no limit: a request from before that must not take the pool for spent.
     #[must_use]
     pub fn reach_knowing(
         &self,
         (policy, bucket, known): (u32, BucketId, Known<'_>),
         raft_time: Micros,
         region: RegionId,
-    ) -> Reach {
-        let Some((capacity, ledger)) = self.ledger_knowing(policy, bucket, raft_time, known) else {
-            return Reach::default();
+    ) -> Option<Reach> {
+        let found = self.ledger_knowing(policy, bucket, raft_time, known);
+        let Some((capacity, ledger)) = found.filter(|(capacity, _)| capacity.slot.policy().is_some()) else {
+            // A pool that has yet to hear of the policy has nothing to lease.
+            return (!self.limits.policies.has_issued(policy)).then(Reach::default);
         };
         let is_due =
             |reset: &Reset| reset.pending_for(region).is_some() || raft_time - reset.at < REQUEST_AGE_MAX;
         let sight = Viewpoint { pool: self, capacity, ledger, bucket, me: region };
         let reach = match SlotSight::of(self, &sight.capacity, &sight.ledger, region) {
             // Regions report as soon as they have taken a correction of slots.
-            Some(slots) => return sight.of_slots(&slots.view()),
+            Some(slots) => return Some(sight.of_slots(&slots.view())),
             None if sight.capacity.windowed => sight.of_quota(),
             None => sight.of_leases(),
         };
-        Reach { is_reset: self.reset(&bucket).is_some_and(is_due), ..reach }
+        Some(Reach { is_reset: self.reset(&bucket).is_some_and(is_due), ..reach })
     }
 
     /// The part of a quota's window that nobody holds now.
