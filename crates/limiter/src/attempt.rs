@@ -38,7 +38,10 @@ pub async fn first<S: Store>(
         Box::pin(unsent_permits::send_for(core, store, buckets)).await?;
     }
     debts::prepare(core, order);
-    usage::find_lost_usage(core, store, &mut order.lines);
+    // A settlement refunds only its own estimate.
+    if usage::find_lost_usage(core, store, &mut order.lines) && !order.is_settlement() {
+        Box::pin(usage::find_excess_refunds(core, store, &mut order.lines)).await?;
+    }
     take::first(core, store, order).await?;
     if overshoot::applies(order) {
         Box::pin(overdraw(core, store, order, deadline)).await?;

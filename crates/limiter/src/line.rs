@@ -21,6 +21,8 @@ pub struct Line<'a> {
     pub in_pool: Tokens,
     /// The usage in lost data that a refund may take back.
     pub lost_usage: i64,
+    /// The part of a refund that only a lost reserve has room for. The store is not asked for it.
+    pub excess_refund: Tokens,
     /// The bucket's entry in the demand table, if it has one.
     pub demand: Option<Arc<BucketDemand>>,
     pub waited: Waited,
@@ -138,8 +140,21 @@ impl<'a> Deref for Line<'a> {
 
 impl<'a> Line<'a> {
     pub fn new(charge: LineCharge<'a>) -> Self {
-        let (terms, owed, in_pool, lost_usage, demand, waited, place, stored, is_paid) = Default::default();
-        Self { charge, terms, owed, in_pool, lost_usage, demand, waited, place, stored, is_paid }
+        let (terms, owed, in_pool, demand, waited, place, stored, is_paid) = Default::default();
+        let (lost_usage, excess_refund) = Default::default();
+        Self {
+            charge,
+            terms,
+            owed,
+            in_pool,
+            lost_usage,
+            excess_refund,
+            demand,
+            waited,
+            place,
+            stored,
+            is_paid,
+        }
     }
 
     /// The same line for another `charge`.
@@ -261,6 +276,12 @@ impl<'a> Line<'a> {
             _ if self.is_paid => Tokens::ZERO,
             _ => self.cost().min(Tokens(EXACT_MAX)),
         }
+    }
+
+    /// The same without the [excess of a refund](Self::excess_refund).
+    pub fn cost_for_bucket(&self) -> Tokens {
+        let cost = self.cost_to_take();
+        if cost < Tokens::ZERO { cost + self.excess_refund } else { cost }
     }
 
     /// The bottom of the stored level, which is not the region's own.

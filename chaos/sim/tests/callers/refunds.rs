@@ -124,3 +124,25 @@ fn after_data_loss_usage_falls_by_what_the_answer_calls_refunded() {
         assert_eq!(ask(&sim, 0, 0).used, Some(300), "shadow: {shadow}");
     }
 }
+
+#[test]
+fn a_refund_above_the_usage_does_not_fill_a_lost_reserve() {
+    let billed = Policy { keeps_usage: Some(s(86_400)), ..reserving(30, hourly_quota(1_000)) };
+    for start in [Script::start, Script::with_replicas] {
+        let policy = waiting(s(1), billed.clone()).as_written();
+        let mut sim = start(policy, &apart(3, 80), 1).expect("the simulation starts");
+        idle(&mut sim, s(5));
+        sim.lose_data(1);
+        idle(&mut sim, s(45));
+        sim.give_back();
+        idle(&mut sim, s(5));
+        assert!(ask(&sim, 1, 10).allowed);
+        for (refund, not_refunded) in [(60, 50), (5, 5)] {
+            let answer = ask(&sim, 1, -refund);
+            assert_eq!((answer.allowed, answer.not_refunded, answer.used), (true, not_refunded, Some(0)));
+        }
+        assert_eq!(ask(&sim, 1, 30).remaining, 970);
+        idle(&mut sim, s(15));
+        assert_eq!([0, 1, 2].map(|region| sim.remaining(region)), [Some(970); 3]);
+    }
+}

@@ -98,7 +98,7 @@ pub fn verdict_of(
                 is_excused || line.is_idle() || is_solvent(order, line, &funds).unwrap_or(line.passes());
             let mut verdict = funds.verdict_on(reported, descriptor, (!fits).then(|| ask(order, index)));
             (verdict.not_refunded, verdict.by_fallback) =
-                (not_refunded(line, stored, sight), order.is_store_down());
+                (not_refunded(order, line, stored, sight), order.is_store_down());
             verdict
         }
         (_, None) if line.is_undivided() => {
@@ -159,8 +159,14 @@ fn ask(order: &Order<'_>, index: usize) -> Ask {
 }
 
 /// The whole tokens of a refund that have no room anywhere.
-fn not_refunded(line: &Line<'_>, stored: &Stored, sight: &Sight) -> u64 {
-    let overflow = stored.overflow.min(-line.cost());
+fn not_refunded(order: &Order<'_>, line: &Line<'_>, stored: &Stored, sight: &Sight) -> u64 {
+    if line.cost() >= Tokens::ZERO {
+        return 0;
+    }
+    let is_taken =
+        order.outcome == Outcome::Admitted || order.is_answered() && line.rule != ChargeRule::Fitting;
+    let excess = if is_taken && !order.is_skipped() { line.excess_refund } else { Tokens::ZERO };
+    let overflow = (stored.overflow + excess).min(-line.cost());
     if !overflow.is_positive() {
         return 0;
     }

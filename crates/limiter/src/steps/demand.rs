@@ -139,8 +139,9 @@ fn paid_debt(line: &Line<'_>, stored: &Stored) -> Tokens {
     match line.kind {
         Kind::Slots => -line.cost() - stored.overflow,
         Kind::Quota(_) => {
-            let before = stored.level + stored.overflow + line.cost();
-            (line.policy.share.overdraft - before).min(-line.cost()).or_zero()
+            let refund = -line.cost() - line.excess_refund;
+            let before = stored.level + stored.overflow - refund;
+            (line.policy.share.overdraft - before).min(refund).or_zero()
         }
         _ => Tokens::ZERO,
     }

@@ -96,7 +96,7 @@ pub fn local_id(BucketId(mut id): BucketId) -> BucketId {
 }
 
 pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
-    let (policy, bucket, cost) = (&*line.policy, line.matched.bucket, line.cost_to_take());
+    let (policy, bucket, cost) = (&*line.policy, line.matched.bucket, line.cost_for_bucket());
     let (bucket, shape, initial) = match &line.kind {
         Kind::Quota(current) => {
             (bucket, line.shape().with_standing(line.standing), Initial::Window(current.for_store))
@@ -108,8 +108,10 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
     };
     let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
     let spent_min = line.duty().spent_min();
+    // A refund fits a bucket in debt, even if nothing is left of it.
+    let fits_any_level = spent_min.is_some() || line.excess_refund.is_positive();
     let mut debt = DebtRule {
-        must_leave: if spent_min.is_some() { Tokens(-EXACT_MAX) } else { line.must_leave() + must_find },
+        must_leave: if fits_any_level { Tokens(-EXACT_MAX) } else { line.must_leave() + must_find },
         spent_min,
         overdraw: if let Source::Overdraft(overdraw) = line.terms.source { Some(overdraw) } else { None },
         debt_max: line.debt_max(),

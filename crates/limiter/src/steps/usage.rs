@@ -1,5 +1,6 @@
 //! Counts what requests use of the policies that keep usage.
 
+use super::store_call;
 use crate::charge::{Kind, LineCharge};
 use crate::line::Line;
 use crate::state::Core;
@@ -12,7 +13,7 @@ use quorate_quota::bucket::{BucketId, WindowStart};
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::{MatchedCharge, Request, bucket_id};
 use quorate_quota::usage::{Label, UsagePeriod, Values};
-use quorate_store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
+use quorate_store::{ChargeOutcome, ReceiptAction, ReceiptStep, Store, StoreError, UsageCharge, UsageRefund};
 use std::sync::Arc;
 
 const OTHER: &str = "(other)";
@@ -81,7 +82,8 @@ pub fn as_other<'a>(meter: &LineCharge<'a>, is_registered: bool) -> Option<LineC
 pub fn charge(line: &Line<'_>, step: Option<&ReceiptStep>) -> Option<UsageCharge> {
     let Counter { bucket, ttl, ref label, .. } = *line.counter.as_deref()?;
     // Usage is exact even where the bucket takes less.
-    let cost = if line.cost_to_take() == Tokens::ZERO { 0 } else { line.scale().count(line.cost()) };
+    let tokens = line.cost() + line.excess_refund;
+    let cost = if line.cost_to_take() == Tokens::ZERO { 0 } else { line.scale().count(tokens) };
     let is_settlement = step.is_some_and(|step| step.action == ReceiptAction::Settle);
     let (is_unconditional, refund) = (line.charges_always(), refund_rule(line, is_settlement));
     Some(UsageCharge { bucket, cost, is_unconditional, refund, ttl, label: label.clone() })
@@ -104,8 +106,9 @@ pub fn advance(line: &Line<'_>, tokens: Tokens) -> Option<UsageCharge> {
 
 /// Lets refunds reach the usage that the store has lost in their window. Their buckets have room for the lost
 /// reserve, and the answer calls that much refunded. Settlements of lost receipts may have taken the store's
-/// own count below zero already.
-pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) {
+/// own count below zero already. Returns whether any line is such a refund.
+pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) -> bool {
+    let mut has_any = false;
     for line in lines {
         let Some(bucket) = refunded_after_loss(core, store, line) else { continue };
         let elsewhere = core.pool().used_elsewhere(bucket).unwrap_or(0);
@@ -114,7 +117,44 @@ pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) 
         // A quota may have repaid what is refunded here, which has taken it out of the row already.
         let repaid = if line.advance.is_some() { line.scale().count(line.size()) } else { 0 };
         line.lost_usage = room.min(elsewhere.saturating_add(repaid)).max(0);
+        has_any = true;
     }
+    has_any
+}
+
+/// Keeps refunds out of a lost reserve where no usage stands behind them. The bucket would gain tokens that
+/// the books take back seconds later, and the answer would call them refunded.
+///
+/// Refunds that overlap may all count on the same usage. The books mend that as a drift.
+///
+/// # Errors
+/// The store has failed. Nothing has been charged.
+pub async fn find_excess_refunds(
+    core: &Core,
+    store: &impl Store,
+    lines: &mut [Line<'_>],
+) -> Result<(), StoreError> {
+    for at in 0..lines.len() {
+        let line = &lines[at];
+        // Credit gets back only what it has advanced.
+        let may_exceed = line.is_pooled() && is_in_step(line) && line.advance.is_none();
+        if !may_exceed || refunded_after_loss(core, store, line).is_none() {
+            continue;
+        }
+        let reading = store_call::build(std::iter::once(line), None).as_reading();
+        let read = store.take(reading).await.map_err(|error| match error {
+            StoreError::Unknown => StoreError::Unavailable,
+            error => error,
+        })?;
+        let stored = read.outcomes.first().and_then(ChargeOutcome::as_bucket);
+        let Some((stored, &used)) = stored.zip(read.used.first()) else { continue };
+        // A bucket may have paid for more than its usage shows, as after an outage under `local`.
+        let spent = (stored.cap - line.shape().cap - stored.level).max(line.scale().tokens(used));
+        let earlier = lines[..at].iter().filter(|other| other.bucket() == line.bucket());
+        let room = spent + line.scale().tokens(line.lost_usage) + earlier.map(Line::cost_for_bucket).sum();
+        lines[at].excess_refund = (-line.cost() - room.or_zero()).or_zero();
+    }
+    Ok(())
 }
 
 /// The count that a line refunds, if the store has lost its data in that count's window.
