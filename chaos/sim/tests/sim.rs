@@ -166,6 +166,11 @@ fn at_length_credit_does_not_pay_while_a_refund_is_on_its_way_to_another_region_
 }
 
 #[test]
+fn at_length_usage_that_changes_during_its_report_outlives_a_loss_of_data() {
+    run_seeds(1_799_137_417, 1, Options { credit: true, plans: true, ..Options::default() });
+}
+
+#[test]
 fn at_length_the_books_balance_in_seeds_that_once_lost_credit() {
     for (seed, log) in [(31, None), (33, None), (37, None), (2_203_656_833, Some(LogKind::Small))] {
         run_seeds(seed, 1, Options { credit: true, log, ..Options::default() });

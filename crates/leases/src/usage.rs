@@ -449,10 +449,10 @@ impl UsageReports {
         if let About::Store { gap, .. } = sent.about {
             region.core().gaps().set_logged(gap.unwrap_or(0));
             self.settled_after_loss = used_before_loss(region, &sent.counts);
-            let store = region.session_store();
+            let (store, age) = (region.session_store(), age_of(sent.read_at));
             // If this fails, the counts are reported again.
             self.call.spawn(async move {
-                let mark = Mark::Reported { ago: clock::now() - sent.read_at };
+                let mark = Mark::Reported { ago: age() };
                 store.mark_counts(sent.counts, mark).await.map(|()| Called::Confirmed)
             });
         }
@@ -473,9 +473,10 @@ impl UsageReports {
         // Until its log is raised, an older release may start on it again, and would miss marked counts.
         let marks = keeps_room(region) && self.has_room(region);
         let (store, page) = (region.session_store(), if marks { 0 } else { self.copy_next.1 });
+        let age = age_of(now);
         self.call.spawn(async move {
             let found = store.unreported(COUNTS_MAX, Listing::Uncopied { page }).await?;
-            let mark = Mark::Copied { ago: clock::now() - now };
+            let mark = Mark::Copied { ago: age() };
             // The last page is cheaper to read again.
             let has_marked = marks
                 && found.backlog.is_positive()
@@ -535,6 +536,13 @@ impl UsageReports {
             );
         }
     }
+}
+
+/// Returns a function that tells a spawned task how long ago this `time` was. Such a task must not read
+/// [`clock`]: the simulation does not run it on the daemon's machine.
+fn age_of(time: Micros) -> impl Fn() -> Micros {
+    let (age, since) = (clock::now() - time, Instant::now());
+    move || age + Micros::from_duration(since.elapsed())
 }
 
 /// Whether stores count usage, or what credit advances.
