@@ -6,7 +6,7 @@
 use super::charge::{ChargeRule, Kind};
 use super::judge::{BucketLosses, Sight};
 use super::line::Line;
-use super::order::Order;
+use super::order::{Order, Payers};
 use super::state::Core;
 use super::state::demand::{BucketDemand, PoolCopy};
 use super::state::last_use;
@@ -15,6 +15,7 @@ use quorate_clock as clock;
 use quorate_pool::{Known, News, Reach};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Initial};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 /// A copy of a bucket's level serves for this long.
@@ -182,9 +183,13 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
 /// news from its member.
 pub async fn again_if_stale(core: &Core, order: &Order<'_>, sights: &mut [Sight], deadline: Option<Instant>) {
     let until = |most: Micros| Instant::now() + time_to_spare(most, deadline).to_duration();
-    let stale = order.lines.iter().zip(&*sights).filter(|(line, sight)| is_stale(line, sight));
-    let all: Vec<_> =
-        stale.map(|(line, _)| core.pool().refresh(line.policy.id, line.bucket(), Micros::ZERO)).collect();
+    let plans = stale_plans(core, order, sights);
+    let is_in_stale_plan = |at: usize| plans.iter().any(|payers| payers.all().contains(&at));
+    let stale = (order.lines.iter().zip(&*sights).enumerate())
+        .filter(|(at, (line, sight))| is_stale(line, sight) || line.is_pooled() && is_in_stale_plan(*at));
+    let all: Vec<_> = stale
+        .map(|(_, (line, _))| core.pool().refresh(line.policy.id, line.bucket(), Micros::ZERO))
+        .collect();
     if order.is_answered() && !all.is_empty() {
         // Without an answer the last news serves.
         let _ = tokio::time::timeout_at(until(LEVEL_AGE_MAX), futures::future::join_all(all)).await;
@@ -198,6 +203,19 @@ pub async fn again_if_stale(core: &Core, order: &Order<'_>, sights: &mut [Sight]
             *sight = in_order(core, line, order);
         }
     }
+}
+
+/// The plans whose quotas and credit a replica must ask about together. A repayment moves tokens between
+/// them, so news from two moments may show those tokens in neither.
+fn stale_plans(core: &Core, order: &Order<'_>, sights: &[Sight]) -> SmallVec<[Payers; 1]> {
+    let Some(pool) = core.pool().remote() else { return SmallVec::new() };
+    let mut plans = order.with_credit();
+    plans.retain(|payers| {
+        let pooled = payers.all().map(|at| (&order.lines[at], &sights[at])).filter(|of| of.0.is_pooled());
+        pooled.clone().any(|(line, sight)| is_stale(line, sight))
+            || pool.are_out_of_step(pooled.map(|(line, _)| line.bucket()))
+    });
+    plans
 }
 
 /// Whether a replica's news is old, or tells of another lease than its store has.

@@ -60,6 +60,8 @@ struct Cached {
     level: Option<(Tokens, Micros)>,
     /// The reach that came with the level.
     reach: Option<Reach>,
+    /// When the last reach has arrived that differed from the one before.
+    changed_at: Micros,
     /// The lease loop got nothing, whatever other regions seem to hold.
     is_in_vain: bool,
     usage: Option<UsageElsewhere>,
@@ -156,6 +158,14 @@ impl RemotePool {
         })
     }
 
+    /// Whether the news of one of these buckets has changed since the last news of another has arrived.
+    pub(crate) fn are_out_of_step(&self, buckets: impl Iterator<Item = BucketId> + Clone) -> bool {
+        let state = lock(&self.state);
+        let cached = buckets.filter_map(|bucket| state.levels.get(&bucket));
+        let oldest = cached.clone().filter_map(|cached| Some(cached.level?.1)).min();
+        oldest.is_some_and(|oldest| cached.clone().any(|cached| cached.changed_at > oldest))
+    }
+
     /// The last prospect that the member has sent, and its age.
     pub(crate) fn prospect(&self, bucket: &BucketId) -> Option<(SlotProspect, Micros)> {
         let (prospect, at) = lock(&self.state).prospects.get(bucket).cloned()?;
@@ -211,6 +221,9 @@ impl RemotePool {
         state.heard_at = Some(now);
         for (bucket, level, reach, is_in_vain) in levels {
             let cached = state.entry(bucket);
+            if cached.reach != reach {
+                cached.changed_at = now;
+            }
             (cached.level, cached.reach, cached.is_in_vain) = (Some((level, now)), reach, is_in_vain);
         }
         drop(state);

@@ -207,6 +207,38 @@ async fn a_replica_asks_its_member_before_it_denies_a_cost_that_can_never_pass()
     assert!(denied.remaining <= 300, "{denied:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_hears_of_a_quota_s_repayment_asks_about_the_credit_before_it_denies() {
+    let ((untouched, _), (spent, bucket)) = (founded(yearly(Micros::ZERO)).await, allotted_to(B).await);
+    let [full, low] = [untouched, spent].map(|pool| pool.reach(POLICY, bucket, pool.raft_time(), A));
+    let endless = Quota { quota: 1_000, per: Period::Never, algorithm: Algorithm::FixedWindow };
+    let credit = Policy { name: "credit".into(), limit: Limit::Quota(endless), ..yearly(Micros::ZERO) };
+    let plan = Policy { then: Some("credit".into()), ..yearly(Micros::ZERO) };
+    let replica = Region::wired(&[plan, credit], Micros::ZERO, Core::for_replica).knowing_time();
+    let remote = replica.core.pool().remote().unwrap();
+    let tell = |inquiries: &[(u32, BucketId)], [quota, credit]: [Reach; 2]| {
+        let reach = |policy| if policy == POLICY { quota } else { credit };
+        remote.set_levels(inquiries.iter().map(|&(of, id)| (id, reach(of).level(), Some(reach(of)), false)));
+    };
+    replica.check("tenant", 0).await;
+    tell(&remote.take_inquiries(), [full, low]);
+    // News is dated by the real clock.
+    let told_at = clock::now();
+    while clock::now() == told_at {
+        std::hint::spin_loop();
+    }
+    tell(&[(POLICY, bucket)], [low, full]);
+
+    let member = async {
+        loop {
+            tokio::time::sleep(Micros::millis(1).to_duration()).await;
+            tell(&remote.take_inquiries(), [low, full]);
+        }
+    };
+    let verdict = tokio::select! { verdict = replica.check("tenant", 900) => verdict, () = member => return };
+    assert_eq!(verdict.binding().map(|limit| limit.reason), Some(Reason::NoLease), "{verdict:?}");
+}
+
 #[tokio::test]
 async fn the_times_of_a_quota_count_from_the_end_of_the_wait() {
     let member = member(None, yearly(Micros::millis(300)));
