@@ -258,6 +258,11 @@ fn customers_keep_standing_allotments_within_each_window() {
 }
 
 #[test]
+fn a_kept_lease_fits_a_lowered_limit_although_the_log_refuses_requests() {
+    run_seeds(1_799_137_445, 1, Options { keep: true, customers: true, ..Options::default() });
+}
+
+#[test]
 fn at_length_the_bound_holds_with_classes_and_tenants() {
     for replicas in [false, true] {
         let options = Options { sharing: true, replicas, ..Options::default() };

@@ -247,12 +247,14 @@ impl<'a> Planner<'a> {
     }
 
     /// A return that never arrives would take from a region what it lives on in a partition. So while one may
-    /// be lost, the plan gives up nothing, and only finds out whether the pool answers.
+    /// be lost, the plan gives up nothing, and only finds out whether the pool answers. What exceeds a
+    /// lowered limit goes all the same, unless the region is cut off.
     fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
         let (s, exchange) = (self.o.s, self.o.exchange);
         let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(s.now);
         let returns = matches!(plan.hold, Holding::Rate(hold) if hold.burst < self.burst);
-        if !(s.is_cut_off || is_unanswered) || !returns || !self.kept().is_positive() {
+        let is_fitting = || self.fit().is_some_and(|fit| fit.hold == plan.hold);
+        if !(s.is_cut_off || is_unanswered && !is_fitting()) || !returns || !self.kept().is_positive() {
             return Some(plan);
         }
         (plan.asks_more || !s.is_cut_off).then(|| LeasePlan { hold: plan.hold.everything(), ..plan })

@@ -4,7 +4,7 @@ mod permits;
 mod slots;
 
 use super::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
-use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
+use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request, set};
 use quorate_pool::{FEATURE_LEVEL, Keeping, LeaseRequest, Op, Pool, ResetBucket, SetBucket, Stamp};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Hold, Part};
@@ -188,6 +188,21 @@ fn a_region_that_is_cut_off_returns_nothing_of_a_kept_rate() {
         matches!(plan, Some(Holding::Rate(hold)) if hold.rate < region.store.rate)
     });
     assert_eq!(shrinks, [true, false]);
+}
+
+#[test]
+fn a_kept_lease_shrinks_to_a_lowered_limit_although_the_last_request_was_refused() {
+    let kept = Part { burst: Tokens::whole(30), ..RATE_ALONE };
+    let mut region = Region { kept, ..Region::refilling_per(Unit::Second) };
+    let plan = region.plan(10, Caller::Waits(30)).expect("a plan");
+    region.send(&plan);
+    region.read();
+    region.request(&LeasePlan { hold: plan.hold.everything(), ..plan });
+    region.borrower.void_request();
+
+    apply(&mut region.pool, 1, set(vec![limit(2, 2, 0)]));
+    region.lease(1_000, Caller::None);
+    assert!(region.store.burst <= Tokens::whole(2), "{:?}", region.store);
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! What a borrower plans for a sliding limit.
 
-use crate::borrower::{Borrower, Kind, LeasePlan, Situation};
+use crate::borrower::{Borrower, Holding, Kind, LeasePlan, PreparedBucket, RequestContext, Situation};
 use quorate_fixtures::cluster::*;
 use quorate_fixtures::slots::*;
 use quorate_fixtures::staying::live;
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::Hold;
 
 /// What `B` plans two seconds later at this `level`, when requests for one slot each wait or were denied.
 fn plan(
@@ -59,4 +60,19 @@ fn denials_make_a_region_starved_but_a_debt_does_not() {
         plan(&mut borrower, &mut pool, level, 0, denied);
         assert_eq!(plan(&mut borrower, &mut pool, level, 1, 0).unwrap().is_denying, is_starved);
     }
+}
+
+#[test]
+fn slots_shrink_to_a_lowered_limit_although_the_last_request_was_refused() {
+    let mut pool = holding_slots();
+    ask(&mut pool, LeaseRequest { want: Tokens(4), ..request(B, 1) }, &[]);
+    let mut borrower = Borrower::new(pool.raft_time());
+    let store = PreparedBucket { burst: Tokens(4), ..PreparedBucket::default() };
+    let context = RequestContext { region: B, bucket: BUCKET, now: pool.raft_time(), ..Default::default() };
+    borrower.request(&LeasePlan::holding(Holding::Slots(Hold::ALL), Tokens(1)), &store, &context);
+    borrower.void_request();
+
+    apply(&mut pool, 1, set(vec![sliding(5)]));
+    let hold = plan(&mut borrower, &mut pool, 4, 0, 0).map(|plan| plan.hold);
+    assert!(matches!(hold, Some(Holding::Slots(hold)) if hold.burst == Tokens(2)), "{hold:?}");
 }
