@@ -176,6 +176,11 @@ fn at_length_a_replica_counts_what_a_repayment_has_just_moved_to_credit() {
 }
 
 #[test]
+fn at_length_a_cut_off_region_blames_no_customer_whose_quota_and_credit_suffice_together() {
+    run_seeds(1_799_137_427, 1, Options { credit: true, ..Options::default() });
+}
+
+#[test]
 fn at_length_the_books_balance_in_seeds_that_once_lost_credit() {
     for (seed, log) in [(31, None), (33, None), (37, None), (2_203_656_833, Some(LogKind::Small))] {
         run_seeds(seed, 1, Options { credit: true, log, ..Options::default() });

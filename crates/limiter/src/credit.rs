@@ -407,14 +407,15 @@ fn find_of_quota(
     let suffices = |tokens: Tokens| {
         left(order, sights, payers.credit) >= (quota.whole_cost() - tokens).max(quota.scale().one())
     };
-    match findings.of(order, payers) {
-        Some(Finding::NoCredit) => is_over.then_some(Finding::NoCredit),
-        _ if suffices(tokens) || is_over && !order.lines[payers.credit].is_idle() => {
-            Some(Finding::Left(tokens))
-        }
-        // Only a fault keeps the tenant from paying, and this attempt will name it.
-        _ if is_over && is_untried(&anywhere) && suffices(anywhere) => Some(Finding::Left(anywhere)),
-        _ => is_over.then_some(Finding::NoCredit),
+    let has_credit_failed = findings.of(order, payers) == Some(Finding::NoCredit);
+    if !has_credit_failed && (suffices(tokens) || is_over && !order.lines[payers.credit].is_idle()) {
+        Some(Finding::Left(tokens))
+    } else if is_over && is_untried(&anywhere) && suffices(anywhere) {
+        // Only a fault keeps the tenant from paying, and this attempt will name it. Credit may have failed
+        // because it was asked for the plan's tokens that are out of reach.
+        Some(Finding::Left(anywhere))
+    } else {
+        is_over.then_some(Finding::NoCredit)
     }
 }
 
