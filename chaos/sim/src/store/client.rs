@@ -315,8 +315,10 @@ impl RegionStore for SimStore {
     }
 
     async fn mark_counts(&self, counts: Vec<StoredCount>, mark: Mark) -> Result<(), StoreError> {
-        let work =
-            move |state: &mut StoreState, _: Session, now| drop(state.data.usage.mark(&counts, mark, now));
+        let sent_at = self.now();
+        let work = move |state: &mut StoreState, _: Session, now: Micros| {
+            drop(state.data.usage.mark(&counts, mark.after((now - sent_at).or_zero()), now));
+        };
         self.call(self.attached(), work).await
     }
 

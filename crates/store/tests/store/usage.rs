@@ -10,6 +10,7 @@ use quorate_store::{
     Take, TakeCharge, UsageCharge, UsageRefund,
 };
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 const REPORTED: Mark = Mark::Reported { ago: Micros::ZERO };
 
@@ -186,4 +187,26 @@ async fn reported_counts_are_found_again(store: &AnyStore) {
         cursor = next;
     }
     assert!((170..198).all(|total| totals.contains(&total)), "{totals:?}");
+}
+
+/// Otherwise a loss of data in the next second would take the change for reported, and mark no row.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_keeps_its_age_if_redis_stalls_before_it_marks_the_report() {
+    let redis = Redis::start(&[]).await;
+    let store = AnyStore::Redis(full_store(&redis.config()).await.0);
+    let count = [(on_shard(1, 10), 1)];
+    used(&store, counting(&count)).await;
+    let read = unreported(&store).await;
+    used(&store, counting(&count)).await;
+
+    redis.signal("STOP");
+    let began = Instant::now();
+    let stall = async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        redis.signal("CONT");
+    };
+    tokio::join!(store.mark_counts(read, REPORTED), stall).0.unwrap();
+    let age = Micros::from_duration(began.elapsed());
+    let backlog = store.unreported(0, Listing::Oldest).await.unwrap().backlog;
+    assert!(backlog > age - Micros::millis(100), "{backlog:?} after {age:?}");
 }

@@ -103,7 +103,9 @@ if step == DROP then
   return 'K'
 end
 
-local read_at = string.format('%.0f', (now - number) / 1000)
+-- The age is as of when the call was sent. If it runs late, changes since the read must not seem reported.
+local sent_at = unpack_at('<d', ARGV[2])
+local read_at = string.format('%.0f', (sent_at - number) / 1000)
 if step ~= CONFIRM then
   -- None of them has waited for longer than the oldest.
   local since, scored = score_at(KEYS[2], '0') or read_at, {}
