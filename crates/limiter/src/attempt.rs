@@ -10,7 +10,7 @@ use super::state::Core;
 use super::steps::take::Retake;
 use super::steps::{demand, store_call, take, usage};
 use quorate_quota::amount::Tokens;
-use quorate_store::{ReceiptOutcome, ReceiptStep, Store, StoreError, Take};
+use quorate_store::{ChargeOutcome, ReceiptOutcome, ReceiptStep, Store, StoreError, Take};
 use tokio::time::Instant;
 
 /// Sets the terms that are known beforehand, takes, and tells the lease loop. What the overdraft admits by
@@ -40,7 +40,7 @@ pub async fn first<S: Store>(
     debts::prepare(core, order);
     // A settlement refunds only its own estimate.
     if usage::find_lost_usage(core, store, &mut order.lines) && !order.is_settlement() {
-        Box::pin(usage::find_excess_refunds(core, store, &mut order.lines)).await?;
+        Box::pin(find_excess_refunds(core, store, &mut order.lines)).await?;
     }
     take::first(core, store, order).await?;
     if overshoot::applies(order) {
@@ -59,6 +59,39 @@ async fn await_meters(core: &Core, store: &impl Store, lines: &[Line<'_>]) {
             Box::pin(core.pool().refresh(line.policy.id, bucket, look::BUDGET_AGE_MAX)).await;
         }
     }
+}
+
+/// Keeps refunds out of a lost reserve where no usage stands behind them. The bucket would gain tokens that
+/// the books take back seconds later, and the answer would call them refunded.
+///
+/// Refunds that overlap may all count on the same usage. The books mend that as a drift.
+async fn find_excess_refunds(
+    core: &Core,
+    store: &impl Store,
+    lines: &mut [Line<'_>],
+) -> Result<(), StoreError> {
+    for at in 0..lines.len() {
+        let line = &lines[at];
+        // Credit gets back only what it has advanced.
+        let may_exceed = line.is_pooled() && usage::is_in_step(line) && line.advance.is_none();
+        if !may_exceed || usage::refunded_after_loss(core, store, line).is_none() {
+            continue;
+        }
+        let reading = store_call::build(std::iter::once(line), None).as_reading();
+        // Nothing has been charged, whether or not this call has run.
+        let read = store.take(reading).await.map_err(|error| match error {
+            StoreError::Unknown => StoreError::Unavailable,
+            error => error,
+        })?;
+        let stored = read.outcomes.first().and_then(ChargeOutcome::as_bucket);
+        let Some((stored, &used)) = stored.zip(read.used.first()) else { continue };
+        // A bucket may have paid for more than its usage shows, as after an outage under `local`.
+        let spent = (stored.cap - line.shape().cap - stored.level).max(line.scale().tokens(used));
+        let earlier = lines[..at].iter().filter(|other| other.bucket() == line.bucket());
+        let room = spent + line.scale().tokens(line.lost_usage) + earlier.map(Line::cost_for_bucket).sum();
+        lines[at].excess_refund = (-line.cost() - room.or_zero()).or_zero();
+    }
+    Ok(())
 }
 
 async fn overdraw<S: Store>(

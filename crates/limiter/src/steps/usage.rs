@@ -1,6 +1,5 @@
 //! Counts what requests use of the policies that keep usage.
 
-use super::store_call;
 use crate::charge::{Kind, LineCharge};
 use crate::line::Line;
 use crate::state::Core;
@@ -13,7 +12,7 @@ use quorate_quota::bucket::{BucketId, WindowStart};
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::{MatchedCharge, Request, bucket_id};
 use quorate_quota::usage::{Label, UsagePeriod, Values};
-use quorate_store::{ChargeOutcome, ReceiptAction, ReceiptStep, Store, StoreError, UsageCharge, UsageRefund};
+use quorate_store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
 use std::sync::Arc;
 
 const OTHER: &str = "(other)";
@@ -122,41 +121,6 @@ pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) 
     has_any
 }
 
-/// Keeps refunds out of a lost reserve where no usage stands behind them. The bucket would gain tokens that
-/// the books take back seconds later, and the answer would call them refunded.
-///
-/// Refunds that overlap may all count on the same usage. The books mend that as a drift.
-///
-/// # Errors
-/// The store has failed. Nothing has been charged.
-pub async fn find_excess_refunds(
-    core: &Core,
-    store: &impl Store,
-    lines: &mut [Line<'_>],
-) -> Result<(), StoreError> {
-    for at in 0..lines.len() {
-        let line = &lines[at];
-        // Credit gets back only what it has advanced.
-        let may_exceed = line.is_pooled() && is_in_step(line) && line.advance.is_none();
-        if !may_exceed || refunded_after_loss(core, store, line).is_none() {
-            continue;
-        }
-        let reading = store_call::build(std::iter::once(line), None).as_reading();
-        let read = store.take(reading).await.map_err(|error| match error {
-            StoreError::Unknown => StoreError::Unavailable,
-            error => error,
-        })?;
-        let stored = read.outcomes.first().and_then(ChargeOutcome::as_bucket);
-        let Some((stored, &used)) = stored.zip(read.used.first()) else { continue };
-        // A bucket may have paid for more than its usage shows, as after an outage under `local`.
-        let spent = (stored.cap - line.shape().cap - stored.level).max(line.scale().tokens(used));
-        let earlier = lines[..at].iter().filter(|other| other.bucket() == line.bucket());
-        let room = spent + line.scale().tokens(line.lost_usage) + earlier.map(Line::cost_for_bucket).sum();
-        lines[at].excess_refund = (-line.cost() - room.or_zero()).or_zero();
-    }
-    Ok(())
-}
-
 /// The count that a line refunds, if the store has lost its data in that count's window.
 pub fn refunded_after_loss(core: &Core, store: &impl Store, line: &Line<'_>) -> Option<BucketId> {
     let counter = line.counter.as_deref().filter(|_| line.cost() < Tokens::ZERO)?;
@@ -192,6 +156,6 @@ fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
 
 /// Whether the bucket and the usage count the same. A shadow policy counts what its bucket lacks, and one in
 /// millionths was charged before it kept usage.
-fn is_in_step(line: &Line<'_>) -> bool {
+pub fn is_in_step(line: &Line<'_>) -> bool {
     !line.policy.policy.shadow && line.scale() == Scale::Whole && !line.is_meter()
 }
