@@ -19,10 +19,10 @@ pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
 use super::amount::Micros;
 use super::bucket::BucketId;
 use super::calendar::Window;
+use super::framed_hasher::FramedHasher;
 use super::limit::{Amount, Limit};
 use super::policy::Policy;
 use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
 use std::ops::Bound;
 use std::sync::Arc;
 use windows::Bridge;
@@ -40,10 +40,8 @@ pub struct CustomerId(#[serde(with = "postcard::fixint::le")] pub u64);
 impl CustomerId {
     #[must_use]
     pub fn of(name: &str) -> Self {
-        // BLAKE3 is faster with its input in one piece.
-        let mut input = SmallVec::<[u8; 64]>::from_slice(b"customer");
-        input.extend_from_slice(name.as_bytes());
-        Self(u64::from_be_bytes(blake3::hash(&input).as_bytes().first_chunk().copied().unwrap_or_default()))
+        let digest = FramedHasher::new(b"customer").bytes(name.as_bytes()).finish();
+        Self(u64::from_be_bytes(digest.0.first_chunk().copied().unwrap_or_default()))
     }
 
     /// The customer of a bucket whose policy has a `customer_key`.

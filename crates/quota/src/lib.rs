@@ -15,9 +15,10 @@
 //! | [`bucket`] | a region's token bucket |
 //! | [`counted`] | sliding windows, sliding logs and permits |
 //! | [`policy`] | policies, and how a limit is divided among regions |
+//! | [`redaction`] | keyed hashes of sensitive values |
+//! | `framed_hasher` | the digest of an id's parts |
 //! | [`customers`], [`usage`] | each customer's quota and windows, and the labels of counted usage |
 //! | [`pauses`] | the buckets that callers have stopped |
-//! | [`redaction`] | keyed hashes of sensitive values |
 //! | [`matching`], [`verdict`], [`guarantee`] | a request's charges, its answer, and a policy's bounds |
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
@@ -29,6 +30,7 @@ pub mod bucket;
 pub mod calendar;
 pub mod counted;
 pub mod customers;
+mod framed_hasher;
 pub mod guarantee;
 pub mod lease_times;
 pub mod limit;

@@ -248,7 +248,7 @@ impl<'a> Planner<'a> {
 
     /// A return that never arrives would take from a region what it lives on in a partition. So while one may
     /// be lost, the plan gives up nothing, and only finds out whether the pool answers. What exceeds a
-    /// lowered limit goes all the same, unless the region is cut off.
+    /// lowered limit is returned anyway, unless the region is cut off.
     fn sparing_kept(&self, plan: LeasePlan) -> Option<LeasePlan> {
         let (s, exchange) = (self.o.s, self.o.exchange);
         let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(s.now);

@@ -57,7 +57,7 @@ pub(super) fn advise(o: &Outlook<'_>) -> Advice {
     ];
     let plan = if p.awaits_retry() { p.fit() } else { rules.iter().find_map(|rule| rule(&p)) };
     // A return that never arrives would take from a region what it lives on in a partition. What exceeds a
-    // lowered limit goes all the same, unless the region is cut off.
+    // lowered limit is returned anyway, unless the region is cut off.
     let may_be_lost = o.s.is_cut_off || o.exchange.is_overdue(o.s.now) && p.fit().is_none();
     let timers = [
         p.awaits_retry().then_some(o.s.now + SERVED_WITHIN),

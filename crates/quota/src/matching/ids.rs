@@ -5,6 +5,7 @@
 use crate::amount::{Micros, Scale};
 use crate::bucket::BucketId;
 use crate::customers::CustomerId;
+use crate::framed_hasher::FramedHasher;
 use crate::limit::{Period, TokenBucket, Unit};
 use crate::policy::{KeyMatch, Policy};
 use crate::redaction::Redaction;
@@ -131,63 +132,6 @@ pub fn window_bucket(bucket: BucketId, period: Period, start: Micros) -> BucketI
     hash.finish()
 }
 
-/// A hasher that length-prefixes its inputs, so their boundaries are unambiguous. It gathers them first,
-/// because BLAKE3 takes twice as long for small pieces.
-struct FramedHasher {
-    short: [u8; 128],
-    length: usize,
-    /// Has all input instead, once that is too long.
-    long: Vec<u8>,
-}
-
-impl FramedHasher {
-    #[inline]
-    fn new(kind: &[u8]) -> Self {
-        let mut hasher = Self { short: [0; 128], length: 0, long: Vec::new() };
-        hasher.bytes(kind);
-        hasher
-    }
-
-    #[inline]
-    fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
-        let to = self.length.saturating_add(bytes.len());
-        match self.short.get_mut(self.length..).and_then(|rest| rest.get_mut(..bytes.len())) {
-            Some(place) => place.copy_from_slice(bytes),
-            None => self.spill(bytes),
-        }
-        self.length = to;
-        self
-    }
-
-    #[cold]
-    fn spill(&mut self, bytes: &[u8]) {
-        self.long.extend_from_slice(self.short.get(..self.length).unwrap_or_default());
-        self.long.extend_from_slice(bytes);
-    }
-
-    fn text(&mut self, text: &str) -> &mut Self {
-        self.number(u64::try_from(text.len()).unwrap_or(u64::MAX)).bytes(text.as_bytes())
-    }
-
-    /// Writes a redacted value as its keyed hash, after a length that no string can have.
-    fn value(&mut self, redaction: &Redaction, key: &str, value: &str) -> &mut Self {
-        match redaction.hash(key, value) {
-            None => self.text(value),
-            Some(hash) => self.number(u64::MAX).bytes(&hash),
-        }
-    }
-
-    #[inline]
-    fn number(&mut self, number: u64) -> &mut Self {
-        self.bytes(&number.to_le_bytes())
-    }
-
-    fn finish(&self) -> BucketId {
-        let input = self.short.get(..self.length).unwrap_or(&self.long);
-        BucketId(blake3::hash(input).as_bytes().first_chunk().copied().unwrap_or_default())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -207,6 +151,14 @@ mod tests {
                 [b"policy".to_vec(), framed("p"), framed("a"), framed(&value), framed("b"), framed("")];
             let id = bucket_id("p", [("a", value.as_str()), ("b", "")]);
             assert_eq!(id.0, blake3::hash(&parts.concat()).as_bytes()[..16]);
+        }
+    }
+
+    #[test]
+    fn a_customer_is_the_digest_of_its_name_at_any_length() {
+        for name in (0..200).map(|length| "c".repeat(length)) {
+            let digest = blake3::hash(format!("customer{name}").as_bytes());
+            assert_eq!(CustomerId::of(&name).0.to_be_bytes(), digest.as_bytes()[..8]);
         }
     }
 

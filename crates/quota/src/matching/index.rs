@@ -275,6 +275,7 @@ impl Rule {
         self.charge_after(&mut None, entries, cost, descriptor, redaction)
     }
 
+    /// Like [`Self::charge`], but reuses the id of the `customer` that the request's previous charge named.
     fn charge_after<'a>(
         &'a self,
         customer: &mut LastCustomer<'a>,
