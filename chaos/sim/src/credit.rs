@@ -10,9 +10,11 @@ mod caller;
 mod closing;
 mod expiries;
 mod offer;
+mod takeovers;
 
 use self::caller::Caller;
 use self::offer::{HOURLY, Offer, QUOTA, TURN};
+use self::takeovers::Takeovers;
 use super::customers::operator::set_surely;
 use super::faults::failovers::{Twist, fail_over};
 use super::faults::inject::{self, propose_in_background};
@@ -31,8 +33,8 @@ use quorate_quota::amount::Micros;
 use quorate_quota::customers::{CustomerId, Terms};
 use quorate_quota::matching::bucket_id;
 use std::cell::{Cell, RefCell};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 
 const CUSTOMERS: usize = 100;
 const KEY: &str = "customer";
@@ -80,6 +82,7 @@ struct Conditions {
     data_losses: Cell<u32>,
     /// An operator has given back what was in doubt.
     has_given_back: Cell<bool>,
+    takeovers: Arc<Mutex<Takeovers>>,
 }
 
 /// Odd seeds have faults, or all with `--failovers`, and a quarter have replicas. In most, daemons remember
@@ -98,6 +101,7 @@ pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, Opt
         faults: RefCell::default(),
         data_losses: Cell::default(),
         has_given_back: Cell::default(),
+        takeovers: Takeovers::watch(&world),
     };
     if options.plans {
         sleep(expiries::CAUGHT_UP_WITHIN).await;

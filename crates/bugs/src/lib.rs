@@ -236,6 +236,8 @@ bugs! {
     CreditPaysFirst = "credit-pays-first",
     /// A quota that proves to have had room does not repay credit.
     CreditNotRepaid = "credit-not-repaid",
+    /// A quota keeps the debt of calls that have all counted on its last tokens, although credit could pay.
+    PlanKeepsDebt = "plan-keeps-debt",
     /// A quota repays with tokens that a region still holds.
     RepaidFromNothing = "repaid-from-nothing",
     /// A quota is charged what it repays, and the credit does not get it.

@@ -50,6 +50,8 @@ pub struct Portion {
     pub duty: Duty,
     /// The cost is a refund that the store has failed to divide, so no `on_store_failure` serves it.
     pub is_undivided: bool,
+    /// For credit: the quotas are charged unconditionally, and it has a balance for what they prove to lack.
+    pub backs_plan: bool,
     /// For a quota in a settlement, if the request's window has ended.
     pub ended: Option<Box<PaidFor>>,
     /// For credit: the local counts of what it has paid in the quotas' windows, and for this request's id.
@@ -132,6 +134,11 @@ impl<'a> LineCharge<'a> {
     /// See [`Portion::is_undivided`].
     pub fn is_undivided(&self) -> bool {
         self.portion.as_ref().is_some_and(|portion| portion.is_undivided)
+    }
+
+    /// See [`Portion::backs_plan`].
+    pub fn backs_plan(&self) -> bool {
+        self.portion.as_ref().is_some_and(|portion| portion.backs_plan)
     }
 
     pub fn is_credit(&self) -> bool {

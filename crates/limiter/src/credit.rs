@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | a check | as above. If a quota was used up last time, credit pays at once, and the store makes sure. |
 //! | a check without a cost | It passes unless both are used up and one is in debt, which a reading tells. |
-//! | a report, or what a settlement adds | by a reading of both. Without a balance, the plan is owed. |
+//! | a report, or what a settlement adds | by a reading of both, which `plan_debts` corrects. Without a balance, the plan is owed. |
 //! | a refund | credit gets back what it has paid in the quotas' windows, and the plan the rest |
 //! | a retry | as the first time, which a local count remembers |
 
@@ -194,6 +194,9 @@ pub async fn divide_by_reading(
     };
     let in_plan = read.quotas().map(room).fold(whole, Tokens::min).or_zero();
     sources::divide(order, payers, if has_credit { in_plan } else { whole });
+    if has_credit && in_plan.is_positive() && order.lines[payers.first].charges_always() {
+        sources::change_portion(&mut order.lines[payers.credit], |portion| portion.backs_plan = true);
+    }
     Ok(())
 }
 
@@ -209,7 +212,7 @@ fn dropped(line: &Line<'_>) -> Tokens {
 /// Gives the plan what credit had no room for. A refund without a receipt has returned that part already, in
 /// place of tokens that the plan had paid.
 ///
-/// Nobody repeats this, so it waits in the backlog if the store fails. `home` is that of the receipt.
+/// `home` is that of the receipt.
 pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Order<'a>, home: ReceiptHome) {
     let mut charges = Vec::new();
     for payers in order.with_credit() {
@@ -229,14 +232,38 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
         charges.push(advance);
         sources::divide(order, payers, order.lines[payers.first].cost() - tokens);
     }
-    let step = ReceiptStep { home, ..new_receipt(core.receipt_limits()) };
-    if attempt::report(core, store, charges.clone(), step).await.is_err() {
-        deferred::defer(core, Order::of(charges).lines.iter(), Some(step));
-    }
+    report_surely(core, store, charges, own_step(core, home)).await;
     // The receipt is settled, so this only reads.
     let receipt = order.receipt;
     let _ = attempt::first(core, store, order, None).await;
     order.receipt = receipt;
+}
+
+/// The step of a report that the daemon makes by itself.
+pub fn own_step(core: &Core, home: ReceiptHome) -> ReceiptStep {
+    ReceiptStep { home, ..new_receipt(core.receipt_limits()) }
+}
+
+/// Reports `charges` that nobody will repeat. They wait in the backlog if the store fails.
+pub async fn report_surely(core: &Core, store: &impl Store, charges: Vec<LineCharge<'_>>, step: ReceiptStep) {
+    if attempt::report(core, store, charges.clone(), step).await.is_err() {
+        deferred::defer(core, Order::of(charges).lines.iter(), Some(step));
+    }
+}
+
+/// A reading of these `payers` alone, with the sight of each.
+///
+/// # Errors
+/// The store has failed.
+pub async fn read_balances<'a>(
+    core: &Core,
+    store: &impl Store,
+    order: &Order<'a>,
+    payers: Payers,
+) -> Result<(Order<'a>, Vec<Sight>), StoreError> {
+    let (mut reading, _) = read_all(core, store, order, payers).await?;
+    let sights = look_at(core, &mut reading).await;
+    Ok((reading, sights))
 }
 
 /// Lets a credit that is in debt deny a check without a cost, if one of its quotas is used up.
@@ -287,7 +314,8 @@ fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
     charge
 }
 
-fn left(order: &Order<'_>, sights: &[Sight], at: usize) -> Tokens {
+/// What the customer has left of the line `at`, in all regions.
+pub fn left(order: &Order<'_>, sights: &[Sight], at: usize) -> Tokens {
     judge::left_of(&order.lines[at], &sights[at], order.used_of(at))
 }
 

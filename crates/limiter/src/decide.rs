@@ -18,7 +18,7 @@ use super::state::new_buckets::Caller;
 use super::steps::matching::{self, Intent};
 use super::steps::{answer, denial, record, resize, restart, screen, take};
 use super::tab::Tab;
-use super::{attempt, look, pause, permits, settle};
+use super::{attempt, look, pause, permits, plan_debts, settle};
 use futures::FutureExt as _;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -106,8 +106,8 @@ impl<S: Store> Limiter<S> {
         Self { store, core, caller: Caller::ANYONE }
     }
 
-    /// Charges the store with what `on_store_failure: allow_and_count` and `local` admit. Each daemon that
-    /// serves callers runs this once, until `stop` is ready.
+    /// Charges the store with what `on_store_failure: allow_and_count` and `local` admit, and credit with
+    /// what its quotas prove to lack. Each daemon that serves callers runs this once, until `stop` is ready.
     pub async fn catch_up(self, file: BacklogFile, stop: impl Future) {
         let (core, store) = (&self.core, &self.store);
         tokio::select! {
@@ -115,6 +115,7 @@ impl<S: Store> Limiter<S> {
             () = catch_up::run(core, store, file, stop) => {}
             never = repayment::run(core, store) => match never {},
             never = unsent_permits::run(core, store) => match never {},
+            never = plan_debts::run(core, store) => match never {},
             never = settled_before::run(core, store) => match never {},
         }
     }

@@ -18,6 +18,7 @@
 //! | [`backlog`], [`recovery`] | costs that wait for the store, and what it may lack afterwards | limiter |
 //! | [`settled`] | the receipts that were lately settled, in case the store loses them | limiter |
 //! | [`unsent_permits`] | permits that were held or released without the store | limiter |
+//! | [`plan_debts`] | quotas' debts that credit may have to take over | limiter |
 //! | [`gaps`] | usage that may be lost | both |
 //! | [`meter`], [`denial_log`] | counts for the console and for support | limiter |
 //! | [`replica_state`] | on a member: its replicas' gate | their host |
@@ -38,6 +39,7 @@ pub mod link;
 pub mod meter;
 pub mod new_buckets;
 pub mod pauses;
+pub mod plan_debts;
 pub mod pool_view;
 pub mod recovery;
 pub mod remote_pool;
@@ -61,6 +63,7 @@ use self::link::Link;
 use self::meter::Meter;
 use self::new_buckets::{NewBucketConfig, NewBucketLimit};
 use self::pauses::KnownPauses;
+use self::plan_debts::PlanDebts;
 use self::pool_view::PoolView;
 use self::recovery::Recovery;
 use self::replica_state::ReplicaState;
@@ -111,6 +114,7 @@ pub struct Core {
     recovery: Recovery,
     settled: SettledReceipts,
     unsent_permits: UnsentPermits,
+    plan_debts: PlanDebts,
     gaps: FoundGaps,
     replicas: ReplicaState,
     metrics: Arc<Metrics>,
@@ -151,6 +155,7 @@ impl Core {
             recovery: Recovery::default(),
             settled: SettledReceipts::default(),
             unsent_permits: UnsentPermits::default(),
+            plan_debts: PlanDebts::default(),
             gaps: FoundGaps::default(),
             replicas: ReplicaState::default(),
             metrics,
@@ -414,6 +419,10 @@ impl Core {
 
     pub(super) fn unsent_permits(&self) -> &UnsentPermits {
         &self.unsent_permits
+    }
+
+    pub(super) fn plan_debts(&self) -> &PlanDebts {
+        &self.plan_debts
     }
 
     pub(super) fn fallback(&self) -> &Fallback {

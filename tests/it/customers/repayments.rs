@@ -49,6 +49,39 @@ async fn open_estimates_that_fill_the_plan_cost_no_credit_in_the_end() {
     has_exactly(&api, "acme", 5_920).await;
 }
 
+/// Twelve reports of 300 and twelve settlements at 300, each lot at once and through all the `apis`.
+async fn overlap_at_the_end_of_the_plan(member: &Daemon, apis: &[Api]) {
+    for (customer, credit) in [("reports", 5_000), ("settles", 5_000)] {
+        buy(member, apis, customer, credit).await;
+    }
+    let (in_turn, mut open) = (|| apis.iter().cycle().take(12), Vec::new());
+    for (id, api) in in_turn().enumerate() {
+        open.push(send(api, "check", "settles", 10, Some(&id.to_string())).await);
+    }
+
+    join_all(in_turn().map(|api| send(api, "report", "reports", 300, None))).await;
+    join_all(in_turn().zip(&open).map(|(api, admitted)| settle(api, admitted, 300))).await;
+
+    for customer in ["reports", "settles"] {
+        billed(member, customer, [1_000, 2_600]).await;
+        has_exactly(&apis[0], customer, 2_400).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credit_pays_the_excess_of_calls_that_overlap_on_a_member_and_its_replica() {
+    let redis = Redis::start().await;
+    let member = start(&redis.url()).await;
+    let replica = Daemon::start(member.replica_settings()).await;
+    overlap_at_the_end_of_the_plan(&member, &[member.api(), replica.api()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credit_pays_the_excess_of_calls_that_overlap_in_three_regions() {
+    let cluster = Cluster::start(Plan { policies: strict(), ..Plan::default() }).await;
+    overlap_at_the_end_of_the_plan(&cluster.daemons[0], &cluster.apis()).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credit_pays_while_a_region_is_away_with_the_rest_of_the_plan_and_is_repaid_when_that_is_back() {
     let mut cluster = Cluster::start(Plan { policies: strict(), ..Plan::default() }).await;

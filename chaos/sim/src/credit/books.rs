@@ -6,6 +6,7 @@
 //! - X4: a retry is divided like its first attempt.
 //! - X5: checks keep both sources within their bounds. Credit may pay again what the quota can have repaid.
 //! - X6: a check that fits both together is not `over_limit`, and without a fault it is not denied twice.
+//! - X14: credit takes over only what reports and settlements in that region have charged the quota.
 
 use super::offer::Offer;
 use quorate_quota::amount::Micros;
@@ -26,6 +27,8 @@ pub enum Kind {
     Settlement([i64; 2]),
     Report,
     Refund,
+    /// No answer, but a daemon's move of a debt from the quota to credit.
+    Takeover,
 }
 
 /// One answer.
@@ -191,6 +194,9 @@ impl Books {
             {
                 "X2: credit pays although the quota has tokens"
             }
+            Kind::Takeover if of_credit > self.charged_unchecked(entry.region) => {
+                "X14: credit takes over what no report has charged"
+            }
             _ if entry.cost < 0 && self.due_to_credit(entry).is_some_and(|due| due != -of_credit) => {
                 "X3: a refund goes to the wrong source"
             }
@@ -204,6 +210,27 @@ impl Books {
             _ => return None,
         };
         Some(rule)
+    }
+
+    /// What reports and settlements in a `region` have charged the quota, and credit has not taken over.
+    fn charged_unchecked(&self, region: usize) -> i64 {
+        let of = |entry: &Entry| match entry.kind {
+            Kind::Report | Kind::Settlement(_) => entry.paid[QUOTA].max(0),
+            Kind::Takeover => entry.paid[QUOTA],
+            _ => 0,
+        };
+        self.charges().filter(|entry| entry.region == region).map(of).sum()
+    }
+
+    /// Whether the quota has `used` more than its bound, although the credit has always had enough for that.
+    pub fn spares_credit(&self, used: i64) -> bool {
+        let ever_paid: i64 = self.charges().map(|entry| entry.paid[CREDIT].max(0)).sum();
+        used > self.sizes[QUOTA] + self.overshoot(QUOTA, self.sizes[QUOTA])
+            && ever_paid + used - self.sizes[QUOTA] < self.offer.bought
+    }
+
+    fn overshoot(&self, source: usize, size: i64) -> i64 {
+        if self.is_strict[source] { 0 } else { size * OVERSHOOT_PERCENT / 100 }
     }
 
     /// `None` if the region cannot know it.
@@ -231,7 +258,7 @@ impl Books {
         };
         let counted = self.charges().filter(|other| other.paid[QUOTA] < 0 || is_sure(other));
         let paid: i64 = counted.chain([check]).map(|other| other.paid[QUOTA]).sum();
-        let overshoot = if self.is_strict[QUOTA] { 0 } else { size * OVERSHOOT_PERCENT / 100 };
+        let overshoot = self.overshoot(QUOTA, size);
         let is_exempt =
             check.is_after_gift || check.has_had_fault && self.serves[QUOTA] || hours == [true; 2];
         check.paid[QUOTA] > 0 && !is_exempt && paid > size + overshoot
@@ -240,8 +267,7 @@ impl Books {
     fn exceeds_bound(&self, check: &Entry, source: usize) -> bool {
         let is_debt = |other: &&Entry| other.kind != Kind::Check || other.is_without_store;
         let room = |source: usize| {
-            let overshoot =
-                if self.is_strict[source] { 0 } else { self.sizes[source] * OVERSHOOT_PERCENT / 100 };
+            let overshoot = self.overshoot(source, self.sizes[source]);
             // A debt counts once the region has heard of it.
             let unheard: i64 =
                 self.unknown_to(check).filter(is_debt).map(|other| other.paid[source].max(0)).sum();
@@ -299,7 +325,7 @@ mod tests {
                 is_after_gift,
             });
         }
-        books.failure(None).map(|failure| failure[..2].to_owned())
+        books.failure(None).and_then(|failure| Some(failure.split_once(':')?.0.to_owned()))
     }
 
     #[test]
@@ -321,6 +347,7 @@ mod tests {
                     (Kind::Check, 40, [0, 40], None),
                 ],
             ),
+            ("X14", vec![divided, (Kind::Report, 9, [9, 0], None), (Kind::Takeover, 0, [-10, 10], None)]),
             ("X6", vec![divided, (Kind::Check, 30, [0, 0], Some(Reason::OverLimit))]),
         ];
         for (rule, answers) in wrong {

@@ -2,7 +2,9 @@
 
 use super::books::{Books, Entry, Kind};
 use super::offer::Offer;
+use super::takeovers::Takeover;
 use super::{Conditions, HOUR, KEY, KNOWN_AFTER, POLICIES};
+use crate::lock::lock;
 use crate::machine::sleep;
 use crate::region::Region;
 use crate::rng::SimRng;
@@ -89,6 +91,7 @@ impl<'a> Caller<'a> {
         let most = self.rng.pick(&[cost / 10, cost + cost / 2]);
         let actual = self.rng.int(0, most);
         if region.is_up() {
+            self.note_takeovers(None);
             let settled = region.settlement(&receipt, actual).await.filter(|settled| settled.is_settled)?;
             self.began.set(began);
             self.note(region, Kind::Settlement(paid), actual - cost, &settled.verdict);
@@ -130,7 +133,8 @@ impl<'a> Caller<'a> {
         Some(())
     }
 
-    async fn send(&self, region: &Region, cost: i64, call: Call<'_>) -> Option<Answer> {
+    async fn send(&mut self, region: &Region, cost: i64, call: Call<'_>) -> Option<Answer> {
+        self.note_takeovers(None);
         self.began.set(self.conditions.world.time.now());
         let answer = region.call((KEY, self.name), cost, call).await?;
         let is_sure = answer.verdict.allowed && answer.verdict.is_deferred
@@ -140,7 +144,6 @@ impl<'a> Caller<'a> {
 
     /// Returns what the quota and the credit have paid.
     fn note(&mut self, region: &Region, kind: Kind, cost: i64, verdict: &Verdict) -> [i64; 2] {
-        let (conditions, at) = (self.conditions, self.conditions.world.time.now());
         let is_charged = verdict.allowed || matches!(kind, Kind::Report | Kind::Settlement(_));
         let of = |policy: &str| verdict.limits.iter().find(|limit| &*limit.policy == policy);
         let [of_quota, of_credit, of_hour] =
@@ -153,18 +156,46 @@ impl<'a> Caller<'a> {
             alone.reverse();
         }
         let paid = of_quota.zip(of_credit).map_or(alone, <[i64; 2]>::from);
-        let (troubled, has_lost_data) = (conditions.troubled.get(), conditions.data_losses.get() > 0);
+        self.note_takeovers(Some(region.number));
         self.books.note_dropped(dropped);
         self.books.note(Entry {
-            at,
             began: self.began.get(),
-            region: region.number,
-            kind,
             cost: cost + dropped,
-            paid,
             of_hour,
             denial: verdict.binding().map(|limit| limit.reason).filter(|_| !is_charged),
             is_without_store: verdict.limits.iter().any(|limit| limit.reason == Reason::StoreUnavailable),
+            ..self.entry((region.number, self.conditions.world.time.now()), kind, paid)
+        });
+        paid
+    }
+
+    /// Enters what credit has taken over meanwhile. In the region of a call that has `just_ended`, nobody
+    /// knows which of the two came first.
+    pub fn note_takeovers(&mut self, just_ended: Option<usize>) {
+        let all = lock(&self.conditions.takeovers).read(self.name);
+        for Takeover { at, region, tokens, is_deferred } in all {
+            let entry = self.entry((region, at), Kind::Takeover, [-tokens, tokens]);
+            self.books.note(Entry { is_without_store: is_deferred, ..entry });
+            if just_ended == Some(region) {
+                self.books.doubt();
+            }
+        }
+    }
+
+    /// An entry without a cost, under the faults so far.
+    fn entry(&self, (region, at): (usize, Micros), kind: Kind, paid: [i64; 2]) -> Entry {
+        let conditions = self.conditions;
+        let (troubled, has_lost_data) = (conditions.troubled.get(), conditions.data_losses.get() > 0);
+        Entry {
+            at,
+            began: at,
+            region,
+            kind,
+            cost: 0,
+            paid,
+            of_hour: None,
+            denial: None,
+            is_without_store: false,
             // What a region did just before a fault may have reached nobody.
             unknown_since: match troubled {
                 Some((since, until)) if at < until || has_lost_data => since - KNOWN_AFTER,
@@ -173,7 +204,6 @@ impl<'a> Caller<'a> {
             has_had_fault: troubled.is_some(),
             has_lost_data,
             is_after_gift: conditions.has_given_back.get(),
-        });
-        paid
+        }
     }
 }

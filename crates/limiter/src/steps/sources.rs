@@ -6,11 +6,15 @@ use crate::charge::{ChargeRule, Duty, LineCharge, Portion};
 use crate::line::Line;
 use crate::order::{Order, Payers};
 use crate::policy::active::ActivePolicies;
+use crate::state::Core;
 use crate::state::counter::Counter;
+use crate::state::plan_debts::{FoundPayer, PlanDebt};
 use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
+use quorate_quota::matching::MatchedCharge;
 use quorate_quota::usage::{AdvanceLabel, Label, PaidFor, Payer, REPORT_WITHIN, joint_id};
 use quorate_quota::verdict::{LimitVerdict, Payment};
 use quorate_store::{ReceiptStep, StoreError, UsageCharge, UsageRefund};
@@ -19,6 +23,8 @@ use std::sync::Arc;
 
 /// A local count outlasts its use by this much.
 const COUNT_MARGIN: Micros = Micros::seconds(15);
+/// A lease that can pay a debt has normally come after this time.
+pub const LEASED_WITHIN: Micros = Micros::seconds(1);
 
 /// Puts each credit behind its quotas, which pay all. The credit of a customer who has never had any is left
 /// out. A caller may send the request with this `retried` step again.
@@ -190,6 +196,29 @@ pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
             plan_alone(order, payers);
         }
     }
+}
+
+/// Notes the debts that the store's answer shows on plans that credit [backs](Portion::backs_plan).
+pub fn note_debts(core: &Core, order: &Order<'_>) {
+    let found = |line: &Line<'_>| FoundPayer {
+        matched: MatchedCharge { bucket: line.name, cost: Tokens::ZERO, ..line.matched },
+        bucket: line.bucket(),
+        size: line.size(),
+        counter: line.counter.clone(),
+    };
+    for payers in order.with_credit().into_iter().filter(|payers| order.lines[payers.credit].backs_plan()) {
+        let peak = order.lines[payers.quotas()].iter().map(debt_of).fold(Tokens::ZERO, Tokens::max);
+        if peak.is_positive() {
+            let (charged, due) = (order.lines[payers.first].cost(), clock::now() + LEASED_WITHIN);
+            let payers = order.lines[payers.all()].iter().map(found).collect();
+            core.plan_debts().add(PlanDebt { payers, charged, peak, due });
+        }
+    }
+}
+
+/// What the region has spent of a `quota` beyond its own tokens, by the store's last answer.
+pub fn debt_of(quota: &Line<'_>) -> Tokens {
+    quota.stored().map_or(Tokens::ZERO, |stored| (quota.overdraft() - stored.level).or_zero())
 }
 
 /// What the store has yet to add to the local counts of a credit.
