@@ -10,7 +10,7 @@ use super::state::Core;
 use super::steps::take::Retake;
 use super::steps::{demand, sources, store_call, take, usage};
 use quorate_quota::amount::Tokens;
-use quorate_store::{ChargeOutcome, ReceiptOutcome, ReceiptStep, Store, StoreError, Take};
+use quorate_store::{ChargeOutcome, ReceiptStep, Store, StoreError, Take};
 use tokio::time::Instant;
 
 /// Sets the terms that are known beforehand, takes, and tells the lease loop. What the overdraft admits by
@@ -141,12 +141,12 @@ pub async fn of_any<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> 
 ///
 /// # Errors
 /// The store has failed.
-pub async fn report<S: Store>(
+pub async fn report<'a, S: Store>(
     core: &Core,
     store: &S,
-    mut charges: Vec<LineCharge<'_>>,
+    mut charges: Vec<LineCharge<'a>>,
     step: ReceiptStep,
-) -> Result<Option<ReceiptOutcome>, StoreError> {
+) -> Result<Order<'a>, StoreError> {
     for charge in &mut charges {
         spare_debt(core, store, charge).await?;
     }
@@ -156,7 +156,7 @@ pub async fn report<S: Store>(
         let sights = look::at_all(core, &order);
         alone::allow_debts(core, &mut order, &sights);
     }
-    Ok(order.receipt)
+    Ok(order)
 }
 
 /// Lowers the cost on a limit that refills to what it has. A store that has lost its data presumes the rest

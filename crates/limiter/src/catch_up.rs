@@ -259,5 +259,5 @@ async fn send(
     costs: &[DeferredCost],
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, StoreError> {
-    attempt::report(core, store, as_reports(core, &core.active(), costs)?, step).await
+    Ok(attempt::report(core, store, as_reports(core, &core.active(), costs)?, step).await?.receipt)
 }

@@ -9,17 +9,18 @@
 //! | --- | --- |
 //! | a check | as above. If a quota was used up last time, credit pays at once, and the store makes sure. |
 //! | a check without a cost | It passes unless both are used up and one is in debt, which a reading tells. |
-//! | a report, or what a settlement adds | by a reading of both, which `plan_debts` corrects. Without a balance, the plan is owed. |
+//! | a report, or what a settlement adds | by a reading of both. Without a balance, the plan is owed. |
 //! | a refund | credit gets back what it has paid in the quotas' windows, and the plan the rest |
 //! | a retry | as the first time, which a local count remembers |
+//!
+//! A reading may be outdated by the time of its charge, which `redivide` makes up for.
 
-use super::charge::{ChargeRule, Duty, Kind, LineCharge};
+use super::charge::{ChargeRule, Duty, LineCharge};
 use super::judge::{self, Sight};
 use super::line::{Line, Stored, Waited};
 use super::order::{Order, Outcome, Payers};
-use super::relief::{alone, deferred};
+use super::relief::alone;
 use super::state::Core;
-use super::state::backlog::new_receipt;
 use super::state::resolved::UsedUp;
 use super::steps::sources;
 use super::{attempt, look};
@@ -28,7 +29,7 @@ use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::verdict::Reason;
-use quorate_store::{ReceiptHome, ReceiptStep, Store, StoreError};
+use quorate_store::{Store, StoreError};
 use smallvec::SmallVec;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -198,57 +199,6 @@ pub async fn divide_by_reading(
         sources::change_portion(&mut order.lines[payers.credit], |portion| portion.backs_plan = true);
     }
     Ok(())
-}
-
-/// Whether a credit had no room for its part of a settlement's refund.
-pub fn has_dropped_refund(line: &Line<'_>) -> bool {
-    line.advance.is_some() && dropped(line).is_positive()
-}
-
-fn dropped(line: &Line<'_>) -> Tokens {
-    line.stored().map_or(Tokens::ZERO, |stored| stored.overflow.min(-line.cost()))
-}
-
-/// Gives the plan what credit had no room for. A refund without a receipt has returned that part already, in
-/// place of tokens that the plan had paid.
-///
-/// `home` is that of the receipt.
-pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Order<'a>, home: ReceiptHome) {
-    let mut charges = Vec::new();
-    for payers in order.with_credit() {
-        let tokens = dropped(&order.lines[payers.credit]);
-        if !has_dropped_refund(&order.lines[payers.credit]) {
-            continue;
-        }
-        let alone = |line: &Line<'a>, cost| {
-            let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
-            charge.matched.cost = cost;
-            charge
-        };
-        charges.extend(order.lines[payers.quotas()].iter().map(|quota| alone(quota, -tokens)));
-        // The settlement has taken all of credit's part out of its advance.
-        let mut advance = alone(&order.lines[payers.credit], tokens);
-        (advance.kind, advance.counter) = (Kind::Unlimited, advance.advance.take());
-        charges.push(advance);
-        sources::divide(order, payers, order.lines[payers.first].cost() - tokens);
-    }
-    report_surely(core, store, charges, own_step(core, home)).await;
-    // The receipt is settled, so this only reads.
-    let receipt = order.receipt;
-    let _ = attempt::first(core, store, order, None).await;
-    order.receipt = receipt;
-}
-
-/// The step of a report that the daemon makes by itself.
-pub fn own_step(core: &Core, home: ReceiptHome) -> ReceiptStep {
-    ReceiptStep { home, ..new_receipt(core.receipt_limits()) }
-}
-
-/// Reports `charges` that nobody will repeat. They wait in the backlog if the store fails.
-pub async fn report_surely(core: &Core, store: &impl Store, charges: Vec<LineCharge<'_>>, step: ReceiptStep) {
-    if attempt::report(core, store, charges.clone(), step).await.is_err() {
-        deferred::defer(core, Order::of(charges).lines.iter(), Some(step));
-    }
 }
 
 /// A reading of these `payers` alone, with the sight of each.

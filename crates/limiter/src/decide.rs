@@ -18,7 +18,7 @@ use super::state::new_buckets::Caller;
 use super::steps::matching::{self, Intent};
 use super::steps::{answer, denial, record, resize, restart, screen, take};
 use super::tab::Tab;
-use super::{attempt, look, pause, permits, plan_debts, settle};
+use super::{attempt, look, pause, permits, redivide, settle};
 use futures::FutureExt as _;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -115,7 +115,7 @@ impl<S: Store> Limiter<S> {
             () = catch_up::run(core, store, file, stop) => {}
             never = repayment::run(core, store) => match never {},
             never = unsent_permits::run(core, store) => match never {},
-            never = plan_debts::run(core, store) => match never {},
+            never = redivide::take_over_debts(core, store) => match never {},
             never = settled_before::run(core, store) => match never {},
         }
     }
@@ -188,10 +188,13 @@ impl<S: Store> Limiter<S> {
                     }
                 }
             }
-            if let Some(findings) = &mut findings
-                && Box::pin(credit::review((&mut order, &sights), findings, &mut deadline)).await
-            {
-                continue;
+            if let Some(findings) = &mut findings {
+                if redivide::has_dropped_refund(&order) {
+                    Box::pin(redivide::pass_refunds_on(core, store, &mut order)).await;
+                }
+                if Box::pin(credit::review((&mut order, &sights), findings, &mut deadline)).await {
+                    continue;
+                }
             }
             let verdict = conclude((core, &active), request, (&order, &sights), tab, &waited);
             let handle = match intent {

@@ -16,7 +16,7 @@
 //! | `look` | reads the pool, debts and faults for the judge |
 //! | `steps` | match, sources, sharing, screen, take, demand, wait, answer, denial, record |
 //! | `relief` | the exceptions, which return other terms |
-//! | `attempt` `course` `credit` `plan_debts` `decide` `settle` `settle_lost` `permits` `pause` `catch_up` | all control flow |
+//! | `attempt` `course` `credit` `redivide` `decide` `settle` `settle_lost` `permits` `pause` `catch_up` | all control flow |
 
 mod attempt;
 pub mod calls;
@@ -32,9 +32,9 @@ mod order;
 mod pause;
 mod permit_token;
 pub mod permits;
-mod plan_debts;
 mod policy;
 pub mod receipt;
+mod redivide;
 mod relief;
 mod seat;
 mod settle;

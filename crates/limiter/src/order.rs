@@ -101,8 +101,20 @@ impl<'a> Order<'a> {
 
     /// The store's count of the usage of the line with this index.
     pub fn used_of(&self, index: usize) -> Option<i64> {
+        self.used.get(self.place_of_used(index)?).copied()
+    }
+
+    /// Replaces that count with a `later` one.
+    pub fn note_used(&mut self, index: usize, later: Option<i64>) {
+        let used = self.place_of_used(index).and_then(|at| self.used.get_mut(at));
+        if let Some((used, later)) = used.zip(later) {
+            *used = later;
+        }
+    }
+
+    fn place_of_used(&self, index: usize) -> Option<usize> {
         self.lines[index].counter.as_ref()?;
-        self.used.get(self.lines[..index].iter().filter(|line| line.counter.is_some()).count()).copied()
+        Some(self.lines[..index].iter().filter(|line| line.counter.is_some()).count())
     }
 
     pub fn denying(&self) -> impl Iterator<Item = &Line<'a>> + Clone {

@@ -13,7 +13,7 @@ use super::state::backlog::Deferral;
 use super::state::counter::Counter;
 use super::state::new_buckets::Caller;
 use super::steps::{answer, matching, screen, sources};
-use super::{attempt, credit, look, settle_lost};
+use super::{attempt, credit, look, redivide, settle_lost};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
 use quorate_quota::usage::{PaidFor, Payer};
@@ -59,8 +59,8 @@ pub async fn settle<S: Store>(
     take(core, store, caller, &active, &mut order).await?;
     let found = count(core, store, &mut order, step).await?;
     let is_settled = matches!(found, Some(ReceiptOutcome::Applied | ReceiptOutcome::Found(_)));
-    if order.receipt == Some(ReceiptOutcome::Applied) && order.lines.iter().any(credit::has_dropped_refund) {
-        Box::pin(credit::pass_refunds_on(core, store, &mut order, step.home)).await;
+    if order.receipt == Some(ReceiptOutcome::Applied) && redivide::has_dropped_refund(&order) {
+        Box::pin(redivide::pass_refunds_on(core, store, &mut order)).await;
     }
     let mut sights = Vec::new();
     if order.lines.iter().any(|line| look::needs_more(core, line)) {

@@ -29,5 +29,5 @@ pub async fn settle(
     if has_other_costs || rest.is_empty() {
         return Ok(refunded);
     }
-    attempt::report(core, store, rest, settled_before::stand_in(step)).await
+    Ok(attempt::report(core, store, rest, settled_before::stand_in(step)).await?.receipt)
 }

@@ -5,6 +5,7 @@ use super::fixture::{self, DEADLINE, usage};
 use crate::support::client::{Answer, Api};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::masters::Masters;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use futures::future::join_all;
@@ -51,8 +52,8 @@ async fn open_estimates_that_fill_the_plan_cost_no_credit_in_the_end() {
 
 /// Twelve reports of 300 and twelve settlements at 300, each lot at once and through all the `apis`.
 async fn overlap_at_the_end_of_the_plan(member: &Daemon, apis: &[Api]) {
-    for (customer, credit) in [("reports", 5_000), ("settles", 5_000)] {
-        buy(member, apis, customer, credit).await;
+    for customer in ["reports", "settles"] {
+        buy(member, apis, customer, 5_000).await;
     }
     let (in_turn, mut open) = (|| apis.iter().cycle().take(12), Vec::new());
     for (id, api) in in_turn().enumerate() {
@@ -80,6 +81,28 @@ async fn credit_pays_the_excess_of_calls_that_overlap_on_a_member_and_its_replic
 async fn credit_pays_the_excess_of_calls_that_overlap_in_three_regions() {
     let cluster = Cluster::start(Plan { policies: strict(), ..Plan::default() }).await;
     overlap_at_the_end_of_the_plan(&cluster.daemons[0], &cluster.apis()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_plan_gets_the_rest_of_refunds_that_overlap() {
+    let masters = Masters::start(3).await;
+    let member = start(&masters.url()).await;
+    let api = member.api();
+    let ids = Vec::from_iter((0..12).map(|id| id.to_string()));
+    for (customer, has_ids) in [("with-ids", true), ("without", false)] {
+        buy(&member, &[member.api()], customer, 5_000).await;
+        assert_paid(&send(&api, "check", customer, 1_500, None).await, 200, [1_000, 500]);
+
+        let refund = |id| send(&api, "check", customer, -120, Some(id).filter(|_| has_ids));
+        let answers = join_all(ids.iter().map(String::as_str).map(refund)).await;
+
+        let sum = |at: usize, field: &str| -> i64 {
+            answers.iter().filter_map(|answer| answer.json()["limits"][at][field].as_i64()).sum()
+        };
+        assert_eq!([0, 1].map(|at| (sum(at, "paid"), sum(at, "not_refunded"))), [(-940, 0), (-500, 0)]);
+        billed(&member, customer, [60, 0]).await;
+        has_exactly(&api, customer, 5_940).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

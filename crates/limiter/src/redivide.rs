@@ -1,0 +1,170 @@
+//! Moves tokens between a plan and its credit, after one of them has proved unable to take its part.
+//!
+//! Reports, refunds and what a settlement adds are [divided by a reading](credit::divide_by_reading), and
+//! the store takes them whatever it finds. So calls that overlap all count on the same tokens.
+//!
+//! | they all count on | those that come too late | which is mended |
+//! | --- | --- | --- |
+//! | what credit has paid | find no room for their refund there | at once: the plan gets it |
+//! | the plan's last tokens, in any region | leave a debt that no lease pays | a second later: credit takes it over |
+//!
+//! What credit takes over is an advance. If that was too much, as when a refund is on its way, the plan repays.
+
+use super::charge::{ChargeRule, Kind, LineCharge};
+use super::line::{Line, Stored};
+use super::order::{Order, Payers};
+use super::policy::active::ActivePolicies;
+use super::relief::deferred;
+use super::state::Core;
+use super::state::backlog::new_receipt;
+use super::state::link::Link;
+use super::state::plan_debts::{FoundPayer, PlanDebt};
+use super::steps::{matching, sources};
+use super::{attempt, credit};
+use futures::future::join_all;
+use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
+use quorate_quota::amount::Tokens;
+use quorate_quota::customers::CustomerId;
+use quorate_store::{ReceiptHome, ReceiptStep, Store};
+use std::convert::Infallible;
+use std::time::Duration;
+
+/// The most debts in flight.
+const PAGE: usize = 64;
+/// The pause before each pass over the debts.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Whether a credit had no room for its part of a refund.
+pub fn has_dropped_refund(order: &Order<'_>) -> bool {
+    order.is_answered() && order.lines.iter().any(|line| dropped(line).is_positive())
+}
+
+fn dropped(line: &Line<'_>) -> Tokens {
+    let stored = line.stored().filter(|_| line.advance.is_some());
+    stored.map_or(Tokens::ZERO, |stored| stored.overflow.min(-line.cost()))
+}
+
+/// Gives the plan what credit had no room for. Another refund has returned that part already, in place of
+/// tokens that the plan had paid. The `order` then reads as if it had been divided that way.
+pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Order<'a>) {
+    for payers in order.with_credit() {
+        let (credit, tokens) = (&order.lines[payers.credit], dropped(&order.lines[payers.credit]));
+        if !tokens.is_positive() {
+            continue;
+        }
+        let alone = |line: &Line<'a>, cost| {
+            let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
+            charge.matched.cost = cost;
+            charge
+        };
+        let mut charges = Vec::from_iter(order.lines[payers.quotas()].iter().map(|of| alone(of, -tokens)));
+        // The refund has taken all of credit's part out of its advance.
+        let mut advance = alone(credit, tokens);
+        (advance.kind, advance.counter) = (Kind::Unlimited, advance.advance.take());
+        charges.push(advance);
+        let passed = report_surely(core, store, charges, own_step(core, credit)).await;
+        sources::divide(order, payers, order.lines[payers.first].cost() - tokens);
+        change_stored(&mut order.lines[payers.credit], |got| Stored { overflow: Tokens::ZERO, ..got });
+        for (ordinal, at) in payers.quotas().enumerate() {
+            let Some((passed, &later)) =
+                passed.as_ref().and_then(|of| Some((of, of.lines[ordinal].stored()?)))
+            else {
+                continue;
+            };
+            change_stored(&mut order.lines[at], |got| Stored {
+                overflow: got.overflow + later.overflow,
+                ..later
+            });
+            order.note_used(at, passed.used_of(ordinal));
+        }
+    }
+}
+
+fn change_stored(line: &mut Line<'_>, change: impl FnOnce(Stored) -> Stored) {
+    if let Some(&stored) = line.stored() {
+        *line = line.presuming(change(stored));
+    }
+}
+
+/// Runs until it is dropped.
+pub async fn take_over_debts(core: &Core, store: &impl Store) -> Infallible {
+    loop {
+        core.plan_debts().any().await;
+        tokio::time::sleep(PAUSE).await;
+        // Only the pool knows whether the plan has room.
+        if core.link() != Link::Up || planted(Bug::PlanKeepsDebt) {
+            continue;
+        }
+        for page in core.plan_debts().take_due(clock::now()).chunks(PAGE) {
+            let open = join_all(page.iter().map(|debt| take_over(core, store, debt))).await;
+            for (debt, tokens) in page.iter().zip(open).filter(|(_, tokens)| tokens.is_positive()) {
+                let due = clock::now() + sources::LEASED_WITHIN;
+                core.plan_debts().add(PlanDebt { charged: tokens, peak: tokens, due, ..debt.clone() });
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Lets credit pay what the plan lacks of a `debt`, as far as its balance reaches. Returns the part that a
+/// lease may yet pay.
+async fn take_over(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
+    let active = core.active();
+    let Some((mut order, payers)) = order_for(core, &active, debt) else { return Tokens::ZERO };
+    let Ok((reading, sights)) = credit::read_balances(core, store, &order, payers).await else {
+        return debt.tokens();
+    };
+    let left = |at: usize| credit::left(&reading, &sights, at);
+    let owed = |at: usize| sources::debt_of(&reading.lines[at]).min(debt.tokens());
+    let most_owed = payers.quotas().map(owed).fold(Tokens::ZERO, Tokens::max);
+    let lacking = payers.quotas().map(|at| owed(at).min(-left(at))).fold(Tokens::ZERO, Tokens::max);
+    let moved = lacking.min(left(payers.credit));
+    if moved.is_positive() {
+        let step = own_step(core, &order.lines[payers.credit]);
+        order.step = Some(Box::new(step));
+        sources::divide(&mut order, payers, -moved);
+        let charges = order.lines.iter().map(|line| LineCharge::clone(line)).collect();
+        report_surely(core, store, charges, step).await;
+    }
+    most_owed - lacking
+}
+
+/// The plan and its credit, without a cost. `None` if a window has ended or a quota has changed, since the
+/// balances then say nothing of the `debt`.
+fn order_for<'a>(core: &Core, active: &'a ActivePolicies, debt: &PlanDebt) -> Option<(Order<'a>, Payers)> {
+    let resolve = |found: &FoundPayer| {
+        let charge = matching::resolve(core, active, found.matched)?;
+        let charge = LineCharge { rule: ChargeRule::Reported, counter: found.counter.clone(), ..charge };
+        (charge.window().is_some() && charge.bucket() == found.bucket).then_some(charge)
+    };
+    let mut charges = debt.payers.iter().map(resolve).collect::<Option<Vec<_>>>()?;
+    let (credit, quotas) = charges.split_last_mut()?;
+    let is_unchanged = |(quota, found): (&LineCharge<'_>, &FoundPayer)| {
+        quota.size() == found.size && active.credit_of(quota.policy.id) == Some(credit.policy.id)
+    };
+    quotas.iter().zip(&debt.payers).all(is_unchanged).then_some(())?;
+    sources::join(quotas, credit, None);
+    let payers = Payers { first: 0, credit: quotas.len() };
+    Some((Order::of(charges), payers))
+}
+
+/// The step of a report that the daemon makes by itself, for the customer of this `credit`.
+fn own_step(core: &Core, credit: &Line<'_>) -> ReceiptStep {
+    let home = ReceiptHome::Alone(CustomerId::in_bucket(credit.name));
+    ReceiptStep { home, ..new_receipt(core.receipt_limits()) }
+}
+
+/// Reports `charges` that nobody will repeat. `None` if the store fails, and they wait in the backlog.
+async fn report_surely<'a>(
+    core: &Core,
+    store: &impl Store,
+    charges: Vec<LineCharge<'a>>,
+    step: ReceiptStep,
+) -> Option<Order<'a>> {
+    let reported = attempt::report(core, store, charges.clone(), step).await.ok();
+    if reported.is_none() {
+        deferred::defer(core, Order::of(charges).lines.iter(), Some(step));
+    }
+    reported
+}
