@@ -8,7 +8,8 @@
 //! | what credit has paid | find no room for their refund there | at once: the plan gets it |
 //! | the plan's last tokens, in any region | leave a debt that no lease pays | a second later: credit takes it over |
 //!
-//! What credit takes over is an advance. If that was too much, as when a refund is on its way, the plan repays.
+//! What credit takes over is an advance. So the plan repays if that was too much, as when a refund is on its
+//! way.
 
 use super::charge::{ChargeRule, Kind, LineCharge};
 use super::line::{Line, Stored};
