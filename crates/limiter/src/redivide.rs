@@ -67,18 +67,19 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
         let passed = report_surely(core, store, charges, own_step(core, credit)).await;
         sources::divide(order, payers, order.lines[payers.first].cost() - tokens);
         change_stored(&mut order.lines[payers.credit], |got| Stored { overflow: Tokens::ZERO, ..got });
-        for (ordinal, at) in payers.quotas().enumerate() {
-            let Some((passed, &later)) =
-                passed.as_ref().and_then(|of| Some((of, of.lines[ordinal].stored()?)))
-            else {
-                continue;
-            };
-            change_stored(&mut order.lines[at], |got| Stored {
-                overflow: got.overflow + later.overflow,
-                ..later
-            });
-            order.note_used(at, passed.used_of(ordinal));
+        if let Some(passed) = passed {
+            note_passed(order, payers, &passed);
         }
+    }
+}
+
+/// Gives the quotas of an `order` the store's answer to what was `passed` on to them.
+fn note_passed(order: &mut Order<'_>, payers: Payers, passed: &Order<'_>) {
+    for (ordinal, at) in payers.quotas().enumerate() {
+        let Some(&later) = passed.lines[ordinal].stored() else { continue };
+        let merged = |got: Stored| Stored { overflow: got.overflow + later.overflow, ..later };
+        change_stored(&mut order.lines[at], merged);
+        order.note_used(at, passed.used_of(ordinal));
     }
 }
 
