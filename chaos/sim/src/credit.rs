@@ -9,12 +9,12 @@ mod books;
 mod caller;
 mod closing;
 mod expiries;
+mod moved_debts;
 mod offer;
-mod takeovers;
 
 use self::caller::Caller;
+use self::moved_debts::MovedDebts;
 use self::offer::{HOURLY, Offer, QUOTA, TURN};
-use self::takeovers::Takeovers;
 use super::customers::operator::set_surely;
 use super::faults::failovers::{Twist, fail_over};
 use super::faults::inject::{self, propose_in_background};
@@ -82,7 +82,7 @@ struct Conditions {
     data_losses: Cell<u32>,
     /// An operator has given back what was in doubt.
     has_given_back: Cell<bool>,
-    takeovers: Arc<Mutex<Takeovers>>,
+    moved_debts: Arc<Mutex<MovedDebts>>,
 }
 
 /// Odd seeds have faults, or all with `--failovers`, and a quarter have replicas. In most, daemons remember
@@ -101,7 +101,7 @@ pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, Opt
         faults: RefCell::default(),
         data_losses: Cell::default(),
         has_given_back: Cell::default(),
-        takeovers: Takeovers::watch(&world),
+        moved_debts: MovedDebts::watch(&world),
     };
     if options.plans {
         sleep(expiries::CAUGHT_UP_WITHIN).await;

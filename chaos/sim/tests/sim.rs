@@ -156,6 +156,11 @@ fn at_length_plans_hold_in_seeds_that_once_failed() {
 }
 
 #[test]
+fn at_length_a_new_hour_gets_nothing_from_the_debt_of_a_settlement_for_the_last() {
+    run_seeds(1_799_167_852, 1, Options { credit: true, plans: true, ..Options::default() });
+}
+
+#[test]
 fn at_length_a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
     run_seeds(62, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }

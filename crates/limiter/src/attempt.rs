@@ -48,9 +48,7 @@ pub async fn first<S: Store>(
     }
     if !order.is_skipped() {
         demand::report(core, order);
-        if order.lines.iter().any(|line| line.backs_plan()) {
-            sources::note_debts(core, order);
-        }
+        sources::note_debts(core, order);
     }
     Ok(())
 }

@@ -195,13 +195,16 @@ pub async fn divide_by_reading(
     };
     let in_plan = read.quotas().map(room).fold(whole, Tokens::min).or_zero();
     sources::divide(order, payers, if has_credit { in_plan } else { whole });
-    if has_credit && in_plan.is_positive() && order.lines[payers.first].charges_always() {
+    // What an ended window was charged cannot be moved, and the one that runs now has had no part in it.
+    let is_movable =
+        order.lines[payers.quotas()].iter().all(|quota| quota.is_limited() && quota.charges_always());
+    if has_credit && in_plan.is_positive() && is_movable {
         sources::change_portion(&mut order.lines[payers.credit], |portion| portion.backs_plan = true);
     }
     Ok(())
 }
 
-/// A reading of these `payers` alone, with the sight of each.
+/// A reading of these `payers` alone, their lines in it, and the sight of each.
 ///
 /// # Errors
 /// The store has failed.
@@ -210,10 +213,10 @@ pub async fn read_balances<'a>(
     store: &impl Store,
     order: &Order<'a>,
     payers: Payers,
-) -> Result<(Order<'a>, Vec<Sight>), StoreError> {
-    let (mut reading, _) = read_all(core, store, order, payers).await?;
+) -> Result<(Order<'a>, Payers, Vec<Sight>), StoreError> {
+    let (mut reading, read) = read_all(core, store, order, payers).await?;
     let sights = look_at(core, &mut reading).await;
-    Ok((reading, sights))
+    Ok((reading, read, sights))
 }
 
 /// Lets a credit that is in debt deny a check without a cost, if one of its quotas is used up.
@@ -223,8 +226,7 @@ async fn let_credit_debt_deny(
     order: &mut Order<'_>,
     payers: Payers,
 ) -> Result<(), StoreError> {
-    let (mut reading, read) = read_all(core, store, order, payers).await?;
-    let sights = look_at(core, &mut reading).await;
+    let (reading, read, sights) = read_balances(core, store, order, payers).await?;
     let is_used_up = read.quotas().any(|at| !left(&reading, &sights, at).is_positive());
     if is_used_up && left(&reading, &sights, read.credit) < Tokens::ZERO {
         set_duty(&mut order.lines[payers.credit], Duty::Pays);

@@ -115,7 +115,7 @@ impl<S: Store> Limiter<S> {
             () = catch_up::run(core, store, file, stop) => {}
             never = repayment::run(core, store) => match never {},
             never = unsent_permits::run(core, store) => match never {},
-            never = redivide::take_over_debts(core, store) => match never {},
+            never = redivide::move_debts(core, store) => match never {},
             never = settled_before::run(core, store) => match never {},
         }
     }

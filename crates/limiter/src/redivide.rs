@@ -19,7 +19,7 @@ use super::relief::deferred;
 use super::state::Core;
 use super::state::backlog::new_receipt;
 use super::state::link::Link;
-use super::state::plan_debts::{FoundPayer, PlanDebt};
+use super::state::plan_debts::{DebtPayer, PlanDebt};
 use super::steps::{matching, sources};
 use super::{attempt, credit};
 use futures::future::join_all;
@@ -64,7 +64,7 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
         let mut advance = alone(credit, tokens);
         (advance.kind, advance.counter) = (Kind::Unlimited, advance.advance.take());
         charges.push(advance);
-        let passed = report_surely(core, store, charges, own_step(core, credit)).await;
+        let passed = report_or_defer(core, store, charges, own_step(core, credit)).await;
         sources::divide(order, payers, order.lines[payers.first].cost() - tokens);
         change_stored(&mut order.lines[payers.credit], |got| Stored { overflow: Tokens::ZERO, ..got });
         if let Some(passed) = passed {
@@ -89,8 +89,8 @@ fn change_stored(line: &mut Line<'_>, change: impl FnOnce(Stored) -> Stored) {
     }
 }
 
-/// Runs until it is dropped.
-pub async fn take_over_debts(core: &Core, store: &impl Store) -> Infallible {
+/// Moves to credit the debts that no lease has paid in time. Runs until it is dropped.
+pub async fn move_debts(core: &Core, store: &impl Store) -> Infallible {
     loop {
         core.plan_debts().any().await;
         tokio::time::sleep(PAUSE).await;
@@ -99,7 +99,7 @@ pub async fn take_over_debts(core: &Core, store: &impl Store) -> Infallible {
             continue;
         }
         for page in core.plan_debts().take_due(clock::now()).chunks(PAGE) {
-            let open = join_all(page.iter().map(|debt| take_over(core, store, debt))).await;
+            let open = join_all(page.iter().map(|debt| move_debt(core, store, debt))).await;
             for (debt, tokens) in page.iter().zip(open).filter(|(_, tokens)| tokens.is_positive()) {
                 let due = clock::now() + sources::LEASED_WITHIN;
                 core.plan_debts().add(PlanDebt { charged: tokens, peak: tokens, due, ..debt.clone() });
@@ -111,10 +111,10 @@ pub async fn take_over_debts(core: &Core, store: &impl Store) -> Infallible {
 
 /// Lets credit pay what the plan lacks of a `debt`, as far as its balance reaches. Returns the part that a
 /// lease may yet pay.
-async fn take_over(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
+async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
     let active = core.active();
     let Some((mut order, payers)) = order_for(core, &active, debt) else { return Tokens::ZERO };
-    let Ok((reading, sights)) = credit::read_balances(core, store, &order, payers).await else {
+    let Ok((reading, _, sights)) = credit::read_balances(core, store, &order, payers).await else {
         return debt.tokens();
     };
     let left = |at: usize| credit::left(&reading, &sights, at);
@@ -127,7 +127,7 @@ async fn take_over(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
         order.step = Some(Box::new(step));
         sources::divide(&mut order, payers, -moved);
         let charges = order.lines.iter().map(|line| LineCharge::clone(line)).collect();
-        report_surely(core, store, charges, step).await;
+        report_or_defer(core, store, charges, step).await;
     }
     most_owed - lacking
 }
@@ -135,14 +135,14 @@ async fn take_over(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
 /// The plan and its credit, without a cost. `None` if a window has ended or a quota has changed, since the
 /// balances then say nothing of the `debt`.
 fn order_for<'a>(core: &Core, active: &'a ActivePolicies, debt: &PlanDebt) -> Option<(Order<'a>, Payers)> {
-    let resolve = |found: &FoundPayer| {
+    let resolve = |found: &DebtPayer| {
         let charge = matching::resolve(core, active, found.matched)?;
         let charge = LineCharge { rule: ChargeRule::Reported, counter: found.counter.clone(), ..charge };
         (charge.window().is_some() && charge.bucket() == found.bucket).then_some(charge)
     };
     let mut charges = debt.payers.iter().map(resolve).collect::<Option<Vec<_>>>()?;
     let (credit, quotas) = charges.split_last_mut()?;
-    let is_unchanged = |(quota, found): (&LineCharge<'_>, &FoundPayer)| {
+    let is_unchanged = |(quota, found): (&LineCharge<'_>, &DebtPayer)| {
         quota.size() == found.size && active.credit_of(quota.policy.id) == Some(credit.policy.id)
     };
     quotas.iter().zip(&debt.payers).all(is_unchanged).then_some(())?;
@@ -158,7 +158,7 @@ fn own_step(core: &Core, credit: &Line<'_>) -> ReceiptStep {
 }
 
 /// Reports `charges` that nobody will repeat. `None` if the store fails, and they wait in the backlog.
-async fn report_surely<'a>(
+async fn report_or_defer<'a>(
     core: &Core,
     store: &impl Store,
     charges: Vec<LineCharge<'a>>,

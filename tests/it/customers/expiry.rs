@@ -75,6 +75,12 @@ async fn only_what_is_unspent_expires_and_the_history_tells_of_it() {
     assert!(said.contains("the unspent part of 500\n"), "{said}");
     let said = printed(&admin, "audit").await;
     assert!(said.contains("credit has expired in 1 bucket") && said.contains("the books balance"), "{said}");
+    eventually("the region has returned the expired part of its stock", DEADLINE, || async {
+        let bucket = admin.get("/v1/buckets/credit?customer=acme").await?;
+        let stock = bucket.json()["regions"][0]["level"].as_i64();
+        hold(stock.is_some_and(|micro_tokens| micro_tokens <= 1_300_000_000), || bucket.text)
+    })
+    .await;
     assert_eq!(send(&api, "check", "acme", 1_301, None).await.status, 429);
     assert_eq!(send(&api, "check", "acme", 1_300, None).await.status, 200);
 }

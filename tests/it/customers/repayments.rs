@@ -1,7 +1,8 @@
 //! Credit advances and the quota repays, on real daemons. A settlement after data loss is whole.
 
 use super::credit::{POLICIES, assert_paid, buy, send, settle, start};
-use super::fixture::{self, DEADLINE, usage};
+use super::fixture::{self, DEADLINE, put, top_up, usage};
+use super::support::{alone_at, go_to};
 use crate::support::client::{Answer, Api};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
@@ -50,8 +51,18 @@ async fn open_estimates_that_fill_the_plan_cost_no_credit_in_the_end() {
     has_exactly(&api, "acme", 5_920).await;
 }
 
+/// Stops the `stores` until the `calls` have begun, so that they all read the balances before one is charged.
+async fn at_once<T>(stores: &[Redis], calls: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
+    stores.iter().for_each(Redis::freeze);
+    let thaw = async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        stores.iter().for_each(Redis::thaw);
+    };
+    tokio::join!(join_all(calls), thaw).0
+}
+
 /// Twelve reports of 300 and twelve settlements at 300, each lot at once and through all the `apis`.
-async fn overlap_at_the_end_of_the_plan(member: &Daemon, apis: &[Api]) {
+async fn overlap_at_the_end_of_the_plan(stores: &[Redis], member: &Daemon, apis: &[Api]) {
     for customer in ["reports", "settles"] {
         buy(member, apis, customer, 5_000).await;
     }
@@ -60,8 +71,8 @@ async fn overlap_at_the_end_of_the_plan(member: &Daemon, apis: &[Api]) {
         open.push(send(api, "check", "settles", 10, Some(&id.to_string())).await);
     }
 
-    join_all(in_turn().map(|api| send(api, "report", "reports", 300, None))).await;
-    join_all(in_turn().zip(&open).map(|(api, admitted)| settle(api, admitted, 300))).await;
+    at_once(stores, in_turn().map(|api| send(api, "report", "reports", 300, None))).await;
+    at_once(stores, in_turn().zip(&open).map(|(api, admitted)| settle(api, admitted, 300))).await;
 
     for customer in ["reports", "settles"] {
         billed(member, customer, [1_000, 2_600]).await;
@@ -74,13 +85,39 @@ async fn credit_pays_the_excess_of_calls_that_overlap_on_a_member_and_its_replic
     let redis = Redis::start().await;
     let member = start(&redis.url()).await;
     let replica = Daemon::start(member.replica_settings()).await;
-    overlap_at_the_end_of_the_plan(&member, &[member.api(), replica.api()]).await;
+    overlap_at_the_end_of_the_plan(&[redis], &member, &[member.api(), replica.api()]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credit_pays_the_excess_of_calls_that_overlap_in_three_regions() {
     let cluster = Cluster::start(Plan { policies: strict(), ..Plan::default() }).await;
-    overlap_at_the_end_of_the_plan(&cluster.daemons[0], &cluster.apis()).await;
+    overlap_at_the_end_of_the_plan(&cluster.redis, &cluster.daemons[0], &cluster.apis()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_day_gets_nothing_from_the_debt_that_settlements_of_the_day_before_leave() {
+    let daily =
+        "name: day, limit: { quota: 9000, per: day }, then: credit, usage: { keep: 40d }, mode: strict";
+    let (redis, member) =
+        alone_at("2041-03-01T23:58Z", &format!("{}  - {{ <<: *sold, {daily} }}", strict())).await;
+    let (api, admin, mut open) = (member.api(), member.admin(), Vec::new());
+    for customer in ["acme", "later"] {
+        put(&admin, customer, json!({})).await;
+        top_up(&admin, ("credit", customer), 5_000, customer).await;
+    }
+    for id in 0..12 {
+        open.push(send(&api, "check", "acme", 10, Some(&id.to_string())).await);
+    }
+    go_to(&member, "2041-03-02", "00:00").await;
+    assert_eq!(send(&api, "check", "acme", 500, None).await.status, 200);
+
+    let stores = [redis];
+    at_once(&stores, open.iter().map(|admitted| settle(&api, admitted, 300))).await;
+
+    // Once this debt has been moved, the earlier one has had its turn.
+    at_once(&stores, (0..12).map(|_| send(&api, "report", "later", 300, None))).await;
+    billed(&member, "later", [1_000, 2_600]).await;
+    usage(&admin, ("day", "acme"), &[3_600, 500]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -94,7 +131,7 @@ async fn the_plan_gets_the_rest_of_refunds_that_overlap() {
         assert_paid(&send(&api, "check", customer, 1_500, None).await, 200, [1_000, 500]);
 
         let refund = |id| send(&api, "check", customer, -120, Some(id).filter(|_| has_ids));
-        let answers = join_all(ids.iter().map(String::as_str).map(refund)).await;
+        let answers = at_once(&masters.0, ids.iter().map(String::as_str).map(refund)).await;
 
         let sum = |at: usize, field: &str| -> i64 {
             answers.iter().filter_map(|answer| answer.json()["limits"][at][field].as_i64()).sum()

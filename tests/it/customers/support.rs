@@ -36,12 +36,17 @@ pub async fn alone_at(time: &str, policies: &str) -> (Redis, Daemon) {
     (redis, Daemon::start(settings).await)
 }
 
-/// Sets the clock to noon of a day in March 2041, and waits until the daemon's windows have followed.
+/// Goes to noon of a day in March 2041.
 pub async fn go_to_day(daemon: &Daemon, day: u8) {
-    daemon.set_clock(offset(&format!("2041-03-{day:02}T12:00Z")));
+    go_to(daemon, &format!("2041-03-{day:02}"), "12:00").await;
+}
+
+/// Sets the clock, and waits until the daemon's windows have followed.
+pub async fn go_to(daemon: &Daemon, date: &str, time: &str) {
+    daemon.set_clock(offset(&format!("{date}T{time}Z")));
     eventually("the day has begun", DEADLINE, || async {
         let shown = daemon.admin().get("/v1/customers/anybody/activity").await?.text;
-        hold(shown.contains(&format!(r#""start":"2041-03-{day:02}T00:00:00Z""#)), || shown)
+        hold(shown.contains(&format!(r#""start":"{date}T00:00:00Z""#)), || shown)
     })
     .await;
 }

@@ -28,7 +28,7 @@ pub enum Kind {
     Report,
     Refund,
     /// No answer, but a daemon's move of a debt from the quota to credit.
-    Takeover,
+    MovedDebt,
 }
 
 /// One answer.
@@ -194,7 +194,7 @@ impl Books {
             {
                 "X2: credit pays although the quota has tokens"
             }
-            Kind::Takeover if of_credit > self.charged_unchecked(entry.region) => {
+            Kind::MovedDebt if of_credit > self.movable(entry.region) => {
                 "X14: credit takes over what no report has charged"
             }
             _ if entry.cost < 0 && self.due_to_credit(entry).is_some_and(|due| due != -of_credit) => {
@@ -213,17 +213,17 @@ impl Books {
     }
 
     /// What reports and settlements in a `region` have charged the quota, and credit has not taken over.
-    fn charged_unchecked(&self, region: usize) -> i64 {
+    fn movable(&self, region: usize) -> i64 {
         let of = |entry: &Entry| match entry.kind {
             Kind::Report | Kind::Settlement(_) => entry.paid[QUOTA].max(0),
-            Kind::Takeover => entry.paid[QUOTA],
+            Kind::MovedDebt => entry.paid[QUOTA],
             _ => 0,
         };
         self.charges().filter(|entry| entry.region == region).map(of).sum()
     }
 
     /// Whether the quota has `used` more than its bound, although the credit has always had enough for that.
-    pub fn spares_credit(&self, used: i64) -> bool {
+    pub fn has_quota_overpaid(&self, used: i64) -> bool {
         let ever_paid: i64 = self.charges().map(|entry| entry.paid[CREDIT].max(0)).sum();
         used > self.sizes[QUOTA] + self.overshoot(QUOTA, self.sizes[QUOTA])
             && ever_paid + used - self.sizes[QUOTA] < self.offer.bought
@@ -347,7 +347,7 @@ mod tests {
                     (Kind::Check, 40, [0, 40], None),
                 ],
             ),
-            ("X14", vec![divided, (Kind::Report, 9, [9, 0], None), (Kind::Takeover, 0, [-10, 10], None)]),
+            ("X14", vec![divided, (Kind::Report, 9, [9, 0], None), (Kind::MovedDebt, 0, [-10, 10], None)]),
             ("X6", vec![divided, (Kind::Check, 30, [0, 0], Some(Reason::OverLimit))]),
         ];
         for (rule, answers) in wrong {

@@ -1,8 +1,8 @@
 //! One customer's caller: checks with ids, their retries and settlements, reports and refunds.
 
 use super::books::{Books, Entry, Kind};
+use super::moved_debts::MovedDebt;
 use super::offer::Offer;
-use super::takeovers::Takeover;
 use super::{Conditions, HOUR, KEY, KNOWN_AFTER, POLICIES};
 use crate::lock::lock;
 use crate::machine::sleep;
@@ -91,7 +91,7 @@ impl<'a> Caller<'a> {
         let most = self.rng.pick(&[cost / 10, cost + cost / 2]);
         let actual = self.rng.int(0, most);
         if region.is_up() {
-            self.note_takeovers(None);
+            self.note_moved_debts(None);
             let settled = region.settlement(&receipt, actual).await.filter(|settled| settled.is_settled)?;
             self.began.set(began);
             self.note(region, Kind::Settlement(paid), actual - cost, &settled.verdict);
@@ -134,7 +134,7 @@ impl<'a> Caller<'a> {
     }
 
     async fn send(&mut self, region: &Region, cost: i64, call: Call<'_>) -> Option<Answer> {
-        self.note_takeovers(None);
+        self.note_moved_debts(None);
         self.began.set(self.conditions.world.time.now());
         let answer = region.call((KEY, self.name), cost, call).await?;
         let is_sure = answer.verdict.allowed && answer.verdict.is_deferred
@@ -156,7 +156,7 @@ impl<'a> Caller<'a> {
             alone.reverse();
         }
         let paid = of_quota.zip(of_credit).map_or(alone, <[i64; 2]>::from);
-        self.note_takeovers(Some(region.number));
+        self.note_moved_debts(Some(region.number));
         self.books.note_dropped(dropped);
         self.books.note(Entry {
             began: self.began.get(),
@@ -171,10 +171,10 @@ impl<'a> Caller<'a> {
 
     /// Enters what credit has taken over meanwhile. In the region of a call that has `just_ended`, nobody
     /// knows which of the two came first.
-    pub fn note_takeovers(&mut self, just_ended: Option<usize>) {
-        let all = lock(&self.conditions.takeovers).read(self.name);
-        for Takeover { at, region, tokens, is_deferred } in all {
-            let entry = self.entry((region, at), Kind::Takeover, [-tokens, tokens]);
+    pub fn note_moved_debts(&mut self, just_ended: Option<usize>) {
+        let all = lock(&self.conditions.moved_debts).read(self.name);
+        for MovedDebt { at, region, tokens, is_deferred } in all {
+            let entry = self.entry((region, at), Kind::MovedDebt, [-tokens, tokens]);
             self.books.note(Entry { is_without_store: is_deferred, ..entry });
             if just_ended == Some(region) {
                 self.books.doubt();

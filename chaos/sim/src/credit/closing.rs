@@ -32,7 +32,7 @@ impl Row {
 
 /// The first broken rule, with the customer's history.
 pub async fn close(caller: &mut Caller<'_>) -> Option<String> {
-    caller.note_takeovers(None);
+    caller.note_moved_debts(None);
     let (world, books) = (&caller.conditions.world, &caller.books);
     let (start, name) = (world.wall_start.unwrap_or_default(), caller.name);
     let rows_at = |policy, time| world.bound.with_pool(|pool| row(pool, (policy, start + time), name));
@@ -59,7 +59,9 @@ pub async fn close(caller: &mut Caller<'_>) -> Option<String> {
     let is_billed_wrong = |charged| [quota.used + credit.used, meter.used] != charged;
     let rule = if credit.used > 0 && !quota.is_full(QUOTA) && hours.is_none_or(is_hour_overpaid) {
         Some("X2: credit has paid although the quotas have room")
-    } else if caller.conditions.troubled.get().is_none() && hours.is_none() && books.spares_credit(quota.used)
+    } else if caller.conditions.troubled.get().is_none()
+        && hours.is_none()
+        && books.has_quota_overpaid(quota.used)
     {
         Some("X15: the quota has paid beyond its bound, although there was credit")
     } else if charged.is_some_and(is_billed_wrong) {

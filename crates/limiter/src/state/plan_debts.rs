@@ -14,7 +14,7 @@ const DEBTS_MAX: usize = 100_000;
 
 /// One source of a cost, as its request found it.
 #[derive(Clone, Debug)]
-pub struct FoundPayer {
+pub struct DebtPayer {
     /// Has no cost, and the bucket's name without a window.
     pub matched: MatchedCharge,
     pub bucket: BucketId,
@@ -25,7 +25,7 @@ pub struct FoundPayer {
 #[derive(Clone, Debug)]
 pub struct PlanDebt {
     /// The quotas, and then their credit.
-    pub payers: Vec<FoundPayer>,
+    pub payers: Vec<DebtPayer>,
     /// The sum of this daemon's charges that have left a debt, and the largest debt after any of them.
     pub charged: Tokens,
     pub peak: Tokens,

@@ -8,7 +8,7 @@ use crate::order::{Order, Payers};
 use crate::policy::active::ActivePolicies;
 use crate::state::Core;
 use crate::state::counter::Counter;
-use crate::state::plan_debts::{FoundPayer, PlanDebt};
+use crate::state::plan_debts::{DebtPayer, PlanDebt};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
@@ -200,7 +200,7 @@ pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
 
 /// Notes the debts that the store's answer shows on plans that credit [backs](Portion::backs_plan).
 pub fn note_debts(core: &Core, order: &Order<'_>) {
-    let found = |line: &Line<'_>| FoundPayer {
+    let found = |line: &Line<'_>| DebtPayer {
         matched: MatchedCharge { bucket: line.name, cost: Tokens::ZERO, ..line.matched },
         bucket: line.bucket(),
         size: line.size(),

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 #[derive(Clone, Copy, Debug)]
-pub struct Takeover {
+pub struct MovedDebt {
     pub at: Micros,
     pub region: usize,
     pub tokens: i64,
@@ -19,13 +19,13 @@ pub struct Takeover {
 }
 
 #[derive(Default)]
-pub struct Takeovers {
+pub struct MovedDebts {
     /// A failover may run one call twice.
     seen: BTreeSet<[u8; 16]>,
-    unread: BTreeMap<CustomerId, Vec<Takeover>>,
+    unread: BTreeMap<CustomerId, Vec<MovedDebt>>,
 }
 
-impl Takeovers {
+impl MovedDebts {
     pub fn watch(world: &Arc<World>) -> Arc<Mutex<Self>> {
         let all = Arc::<Mutex<Self>>::default();
         for region in &world.regions {
@@ -48,12 +48,12 @@ impl Takeovers {
         let step = take.receipt.as_ref().filter(|step| self.seen.insert(step.id.0))?;
         let is_deferred = !take.usage.iter().any(UsageCharge::is_local);
         let unread = self.unread.entry(step.home.customer()?).or_default();
-        unread.push(Takeover { at, region, tokens, is_deferred });
+        unread.push(MovedDebt { at, region, tokens, is_deferred });
         Some(())
     }
 
     /// Those of a `customer` since the last call.
-    pub fn read(&mut self, customer: &str) -> Vec<Takeover> {
+    pub fn read(&mut self, customer: &str) -> Vec<MovedDebt> {
         self.unread.remove(&CustomerId::of(customer)).unwrap_or_default()
     }
 }
