@@ -8,7 +8,7 @@ use super::policy::active::ActivePolicies;
 use super::relief::{alone, debts, overshoot, unsent_permits};
 use super::state::Core;
 use super::steps::take::Retake;
-use super::steps::{demand, sources, store_call, take, usage};
+use super::steps::{demand, store_call, take, usage};
 use quorate_quota::amount::Tokens;
 use quorate_store::{ChargeOutcome, ReceiptStep, Store, StoreError, Take};
 use tokio::time::Instant;
@@ -48,7 +48,6 @@ pub async fn first<S: Store>(
     }
     if !order.is_skipped() {
         demand::report(core, order);
-        sources::note_debts(core, order);
     }
     Ok(())
 }

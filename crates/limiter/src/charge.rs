@@ -65,7 +65,7 @@ pub struct Portion {
 pub enum Duty {
     #[default]
     Pays,
-    /// The line pays nothing, and is only read.
+    /// The line pays nothing, or nothing more, and is only read.
     Idle,
     /// The quota seems used up. The store admits the request only if the region has still spent this much.
     IdleIfSpent(Tokens),

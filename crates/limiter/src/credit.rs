@@ -51,6 +51,8 @@ enum Finding {
     Left(Tokens),
     /// The credit is too little for the rest.
     NoCredit,
+    /// Under `charge: always`: it has paid these tokens, and credit the rest.
+    Paid(Tokens),
 }
 
 /// What a finding is about: the quotas of some lines, each in one window and at one size. So it says nothing
@@ -86,6 +88,28 @@ impl Findings {
         let mut latest_first = self.of_plans.iter().rev();
         latest_first.find(|(of, _)| *of == SizedPlan::of(order, payers)).map(|(_, finding)| *finding)
     }
+
+    /// Notes that credit has paid these [excesses](super::redivide::excesses) of an `order`. Its next attempt
+    /// is for the other limits and the receipt.
+    pub fn note_moved(&mut self, order: &Order<'_>, excesses: &[(Payers, Tokens)]) {
+        for payers in order.with_credit().into_iter().filter(|payers| !is_check(&order.lines[payers.first])) {
+            let moved =
+                excesses.iter().find(|(of, _)| *of == payers).map_or(Tokens::ZERO, |(_, tokens)| *tokens);
+            let paid = Finding::Paid(order.lines[payers.first].cost() - moved);
+            self.of_plans.push((SizedPlan::of(order, payers), paid));
+        }
+    }
+
+    /// Until when all further attempts at an `order` may wait, within the caller's `deadline`.
+    pub fn end_of_waits(&mut self, order: &Order<'_>, deadline: Option<Instant>) -> Instant {
+        *self.until.get_or_insert_with(|| after_wait(order, deadline))
+    }
+}
+
+/// The end of one wait for an `order` that begins now.
+fn after_wait(order: &Order<'_>, deadline: Option<Instant>) -> Instant {
+    let wait = order.lines.iter().map(|line| line.policy.wait()).max().unwrap_or_default();
+    Instant::now() + look::time_left(wait, deadline).to_duration()
 }
 
 /// Divides the costs before the store is asked.
@@ -106,6 +130,10 @@ pub async fn prepare(
         let quota = &order.lines[payers.first];
         let is_paid_check = quota.cost().is_positive();
         match findings.of(order, payers) {
+            Some(Finding::Paid(tokens)) => {
+                sources::divide(order, payers, tokens);
+                order.lines[payers.quotas()].iter_mut().for_each(|quota| set_duty(quota, Duty::Idle));
+            }
             _ if !is_check(quota) => divide_by_reading(core, store, order, payers).await?,
             Some(Finding::Left(tokens)) => sources::divide(order, payers, tokens),
             None if is_paid_check
@@ -312,16 +340,14 @@ pub async fn review(
     if !has_news && !has_rivals {
         return false;
     }
-    let wait = order.lines.iter().map(|line| line.policy.wait()).max().unwrap_or_default();
-    let after_wait = |deadline| Instant::now() + look::time_left(wait, deadline).to_duration();
     let has_waited = order.lines.iter().any(|line| line.waited != Waited::Not);
     if findings.until.is_none() {
         findings.spare_wait = (!has_waited).then_some(*deadline);
     } else if let Some(deadline) = findings.spare_wait.take_if(|_| has_waited && has_news) {
         // The plan has used up the time, and credit may need a lease too.
-        findings.until = Some(after_wait(deadline));
+        findings.until = Some(after_wait(order, deadline));
     }
-    let until = *findings.until.get_or_insert(after_wait(*deadline));
+    let until = findings.end_of_waits(order, *deadline);
     if !has_news {
         if until <= Instant::now() + RIVALS_PAUSE {
             return false;

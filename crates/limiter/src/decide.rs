@@ -16,7 +16,7 @@ use super::state::Core;
 use super::state::backlog::Deferral;
 use super::state::new_buckets::Caller;
 use super::steps::matching::{self, Intent};
-use super::steps::{answer, denial, record, resize, restart, screen, take};
+use super::steps::{answer, denial, record, resize, restart, screen, sources, take};
 use super::tab::Tab;
 use super::{attempt, look, pause, permits, redivide, settle};
 use futures::FutureExt as _;
@@ -192,6 +192,13 @@ impl<S: Store> Limiter<S> {
                 if redivide::has_dropped_refund(&order) {
                     Box::pin(redivide::pass_refunds_on(core, store, &mut order)).await;
                 }
+                if order.outcome == Outcome::Denied
+                    && Box::pin(self.move_excesses((&active, &order), findings, &mut deadline, &mut waited))
+                        .await
+                {
+                    continue;
+                }
+                sources::note_debts(core, &order);
                 if Box::pin(credit::review((&mut order, &sights), findings, &mut deadline)).await {
                     continue;
                 }
@@ -203,6 +210,33 @@ impl<S: Store> Limiter<S> {
             };
             return Ok((verdict, handle));
         }
+    }
+
+    /// Lets credit pay what plans lack of a denied `check` that they have been charged for. Returns whether
+    /// it has, so that the check must start again.
+    async fn move_excesses(
+        &self,
+        (active, check): (&ActivePolicies, &Order<'_>),
+        findings: &mut Findings,
+        deadline: &mut Option<Instant>,
+        waited: &mut Vec<BucketId>,
+    ) -> bool {
+        let excesses = redivide::excesses(check);
+        if excesses.is_empty() {
+            return false;
+        }
+        let mut order = redivide::order_to_move(check, &excesses);
+        *deadline = Some(findings.end_of_waits(check, *deadline));
+        let taken = attempt::first(&self.core, &self.store, &mut order, *deadline).await;
+        if taken.is_ok() && order.outcome == Outcome::Denied {
+            // After a change of its limits nothing is moved, and the denial stands.
+            let _ = self.pursue((active, &mut order), taken, *deadline, waited).await;
+        }
+        let has_moved = order.outcome == Outcome::Admitted;
+        if has_moved {
+            findings.note_moved(check, &excesses);
+        }
+        has_moved
     }
 
     /// Looks and judges after each answer of the store; then waits, changes the terms, or answers. Every

@@ -1,17 +1,19 @@
 //! Moves tokens between a plan and its credit, after one of them has proved unable to take its part.
 //!
-//! Reports, refunds and what a settlement adds are [divided by a reading](credit::divide_by_reading), and
-//! the store takes them whatever it finds. So calls that overlap all count on the same tokens.
+//! Reports, refunds, checks under `charge: always` and what a settlement adds are [divided by a
+//! reading](credit::divide_by_reading), and the store takes them whatever it finds. So calls that overlap all
+//! count on the same tokens.
 //!
 //! | they all count on | those that come too late | which is mended |
 //! | --- | --- | --- |
 //! | what credit has paid | find no room for their refund there | at once: the plan gets it |
 //! | the plan's last tokens, in any region | leave a debt that no lease pays | a second later: credit takes it over |
+//! | the same, or tokens that are out of reach | would be denied, if they are checks | at once, if credit has enough |
 //!
 //! What credit takes over is an advance. So the plan repays if that was too much, as when a refund is on its
 //! way.
 
-use super::charge::{ChargeRule, Kind, LineCharge};
+use super::charge::{ChargeRule, Kind, LineCharge, Portion};
 use super::line::{Line, Stored};
 use super::order::{Order, Payers};
 use super::policy::active::ActivePolicies;
@@ -63,6 +65,9 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
         // The refund has taken all of credit's part out of its advance.
         let mut advance = alone(credit, tokens);
         (advance.kind, advance.counter) = (Kind::Unlimited, advance.advance.take());
+        // A retry of the refund must find the same division.
+        let paid_for_id = credit.portion.as_ref().and_then(|portion| portion.paid_for_id);
+        advance.portion = Some(Box::new(Portion { paid_for_id, ..Portion::default() }));
         charges.push(advance);
         let passed = report_or_defer(core, store, charges, own_step(core, credit)).await;
         sources::divide(order, payers, order.lines[payers.first].cost() - tokens);
@@ -87,6 +92,34 @@ fn change_stored(line: &mut Line<'_>, change: impl FnOnce(Stored) -> Stored) {
     if let Some(&stored) = line.stored() {
         *line = line.presuming(change(stored));
     }
+}
+
+/// What each plan lacks of a check that it denies, and has been charged for.
+pub fn excesses(order: &Order<'_>) -> Vec<(Payers, Tokens)> {
+    let backed = order.with_credit().into_iter().filter(|payers| order.lines[payers.credit].backs_plan());
+    let lacking = |quota: &Line<'_>| {
+        let stored = quota.stored().filter(|_| quota.denies())?;
+        Some((quota.must_leave() - stored.level).min(quota.cost()))
+    };
+    let of_plan =
+        |payers: Payers| Some((payers, order.lines[payers.quotas()].iter().filter_map(lacking).max()?));
+    backed.filter_map(of_plan).filter(|(_, tokens)| tokens.is_positive()).collect()
+}
+
+/// The order that moves the `excesses` of a `check` from its plans to their credits, if those have enough.
+pub fn order_to_move<'a>(check: &Order<'a>, excesses: &[(Payers, Tokens)]) -> Order<'a> {
+    let conditional = |line: &Line<'a>| {
+        let mut charge = LineCharge { rule: ChargeRule::Fitting, ..LineCharge::clone(line) };
+        charge.portion.iter_mut().for_each(|portion| portion.whole = Tokens::ZERO);
+        charge
+    };
+    let charges = excesses.iter().flat_map(|(payers, _)| &check.lines[payers.all()]).map(conditional);
+    // The advance must last as long as the check's receipt, which only the check itself may leave.
+    let mut order = Order { step: check.step.clone(), ..Order::of(charges) };
+    for (payers, (_, tokens)) in order.with_credit().into_iter().zip(excesses) {
+        sources::divide(&mut order, payers, -*tokens);
+    }
+    Order { step: None, ..order }
 }
 
 /// Moves to credit the debts that no lease has paid in time. Runs until it is dropped.

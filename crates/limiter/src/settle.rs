@@ -57,6 +57,7 @@ pub async fn settle<S: Store>(
     let mut order =
         Order { step: Some(Box::new(step)), ..Order::of(charges.ok_or(SettleError::Unavailable)?) };
     take(core, store, caller, &active, &mut order).await?;
+    sources::note_debts(core, &order);
     let found = count(core, store, &mut order, step).await?;
     let is_settled = matches!(found, Some(ReceiptOutcome::Applied | ReceiptOutcome::Found(_)));
     if order.receipt == Some(ReceiptOutcome::Applied) && redivide::has_dropped_refund(&order) {

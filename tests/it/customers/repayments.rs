@@ -94,6 +94,69 @@ async fn credit_pays_the_excess_of_calls_that_overlap_in_three_regions() {
     overlap_at_the_end_of_the_plan(&cluster.redis, &cluster.daemons[0], &cluster.apis()).await;
 }
 
+/// Checks of 300 under `charge: always`, twelve at once through all the `apis`.
+async fn check_at_the_end_of_the_plan(stores: &[Redis], member: &Daemon, apis: &[Api]) {
+    let ids = Vec::from_iter((0..12).map(|id| id.to_string()));
+    let calls = |customer| {
+        apis.iter().cycle().zip(&ids).map(move |(api, id)| send(api, "check", customer, 300, Some(id)))
+    };
+    buy(member, apis, "enough", 5_000).await;
+    buy(member, apis, "little", 600).await;
+
+    let answers = at_once(stores, calls("enough")).await;
+
+    for (answer, retry) in answers.iter().zip(join_all(calls("enough")).await) {
+        let paid = [0, 1].map(|at| answer.json()["limits"][at]["paid"].as_i64().unwrap_or_default());
+        assert_eq!((answer.status, paid[0] + paid[1]), (200, 300), "{answer:?}");
+        assert_paid(&retry, 200, paid);
+    }
+    billed(member, "enough", [1_000, 2_600]).await;
+    usage(&member.admin(), ("admitted", "enough"), &[3_600]).await;
+    join_all(apis.iter().cycle().zip(&answers).map(|(api, admitted)| settle(api, admitted, 100))).await;
+    billed(member, "enough", [1_000, 200]).await;
+
+    let admitted = at_once(stores, calls("little")).await.into_iter().filter(|answer| answer.status == 200);
+    assert!(admitted.count() <= 5);
+}
+
+/// The plan and its credit charge always, and a further limit counts what is admitted.
+fn charging_always() -> String {
+    let sold =
+        "name: admitted, domain: llm, match: [{ key: customer }], customer_key: customer, cost: tokens";
+    let limit = "limit: { quota: 9000, per: year }, usage: { keep: 40d }, mode: strict, wait: 5s";
+    format!("{}  - {{ {sold}, {limit} }}", strict().replace("cost: tokens,", "cost: tokens, charge: always,"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credit_lets_checks_pass_that_are_always_charged_and_overlap_on_a_member_and_its_replica() {
+    let redis = Redis::start().await;
+    let settings = Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), &charging_always()) };
+    let member = Daemon::start(settings).await;
+    let replica = Daemon::start(member.replica_settings()).await;
+    check_at_the_end_of_the_plan(&[redis], &member, &[member.api(), replica.api()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credit_lets_checks_pass_that_are_always_charged_and_overlap_in_three_regions() {
+    let cluster = Cluster::start(Plan { policies: charging_always(), ..Plan::default() }).await;
+    check_at_the_end_of_the_plan(&cluster.redis, &cluster.daemons[0], &cluster.apis()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credit_lets_a_check_pass_that_is_always_charged_while_a_region_is_away_with_the_rest_of_the_plan() {
+    let mut cluster = Cluster::start(Plan { policies: charging_always(), ..Plan::default() }).await;
+    let (apis, leader) = (cluster.apis(), cluster.agreed_leader(DEADLINE, &[0, 1, 2]).await);
+    buy(&cluster.daemons[leader], &apis, "acme", 5_000).await;
+    let away = (leader + 1) % 3;
+    cluster.daemons[away].kill();
+
+    let answer = send(&apis[leader], "check", "acme", 1_000, None).await;
+
+    assert!(answer.status == 200 && answer.json()["limits"][1]["paid"].as_i64() > Some(0), "{answer:?}");
+    cluster.daemons[away].spawn();
+    billed(&cluster.daemons[leader], "acme", [1_000, 0]).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_day_gets_nothing_from_the_debt_that_settlements_of_the_day_before_leave() {
     let daily =
@@ -137,6 +200,10 @@ async fn the_plan_gets_the_rest_of_refunds_that_overlap() {
             answers.iter().filter_map(|answer| answer.json()["limits"][at][field].as_i64()).sum()
         };
         assert_eq!([0, 1].map(|at| (sum(at, "paid"), sum(at, "not_refunded"))), [(-940, 0), (-500, 0)]);
+        for (id, answer) in ids.iter().zip(&answers).filter(|_| has_ids) {
+            let paid = [0, 1].map(|at| answer.json()["limits"][at]["paid"].as_i64().unwrap_or_default());
+            assert_paid(&refund(id).await, 200, paid);
+        }
         billed(&member, customer, [60, 0]).await;
         has_exactly(&api, customer, 5_940).await;
     }

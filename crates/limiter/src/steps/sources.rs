@@ -199,6 +199,9 @@ pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
 }
 
 /// Notes the debts that the store's answer shows on plans that credit [backs](Portion::backs_plan).
+///
+/// Call this only once the request will move nothing to credit by itself. A second move of the same tokens
+/// would charge credit for a refund that the quota has no room for.
 pub fn note_debts(core: &Core, order: &Order<'_>) {
     let found = |line: &Line<'_>| DebtPayer {
         matched: MatchedCharge { bucket: line.name, cost: Tokens::ZERO, ..line.matched },
@@ -208,7 +211,7 @@ pub fn note_debts(core: &Core, order: &Order<'_>) {
     };
     for payers in order.with_credit().into_iter().filter(|payers| order.lines[payers.credit].backs_plan()) {
         let peak = order.lines[payers.quotas()].iter().map(debt_of).fold(Tokens::ZERO, Tokens::max);
-        if peak.is_positive() {
+        if peak.is_positive() && order.is_answered() && !order.is_skipped() {
             let (charged, due) = (order.lines[payers.first].cost(), clock::now() + LEASED_WITHIN);
             let payers = order.lines[payers.all()].iter().map(found).collect();
             core.plan_debts().add(PlanDebt { payers, charged, peak, due });
