@@ -161,6 +161,11 @@ fn at_length_a_new_hour_gets_nothing_from_the_debt_of_a_settlement_for_the_last(
 }
 
 #[test]
+fn at_length_credit_is_billed_what_a_settlement_adds_to_an_estimate_from_the_backlog() {
+    run_seeds(1_799_174_032, 1, Options { credit: true, failovers: true, ..Options::default() });
+}
+
+#[test]
 fn at_length_a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
     run_seeds(62, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }

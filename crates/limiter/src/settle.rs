@@ -12,7 +12,7 @@ use super::state::Core;
 use super::state::backlog::Deferral;
 use super::state::counter::Counter;
 use super::state::new_buckets::Caller;
-use super::steps::{answer, matching, screen, sources};
+use super::steps::{answer, matching, screen, sources, usage};
 use super::{attempt, credit, look, redivide, settle_lost};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
@@ -111,6 +111,11 @@ async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>
     for payers in order.with_credit() {
         if order.lines[payers.credit].whole_cost().is_positive() {
             Box::pin(credit::divide_by_reading(core, store, order, payers)).await?;
+            // An estimate that was counted from the backlog has begun no count for credit that paid nothing.
+            let credit = &mut order.lines[payers.credit];
+            let mut labelled = LineCharge::clone(credit);
+            usage::label_anew(&mut labelled);
+            *credit = credit.with(labelled);
         }
     }
     Ok(())

@@ -40,7 +40,7 @@ pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>],
     }
 }
 
-/// Lets a settlement start a count that the store has lost. The member [finds its
+/// Lets a settlement start a count that the store lacks. The member [finds its
 /// values](quorate_pool::Pool::missing_values).
 pub fn label_anew(charge: &mut LineCharge<'_>) {
     if charge.cost().is_positive() && charge.counter.as_ref().is_some_and(|counter| counter.label.is_empty())
