@@ -128,6 +128,7 @@ impl Region {
     fn build(&self, log: AnyLog) -> (Daemon, watch::Sender<bool>) {
         let store = SimStore::new(Arc::clone(&self.route), Some(self.store.disk.read()));
         let core = new_core(&self.machine, &self.name, Some(&log));
+        self.store.disk.open_backlog(&core);
         let answers = self.has_accidents.then(|| new_answer_log(&store));
         let daemon = Daemon::new(&self.machine, &core, &store, None, answers.clone());
         let (mut lease_loop, config) = new_lease_loop(&self.name, &log, &store, &core);
@@ -190,7 +191,9 @@ impl Region {
     pub fn crash(&self, consensus: &Consensus) {
         self.machine.crash();
         consensus.crash(self.number, false);
-        *self.lock() = None;
+        if let Some((daemon, _)) = self.lock().take() {
+            self.store.disk.leave_backlog(&daemon.core);
+        }
     }
 
     /// Shuts the daemon down gracefully, so that it returns or renews its leases.

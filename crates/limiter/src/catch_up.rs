@@ -59,7 +59,12 @@ async fn deliver_all(core: &Core, store: &impl Store, file: &mut BacklogFile) ->
         while core.has_backlog() {
             match step(core, store, file).await {
                 Delivery::Done => tokio::task::yield_now().await,
-                Delivery::Waiting => sleep(RETRY_AFTER).await,
+                Delivery::Waiting => {
+                    if file.lacks_requests(core) && file.may_begin_sending() {
+                        begin_sending(core, store, file).await;
+                    }
+                    sleep(RETRY_AFTER).await;
+                }
                 Delivery::StoreAway => {
                     file.save(core).await;
                     sleep(RETRY_AFTER).await;
@@ -85,12 +90,7 @@ async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delive
     } else if !file.holds_costs() {
         file.empty().await;
     } else if file.may_begin_sending() {
-        let witness = new_receipt(core.receipt_limits());
-        match send(core, store, &[], witness).await {
-            Ok(Some(ReceiptOutcome::Applied)) => file.begin_sending(core, witness.id).await,
-            Ok(_) => file.empty().await,
-            Err(_) => {}
-        }
+        begin_sending(core, store, file).await;
     }
     if file.holds_costs() {
         core.recovery().note_backlog(store);
@@ -103,6 +103,16 @@ async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delive
         file.empty().await;
     }
     delivery
+}
+
+/// Saves the backlog under a new witness, so that it can be sent while it is on disk.
+async fn begin_sending(core: &Core, store: &impl Store, file: &mut BacklogFile) {
+    let witness = new_receipt(core.receipt_limits());
+    match send(core, store, &[], witness).await {
+        Ok(Some(ReceiptOutcome::Applied)) => file.begin_sending(core, witness.id).await,
+        Ok(_) => file.empty().await,
+        Err(_) => {}
+    }
 }
 
 /// Finds the reports that an earlier daemon may have sent, and whose receipts the store may have forgotten.

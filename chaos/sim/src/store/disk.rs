@@ -22,6 +22,8 @@ struct Inner {
     synced_at: Micros,
     /// The power has failed since the last daemon started.
     power_failed: bool,
+    /// The last daemon was killed with a backlog.
+    has_backlog_file: bool,
     history: History,
     horizon: Micros,
     anchors: Option<Agreed>,
@@ -75,6 +77,18 @@ impl AccountsDisk {
                 }
                 sleep(SAVE_INTERVAL).await;
             }
+        }
+    }
+
+    /// Leaves the file of a killed daemon's backlog, at its worst: without any of the costs.
+    pub fn leave_backlog(&self, core: &Core) {
+        self.inner().has_backlog_file |= core.has_backlog();
+    }
+
+    /// A starting daemon that finds that file has a gap to report.
+    pub fn open_backlog(&self, core: &Core) {
+        if std::mem::take(&mut self.inner().has_backlog_file) {
+            core.gaps().add();
         }
     }
 

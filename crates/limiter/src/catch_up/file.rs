@@ -1,4 +1,4 @@
-//! Keeps a member's backlog on its disk while the store is away.
+//! Keeps a member's backlog on its disk while the store is away, or lacks the charges that it follows.
 //!
 //! | the file | says |
 //! | --- | --- |
@@ -103,6 +103,16 @@ impl BacklogFile {
         matches!(self.on_disk, OnDisk::Sending { .. })
     }
 
+    /// Whether there is a disk, and it lacks a part of a backlog that is being sent.
+    pub(super) fn lacks_requests(&self, core: &Core) -> bool {
+        self.file.is_some() && !self.is_sending_all(core)
+    }
+
+    fn is_sending_all(&self, core: &Core) -> bool {
+        let all = core.backlog().update(|backlog| backlog.requests());
+        matches!(self.on_disk, OnDisk::Sending { requests, .. } if requests == all)
+    }
+
     pub(super) fn may_begin_sending(&self) -> bool {
         clock::now() >= self.next_sending
     }
@@ -172,10 +182,10 @@ impl BacklogFile {
 
     /// Leaves the backlog of a daemon that no longer serves callers to the next one.
     pub(super) async fn close(mut self, core: &Core) {
-        let (charges, requests) = core.backlog().update(|backlog| (backlog.len(), backlog.requests()));
+        let charges = core.backlog().update(|backlog| backlog.len());
         if !core.has_backlog() {
             self.remove(core).await;
-        } else if matches!(self.on_disk, OnDisk::Sending { requests: saved, .. } if saved == requests) {
+        } else if self.is_sending_all(core) {
             // The file also has the reports of a round that the stop has cut short.
             quorate_logging::info!(charges, "the next daemon sends the rest of the deferred charges");
         } else if self.write_unsent(core, core.gaps().unlogged().is_none()).await != Written::Durably {

@@ -285,6 +285,26 @@ async fn the_next_daemon_charges_the_backlog_once_and_knows_whether_it_is_whole(
     }
 }
 
+#[tokio::test]
+async fn a_settlement_that_waits_for_its_estimate_outlasts_its_daemon() {
+    let (folder, other) = (tempfile::tempdir().unwrap(), without_store(&[quota("q")]));
+    let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost: 100 };
+    let admitted = other.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await.unwrap();
+    let killed = without_store(&[quota("q")]);
+    let actual = ActualCosts { cost: Some(30), costs: &[] };
+    assert!(killed.limiter.settle(&admitted.receipt.unwrap(), actual).await.unwrap().is_settled);
+    killed.store.down.store(false, Relaxed);
+    let is_saved = || std::fs::metadata(folder.path().join("backlog")).is_ok_and(|file| file.len() > 0);
+    run_on(&killed, folder.path(), true, || is_saved() || !killed.core.has_backlog()).await;
+    assert!(is_saved());
+
+    let [mut other, mut next] = [other, without_store(&[quota("q")])];
+    (other.store, next.store) = (killed.store.clone(), killed.store.clone());
+    recover(&other).await;
+    run_on(&next, folder.path(), true, || !next.core.has_backlog()).await;
+    assert_eq!(usage(&next), [30]);
+}
+
 /// Kills a daemon between two rounds, and returns it. Its backlog on disk had this many `requests`.
 async fn killed_while_sending(folder: &Path, requests: usize) -> Region {
     let first = without_store(&[quota("q")]);
