@@ -166,6 +166,16 @@ fn at_length_credit_is_billed_what_a_settlement_adds_to_an_estimate_from_the_bac
 }
 
 #[test]
+fn at_length_a_crash_with_a_backlog_marks_the_rows() {
+    run_seeds(1_799_174_047, 1, Options { credit: true, ..Options::default() });
+}
+
+#[test]
+fn at_length_a_member_that_restarts_knows_its_top_ups() {
+    run_seeds(65, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
+}
+
+#[test]
 fn at_length_a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
     run_seeds(62, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }

@@ -48,12 +48,15 @@ pub struct Entry {
 
 impl Entry {
     /// Whether a member may apply it only once a restart would apply it again, even without a majority. A
-    /// region that went back to a customer's former anchor would give it a second window.
-    /// An [`AckKept`] needs it too.
+    /// region that went back to a customer's former anchor would give it a second window, and one that forgot
+    /// a top-up would deny what the customer has bought. An [`AckKept`] needs it too.
     #[must_use]
     pub fn is_irrevocable(&self) -> bool {
-        self.ops.iter().any(|op| matches!(op, Op::SetCustomers(_) | Op::Restart(_) | Op::AckKept(_)))
-            && !planted(Bug::CustomersForgotten)
+        use Op::{AckKept, DatedTopUp, Restart, SetCustomers, TakeBack, TopUp};
+        let is_irrevocable = |op: &Op| {
+            matches!(op, SetCustomers(_) | Restart(_) | TopUp(_) | DatedTopUp(_) | TakeBack(_) | AckKept(_))
+        };
+        self.ops.iter().any(is_irrevocable) && !planted(Bug::CustomersForgotten)
     }
 }
 
