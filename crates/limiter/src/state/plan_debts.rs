@@ -65,6 +65,10 @@ impl PlanDebts {
         if debts.len() < DEBTS_MAX {
             debts.insert(plan, debt);
             self.has_grown.notify_one();
+        } else {
+            quorate_logging::warn!(
+                "too many quotas are in debt at once, so credit does not take over further debts"
+            );
         }
     }
 
