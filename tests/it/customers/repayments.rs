@@ -21,6 +21,22 @@ async fn billed(member: &Daemon, customer: &str, used: [i64; 2]) {
     }
 }
 
+/// Waits until two `policies` have counted so many `tokens` together, and returns the rows of the first.
+async fn billed_together(member: &Daemon, customer: &str, policies: [&str; 2], tokens: i64) -> Vec<i64> {
+    eventually(&format!("{policies:?} have counted {tokens}"), DEADLINE, || async {
+        let answer = member.admin().get(&format!("/v1/usage?customer={customer}")).await?;
+        let rows = answer.json()["usage"].as_array().cloned().unwrap_or_default();
+        let used = |policy| {
+            Vec::from_iter(
+                rows.iter().filter(|row| row["policy"] == policy).filter_map(|row| row["used"].as_i64()),
+            )
+        };
+        let [first, second] = policies.map(used);
+        hold(first.iter().chain(&second).sum::<i64>() == tokens, || answer.text).map(|()| first)
+    })
+    .await
+}
+
 /// Waits until one check of these `tokens` passes, after which nothing does.
 async fn has_exactly(api: &Api, customer: &str, tokens: i64) {
     eventually(&format!("{customer} can spend {tokens}"), DEADLINE, || async {
@@ -116,7 +132,9 @@ async fn check_at_the_end_of_the_plan(stores: &[Redis], member: &Daemon, apis: &
     billed(member, "enough", [1_000, 200]).await;
 
     let admitted = at_once(stores, calls("little")).await.into_iter().filter(|answer| answer.status == 200);
+    // Each is judged after all twelve may have been charged, so none needs to pass.
     assert!(admitted.count() <= 5);
+    billed_together(member, "little", ["plan", "credit"], 3_600).await;
 }
 
 /// The plan and its credit charge always, and a further limit counts what is admitted.
@@ -180,7 +198,9 @@ async fn a_new_day_gets_nothing_from_the_debt_that_settlements_of_the_day_before
     // Once this debt has been moved, the earlier one has had its turn.
     at_once(&stores, (0..12).map(|_| send(&api, "report", "later", 300, None))).await;
     billed(&member, "later", [1_000, 2_600]).await;
-    usage(&admin, ("day", "acme"), &[3_600, 500]).await;
+    // A settlement that has come after another has found the plan fuller, and has gone to credit.
+    let days = billed_together(&member, "acme", ["day", "credit"], 4_100).await;
+    assert!(matches!(days[..], [earlier, 500] if earlier > 500), "{days:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
