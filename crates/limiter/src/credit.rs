@@ -22,7 +22,7 @@ use super::order::{Order, Outcome, Payers};
 use super::relief::alone;
 use super::state::Core;
 use super::state::resolved::UsedUp;
-use super::steps::sources;
+use super::steps::{restart, sources};
 use super::{attempt, look};
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -51,7 +51,7 @@ enum Finding {
     Left(Tokens),
     /// The credit is too little for the rest.
     NoCredit,
-    /// Under `charge: always`: it has paid these tokens, and credit the rest.
+    /// Under `charge: always`: the plan has paid these tokens, and credit the rest.
     Paid(Tokens),
 }
 
@@ -108,8 +108,7 @@ impl Findings {
 
 /// The end of one wait for an `order` that begins now.
 fn after_wait(order: &Order<'_>, deadline: Option<Instant>) -> Instant {
-    let wait = order.lines.iter().map(|line| line.policy.wait()).max().unwrap_or_default();
-    Instant::now() + look::time_left(wait, deadline).to_duration()
+    restart::from_now(order.lines.iter().map(|line| line.policy.wait()).max(), deadline)
 }
 
 /// Divides the costs before the store is asked.

@@ -99,6 +99,11 @@ impl<'a> Order<'a> {
         (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(payers).collect()
     }
 
+    /// Those of them whose credit [backs](super::charge::Portion::backs_plan) the quotas.
+    pub fn backed_plans(&self) -> impl Iterator<Item = Payers> {
+        self.with_credit().into_iter().filter(|payers| self.lines[payers.credit].backs_plan())
+    }
+
     /// The store's count of the usage of the line with this index.
     pub fn used_of(&self, index: usize) -> Option<i64> {
         self.used.get(self.place_of_used(index)?).copied()

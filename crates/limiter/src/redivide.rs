@@ -96,14 +96,13 @@ fn change_stored(line: &mut Line<'_>, change: impl FnOnce(Stored) -> Stored) {
 
 /// What each plan lacks of a check that it denies, and has been charged for.
 pub fn excesses(order: &Order<'_>) -> Vec<(Payers, Tokens)> {
-    let backed = order.with_credit().into_iter().filter(|payers| order.lines[payers.credit].backs_plan());
     let lacking = |quota: &Line<'_>| {
         let stored = quota.stored().filter(|_| quota.denies())?;
         Some((quota.must_leave() - stored.level).min(quota.cost()))
     };
     let of_plan =
         |payers: Payers| Some((payers, order.lines[payers.quotas()].iter().filter_map(lacking).max()?));
-    backed.filter_map(of_plan).filter(|(_, tokens)| tokens.is_positive()).collect()
+    order.backed_plans().filter_map(of_plan).filter(|(_, tokens)| tokens.is_positive()).collect()
 }
 
 /// The order that moves the `excesses` of a `check` from its plans to their credits, if those have enough.

@@ -194,7 +194,7 @@ impl Books {
             {
                 "X2: credit pays although the quota has tokens"
             }
-            Kind::MovedDebt if of_credit > self.movable(entry.region) => {
+            Kind::MovedDebt if of_credit > self.charged_by_reports(entry.region) => {
                 "X14: credit takes over what no report has charged"
             }
             _ if entry.cost < 0 && self.due_to_credit(entry).is_some_and(|due| due != -of_credit) => {
@@ -213,7 +213,7 @@ impl Books {
     }
 
     /// What reports and settlements in a `region` have charged the quota, and credit has not taken over.
-    fn movable(&self, region: usize) -> i64 {
+    fn charged_by_reports(&self, region: usize) -> i64 {
         let of = |entry: &Entry| match entry.kind {
             Kind::Report | Kind::Settlement(_) => entry.paid[QUOTA].max(0),
             Kind::MovedDebt => entry.paid[QUOTA],

@@ -90,6 +90,7 @@ pub fn prolonged(order: &Order<'_>, until: Instant, deadline: Option<Instant>) -
     until.max(from_now(order.denying().map(|line| line.policy.local_wait()).min(), deadline))
 }
 
-fn from_now(wait: Option<Micros>, deadline: Option<Instant>) -> Instant {
+/// The end of a `wait` that begins now, within the caller's `deadline`.
+pub fn from_now(wait: Option<Micros>, deadline: Option<Instant>) -> Instant {
     Instant::now() + look::time_left(wait.unwrap_or_default(), deadline).to_duration()
 }

@@ -209,7 +209,7 @@ pub fn note_debts(core: &Core, order: &Order<'_>) {
         size: line.size(),
         counter: line.counter.clone(),
     };
-    for payers in order.with_credit().into_iter().filter(|payers| order.lines[payers.credit].backs_plan()) {
+    for payers in order.backed_plans() {
         let peak = order.lines[payers.quotas()].iter().map(debt_of).fold(Tokens::ZERO, Tokens::max);
         if peak.is_positive() && order.is_answered() && !order.is_skipped() {
             let (charged, due) = (order.lines[payers.first].cost(), clock::now() + LEASED_WITHIN);
