@@ -60,7 +60,7 @@ async fn deliver_all(core: &Core, store: &impl Store, file: &mut BacklogFile) ->
             match step(core, store, file).await {
                 Delivery::Done => tokio::task::yield_now().await,
                 Delivery::Waiting => {
-                    if file.lacks_requests(core) && file.may_begin_sending() {
+                    if file.is_due(core) {
                         begin_sending(core, store, file).await;
                     }
                     sleep(RETRY_AFTER).await;

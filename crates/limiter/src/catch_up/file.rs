@@ -103,9 +103,10 @@ impl BacklogFile {
         matches!(self.on_disk, OnDisk::Sending { .. })
     }
 
-    /// Whether there is a disk, and it lacks a part of a backlog that is being sent.
-    pub(super) fn lacks_requests(&self, core: &Core) -> bool {
-        self.file.is_some() && !self.is_sending_all(core)
+    /// Whether the disk lacks a part of a backlog that is being sent, and its last write is long enough ago.
+    pub(super) fn is_due(&self, core: &Core) -> bool {
+        let has_paused = clock::now() >= self.next_write && self.may_begin_sending();
+        self.file.is_some() && has_paused && !self.is_sending_all(core)
     }
 
     fn is_sending_all(&self, core: &Core) -> bool {
@@ -129,8 +130,10 @@ impl BacklogFile {
             (backlog.save(false).with_witness(Some(witness)), backlog.requests())
         });
         let sending = OnDisk::Sending { witness, requests, has_open_sums: saved.has_open_sums() };
-        // Sums that are sealed now are open in the former content.
-        self.on_disk = OnDisk::Costs(None);
+        if self.is_sending() || self.holds_costs() {
+            // Sums that are sealed now are open in the former content.
+            self.on_disk = OnDisk::Costs(None);
+        }
         match self.write(&saved, sending).await {
             Written::Durably => self.start_sending_now(),
             Written::Perhaps | Written::Not => self.empty().await,

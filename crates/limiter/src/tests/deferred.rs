@@ -285,24 +285,44 @@ async fn the_next_daemon_charges_the_backlog_once_and_knows_whether_it_is_whole(
     }
 }
 
-#[tokio::test]
-async fn a_settlement_that_waits_for_its_estimate_outlasts_its_daemon() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), without_store(&[quota("q")]));
+/// Two daemons of one store, which is back. The first has an estimate to send, and the second its settlement.
+async fn with_estimate_and_settlement() -> [Region; 2] {
+    let [mut other, settling] = [(); 2].map(|()| without_store(&[quota("q")]));
     let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost: 100 };
     let admitted = other.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await.unwrap();
-    let killed = without_store(&[quota("q")]);
     let actual = ActualCosts { cost: Some(30), costs: &[] };
-    assert!(killed.limiter.settle(&admitted.receipt.unwrap(), actual).await.unwrap().is_settled);
-    killed.store.down.store(false, Relaxed);
+    assert!(settling.limiter.settle(&admitted.receipt.unwrap(), actual).await.unwrap().is_settled);
+    settling.store.down.store(false, Relaxed);
+    other.store = settling.store.clone();
+    [other, settling]
+}
+
+#[tokio::test]
+async fn a_settlement_that_waits_for_its_estimate_outlasts_its_daemon() {
+    let (folder, [other, killed]) = (tempfile::tempdir().unwrap(), with_estimate_and_settlement().await);
     let is_saved = || std::fs::metadata(folder.path().join("backlog")).is_ok_and(|file| file.len() > 0);
     run_on(&killed, folder.path(), true, || is_saved() || !killed.core.has_backlog()).await;
     assert!(is_saved());
 
-    let [mut other, mut next] = [other, without_store(&[quota("q")])];
-    (other.store, next.store) = (killed.store.clone(), killed.store.clone());
+    let mut next = without_store(&[quota("q")]);
+    next.store = killed.store.clone();
     recover(&other).await;
     run_on(&next, folder.path(), true, || !next.core.has_backlog()).await;
     assert_eq!(usage(&next), [30]);
+}
+
+#[tokio::test]
+async fn a_settlement_that_waits_is_sent_although_the_disk_takes_no_write() {
+    let (folder, [other, settling]) = (tempfile::tempdir().unwrap(), with_estimate_and_settlement().await);
+    let missing = folder.path().join("missing");
+    let sent = run_on(&settling, &missing, true, || !settling.core.has_backlog());
+    let estimate = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        recover(&other).await;
+    };
+    let both = tokio::time::timeout(Duration::from_secs(20), async { tokio::join!(sent, estimate) });
+    both.await.expect("the backlog is stuck");
+    assert_eq!(usage(&settling), [30]);
 }
 
 /// Kills a daemon between two rounds, and returns it. Its backlog on disk had this many `requests`.
