@@ -11,6 +11,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use tempfile::TempDir;
 
 const POLICIES: &str = "
 x-sold: &sold { domain: sold, match: [{ key: c }], customer_key: c, mode: strict }
@@ -21,11 +22,12 @@ policies:
 const CALLERS: u32 = 64;
 /// Under callgrind each of them asks a few times a second. Every second one has a plan and an anchor.
 const CUSTOMERS: u32 = 200;
-/// The requests of each caller. Together they nearly fill a `receipts.memory_mib` of 1.
-const FILLING: u32 = 400;
+/// The requests of each caller. With those of the rounds, they nearly fill a `receipts.memory_mib` of 1.
+const FILLING: u32 = 300;
+/// Callgrind translates each piece of code anew when it begins to count.
+const TRANSLATING: u32 = 10;
 const COUNTED: u32 = 50;
-/// A slow round adds heartbeats and reports, and patches fewer keys. So the cheapest counts.
-const ROUNDS: u32 = 3;
+const ROUNDS: u32 = 5;
 const START_WITHIN: Duration = Duration::from_secs(120);
 
 /// Instructions for each request.
@@ -35,47 +37,77 @@ pub struct Counts {
     pub redis: u64,
 }
 
-pub fn count(program: &OsStr) -> anyhow::Result<Counts> {
-    let folder = tempfile::tempdir()?;
-    let [store, http, grpc, admin, peer] = [(); 5].map(|()| free_address());
-    let region = serde_json::json!({
-        "region": "a", "data_dir": "data", "policies": "policies.yaml", "workers": 1,
-        "cluster": { "name": "counts", "regions": { "a": format!("http://{peer}") } },
-        "listen": { "http": http, "grpc": grpc, "admin": admin, "peer": peer },
-        "store": { "redis": { "url": format!("redis://{store}"), "timeout": "5s" } },
-        "receipts": { "memory_mib": 1 },
-    });
-    let mut customers = "name,plan,anchor\n".to_owned();
-    for number in (0..CUSTOMERS).step_by(2) {
-        writeln!(customers, "c{number},pro,2026-01-{:02}", number % 28 + 1)?;
-    }
-    for (name, text) in [("region.yaml", &region.to_string()), ("customers.csv", &customers)] {
-        std::fs::write(folder.path().join(name), text)?;
-    }
-    std::fs::write(folder.path().join("policies.yaml"), POLICIES)?;
+/// The counts of two daemons, round by round.
+///
+/// A slow round adds heartbeats and reports, and patches fewer keys. So the daemons take turns, and only the
+/// counts of one round can be compared.
+pub fn count([first, second]: [&OsStr; 2]) -> anyhow::Result<Vec<[Counts; 2]>> {
+    let (first, second) = (Region::start(first)?, Region::start(second)?);
+    first.warm_up()?;
+    second.warm_up()?;
+    (0..ROUNDS).map(|round| Ok([first.count(round)?, second.count(round)?])).collect()
+}
 
-    let (port, program) = (store.port().to_string(), std::path::absolute(program)?);
-    let redis = ["--bind", "127.0.0.1", "--port", &port, "--save", "", "--hz", "1"];
-    let redis = Counted::start(folder.path(), Path::new("redis-server"), &redis, store)?;
-    let daemon = Counted::start(folder.path(), &program, &["serve", "--config", "region.yaml"], admin)?;
-    let mut import = Command::new(&program);
-    import.args(["customers", "import", "customers.csv", "--admin", &admin.port().to_string()]);
-    until("the import", || import.current_dir(&folder).output().is_ok_and(|told| told.status.success()))?;
-    // The region joins, and follows its customers.
-    std::thread::sleep(Duration::from_secs(5));
+/// A daemon and its Redis.
+struct Region {
+    daemon: Counted,
+    redis: Counted,
+    http: SocketAddr,
+    _folder: TempDir,
+}
 
-    ask(http, 0..FILLING);
-    [&redis, &daemon].iter().try_for_each(|process| process.control("--instr=on"))?;
-    // Callgrind translates each piece of code anew.
-    ask(http, FILLING..FILLING + 10);
-    let (requests, mut least) = (u64::from(CALLERS * COUNTED), Counts { daemon: u64::MAX, redis: u64::MAX });
-    for first in (0..ROUNDS).map(|round| FILLING + 10 + round * COUNTED) {
-        [&redis, &daemon].iter().try_for_each(|process| process.control("--zero"))?;
-        ask(http, first..first + COUNTED);
-        least.redis = least.redis.min(redis.busiest_thread()? / requests);
-        least.daemon = least.daemon.min(daemon.busiest_thread()? / requests);
+impl Region {
+    fn start(program: &OsStr) -> anyhow::Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let [store, http, grpc, admin, peer] = [(); 5].map(|()| free_address());
+        let region = serde_json::json!({
+            "region": "a", "data_dir": "data", "policies": "policies.yaml", "workers": 1,
+            "cluster": { "name": "counts", "regions": { "a": format!("http://{peer}") } },
+            "listen": { "http": http, "grpc": grpc, "admin": admin, "peer": peer },
+            "store": { "redis": { "url": format!("redis://{store}"), "timeout": "5s" } },
+            "receipts": { "memory_mib": 1 },
+        });
+        let mut customers = "name,plan,anchor\n".to_owned();
+        for number in (0..CUSTOMERS).step_by(2) {
+            writeln!(customers, "c{number},pro,2026-01-{:02}", number % 28 + 1)?;
+        }
+        for (name, text) in [("region.yaml", &region.to_string()), ("customers.csv", &customers)] {
+            std::fs::write(folder.path().join(name), text)?;
+        }
+        std::fs::write(folder.path().join("policies.yaml"), POLICIES)?;
+
+        let (port, program) = (store.port().to_string(), std::path::absolute(program)?);
+        let redis = ["--bind", "127.0.0.1", "--port", &port, "--save", "", "--hz", "1"];
+        let redis = Counted::start(folder.path(), Path::new("redis-server"), &redis, store)?;
+        let daemon = Counted::start(folder.path(), &program, &["serve", "--config", "region.yaml"], admin)?;
+        let mut import = Command::new(&program);
+        import.args(["customers", "import", "customers.csv", "--admin", &admin.port().to_string()]);
+        until("the import", || import.current_dir(&folder).output().is_ok_and(|told| told.status.success()))?;
+        // The region joins, and follows its customers.
+        std::thread::sleep(Duration::from_secs(5));
+        Ok(Self { daemon, redis, http, _folder: folder })
     }
-    Ok(least)
+
+    fn warm_up(&self) -> anyhow::Result<()> {
+        ask(self.http, 0..FILLING);
+        self.control("--instr=on")?;
+        ask(self.http, FILLING..FILLING + TRANSLATING);
+        Ok(())
+    }
+
+    fn count(&self, round: u32) -> anyhow::Result<Counts> {
+        let (first, requests) = (FILLING + TRANSLATING + round * COUNTED, u64::from(CALLERS * COUNTED));
+        self.control("--zero")?;
+        ask(self.http, first..first + COUNTED);
+        Ok(Counts {
+            redis: self.redis.busiest_thread()? / requests,
+            daemon: self.daemon.busiest_thread()? / requests,
+        })
+    }
+
+    fn control(&self, order: &str) -> anyhow::Result<()> {
+        [&self.redis, &self.daemon].iter().try_for_each(|process| process.control(order))
+    }
 }
 
 fn ask(address: SocketAddr, numbers: std::ops::Range<u32>) {
