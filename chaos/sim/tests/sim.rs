@@ -171,6 +171,11 @@ fn at_length_a_crash_with_a_backlog_marks_the_rows() {
 }
 
 #[test]
+fn at_length_a_retry_in_an_outage_is_divided_like_its_request() {
+    run_seeds(117, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
+}
+
+#[test]
 fn at_length_a_member_that_restarts_knows_its_top_ups() {
     run_seeds(65, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }

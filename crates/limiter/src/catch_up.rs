@@ -173,7 +173,7 @@ async fn round_without(
 }
 
 fn drop_reports(core: &Core, reports: &[Report]) {
-    if reports.iter().flat_map(|report| &report.costs).any(|cost| cost.counter.is_some()) {
+    if reports.iter().flat_map(|report| &*report.costs).any(|cost| cost.counter.is_some()) {
         quorate_logging::warn!(
             "deferred charges are dropped, because Redis no longer knows whether the last daemon sent them"
         );

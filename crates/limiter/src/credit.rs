@@ -11,7 +11,7 @@
 //! | a check without a cost | It passes unless both are used up and one is in debt, which a reading tells. |
 //! | a report, or what a settlement adds | by a reading of both. Without a balance, the plan is owed. |
 //! | a refund | credit gets back what it has paid in the quotas' windows, and the plan the rest |
-//! | a retry | as the first time, which a local count remembers |
+//! | a retry | as the first time, which a local count or the backlog remembers |
 //!
 //! A reading may be outdated by the time of its charge, which `redivide` makes up for.
 

@@ -204,6 +204,27 @@ async fn a_new_day_gets_nothing_from_the_debt_that_settlements_of_the_day_before
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_retry_of_a_check_that_redis_left_unanswered_is_paid_by_credit_too() {
+    let redis = Redis::start().await;
+    let policies = POLICIES.replacen("mode: strict", "mode: approximate, on_fault: serve", 1);
+    let member =
+        Daemon::start(Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), &policies) }).await;
+    let api = member.api();
+    buy(&member, &[member.api()], "acme", 500).await;
+    assert_paid(&send(&api, "check", "acme", 1_001, None).await, 200, [1_000, 1]);
+    assert_paid(&send(&api, "check", "acme", 1, None).await, 200, [0, 1]);
+
+    redis.freeze();
+    assert_paid(&send(&api, "check", "acme", 100, Some("under way")).await, 200, [0, 100]);
+    let retry = send(&api, "check", "acme", 100, Some("under way")).await;
+    assert_paid(&retry, 200, [0, 100]);
+    assert_paid(&settle(&api, &retry, 30).await, 200, [0, -70]);
+    redis.thaw();
+    billed(&member, "acme", [1_000, 32]).await;
+    has_exactly(&api, "acme", 468).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_plan_gets_the_rest_of_refunds_that_overlap() {
     let masters = Masters::start(3).await;
     let member = start(&masters.url()).await;

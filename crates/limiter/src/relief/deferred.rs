@@ -10,6 +10,7 @@ use crate::order::Order;
 use crate::state::Core;
 use crate::state::backlog::Deferral;
 use crate::state::deferred_cost::{DeferredCost, LimitRefill};
+use crate::steps::sources;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::matching::MatchedCharge;
@@ -32,6 +33,29 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
         return Deferral::None;
     }
     defer(core, used, step.filter(|_| is_allowed || order.is_report()))
+}
+
+/// Divides a retry between plan and credit as its request was, if that waits in the backlog. The two may have
+/// failed at different steps, and the retry's receipt must name what is charged.
+pub fn repeat_division(core: &Core, order: &mut Order<'_>) {
+    let plans = order.with_credit();
+    let step = order.step.as_deref().filter(|_| !plans.is_empty());
+    let Some(costs) = step.and_then(|step| core.backlog().update(|backlog| backlog.costs_of(step))) else {
+        return;
+    };
+    let paid_by = |line: &Line<'_>| {
+        let mut charges = costs.iter().map(|cost| &cost.charge).filter(|charge| charge.cost.is_positive());
+        let charge = charges.find(|of| (of.bucket, of.descriptor) == (line.name, line.matched.descriptor));
+        charge.map(|charge| charge.cost.min(line.whole_cost()))
+    };
+    for payers in plans {
+        let credit = &order.lines[payers.credit];
+        let left_by_credit = paid_by(credit).map(|paid| credit.whole_cost() - paid);
+        let in_plan = left_by_credit.or_else(|| order.lines[payers.quotas()].iter().find_map(paid_by));
+        if let Some(tokens) = in_plan.filter(|_| credit.whole_cost().is_positive()) {
+            sources::divide(order, payers, tokens);
+        }
+    }
 }
 
 /// Counts a settlement. It is deferred if the store is down, or may lack the receipt only because it was.

@@ -1,5 +1,6 @@
 //! Decides by `on_store_failure` while the store fails.
 
+use super::deferred;
 use crate::charge::{ChargeRule, LineCharge};
 use crate::line::{Line, Source};
 use crate::order::{Order, Outcome};
@@ -24,6 +25,7 @@ pub async fn decide(core: &Core, order: &mut Order<'_>, error: StoreError) {
 
 async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
     sources::fall_back(order, error);
+    deferred::repeat_division(core, order);
     core.metrics().store_error(error.name());
     core.denials().invalidate_all();
     for line in order.limited().filter(|line| !line.is_idle()) {

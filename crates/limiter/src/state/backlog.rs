@@ -67,8 +67,8 @@ pub enum Deferral {
 pub struct Backlog {
     sums: BTreeMap<BucketId, DeferredCost>,
     reports: VecDeque<Report>,
-    /// The callers' reports that are not done, each with its time.
-    calls: HashMap<CallKey, (ReceiptStep, Micros)>,
+    /// The callers' reports that are not done.
+    calls: HashMap<CallKey, WaitingCall>,
     /// The reports of sums that are not done.
     sealed: usize,
     /// Of the sums, and of all reports that are not done. At most `bytes_max`.
@@ -81,10 +81,17 @@ pub struct Backlog {
 /// A receipt, and whether the call settles it.
 type CallKey = (ReceiptId, bool);
 
+/// What a retry learns of its request, even while that one's report is lent out.
+struct WaitingCall {
+    step: ReceiptStep,
+    at: Micros,
+    costs: Arc<[DeferredCost]>,
+}
+
 /// One call of the store.
 pub struct Report {
     pub step: ReceiptStep,
-    pub costs: Vec<DeferredCost>,
+    pub costs: Arc<[DeferredCost]>,
     /// When the store first lacked the receipt to settle, or the charge to refund.
     pub absent_since: Option<Micros>,
 }
@@ -119,22 +126,38 @@ impl Backlog {
         if let Some(found) = self.find(&step, now) {
             return Deferral::Remembered(ReceiptOutcome::Found(found));
         }
-        let (key @ (_, settles), quarter) = (key_of(&step), self.bytes_max / 4);
+        let ((_, settles), quarter) = (key_of(&step), self.bytes_max / 4);
         if self.bytes + CALL_BYTES + bytes_of(&costs) > quarter * if settles { 3 } else { 2 } {
             return if settles { Deferral::None } else { self.sum(costs, now) };
         }
         // A bucket's refill makes up for its costs together, and not for each.
         let (refilling, costs): (Vec<_>, Vec<_>) = costs.into_iter().partition(DeferredCost::refills);
         self.sum(refilling, now);
-        self.bytes += CALL_BYTES + bytes_of(&costs);
-        self.calls.insert(key, (step, now));
-        self.reports.push_back(Report { step, costs, absent_since: None });
+        self.push(step, costs.into(), Some(now));
         Deferral::Remembered(ReceiptOutcome::Applied)
+    }
+
+    /// Queues the report of a call that came at the time `called_at`, or else that of a sum.
+    fn push(&mut self, step: ReceiptStep, costs: Arc<[DeferredCost]>, called_at: Option<Micros>) {
+        self.bytes += bytes_of(&*costs);
+        if let Some(at) = called_at {
+            self.bytes += CALL_BYTES;
+            self.calls.insert(key_of(&step), WaitingCall { step, at, costs: Arc::clone(&costs) });
+        } else {
+            self.sealed += 1;
+        }
+        self.reports.push_back(Report { step, costs, absent_since: None });
+    }
+
+    /// The costs of the call that `step` repeats. Those that a refill makes up for are not among them.
+    pub fn costs_of(&self, step: &ReceiptStep) -> Option<Arc<[DeferredCost]>> {
+        self.calls.get(&key_of(step)).map(|call| Arc::clone(&call.costs))
     }
 
     /// The earlier call that keeps `step` from applying.
     fn find(&self, step: &ReceiptStep, now: Micros) -> Option<FoundReceipt> {
-        let (known, at) = self.calls.get(&(step.id, true)).or_else(|| self.calls.get(&key_of(step)))?;
+        let WaitingCall { step: known, at, .. } =
+            self.calls.get(&(step.id, true)).or_else(|| self.calls.get(&key_of(step)))?;
         Some(FoundReceipt {
             is_same: known.digest == step.digest,
             is_settled: known.action == ReceiptAction::Settle,
@@ -169,7 +192,7 @@ impl Backlog {
         if !refunded.is_empty() {
             let charges = lent.iter().chain(&self.reports).filter(|report| report.refunds().next().is_none());
             let charges =
-                charges.flat_map(|report| &report.costs).filter(|cost| cost.charge.cost.is_positive());
+                charges.flat_map(|report| &*report.costs).filter(|cost| cost.charge.cost.is_positive());
             let awaited =
                 BTreeSet::from_iter(charges.map(DeferredCost::key).filter(|key| refunded.contains(key)));
             self.reports
@@ -188,7 +211,7 @@ impl Backlog {
     pub fn seal(&mut self, limits: ReceiptLimits) {
         if self.would_seal() {
             self.sealed = self.sums.len();
-            let sealed = |sum| Report { step: new_receipt(limits), costs: vec![sum], absent_since: None };
+            let sealed = |sum| Report { step: new_receipt(limits), costs: [sum].into(), absent_since: None };
             self.reports.extend(std::mem::take(&mut self.sums).into_values().map(sealed));
         }
     }
@@ -198,7 +221,7 @@ impl Backlog {
     }
 
     pub fn done(&mut self, report: &Report) {
-        self.bytes -= bytes_of(&report.costs);
+        self.bytes -= bytes_of(&*report.costs);
         match self.calls.remove(&key_of(&report.step)) {
             Some(_) => self.bytes -= CALL_BYTES,
             None => self.sealed -= 1,

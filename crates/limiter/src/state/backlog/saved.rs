@@ -1,6 +1,6 @@
 //! The backlog as a member keeps it on disk. This is a stored format, with the types that it names.
 
-use super::{Backlog, CALL_BYTES, Report, bytes_of, key_of};
+use super::{Backlog, Report, key_of};
 use crate::state::counter::Counter;
 use crate::state::deferred_cost::{DeferredCost, LimitRefill};
 use quorate_clock as clock;
@@ -103,7 +103,7 @@ impl Backlog {
             digest: step.digest,
             windows_at: step.windows_at,
             is_brief: step.is_brief,
-            call_age: self.calls.get(&key_of(step)).map(|(_, at)| now - *at),
+            call_age: self.calls.get(&key_of(step)).map(|call| now - call.at),
             costs: costs.iter().map(|cost| Cost::of(cost, now)).collect(),
         };
         Saved {
@@ -127,15 +127,8 @@ impl Backlog {
         for SavedReport { id, action, digest, windows_at, is_brief, call_age, costs } in saved.reports {
             let home = homes.next().unwrap_or_default();
             let step = ReceiptStep { id, home, action, digest, windows_at, is_brief, limits };
-            let costs: Vec<_> = costs.into_iter().map(|cost| cost.restore(saved_at)).collect();
-            self.bytes += bytes_of(&costs);
-            if let Some(age) = call_age {
-                self.bytes += CALL_BYTES;
-                self.calls.insert(key_of(&step), (step, saved_at - age));
-            } else {
-                self.sealed += 1;
-            }
-            self.reports.push_back(Report { step, costs, absent_since: None });
+            let costs = costs.into_iter().map(|cost| cost.restore(saved_at)).collect();
+            self.push(step, costs, call_age.map(|age| saved_at - age));
         }
     }
 }
