@@ -83,7 +83,7 @@ fn compare(earlier: &Path) -> anyhow::Result<ExitCode> {
     println!("| case | instructions | before | ratio |\n| --- | --- | --- | --- |");
     for case in Case::ALL {
         let (now, before) = (count(&this, case)?, count(earlier, case)?);
-        println!("| `{}` | {now} | {before} | {:.3} |", case.name(), ratio((now, before)));
+        println!("| `{}` | {now} | {before} | {:.3} |", case.name(), now as f64 / before as f64);
         if case.is_repeatable() && now * 100 > before * (100 + TOLERANCE_PERCENT) {
             slower.push(case.name());
         }
@@ -95,31 +95,22 @@ fn compare(earlier: &Path) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-/// Compares the counts of the round with the median ratio.
 fn compare_plan(released: &Path) -> anyhow::Result<ExitCode> {
-    let rounds = plan::count([&support::daemon::binary(), released.as_os_str()])?;
-    let rows = [
-        ("the daemon", Vec::from_iter(rounds.iter().map(|[now, before]| (now.daemon, before.daemon)))),
-        ("Redis", Vec::from_iter(rounds.iter().map(|[now, before]| (now.redis, before.redis)))),
-    ];
-    println!("\n| a plan in | instructions | before | ratio | all rounds | at most |");
-    println!("| --- | --- | --- | --- | --- | --- |");
+    let [now, before] = plan::count([&support::daemon::binary(), released.as_os_str()])?;
+    let rows = [("the daemon", now.daemon, before.daemon), ("Redis", now.redis, before.redis)];
+    println!("\n| a plan in | instructions | before | ratio | at most |\n| --- | --- | --- | --- | --- |");
     let mut code = ExitCode::SUCCESS;
-    for ((place, mut pairs), percent) in rows.into_iter().zip(PLAN_PERCENT) {
-        pairs.sort_by(|a, b| ratio(*a).total_cmp(&ratio(*b)));
-        let all = Vec::from_iter(pairs.iter().map(|pair| format!("{:.3}", ratio(*pair)))).join(", ");
-        let median @ (now, before) = pairs[pairs.len() / 2];
-        let most = ratio((percent, 100));
-        println!("| {place} | {now} | {before} | {:.3} | {all} | {most:.2} |", ratio(median));
+    for ((place, now, before), percent) in rows.into_iter().zip(PLAN_PERCENT) {
+        println!(
+            "| {place} | {now} | {before} | {:.3} | {:.2} |",
+            now as f64 / before as f64,
+            percent as f64 / 100.0
+        );
         if now * 100 > before * percent {
             code = ExitCode::FAILURE;
         }
     }
     Ok(code)
-}
-
-fn ratio((now, before): (u64, u64)) -> f64 {
-    now as f64 / before as f64
 }
 
 fn top(case: Case) -> anyhow::Result<ExitCode> {

@@ -1,6 +1,6 @@
 //! Counts a whole plan in a real daemon and in its Redis: two limits, usage, an id and costs, over HTTP.
 //!
-//! The pages of receipts are filled first. Callers ask side by side, so that Redis gets batches.
+//! The pages of receipts are filled first. Customers ask in waves, so that Redis gets batches.
 
 use crate::support::free_address;
 use crate::wire::{Http, http_request};
@@ -19,15 +19,14 @@ policies:
   - { <<: *sold, name: rate, limit: { rate: 100000/s }, plans: { pro: { rate: 200000/s } } }
   - { <<: *sold, name: month, cost: tokens, limit: { quota: 4000000000, per: month }, plans: { pro: { quota: 9000000000 } }, usage: { keep: 40d } }
 ";
-const CALLERS: u32 = 64;
-/// Under callgrind each of them asks a few times a second. Every second one has a plan and an anchor.
-const CUSTOMERS: u32 = 200;
-/// The requests of each caller. With those of the rounds, they nearly fill a `receipts.memory_mib` of 1.
-const FILLING: u32 = 300;
+/// Each asks once in a wave, which under callgrind is a few times a second. Every second one has a plan and
+/// an anchor.
+const CUSTOMERS: u32 = 64;
+/// In waves. Together they nearly fill a `receipts.memory_mib` of 1.
+const FILLING: u32 = 400;
 /// Callgrind translates each piece of code anew when it begins to count.
 const TRANSLATING: u32 = 10;
-const COUNTED: u32 = 50;
-const ROUNDS: u32 = 5;
+const COUNTED: u32 = 150;
 const START_WITHIN: Duration = Duration::from_secs(120);
 
 /// Instructions for each request.
@@ -37,15 +36,21 @@ pub struct Counts {
     pub redis: u64,
 }
 
-/// The counts of two daemons, round by round.
+/// The counts of two daemons.
 ///
-/// A slow round adds heartbeats and reports, and patches fewer keys. So the daemons take turns, and only the
-/// counts of one round can be compared.
-pub fn count([first, second]: [&OsStr; 2]) -> anyhow::Result<Vec<[Counts; 2]>> {
-    let (first, second) = (Region::start(first)?, Region::start(second)?);
-    first.warm_up()?;
-    second.warm_up()?;
-    (0..ROUNDS).map(|round| Ok([first.count(round)?, second.count(round)?])).collect()
+/// A slow run adds heartbeats and reports, and patches fewer keys. So the daemons take turns with each wave,
+/// which gives both the same pace.
+pub fn count([first, second]: [&OsStr; 2]) -> anyhow::Result<[Counts; 2]> {
+    let regions = [Region::start(first)?, Region::start(second)?];
+    let control = |order| regions.iter().try_for_each(|region| region.control(order));
+    ask(&regions, 0..FILLING);
+    control("--instr=on")?;
+    let first_counted = FILLING + TRANSLATING;
+    ask(&regions, FILLING..first_counted);
+    control("--zero")?;
+    ask(&regions, first_counted..first_counted + COUNTED);
+    control("--dump")?;
+    Ok([regions[0].counts()?, regions[1].counts()?])
 }
 
 /// A daemon and its Redis.
@@ -88,20 +93,11 @@ impl Region {
         Ok(Self { daemon, redis, http, _folder: folder })
     }
 
-    fn warm_up(&self) -> anyhow::Result<()> {
-        ask(self.http, 0..FILLING);
-        self.control("--instr=on")?;
-        ask(self.http, FILLING..FILLING + TRANSLATING);
-        Ok(())
-    }
-
-    fn count(&self, round: u32) -> anyhow::Result<Counts> {
-        let (first, requests) = (FILLING + TRANSLATING + round * COUNTED, u64::from(CALLERS * COUNTED));
-        self.control("--zero")?;
-        ask(self.http, first..first + COUNTED);
+    fn counts(&self) -> anyhow::Result<Counts> {
+        let requests = u64::from(CUSTOMERS * COUNTED);
         Ok(Counts {
-            redis: self.redis.busiest_thread()? / requests,
             daemon: self.daemon.busiest_thread()? / requests,
+            redis: self.redis.busiest_thread()? / requests,
         })
     }
 
@@ -110,18 +106,24 @@ impl Region {
     }
 }
 
-fn ask(address: SocketAddr, numbers: std::ops::Range<u32>) {
-    let call = |caller: u32| {
-        let mut client = Http::connect(address);
-        for number in numbers.clone().map(|number| number * CALLERS + caller) {
-            let body = serde_json::json!({
-                "domain": "sold", "attributes": { "c": format!("c{}", number % CUSTOMERS) },
-                "id": format!("request-{number}"), "costs": { "tokens": 100 },
-            });
-            client.ask(&http_request(&body.to_string()), "200");
+fn ask(regions: &[Region], waves: std::ops::Range<u32>) {
+    let connect = |region: &Region| Vec::from_iter((0..CUSTOMERS).map(|_| Http::connect(region.http)));
+    let mut callers_by_region = Vec::from_iter(regions.iter().map(connect));
+    for wave in waves {
+        let requests = Vec::from_iter((0..CUSTOMERS).map(|caller| request(wave * CUSTOMERS + caller)));
+        for callers in &mut callers_by_region {
+            callers.iter_mut().zip(&requests).for_each(|(caller, request)| caller.send(request));
+            callers.iter_mut().for_each(|caller| caller.receive("200"));
         }
-    };
-    std::thread::scope(|all| (0..CALLERS).for_each(|caller| drop(all.spawn(move || call(caller)))));
+    }
+}
+
+fn request(number: u32) -> Vec<u8> {
+    let body = serde_json::json!({
+        "domain": "sold", "attributes": { "c": format!("c{}", number % CUSTOMERS) },
+        "id": format!("request-{number}"), "costs": { "tokens": 100 },
+    });
+    http_request(&body.to_string())
 }
 
 fn until(what: &str, mut is_done: impl FnMut() -> bool) -> anyhow::Result<()> {
@@ -168,14 +170,11 @@ impl Counted {
         Ok(())
     }
 
-    /// The instructions since the counts were zeroed.
+    /// The instructions from `--zero` to `--dump`.
     fn busiest_thread(&self) -> anyhow::Result<u64> {
-        self.control("--dump")?;
         let mut most = None;
         for dump in std::fs::read_dir(&self.dumps)? {
-            let path = dump?.path();
-            let text = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
-            std::fs::remove_file(path)?;
+            let text = String::from_utf8_lossy(&std::fs::read(dump?.path())?).into_owned();
             most = most.max(text.lines().find_map(|line| line.strip_prefix("summary: ")?.parse().ok()));
         }
         most.context("callgrind has counted nothing")

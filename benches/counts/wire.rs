@@ -95,7 +95,15 @@ impl Http {
     }
 
     pub fn ask(&mut self, request: &[u8], status: &str) {
+        self.send(request);
+        self.receive(status);
+    }
+
+    pub fn send(&mut self, request: &[u8]) {
         self.0.write_all(request).expect("it takes requests");
+    }
+
+    pub fn receive(&mut self, status: &str) {
         let mut buffer = [0; 4 * 1024];
         let mut size = 0;
         // All answers are JSON objects, and small.
