@@ -171,6 +171,11 @@ fn at_length_a_crash_with_a_backlog_marks_the_rows() {
 }
 
 #[test]
+fn at_length_a_reserve_comes_back_that_a_store_lost_just_before_its_window() {
+    run_seeds(1_799_211_635, 1, Options { credit: true, plans: true, ..Options::default() });
+}
+
+#[test]
 fn at_length_a_retry_in_an_outage_is_divided_like_its_request() {
     run_seeds(117, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }

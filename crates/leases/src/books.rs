@@ -101,16 +101,15 @@ impl Reconciler {
         }
         self.next_at = now + STEP_GAP;
         let ((me, _), data) = (region.joined()?, region.session()?.dataset_id);
-        let due = {
+        let (gaps, due) = {
             let pool = region.pool();
             // Until the region has described its data, the pool does not know which reserves it has.
-            let is_described =
-                pool.cluster().dataset_id(me) == Some(data) && pool.cluster().gaps(me).is_some();
-            (is_described && region.is_attached() && !region.core().link().is_cut_off()).then_some(())?;
+            let gaps = pool.cluster().gaps_of(me, data)?;
+            (region.is_attached() && !region.core().link().is_cut_off()).then_some(())?;
             self.return_for_credit(region, (&pool, me), borrowed, now);
-            self.due(region, &pool, now)
+            (gaps, self.due(region, &pool, now))
         };
-        let read = read_buckets(region.core(), &region.session_store(), due).await.ok()?;
+        let read = read_buckets(region.core(), &region.session_store(), gaps, due).await.ok()?;
         let (pool, mut buckets) = (region.pool(), Vec::new());
         for (found, reading) in read {
             let Some(finding) = self.confirm(region, (&pool, me), (found, reading), now) else { continue };

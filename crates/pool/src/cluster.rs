@@ -198,6 +198,12 @@ impl Cluster {
         (self.dataset_id(region) == Some(data)).then_some(gaps)
     }
 
+    /// The same, if `data` is the region's present data.
+    #[must_use]
+    pub fn gaps_of(&self, region: RegionId, data: u64) -> Option<Gaps> {
+        self.gaps(region).filter(|_| self.dataset_id(region) == Some(data))
+    }
+
     /// The data of a region that can still spend.
     pub(super) fn live_data(&self, region: RegionId) -> Option<u64> {
         self.datasets.data(region).filter(|_| self.members.phase(region) != MemberPhase::Removed)
@@ -221,7 +227,7 @@ impl Cluster {
 
     /// The cluster time until which the region's store lacks data, if the window at `start` began by then.
     pub(super) fn lost_until(&self, region: RegionId, start: Micros) -> Option<Micros> {
-        self.gaps(region)?.store.filter(|until| start <= *until)
+        self.gaps(region).filter(|gaps| gaps.store_lacks(start))?.store
     }
 }
 

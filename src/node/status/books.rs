@@ -50,15 +50,21 @@ async fn here(daemon: &MemberDaemon, buckets: &[(u32, BucketId)]) -> Option<Drif
         Some(StandbyStore::Watched(_)) => return None,
     };
     let region = daemon.standby().map_or(&daemon.config().region, Standby::region).to_string();
-    let statements = {
+    let session = store.session().borrow().session();
+    let (gaps, statements) = {
         let pool = daemon.raft().pool();
         let pool = pool.read();
-        Vec::from_iter(buckets.iter().filter_map(|(policy, bucket)| pool.statement(*policy, *bucket)))
+        let gaps =
+            session.zip(pool.region(&region)).and_then(|(of, me)| pool.cluster().gaps_of(me, of.dataset_id));
+        (gaps, Vec::from_iter(buckets.iter().filter_map(|(policy, bucket)| pool.statement(*policy, *bucket))))
     };
-    let session = store.session().borrow().session();
-    let read = match session {
-        Some(session) => read_buckets(&core, &store.only_in(session), statements).await.ok(),
-        None => None,
+    let read = match (session, gaps) {
+        (Some(session), Some(gaps)) => {
+            read_buckets(&core, &store.only_in(session), gaps, statements).await.ok()
+        }
+        // The pool does not know yet which reserves this data has.
+        (Some(_), None) => Some(Vec::new()),
+        (None, _) => None,
     };
     // A call that is sent again may have been answered by new data.
     let is_same = store.session().borrow().session() == session;

@@ -3,9 +3,9 @@
 use crate::pace::BATCH;
 use quorate_clock as clock;
 use quorate_limiter::Core;
-use quorate_pool::Statement;
+use quorate_pool::{Gaps, Statement};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{Bucket, Initial, Moment, WindowStart};
+use quorate_quota::bucket::{Bucket, Initial, Moment, ReserveShape, WindowStart};
 use quorate_quota::policy::OnStoreFailure;
 use quorate_store::{RegionStore, StoreError, Take, UsageCharge};
 
@@ -22,13 +22,14 @@ pub struct Reading {
 }
 
 /// Reads the buckets of these statements, in calls of a bounded size. It leaves out those that the store
-/// cannot tell of now.
+/// cannot tell of now. `gaps` are the pool's, for the store's present data.
 ///
 /// # Errors
 /// The store has failed.
 pub async fn read_buckets(
     core: &Core,
     store: &impl RegionStore,
+    gaps: Gaps,
     statements: Vec<Statement>,
 ) -> Result<Vec<(Statement, Reading)>, StoreError> {
     let mut all = Vec::with_capacity(statements.len());
@@ -47,7 +48,7 @@ pub async fn read_buckets(
         let taken = store.take(take).await?;
         let stored = taken.outcomes.iter().filter_map(|outcome| outcome.as_bucket()).zip(&taken.used);
         all.extend(asked.into_iter().zip(stored).map(|((found, shape, is_lost), (stored, used))| {
-            let lost = if is_lost { shape.cap } else { Tokens::ZERO };
+            let lost = written_off(shape, is_lost, gaps.store_lacks(found.window.start));
             let (allotted, used) = (stored.cap - shape.cap, Tokens(*used));
             (
                 found,
@@ -61,6 +62,15 @@ pub async fn read_buckets(
         }));
     }
     Ok(all)
+}
+
+/// The part of a bucket's `shape` that a loss has taken, and that the pool does not count on.
+///
+/// The store doubts more windows than the pool, since it allows for time that the cluster may have lost. A
+/// reserve that only the store takes for lost is therefore drift. The overdraft is in no books.
+fn written_off(shape: ReserveShape, by_store: bool, by_pool: bool) -> Tokens {
+    let overdraft = if by_store { shape.overdraft } else { Tokens::ZERO };
+    if by_pool { overdraft + shape.cap - shape.overdraft } else { overdraft }
 }
 
 /// The call that reads a bucket, and whether the store has lost its reserve.

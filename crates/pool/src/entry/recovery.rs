@@ -27,6 +27,14 @@ pub struct Gaps {
     pub has_advances: bool,
 }
 
+impl Gaps {
+    /// Whether the store lacks a part of the window that begins at `start`.
+    #[must_use]
+    pub fn store_lacks(&self, start: Micros) -> bool {
+        self.store.is_some_and(|until| start <= until)
+    }
+}
+
 /// Lets the region's standby continue its data. The member promises to start no other data before a
 /// [`Join`] of its own has committed, which withdraws the offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -161,9 +161,7 @@ fn drifts_of<'a>(
     };
     match best.data {
         None => Err("its store does not answer"),
-        data if data == pool.cluster().dataset_id(member.id) && pool.cluster().gaps(member.id).is_some() => {
-            Ok(&best.tokens)
-        }
+        Some(data) if pool.cluster().gaps_of(member.id, data).is_some() => Ok(&best.tokens),
         Some(_) => Err("its store has new data, which the pool does not know yet"),
     }
 }
