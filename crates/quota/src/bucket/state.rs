@@ -490,7 +490,7 @@ impl Bucket {
 
     /// Removes tokens that the pool has got back, even if that leaves a debt. An allotment falls by as much.
     pub fn give_up(&mut self, tokens: Tokens) {
-        self.level.tokens -= tokens;
+        self.level.tokens = (self.level.tokens - tokens).max(Tokens(-EXACT_MAX));
         if let Some(allotment) = self.lease.as_mut().filter(|lease| lease.is_allotment()) {
             allotment.burst -= tokens;
         }

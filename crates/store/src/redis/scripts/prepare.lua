@@ -26,7 +26,7 @@ for i = 1, #buckets do
   if ARGV[5] and not bucket.log then
     local answered = unpack_at('<d', ARGV[5], i * 8 - 7)
     local more = max(lease_rate < 0 and bucket.burst - answered or answered - returned, 0)
-    returned, bucket.level = returned + more, bucket.level - more
+    returned, bucket.level = returned + more, max(bucket.level - more, -EXACT_MAX)
     bucket.burst = bucket.deadline == EXACT_MAX and bucket.burst - more or bucket.burst
   end
   fence(bucket, seq, now + LEASE_MAX)
