@@ -163,8 +163,8 @@ impl<S: Store> Limiter<S> {
             if active.takes_overrides {
                 Box::pin(resize::await_pool(core, &order.lines, deadline)).await;
             }
-            let mut taken = Ok(());
-            if active.has_credits() && order.lines.iter().any(|line| line.is_credit()) {
+            let mut taken = deferred::keep_order(core, &order);
+            if taken.is_ok() && active.has_credits() && order.lines.iter().any(|line| line.is_credit()) {
                 taken = Box::pin(credit::prepare(core, store, &mut order, findings.get_or_insert_default()))
                     .await;
             }

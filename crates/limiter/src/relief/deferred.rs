@@ -14,7 +14,7 @@ use crate::steps::sources;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::matching::MatchedCharge;
-use quorate_store::{ReceiptOutcome, ReceiptStep, Store};
+use quorate_store::{ReceiptOutcome, ReceiptStep, Store, StoreError};
 
 /// Counts a decided request. `step` is its receipt's, if it is to have one.
 pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<ReceiptStep>) -> Deferral {
@@ -33,6 +33,23 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
         return Deferral::None;
     }
     defer(core, used, step.filter(|_| is_allowed || order.is_report()))
+}
+
+/// Keeps a refund from a store that is back, but has yet to get its charge from the backlog. The bucket would
+/// drop it.
+///
+/// # Errors
+/// For this refund the store is still down.
+pub fn keep_order(core: &Core, order: &Order<'_>) -> Result<(), StoreError> {
+    let refunds = || order.lines.iter().filter(|line| line.is_deferrable() && line.whole_cost().0 < 0);
+    if refunds().next().is_none() || !order.is_served_without_store() {
+        return Ok(());
+    }
+    let mut keys = refunds().map(|line| cost_of(line, clock::now()).key());
+    match core.backlog().update(|backlog| keys.any(|key| backlog.holds_charge(key))) {
+        true => Err(StoreError::Unavailable),
+        false => Ok(()),
+    }
 }
 
 /// Divides a retry between plan and credit as its request was, if that waits in the backlog. The two may have

@@ -16,7 +16,8 @@ use quorate_store::{
     FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
 };
 use quorate_telemetry::Metrics;
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
@@ -71,6 +72,8 @@ pub struct Backlog {
     calls: HashMap<CallKey, WaitingCall>,
     /// The reports of sums that are not done.
     sealed: usize,
+    /// How many of the reports that are not done charge each quota.
+    charged: BTreeMap<BucketId, u32>,
     /// Of the sums, and of all reports that are not done. At most `bytes_max`.
     bytes: usize,
     bytes_max: usize,
@@ -102,12 +105,19 @@ impl Report {
         let costs = self.costs.iter().filter(|_| self.step.action != ReceiptAction::Settle);
         costs.filter(|cost| cost.charge.cost.0 < 0 && !cost.refills()).map(DeferredCost::key)
     }
+
+    /// The quotas whose refunds must follow this report. One with refunds has none, so no two wait for each
+    /// other.
+    fn charges(&self) -> impl Iterator<Item = BucketId> {
+        let costs = if self.refunds().next().is_none() { &*self.costs } else { &[] };
+        costs.iter().filter(|cost| charges_quota(cost)).map(DeferredCost::key)
+    }
 }
 
 impl Backlog {
     pub fn of_size(bytes_max: usize) -> Self {
-        let (sums, reports, calls) = Default::default();
-        Self { sums, reports, calls, sealed: 0, bytes: 0, bytes_max, requests: 0 }
+        let (sums, reports, calls, charged) = Default::default();
+        Self { sums, reports, calls, charged, sealed: 0, bytes: 0, bytes_max, requests: 0 }
     }
 
     pub fn len(&self) -> usize {
@@ -146,7 +156,18 @@ impl Backlog {
         } else {
             self.sealed += 1;
         }
-        self.reports.push_back(Report { step, costs, absent_since: None });
+        self.queue(step, costs);
+    }
+
+    fn queue(&mut self, step: ReceiptStep, costs: Arc<[DeferredCost]>) {
+        let report = Report { step, costs, absent_since: None };
+        report.charges().for_each(|key| *self.charged.entry(key).or_default() += 1);
+        self.reports.push_back(report);
+    }
+
+    /// Whether the store has yet to get a charge of the quota with this [key](DeferredCost::key).
+    pub fn holds_charge(&self, key: BucketId) -> bool {
+        self.charged.contains_key(&key) || self.sums.get(&key).is_some_and(charges_quota)
     }
 
     /// The costs of the call that `step` repeats. Those that a refill makes up for are not among them.
@@ -188,16 +209,8 @@ impl Backlog {
         self.seal(limits);
         let mut lent = Vec::from_iter(self.reports.drain(..max.min(self.reports.len())));
         // A bucket drops a refund that comes before its charge.
-        let refunded = BTreeSet::from_iter(lent.iter().flat_map(Report::refunds));
-        if !refunded.is_empty() {
-            let charges = lent.iter().chain(&self.reports).filter(|report| report.refunds().next().is_none());
-            let charges =
-                charges.flat_map(|report| &*report.costs).filter(|cost| cost.charge.cost.is_positive());
-            let awaited =
-                BTreeSet::from_iter(charges.map(DeferredCost::key).filter(|key| refunded.contains(key)));
-            self.reports
-                .extend(lent.extract_if(.., |report| report.refunds().any(|key| awaited.contains(&key))));
-        }
+        let is_early = |report: &mut Report| report.refunds().any(|key| self.charged.contains_key(&key));
+        self.reports.extend(lent.extract_if(.., is_early));
         lent
     }
 
@@ -211,8 +224,9 @@ impl Backlog {
     pub fn seal(&mut self, limits: ReceiptLimits) {
         if self.would_seal() {
             self.sealed = self.sums.len();
-            let sealed = |sum| Report { step: new_receipt(limits), costs: [sum].into(), absent_since: None };
-            self.reports.extend(std::mem::take(&mut self.sums).into_values().map(sealed));
+            for sum in std::mem::take(&mut self.sums).into_values() {
+                self.queue(new_receipt(limits), [sum].into());
+            }
         }
     }
 
@@ -225,6 +239,12 @@ impl Backlog {
         match self.calls.remove(&key_of(&report.step)) {
             Some(_) => self.bytes -= CALL_BYTES,
             None => self.sealed -= 1,
+        }
+        for key in report.charges() {
+            match self.charged.entry(key) {
+                Entry::Occupied(last) if *last.get() == 1 => drop(last.remove()),
+                entry => drop(entry.and_modify(|reports| *reports -= 1)),
+            }
         }
         if self.len() == 0 {
             debug_assert_eq!(self.bytes, 0);
@@ -246,6 +266,10 @@ pub fn new_receipt(limits: ReceiptLimits) -> ReceiptStep {
         is_brief: false,
         limits,
     }
+}
+
+fn charges_quota(cost: &DeferredCost) -> bool {
+    cost.charge.cost.is_positive() && !cost.refills()
 }
 
 fn key_of(step: &ReceiptStep) -> CallKey {

@@ -104,6 +104,21 @@ async fn a_refund_does_not_overtake_its_charge() {
 }
 
 #[tokio::test]
+async fn a_refund_follows_its_charge_into_the_backlog_when_the_store_is_back() {
+    for id in [None, Some("a")] {
+        let region = without_store(&[quota("q"), quota("other")]);
+        let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost: 100 };
+        region.limiter.call(&request, Call { id, ..Call::CHECK }).await.unwrap();
+        region.store.down.store(false, Relaxed);
+        assert!(region.check("q", -60).await.is_deferred);
+        assert!(!region.check("other", -1).await.is_deferred);
+        recover(&region).await;
+        assert!(!region.check("q", -10).await.is_deferred);
+        assert_eq!((left(&region, "q").await, usage(&region).last()), (170, Some(&30)));
+    }
+}
+
+#[tokio::test]
 async fn a_refund_waits_for_its_charge_in_the_backlog_of_another_daemon() {
     let [charging, mut refunding] = [(); 2].map(|()| without_store(&[quota("q")]));
     refunding.store.memory = charging.store.memory.clone();
