@@ -83,6 +83,7 @@ async fn hold_one(world: &World, region: usize, style: Style) {
         return;
     }
     note_faults();
+    tracing::debug!(region, cost, ?sent, ?until, "a holder has acquired");
     world.permits.held(world.time.now(), &daemon.name, cost);
     let done = world.time.now() + world.rng.time(Micros::ZERO, Micros::seconds(world.rng.pick(&[1, 8, 60])));
     // A silent holder lets its permits expire.
@@ -104,6 +105,7 @@ async fn hold_one(world: &World, region: usize, style: Style) {
             Ok(Some(ttl)) => {
                 note_faults();
                 until = sent + true_duration(ttl);
+                tracing::debug!(region, cost, ?sent, ?until, "a holder has renewed");
             }
             Ok(None) => sleep(Micros::millis(50).min(until - world.time.now())).await,
             Err(_) => break,

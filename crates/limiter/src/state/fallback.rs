@@ -384,7 +384,7 @@ fn add_count_debt(all: &mut Vec<CountCharge>, charge: &CountCharge) {
             None => all.push(CountCharge { cost: charge.cost.or_zero(), ..*charge }),
         },
         CountAction::Acquire(_) => all.push(*charge),
-        CountAction::Renew(_) | CountAction::Forget => {}
+        CountAction::Renew(_) | CountAction::Forget | CountAction::Reinstate(..) => {}
         CountAction::Release(id) => all.retain(|debt| debt.action != CountAction::Acquire(id)),
     }
 }

@@ -1,5 +1,7 @@
 //! The operations that a charge can perform on a counted limit.
 
+use crate::amount::Micros;
+
 /// The unguessable id of the permits that a caller acquired in one request.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
@@ -21,6 +23,9 @@ pub enum CountAction {
     /// Forgets `cost` of the usage, even if it is not refundable. For permits, it forgets all of them. Must
     /// be the only charge of its request.
     Forget,
+    /// Records permits that a holder has been given, for this lifetime and whatever the limit. With a
+    /// lifetime of zero they last as long as newly acquired ones.
+    Reinstate(PermitId, Micros),
 }
 
 impl CountAction {
@@ -33,6 +38,7 @@ impl CountAction {
             Self::Renew(id) => (2, Some(id)),
             Self::Release(id) => (3, Some(id)),
             Self::Forget => (4, None),
+            Self::Reinstate(id, _) => (5, Some(id)),
         }
     }
 }

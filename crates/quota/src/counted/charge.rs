@@ -149,6 +149,9 @@ fn check_one(
         draft.forget(if count.kind() == CountKind::Permits { i64::MAX } else { cost.max(0) });
         return (true, None);
     }
+    if let CountAction::Reinstate(..) = charge.action {
+        return (true, None);
+    }
     if let (CountState::Permits(permits), CountAction::Renew(id) | CountAction::Release(id)) =
         (count, charge.action)
     {

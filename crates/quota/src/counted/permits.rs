@@ -83,7 +83,10 @@ impl Permits {
                 *self = Self::default();
                 return Some(when.late);
             }
-            CountAction::Acquire(id) | CountAction::Renew(id) => {
+            CountAction::Reinstate(id, lifetime) if lifetime.is_positive() => {
+                (id, Some(when.late + lifetime))
+            }
+            CountAction::Acquire(id) | CountAction::Renew(id) | CountAction::Reinstate(id, _) => {
                 (id, Some(self.expiry_for(action, count, allowance, when)))
             }
             CountAction::Release(id) => (id, None),

@@ -11,8 +11,6 @@ use std::collections::BTreeMap;
 
 /// No bucket that lacked tokens expires sooner, even on a server whose clock is ahead.
 const KEYS_LAST: Micros = Micros::seconds(3);
-/// More permits than any limit has.
-const UNLIMITED: i64 = 1 << 32;
 
 /// The requests of one call of this `age`, as far as they changed the store. None of them can be denied.
 #[must_use]
@@ -47,7 +45,7 @@ fn forced(take: &Take, taken: &Taken) -> Option<Take> {
     let mut has_effect = has_receipt;
     for (charge, outcome) in again.charges.iter_mut().zip(&taken.outcomes) {
         let was_taken = taken.allowed && outcome.fits() || charge.is_unconditional();
-        has_effect |= force(charge, was_taken, outcome.level());
+        has_effect |= force(charge, was_taken, outcome);
     }
     for usage in &mut again.usage {
         *usage = if taken.allowed || usage.is_unconditional { usage.clone() } else { usage.as_reading() };
@@ -56,9 +54,10 @@ fn forced(take: &Take, taken: &Taken) -> Option<Take> {
     has_effect.then_some(again)
 }
 
-/// Makes the store take a charge that `was_taken`, and has left this `level`, and only read any other.
+/// Makes the store take a charge that `was_taken`, as its `outcome` tells, and only read any other.
 /// Returns whether it changes something.
-fn force(charge: &mut Charge, was_taken: bool, level: Tokens) -> bool {
+fn force(charge: &mut Charge, was_taken: bool, outcome: &ChargeOutcome) -> bool {
+    let level = outcome.level();
     // No more debt is written off than was.
     let debt_max = |most: Option<Tokens>, cost: Tokens| {
         most.filter(|most| level < -*most).or(cost.is_positive().then_some(Tokens(EXACT_MAX)))
@@ -75,11 +74,10 @@ fn force(charge: &mut Charge, was_taken: bool, level: Tokens) -> bool {
             if !was_taken {
                 (charge.cost, charge.action) = (Tokens::ZERO, CountAction::Count);
             }
-            if charge.kind == CountKind::Permits {
-                // They cannot be owed.
-                let (limit, capped_until) = (UNLIMITED, Micros::ZERO);
-                charge.allowance = Allowance { limit, capped_until, forgives_loss: true, ..charge.allowance };
-            } else if charge.action == CountAction::Count {
+            if let CountAction::Acquire(id) | CountAction::Renew(id) = charge.action {
+                // No longer than they were given for: the next renewal would promise that, beyond the lease.
+                charge.action = CountAction::Reinstate(id, outcome.as_count().unwrap_or_default().lifetime);
+            } else if charge.action == CountAction::Count && charge.kind != CountKind::Permits {
                 charge.debt_max = debt_max(charge.debt_max, charge.cost);
             }
             charge.enforce = false;

@@ -5,6 +5,7 @@ use fred::interfaces::KeysInterface;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Initial, KEEP_MARGIN, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountOutcome, LeasedPermits, PermitId};
+use quorate_store::resend::takes_again;
 use quorate_store::{
     AnyStore, Charge, ChargeOutcome, CountCharge, Install, Keep, Prepare, Store, StoreError, Take,
     TakeCharge, Taken,
@@ -65,6 +66,7 @@ pub async fn suite(store: &AnyStore) {
     charges_reads_and_refunds(store).await;
     permits(store).await;
     leased_permits(store).await;
+    permits_that_are_sent_again_keep_their_lifetimes(store).await;
     mixed_requests_are_all_or_none(store).await;
     log_expires_on_the_store_clock(store).await;
     concurrent_requests_get_exactly_the_limit(store).await;
@@ -393,4 +395,16 @@ async fn in_redis_every_key_expires_and_a_loss_counts_as_used() {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
     assert!(denied > 0, "requests are denied for one span after the loss");
+}
+
+async fn permits_that_are_sent_again_keep_their_lifetimes(store: &AnyStore) {
+    let (limit, told) = (count(229, CountKind::Permits, 1, 60_000), Micros::seconds(7));
+    let acquire = |id| Take::of([Charge::Count(limit.charge(1, CountAction::Acquire(permit(id))))]);
+    let mut answer = store.take(acquire(1)).await.unwrap();
+    // Another permit was given, and a lease has cut it short.
+    let outcome = CountOutcome { lifetime: told, ..answer.outcomes[0].as_count().unwrap() };
+    answer.outcomes[0] = ChargeOutcome::Count(outcome);
+    let again = takes_again([(&acquire(2), &answer)], Micros::ZERO).remove(0);
+    let outcome = store.take(again).await.unwrap().outcomes[0].as_count().unwrap();
+    assert_eq!((outcome.used, outcome.lifetime), (2, told));
 }

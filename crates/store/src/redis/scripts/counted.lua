@@ -14,7 +14,7 @@
 --     added         added by this call
 --     this_request  the part of `added` that belongs to the current request
 --
--- Actions: 0 count, 1 acquire, 2 renew, 3 release, 4 forget.
+-- Actions: 0 count, 1 acquire, 2 renew, 3 release, 4 forget, 5 reinstate.
 
 local COUNTERS, LOG, PERMITS = 1, 2, 3
 local WEIGHT_SCALE = 1048576
@@ -345,6 +345,8 @@ local function check_count(count, action, cost, permit_id, debt_max)
       add_cost(count, cost)
     end
     return 1, -1
+  elseif action == 5 then -- reinstate
+    return 1, -1
   elseif count.kind == PERMITS and action >= 2 then -- renew or release
     local left = time_left(count, permit_id, cost)
     if not left then
@@ -402,8 +404,9 @@ local function check_memory()
   end
 end
 
--- Writes an allowed action on permits to Redis. Returns the permits' lifetime.
-local function apply_permits(count, action, cost, permit_id)
+-- Writes an allowed action on permits to Redis. Returns the permits' lifetime. That is the one which their
+-- holder was `told`, if it is positive.
+local function apply_permits(count, action, cost, permit_id, told)
   check_memory()
   if action == 4 then -- forget
     call('DEL', count.key)
@@ -411,7 +414,7 @@ local function apply_permits(count, action, cost, permit_id)
     return 0
   end
   call('ZREMRANGEBYSCORE', count.key, '-inf', text(now))
-  local ends = action == 3 and late or expiry_for(count, action, cost, permit_id)
+  local ends = action == 3 and late or told > 0 and late + told or expiry_for(count, action, cost, permit_id)
   for member in members(permit_id, cost) do
     if action == 3 then -- release
       call('ZREM', count.key, member)

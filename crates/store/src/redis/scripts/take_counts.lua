@@ -2,8 +2,9 @@
 --
 -- ARGV[5]  for each count: see load_counts
 -- ARGV[6]  for each request 'B': the number of its charges on counts; for each '<HBBd': count number
---          (from 1), rule (1: enforced), action (see counted.lua), cost; for actions 1 to 3 the 16-byte
---          permit id; with rule 2 '<d': the debt limit of an unconditional charge
+--          (from 1), rule (1: enforced), action (see counted.lua), cost; for actions 1 to 3 and 5 the
+--          16-byte permit id; for action 5 '<d': the lifetime; with rule 2 '<d': the debt limit of an
+--          unconditional charge
 -- Answer   for each such charge: fits; remaining (negative: the debt before write-off); used; wait until it
 --          fits (-1: never); time until more remains (0: all does); lifetime of the permits acquired or
 --          renewed, or negative: the part of a refund that found nothing to undo
@@ -17,9 +18,11 @@ local offset = 1
 -- Reads a charge, and applies it in memory.
 local function check_count_charge(is_skipped)
   local number, rule, action, cost, permit_id
-  local debt_max = -1
+  local debt_max, told = -1, 0
   number, rule, action, cost, offset = unpack_at('<HBBd', ARGV[6], offset)
-  if action > 0 and action < 4 then
+  if action == 5 then
+    permit_id, told, offset = unpack_at('<c16d', ARGV[6], offset)
+  elseif action > 0 and action < 4 then
     permit_id, offset = unpack_at('c16', ARGV[6], offset)
   end
   if rule >= 2 then
@@ -32,6 +35,7 @@ local function check_count_charge(is_skipped)
   local count_charge = {
     is_enforced = rule == 1, action = action, cost = cost, permit_id = permit_id, debt_max = debt_max,
     count = count, stored = count.stored, added = count.added, touched = count.touched, lifetime = 0,
+    told = told,
   }
   count_charge.fits, count_charge.wait, count_charge.not_refunded =
     check_count(count, action, cost, permit_id, debt_max)
@@ -56,8 +60,8 @@ local function commit_count_charges(count_charges, is_allowed)
   for i = 1, #count_charges do
     local count_charge = count_charges[i]
     if count_charge.fits == 1 and count_charge.action > 0 and count_charge.count.kind == PERMITS then
-      count_charge.lifetime =
-        apply_permits(count_charge.count, count_charge.action, count_charge.cost, count_charge.permit_id)
+      count_charge.lifetime = apply_permits(count_charge.count, count_charge.action, count_charge.cost,
+        count_charge.permit_id, count_charge.told)
     end
   end
 end

@@ -123,7 +123,11 @@ impl CountInputs {
         if kind == CountKind::Permits && rng.random_bool(0.9) {
             let permit = self.new_permit();
             cost = cost.clamp(1, 50);
-            action = CountAction::Acquire(permit);
+            action = match rng.random_range(0..20) {
+                0 => CountAction::Reinstate(permit, Micros::ZERO),
+                1 => CountAction::Reinstate(permit, allowance.span.mul_div(1, 3)),
+                _ => CountAction::Acquire(permit),
+            };
             let known = self.handles.len();
             if known > 0 && rng.random_bool(0.5) {
                 let at = rng.random_range(known.saturating_sub(4)..known);

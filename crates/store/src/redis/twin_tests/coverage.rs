@@ -69,7 +69,7 @@ impl Coverage {
                     self.renewals[usize::from(outcome.fits)] += 1;
                     self.refused += u64::from(outcome.wait.is_some());
                 }
-                CountAction::Release(_) => {}
+                CountAction::Release(_) | CountAction::Reinstate(..) => {}
                 CountAction::Forget => self.forgotten += 1,
                 CountAction::Count | CountAction::Acquire(_) => {
                     self.fits[usize::from(charge.kind.script_code()) - 1][usize::from(outcome.fits)] += 1;

@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes};
 use fred::types::Key;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, EXACT_MAX, Initial, Overdraw, ReserveShape};
-use quorate_quota::counted::{self, Allowance, CountKind};
+use quorate_quota::counted::{self, Allowance, CountAction, CountKind};
 use std::collections::hash_map::Entry;
 
 /// The most requests in one call.
@@ -364,6 +364,9 @@ impl TakeBatch {
         self.count_charges.push(action);
         put(&mut self.count_charges, counted::whole_cost(charge.cost));
         self.count_charges.extend_from_slice(permit.map_or(&[], |permit| &permit.0[..]));
+        if let CountAction::Reinstate(_, lifetime) = charge.action {
+            put(&mut self.count_charges, exact(lifetime.0));
+        }
         if let Some(debt_max) = charge.debt_max {
             put(&mut self.count_charges, exact(counted::whole_cost(debt_max)));
         }
