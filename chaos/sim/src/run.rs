@@ -188,7 +188,12 @@ async fn run_phases(world: Arc<World>) -> Option<Violation> {
                 return found;
             }
             world.enter(Phase::Quiet);
-            let found = check_idle_leases(&world).await.or_else(|| check_dead_regions(&world));
+            let found = check_idle_leases(&world).await;
+            // Dead regions acknowledge no change, and until it settles the pool must keep its ledgers.
+            if found.is_none() && !world.bound.with_pool(Pool::is_settled) {
+                continue;
+            }
+            let found = found.or_else(|| check_dead_regions(&world));
             return if found.is_none() && world.options.keep {
                 check_kept_parts(&world).await
             } else {

@@ -176,6 +176,23 @@ fn at_length_a_reserve_comes_back_that_a_store_lost_just_before_its_window() {
 }
 
 #[test]
+fn at_length_a_refund_just_after_an_outage_follows_its_charge() {
+    run_seeds(1_799_356_875, 1, Options { credit: true, ..Options::default() });
+}
+
+#[test]
+fn at_length_ledgers_are_evicted_once_a_very_late_change_has_settled() {
+    run_seeds(1_799_356_870, 1, Options { sharing: true, ..Options::default() });
+}
+
+#[test]
+fn at_length_permits_that_are_sent_again_end_with_their_lease() {
+    let options =
+        Options { quotas: true, permits: true, replicas: true, failovers: true, ..Options::default() };
+    run_seeds(1_799_356_865, 1, options);
+}
+
+#[test]
 fn at_length_a_retry_in_an_outage_is_divided_like_its_request() {
     run_seeds(117, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }
