@@ -36,13 +36,14 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
 }
 
 /// Keeps a refund from a store that is back, but has yet to get its charge from the backlog. The bucket would
-/// drop it.
+/// drop it. A request that also charges something needs the store's verdict.
 ///
 /// # Errors
 /// For this refund the store is still down.
 pub fn keep_order(core: &Core, order: &Order<'_>) -> Result<(), StoreError> {
     let refunds = || order.lines.iter().filter(|line| line.is_deferrable() && line.whole_cost().0 < 0);
-    if refunds().next().is_none() || !order.is_served_without_store() {
+    let charges = || order.lines.iter().any(|line| line.whole_cost().is_positive());
+    if refunds().next().is_none() || charges() || !order.is_served_without_store() {
         return Ok(());
     }
     let mut keys = refunds().map(|line| cost_of(line, clock::now()).key());
