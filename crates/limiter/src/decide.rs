@@ -164,9 +164,12 @@ impl<S: Store> Limiter<S> {
                 Box::pin(resize::await_pool(core, &order.lines, deadline)).await;
             }
             let mut taken = deferred::keep_order(core, &order);
-            if taken.is_ok() && active.has_credits() && order.lines.iter().any(|line| line.is_credit()) {
-                taken = Box::pin(credit::prepare(core, store, &mut order, findings.get_or_insert_default()))
-                    .await;
+            if active.has_credits() && order.lines.iter().any(|line| line.is_credit()) {
+                let findings = findings.get_or_insert_default();
+                if taken.is_ok() {
+                    taken = Box::pin(credit::prepare(core, store, &mut order, findings)).await;
+                }
+                sources::unlink_empty(&mut order);
             }
             if taken.is_ok() && order.needs_store() {
                 taken = screen::buckets(core, store, self.caller, &active, &mut order).await;

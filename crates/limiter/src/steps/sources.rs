@@ -26,8 +26,8 @@ const COUNT_MARGIN: Micros = Micros::seconds(15);
 /// A lease that can pay a debt has normally come after this time.
 pub const LEASED_WITHIN: Micros = Micros::seconds(1);
 
-/// Puts each credit behind its quotas, which pay all. The credit of a customer who has never had any is left
-/// out. A caller may send the request with this `retried` step again.
+/// Puts each credit behind its quotas, which pay all. A credit of 0 is left out, except of a refund: it may
+/// have paid before it expired. A caller may send the request with this `retried` step again.
 pub fn link<'a>(
     active: &ActivePolicies,
     charges: impl Iterator<Item = LineCharge<'a>>,
@@ -36,7 +36,7 @@ pub fn link<'a>(
     let (mut credits, mut linked) = (SmallVec::<[_; 1]>::new(), Vec::with_capacity(charges.size_hint().0));
     for charge in charges {
         match active.is_credit(charge.policy.id) && !charge.is_override() {
-            true => credits.extend(Some(charge).filter(|credit| credit.size().is_positive())),
+            true => credits.push(charge),
             false => linked.push(charge),
         }
     }
@@ -46,6 +46,9 @@ pub fn link<'a>(
             (active.credit_of(quota.policy.id), quota.matched.descriptor) == wanted
         };
         let Some(first) = linked.iter().position(is_of_plan) else { continue };
+        if !credit.size().is_positive() && linked[first].cost() >= Tokens::ZERO {
+            continue;
+        }
         let mut end = first + 1;
         while let Some(further) = linked[end..].iter().position(is_of_plan) {
             linked[end..=end + further].rotate_right(1);
@@ -56,6 +59,22 @@ pub fn link<'a>(
         linked.insert(end, credit);
     }
     linked
+}
+
+/// Call this once the costs are divided. Leaves out each credit of 0 that gets nothing of a refund.
+pub fn unlink_empty(order: &mut Order<'_>) {
+    let is_empty = |line: &Line<'_>| line.is_credit() && line.is_idle() && !line.size().is_positive();
+    if !order.lines.iter().any(is_empty) {
+        return;
+    }
+    for payers in order.with_credit().into_iter().rev() {
+        if is_empty(&order.lines[payers.credit]) {
+            order.lines.remove(payers.credit);
+            for quota in &mut order.lines[payers.quotas()] {
+                *quota = quota.with(LineCharge { portion: None, ..LineCharge::clone(quota) });
+            }
+        }
+    }
 }
 
 /// Makes the `quotas`, which have one cost, and their `credit` the sources of the two costs' sum.
