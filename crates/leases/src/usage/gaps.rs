@@ -3,7 +3,7 @@
 use super::last_totals::{LastTotals, Recovered};
 use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
-use super::{ReportId, UsageReports, by_period, row_limit};
+use super::{ReportId, UsageReports, advances, by_period, row_limit};
 use crate::pace::Last;
 use crate::region::Region;
 use crate::request::PROPOSE_WITHIN;
@@ -135,11 +135,7 @@ impl GapReports {
         }
         let mut ops = Vec::from_iter(self.next(region, usage, clock::now()).await);
         if region.session_store().unreported(0, Listing::Oldest).await.is_err() {
-            ops.extend(
-                self.last_report(region, usage)
-                    .into_iter()
-                    .flat_map(|op| row_limit(region).into_iter().chain([op])),
-            );
+            ops.extend(self.last_report(region, usage).unwrap_or_default());
         }
         if !ops.is_empty() {
             let _ = region.raft().propose(ops, Instant::now() + PROPOSE_WITHIN).await;
@@ -151,9 +147,10 @@ impl GapReports {
         &self,
         region: &Region<impl Log, impl RegionStore>,
         usage: &mut UsageReports,
-    ) -> Option<Op> {
+    ) -> Option<Vec<Op>> {
         let (me, epoch) = region.joined()?;
-        let Recovered { data, mut counts, .. } = self.totals.of_present_data(&self.replicas)?;
+        let Recovered { data, mut counts, .. } =
+            self.totals.of_present_data(&self.replicas, region.pool().usage())?;
         if counts.is_empty() {
             return None;
         }
@@ -163,6 +160,7 @@ impl GapReports {
         let (seq, periods) = (usage.seq, by_period(&region.pool(), &counts));
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
         usage.copies.follow(data, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
-        Some(Op::ReportFormerUsage(Box::new(report), data))
+        let before = advances(region, &report, data, &counts).into_iter().chain(row_limit(region));
+        Some(before.chain([Op::ReportFormerUsage(Box::new(report), data)]).collect())
     }
 }

@@ -7,9 +7,11 @@ use super::answers::{AnswerLog, Answers, LastAnswer};
 use super::of_replicas::ReplicaUsage;
 use crate::pace::Last;
 use crate::region::Region;
-use quorate_pool::COUNTS_EXACTLY;
+use bytes::Bytes;
+use quorate_pool::{COUNTS_EXACTLY, Usage};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_quota::usage::{Label, Values};
 use quorate_raft::Log;
 use quorate_store::{Listing, RegionStore, Session, StoredCount};
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,13 +94,13 @@ impl LastTotals {
         if answers.is_some() || !is_successor || now >= noticed + COLLECTED_WITHIN {
             self.lost = None;
         }
-        self.recover(&lost, answers.filter(|_| is_successor)?)
+        self.recover(&lost, answers.filter(|_| is_successor)?, region.pool().usage())
     }
 
     /// The totals of the present data, for a member that stops while its store is away.
-    pub(super) fn of_present_data(&self, replicas: &ReplicaUsage) -> Option<Recovered> {
+    pub(super) fn of_present_data(&self, replicas: &ReplicaUsage, usage: &Usage) -> Option<Recovered> {
         let watched = self.watched.as_ref()?;
-        self.recover(watched, replicas.answers(watched.session.dataset_id, watched.reported_until)?)
+        self.recover(watched, replicas.answers(watched.session.dataset_id, watched.reported_until)?, usage)
     }
 
     async fn watch(
@@ -136,18 +138,23 @@ impl LastTotals {
         }
     }
 
-    fn recover(&self, of: &Watched, mut all: Vec<Answers>) -> Option<Recovered> {
+    fn recover(&self, of: &Watched, mut all: Vec<Answers>, usage: &Usage) -> Option<Recovered> {
         all.push(self.log.as_ref()?.of(of.session.dataset_id));
         let since = all.iter().map(|answers| answers.since).fold(of.since, Ord::max);
-        (of.knew_replicas && since <= of.reported_until).then(|| merge(of, all))
+        let label_of = |bucket| {
+            let period = usage.row(bucket)?.period.clone();
+            Some(Label { period, bucket, values: Values::default() }.encode().into())
+        };
+        (of.knew_replicas && since <= of.reported_until).then(|| merge(of, all, label_of))
     }
 }
 
-/// Takes the latest total of each count.
+/// Takes the latest total of each count. A settlement sends no label, so its count gets the `label_of` its
+/// row.
 ///
 /// A Redis that crashes may have run a call without answering it, so the rows that were being charged stay in
 /// doubt.
-fn merge(of: &Watched, all: Vec<Answers>) -> Recovered {
+fn merge(of: &Watched, all: Vec<Answers>, label_of: impl Fn(BucketId) -> Option<Bytes>) -> Recovered {
     let mut latest = BTreeMap::<BucketId, LastAnswer>::new();
     let (mut failures, mut answered_at) = (Vec::new(), Micros::ZERO);
     for (bucket, last) in all.into_iter().flat_map(|answers| answers.counts) {
@@ -158,6 +165,9 @@ fn merge(of: &Watched, all: Vec<Answers>) -> Recovered {
         if last.at > of.reported_until && latest.get(&bucket).is_none_or(|other| other.at < last.at) {
             latest.insert(bucket, last);
         }
+    }
+    for (bucket, last) in latest.iter_mut().filter(|(_, last)| last.label.is_empty()) {
+        last.label = label_of(*bucket).unwrap_or_default();
     }
     // If the store has outlived a failed call, a total may include that, and lack its refund.
     let alive_at = of.alive_at.max(answered_at);
@@ -191,20 +201,33 @@ mod tests {
         Answers { counts: counts.iter().map(count).collect(), ..Answers::default() }
     }
 
+    const WATCHED: Watched = Watched {
+        session: Session { nonce: 1, kept: false, dataset_id: 7 },
+        epoch: 1,
+        since: Micros::ZERO,
+        reported_until: Micros::millis(9_000),
+        alive_at: Micros::millis(9_500),
+        knew_replicas: true,
+    };
+
+    fn totals(counts: &[StoredCount]) -> Vec<(u8, i64)> {
+        counts.iter().map(|count| (count.bucket.0[0], count.total)).collect()
+    }
+
     #[test]
     fn the_latest_total_counts_unless_it_may_include_a_call_that_failed() {
-        let watched = Watched {
-            session: Session { nonce: 1, kept: false, dataset_id: 7 },
-            epoch: 1,
-            since: Micros::ZERO,
-            reported_until: Micros::millis(9_000),
-            alive_at: Micros::millis(9_500),
-            knew_replicas: true,
-        };
         let member = answers(&[(1, 8_000, 5, 0), (2, 9_900, 40, 0), (3, 9_800, 9, 9_600)]);
         let replica = answers(&[(2, 9_950, 30, 10_000)]);
-        let Recovered { counts, doubted, .. } = merge(&watched, vec![member, replica]);
-        assert_eq!(Vec::from_iter(counts.iter().map(|count| (count.bucket.0[0], count.total))), [(2, 30)]);
+        let Recovered { counts, doubted, .. } = merge(&WATCHED, vec![member, replica], |_| None);
+        assert_eq!(totals(&counts), [(2, 30)]);
         assert_eq!(Vec::from_iter(doubted.iter().map(|bucket| bucket.0[0])), [2, 3]);
+    }
+
+    #[test]
+    fn a_settlement_counts_if_the_log_has_its_row() {
+        let mut settled = answers(&[(1, 9_900, 39, 0), (2, 9_900, 5, 0)]);
+        settled.counts.iter_mut().for_each(|(_, last)| last.label.clear());
+        let label_of = |bucket: BucketId| (bucket.0[0] == 1).then(|| "a row".into());
+        assert_eq!(totals(&merge(&WATCHED, vec![settled], label_of).counts), [(1, 39)]);
     }
 }
