@@ -193,6 +193,16 @@ fn at_length_permits_that_are_sent_again_end_with_their_lease() {
 }
 
 #[test]
+fn at_length_a_settlement_just_before_a_loss_of_data_reaches_its_rows() {
+    run_seeds(1_799_392_051, 1, Options { credit: true, ..Options::default() });
+}
+
+#[test]
+fn at_length_a_refund_finds_the_credit_that_has_expired_since_it_paid() {
+    run_seeds(1_799_392_046, 1, Options { credit: true, plans: true, ..Options::default() });
+}
+
+#[test]
 fn at_length_a_retry_in_an_outage_is_divided_like_its_request() {
     run_seeds(117, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }
