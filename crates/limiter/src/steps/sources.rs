@@ -26,8 +26,9 @@ const COUNT_MARGIN: Micros = Micros::seconds(15);
 /// A lease that can pay a debt has normally come after this time.
 pub const LEASED_WITHIN: Micros = Micros::seconds(1);
 
-/// Puts each credit behind its quotas, which pay all. A credit of 0 is left out, except of a refund: it may
-/// have paid before it expired. A caller may send the request with this `retried` step again.
+/// Puts each credit behind its quotas, which pay all. A credit of 0 is left out unless the request is a
+/// refund, because the credit may have paid before it expired. A caller may send the request with this
+/// `retried` step again.
 pub fn link<'a>(
     active: &ActivePolicies,
     charges: impl Iterator<Item = LineCharge<'a>>,
@@ -61,7 +62,8 @@ pub fn link<'a>(
     linked
 }
 
-/// Call this once the costs are divided. Leaves out each credit of 0 that gets nothing of a refund.
+/// Removes each credit of 0 that gets no part of a refund, so that the quotas answer alone, as they do for a
+/// charge. Call this once the costs are divided.
 pub fn unlink_empty(order: &mut Order<'_>) {
     let is_empty = |line: &Line<'_>| line.is_credit() && line.is_idle() && !line.size().is_positive();
     if !order.lines.iter().any(is_empty) {
