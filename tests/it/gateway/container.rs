@@ -79,11 +79,14 @@ async fn pods_share_their_counts_and_can_be_replaced() {
     .await;
     assert_eq!(fourth.http.get("/healthcheck").await.unwrap().status, 200);
     redis.up().await;
-    eventually("both pods count again", SOON, || async {
-        let answers = join_all([&third, &fourth].map(|pod| pod.ask("d", "k=v"))).await;
-        hold(answers.iter().all(|answer| answer.status == 200), || format!("{answers:?}"))
-    })
-    .await;
+    // One after the other, or the faster pod could use the limit up meanwhile.
+    for pod in [&third, &fourth] {
+        eventually("the pod counts again", SOON, || async {
+            let answer = pod.ask("d", "k=v").await;
+            hold(answer.status == 200, || format!("{answer:?}"))
+        })
+        .await;
+    }
 }
 
 /// Makes Envoy ask over TLS as Envoy AI Gateway does: once before a request, and once with its tokens.

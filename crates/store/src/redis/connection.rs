@@ -9,7 +9,7 @@ use fred::clients::Client;
 use fred::error::{Error, ErrorKind};
 use fred::interfaces::ClientLike;
 use fred::types::config::{Config, ConnectionConfig, PerformanceConfig, ServerConfig, TcpConfig};
-use fred::types::{ConnectHandle, CustomCommand, FromValue, Value};
+use fred::types::{CustomCommand, FromValue, Value};
 use futures::future::join;
 use quorate_os::dns;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::task::JoinHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, timeout};
 
 /// The timeout for connecting, and again for the first command.
@@ -61,7 +61,9 @@ pub(super) struct Connection {
 
 /// The tasks of a connection. Dropping this aborts them.
 pub(super) struct ConnectionTask {
-    driver: ConnectHandle,
+    driver: AbortHandle,
+    /// Ends after the driver, once all calls have their errors.
+    closer: JoinHandle<()>,
     companion: Option<JoinHandle<()>>,
 }
 
@@ -116,7 +118,7 @@ async fn dial_address(config: Config) -> Result<(Client, ConnectionTask), Error>
     let late = |_| Error::new(ErrorKind::Timeout, format!("no connection within {CONNECT_TIMEOUT:?}"));
     // A cancelled `Client::init` would leave its task and socket behind. `join` polls in order, so the wait
     // subscribes before the task starts.
-    let start = async { ConnectionTask { driver: client.connect(), companion: None } };
+    let start = async { ConnectionTask::start(client.clone()) };
     let connecting = join(client.wait_for_connect(), start);
     let (connected, task) = timeout(CONNECT_TIMEOUT, connecting).await.map_err(late)?;
     connected?;
@@ -158,6 +160,18 @@ impl Connection {
 }
 
 impl ConnectionTask {
+    fn start(client: Client) -> Self {
+        let running = client.connect();
+        let driver = running.abort_handle();
+        let closer = tokio::spawn(async move {
+            // The result is not needed: each interrupted call gets its own error.
+            let _ = running.await;
+            // fred keeps its queue for a next connection, where later calls would wait until they time out.
+            drop(client.inner().take_command_rx());
+        });
+        Self { driver, closer, companion: None }
+    }
+
     /// Runs `companion` on the current runtime, until the connection is dropped.
     pub(super) fn accompany(&mut self, companion: impl Future<Output = ()> + Send + 'static) {
         self.companion = Some(tokio::spawn(companion));
@@ -165,8 +179,7 @@ impl ConnectionTask {
 
     /// Waits until the connection is lost.
     pub(super) async fn lost(&mut self) {
-        // The result is not needed: each interrupted call gets its own error.
-        let _ = (&mut self.driver).await;
+        let _ = (&mut self.closer).await;
     }
 }
 
@@ -180,4 +193,20 @@ impl Drop for ConnectionTask {
 pub(super) async fn info(client: &Client) -> Result<ServerInfo, CallError> {
     let text: String = send_command(client, "INFO", Vec::new()).await?;
     Ok(ServerInfo::parse(&text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::redis::twin_tests::Server;
+
+    #[tokio::test]
+    async fn a_call_on_a_lost_connection_fails_at_once() {
+        let (server, other) = Server::start().await;
+        let (client, mut task) = dial(&other.client_config()).await.unwrap();
+        drop(server);
+        task.lost().await;
+        let error = ask::<String>(&client, "PING", Vec::new()).await.unwrap_err();
+        assert!(error.ends_connection() && error != CallError::no_answer(CONNECT_TIMEOUT), "{error}");
+    }
 }

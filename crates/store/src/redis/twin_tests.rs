@@ -31,13 +31,13 @@ const STEPS: usize = 250;
 /// Makes the scripts read their time from the key `now`.
 const TEST_CLOCK: &str = "local TIME = tonumber(redis.call('GET', 'now'))";
 
-struct Server {
+pub(super) struct Server {
     child: Child,
     _dir: tempfile::TempDir,
 }
 
 impl Server {
-    async fn start() -> (Self, Client) {
+    pub(super) async fn start() -> (Self, Client) {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("s");
         let mut command = Command::new("redis-server");
