@@ -193,6 +193,15 @@ fn at_length_permits_that_are_sent_again_end_with_their_lease() {
 }
 
 #[test]
+fn at_length_an_overdue_window_whose_layout_is_undecided_keeps_its_quota() {
+    run_seeds(
+        1_799_392_040,
+        1,
+        Options { quotas: true, permits: true, replicas: true, ..Options::default() },
+    );
+}
+
+#[test]
 fn at_length_a_settlement_just_before_a_loss_of_data_reaches_its_rows() {
     run_seeds(1_799_392_051, 1, Options { credit: true, ..Options::default() });
 }

@@ -114,12 +114,12 @@ pub(super) async fn take_with<S: AccountedStore>(
     accounts: &impl AccountBook,
     take: Take,
 ) -> Result<Taken, StoreError> {
-    let mut attempt = Attempt { take, positions: None };
+    let mut attempt = Attempt { take, positions: None, blocked: Vec::new() };
     let mut merged: Option<Taken> = None;
     let began = Instant::now();
     for left in (0..ATTEMPTS_MAX).rev() {
         let dataset = store.dataset().ok_or(StoreError::Unavailable)?;
-        attempt.skip_lost_reserves(&dataset);
+        attempt.block_doubtful_shares(&dataset);
         match accounts.catch_up(&attempt.take, &dataset, merged.is_some()).await {
             Err(_) if attempt.positions.is_some() => break,
             caught_up => caught_up?,
@@ -137,8 +137,9 @@ pub(super) async fn take_with<S: AccountedStore>(
             Err(error) => return Err(error),
             Ok(taken) => taken,
         };
-        let (taken, retry) = opened.record_answer(&dataset, taken);
+        let (mut taken, retry) = opened.record_answer(&dataset, taken);
         drop(opened);
+        attempt.withhold_blocked(&mut taken);
         let allowed = taken.allowed;
         attempt.merge_into(taken, &mut merged);
         if retry.is_empty() {
@@ -157,17 +158,40 @@ struct Attempt {
     take: Take,
     /// The index of each charge in the original request. `None` if this is the whole request.
     positions: Option<Vec<usize>>,
+    /// The charges that must leave the region's share in their buckets.
+    blocked: Vec<usize>,
 }
 
 impl Attempt {
-    /// An account would reopen a share that is lost, and a pooled window would later take that bucket for a
-    /// whole reserve. So a window that may be pooled has no account after data loss, and its bucket is empty.
-    fn skip_lost_reserves(&mut self, dataset: &Dataset) {
+    /// Blocks the share in a window that may be pooled, unless the dataset has recorded all of that window.
+    ///
+    /// It can have no account: that would reopen a share that is lost, and a pooled window would later take
+    /// the bucket for a whole reserve. Nor may it spend without one, since a `split` window would open the
+    /// same tokens again.
+    fn block_doubtful_shares(&mut self, dataset: &Dataset) {
         let Take { accounts, charges, .. } = &mut self.take;
-        let is_lost = |at: usize| {
-            charges.get(at).and_then(Charge::as_bucket).is_some_and(|c| !dataset.covers(c.initial))
-        };
-        accounts.windows.retain(|window| !(window.may_be_pooled && is_lost(window.charge)));
+        accounts.windows.retain(|window| match charges.get_mut(window.charge) {
+            Some(Charge::Bucket(charge)) if window.may_be_pooled && !dataset.covers(charge.initial) => {
+                if charge.cost >= Tokens::ZERO {
+                    charge.debt.must_leave += charge.shape.cap;
+                    self.blocked.push(window.charge);
+                }
+                false
+            }
+            _ => true,
+        });
+    }
+
+    /// Restates the levels of blocked shares as withheld.
+    fn withhold_blocked(&self, taken: &mut Taken) {
+        for at in &self.blocked {
+            if let (Some(Charge::Bucket(charge)), Some(ChargeOutcome::Bucket(outcome))) =
+                (self.take.charges.get(*at), taken.outcomes.get_mut(*at))
+            {
+                outcome.withheld = outcome.level.min(charge.shape.cap).or_zero();
+                outcome.level -= outcome.withheld;
+            }
+        }
     }
 
     fn merge_into(&self, taken: Taken, merged: &mut Option<Taken>) {
@@ -210,7 +234,7 @@ impl Attempt {
             take.charges.push(*charge);
             positions.push(*position);
         }
-        Self { take, positions: Some(positions) }
+        Self { take, positions: Some(positions), blocked: Vec::new() }
     }
 }
 

@@ -124,6 +124,29 @@ fn request(tenant: u8, share: i64, cost: i64, start: WindowStart) -> Take {
 }
 
 #[tokio::test]
+async fn a_window_that_may_be_pooled_spends_nothing_without_its_account() {
+    let noon = || WindowStart::At(clock::now() - DAY.mul_div(1, 2));
+    for is_overdue in [false, true] {
+        let mut region = Region::new();
+        assert_eq!(region.spend(1, 100, 60).await, (true, 40));
+        if !is_overdue {
+            region.lose_store_data();
+        }
+        assert!(region.spend(1, 100, 1).await.0, "the store holds the bucket");
+        let mut undecided = request(1, 100, 30, if is_overdue { WindowStart::LongAgo } else { noon() });
+        undecided.accounts.windows[0].may_be_pooled = true;
+        let taken = region.store.take(undecided).await.unwrap();
+        let outcome = taken.outcomes[0].as_bucket().unwrap();
+        assert_eq!((taken.allowed, outcome.level), (false, Tokens::ZERO));
+        assert!(outcome.withheld >= Tokens::whole(39));
+
+        // The window turns out to be `split`.
+        let rest = region.spend_all(1, 100).await;
+        assert!((38..=39).contains(&rest), "{rest}");
+    }
+}
+
+#[tokio::test]
 async fn data_loss_costs_one_percent_of_used_quotas_only() {
     let mut region = Region::new();
     for (tenant, share) in [(1, 1_000), (2, 5), (3, 33)] {
