@@ -17,7 +17,7 @@ use coverage::Coverage;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    self, BucketId, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, ReserveShape, StoreWindow,
+    self, BucketId, DatasetOrigin, DebtRule, Initial, Lease, LeaseEnd, ReserveShape, StoreWindow, WindowStart,
 };
 use quorate_quota::calendar::Window;
 use quorate_quota::lease_times::STORED_LEASE_MAX;
@@ -261,6 +261,35 @@ async fn a_key_is_patched_only_while_its_lifetime_covers_its_bucket() {
             .await
             .unwrap();
         assert_eq!(calls_of(&client, "setrange").await, patches, "after {after_ms} ms");
+    }
+}
+
+#[tokio::test]
+async fn a_long_quota_gets_a_new_lifetime_every_ten_minutes() {
+    let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
+    let mut trace = Trace::begin(&client, &scripts, 3).await;
+    trace.model.dataset_origin.full = true;
+    trace.write_meta().await;
+    let (began, debt) = (Micros(trace.now - trace.now % 600_000_000), DebtRule::default());
+    let (shape, cost) = (ReserveShape::windowed(Tokens::whole(9)), Tokens::whole(1));
+    let (start, hours) = (WindowStart::At(began), |hours: i64| began + Micros::seconds(3_600 * hours));
+    // Whether each write is a patch. An account must be able to prolong its bucket at any time.
+    let (often, seldom) = ([false, true, false, false, false], [false, true, true, true, false]);
+    let windows =
+        [(start, hours(24), seldom), (start, hours(23), often), (WindowStart::Accounted, hours(24), often)];
+    for (number, (start, end, expected)) in (0..).zip(windows) {
+        let (bucket, initial) = (BucketId([number; 16]), Initial::Window(StoreWindow { start, end }));
+        let mut are_patches = Vec::new();
+        for now in [0, 1, 5, 599, 600].map(|seconds| began + Micros::seconds(seconds)) {
+            let _: () = client.set("now", now.0.to_string(), None, None, false).await.unwrap();
+            let (mut batch, before) = (TakeBatch::default(), calls_of(&client, "setrange").await);
+            let charge = TakeCharge { bucket, shape, initial, cost, enforce: true, debt };
+            batch.push(&Take::of([Charge::Bucket(charge)]));
+            let (_, call, _) = batch.into_call(&trace.keys, (now, now), CallOptions::default());
+            trace.run(&scripts.take, call).await.unwrap();
+            are_patches.push(calls_of(&client, "setrange").await > before);
+        }
+        assert_eq!(are_patches, expected, "{initial:?}");
     }
 }
 

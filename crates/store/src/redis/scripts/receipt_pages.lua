@@ -28,8 +28,6 @@ local LARGE_BYTES, STRING_BYTES = 512, 6
 ---@field issued_at number
 ---@field windows_at number
 
--- The keys that this call has changed since it fetched them.
-local is_written
 local tally, this_ms, find_in_page, add_record, write_receipt
 
 if step_count > 0 then
@@ -39,7 +37,6 @@ if step_count > 0 then
   local add_to_tally = tally.add
   -- The mark and content of a spare record. Under another lifetime, its page would expire at the wrong time.
   local spare = pack('<c7dI3', '<spare>', lifetime, 0)
-  is_written = {}
 
   -- Returns the time of issue and the stage of a record.
   ---@param page string
@@ -77,7 +74,6 @@ if step_count > 0 then
   ---@param before number|false
   ---@param after number|false
   local function replace(key, value, before, after)
-    is_written[key] = true
     if before then
       add_to_tally(before, 0, -1)
     end
@@ -128,7 +124,6 @@ if step_count > 0 then
       stamp, stamped_at = pack('<I4', issued_at / 1000 % STAMP_WRAP * 4 + ISSUED), issued_at
     end
     local length = #page
-    is_written[key] = true
     add_to_tally(issued_at, 1, length == 0 and 1 or 0)
     if length == 0 then
       return put(key, issued_at + lifetime - KEEP_MARGIN, mark .. content .. stamp)
@@ -179,7 +174,6 @@ if step_count > 0 then
     local rest = issued_at
       and pack('<c4I4', receipt.digest, issued_at / 1000 % STAMP_WRAP * 4 + receipt.stage)
     if rest and issued_at == receipt.issued_at and patch(key, old, format('%d', digest_at - 1), rest) then
-      is_written[key] = true
       return
     end
     local record = rest and sub(old, at, digest_at - 1) .. rest or ''

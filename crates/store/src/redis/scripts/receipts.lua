@@ -2,12 +2,13 @@
 -- receipt_pages.lua.
 --
 -- KEYS     A page's key is the tally's, followed by 'PAGES:NUMBER'. The second tally is that of 0.3.0.
--- ARGV[7]  '<dd': the lifetime and the number of pages. For each step '<Bd': the action, plus BRIEF for a
---          brief receipt, and the most room; the mark and content of its record; the other 12 bytes of the
---          digest; '<I4', whose remainder is the number of its page
+-- ARGV[7]  '<dd': the lifetime and the number of pages. For each step: a byte with the action, plus BRIEF
+--          for a brief receipt, plus SAME_PAGE if an earlier step has its page; '<d', the most room; the mark
+--          and content of its record; the other 12 bytes of the digest; '<I4', whose remainder is the number
+--          of its page
 -- Answer   for a step that is FOUND: whether the digest is the same, whether the receipt is settled, its age,
 --          and the time of its windows
-local READ, ISSUE, SETTLE, REVOKE, RETIRE, BRIEF = 0, 1, 2, 3, 4, 8
+local READ, ISSUE, SETTLE, REVOKE, RETIRE, BRIEF, SAME_PAGE = 0, 1, 2, 3, 4, 8, 16
 local REPEATED, SETTLED = 2, 3
 local DENIED, APPLIED, NO_ROOM, ABSENT, FOUND = 0, 1, 2, 3, 4
 local HEAD_BYTES, STEP_BYTES, DIGEST_AT, PAGE_AT = 16, 43, 23, 39
@@ -75,7 +76,11 @@ if step_count > 0 then
   function begin_step()
     k, step_at = k + 1, step_at + STEP_BYTES
     action, most_room, mark, content = unpack_at('<Bdc7c11', steps, step_at)
-    page = (is_written[keys[k]] and (call('GET', keys[k]) or '') or stored[k]) or ''
+    if action >= SAME_PAGE then
+      action, page = action - SAME_PAGE, call('GET', keys[k]) or ''
+    else
+      page = stored[k] or ''
+    end
     receipt = page ~= '' and find(page, mark, 1, true) and find_in_page(keys[k], page, mark) or nil
     for i = 1, #other_layouts do
       receipt = receipt or find_in_layout(other_layouts[i])

@@ -7,6 +7,8 @@
 -- A key gets a new lifetime with its first write in each PERIOD. Later ones only patch its level, as long as
 -- the bucket would be full by the period's end. That takes at most a period from KEEP_MARGIN.
 local PERIOD = 4000000
+-- The same for a quota whose window is known to last a DAY or more. Its key outlasts that by 1/32.
+local LONG_PERIOD, DAY = 600000000, 86400000000
 -- Beyond any level.
 local NEVER = 2 ^ 60
 -- See take.lua.
@@ -68,7 +70,7 @@ local function patch(key, old, offset, bytes)
 end
 
 local shapes, has_many_shapes, histories = ARGV[3], #ARGV[3] > SHAPE_BYTES, ARGV[10]
-local period_start = now - now % PERIOD
+local period_start, long_period_start = now - now % PERIOD, now - now % LONG_PERIOD
 local seconds_left = (period_start + PERIOD - now) / 1000000
 -- The shape of the bucket at hand.
 local shape_rate, shape_cap, overdraft, moves, shape_level, shape_at, pool = 0, 0, 0, 0, 0, 0, 0
@@ -83,9 +85,12 @@ for k = 2, last_bucket do
   end
   local value, rate, cap, least, level, rem = stored[k], shape_rate, shape_cap, NEVER, nil, 0
   local length, reserve = value and #value, nil
-  if rate == SLIDING then
+  local patch_since = period_start
+  if rate < 0 then
+    patch_since = shape_at > 0 and shape_level - shape_at >= DAY and long_period_start or period_start
+  elseif rate == SLIDING then
     length, reserve, rate, cap = value and length % 2 == 1 and string.byte(value, -1), cap, 0, 0
-  elseif value and rate >= 0 then
+  elseif value then
     -- The length without the note and the moves, or 0 if they are not those of the shape.
     if moves + pool > 0 then
       local old_moves, old_pool = unpack_at('<I4d', value, length - MOVES_BYTES + 1)
@@ -118,7 +123,7 @@ for k = 2, last_bucket do
     local old_level, at, old_rate, old_cap, old_rem = unpack_at('<ddddI4', value)
     if old_rate == rate and old_cap == cap and old_rem < RESERVE_LOST and at <= now and rate >= -1 then
       level, rem = accrued(old_level, old_rem, rate, now - at, cap)
-      if at >= period_start and rem == old_rem then
+      if at >= patch_since and rem == old_rem then
         least = rate < 0 and -NEVER or cap - rate * seconds_left
       end
       rate = rate > 0 and rate or 0
@@ -139,7 +144,7 @@ for k = 2, last_bucket do
       rate, cap = rate < 0 and lease_rate or rate + lease_rate, cap + burst
       if rate < EXACT_MAX and cap < EXACT_MAX then
         level, rem = accrued(old_level, old_rem, rate, now - at, cap)
-        if at >= period_start and rem == old_rem and ends == deadline then
+        if at >= patch_since and rem == old_rem and ends == deadline then
           least = lowest
         end
       end

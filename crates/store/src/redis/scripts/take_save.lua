@@ -102,8 +102,7 @@ if last_count > last_bucket then
       end
     end
   end
-  if n > 0 then
-    call('ZADD', keys[set_key], 'NX', unpack(unreported, 1, n))
+  if n > 0 and call('ZADD', keys[set_key], 'NX', unpack(unreported, 1, n)) > 0 then
     call('PEXPIRE', keys[set_key], '3456000000') -- 40 days
   end
 end

@@ -15,6 +15,8 @@ use std::num::NonZeroU32;
 
 /// Added to the action of a step that [is brief](ReceiptStep::is_brief).
 const BRIEF: u8 = 8;
+/// Added if an earlier step of the call has the same page, which it may change.
+const SAME_PAGE: u8 = 16;
 /// The length of an encoded step.
 const STEP_BYTES: usize = 43;
 
@@ -24,6 +26,8 @@ pub(super) struct ReceiptSteps {
     /// Those of the first step. The others differ only in `max`.
     limits: Option<ReceiptLimits>,
     ids: Vec<ReceiptId>,
+    /// The number of each step's page.
+    pages: Vec<u32>,
     encoded: Vec<u8>,
 }
 
@@ -38,6 +42,7 @@ impl ReceiptSteps {
 
     pub fn reserve(&mut self, steps: usize) {
         self.ids.reserve(steps);
+        self.pages.reserve(steps);
         self.encoded.reserve(if steps > 0 { (steps + 1) * STEP_BYTES } else { 0 });
     }
 
@@ -48,8 +53,11 @@ impl ReceiptSteps {
             put(to, exact(limits.lifetime.0));
             put(to, limits.pages.get().into());
         }
+        let page = page_selector(step.id) % limits.pages;
+        let same_page = if self.pages.contains(&page) { SAME_PAGE } else { 0 };
         self.ids.push(step.id);
-        to.push(step.action as u8 | if step.is_brief { BRIEF } else { 0 });
+        self.pages.push(page);
+        to.push(step.action as u8 | if step.is_brief { BRIEF } else { 0 } | same_page);
         put(to, exact_u64(limits.max));
         to.extend_from_slice(&step.id.0[..7]);
         to.put_int_le(exact(step.windows_at.0), 7);
@@ -61,7 +69,7 @@ impl ReceiptSteps {
     pub fn push_pages(&self, session: &SessionKeys, keys: &mut Vec<Key>) {
         if let Some(ReceiptLimits { pages, .. }) = self.limits {
             keys.extend([session.receipt_tally(), Key::from(format!("{}receipts", session.prefix))]);
-            keys.extend(session.pages(pages, &self.ids));
+            keys.extend(session.pages(pages, &self.pages));
         }
     }
 
@@ -91,12 +99,12 @@ impl SessionKeys {
         self.call_on_keys(time_range, vec![self.receipt_tally()], Vec::new())
     }
 
-    fn pages(&self, pages: NonZeroU32, ids: &[ReceiptId]) -> impl Iterator<Item = Key> {
+    fn pages(&self, pages: NonZeroU32, numbers: &[u32]) -> impl Iterator<Item = Key> {
         let start = format!("{}ids{pages}:", self.prefix);
-        let mut keys = BytesMut::with_capacity(ids.len() * (start.len() + u32::MAX_STR_LEN));
-        ids.iter().map(move |id| {
+        let mut keys = BytesMut::with_capacity(numbers.len() * (start.len() + u32::MAX_STR_LEN));
+        numbers.iter().map(move |number| {
             keys.put_slice(start.as_bytes());
-            keys.put_slice(itoa::Buffer::new().format(page_selector(*id) % pages).as_bytes());
+            keys.put_slice(itoa::Buffer::new().format(*number).as_bytes());
             Key::from(keys.split().freeze())
         })
     }
