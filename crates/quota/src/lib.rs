@@ -26,6 +26,7 @@
 #![cfg_attr(test, allow(clippy::expect_used, clippy::panic, clippy::indexing_slicing))]
 
 pub mod amount;
+mod boxed;
 pub mod bucket;
 pub mod calendar;
 pub mod counted;
@@ -41,3 +42,5 @@ pub mod redaction;
 pub mod usage;
 pub mod verdict;
 pub mod zone;
+
+pub use boxed::boxed;

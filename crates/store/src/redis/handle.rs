@@ -181,11 +181,11 @@ impl RedisStore {
 
     fn from_state(state: Arc<RedisState>) -> (Self, Vec<impl Future<Output = ()> + Send + 'static>) {
         let (mut lanes, mut pumps) = (Vec::new(), Vec::new());
-        let arrivals = (state.shards.len() > 1).then(Arrivals::default);
+        let arrivals = Arrivals::default();
         for shard in &state.shards {
             let (jobs, queue) = mpsc::channel(pump::QUEUE_MAX);
             let (shard, cell) = (shard.clone(), Arc::<ConnectionCell>::default());
-            let (linger, arrivals) = (arrivals.clone().map(Linger::new), arrivals.clone());
+            let (linger, arrivals) = (Linger::new(arrivals.clone()), arrivals.clone());
             lanes.push(Lane {
                 shard: shard.clone(),
                 cell: cell.clone(),

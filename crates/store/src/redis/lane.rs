@@ -41,7 +41,7 @@ pub(super) struct Lane {
     /// If set, they fail under any other placement.
     pub(super) only_placed: Option<Placement>,
     /// Shared with the handle's other lanes, if it has any.
-    pub(super) arrivals: Option<Arrivals>,
+    pub(super) arrivals: Arrivals,
 }
 
 impl Lane {
@@ -109,7 +109,7 @@ impl Lane {
         let (reply, answer) = oneshot::channel();
         let waiter = pump::Waiter { send_by, reply };
         self.jobs.try_send(pump::Job { take, placement, waiter }).map_err(|_| StoreError::Unavailable)?;
-        self.arrivals.iter().for_each(Arrivals::add);
+        self.arrivals.add();
         answer.await.unwrap_or(Err(StoreError::Unknown))
     }
 

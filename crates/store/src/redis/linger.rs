@@ -1,14 +1,15 @@
-//! Fills the batches of a Redis Cluster, where each shard gets only a twelfth of a worker's requests.
+//! Fills the batches of a busy worker.
 //!
 //! A call costs Redis as much as half a dozen requests. So while a worker still has requests to read, a
 //! shard's batch waits for them. A worker that has none sends at once: no batch ever waits for a timer.
 
-use super::slots::SHARDS;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A batch of this many requests waits no longer.
-const ENOUGH: usize = 16;
+const ENOUGH: usize = 32;
+/// Nor does it once the worker has queued this many for all shards of a Redis Cluster.
+const ARRIVALS_MAX: usize = 192;
 
 /// Counts the requests that one handle has queued for all shards.
 #[derive(Clone, Default)]
@@ -42,8 +43,7 @@ impl Linger {
         let before = self.arrivals.count();
         tokio::task::yield_now().await;
         let (began, now) = (self.began.take().unwrap_or(before), self.arrivals.count());
-        // A shard with few requests waits only as long as one with an even part of them.
-        let waits = now != before && size() < ENOUGH && now.wrapping_sub(began) < ENOUGH * SHARDS;
+        let waits = now != before && size() < ENOUGH && now.wrapping_sub(began) < ARRIVALS_MAX;
         self.began = waits.then_some(began);
         waits
     }

@@ -16,6 +16,7 @@ use super::wire::{TAKES_MAX, TakeBatch};
 use crate::{StoreError, Take, Taken};
 use futures::future::{BoxFuture, join};
 use futures::stream::{FuturesUnordered, StreamExt};
+use quorate_quota::boxed;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -63,13 +64,12 @@ struct Gathered {
     waiters: Vec<Waiter>,
 }
 
-/// Sends queued requests and delivers their answers, until all senders are dropped. Only the shards of a
-/// Redis Cluster `linger`.
+/// Sends queued requests and delivers their answers, until all senders are dropped.
 pub(super) async fn pump(
     shard: &Arc<ShardState>,
     cell: &Arc<ConnectionCell>,
     mut jobs: mpsc::Receiver<Job>,
-    mut linger: Option<Linger>,
+    mut linger: Linger,
 ) {
     let mut calls: FuturesUnordered<BoxFuture<'_, (u64, Outcomes)>> = FuturesUnordered::new();
     let (mut sent, mut stalls, mut sessions) = (0, Stalls::default(), shard.attached.subscribe());
@@ -113,11 +113,7 @@ pub(super) async fn pump(
             continue;
         }
         if pending.len() < CALLS_MAX && waiting.is_some() {
-            // Let the tasks that are ready add their requests to this batch.
-            match &mut linger {
-                Some(linger) => is_lingering = linger.waits(|| 1 + jobs.len()).await,
-                None => tokio::task::yield_now().await,
-            }
+            is_lingering = linger.waits(|| 1 + jobs.len()).await;
         }
         while !is_lingering && pending.len() < CALLS_MAX && waiting.is_some() {
             let Some(live) = cell.live.load_full() else {
@@ -134,7 +130,7 @@ pub(super) async fn pump(
             let waiters = Some([&mut plain.waiters, &mut counted.waiters].map(std::mem::take));
             let patience = Patience::new(shard.timeout, sent_at);
             pending.push(PendingCall { number, live: Arc::clone(&live), sent_at, patience, waiters });
-            calls.push(Box::pin(async move {
+            calls.push(boxed(|| async move {
                 if counted.takes.is_empty() {
                     return (number, [call(shard, cell, &live, plain).await, None]);
                 }
