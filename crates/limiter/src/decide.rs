@@ -21,6 +21,7 @@ use super::tab::Tab;
 use super::{attempt, look, pause, permits, redivide, settle};
 use futures::FutureExt as _;
 use quorate_quota::amount::Micros;
+use quorate_quota::boxed;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::counted::PermitId;
 use quorate_quota::matching::{Request, RequestError};
@@ -313,7 +314,7 @@ impl<S: Store> Decide for Limiter<S> {
     ) -> impl Future<Output = Result<Answer, CallError>> + Send {
         let deadline = call.deadline.map(|within| Instant::now() + within);
         if call.id.is_some() || call.costs.is_some() {
-            return Box::pin(self.decide_with_tab(request, call, deadline)).left_future();
+            return boxed(|| self.decide_with_tab(request, call, deadline)).left_future();
         }
         let intent = intent_of(call.operation, || PermitId(rand::random()));
         self.decide(request, intent, deadline, None).map(plain_answer).right_future()

@@ -58,7 +58,10 @@ impl Payers {
 
 impl<'a> Order<'a> {
     pub fn of(charges: impl IntoIterator<Item = LineCharge<'a>>) -> Self {
-        let (lines, used) = (charges.into_iter().map(Line::new).collect(), ThinVec::new());
+        let charges = charges.into_iter();
+        // `collect` would make room for at least four.
+        let (mut lines, used) = (Vec::with_capacity(charges.size_hint().0), ThinVec::new());
+        lines.extend(charges.map(Line::new));
         Self {
             lines,
             step: None,

@@ -4,6 +4,7 @@ use super::authority::AuthorityMask;
 use super::callers::{BearerTokens, CallerTls, ConnectionIdentity};
 use super::head_timer::HeadTimer;
 use super::listen::Accepted;
+use super::stream::HttpStream;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -14,14 +15,12 @@ use hyper_util::server::conn::auto;
 use quorate_telemetry::metrics::Protocol;
 use std::convert::Infallible;
 use std::error::Error;
-use std::io;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 /// The most calls of one connection that may be cancelled before they are read, as by a proxy's timeout
@@ -144,7 +143,7 @@ async fn serve_stream<S, B>(
     };
     let builder = builder(protocol, limits, activity.head.clone());
     let mask = matches!(protocol, Protocol::Grpc).then(AuthorityMask::new);
-    let stream = HttpStream { stream, mask, head: activity.head.clone() };
+    let stream = HttpStream::new(stream, mask, activity.head.clone());
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), counted));
     let (mut wait, mut seen, mut closing) = (limits.head_timeout, 0, false);
     let (mut quiet, mut is_stopping) = (Duration::ZERO, false);
@@ -224,51 +223,6 @@ async fn stopped_for(time: Duration, mut stopping: watch::Receiver<bool>) {
     }
 }
 
-/// A stream as hyper sees it. It hides its support for vectored writes, so that `h2` batches responses.
-///
-/// On a vectored stream, `h2` does not copy a message of 256 bytes or more, and flushes it before it buffers
-/// the next. That costs a system call and a TCP segment per response, since most have about 300 bytes. On
-/// other streams it copies messages of up to 1 KiB, so all ready responses share one write.
-struct HttpStream<S> {
-    stream: S,
-    /// Only for gRPC: the other listeners check the host name.
-    mask: Option<AuthorityMask>,
-    head: HeadTimer,
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        to: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let Self { stream, mask, head } = &mut *self;
-        let read = match mask {
-            Some(mask) => mask.poll_read(stream, cx, to),
-            None => Pin::new(stream).poll_read(cx, to),
-        };
-        if read.is_ready() {
-            head.bytes_arrived();
-        }
-        read
-    }
-}
-
-/// Leaves [`AsyncWrite::is_write_vectored`] at its default, false.
-impl<S: AsyncWrite + Unpin> AsyncWrite for HttpStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, from)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-}
-
 fn builder(protocol: Protocol, limits: &ConnectionLimits, head: HeadTimer) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
@@ -334,8 +288,11 @@ mod tests {
     use http_body_util::{BodyExt as _, Empty, Full};
     use hyper::body::Bytes;
     use hyper::client::conn::http2;
+    use std::io;
     use std::net::Ipv4Addr;
-    use tokio::io::DuplexStream;
+    use std::pin::Pin;
+    use std::task::{Context, Poll};
+    use tokio::io::{DuplexStream, ReadBuf};
     use tokio::sync::Barrier;
 
     /// A stream that counts writes and, like a socket, claims to support vectored ones.

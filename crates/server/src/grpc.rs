@@ -32,6 +32,7 @@ use hyper::body::Incoming;
 use quorate_limiter::Decide;
 use quorate_limiter::calls::{Call, CallError};
 use quorate_limiter::new_buckets::Caller;
+use quorate_quota::boxed;
 use quorate_quota::limit::{TokenBucket, Unit};
 use quorate_quota::matching::{
     COST_MAX, DESCRIPTORS_MAX, Descriptor, ENTRIES_MAX, Request, RequestError, Subject,
@@ -239,7 +240,7 @@ impl<D: Decide> Decisions<D> {
             return std::future::ready(Ok(unary::unsupported_media_type().map(Either::Left))).boxed();
         }
         let body = request.into_body();
-        let answer = async move {
+        boxed(|| async move {
             // Pin in place; otherwise each wrapper would hold a copy of the future.
             let answer = pin!(self.answer(body, caller.map(decision_timeout)));
             let answer = tokio::time::timeout(limit, answer.instrument(span)).await.unwrap_or_else(|_| {
@@ -247,8 +248,7 @@ impl<D: Decide> Decisions<D> {
                 unary::reply(Err(Status::deadline_exceeded("no decision within the caller's deadline")))
             });
             Ok(answer.map(Either::Left))
-        };
-        answer.boxed()
+        })
     }
 
     async fn answer(&self, body: Incoming, deadline: Option<Duration>) -> http::Response<unary::Reply> {

@@ -28,6 +28,7 @@ use quorate_limiter::Decide;
 use quorate_limiter::calls::{Call, Operation};
 use quorate_limiter::new_buckets::Caller;
 use quorate_limiter::permits::PermitError;
+use quorate_quota::boxed;
 use quorate_quota::matching::{Request, Subject};
 use quorate_quota::verdict::{HeaderChoice, Verdict};
 use quorate_telemetry::metrics::{Protocol, RequestOutcome};
@@ -67,6 +68,8 @@ pub struct Http<D> {
 #[derive(Debug)]
 struct Endpoints<D> {
     decide: D,
+    /// The other end of the connection.
+    peer: IpAddr,
     dialect: Option<Arc<Dialect>>,
     forward_auth: Option<Arc<ForwardAuth>>,
     fields: HeaderChoice,
@@ -85,7 +88,8 @@ impl<D: Decide> Http<D> {
         timeout: Duration,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let endpoints = Endpoints { decide, dialect: None, forward_auth, fields, timeout, metrics };
+        let peer = Ipv4Addr::UNSPECIFIED.into();
+        let endpoints = Endpoints { decide, peer, dialect: None, forward_auth, fields, timeout, metrics };
         Self { endpoints: Arc::new(endpoints), caller: Caller::ANYONE, identity: None }
     }
 
@@ -101,7 +105,8 @@ impl<D: Decide> Http<D> {
     #[must_use]
     pub fn for_connection(self, identity: ConnectionIdentity) -> Self {
         let caller = identity.caller();
-        let endpoints = Arc::new(self.endpoints.on_behalf_of(caller));
+        let endpoints =
+            Arc::new(Endpoints { peer: identity.address(), ..self.endpoints.on_behalf_of(caller) });
         Self { endpoints, caller, identity: Some(identity) }
     }
 }
@@ -119,7 +124,6 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Http<D> {
             return std::future::ready(Ok(dialect.health())).boxed();
         }
         let caller = self.identity.as_ref().map_or(Ok(Caller::ANYONE), |c| c.authenticate(request.headers()));
-        let peer = self.identity.as_ref().map_or(Ipv4Addr::UNSPECIFIED.into(), ConnectionIdentity::address);
         match caller {
             Ok(caller) => {
                 let endpoints = if caller == self.caller {
@@ -131,7 +135,7 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Http<D> {
                     }
                     Arc::new(self.endpoints.on_behalf_of(caller))
                 };
-                async move { Ok(endpoints.route(request, peer).await) }.boxed()
+                boxed(|| async move { Ok(endpoints.route(request).await) })
             }
             Err(why) => {
                 self.endpoints.metrics.unauthenticated(Protocol::Http);
@@ -148,6 +152,7 @@ impl<D: Decide> Endpoints<D> {
     fn on_behalf_of(&self, caller: Caller) -> Self {
         Self {
             decide: self.decide.on_behalf_of(caller),
+            peer: self.peer,
             forward_auth: self.forward_auth.clone(),
             dialect: self.dialect.clone(),
             fields: self.fields.clone(),
@@ -156,7 +161,7 @@ impl<D: Decide> Endpoints<D> {
         }
     }
 
-    async fn route(&self, request: http::Request<Incoming>, peer: IpAddr) -> Response<Full<Bytes>> {
+    async fn route(&self, request: http::Request<Incoming>) -> Response<Full<Bytes>> {
         let began = Instant::now();
         let result = match (request.uri().path(), request.method()) {
             ("/v1/check", &Method::POST) => {
@@ -169,7 +174,7 @@ impl<D: Decide> Endpoints<D> {
             }
             ("/v1/forward-auth", _) => {
                 let span = span(request.headers(), "/v1/forward-auth");
-                self.forward_auth(request.headers(), peer).instrument(span).await
+                self.forward_auth(request.headers()).instrument(span).await
             }
             ("/v1/acquire", &Method::POST) => {
                 let span = span(request.headers(), "POST /v1/acquire");
@@ -292,11 +297,7 @@ impl<D: Decide> Endpoints<D> {
     }
 
     /// Does not read the body, because nginx announces one but never sends it.
-    async fn forward_auth(
-        &self,
-        headers: &HeaderMap,
-        peer: IpAddr,
-    ) -> Result<Response<Full<Bytes>>, Problem> {
+    async fn forward_auth(&self, headers: &HeaderMap) -> Result<Response<Full<Bytes>>, Problem> {
         let began = Instant::now();
         let Some(config) = &self.forward_auth else {
             let hint = "set `forward_auth: { domain: …, attributes: { … } }` in the region file: it says what to ask about";
@@ -305,7 +306,7 @@ impl<D: Decide> Endpoints<D> {
                 format!("/v1/forward-auth is not served here; {hint}"),
             ));
         };
-        let attributes = forward_auth::attributes(config, headers, peer)?;
+        let attributes = forward_auth::attributes(config, headers, self.peer)?;
         let readings = forward_auth::readings(&attributes)?;
         let subject = match &readings[..] {
             [only] => Subject::Attributes(only),

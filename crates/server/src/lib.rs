@@ -26,6 +26,7 @@ pub mod ratelimit;
 mod socket;
 mod span;
 pub mod state;
+mod stream;
 mod text;
 mod worker;
 

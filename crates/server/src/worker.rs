@@ -9,6 +9,9 @@ use tokio::task::JoinSet;
 
 /// Accepted connections that wait for a worker.
 const WORKER_QUEUE_MAX: usize = 256;
+/// How many ready tasks a worker runs before it looks for input. With tokio's 61, new requests would often
+/// interrupt the answers to one call of the store, and be sent in a batch that is half full.
+const TASKS_PER_TURN: u32 = 255;
 
 /// A thread that serves connections, with a runtime of its own.
 #[derive(Debug)]
@@ -33,7 +36,10 @@ impl Worker {
         S: Fn(Accepted, watch::Receiver<bool>) -> F,
         F: Future<Output = ()> + Send + 'static,
     {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .event_interval(TASKS_PER_TURN)
+            .enable_all()
+            .build()?;
         let (queue, connections) = mpsc::channel(WORKER_QUEUE_MAX);
         let (done, finished) = oneshot::channel();
         std::thread::Builder::new().name(format!("worker-{index}")).spawn(move || {
