@@ -39,16 +39,16 @@ pub(super) const REPAID: Source = (RegionId(u16::MAX), 0);
 
 /// A bucket's id with its halves swapped, so that a customer's rows are neighbours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct RowKey([u8; 16]);
+struct RowKey(BucketId);
 
 impl RowKey {
     fn of(BucketId(mut id): BucketId) -> Self {
         id.rotate_left(8);
-        Self(id)
+        Self(BucketId(id))
     }
 
     fn bucket(self) -> BucketId {
-        BucketId(Self::of(BucketId(self.0)).0)
+        Self::of(self.0).0
     }
 }
 
