@@ -416,17 +416,14 @@ impl UsageReports {
         session: Session,
         now: Micros,
     ) {
-        let mut ops = Vec::new();
-        if let Op::ReportUsage(told) | Op::ReportGap(told) | Op::ReportFormerUsage(told, _) = &report {
-            let former = if let Op::ReportFormerUsage(_, data) = report { Some(data) } else { None };
+        let former = if let Op::ReportFormerUsage(_, data) = report { Some(data) } else { None };
+        if let Some(told) = usage_in(&report) {
             let of_store = counts.iter().filter(|count| former.is_none() && !count.label.is_empty());
             let totals = of_store.map(|count| (count.bucket, count.total));
             self.copies.follow(session.dataset_id, (told.epoch, told.seq), totals);
-            ops.extend(advances(region, told, former.unwrap_or(session.dataset_id), counts));
         }
-        ops.extend(row_limit(region).into_iter().chain([report]));
-        self.unsent =
-            Some(Unsent { report: ops, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
+        let report = ops_of(region, report, former.unwrap_or(session.dataset_id), counts);
+        self.unsent = Some(Unsent { report, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
     }
 
     fn ready_report(&mut self, now: Micros) -> Option<Vec<Op>> {
@@ -549,6 +546,24 @@ fn age_of(time: Micros) -> impl Fn() -> Micros {
 fn is_counting(core: &Core) -> bool {
     let active = core.active();
     active.keeps_usage || active.has_credits()
+}
+
+fn usage_in(report: &Op) -> Option<&UsageReport> {
+    match report {
+        Op::ReportUsage(told) | Op::ReportGap(told) | Op::ReportFormerUsage(told, _) => Some(told),
+        _ => None,
+    }
+}
+
+/// A `report` of these `counts` from the dataset `data`, behind the operations that it depends on.
+fn ops_of(
+    region: &Region<impl Log, impl RegionStore>,
+    report: Op,
+    data: u64,
+    counts: &[StoredCount],
+) -> Vec<Op> {
+    let advances = usage_in(&report).and_then(|told| advances(region, told, data, counts));
+    advances.into_iter().chain(row_limit(region)).chain([report]).collect()
 }
 
 /// The region's own limit of rows, if it has one.

@@ -3,7 +3,7 @@
 use super::last_totals::{LastTotals, Recovered};
 use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
-use super::{ReportId, UsageReports, advances, by_period, row_limit};
+use super::{ReportId, UsageReports, by_period, ops_of};
 use crate::pace::Last;
 use crate::region::Region;
 use crate::request::PROPOSE_WITHIN;
@@ -160,7 +160,6 @@ impl GapReports {
         let (seq, periods) = (usage.seq, by_period(&region.pool(), &counts));
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
         usage.copies.follow(data, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
-        let before = advances(region, &report, data, &counts).into_iter().chain(row_limit(region));
-        Some(before.chain([Op::ReportFormerUsage(Box::new(report), data)]).collect())
+        Some(ops_of(region, Op::ReportFormerUsage(Box::new(report), data), data, &counts))
     }
 }
