@@ -1,7 +1,7 @@
 //! Batches requests into calls, and enforces their timeout.
 //!
-//! A request that finds the connection idle is sent at once. Requests that arrive during a call share the
-//! next one. They wait for it while Redis keeps answering, until [`Waiter::send_by`].
+//! A request that finds the connection and its worker idle is sent at once. Requests that arrive during a
+//! call share the next one. They wait for it while Redis keeps answering, until [`Waiter::send_by`].
 //!
 //! **Circuit breaker.** A call that times out stays in flight, as a probe of the frozen Redis. Until its
 //! answer arrives or its session ends, the pump sends nothing and refuses requests at once.
