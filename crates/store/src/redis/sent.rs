@@ -3,7 +3,6 @@
 use super::wire::BatchLayout;
 use crate::Take;
 use bytes::Bytes;
-use postcard::ser_flavors::Flavor;
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -27,9 +26,9 @@ pub(super) struct PackedTakes(Arc<[u8]>);
 
 impl PackedTakes {
     pub(super) fn new(sent: &SentTakes, answer: &[u8]) -> Self {
-        let room = Packer(Vec::with_capacity(sent.takes.len() * REQUEST_BYTES + answer.len()));
+        let room = Vec::with_capacity(sent.takes.len() * REQUEST_BYTES + answer.len());
         // Serializing to memory cannot fail.
-        let mut bytes = postcard::serialize_with_flavor(sent, room).unwrap_or_default();
+        let mut bytes = postcard::to_extend(sent, room).unwrap_or_default();
         bytes.extend_from_slice(answer);
         Self(bytes.into())
     }
@@ -41,31 +40,5 @@ impl PackedTakes {
     pub(super) fn unpack(&self) -> Option<(SentTakes, Bytes)> {
         let (sent, answer) = postcard::take_from_bytes(&self.0).ok()?;
         Some((sent, Bytes::copy_from_slice(answer)))
-    }
-}
-
-/// Collects postcard's output. Most numbers of a request take one byte, which is not worth a `memcpy`.
-struct Packer(Vec<u8>);
-
-impl Flavor for Packer {
-    type Output = Vec<u8>;
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        match bytes {
-            [byte] => self.0.push(*byte),
-            _ => self.0.extend_from_slice(bytes),
-        }
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<Vec<u8>> {
-        Ok(self.0)
     }
 }
