@@ -68,7 +68,8 @@ pub struct Http<D> {
 #[derive(Debug)]
 struct Endpoints<D> {
     decide: D,
-    /// The other end of the connection.
+    /// The other end of the connection. It is kept here, because a future that captures an `IpAddr` is copied
+    /// whole for each request, despite `boxed`.
     peer: IpAddr,
     dialect: Option<Arc<Dialect>>,
     forward_auth: Option<Arc<ForwardAuth>>,

@@ -9,8 +9,8 @@ use tokio::task::JoinSet;
 
 /// Accepted connections that wait for a worker.
 const WORKER_QUEUE_MAX: usize = 256;
-/// How many ready tasks a worker runs before it looks for input. With tokio's 61, new requests would often
-/// interrupt the answers to one call of the store, and be sent in a batch that is half full.
+/// How many ready tasks a worker runs before it looks for input. Under load, a plan takes less CPU with this
+/// than with tokio's 61.
 const TASKS_PER_TURN: u32 = 255;
 
 /// A thread that serves connections, with a runtime of its own.

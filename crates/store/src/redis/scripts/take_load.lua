@@ -87,6 +87,7 @@ for k = 2, last_bucket do
   local length, reserve = value and #value, nil
   local patch_since = period_start
   if rate < 0 then
+    -- A quota's window starts at `shape_at` and ends at `shape_level`.
     patch_since = shape_at > 0 and shape_level - shape_at >= DAY and long_period_start or period_start
   elseif rate == SLIDING then
     length, reserve, rate, cap = value and length % 2 == 1 and string.byte(value, -1), cap, 0, 0
