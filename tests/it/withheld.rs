@@ -82,10 +82,14 @@ async fn lost_reserves_are_shown_everywhere_and_given_back_once_less_their_usage
     })
     .await;
 
+    // A member that outlives its Redis can prove that an idle row is complete, and the books then give back.
+    cluster.daemons[2].kill();
     for redis in &mut cluster.redis {
         redis.kill();
         redis.up().await;
     }
+    cluster.daemons[2].spawn();
+    cluster.daemons[2].ready().await;
     let daemon = &cluster.daemons[0];
     // `billed` has lost allotments too, whose size depends on timing.
     let is_larger = |part: &Value| (301..=940).any(|tokens| is_due(part, tokens));
