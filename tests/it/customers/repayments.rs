@@ -356,6 +356,28 @@ async fn an_estimate_that_was_repaid_is_settled_whole_after_data_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_advance_is_repaid_if_redis_stops_before_the_member_has_reported_it() {
+    let mut redis = Redis::start().await;
+    let mut member = start(&redis.url()).await;
+    let api = member.api();
+    buy(&member, &[member.api()], "acme", 5_000).await;
+    let first = send(&api, "check", "acme", 1_000, Some("first")).await;
+    usage(&member.admin(), ("plan", "acme"), &[1_000]).await;
+    assert_eq!(send(&api, "check", "acme", 600, Some("second")).await.status, 200);
+    redis.kill();
+    assert!(member.stop().await.success());
+    redis.up().await;
+    member.spawn();
+    member.ready().await;
+    billed(&member, "acme", [1_000, 600]).await;
+
+    assert_eq!(settle_patiently(&api, &first, 0).await.json()["settled"], true);
+
+    billed(&member, "acme", [600, 0]).await;
+    has_exactly(&api, "acme", 5_400).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_settlement_counts_once_if_any_daemon_gets_it_again_after_data_loss() {
     let mut redis = Redis::start().await;
     let member = start(&redis.url()).await;
