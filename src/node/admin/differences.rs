@@ -108,7 +108,9 @@ impl<'a> Differences<'a> {
             })
         });
         let of_usage = self.0.iter().filter_map(|&(old, new)| usage_warning(old?, new?));
-        let warnings = layouts.iter().map(ToString::to_string).chain(warnings).chain(of_usage);
+        let of_costs = self.0.iter().filter_map(|&(old, new)| cost_warning(old?, new?));
+        let warnings =
+            layouts.iter().map(ToString::to_string).chain(warnings).chain(of_usage).chain(of_costs);
         let mut warnings: Vec<String> = withheld.iter().map(ToString::to_string).chain(warnings).collect();
         if warnings.len() > WARNINGS_MAX {
             let more = warnings.split_off(WARNINGS_MAX).len();
@@ -130,6 +132,12 @@ fn usage_warning(old: &Policy, new: &Policy) -> Option<String> {
         _ => return None,
     };
     Some(format!("`{}` {effect}", new.name))
+}
+
+/// A request with `costs` pays nothing to a policy whose cost it does not name.
+fn cost_warning(old: &Policy, new: &Policy) -> Option<String> {
+    let (name, cost) = (&new.name, new.cost.as_ref().filter(|_| old.cost != new.cost)?);
+    Some(format!("`{name}` now charges the cost `{cost}`: a request whose `costs` lack that name is free"))
 }
 
 /// What a new bucket of the policy holds, or `None` if it has no limit.

@@ -1,8 +1,8 @@
 //! Works out what a change of policies does to the customers' money: prepaid credit, and quotas that are
 //! sold.
 //!
-//! It reads all customers and rows of a policy, but only if the change gives that other buckets, more
-//! starting credit, or no quota to follow.
+//! It reads all customers and rows of a policy, but only if the change gives that other buckets, other
+//! amounts, or no quota to follow.
 
 use super::activity::only_bucket;
 use super::differences::counts_alike;
@@ -52,6 +52,7 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
         let renamed = || added.iter().find(|new| takes_the_place(old, new)).map(|new| &***new);
         match by_name.get(&*old.name).copied().or_else(renamed) {
             Some(new) if new.name == old.name && counts_alike(old, new) => {
+                stakes.extend(lowered_quota(accounts, old, new));
                 stakes.extend(raised_start(accounts, old, new));
                 stakes.extend(lost_quota(accounts, old, (before, next)));
             }
@@ -108,6 +109,27 @@ fn new_quota(accounts: &Accounts, old: &Policy, new: &Policy) -> Vec<MoneyState>
         format!("forgets what was used: this gives away {sum} to {customers}, who can spend it again")
     });
     voided.into_iter().chain(again).collect()
+}
+
+/// A lower quota applies to running windows too. Only registered customers can have paid for theirs.
+fn lowered_quota(accounts: &Accounts, old: &Policy, new: &Policy) -> Option<MoneyState> {
+    let book = &accounts.book;
+    (is_sold(new) && !new.is_prepaid() && (&old.limit, &old.plans) != (&new.limit, &new.plans))
+        .then_some(())?;
+    let is_lower = |id: &CustomerId| size(&book.base_limit(new, *id)) < size(&book.base_limit(old, *id));
+    let lowered = Vec::from_iter(book.after(None).map(|(id, _)| id).filter(is_lower));
+    lowered.first()?;
+    let (before, after) = (accounts.balances(old), accounts.balances(new));
+    let voided = lowered.iter().map(|id| before.left(*id).saturating_sub(after.left(*id)));
+    let (offered, kept) = (&old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
+    let cause = match offered.keys().find(|plan| !kept.contains_key(*plan)) {
+        Some(plan) => format!("no longer has the plan `{plan}`"),
+        None => "has a lower quota".into(),
+    };
+    let instead = if new.then.is_some() { ", whose credit pays instead and is not returned" } else { "" };
+    before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
+        format!("{cause}: this voids {sum} in the running windows of {customers}{instead}")
+    })
 }
 
 /// Existing customers get the difference of a higher starting credit too.
@@ -185,6 +207,10 @@ fn size(limit: &Limit) -> u64 {
 }
 
 impl Balances {
+    fn left(&self, id: CustomerId) -> u64 {
+        self.of.get(&id).map_or(0, |balance| balance.left)
+    }
+
     /// Like [`Self::state`], if anything is at stake.
     fn stake(
         &self,

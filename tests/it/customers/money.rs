@@ -85,6 +85,7 @@ async fn a_dry_run_names_the_exact_sum_at_stake() {
     let more = |yaml: String| yaml.replace("quota: 0", "quota: 100");
     let cases = [
         (policies().replace("quota: 1000", "quota: 2000").replace("40d", "50d"), json!([])),
+        (policies().replace("quota: 1000", "quota: 600"), json!([["plan", "voided", 800, 2]])),
         (policies().replace("credit", "wallet"), json!([voided])),
         (without_credit(), json!([voided])),
         (with_another_key(), json!([of_plan[0], of_plan[1], voided])),
@@ -99,6 +100,37 @@ async fn a_dry_run_names_the_exact_sum_at_stake() {
     for (yaml, expected) in cases {
         assert_eq!(at_stake(&daemon, &yaml).await, expected, "{yaml}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_that_is_misspelt_in_one_policy_is_noticed() {
+    let sold = policies()
+        .replace("wait: 5s", "wait: 5s, cost: tokens")
+        .replace("then: credit", "then: credit, plans: { pro: { quota: 5000 } }")
+        + "  - { <<: *sold, name: cap, limit: { quota: 9000, per: year }, plans: { pro: { quota: 90000 } } }\n";
+    let redis = Redis::start().await;
+    let daemon =
+        Daemon::start(Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), &sold) }).await;
+    put(&daemon.admin(), "acme", json!({ "plan": "pro" })).await;
+    put(&daemon.admin(), "initech", json!({})).await;
+    spends(&daemon, "acme", 2_000).await;
+    usage(&daemon.admin(), ("plan", "acme"), &[2_000]).await;
+    let file = daemon.config_file().with_file_name("next.yaml");
+    let apply = async |yaml: String, flag: &str| {
+        std::fs::write(&file, yaml).expect("a file");
+        command(&daemon, &["policies", "apply", &file.display().to_string(), flag]).await
+    };
+
+    let (code, told) = apply(sold.replacen("pro:", "por:", 1), "--max-at-stake=0").await;
+    let line =
+        "`plan` no longer has the plan `pro`: this voids 3000 in the running windows of 1 customer, whose";
+    assert!(code == Some(1) && told.contains(line), "{told}");
+    let (_, told) = apply(sold.replace("cost: tokens", "cost: token"), "--dry-run").await;
+    assert!(told.contains("`plan` now charges the cost `token`"), "{told}");
+    // Nobody has this plan.
+    let (code, told) = apply(sold.replace("pro:", "max: { quota: 1 }, pro:"), "--max-at-stake=0").await;
+    assert!(code == Some(0) && !told.contains("now charges"), "{told}");
+    assert_eq!(at_stake(&daemon, &sold).await, json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
