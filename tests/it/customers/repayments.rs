@@ -9,6 +9,7 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::masters::Masters;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
+use crate::trouble::observe::command;
 use futures::future::join_all;
 use reqwest::Method;
 use serde_json::json;
@@ -374,6 +375,9 @@ async fn an_advance_is_repaid_if_redis_stops_before_the_member_has_reported_it()
     assert_eq!(settle_patiently(&api, &first, 0).await.json()["settled"], true);
 
     billed(&member, "acme", [600, 0]).await;
+    // The loss has marked the credit's row.
+    let (code, told) = command(&member, &["withheld", "give-back", "--all", "--reason", "reboot"]).await;
+    assert_eq!(code, Some(0), "{told}");
     has_exactly(&api, "acme", 5_400).await;
 }
 
