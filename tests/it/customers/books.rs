@@ -11,6 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 use reqwest::Method;
 use serde_json::json;
 use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
 
 const HISTORIES: u64 = 9;
 const STEPS: u32 = 8;
@@ -35,22 +36,29 @@ impl History<'_> {
         self.spent.iter().sum()
     }
 
+    fn limit(&self) -> i64 {
+        self.size + self.top_ups
+    }
+
     fn left(&self) -> i64 {
-        (self.size + self.top_ups - self.used()).max(0)
+        (self.limit() - self.used()).max(0)
     }
 
     async fn play(&mut self) {
         self.resize().await;
+        let mut agreed_at = Instant::now();
         for step in 0..STEPS {
             self.compare().await;
+            let limit = self.limit();
             self.step(&format!("{}-{step}", self.bucket.1)).await;
+            // A region shows a lower limit, or a debt, before it has given up the tokens that it holds.
+            if self.limit() < limit || self.left() == 0 {
+                agreed_at = Instant::now() + AGREE_WITHIN;
+            }
         }
         self.compare().await;
+        sleep_until(agreed_at).await;
         let left = self.left();
-        if left == 0 {
-            // After a reduction, a region shows that nothing remains before it has given up its reserve.
-            tokio::time::sleep(AGREE_WITHIN).await;
-        }
         for cost in [left / 2, left - left / 2].into_iter().filter(|cost| *cost > 0) {
             spend(&self.apis[0], self.bucket, cost).await;
         }
@@ -60,7 +68,7 @@ impl History<'_> {
     }
 
     async fn compare(&self) {
-        answers(self.apis, self.bucket, "limit", self.size + self.top_ups).await;
+        answers(self.apis, self.bucket, "limit", self.limit()).await;
         answers(self.apis, self.bucket, "used", self.used()).await;
         answers(self.apis, self.bucket, "remaining", self.left()).await;
     }
