@@ -118,11 +118,14 @@ fn lowered_quota(accounts: &Accounts, old: &Policy, new: &Policy) -> Option<Mone
         .then_some(())?;
     let is_lower = |id: &CustomerId| size(&book.base_limit(new, *id)) < size(&book.base_limit(old, *id));
     let lowered = Vec::from_iter(book.after(None).map(|(id, _)| id).filter(is_lower));
-    lowered.first()?;
+    if lowered.is_empty() {
+        return None;
+    }
     let (before, after) = (accounts.balances(old), accounts.balances(new));
     let voided = lowered.iter().map(|id| before.left(*id).saturating_sub(after.left(*id)));
     let (offered, kept) = (&old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
-    let cause = match offered.keys().find(|plan| !kept.contains_key(*plan)) {
+    let mut plans = lowered.iter().filter_map(|id| book.get(*id)?.terms.as_ref()?.plan.as_ref());
+    let cause = match plans.find(|plan| offered.contains_key(*plan) && !kept.contains_key(*plan)) {
         Some(plan) => format!("no longer has the plan `{plan}`"),
         None => "has a lower quota".into(),
     };
