@@ -157,8 +157,12 @@ steps:
       body.regions.us-east.said.leader: ap-south
       body.regions.us-east.said.not_ready: [0]
       body.regions.us-east.said.degraded: [0]
+      # A region tells of its clock once it knows cluster time.
+      body.regions.ap-south.said.clock.set_backs: 0
+      body.regions.eu-west.said.clock.set_backs: 0
+      body.regions.us-east.said.clock.set_backs: 0
     leeway:
-      millis: [body.now_ms, body.time_of_day_ms]
+      millis: [body.now_ms, body.time_of_day_ms, "*.clock.offset_ms"]
       varies: [body.version, "*.said.version", "*_us", "*age_ms", "*uptime_ms", "*.session", "*.term", "*.applied", "*.last",
                "*.matched", "*.epoch", "body.events.0.*", body.events, "body.history.*"]
       skips: ["body.events.1*", "body.events.2*", "body.events.3*", "body.events.4*", "body.events.5*", "body.events.6*",
