@@ -29,7 +29,7 @@ pub struct ChangeArgs {
     #[arg(long, value_name = "COUNT")]
     max_removals: Option<usize>,
     /// Refuse to void, give away or double more than this many tokens of customers. 0 refuses every such
-    /// change
+    /// change, and any lower limit of a registered customer
     #[arg(long, value_name = "TOKENS")]
     max_at_stake: Option<u64>,
     /// Do not ask before removing many policies, or putting money at stake. Only a terminal is ever asked
@@ -87,7 +87,7 @@ pub async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// A sum of 0 is of a change that denies all who have no credit.
+/// Some changes have no sum, such as a lower rate. Only 0 refuses those.
 fn exceeds(money: &[MoneyState], most: u64) -> bool {
     let sum = money.iter().map(|stake| stake.amount).fold(0, u64::saturating_add);
     sum > most || most == 0 && !money.is_empty()

@@ -108,7 +108,9 @@ impl<'a> Differences<'a> {
             })
         });
         let of_usage = self.0.iter().filter_map(|&(old, new)| usage_warning(old?, new?));
-        let of_costs = self.0.iter().filter_map(|&(old, new)| cost_warning(old?, new?));
+        // `money` tells of the costs of the others.
+        let of_costs =
+            self.0.iter().filter_map(|&(old, new)| cost_warning(old.filter(|old| !is_billed(old))?, new?));
         let warnings =
             layouts.iter().map(ToString::to_string).chain(warnings).chain(of_usage).chain(of_costs);
         let mut warnings: Vec<String> = withheld.iter().map(ToString::to_string).chain(warnings).collect();
@@ -134,10 +136,21 @@ fn usage_warning(old: &Policy, new: &Policy) -> Option<String> {
     Some(format!("`{}` {effect}", new.name))
 }
 
+/// Whether customers may pay for the policy's limit or its usage.
+pub(super) fn is_billed(policy: &Policy) -> bool {
+    (policy.plans.is_some() || policy.keeps_usage.is_some()) && !policy.shadow
+}
+
 /// A request with `costs` pays nothing to a policy whose cost it does not name.
-fn cost_warning(old: &Policy, new: &Policy) -> Option<String> {
-    let (name, cost) = (&new.name, new.cost.as_ref().filter(|_| old.cost != new.cost)?);
-    Some(format!("`{name}` now charges the cost `{cost}`: a request whose `costs` lack that name is free"))
+pub(super) fn cost_warning(old: &Policy, new: &Policy) -> Option<String> {
+    let effect = match (&old.cost, &new.cost) {
+        (Some(cost), None) => format!("no longer charges the cost `{cost}`, but the request's plain `cost`"),
+        (was, Some(cost)) if *was != new.cost => {
+            format!("now charges the cost `{cost}`: a request whose `costs` lack that name is free")
+        }
+        _ => return None,
+    };
+    Some(format!("`{}` {effect}", new.name))
 }
 
 /// What a new bucket of the policy holds, or `None` if it has no limit.

@@ -1,11 +1,11 @@
-//! Works out what a change of policies does to the customers' money: prepaid credit, and quotas that are
+//! Works out what a change of policies does to the customers' money: prepaid credit, and limits that are
 //! sold.
 //!
 //! It reads all customers and rows of a policy, but only if the change gives that other buckets, other
 //! amounts, or no quota to follow.
 
 use super::activity::only_bucket;
-use super::differences::counts_alike;
+use super::differences::{cost_warning, counts_alike, is_billed};
 use quorate_pool::Usage;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -36,9 +36,15 @@ struct Balance {
     base: u64,
 }
 
+/// A policy's buckets in their running windows.
+struct Buckets {
+    used: BTreeMap<BucketId, u64>,
+    /// The usage is known, and no bucket can be missing.
+    are_exact: bool,
+}
+
 struct Balances {
     of: BTreeMap<CustomerId, Balance>,
-    /// The usage is known, and no bucket can be missing.
     are_exact: bool,
 }
 
@@ -48,11 +54,16 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
     let by_name: BTreeMap<&str, &Policy> = next.iter().map(|new| (&*new.name, &**new)).collect();
     let added = Vec::from_iter(next.iter().filter(|new| is_sold(new) && !known.contains(&*new.name)));
     let mut stakes = Vec::new();
-    for old in before.iter().filter(|old| is_sold(old)) {
+    for old in before.iter().filter(|old| is_billed(old)) {
+        let kept = by_name.get(&*old.name).copied();
+        stakes.extend(kept.and_then(|new| other_cost(old, new)));
+        stakes.extend(kept.and_then(|new| lowered_limit(accounts, old, new)));
+        if !is_sold(old) {
+            continue;
+        }
         let renamed = || added.iter().find(|new| takes_the_place(old, new)).map(|new| &***new);
-        match by_name.get(&*old.name).copied().or_else(renamed) {
+        match kept.or_else(renamed) {
             Some(new) if new.name == old.name && counts_alike(old, new) => {
-                stakes.extend(lowered_quota(accounts, old, new));
                 stakes.extend(raised_start(accounts, old, new));
                 stakes.extend(lost_quota(accounts, old, (before, next)));
             }
@@ -111,28 +122,62 @@ fn new_quota(accounts: &Accounts, old: &Policy, new: &Policy) -> Vec<MoneyState>
     voided.into_iter().chain(again).collect()
 }
 
-/// A lower quota applies to running windows too. Only registered customers can have paid for theirs.
-fn lowered_quota(accounts: &Accounts, old: &Policy, new: &Policy) -> Option<MoneyState> {
-    let book = &accounts.book;
-    (is_sold(new) && !new.is_prepaid() && (&old.limit, &old.plans) != (&new.limit, &new.plans))
-        .then_some(())?;
-    let is_lower = |id: &CustomerId| size(&book.base_limit(new, *id)) < size(&book.base_limit(old, *id));
+/// A misspelt cost makes every request free, so there is no sum to name.
+fn other_cost(old: &Policy, new: &Policy) -> Option<MoneyState> {
+    Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, cost_warning(old, new)?))
+}
+
+/// A lower limit applies at once. Only registered customers can have paid for theirs.
+fn lowered_limit(accounts: &Accounts, old: &Policy, new: &Policy) -> Option<MoneyState> {
+    let (book, offered, kept) = (&accounts.book, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
+    let is_resized = (&old.limit, offered) != (&new.limit, kept) && counts_alike(old, new);
+    (is_resized && !new.shadow && !new.is_prepaid()).then_some(())?;
+    let is_lower = |id: &CustomerId| {
+        let [was, is] = [old, new].map(|policy| book.base_limit(policy, *id).amount());
+        is.zip(was).is_some_and(|(is, was)| is.is_below(was))
+    };
     let lowered = Vec::from_iter(book.after(None).map(|(id, _)| id).filter(is_lower));
-    if lowered.is_empty() {
-        return None;
-    }
-    let (before, after) = (accounts.balances(old), accounts.balances(new));
-    let voided = lowered.iter().map(|id| before.left(*id).saturating_sub(after.left(*id)));
-    let (offered, kept) = (&old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
+    let first = *lowered.first()?;
     let mut plans = lowered.iter().filter_map(|id| book.get(*id)?.terms.as_ref()?.plan.as_ref());
     let cause = match plans.find(|plan| offered.contains_key(*plan) && !kept.contains_key(*plan)) {
         Some(plan) => format!("no longer has the plan `{plan}`"),
-        None => "has a lower quota".into(),
+        None => "has a lower limit".into(),
     };
+    voided_quota(accounts, (old, new), &lowered, &cause).or_else(|| {
+        let [was, is] = [old, new].map(|policy| policy.text_of(&book.base_limit(policy, first)));
+        let (count, name) = (lowered.len() as u64, &book.get(first)?.name);
+        let text = format!(
+            "`{}` {cause}: this lowers the limit of {}; {name:?} gets `{is}` in place of `{was}`",
+            old.name,
+            customers_text(count)
+        );
+        Some(without_sum(old, MoneyState::LOWERED, count, text))
+    })
+}
+
+/// What the customers whose quota is `lowered` lose of their running windows.
+fn voided_quota(
+    accounts: &Accounts,
+    (old, new): (&Policy, &Policy),
+    lowered: &[CustomerId],
+    cause: &str,
+) -> Option<MoneyState> {
+    let buckets = is_sold(old).then(|| accounts.buckets(old))?;
+    let [before, after] = [old, new].map(|policy| accounts.balances_in(&buckets, policy));
+    let voided = lowered.iter().map(|id| before.left(*id).saturating_sub(after.left(*id)));
     let instead = if new.then.is_some() { ", whose credit pays instead and is not returned" } else { "" };
     before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("{cause}: this voids {sum} in the running windows of {customers}{instead}")
     })
+}
+
+fn without_sum(policy: &Policy, effect: &str, customers: u64, text: String) -> MoneyState {
+    let (policy, effect) = (policy.name.to_string(), effect.to_owned());
+    MoneyState { policy, effect, amount: 0, customers, exact: false, text }
+}
+
+fn customers_text(count: u64) -> String {
+    format!("{count} customer{}", if count == 1 { "" } else { "s" })
 }
 
 /// Existing customers get the difference of a higher starting credit too.
@@ -172,6 +217,10 @@ fn lost_quota(
 
 impl Accounts {
     fn balances(&self, policy: &Policy) -> Balances {
+        self.balances_in(&self.buckets(policy), policy)
+    }
+
+    fn buckets(&self, policy: &Policy) -> Buckets {
         let running = |id: CustomerId| self.book.window_at(policy, id.mark(BucketId::default()), self.now);
         let (mut buckets, mut are_exact) = (BTreeMap::new(), policy.keeps_usage.is_some());
         for (id, customer) in self.book.after(None) {
@@ -189,8 +238,13 @@ impl Accounts {
                 buckets.insert(row.bucket, row.used.max(0).unsigned_abs());
             }
         }
+        Buckets { used: buckets, are_exact }
+    }
+
+    /// The balances that these `buckets` have under the limits of a `policy`.
+    fn balances_in(&self, buckets: &Buckets, policy: &Policy) -> Balances {
         let mut of = BTreeMap::<_, Balance>::new();
-        for (bucket, used) in buckets {
+        for (&bucket, &used) in &buckets.used {
             let id = CustomerId::in_bucket(bucket);
             let left = self.book.limit(policy, bucket).as_ref().map_or(0, size).saturating_sub(used);
             let sum = of.entry(id).or_default();
@@ -201,7 +255,7 @@ impl Accounts {
                 base: sum.base.saturating_add(size(&self.book.base_limit(policy, id))),
             };
         }
-        Balances { of, are_exact }
+        Balances { of, are_exact: buckets.are_exact }
     }
 }
 
@@ -237,8 +291,7 @@ impl Balances {
             |(sum, count): (u64, u64), amount| (sum.saturating_add(amount), count + u64::from(amount > 0));
         let (amount, customers) = amounts.fold((0, 0), add);
         let sum = format!("{}{}", if self.are_exact { "" } else { "about " }, policy.amount_text(amount));
-        let whose = format!("{customers} customer{}", if customers == 1 { "" } else { "s" });
-        let text = format!("`{}` {}", policy.name, describe(&sum, &whose));
+        let text = format!("`{}` {}", policy.name, describe(&sum, &customers_text(customers)));
         MoneyState {
             policy: policy.name.to_string(),
             effect: effect.to_owned(),

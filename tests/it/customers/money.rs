@@ -16,6 +16,12 @@ policies:
   - { <<: *sold, name: plan, limit: { quota: 1000, per: year }, then: credit }
 ";
 const CREDIT: &str = "  - { <<: *sold, name: credit, limit: { quota: 0, per: never } }\n";
+const RATE_AND_PERMITS: &str =
+    "  - { name: rate, domain: api, match: [{ key: customer }], customer_key: customer, mode: strict,
+      limit: { rate: 10/s }, plans: { pro: { rate: 90/s } } }
+  - { name: calls, domain: api, match: [{ key: customer }], customer_key: customer, mode: strict,
+      limit: { concurrent: 2, ttl: 60s }, plans: { pro: { concurrent: 20 } } }
+";
 
 fn policies() -> String {
     format!("{SOLD}{CREDIT}")
@@ -71,7 +77,7 @@ async fn at_stake(daemon: &Daemon, yaml: &str) -> Value {
     let plan = answer.json();
     let each = plan["money"].as_array().into_iter().flatten().map(|stake| {
         assert!(plan["warnings"].as_array().is_some_and(|all| all.contains(&stake["text"])), "{plan}");
-        assert_eq!(stake["exact"], true, "{plan}");
+        assert_eq!(stake["exact"], stake["amount"] != 0, "{plan}");
         json!([stake["policy"], stake["effect"], stake["amount"], stake["customers"]])
     });
     each.collect()
@@ -107,7 +113,8 @@ async fn a_name_that_is_misspelt_in_one_policy_is_noticed() {
     let sold = policies()
         .replace("wait: 5s", "wait: 5s, cost: tokens")
         .replace("then: credit", "then: credit, plans: { pro: { quota: 5000 } }")
-        + "  - { <<: *sold, name: cap, limit: { quota: 9000, per: year }, plans: { pro: { quota: 90000 } } }\n";
+        + "  - { <<: *sold, name: cap, limit: { quota: 9000, per: year }, plans: { pro: { quota: 90000 } } }\n"
+        + RATE_AND_PERMITS;
     let redis = Redis::start().await;
     let daemon =
         Daemon::start(Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), &sold) }).await;
@@ -125,10 +132,35 @@ async fn a_name_that_is_misspelt_in_one_policy_is_noticed() {
     let line =
         "`plan` no longer has the plan `pro`: this voids 3000 in the running windows of 1 customer, whose";
     assert!(code == Some(1) && told.contains(line), "{told}");
-    let (_, told) = apply(sold.replace("cost: tokens", "cost: token"), "--dry-run").await;
-    assert!(told.contains("`plan` now charges the cost `token`"), "{told}");
+    let without_a_sum = [
+        (
+            ("pro: { rate", "por: { rate"),
+            "`rate` no longer has the plan `pro`: this lowers the limit of 1 customer;",
+        ),
+        (("pro: { conc", "por: { conc"), "\"acme\" gets `2 at a time, ttl 60s` in place of `20 at a time"),
+        (
+            ("rate: 10/s", "rate: 10/m"),
+            "`rate` has a lower limit: this lowers the limit of 1 customer; \"initech\"",
+        ),
+        (("cost: tokens", "cost: token"), "`plan` now charges the cost `token`"),
+        ((", cost: tokens", ""), "`plan` no longer charges the cost `tokens`"),
+    ];
+    for ((right, wrong), line) in without_a_sum {
+        let (code, told) = apply(sold.replace(right, wrong), "--max-at-stake=0").await;
+        assert!(code == Some(1) && told.contains(line), "{told}");
+        let (code, told) = apply(sold.replace(right, wrong), "--dry-run").await;
+        assert!(code == Some(0) && told.matches(line).count() == 1, "{told}");
+    }
+    // With nothing left of its quota, acme loses only in later windows.
+    spends(&daemon, "acme", 3_000).await;
+    usage(&daemon.admin(), ("plan", "acme"), &[5_000]).await;
+    assert_eq!(
+        at_stake(&daemon, &sold.replacen("pro:", "por:", 1)).await,
+        json!([["plan", "lowered", 0, 1]])
+    );
     // Nobody has this plan.
-    let (code, told) = apply(sold.replace("pro:", "max: { quota: 1 }, pro:"), "--max-at-stake=0").await;
+    let (code, told) =
+        apply(sold.replace("pro: { quota", "max: { quota: 1 }, pro: { quota"), "--max-at-stake=0").await;
     assert!(code == Some(0) && !told.contains("now charges"), "{told}");
     assert_eq!(at_stake(&daemon, &sold).await, json!([]));
 }

@@ -3,19 +3,20 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A sum of credit, or of a quota that customers have, which a change puts at stake.
+/// A sum of credit, or of a limit that customers have, which a change puts at stake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MoneyState {
     /// The policy's name before the change.
     pub policy: String,
     /// `voided`: customers lose it. `given_away`: they get it for nothing. `doubled`: they pay it on top of
-    /// their plan.
+    /// their plan. `lowered`: they get a lower limit, and lose no tokens that they have now.
     pub effect: String,
-    /// Whole tokens, of all customers together.
+    /// Whole tokens, of all customers together. 0 if there is no sum to name, as for a lower rate.
     pub amount: u64,
     /// How many customers have a part of it.
     pub customers: u64,
-    /// False if the policy counts no usage, or if customers may have buckets that they have never used.
+    /// False if there is no sum, if the policy counts no usage, or if customers may have buckets that they
+    /// have never used.
     pub exact: bool,
     /// The same in words.
     pub text: String,
@@ -25,4 +26,5 @@ impl MoneyState {
     pub const VOIDED: &str = "voided";
     pub const GIVEN_AWAY: &str = "given_away";
     pub const DOUBLED: &str = "doubled";
+    pub const LOWERED: &str = "lowered";
 }
