@@ -55,7 +55,7 @@ fn is_due(part: &Value, tokens: u32) -> bool {
     part["tokens"] == tokens && part["can_be_given_back"] == true
 }
 
-async fn give_back(daemon: &Daemon, args: &[&str]) -> String {
+pub async fn give_back(daemon: &Daemon, args: &[&str]) -> String {
     let (code, told) =
         command(daemon, &[&["withheld", "give-back", "--reason", "ticket 7"], args].concat()).await;
     assert_eq!(code, Some(0), "{told}");

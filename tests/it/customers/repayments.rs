@@ -9,7 +9,7 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::masters::Masters;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
-use crate::trouble::observe::command;
+use crate::withheld::give_back;
 use futures::future::join_all;
 use reqwest::Method;
 use serde_json::json;
@@ -376,8 +376,7 @@ async fn an_advance_is_repaid_if_redis_stops_before_the_member_has_reported_it()
 
     billed(&member, "acme", [600, 0]).await;
     // The loss has marked the credit's row.
-    let (code, told) = command(&member, &["withheld", "give-back", "--all", "--reason", "reboot"]).await;
-    assert_eq!(code, Some(0), "{told}");
+    give_back(&member, &["--all"]).await;
     has_exactly(&api, "acme", 5_400).await;
 }
 
