@@ -16,8 +16,8 @@ const WITNESS: usize = 2;
 /// The deadline for a lease to expire and the effect to be measured.
 const LEASES_END: Duration = Duration::from_secs(90);
 
-async fn cluster() -> Cluster {
-    let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(80), ..Plan::default() };
+async fn cluster(plan: Plan) -> Cluster {
+    let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(80), ..plan };
     Cluster::start_among(plan, "", &[REGIONS[WITNESS]]).await
 }
 
@@ -36,7 +36,7 @@ async fn printed(args: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_a_witness_either_of_two_regions_may_be_partitioned() {
-    let cluster = cluster().await;
+    let cluster = cluster(Plan::default()).await;
     let history = History::default();
     let serving: Vec<Api> = cluster.apis()[..WITNESS].to_vec();
     let load = Steady::start(&LoadSpec::new("all", "api", &[("tenant", "7")]), &serving, &[8, 8], &history);
@@ -71,7 +71,8 @@ async fn with_a_witness_either_of_two_regions_may_be_partitioned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_witness_reports_its_role_and_serves_no_callers() {
-    let cluster = cluster().await;
+    // `status` fails while the log is slow.
+    let cluster = cluster(Plan { env: Plan::patient(), ..Plan::default() }).await;
     let witness = &cluster.daemons[WITNESS];
     let ready = witness.admin().get("/readyz").await.expect("an answer");
     assert_eq!((ready.status, ready.json()["witness"].as_bool()), (200, Some(true)), "{}", ready.text);
