@@ -71,8 +71,9 @@ async fn with_a_witness_either_of_two_regions_may_be_partitioned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_witness_reports_its_role_and_serves_no_callers() {
-    // `status` fails while the log is slow.
-    let cluster = cluster(Plan { env: Plan::patient(), ..Plan::default() }).await;
+    // `status` fails while the log is slow. A witness would refuse the rest of `Plan::patient`.
+    let env = vec![("QUORATE_CLUSTER__RTT_MAX".into(), "1s".into())];
+    let cluster = cluster(Plan { env, ..Plan::default() }).await;
     let witness = &cluster.daemons[WITNESS];
     let ready = witness.admin().get("/readyz").await.expect("an answer");
     assert_eq!((ready.status, ready.json()["witness"].as_bool()), (200, Some(true)), "{}", ready.text);
