@@ -80,6 +80,12 @@ async fn a_top_up_counts_once_wherever_it_is_sent_and_prepaid_credit_survives_a_
     tokio::time::sleep(Duration::from_secs(6)).await;
     top_up(&admins[2], credit, 70_000, "b").await;
     cluster.redis[1].cli(&["FLUSHALL"]).await;
+    // A charge that is in flight when the region notices the loss would mark the row.
+    eventually("the region has noticed the loss", DEADLINE, || async {
+        let log = cluster.daemons[1].log();
+        hold(log.contains("the data is gone"), || log)
+    })
+    .await;
     spend(&apis[1], credit, 60_000).await;
     assert_eq!(check(&apis[1], credit, 10_001).await.status, 429);
     eventually("the row is unmarked, since the region was idle", DEADLINE, || async {
