@@ -4,6 +4,7 @@ use super::fixture::*;
 use crate::support::client::{Grpc, check_body, descriptor, rls_request};
 use crate::support::daemon::Daemon;
 use crate::support::{eventually, hold};
+use crate::trouble::observe::logs;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use reqwest::Method;
 use serde_json::json;
@@ -81,11 +82,7 @@ async fn a_top_up_counts_once_wherever_it_is_sent_and_prepaid_credit_survives_a_
     top_up(&admins[2], credit, 70_000, "b").await;
     cluster.redis[1].cli(&["FLUSHALL"]).await;
     // A charge that is in flight when the region notices the loss would mark the row.
-    eventually("the region has noticed the loss", DEADLINE, || async {
-        let log = cluster.daemons[1].log();
-        hold(log.contains("the data is gone"), || log)
-    })
-    .await;
+    logs(&cluster.daemons[1], "the data is gone").await;
     spend(&apis[1], credit, 60_000).await;
     assert_eq!(check(&apis[1], credit, 10_001).await.status, 429);
     eventually("the row is unmarked, since the region was idle", DEADLINE, || async {
@@ -114,11 +111,7 @@ async fn the_credit_that_a_lost_redis_held_comes_back_by_itself() {
     // The region says within two seconds what it has left.
     tokio::time::sleep(Duration::from_secs(4)).await;
     cluster.redis[1].cli(&["FLUSHALL"]).await;
-    eventually("it is given back", DEADLINE, || async {
-        let log = cluster.daemons[0].log();
-        hold(log.contains("the usage shows it to be unspent"), || log)
-    })
-    .await;
+    logs(&cluster.daemons[0], "the usage shows it to be unspent").await;
     spend(&apis[1], credit, 100_000).await;
     assert_eq!(exhaust(&apis, credit, &[1]).await, 0);
 }
