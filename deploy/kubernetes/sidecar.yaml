@@ -22,7 +22,7 @@ spec:
       initContainers:
         - name: quorate
           # Set your image.
-          image: quorate:0.7.0
+          image: quorate:0.8.0
           imagePullPolicy: IfNotPresent
           args: [serve]
           env:

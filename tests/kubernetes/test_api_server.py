@@ -14,7 +14,7 @@ from processes import eventually
 #: The last release that has a kustomize tree.
 KUSTOMIZE_RELEASE = "f8186b5"
 #: The latest release.
-CHART_RELEASE = "84aefbff"
+CHART_RELEASE = "5fa11d65"
 
 
 def get(namespace: str, what: str) -> Json:
@@ -82,7 +82,7 @@ def test_a_region_from_the_kustomize_tree_is_adopted(namespace: str, keys: dict[
     values, adopt = readme_values("Three regions"), ("--take-ownership", "--force-conflicts")
     helm("install", "quorate", "-f", keys["us-east"], *adopt, values=values)
     helm("install", namespace, "-f", keys["us-east"], values=values)
-    has_pods("quorate", "quorate-0", "quorate-replica-", image=":0.7.0")
+    has_pods("quorate", "quorate-0", "quorate-replica-", image=":0.8.0")
     assert [get("quorate", what)["metadata"]["uid"] for what in kept] == before
     for workload in ("statefulset/quorate", "deployment/quorate-replica"):
         adopted, fresh = (get(place, workload)["spec"]["template"]["spec"] for place in ("quorate", namespace))
