@@ -3,12 +3,9 @@
 //! Each hook sits where the rule that it breaks is enforced, or in the simulated store or log.
 //! `chaos/tests/bugs.md` names a seed that catches each bug.
 //!
-//! Cargo builds this crate once for all packages of a command, with all the features that they ask for. So
-//! the daemon's binary asks for the feature `daemon`, which overrules the simulation's `planting`. Then
-//! [`planted`] is the constant `false`, and the compiler removes the hooks.
-//!
-//! The one exception is a debug build of all tests, which would otherwise compile every crate twice. The
-//! daemon under test has the hooks there, but no code that plants a bug.
+//! In an optimised build [`planted`] is the constant `false`, and the compiler removes the hooks, unless the
+//! feature `planting` is on. A debug build has them, so that the daemon and the tests share their crates. The
+//! daemon has no code that plants a bug.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -293,8 +290,7 @@ impl std::str::FromStr for Bug {
 }
 
 /// Whether this build has the hooks.
-pub const CAN_PLANT: bool =
-    cfg!(all(feature = "planting", any(not(feature = "daemon"), all(feature = "tests", debug_assertions))));
+pub const CAN_PLANT: bool = cfg!(any(debug_assertions, feature = "planting"));
 
 thread_local! {
     static HERE: Cell<Option<Bug>> = const { Cell::new(None) };
@@ -334,8 +330,8 @@ pub fn check_hooks(bug: Bug) -> Result<(), String> {
     match CAN_PLANT {
         true => Ok(()),
         false => Err(format!(
-            "cannot plant {bug}: a build that includes the daemon has no deliberate bugs; \
-             build this program alone, with `cargo build --release -p quorate-chaos`"
+            "cannot plant {bug}: this build has no deliberate bugs; \
+             make one that has, with `cargo build --release -p quorate-chaos --features planting`"
         )),
     }
 }

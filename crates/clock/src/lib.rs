@@ -8,7 +8,6 @@ use quorate_quota::amount::Micros;
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-#[cfg(feature = "sim")]
 pub use simulated::{ClockReading, simulate};
 pub use steady::{SteadyClock, SteadyState};
 
@@ -18,7 +17,6 @@ pub use steady::{SteadyClock, SteadyState};
 /// Linux, and `CLOCK_MONOTONIC` on macOS.
 #[must_use]
 pub fn now() -> Micros {
-    #[cfg(feature = "sim")]
     if let Some(reading) = simulated::reading() {
         return reading.monotonic;
     }
@@ -36,7 +34,6 @@ pub fn now() -> Micros {
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "tests skew this clock in libc, which rustix would bypass")]
 pub fn wall() -> Micros {
-    #[cfg(feature = "sim")]
     if let Some(reading) = simulated::reading() {
         return reading.wall;
     }
@@ -57,10 +54,7 @@ pub fn boot_id() -> Option<u128> {
 /// Whether the simulation overrides the clocks on this thread.
 #[must_use]
 pub fn is_simulated() -> bool {
-    #[cfg(feature = "sim")]
-    return simulated::reading().is_some();
-    #[cfg(not(feature = "sim"))]
-    false
+    simulated::reading().is_some()
 }
 
 fn read(id: rustix::time::ClockId) -> Micros {
@@ -69,7 +63,6 @@ fn read(id: rustix::time::ClockId) -> Micros {
 }
 
 /// Clocks that `quorate-chaos` sets.
-#[cfg(feature = "sim")]
 mod simulated {
     use quorate_quota::amount::Micros;
     use std::cell::Cell;

@@ -22,7 +22,6 @@ pub(super) struct Offer {
 }
 
 impl Offer {
-    #[cfg(feature = "sim")]
     pub(super) fn presuming_standby(presumes_standby: bool) -> Self {
         Self { presumes_standby, ..Self::default() }
     }

@@ -201,14 +201,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     }
 
     /// Says whether the region has a standby that the pool does not know.
-    #[cfg(feature = "sim")]
     #[must_use]
     pub fn presuming_standby(self, has_standby: bool) -> Self {
         Self { offer: Offer::presuming_standby(has_standby), ..self }
     }
 
     /// Keeps the note of an orderly stop there, in place of a data folder.
-    #[cfg(feature = "sim")]
     #[must_use]
     pub fn with_stop_note(mut self, note: Arc<std::sync::Mutex<Option<u64>>>) -> Self {
         self.usage.keep_stop_note_in(note);

@@ -149,7 +149,6 @@ impl UsageReports {
         self.stop_note = StopNote::take(data_dir);
     }
 
-    #[cfg(feature = "sim")]
     pub(super) fn keep_stop_note_in(&mut self, note: stop_note::Simulated) {
         self.stop_note = StopNote::take_simulated(note);
     }

@@ -53,7 +53,6 @@ mod members;
 mod mix;
 mod policies;
 mod presence;
-#[cfg(feature = "probes")]
 pub mod probes;
 mod query;
 mod record;

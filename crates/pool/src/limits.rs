@@ -113,7 +113,6 @@ impl Limits {
         bucket: BucketId,
         Known { start, holdings }: Known<'a>,
     ) -> Option<PoolCapacity<'a>> {
-        #[cfg(feature = "probes")]
         crate::probes::note_work();
         let slot = self.policies.slot(id)?;
         let (policy, usual) = (slot.policy(), slot.division()?);

@@ -211,7 +211,6 @@ impl Usage {
     }
 
     fn view<'a>(&'a self, bucket: BucketId, row: &'a Row) -> Option<UsageRow<'a>> {
-        #[cfg(feature = "probes")]
         crate::probes::note_work();
         let period = self.periods.get(&row.period)?;
         Some(UsageRow {

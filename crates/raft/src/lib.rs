@@ -19,7 +19,6 @@ mod disk;
 mod environment;
 mod error;
 mod founding;
-#[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 mod gate;
 mod handle;
@@ -40,7 +39,6 @@ mod replicated_log;
 mod routes;
 mod save;
 mod shared_pool;
-#[cfg(any(feature = "sim", test))]
 pub mod sim;
 mod slow_leader;
 mod snapshot;

@@ -8,9 +8,7 @@ mod read_only;
 mod record;
 mod wal;
 
-#[cfg(any(test, feature = "fuzz"))]
 pub(super) use record::decode_any;
-#[cfg(any(feature = "sim", test))]
 pub(super) use record::payload_bytes;
 
 use super::disk::Disk;

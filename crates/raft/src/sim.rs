@@ -8,27 +8,18 @@
 //!
 //! [`SimTransport`] replaces sockets, HTTP/2 and TLS. [`SimDisk`] replaces the log's files and can lose
 //! unsynced writes.
-
-#![cfg_attr(
-    not(feature = "sim"),
-    allow(dead_code, reason = "compiled only for the unit tests of `disk` and `watch`")
-)]
+//!
+//! The daemon has this module too, so that it and the simulation are one build of this crate. Only the
+//! runtime acts there, and without a simulated host it behaves like tokio.
 
 mod disk;
-#[cfg(feature = "sim")]
 mod environment;
 pub(super) mod host;
-#[cfg(feature = "sim")]
 pub(super) mod runtime;
-#[cfg(feature = "sim")]
 mod transport;
 mod watch;
 
-#[cfg(feature = "sim")]
 pub use disk::SimDisk;
-#[cfg(feature = "sim")]
 pub use environment::{SimEnvironment, digest};
-#[cfg(feature = "sim")]
 pub use host::SimHost;
-#[cfg(feature = "sim")]
 pub use transport::{NetworkModel, SimTransport};

@@ -1,6 +1,5 @@
 //! Spawns a node's tasks: on tokio or, in the simulation, on the region's simulated host.
 
-#[cfg(feature = "sim")]
 use super::sim::host::{current_host, is_simulated_outside_raft, run_on};
 use std::io;
 
@@ -18,7 +17,6 @@ pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
 pub(super) fn on_current_host(
     task: impl Future<Output = ()> + Send + 'static,
 ) -> futures::future::BoxFuture<'static, ()> {
-    #[cfg(feature = "sim")]
     if let Some(host) = current_host() {
         return run_on(&host, task);
     }
@@ -27,7 +25,6 @@ pub(super) fn on_current_host(
 
 /// Runs blocking work off the runtime. Fails if the work panics or is cancelled.
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    #[cfg(feature = "sim")]
     if has_waited_for_simulated_disk().await {
         return Ok(work());
     }
@@ -38,7 +35,6 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 pub(super) async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
-    #[cfg(feature = "sim")]
     if has_waited_for_simulated_disk().await {
         return Ok(work());
     }
@@ -55,7 +51,6 @@ pub(super) async fn in_background<T: Send + 'static>(
 }
 
 /// Waits for the simulated disk, after which the work runs inline. Returns `false` outside the simulation.
-#[cfg(feature = "sim")]
 async fn has_waited_for_simulated_disk() -> bool {
     if is_simulated_outside_raft() {
         return true;

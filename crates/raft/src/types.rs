@@ -12,12 +12,6 @@ pub const OPS_MAX: usize = 4_096;
 /// The largest encoded size of one log entry's operations.
 pub const ENTRY_BYTES_MAX: usize = 1_024 * 1_024;
 
-#[cfg(not(feature = "sim"))]
-#[allow(deprecated)] // openraft deprecates this name but still uses it in its own macro.
-type Runtime = openraft::impls::TokioRuntime;
-#[cfg(feature = "sim")]
-type Runtime = super::sim::runtime::SimRuntime;
-
 openraft::declare_raft_types!(
     /// Leaders are ordered by (term, node id). Two candidates in one term do not block each other: the
     /// greater id wins.
@@ -27,7 +21,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = PeerNode,
         LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>,
-        AsyncRuntime = Runtime,
+        AsyncRuntime = super::sim::runtime::SimRuntime,
 );
 
 pub(super) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;

@@ -143,7 +143,6 @@ impl Frame {
 }
 
 /// Masks a connection that sends the preface and then `frames`, reading `step` bytes at a time.
-#[cfg(any(test, feature = "fuzz"))]
 pub fn read_all(frames: &[u8], step: usize) -> Vec<u8> {
     let sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", frames].concat();
     let (mut stream, mut mask) = (&sent[..], AuthorityMask::new());

@@ -186,7 +186,6 @@ pub async fn side_services(
 }
 
 /// Decodes and decides an arbitrary message, for fuzzing.
-#[cfg(any(test, feature = "fuzz"))]
 pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Result<Vec<u8>, Status> {
     let message = request::decode(unary::message(bytes)?)?;
     let (timeout, metrics) = (Duration::from_secs(1), Arc::new(Metrics::new("fuzz")));

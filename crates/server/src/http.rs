@@ -422,7 +422,6 @@ fn span(headers: &HeaderMap, name: &'static str) -> Span {
 }
 
 /// Parses and decides an arbitrary body, for fuzzing.
-#[cfg(any(test, feature = "fuzz"))]
 pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Response<Full<Bytes>> {
     // The same bytes also serve as a forwarded path.
     drop(path::spellings(&super::text::from_bytes(bytes)));

@@ -36,5 +36,4 @@ pub use account::{Dataset, OpenRequest, Opened};
 pub use remote::RemoteAccounts;
 pub use request::{AccountedStore, take};
 pub use table::Accounts;
-#[cfg(feature = "sim")]
 pub use table::Saved;

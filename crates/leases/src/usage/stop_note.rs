@@ -32,11 +32,9 @@ pub(super) struct StopNote {
     /// The epoch at whose end the last daemon had reported everything.
     epoch: Option<u64>,
     /// Stands in for the file.
-    #[cfg(feature = "sim")]
     simulated: Option<Simulated>,
 }
 
-#[cfg(feature = "sim")]
 pub type Simulated = std::sync::Arc<std::sync::Mutex<Option<u64>>>;
 
 impl StopNote {
@@ -49,15 +47,9 @@ impl StopNote {
             (identity(&file).ok()? == stored.file).then_some(stored.epoch)
         };
         let epoch = read();
-        Self {
-            epoch: fs::remove_file(&path).ok().and(epoch),
-            path: Some(path),
-            #[cfg(feature = "sim")]
-            simulated: None,
-        }
+        Self { epoch: fs::remove_file(&path).ok().and(epoch), path: Some(path), simulated: None }
     }
 
-    #[cfg(feature = "sim")]
     pub(super) fn take_simulated(note: Simulated) -> Self {
         let epoch = note.lock().ok().and_then(|mut epoch| epoch.take());
         Self { path: None, epoch, simulated: Some(note) }
@@ -73,7 +65,6 @@ impl StopNote {
 
     /// Notes that the log has all usage up to the end of `epoch`. A note that is lost only costs a gap.
     pub(super) async fn leave(&self, epoch: u64) {
-        #[cfg(feature = "sim")]
         if let Some(Ok(mut note)) = self.simulated.as_ref().map(|note| note.lock()) {
             *note = Some(epoch);
         }

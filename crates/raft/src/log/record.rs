@@ -113,7 +113,6 @@ impl<T: DeserializeOwned> codeq::Decode for WalRecord<T> {
 }
 
 /// Decodes arbitrary bytes as each record type, for fuzzing.
-#[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn decode_any(data: &[u8]) {
     use codeq::Decode as _;
     let _ = WalRecord::<LogId>::decode(data);

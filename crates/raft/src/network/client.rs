@@ -156,7 +156,6 @@ impl Client {
     }
 
     /// Sends all requests through `transport` instead of sockets.
-    #[cfg(feature = "sim")]
     pub fn with_transport(self, transport: Arc<dyn Transport>) -> Self {
         Self { transport: Some(transport), ..self }
     }

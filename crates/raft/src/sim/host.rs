@@ -37,7 +37,6 @@ thread_local! {
 /// The host of the running task.
 pub(crate) fn current_host() -> Option<Arc<dyn SimHost>> {
     let host = CURRENT_HOST.with_borrow(Option::clone);
-    #[cfg(feature = "sim")]
     assert!(
         host.is_some() || !quorate_clock::is_simulated(),
         "a task of a simulated region would leave its machine"
@@ -46,7 +45,6 @@ pub(crate) fn current_host() -> Option<Arc<dyn SimHost>> {
 }
 
 /// Whether the running task is simulated but not one of Raft's own, as the lease loop is.
-#[cfg(feature = "sim")]
 pub(crate) fn is_simulated_outside_raft() -> bool {
     quorate_clock::is_simulated() && CURRENT_HOST.with_borrow(Option::is_none)
 }

@@ -1,4 +1,4 @@
-//! openraft's async runtime in the simulation.
+//! openraft's async runtime, in the daemon and in the simulation.
 
 use super::host::{current_host, run_on};
 use super::watch::FairWatch;

@@ -421,14 +421,12 @@ impl std::fmt::Debug for Accounts {
 }
 
 /// The journal's content, for the simulation, which has its own disks.
-#[cfg(feature = "sim")]
 #[derive(Clone, Debug, Default)]
 pub struct Saved {
     accounts: Vec<(BucketId, Account)>,
     complete_since: Option<Micros>,
 }
 
-#[cfg(feature = "sim")]
 impl Accounts {
     #[must_use]
     pub fn saved(&self) -> Saved {
