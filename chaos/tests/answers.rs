@@ -128,18 +128,21 @@ fn one_region_is_a_plain_counter() {
 }
 
 #[test]
-fn at_length_one_region_is_a_plain_counter_in_five_thousand_histories() {
+#[ignore = "long"]
+fn one_region_is_a_plain_counter_in_five_thousand_histories() {
     assert_plain_counter((1..=50).map(|seed| (seed, simulated_in_one_region(seed))));
 }
 
 #[test]
-fn at_length_one_region_is_a_plain_counter_where_it_once_was_not() {
+#[ignore = "long"]
+fn one_region_is_a_plain_counter_where_it_once_was_not() {
     assert_plain_counter(SEEDS_OF_PAST_FAULTS.iter().map(|&seed| (seed, simulated_in_one_region(seed))));
 }
 
 /// This seed has other untrue answers: a second tenant's bucket expires at a former rate.
 #[test]
-fn at_length_a_request_waits_for_a_lease_that_must_first_fit_a_moved_reserve() {
+#[ignore = "long"]
+fn a_request_waits_for_a_lease_that_must_first_fit_a_moved_reserve() {
     let classes = survey([(613, simulated_in_one_region(613))]).classes().into_keys().collect::<Vec<_>>();
     assert!(!classes.contains(&(Rule::UnexplainedDenial, Bucket)), "{classes:?}");
 }
@@ -157,17 +160,20 @@ fn one_region_keeps_marks_and_pauses() {
 }
 
 #[test]
-fn at_length_one_region_keeps_marks_and_pauses_in_a_thousand_histories() {
+#[ignore = "long"]
+fn one_region_keeps_marks_and_pauses_in_a_thousand_histories() {
     assert_plain_counter((1..=10).map(|seed| shared(seed, true, None)));
 }
 
 #[test]
-fn at_length_several_regions_keep_marks_and_pauses_in_two_thousand_histories() {
+#[ignore = "long"]
+fn several_regions_keep_marks_and_pauses_in_two_thousand_histories() {
     assert_only_open_classes(15, (1..=20).map(|seed| shared(seed, false, None)));
 }
 
 #[test]
-fn at_length_the_rules_of_marks_and_pauses_catch_their_bugs() {
+#[ignore = "long"]
+fn the_rules_of_marks_and_pauses_catch_their_bugs() {
     for (bug, rule) in [
         (Bug::NobodyYields, Rule::AdmittedBelowMark),
         (Bug::MarkIgnoredInRetry, Rule::RetryEarly),
@@ -180,36 +186,43 @@ fn at_length_the_rules_of_marks_and_pauses_catch_their_bugs() {
 }
 
 #[test]
-fn at_length_one_daemon_with_redis_is_a_plain_counter() {
+#[ignore = "long"]
+fn one_daemon_with_redis_is_a_plain_counter() {
     assert_plain_counter([(1, real_with("redis", 1, &["--one-region"]))]);
 }
 
 #[test]
-fn at_length_one_member_with_a_replica_is_a_plain_counter() {
+#[ignore = "long"]
+fn one_member_with_a_replica_is_a_plain_counter() {
     assert_plain_counter([(2, real_with("replicas", 2, &["--one-region"]))]);
 }
 
 #[test]
-fn at_length_in_ten_thousand_simulated_histories() {
+#[ignore = "long"]
+fn in_ten_thousand_simulated_histories() {
     assert_only_open_classes(3, (1..=100).map(|seed| (seed, simulated(seed))));
 }
 
 #[test]
-fn at_length_on_redis_with_faults() {
+#[ignore = "long"]
+fn on_redis_with_faults() {
     assert_only_open_classes(10, [(1, real("redis", 1))]);
 }
 
 #[test]
-fn at_length_on_redis_without_a_fault() {
+#[ignore = "long"]
+fn on_redis_without_a_fault() {
     assert_only_open_classes(10, [(2, real("redis", 2))]);
 }
 
 #[test]
-fn at_length_with_replicas_and_faults() {
+#[ignore = "long"]
+fn with_replicas_and_faults() {
     assert_only_open_classes(10, [(3, real("replicas", 3))]);
 }
 
 #[test]
-fn at_length_on_the_embedded_store() {
+#[ignore = "long"]
+fn on_the_embedded_store() {
     assert_only_open_classes(10, [(4, real("embedded", 4))]);
 }

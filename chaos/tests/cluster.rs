@@ -52,6 +52,7 @@ fn temporary() -> tempfile::TempDir {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_bound_holds_when_stores_are_flushed_during_a_spike() {
     let folder = temporary();
     let kept = folder.path().join("kept");
@@ -68,6 +69,7 @@ fn the_bound_holds_when_stores_are_flushed_during_a_spike() {
 }
 
 #[test]
+#[ignore = "long"]
 fn double_leasing_is_caught_with_a_replay_command() {
     let folder = temporary();
     let (output, text) = run(folder.path(), &["--plant", "outstanding-not-counted"]);
@@ -80,6 +82,7 @@ fn double_leasing_is_caught_with_a_replay_command() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_run_that_cannot_start_exits_with_2_and_says_why() {
     let folder = temporary();
     let cases: [(&[&str], &str); 5] = [
@@ -118,6 +121,7 @@ expect:
 ";
 
 #[test]
+#[ignore = "long"]
 fn customers_are_judged_by_their_plans_and_their_prepaid_credit() {
     let (output, text) = run_scenario(CUSTOMERS, temporary().path(), &[]);
     assert_eq!(output.status.code(), Some(0), "{text}");
@@ -146,6 +150,7 @@ expect:
 ";
 
 #[test]
+#[ignore = "long"]
 fn usage_is_compared_with_the_callers_count_and_a_lost_region_s_part_is_caught() {
     let (output, text) = run_scenario(BILLED, temporary().path(), &[]);
     assert!(output.status.success() && text.contains("in 1 row, as the callers counted"), "{text}");
@@ -154,6 +159,7 @@ fn usage_is_compared_with_the_callers_count_and_a_lost_region_s_part_is_caught()
 }
 
 #[test]
+#[ignore = "long"]
 fn a_soak_that_cannot_start_exits_with_2_and_says_why() {
     let folder = temporary();
     let cases: [(&[&str], &str); 5] = [
@@ -172,6 +178,7 @@ fn a_soak_that_cannot_start_exits_with_2_and_says_why() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_run_that_admits_nothing_has_no_verdict() {
     let yaml = CUSTOMERS.replace("rate: 10 }", "rate: 10, cost: 1000 }").replace("6s", "1s");
     let (output, text) = run_scenario(&yaml, temporary().path(), &[]);
@@ -192,6 +199,7 @@ fn with_files() -> tempfile::TempDir {
 }
 
 #[test]
+#[ignore = "long"]
 fn plain_checks_use_up_a_quota_and_its_credit_without_an_alarm() {
     let yaml = "
 title: Used up
@@ -213,6 +221,7 @@ expect:
 }
 
 #[test]
+#[ignore = "long"]
 fn plain_checks_use_up_the_smaller_of_two_quotas_and_their_credit_without_an_alarm() {
     let folder = with_files();
     let week = SOLD.lines().nth(1).expect("a quota").replace("month", "week").replace("1500", "800");
@@ -236,6 +245,7 @@ expect:
 }
 
 #[test]
+#[ignore = "long"]
 fn an_application_calls_a_user_s_files_in_any_scenario_and_a_bug_is_caught() {
     let folder = with_files();
     let file = |name: &str| folder.path().join(name).display().to_string();
@@ -312,6 +322,7 @@ impl Drop for Daemon {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_attached_run_reads_a_customer_s_limits_and_removes_its_own_customers() {
     let folder = with_files();
     let daemon = Daemon::start(folder.path());

@@ -32,6 +32,7 @@ const LAZY_METRICS: [&str; 8] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn correct_daemons_raise_no_alert_and_export_the_dashboards_metrics() {
     let cluster = Cluster::start(&["serve"]).await;
     let rounds = cluster.evaluated().await;
@@ -74,6 +75,7 @@ async fn correct_daemons_raise_no_alert_and_export_the_dashboards_metrics() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn double_leasing_fires_alerts() {
     let cluster = Cluster::start(&["planted", "outstanding-not-counted"]).await;
     let spike = async {

@@ -42,6 +42,7 @@ fn assert_one_round_held(output: &Output, folder: &Path) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_soak_ends_with_its_time_and_shows_what_a_partition_cost() {
     let folder = tempfile::tempdir().expect("a folder");
     let output = soak(folder.path(), &["--duration", "30s", "--fault", "region-cut-off"]).output();
@@ -51,6 +52,7 @@ fn a_soak_ends_with_its_time_and_shows_what_a_partition_cost() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_soak_of_one_region_reboots_it_without_a_mark() {
     let folder = tempfile::tempdir().expect("a folder");
     let args = ["--regions", "solo", "--replica", "--accident", "reboot", "--duration", "30s"];
@@ -60,6 +62,7 @@ fn a_soak_of_one_region_reboots_it_without_a_mark() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_soak_that_is_interrupted_reports_its_rounds() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut child = soak(folder.path(), &["--fault", "redis-frozen"]).spawn().expect("quorate-chaos starts");
@@ -78,6 +81,7 @@ fn guide() -> &'static str {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_soak_of_one_region_takes_a_file_of_policies_through_a_failover() {
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::write(folder.path().join("plans.yaml"), guide()).expect("a file");
@@ -106,11 +110,13 @@ fn assert_ready_finds_only_stated_prices(policies: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn ready_finds_only_stated_prices_with_the_guide_s_policies() {
     assert_ready_finds_only_stated_prices(guide());
 }
 
 #[test]
+#[ignore = "long"]
 fn ready_finds_only_stated_prices_with_the_example_s_policies() {
     assert_ready_finds_only_stated_prices(include_str!("../../clients/python/example/policies.yaml"));
 }
@@ -119,11 +125,13 @@ fn ready_finds_only_stated_prices_with_the_example_s_policies() {
 macro_rules! scenarios {
     ($($name:ident,)*) => {
         $(#[test]
+        #[ignore = "long"]
         fn $name() {
             assert_passes(&stringify!($name).replace('_', "-"));
         })*
 
         #[test]
+        #[ignore = "long"]
         fn every_scenario_has_a_test() {
             let built_in: BTreeSet<_> = BUILT_IN.iter().map(|(name, _)| name.replace('-', "_")).collect();
             assert_eq!(built_in, [$(stringify!($name).to_owned()),*].into());

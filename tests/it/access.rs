@@ -61,6 +61,7 @@ async fn a_foreign_page_reads_and_spends_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_caller_with_a_token_may_pass_on_an_origin() {
     let tokens = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&tokens, format!("shop {TOKEN}\n")).expect("the token is written");
@@ -72,6 +73,7 @@ async fn a_caller_with_a_token_may_pass_on_an_origin() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn redacted_lookups_and_unlisted_hosts_need_the_token() {
     let daemon =
         daemon(&format!("admin_token: {TOKEN}\nredact: [api_key]\nadmin_hosts: [Ops.example]\n")).await;
@@ -95,6 +97,7 @@ async fn redacted_lookups_and_unlisted_hosts_need_the_token() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_daemon_says_what_is_wrong_with_its_settings() {
     let env =
         [("QUORATE_LOG", "warning"), ("QUORATE_PORT", "25150")].map(|(k, v)| (k.to_owned(), v.to_owned()));
@@ -110,6 +113,7 @@ async fn a_daemon_says_what_is_wrong_with_its_settings() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn probes_get_past_idle_and_stalled_connections() {
     let daemon = daemon("").await;
     let url = daemon.admin().url();

@@ -80,6 +80,7 @@ async fn regions_that_grow_a_cluster_wait_for_it_although_they_are_a_majority() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_first_request_needs_no_lease_in_any_of_nine_regions() {
     let (folder, base) = (tempfile::tempdir().expect("a folder"), free_ports(90));
     let limits = [

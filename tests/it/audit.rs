@@ -86,6 +86,7 @@ async fn give_back(daemon: &Daemon, policy: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_busy_cluster_balances_without_help_and_a_region_that_is_down_is_named() {
     let mut cluster =
         Cluster::start(Plan { policies: POLICIES.into(), env: Plan::patient(), ..Plan::default() }).await;
@@ -182,6 +183,7 @@ async fn caught(daemon: &Daemon, mut damage: impl AsyncFnMut()) -> (String, Valu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_key_that_is_changed_or_deleted_in_redis_is_found_and_mended() {
     let (redis, daemon) = alone().await;
     let (api, bucket, mut used) = ([daemon.api()], ("plan", "a\u{202e}b"), 0);
@@ -213,6 +215,7 @@ async fn a_key_that_is_changed_or_deleted_in_redis_is_found_and_mended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn data_that_is_lost_with_its_daemon_shows_everywhere_until_it_is_given_back() {
     let (_redis, daemon) = with_unbalanced_bucket().await;
     let prometheus = Prometheus::start(std::slice::from_ref(&daemon)).await;
@@ -283,6 +286,7 @@ async fn after_a_loss_only_what_an_unanswered_charge_may_have_spent_waits_for_an
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn regions_of_an_older_release_are_named() {
     let binary = Some(released_binary());
     let plan = Plan { policies: POLICIES.into(), env: Plan::patient(), binary, ..Plan::default() };
@@ -299,6 +303,7 @@ async fn regions_of_an_older_release_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_standby_in_charge_answers_for_its_region() {
     let mut cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
     let member = &cluster.daemons[0];

@@ -86,6 +86,7 @@ async fn save_another(daemon: &Daemon, folder: &Path) -> Output {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_folder_keeps_the_last_snapshots_and_those_that_know_more() {
     let (mut daemon, folder) = (daemon_with_a_customer().await, tempfile::tempdir().expect("a folder"));
     let (here, admin) = (folder.path(), daemon.admin().url());

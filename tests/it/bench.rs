@@ -61,6 +61,7 @@ fn count(report: &Value, path: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn bench_sees_the_limit_over_every_protocol() {
     let daemon = daemon().await;
     let (grpc, http) = (grpc(&daemon), daemon.api().url().to_owned());
@@ -93,6 +94,7 @@ async fn bench_sees_the_limit_over_every_protocol() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn in_the_open_loop_every_request_that_was_due_is_accounted_for() {
     let daemon = daemon().await;
     let process = format!("me={}", std::process::id());
@@ -131,6 +133,7 @@ async fn in_the_open_loop_every_request_that_was_due_is_accounted_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_stall_shows_in_the_latency_of_every_delayed_request() {
     let mut daemon = daemon().await;
     let grpc = grpc(&daemon);
@@ -166,6 +169,7 @@ async fn a_stall_shows_in_the_latency_of_every_delayed_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn ctrl_c_gives_the_report_so_far() {
     let daemon = daemon().await;
     let mut command =

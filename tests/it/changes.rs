@@ -35,6 +35,7 @@ async fn change_is_noted(redis: &Redis) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn idle_tenants_get_all_of_a_lowered_limit_even_after_a_restart() {
     let redis = Redis::start().await;
     let mut daemon = start(&redis, FAST).await;
@@ -62,6 +63,7 @@ async fn idle_tenants_get_all_of_a_lowered_limit_even_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn buckets_refill_after_a_raised_burst_and_a_restart() {
     let redis = Redis::start().await;
     let with_burst = |burst: u32| FAST.replace("60/s, burst: 60", &format!("1/s, burst: {burst}"));
@@ -114,6 +116,7 @@ policies:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_quota_that_is_removed_and_added_in_another_mode_is_not_spent_twice() {
     const STRICT: &str = "
 policies:
@@ -194,11 +197,13 @@ async fn lowered_quota_counts_idle_reserves(is_down_meanwhile: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_lowered_quota_counts_a_spent_reserve_from_the_regions_next_request() {
     lowered_quota_counts_idle_reserves(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_region_that_was_down_reports_its_spending_under_a_lowered_quota() {
     lowered_quota_counts_idle_reserves(true).await;
 }

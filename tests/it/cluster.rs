@@ -52,6 +52,7 @@ async fn admits(history: &History, name: &str, region: Option<usize>, per_second
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_spike_gets_what_the_limit_allows_and_no_more() {
     let cluster = Cluster::start(one_policy("{ rate: 10/s, burst: 100 }", "")).await;
     let apis = cluster.apis();
@@ -82,6 +83,7 @@ pub async fn spike_gets_the_limit(tenant: &'static str, regions: &[Api]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_request_that_cannot_wait_for_a_lease_is_not_reported_as_over_limit() {
     // Shorter than a round trip to the leader.
     let plan = one_policy("{ rate: 10/s, burst: 20 }", ", reserve: 0%, wait: 20ms");
@@ -126,6 +128,7 @@ async fn what_one_region_has_spent_is_spent_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_small_limit_is_one_limit_whichever_region_is_asked() {
     let cluster = Cluster::start(one_policy("{ rate: 4/m, burst: 4 }", ", reserve: 0%, wait: 2s")).await;
     let history = History::default();
@@ -156,6 +159,7 @@ async fn a_small_limit_is_one_limit_whichever_region_is_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn regions_far_below_the_limit_are_never_denied() {
     let cluster = Cluster::start(one_policy("{ rate: 100/s, burst: 100 }", ", wait: 1s")).await;
     let history = History::default();
@@ -170,6 +174,7 @@ async fn regions_far_below_the_limit_are_never_denied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn demand_that_moves_finds_its_share_in_the_other_region() {
     let cluster = Cluster::start(one_policy("{ rate: 60/s, burst: 60 }", "")).await;
     let history = History::default();
@@ -199,6 +204,7 @@ policies:
 const MODE_BURSTS: [(&str, u32); 3] = [("strict", 60), ("approximate", 72), ("split", 60)];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_partitioned_region_keeps_its_share_and_the_others_divide_the_rest() {
     let cluster = Cluster::start(Plan { policies: MODES.to_owned(), rtt: RTT, ..Plan::default() }).await;
     let apis = cluster.apis();
@@ -266,6 +272,7 @@ async fn a_partitioned_region_keeps_its_share_and_the_others_divide_the_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_leader_is_killed_and_the_others_go_on() {
     let mut cluster = Cluster::start(one_policy("{ rate: 60/s, burst: 60 }", "")).await;
     let apis = cluster.apis();
@@ -318,6 +325,7 @@ async fn the_leader_is_killed_and_the_others_go_on() {
 
 /// This also holds for a leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_partitioned_region_reports_only_its_own_tokens() {
     let cluster = Cluster::start(one_policy("{ rate: 10/s, burst: 100 }", "")).await;
     for (region, api) in cluster.apis().iter().enumerate() {

@@ -59,6 +59,7 @@ async fn call_until_refused(to: SocketAddr, busy: &Barrier) -> io::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_stopping_daemon_answers_every_request_that_was_sent() {
     let redis = Redis::start().await;
     let env = vec![("QUORATE_STORE__REDIS__TIMEOUT".to_owned(), "5s".to_owned())];
@@ -77,6 +78,7 @@ async fn a_stopping_daemon_answers_every_request_that_was_sent() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn an_idle_connection_outlasts_one_that_stops_inside_a_head() {
     let redis = Redis::start().await;
     let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;

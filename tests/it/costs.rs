@@ -62,6 +62,7 @@ fn seen(response: &RateLimitResponse) -> (Code, u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_cost_over_http_charges_queries_or_refunds() {
     let (_redis, regions) = regions().await;
     for daemon in &regions {
@@ -94,6 +95,7 @@ async fn a_cost_over_http_charges_queries_or_refunds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_cost_over_grpc_comes_from_the_request_or_the_descriptor() {
     let (_redis, regions) = regions().await;
     for daemon in &regions {
@@ -121,6 +123,7 @@ async fn a_cost_over_grpc_comes_from_the_request_or_the_descriptor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_descriptor_override_replaces_the_policy_limit() {
     let (_redis, regions) = regions().await;
     for daemon in &regions {
@@ -198,6 +201,7 @@ async fn a_shadow_counts_and_never_denies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_policy_without_a_limit_never_denies() {
     let (_redis, regions) = regions().await;
     for daemon in &regions {
@@ -216,6 +220,7 @@ async fn a_policy_without_a_limit_never_denies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_key_may_have_a_rate_and_a_quota() {
     let (_redis, regions) = regions().await;
     for daemon in &regions {
@@ -242,6 +247,7 @@ async fn a_key_may_have_a_rate_and_a_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_request_denied_as_unmatched_costs_nothing() {
     let more = "unmatched: deny\n".to_owned();
     let daemon = Daemon::start(Settings { redis: None, more, ..Settings::alone("", POLICIES) }).await;

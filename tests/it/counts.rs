@@ -38,6 +38,7 @@ fn most_in_a_span(admitted: &[Admitted]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn three_regions_never_exceed_a_sliding_quota() {
     let plan = Plan { policies: COUNTED.into(), rtt: Duration::from_millis(20), ..Plan::default() };
     let mut cluster = Cluster::start(plan).await;
@@ -122,6 +123,7 @@ fn permits(n: u32) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_lease_of_permits_that_redis_has_lost_is_withheld() {
     let policies = "policies: [{ name: jobs, domain: api, match: [{ key: tenant }],
         limit: { concurrent: 3, ttl: 5m }, mode: strict, reserve: 0%, wait: 5s }]";

@@ -31,6 +31,7 @@ async fn all_pass(api: &Api, domain: &str, key: &str, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_first_crowd_within_the_limit_passes_in_every_region() {
     let (policies, rtt) = (POLICIES.into(), Duration::from_millis(80));
     let cluster = Cluster::start(Plan { policies, rtt, env: Plan::patient(), ..Plan::default() }).await;
@@ -52,6 +53,7 @@ async fn a_first_crowd_within_the_limit_passes_in_every_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn remaining_tokens_grow_while_the_log_is_idle() {
     let cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
     let apis = cluster.apis();

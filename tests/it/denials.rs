@@ -29,6 +29,7 @@ async fn from_memory(daemon: &Daemon) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_spent_bucket_costs_redis_few_calls_and_lets_each_token_through_on_time() {
     let (redis, daemon) = region("{ rate: 4/s, burst: 20 }").await;
     let api = daemon.api();
@@ -59,6 +60,7 @@ async fn a_spent_bucket_costs_redis_few_calls_and_lets_each_token_through_on_tim
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn restored_tokens_are_available_at_once() {
     let (_redis, daemon) = region("{ rate: 1/d, burst: 10 }").await;
     let (api, admin) = (daemon.api(), daemon.admin().url());

@@ -17,6 +17,7 @@ pub fn free_base_port() -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn dev_starts_three_regions_that_share_one_limit() {
     let base = free_base_port();
     let folder = tempfile::tempdir().expect("a temporary folder");

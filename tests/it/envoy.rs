@@ -26,6 +26,7 @@ policies:
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn envoy_admits_up_to_the_limit_then_answers_429_with_headers() {
     let redis = Redis::start().await;
     let mut daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -67,6 +68,7 @@ async fn envoy_admits_up_to_the_limit_then_answers_429_with_headers() {
 
 /// Envoy builds its headers from the daemon's per-descriptor statuses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn envoys_own_headers_appear_once_and_agree_with_ours() {
     let settings = Settings {
         redis: None,
@@ -176,6 +178,7 @@ async fn with_first_choices(regions: &[usize]) -> (Cluster, Envoy) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn envoy_asks_the_second_region_while_the_first_lacks_its_redis_or_its_daemon() {
     let (mut cluster, envoy) = with_a_second_region().await;
     cluster.redis[0].freeze();
@@ -225,6 +228,7 @@ async fn envoy_lets_nothing_pass_unchecked_while_a_daemon_can_decide() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn envoy_asks_the_healthy_neighbour_of_a_daemon_that_hangs_before_another_region() {
     let (cluster, envoy) = with_first_choices(&[2]).await;
     let left = async |region: usize, tenant: &str| {

@@ -137,6 +137,7 @@ fn replaced(config: &str, old: &str, new: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn nginx_lets_nothing_escape_even_if_it_fails_open_and_a_server_is_down() {
     let mut daemon = Daemon::start(settings(1)).await;
     let nginx = Proxy::nginx_with(daemon.http_address(), |config| {
@@ -158,6 +159,7 @@ async fn nginx_lets_nothing_escape_even_if_it_fails_open_and_a_server_is_down() 
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn caddy_lets_nothing_escape() {
     let daemon = Daemon::start(settings(1)).await;
     let caddy = Proxy::caddy(daemon.http_address()).await;
@@ -165,6 +167,7 @@ async fn caddy_lets_nothing_escape() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn traefik_lets_nothing_escape() {
     let mut daemon = Daemon::start(settings(1)).await;
     let traefik = Proxy::traefik(daemon.http_address(), &[], |config| config).await;
@@ -179,6 +182,7 @@ async fn traefik_lets_nothing_escape() {
 
 /// The test plays the load balancer, which appends its client's address and passes on all other headers.
 #[tokio::test]
+#[ignore = "long"]
 async fn traefik_behind_a_load_balancer_tells_clients_apart() {
     let daemon = Daemon::start(settings(2)).await;
     let flags = ["--entryPoints.web.forwardedHeaders.trustedIPs=127.0.0.1"];
@@ -192,6 +196,7 @@ async fn traefik_behind_a_load_balancer_tells_clients_apart() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn envoy_lets_nothing_escape_and_asks_unready_daemons_last() {
     let mut daemon = Daemon::start(settings(0)).await;
     // Without a quorum this daemon has no policies, and denies everything.
@@ -223,6 +228,7 @@ async fn envoy_lets_nothing_escape_and_asks_unready_daemons_last() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_client_that_meets_many_of_envoys_rules_keeps_its_limit() {
     let daemon = Daemon::start(settings(0)).await;
     let rule = |n| {
@@ -239,6 +245,7 @@ async fn a_client_that_meets_many_of_envoys_rules_keeps_its_limit() {
 
 /// Other Envoy configurations let a client cause these requests, and would admit it after an error.
 #[tokio::test]
+#[ignore = "long"]
 async fn grpc_answers_odd_and_oversized_requests_without_an_error() {
     let daemon = Daemon::start(settings(0)).await;
     let mut grpc = Grpc::connect(&daemon.grpc_url()).await;

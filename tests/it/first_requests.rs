@@ -15,6 +15,7 @@ policies:
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn obeying_retry_after_succeeds_and_shadows_report_the_real_verdict() {
     let rtt = Duration::from_millis(80);
     let cluster = Cluster::start(Plan { policies: POLICIES.to_owned(), rtt, ..Plan::default() }).await;

@@ -30,6 +30,7 @@ forward_auth:
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn nginx_admits_up_to_the_limit_then_answers_429_with_headers() {
     let mut daemon = daemon().await;
     let nginx = Proxy::nginx(daemon.http_address()).await;
@@ -41,6 +42,7 @@ async fn nginx_admits_up_to_the_limit_then_answers_429_with_headers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn caddy_admits_up_to_the_limit_then_answers_429_with_headers() {
     let mut daemon = daemon().await;
     let caddy = Proxy::caddy(daemon.http_address()).await;
@@ -85,6 +87,7 @@ async fn forwarded_headers_select_the_bucket() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn unconfigured_forward_auth_explains_how_to_enable_it() {
     let settings = Settings { redis: None, ..Settings::alone("", POLICIES) };
     let daemon = Daemon::start(settings).await;

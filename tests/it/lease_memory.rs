@@ -35,6 +35,7 @@ async fn tracked(daemon: &Daemon) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_flood_of_tenants_in_one_region_leaves_room_in_the_others() {
     let plan = Plan { policies: POLICIES.into(), rtt: Duration::from_millis(10), ..Plan::default() };
     let cluster = Cluster::start_with(plan, "caller_limits: { lease_memory_mib: 1 }\n").await;
@@ -46,6 +47,7 @@ async fn a_flood_of_tenants_in_one_region_leaves_room_in_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn full_ledgers_leave_new_tenants_their_reserve_and_known_ones_everything() {
     let redis = Redis::start().await;
     let mut daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -68,6 +70,7 @@ async fn full_ledgers_leave_new_tenants_their_reserve_and_known_ones_everything(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn evicted_buckets_neither_gain_nor_lose_tokens() {
     let plan = Plan { policies: POLICIES.into(), rtt: Duration::from_millis(10), ..Plan::default() };
     let cluster = Cluster::start_with(plan, "caller_limits: { lease_memory_mib: 1 }\n").await;

@@ -33,6 +33,7 @@ async fn logs(daemon: &Daemon, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_redis_outage_under_load_logs_few_lines() {
     let (mut redis, daemon) = region("").await;
     let before = daemon.log().lines().count();
@@ -62,6 +63,7 @@ async fn a_redis_outage_under_load_logs_few_lines() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_log_filter_reloads_at_runtime() {
     let (_redis, mut daemon) = region("telemetry: { log_filter: info }\n").await;
     let admin = daemon.admin();

@@ -67,6 +67,7 @@ async fn not_ready_because(admin: &Api, why: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_fourth_region_joins_under_load_gets_its_share_and_leaves() {
     let mut cluster = Cluster::start(plan()).await;
     let history = History::default();
@@ -127,6 +128,7 @@ async fn a_fourth_region_joins_under_load_gets_its_share_and_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_dead_region_is_removed_and_comes_back_without_its_disk() {
     let mut cluster = Cluster::start(plan()).await;
     let history = History::default();

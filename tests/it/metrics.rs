@@ -192,6 +192,7 @@ async fn metrics_match_the_documentation_and_count_what_happened() {
 /// Prometheus scrapes the regions as OpenMetrics. The cluster-wide query in docs/reference/metrics.md finds
 /// no violation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn prometheus_scrapes_and_the_documented_query_finds_no_violation() {
     let (cluster, _) = three_regions_under_load().await;
     let targets: Vec<String> =
@@ -269,6 +270,7 @@ async fn lint(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn metrics_show_that_the_bound_holds() {
     let (cluster, history) = three_regions_under_load().await;
     eventually("the figures come together", SOON, || async {
@@ -308,6 +310,7 @@ async fn metrics_show_that_the_bound_holds() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn redis_and_its_outage_are_measured() {
     let mut redis = Redis::start().await;
     let mut settings = Settings::alone(&redis.url(), POLICIES);

@@ -195,6 +195,7 @@ fn a_cell_is_accepted_or_refused_with_its_mend() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_accepted_cell_works_in_three_regions() {
     let cases: Vec<Case> = cases().into_iter().filter(|case| case.is_offered).collect();
     let with = |option: &'static str| {

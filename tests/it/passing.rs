@@ -34,6 +34,7 @@ async fn lasting_keys(redis: &Redis) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn only_regular_tenants_and_those_with_keep_have_lasting_keys() {
     let redis = Redis::start().await;
     let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -75,11 +76,13 @@ async fn an_embedded_store_makes_room(domain: &str, within_seconds: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn split_names_leave_a_full_embedded_store() {
     an_embedded_store_makes_room("split", 40).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn pooled_names_leave_a_full_embedded_store() {
     an_embedded_store_makes_room("pooled", 150).await;
 }

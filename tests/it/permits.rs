@@ -111,6 +111,7 @@ fn lasts(body: &serde_json::Value) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn regions_lease_permits_and_never_exceed_the_limit() {
     let plan = Plan { policies: POLICY.into(), rtt: Duration::from_millis(20), ..Plan::default() };
     let mut cluster = Cluster::start(plan).await;

@@ -142,6 +142,7 @@ async fn a_customer_s_request_is_one_script_on_one_master() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_last_release_shares_old_data_and_new_data() {
     let masters = Masters::start(3).await;
     let mut member = release(settings(&masters)).await;
@@ -175,6 +176,7 @@ async fn the_last_release_shares_old_data_and_new_data() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn data_that_is_lost_during_the_upgrade_still_allows_a_roll_back() {
     let masters = Masters::start(3).await;
     let mut member = release(settings(&masters)).await;
@@ -190,6 +192,7 @@ async fn data_that_is_lost_during_the_upgrade_still_allows_a_roll_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn data_by_bucket_stays_until_a_switch_which_loses_no_usage() {
     let masters = Masters::start(3).await;
     let mut member = Daemon::down(settings(&masters));

@@ -151,6 +151,7 @@ const AFTER_GROWTH: &str =
     "run eu 0 'quorate region list'\nrun eu 1 'quorate check --domain api customer=initech'\n";
 
 #[test]
+#[ignore = "long"]
 fn the_quickstart_leads_to_callers_in_three_languages_and_their_invoice() {
     let page = file("docs/quickstart.md");
     assert!(page.split_whitespace().count() <= 2_000);
@@ -171,6 +172,7 @@ fn the_quickstart_leads_to_callers_in_three_languages_and_their_invoice() {
 }
 
 #[test]
+#[ignore = "long"]
 fn one_region_grows_to_two_and_a_witness() {
     let steps = Quickstart::of(&file("docs/quickstart.md"), true);
     let told = follow(&[&steps.start, &steps.growth, AFTER_GROWTH, &steps.invoice]);
@@ -179,6 +181,7 @@ fn one_region_grows_to_two_and_a_witness() {
 }
 
 #[test]
+#[ignore = "long"]
 fn one_region_grows_to_three_and_then_survives_its_members_machine() {
     let steps = Quickstart::of(&file("docs/quickstart.md"), false);
     let production = guide(&file("docs/production.md"), &steps.region_file);

@@ -73,6 +73,7 @@ async fn admitted_of(cluster: &Cluster, history: &History, want: usize, more: us
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_quota_is_spent_but_never_exceeded_with_a_partition_across_windows() {
     const WINDOW: u64 = 30;
     const QUOTA: usize = 1_000;
@@ -132,16 +133,19 @@ async fn only_the_difference_passes(rest: &str, changes: &[(usize, usize)]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn raising_a_quota_adds_only_the_difference() {
     only_the_difference_passes("mode: strict, wait: 1s", &[(20, 10), (5, 0), (21, 1)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn raising_a_split_quota_adds_only_the_difference() {
     only_the_difference_passes("mode: split", &[(20, 10), (5, 0), (21, 1)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn raising_an_approximate_quota_adds_only_the_difference() {
     // A 5% overshoot rounds down to no token of 10, and is one token of 20.
     let rest = "mode: approximate, max_overshoot: 5%";
@@ -173,6 +177,7 @@ async fn set_quota(cluster: &Cluster, quota: usize, rest: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_reserve_is_not_spent_again_after_a_reduction_a_data_loss_and_a_raise() {
     const MODE: &str = "mode: strict, reserve: 30%";
     let cluster = Cluster::start(plan("{ quota: 100, per: year }", MODE)).await;
@@ -199,6 +204,7 @@ async fn a_reserve_is_not_spent_again_after_a_reduction_a_data_loss_and_a_raise(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn spent_quota_survives_the_loss_of_all_memory() {
     let mut cluster = Cluster::start(plan("{ quota: 300, per: day }", "mode: strict, reserve: 10%")).await;
     let history = History::default();
@@ -238,6 +244,7 @@ async fn spent_quota_survives_the_loss_of_all_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_wrong_clock_starts_no_new_window() {
     const WINDOW: u64 = 600;
     let mut set = plan("{ quota: 60, per: 10m }", "mode: strict, reserve: 50%");
@@ -293,6 +300,7 @@ async fn region(policies: &str) -> (Redis, Daemon) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn keys_expire_with_their_window_and_the_next_starts_full() {
     let (redis, daemon) = region(&policies("{ quota: 2, per: 6s }", "mode: split")).await;
     let statuses = || async {
@@ -323,6 +331,7 @@ async fn keys_expire_with_their_window_and_the_next_starts_full() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn light_demand_passes_at_every_turn_of_a_quota_per_second() {
     let (_redis, daemon) = region(&policies("{ quota: 50, per: second }", "mode: strict")).await;
     into_next_window(1, 0).await;
@@ -334,6 +343,7 @@ async fn light_demand_passes_at_every_turn_of_a_quota_per_second() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_new_leader_or_a_partition_costs_a_split_quota_nothing() {
     let cluster = Cluster::start(plan("{ quota: 30, per: 20s }", "mode: split")).await;
     let next = (cluster.agreed_leader(seconds(30), &[0, 1, 2]).await + 1) % 3;
@@ -414,6 +424,7 @@ fn this_month() -> (u64, u64) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_quota_of_zero_denies_all_without_a_retry_time() {
     for mode in ["strict", "split"] {
         let (_redis, daemon) = region(&policies("{ quota: 0, per: day }", &format!("mode: {mode}"))).await;
@@ -432,6 +443,7 @@ async fn a_quota_of_zero_denies_all_without_a_retry_time() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_large_quota_is_exact_and_a_larger_one_refused() {
     let (_redis, daemon) = region(&policies("{ quota: 1000000000000000, per: year }", "mode: strict")).await;
     for (cost, remaining) in

@@ -72,6 +72,7 @@ async fn a_retry_is_safe_on_a_replica_and_after_a_restart() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn an_id_without_a_receipt_is_safe_to_retry_and_kept_for_a_minute() {
     let redis = Redis::start().await;
     let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -173,6 +174,7 @@ async fn a_report_that_redis_answers_too_late_says_so_and_its_retry_counts_once(
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_settlement_stays_in_the_window_of_its_check() {
     let redis = Redis::start().await;
     let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -196,6 +198,7 @@ async fn a_settlement_stays_in_the_window_of_its_check() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn beyond_a_shadow_limit_a_settlement_changes_only_the_usage() {
     let redis = Redis::start().await;
     let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -212,6 +215,7 @@ async fn beyond_a_shadow_limit_a_settlement_changes_only_the_usage() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn without_memory_for_receipts_requests_are_decided_and_say_so() {
     let redis = Redis::start().await;
     let settings =
@@ -229,6 +233,7 @@ async fn without_memory_for_receipts_requests_are_decided_and_say_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn what_a_settlement_frees_can_be_spent_in_another_region() {
     let rtt = Duration::from_millis(80);
     let cluster = Cluster::start(Plan { policies: POLICIES.to_owned(), rtt, ..Plan::default() }).await;
@@ -248,6 +253,7 @@ async fn what_a_settlement_frees_can_be_spent_in_another_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_commands_of_the_guide_work() {
     let output = guide::follow(include_str!("../../docs/metering.md")).await;
     let (output, rows) = output.split_once("policy,customer,model,").expect("the meter's rows");

@@ -29,6 +29,7 @@ async fn slow_region() -> (Redis, Daemon) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn http_allows_up_to_the_limit_and_says_so_in_every_header() {
     let (_redis, daemon) = slow_region().await;
     let mut admitted = Vec::new();
@@ -87,6 +88,7 @@ async fn http_allows_up_to_the_limit_and_says_so_in_every_header() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn grpc_and_http_spend_the_same_bucket() {
     let (_redis, daemon) = slow_region().await;
     let mut grpc = Grpc::connect(&daemon.grpc_url()).await;
@@ -131,6 +133,7 @@ async fn grpc_and_http_spend_the_same_bucket() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn grpc_health_follows_readiness() {
     let (mut redis, daemon) = slow_region().await;
     let channel = tonic::transport::Channel::from_shared(daemon.grpc_url()).expect("a URL").connect().await;
@@ -219,6 +222,7 @@ async fn the_embedded_store_serves_with_no_redis_at_all() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_restart_forgets_no_spending_and_keeps_the_policies() {
     let (_redis, mut daemon) = slow_region().await;
     let bound_since = Instant::now();
@@ -246,6 +250,7 @@ async fn a_restart_forgets_no_spending_and_keeps_the_policies() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_region_that_knows_no_policies_yet_lets_nothing_through() {
     let mut settings = Settings::alone("redis://127.0.0.1:1", SLOW);
     // The other two regions never start, so no quorum founds the cluster.

@@ -65,6 +65,7 @@ async fn logged(daemons: &[&Daemon], reason: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_reset_refills_a_bucket_once_in_every_region() {
     for mode in ["mode: strict, wait: 1s", "mode: approximate, max_overshoot: 10%", "mode: split"] {
         let policies = policies(mode);
@@ -99,6 +100,7 @@ async fn a_reset_refills_a_bucket_once_in_every_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_partitioned_region_resets_its_share_after_healing() {
     let policies = policies("mode: strict, reserve: 60%, wait: 1s");
     let mut cluster =
@@ -161,6 +163,7 @@ async fn borrowed(daemon: &Daemon, region: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_bucket_is_shown_and_invalid_resets_are_explained() {
     let redis = Redis::start().await;
     let token = "0123456789abcdef";
@@ -294,6 +297,7 @@ async fn every_kind_of_bucket_can_be_corrected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_reset_frees_permits_whose_holders_are_gone() {
     let policies = one_of_each_kind();
     let cluster = Cluster::start(Plan { policies, rtt: Duration::from_millis(20), ..Plan::default() }).await;

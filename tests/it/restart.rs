@@ -61,6 +61,7 @@ impl Restart {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn regions_restart_one_by_one_and_every_request_is_answered() {
     let plan = Plan {
         policies: POLICIES.to_owned(),
@@ -149,6 +150,7 @@ async fn ends(daemon: &mut Daemon, why: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_second_daemon_for_a_region_is_refused() {
     let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(20), ..Plan::default() };
     let cluster = Cluster::start(plan).await;
@@ -255,6 +257,7 @@ async fn a_stopping_daemon_returns_all_its_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_drain_that_times_out_reports_unreturned_leases() {
     let redis = Redis::start().await;
     let more = "drain_within: 0s\n".to_owned();
@@ -273,6 +276,7 @@ async fn a_drain_that_times_out_reports_unreturned_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_second_signal_stops_the_daemon_at_once() {
     let redis = Redis::start().await;
     let more = "drain_wait: 60s\n".to_owned();

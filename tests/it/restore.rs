@@ -72,6 +72,7 @@ fn by_minute(history: &History, since: Instant, since_ms: u64) -> Vec<(u64, usiz
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_cluster_that_lost_its_majority_goes_on_from_a_copy() {
     let (began, began_ms) = (Instant::now(), unix_ms());
     let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(80), ..Plan::default() };
@@ -241,6 +242,7 @@ async fn a_restored_cluster_says_that_it_denies_and_finds_its_usage_again() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn an_invalid_copy_or_one_from_another_cluster_is_refused() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("no.save");

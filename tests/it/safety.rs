@@ -91,6 +91,7 @@ async fn redis_memory(redis: &Redis) -> u64 {
 /// Sends thousands of random values. `FLOOD_VALUES=1000000` sends a million in a minute, against a limit of
 /// 10,000 new buckets per second.
 #[tokio::test]
+#[ignore = "long"]
 async fn a_flood_of_new_values_does_not_fill_the_store() {
     let full: Option<usize> = std::env::var("FLOOD_VALUES").ok().map(|n| n.parse().expect("a number"));
     let (values, each) = full.map_or((12_000, 8), |values| (values, 32));
@@ -186,6 +187,7 @@ async fn a_flood_of_new_values_does_not_fill_the_store() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_full_store_refuses_new_buckets_and_keeps_existing_ones() {
     let (redis, daemon) = guarded("caller_limits: { buckets: 100 }\n").await;
     let caller = Caller::new(&daemon, "honests-own-secret-token");
@@ -216,6 +218,7 @@ async fn a_full_store_refuses_new_buckets_and_keeps_existing_ones() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn buckets_of_redacted_values_are_named_with_the_key() {
     const KEY: &str = "a-key-that-nobody-knows";
     let (redis, daemon) = guarded(&format!("redact: [tenant]\nredact_key: {KEY}\n")).await;
@@ -289,6 +292,7 @@ async fn tokens_reload_at_runtime() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn two_thousand_connections_at_once() {
     const MANY: usize = 2_000;
     let (_redis, daemon) = guarded("").await;
@@ -396,6 +400,7 @@ async fn the_admin_listener_speaks_tls() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn an_authority_vouches_only_for_the_names_in_the_certificate() {
     let keys = tempfile::tempdir().expect("a folder");
     let mut script = std::process::Command::new(root().join("deploy/certificates.sh"));

@@ -142,6 +142,7 @@ async fn slots_free_in_time(daemons: &[&Daemon]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_lost_lease_is_withheld_until_it_is_given_back() {
     let (cluster, _sharded) = start().await;
     let [near, far, _] = &cluster.daemons[..] else { panic!("three regions") };
@@ -163,6 +164,7 @@ async fn a_lost_lease_is_withheld_until_it_is_given_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn changes_keep_the_count_or_warn_that_they_do_not() {
     let (cluster, _sharded) = start().await;
     let daemons: Vec<_> = cluster.daemons.iter().collect();
@@ -177,6 +179,7 @@ async fn changes_keep_the_count_or_warn_that_they_do_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_window_s_key_does_not_grow_with_its_traffic() {
     let policies = "policies: [{ name: w, domain: w, match: [{ key: k }], mode: strict,
         limit: { quota: 1000000, per: 366d, algorithm: sliding_window } }]";

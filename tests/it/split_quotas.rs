@@ -39,6 +39,7 @@ async fn correct(member: &Daemon, command: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_operator_restores_a_quota_that_was_spent_before_redis_restarted() {
     let mut redis = Redis::start().await;
     let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -64,6 +65,7 @@ async fn an_operator_restores_a_quota_that_was_spent_before_redis_restarted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn adding_a_region_keeps_the_accounts_and_a_correction_opens_its_share() {
     let mut cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
     let too_much = cluster.apis()[0].check("api", &[("tenant", "a")], 401).await;

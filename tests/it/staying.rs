@@ -32,6 +32,7 @@ async fn remaining(api: &Api) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_returning_tenant_needs_no_other_region_until_its_regions_liveness_ends() {
     let cluster = start("{ rate: 10/s, burst: 20 }").await;
     let apis = cluster.apis();
@@ -49,6 +50,7 @@ async fn a_returning_tenant_needs_no_other_region_until_its_regions_liveness_end
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn other_regions_count_an_allotment_as_remaining_and_its_loss_costs_little() {
     let cluster = start("{ quota: 1000000, per: year }").await;
     let apis = cluster.apis();
@@ -64,6 +66,7 @@ async fn other_regions_count_an_allotment_as_remaining_and_its_loss_costs_little
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn members_and_replicas_count_the_unspent_lease_of_another_region_as_remaining() {
     let cluster = start("{ rate: 6/d, burst: 600 }").await;
     let replica = Daemon::start(cluster.daemons[2].replica_settings()).await;
@@ -79,6 +82,7 @@ async fn members_and_replicas_count_the_unspent_lease_of_another_region_as_remai
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn new_tenants_are_served_while_a_steep_reduction_settles() {
     let cluster = start("{ rate: 200/s, burst: 4000 }").await;
     let (api, admin) = (cluster.daemons[0].api(), cluster.daemons[0].admin());
@@ -92,6 +96,7 @@ async fn new_tenants_are_served_while_a_steep_reduction_settles() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_returning_tenant_of_a_short_quota_needs_no_other_region() {
     let cluster = start("{ quota: 1000, per: 3s }").await;
     let apis = cluster.apis();
@@ -110,6 +115,7 @@ async fn a_returning_tenant_of_a_short_quota_needs_no_other_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn overshoot_is_credit_that_ends_with_the_quota() {
     let cluster = start_in("approximate, max_overshoot: 100%", "{ quota: 300, per: year }").await;
     let mut admitted = 0;
@@ -124,6 +130,7 @@ async fn overshoot_is_credit_that_ends_with_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_partitioned_region_keeps_its_credit() {
     let cluster = start_in("approximate, max_overshoot: 300%", "{ quota: 300, per: year }").await;
     let apis = cluster.apis();

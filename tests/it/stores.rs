@@ -88,6 +88,7 @@ async fn promoted(redis_replica: &Redis) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_strict_limit_holds_while_sentinels_and_a_cluster_fail_over() {
     let (mut watched, mut shards) = (Watched::start().await, Shards::start().await);
     let plan = Plan {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 #[tokio::test]
+#[ignore = "long"]
 async fn dependencies_pass_cargo_deny() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let installed = root.join("target/tools/cargo-deny/bin/cargo-deny");

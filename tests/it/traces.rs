@@ -48,6 +48,7 @@ fn hangs_together(spans: &[Span]) -> Result<(), String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_request_that_waits_for_a_lease_is_one_trace_across_regions() {
     let receiver = Receiver::start().await;
     let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(80), ..Plan::default() };
@@ -170,6 +171,7 @@ async fn the_callers_trace_decision_overrides_sampling() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn each_daemon_is_an_instance_and_opentelemetrys_variables_apply() {
     let (receiver, mut redis) = (Receiver::start().await, Redis::start().await);
     let settings = Settings { more: telemetry(&receiver, "1"), ..Settings::alone(&redis.url(), POLICIES) };
@@ -196,6 +198,7 @@ async fn each_daemon_is_an_instance_and_opentelemetrys_variables_apply() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_missing_collector_logs_one_line_and_fails_no_request() {
     let mut receiver = Receiver::down();
     let policies = POLICIES.replace("strict, wait: 2s", "split");

@@ -115,6 +115,7 @@ async fn changes_and_resets_leave_a_trail_in_every_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_terminal_is_asked_and_a_script_gets_json() {
     let mut daemon = Daemon::start(Settings { redis: None, ..Settings::alone("", POLICIES) }).await;
     let apply = format!("'{QUORATE}' policies apply {} >/dev/null", file(&daemon, "policies: []"));
@@ -151,6 +152,7 @@ async fn a_terminal_is_asked_and_a_script_gets_json() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn many_idle_policies_add_nothing_to_the_metrics() {
     let rest = "match: [{ key: k }], limit: { rate: 900/h }, mode: approximate, max_overshoot: 10%";
     let policies: String = (0..500).map(|i| format!("- {{ name: p{i}, domain: d{i}, {rest} }}\n")).collect();

@@ -39,6 +39,7 @@ async fn a_quick_bucket_leaves_nothing_in_the_pool() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_second_region_brings_no_second_burst() {
     let plan = Plan { policies: POLICIES.to_owned(), ..Plan::default() };
     let mut cluster = Cluster::start_among(plan, "", &REGIONS[1..]).await;

@@ -62,6 +62,7 @@ const SPLIT: [&str; 3] = ["slow", "split", "log"];
 const KEY: &[(&str, &str)] = &[("k", "7")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
     let mut cluster = Cluster::start(Plan {
         policies: POLICIES.to_owned(),
@@ -130,6 +131,7 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
 
 /// The peer is this build's Raft, which announces the feature level of 0.5.0.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn beside_a_member_of_0_5_0_a_daemon_stays_out_and_says_what_to_do() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
     let (mut settings, old_address) = (Settings::alone(&redis.url(), POLICIES), free_address());

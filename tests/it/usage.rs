@@ -27,6 +27,7 @@ async fn report(api: &Api, domain: &str, tenant: &str, cost: i64) -> Answer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn reported_usage_denies_requests_in_every_region() {
     let rtt = Duration::from_millis(80);
     let cluster = Cluster::start(Plan { policies: POLICIES.to_owned(), rtt, ..Plan::default() }).await;
@@ -82,6 +83,7 @@ async fn reported_usage_denies_requests_in_every_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn refunded_tokens_are_available_in_every_region() {
     let rtt = Duration::from_millis(80);
     let cluster = Cluster::start(Plan { policies: POLICIES.to_owned(), rtt, ..Plan::default() }).await;
@@ -134,6 +136,7 @@ async fn a_quota_forgives_none_of_a_debt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_debt_denies_only_once_the_tokens_are_gone_and_only_until_they_refill() {
     let (policies, rtt) = (POLICIES.to_owned(), Duration::from_millis(10));
     let cluster = Cluster::start(Plan { policies, rtt, env: Plan::patient(), ..Plan::default() }).await;

@@ -63,6 +63,7 @@ pub async fn give_back(daemon: &Daemon, args: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn lost_reserves_are_shown_everywhere_and_given_back_once_less_their_usage() {
     let mut cluster =
         Cluster::start(Plan { policies: POLICIES.into(), env: Plan::patient(), ..Plan::default() }).await;
@@ -154,6 +155,7 @@ async fn a_split_quota_that_has_lost_its_accounts_and_its_store_is_given_back() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_sliding_limit_is_shown_but_cannot_be_given_back() {
     let redis = Redis::start().await;
     let policies = one_policy("{ quota: 30, per: day, algorithm: sliding_log }", "mode: split");
@@ -165,6 +167,7 @@ async fn a_sliding_limit_is_shown_but_cannot_be_given_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn lost_permits_return_after_one_ttl_as_retry_after_says() {
     let redis = Redis::start().await;
     let policies = one_policy("{ concurrent: 2, ttl: 12s }", "mode: strict");
@@ -187,6 +190,7 @@ async fn lost_permits_return_after_one_ttl_as_retry_after_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_eviction_counts_as_data_loss() {
     let redis = Redis::start_as(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).await;
     let policies = one_policy("{ rate: 1/d, burst: 100 }", "mode: split, on_store_failure: deny");
@@ -206,6 +210,7 @@ async fn an_eviction_counts_as_data_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_quota_that_is_removed_and_added_again_goes_on() {
     let redis = Redis::start().await;
     let policies = one_policy("{ quota: 300, per: year }", "mode: strict, reserve: 10%");

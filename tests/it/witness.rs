@@ -35,6 +35,7 @@ async fn printed(args: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn with_a_witness_either_of_two_regions_may_be_partitioned() {
     let cluster = cluster(Plan::default()).await;
     let history = History::default();

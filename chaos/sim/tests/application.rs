@@ -91,11 +91,13 @@ fn every_kind_of_limit_is_used_up_without_an_alarm_in_one_region() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_kind_of_limit_is_used_up_without_an_alarm_in_three_regions() {
     MODES.iter().for_each(|mode| assert_no_alarm_without_a_fault(3, mode));
 }
 
 #[test]
+#[ignore = "long"]
 fn the_guide_and_the_example_break_no_promise_in_any_fault() {
     for yaml in [guide(), EXAMPLE] {
         for (regions, fault) in
@@ -200,21 +202,25 @@ fn promotions_are_spent_in_part_and_expire_where_credit_has_usage() {
 }
 
 #[test]
+#[ignore = "long"]
 fn strict_quotas_with_one_credit_break_no_promise_in_any_fault() {
     assert_no_alarm_in_any_fault(&two_quotas("5h", [STRICT; 3]));
 }
 
 #[test]
+#[ignore = "long"]
 fn served_quotas_with_one_credit_break_no_promise_in_any_fault() {
     assert_no_alarm_in_any_fault(&two_quotas("5h", [SERVED; 3]));
 }
 
 #[test]
+#[ignore = "long"]
 fn quotas_with_one_credit_without_usage_break_no_promise_in_any_fault() {
     assert_no_alarm_in_any_fault(&two_quotas("5h", [SERVED, STRICT, "mode: strict"]));
 }
 
 #[test]
+#[ignore = "long"]
 fn quotas_with_one_credit_and_a_window_that_ends_break_no_promise_in_any_fault() {
     let yaml = two_quotas("90s", ["mode: strict", SERVED, STRICT]);
     let unjudged = Audit::of(&play(&yaml, 1, Fault::None, 1)).unjudged;

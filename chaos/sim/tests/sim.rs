@@ -25,6 +25,7 @@ fn on_small_raft() -> Options {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seed_repeats_bit_for_bit() {
     for (seed, replicas) in
         [(1, false), (5, false), (10, false), (21, false), (29, false), (2, true), (3, true)]
@@ -45,6 +46,7 @@ fn a_seed_repeats_bit_for_bit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seed_repeats_with_failovers() {
     let options = Options { failovers: true, replicas: true, regions: Some(2), ..on_small_raft() };
     let [first, second] = [(); 2].map(|()| run(2, options).expect("the simulation starts"));
@@ -144,7 +146,8 @@ fn credit_pays_past_two_quotas_and_only_its_unspent_promotions_expire() {
 }
 
 #[test]
-fn at_length_plans_hold_in_seeds_that_once_failed() {
+#[ignore = "long"]
+fn plans_hold_in_seeds_that_once_failed() {
     // A debt in an idle cluster, credit beyond its size, a higher settlement after the hour, and a lost debt.
     for seed in [3, 4, 12, 41] {
         run_seeds(
@@ -156,44 +159,52 @@ fn at_length_plans_hold_in_seeds_that_once_failed() {
 }
 
 #[test]
-fn at_length_a_new_hour_gets_nothing_from_the_debt_of_a_settlement_for_the_last() {
+#[ignore = "long"]
+fn a_new_hour_gets_nothing_from_the_debt_of_a_settlement_for_the_last() {
     run_seeds(1_799_167_852, 1, Options { credit: true, plans: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_credit_is_billed_what_a_settlement_adds_to_an_estimate_from_the_backlog() {
+#[ignore = "long"]
+fn credit_is_billed_what_a_settlement_adds_to_an_estimate_from_the_backlog() {
     run_seeds(1_799_174_032, 1, Options { credit: true, failovers: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_a_crash_with_a_backlog_marks_the_rows() {
+#[ignore = "long"]
+fn a_crash_with_a_backlog_marks_the_rows() {
     run_seeds(1_799_174_047, 1, Options { credit: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_a_reserve_comes_back_that_a_store_lost_just_before_its_window() {
+#[ignore = "long"]
+fn a_reserve_comes_back_that_a_store_lost_just_before_its_window() {
     run_seeds(1_799_211_635, 1, Options { credit: true, plans: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_a_refund_just_after_an_outage_follows_its_charge() {
+#[ignore = "long"]
+fn a_refund_just_after_an_outage_follows_its_charge() {
     run_seeds(1_799_356_875, 1, Options { credit: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_ledgers_are_evicted_once_a_very_late_change_has_settled() {
+#[ignore = "long"]
+fn ledgers_are_evicted_once_a_very_late_change_has_settled() {
     run_seeds(1_799_356_870, 1, Options { sharing: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_permits_that_are_sent_again_end_with_their_lease() {
+#[ignore = "long"]
+fn permits_that_are_sent_again_end_with_their_lease() {
     let options =
         Options { quotas: true, permits: true, replicas: true, failovers: true, ..Options::default() };
     run_seeds(1_799_356_865, 1, options);
 }
 
 #[test]
-fn at_length_an_overdue_window_whose_layout_is_undecided_keeps_its_quota() {
+#[ignore = "long"]
+fn an_overdue_window_whose_layout_is_undecided_keeps_its_quota() {
     run_seeds(
         1_799_392_040,
         1,
@@ -202,59 +213,70 @@ fn at_length_an_overdue_window_whose_layout_is_undecided_keeps_its_quota() {
 }
 
 #[test]
-fn at_length_a_settlement_just_before_a_loss_of_data_reaches_its_rows() {
+#[ignore = "long"]
+fn a_settlement_just_before_a_loss_of_data_reaches_its_rows() {
     run_seeds(1_799_392_051, 1, Options { credit: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_a_refund_finds_the_credit_that_has_expired_since_it_paid() {
+#[ignore = "long"]
+fn a_refund_finds_the_credit_that_has_expired_since_it_paid() {
     run_seeds(1_799_392_046, 1, Options { credit: true, plans: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_a_retry_in_an_outage_is_divided_like_its_request() {
+#[ignore = "long"]
+fn a_retry_in_an_outage_is_divided_like_its_request() {
     run_seeds(117, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }
 
 #[test]
-fn at_length_a_member_that_restarts_knows_its_top_ups() {
+#[ignore = "long"]
+fn a_member_that_restarts_knows_its_top_ups() {
     run_seeds(65, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }
 
 #[test]
-fn at_length_a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
+#[ignore = "long"]
+fn a_replica_hears_of_a_refund_in_another_region_before_credit_pays() {
     run_seeds(62, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }
 
 #[test]
-fn at_length_credit_does_not_pay_while_a_refund_is_on_its_way_to_another_region_s_debt() {
+#[ignore = "long"]
+fn credit_does_not_pay_while_a_refund_is_on_its_way_to_another_region_s_debt() {
     run_seeds(136, 1, Options { credit: true, log: Some(LogKind::Small), ..Options::default() });
 }
 
 #[test]
-fn at_length_usage_that_changes_during_its_report_outlives_a_loss_of_data() {
+#[ignore = "long"]
+fn usage_that_changes_during_its_report_outlives_a_loss_of_data() {
     run_seeds(1_799_137_417, 1, Options { credit: true, plans: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_a_replica_counts_what_a_repayment_has_just_moved_to_credit() {
+#[ignore = "long"]
+fn a_replica_counts_what_a_repayment_has_just_moved_to_credit() {
     run_seeds(1_799_137_423, 1, Options { credit: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_a_cut_off_region_blames_no_customer_whose_quota_and_credit_suffice_together() {
+#[ignore = "long"]
+fn a_cut_off_region_blames_no_customer_whose_quota_and_credit_suffice_together() {
     run_seeds(1_799_137_427, 1, Options { credit: true, ..Options::default() });
 }
 
 #[test]
-fn at_length_the_books_balance_in_seeds_that_once_lost_credit() {
+#[ignore = "long"]
+fn the_books_balance_in_seeds_that_once_lost_credit() {
     for (seed, log) in [(31, None), (33, None), (37, None), (2_203_656_833, Some(LogKind::Small))] {
         run_seeds(seed, 1, Options { credit: true, log, ..Options::default() });
     }
 }
 
 #[test]
-fn at_length_bills_and_balances_are_right_after_faults() {
+#[ignore = "long"]
+fn bills_and_balances_are_right_after_faults() {
     // A lost receipt's refund of approximate credit, a loss of a customer's only usage, a crash just after a
     // refund, a refund in another daemon's backlog than its charge, and a meter's refund on a replica.
     for seed in [9_009, 9_039, 9_083, 9_087, 9_103] {
@@ -263,11 +285,13 @@ fn at_length_bills_and_balances_are_right_after_faults() {
 }
 
 #[test]
-fn at_length_a_customer_may_spend_what_settlements_of_lost_receipts_have_refunded() {
+#[ignore = "long"]
+fn a_customer_may_spend_what_settlements_of_lost_receipts_have_refunded() {
     run_seeds(3, 1, Options { customers: true, members: true, ..Options::default() });
 }
 
 #[test]
+#[ignore = "long"]
 fn customers_keep_their_bounds_with_replicas_and_changing_regions() {
     let options = Options { customers: true, ..Options::default() };
     run_fresh_seeds(5, Options { replicas: true, ..options }, |seeds, counts| {
@@ -284,6 +308,7 @@ fn no_span_of_a_sliding_window_exceeds_its_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn sliding_limits_agree_with_one_log() {
     let (seeds, options) = (seed_count(25), Options { sliding: true, ..on_small_raft() });
     assert!(run_seeds(1, seeds, Options { everyday: true, ..options }).judged > 5 * seeds);
@@ -321,6 +346,7 @@ fn kept_standing_allotments_stay_within_each_window() {
 }
 
 #[test]
+#[ignore = "long"]
 fn customers_keep_standing_allotments_within_each_window() {
     for replicas in [false, true] {
         let options = Options { keep: true, customers: true, replicas, ..Options::default() };
@@ -334,7 +360,8 @@ fn a_kept_lease_fits_a_lowered_limit_although_the_log_refuses_requests() {
 }
 
 #[test]
-fn at_length_the_bound_holds_with_classes_and_tenants() {
+#[ignore = "long"]
+fn the_bound_holds_with_classes_and_tenants() {
     for replicas in [false, true] {
         let options = Options { sharing: true, replicas, ..Options::default() };
         run_fresh_seeds(10, options, |seeds, counts| counts.records > 50 * seeds);
@@ -383,7 +410,8 @@ fn the_bound_holds_through_failovers_to_copies_that_lag() {
 }
 
 #[test]
-fn at_length_every_kind_of_limit_holds_through_failovers() {
+#[ignore = "long"]
+fn every_kind_of_limit_holds_through_failovers() {
     let (options, replicas) = (Options { failovers: true, ..Options::default() }, true);
     for options in [
         Options { quotas: true, ..options },
@@ -410,6 +438,7 @@ fn a_failover_that_every_daemon_outlives_costs_nothing() {
 
 /// At most 0.01% may be denied. Denials cluster in a few seeds, so it takes many to measure that.
 #[test]
+#[ignore = "long"]
 fn steady_demand_below_the_limit_is_admitted() {
     let Counts { judged, denied, .. } = run_seeds(1, 1_000, Options { steady: true, ..on_small_raft() });
     assert!(judged > 1_000_000 && denied * 10_000 <= judged, "{denied} of {judged} were denied");
@@ -417,7 +446,8 @@ fn steady_demand_below_the_limit_is_admitted() {
 
 /// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones.
 #[test]
-fn at_length_everyday_requests_within_the_limit_pass() {
+#[ignore = "long"]
+fn everyday_requests_within_the_limit_pass() {
     let (seeds, options) = (seed_count(25).max(14), Options { everyday: true, ..on_small_raft() });
     assert!(run_seeds(1, seeds, options).judged > 20 * seeds);
 }
@@ -430,6 +460,7 @@ fn everyday_requests_within_the_limit_pass() {
 
 /// After a policy change, the lease loop persists its acknowledgement through the daemon's own Raft node.
 #[test]
+#[ignore = "long"]
 fn the_simulation_runs_on_openraft() {
     let options = Options { log: Some(LogKind::Openraft), ..Options::default() };
     assert!((1..=10).any(|seed| run_seeds(seed, 1, options).changes > 0), "no policy has changed");
@@ -472,6 +503,7 @@ fn assert_caught(bugs: &[Bug], last_seed: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_bug_is_caught() {
     assert_caught(&Options::seeded_bugs(), SEARCHED_SEEDS);
 }

@@ -4,7 +4,7 @@
 //! other goes round one loop: look at the pool, judge, and then wait, change the terms, or answer. Only a
 //! wait depends on other regions, and the policy's `wait` bounds it.
 //!
-//! Each row imports only from those above it, and `tests/it/tidy.rs` holds that.
+//! Each row imports only from those above it, and `tests/tidy/main.rs` holds that.
 //!
 //! | modules | hold |
 //! | --- | --- |

@@ -224,11 +224,13 @@ macro_rules! with_and_without_a_replica {
     ($($name:ident),*) => {$(
         mod $name {
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "long"]
             async fn alone() {
                 super::$name(false).await;
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "long"]
             async fn with_a_replica() {
                 super::$name(true).await;
             }

@@ -40,6 +40,7 @@ async fn starts(daemon: &mut Daemon) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_drill_that_keeps_restarting_outlasts_production_only_if_it_is_told_to() {
     let (redis, mut production) = Shop::with_redis().await;
     let mut drill = Daemon::down(patient(&redis.url()));
@@ -60,6 +61,7 @@ async fn a_drill_that_keeps_restarting_outlasts_production_only_if_it_is_told_to
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn no_refused_folder_takes_a_redis_that_comes_back_empty() {
     let ((redis, mut production), (_own, mut staging)) = tokio::join!(Shop::with_redis(), Shop::with_redis());
     staging.stop().await;
@@ -85,6 +87,7 @@ async fn no_refused_folder_takes_a_redis_that_comes_back_empty() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_empty_folder_that_was_refused_can_be_filled_or_take_over() {
     let (redis, mut production) = Shop::with_redis().await;
     let [mut first, mut second] = [(); 2].map(|()| Daemon::down(patient(&redis.url())));
@@ -100,6 +103,7 @@ async fn an_empty_folder_that_was_refused_can_be_filled_or_take_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_owner_returns_unasked_once_a_stranger_that_found_redis_empty_has_stopped() {
     let (redis, mut production) = Shop::with_redis().await;
     production.stop().await;
@@ -112,6 +116,7 @@ async fn the_owner_returns_unasked_once_a_stranger_that_found_redis_empty_has_st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_moved_folder_that_was_started_too_early_starts_after_its_last_sync() {
     let (redis, mut shop) = Shop::with_redis().await;
     for refusal in [RUNNING, OLD_COPY] {
@@ -132,6 +137,7 @@ async fn a_moved_folder_that_was_started_too_early_starts_after_its_last_sync() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_redis_of_a_drill_does_not_make_an_old_copy_of_the_original() {
     let ((redis, mut production), other) = tokio::join!(Shop::with_redis(), Redis::start());
     production.stop().await;
@@ -163,6 +169,7 @@ async fn serve_unguarded(redis: &Redis, shop: &mut Shop, release: std::ffi::OsSt
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_upgrade_can_follow_a_return_to_an_earlier_release_from_a_snapshot() {
     let (redis, mut shop) = Shop::with_redis().await;
     let snapshot = shop.save().await;
@@ -177,6 +184,7 @@ async fn an_upgrade_can_follow_a_return_to_an_earlier_release_from_a_snapshot() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_upgrade_can_follow_a_return_to_an_earlier_release_from_a_copy_of_the_disk() {
     let (redis, mut shop) = Shop::with_redis().await;
     let copy = shop.copy("disk");

@@ -145,6 +145,7 @@ impl Hosts {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_short_step_changes_no_window() {
     let mut hosts = Hosts::one("5m").await;
     for wrong_by in [HOURS_2, 0, -HOURS_2, DAYS_45] {
@@ -162,6 +163,7 @@ async fn a_short_step_changes_no_window() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_short_step_of_the_whole_host_denies_nobody_and_marks_the_invoice() {
     let mut hosts = Hosts::one("5m").await;
     for wrong_by in [HOURS_2, 0, DAYS_45, 0] {
@@ -217,6 +219,7 @@ async fn a_long_step_pages_and_one_command_sets_the_time_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_host_that_boots_with_a_wrong_clock_is_set_back() {
     let mut hosts = Hosts::one("5m").await;
     for wrong_by in [DAYS_45, 0] {
@@ -244,6 +247,7 @@ async fn a_host_that_boots_with_a_wrong_clock_is_set_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn two_regions_are_set_back_only_if_both_agree() {
     let (right, names, peers) = (offset(TODAY), ["east", "west"], [free_address(), free_address()]);
     let regions =
@@ -278,6 +282,7 @@ async fn two_regions_are_set_back_only_if_both_agree() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_majority_is_set_back_while_a_region_is_down() {
     let right = offset(TODAY);
     let (clocks, env) = (Some([(right, right); 3]), Plan::patient());
@@ -303,6 +308,7 @@ async fn a_majority_is_set_back_while_a_region_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_standalone_daemon_ignores_a_short_step_and_follows_a_long_one_both_ways() {
     const DAY: i64 = 86_400;
     let (redis, root) = (Redis::start_with_clock(0).await, tempfile::tempdir().unwrap());

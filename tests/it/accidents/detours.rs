@@ -60,6 +60,7 @@ async fn detour() -> (Redis, Redis, Daemon) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn past_spending_is_not_taken_again() {
     let (first, _other, daemon) = detour().await;
     let daemon = move_to(&first, daemon).await;
@@ -70,6 +71,7 @@ async fn past_spending_is_not_taken_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn nor_by_a_restore_on_the_former_redis() {
     let (first, _other, mut daemon) = detour().await;
     let snapshot = daemon.data_dir().with_file_name("pool.save");

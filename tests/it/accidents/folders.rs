@@ -43,6 +43,7 @@ async fn an_empty_folder_is_refused_until_the_operator_chooses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_folder_whose_log_was_deleted_is_refused_even_if_redis_is_empty() {
     let (redis, mut shop) = Shop::with_redis().await;
     shop.stop().await;
@@ -56,6 +57,7 @@ async fn a_folder_whose_log_was_deleted_is_refused_even_if_redis_is_empty() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_folder_with_nothing_to_lose_is_thrown_away_until_it_has_a_customer() {
     let redis = Redis::start().await;
     let slow_to_stop = || Settings { more: "drain_wait: 2s\n".into(), ..patient(&redis.url()) };
@@ -96,6 +98,7 @@ async fn an_old_copy_is_refused_and_restores_without_its_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_old_copy_does_not_catch_up_while_redis_is_away_or_after_it_forgets() {
     let redis = Redis::start().await;
     let mut shop = Shop::start(settings(&redis.url())).await;
@@ -117,6 +120,7 @@ async fn an_old_copy_does_not_catch_up_while_redis_is_away_or_after_it_forgets()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_empty_folder_is_unconfirmed_without_redis_and_what_it_admits_is_marked() {
     let redis = Redis::start().await;
     let paid_only = "  - { <<: *served, name: paid-only, domain: paid-only, customer_key: customer,
@@ -142,6 +146,7 @@ async fn an_empty_folder_is_unconfirmed_without_redis_and_what_it_admits_is_mark
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_last_release_is_noticed_even_without_a_record_and_can_be_upgraded_and_rolled_back() {
     let redis = Redis::start().await;
     let mut released = Daemon::down(patient(&redis.url()));

@@ -63,6 +63,7 @@ async fn a_replica_that_is_killed_marks_only_rows_that_its_backlog_could_have_ha
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_gap_of_a_silent_replica_has_no_end_until_it_is_back_or_an_operator_says_so() {
     let redis = Redis::start().await;
     let mut shop = open(&redis).await;
@@ -91,6 +92,7 @@ async fn the_gap_of_a_silent_replica_has_no_end_until_it_is_back_or_an_operator_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_backlog_in_a_lost_folder_is_marked_after_a_restore() {
     let redis = Redis::start().await;
     let mut shop = open(&redis).await;
@@ -108,6 +110,7 @@ async fn a_backlog_in_a_lost_folder_is_marked_after_a_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_member_that_is_stopped_after_its_redis_reports_from_memory() {
     let (mut redis, mut shop) = Shop::with_redis().await;
     shop.sell(30).await;
@@ -119,6 +122,7 @@ async fn a_member_that_is_stopped_after_its_redis_reports_from_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn no_replica_serves_behind_a_member_that_has_vouched_for_all_usage() {
     let (_redis, mut shop) = Shop::with_redis().await;
     let mut replica = Daemon::start(shop.daemon.replica_settings()).await;
@@ -137,6 +141,7 @@ async fn no_replica_serves_behind_a_member_that_has_vouched_for_all_usage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_change_that_takes_usage_from_invoices_warns() {
     let (_redis, shop) = Shop::with_redis().await;
     for (usage, says) in [

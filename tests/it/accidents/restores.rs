@@ -45,6 +45,7 @@ async fn a_restore_denies_nobody_under_serve_and_recovers_what_redis_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_restore_without_redis_data_denies_nobody_and_marks_the_rows() {
     let (redis, mut shop) = Shop::with_redis().await;
     let snapshot = shop.save().await;
@@ -60,6 +61,7 @@ async fn a_restore_without_redis_data_denies_nobody_and_marks_the_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_gap_that_came_after_the_snapshot_is_not_forgotten() {
     let (_redis, mut shop) = Shop::with_redis().await;
     let snapshot = shop.save().await;

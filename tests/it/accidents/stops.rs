@@ -33,6 +33,7 @@ async fn a_reboot_is_exact_and_marks_nothing_but_a_crash_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_idle_customer_s_balance_is_whole_after_a_reboot() {
     let (mut redis, mut shop) = Shop::with_redis().await;
     assert_eq!(check(&shop.daemon.api(), ACME, 500_000).await.status, 200);
@@ -48,6 +49,7 @@ async fn an_idle_customer_s_balance_is_whole_after_a_reboot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_member_with_leases_reports_its_last_usage_if_redis_stops_first() {
     let (mut redis, mut shop) = Shop::with_redis().await;
     assert_eq!(check(&shop.daemon.api(), ("rate", "acme"), 300).await.status, 200);
@@ -61,6 +63,7 @@ async fn a_member_with_leases_reports_its_last_usage_if_redis_stops_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_copy_of_a_stopped_member_does_not_vouch_for_later_usage() {
     let (redis, mut shop) = Shop::with_redis().await;
     shop.stop().await;
@@ -75,6 +78,7 @@ async fn a_copy_of_a_stopped_member_does_not_vouch_for_later_usage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_member_does_not_vouch_for_replicas_that_outlive_it() {
     let (redis, mut shop) = Shop::with_redis().await;
     let replica = Daemon::start(shop.daemon.replica_settings()).await;
@@ -87,6 +91,7 @@ async fn a_member_does_not_vouch_for_replicas_that_outlive_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_backlog_is_billed_once_if_the_daemon_is_killed_as_it_sends_it() {
     const CALLERS: usize = 1_500;
     let redis = Redis::start().await;

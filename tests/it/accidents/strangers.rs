@@ -41,6 +41,7 @@ async fn staging_is_refused_whatever_folder_it_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn sentinel_and_cluster_know_their_installation_too() {
     let (watched, shards) = tokio::join!(Watched::start(), Shards::start());
     for url in [watched.url(), shards.url()] {
@@ -53,6 +54,7 @@ async fn sentinel_and_cluster_know_their_installation_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_stranger_that_finds_redis_empty_first_gives_way_to_the_running_member() {
     let mut redis = Redis::start().await;
     let mut production = Shop::start(patient(&redis.url())).await;

@@ -16,6 +16,7 @@ async fn says(daemon: &Daemon, args: &[&str], code: i32, words: &str) -> String 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn usage_says_why_its_rows_may_be_old() {
     let cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
     eventually("nothing is stale", DEADLINE, || async {
@@ -33,6 +34,7 @@ async fn usage_says_why_its_rows_may_be_old() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_replica_says_that_its_member_is_silent_and_what_its_stop_loses() {
     let (mut redis, mut shop) = Shop::with_redis().await;
     let replica = Daemon::start(shop.daemon.replica_settings()).await;

@@ -5,6 +5,7 @@ use crate::support::{eventually, hold};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn works_with_a_keyboard_a_screen_reader_and_a_small_screen() {
     let fixture = Fixture::start().await;
     let browser = &fixture.browser;

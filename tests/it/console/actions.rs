@@ -6,6 +6,7 @@ use crate::support::{eventually, hold};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn looks_up_buckets_and_requires_the_token_for_changes() {
     let fixture = Fixture::start().await;
     let browser = &fixture.browser;

@@ -14,6 +14,7 @@ use std::time::Duration;
 const ENTER: &str = "\u{e007}";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
     std::fs::write(folder.path().join("token"), TOKEN).unwrap();
@@ -104,6 +105,7 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_daemon_that_protects_reading_shows_its_pages_once_it_has_the_token() {
     let ((_redis, daemon), browser) = tokio::join!(reading::closed(), Browser::start());
     browser.open(&format!("{}/console", daemon.admin().url())).await;
@@ -119,6 +121,7 @@ async fn a_daemon_that_protects_reading_shows_its_pages_once_it_has_the_token() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn traffic_is_drawn_against_each_customer_s_limit_and_a_region_counts_requests() {
     let policies = "
 x-sold: &sold { domain: llm, match: [{ key: customer }], customer_key: customer, mode: strict }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 /// Checks the raw server-sent events.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn events_arrive_promptly_and_a_reconnecting_reader_misses_none() {
     let fixture = Fixture::start_without_browser().await;
     let (cluster, leader) = (&fixture, fixture.agreed_leader(SOON, &[0, 1, 2]).await);

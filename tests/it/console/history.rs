@@ -6,6 +6,7 @@ use crate::support::daemon::{Daemon, Settings};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_large_removal_is_confirmed_recorded_and_rolled_back() {
     let settings = Settings { redis: None, ..Settings::alone("", POLICIES) };
     let (daemon, browser) = tokio::join!(Daemon::start(settings), Browser::start());

@@ -61,6 +61,7 @@ async fn reads_well(browser: &Browser, page: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn support_reads_and_types_dollars_and_every_dialog_names_its_unit() {
     let ((_redis, daemon), browser) = tokio::join!(alone_with(DOLLARS, ""), Browser::start());
     let (api, admin) = (daemon.api(), daemon.admin());
@@ -143,6 +144,7 @@ async fn support_reads_and_types_dollars_and_every_dialog_names_its_unit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn support_grants_credit_that_expires_and_sees_what_became_of_it() {
     let ((_redis, daemon), browser) = tokio::join!(alone_at("2041-03-01T12:00Z", DOLLARS), Browser::start());
     let credit = "[aria-label='Balance of credit']";
@@ -178,6 +180,7 @@ async fn support_grants_credit_that_expires_and_sees_what_became_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_policy_and_its_bucket_show_dollars_in_three_regions() {
     let plan = Plan { policies: DOLLARS.into(), env: Plan::patient(), ..Plan::default() };
     let (cluster, browser) = tokio::join!(Cluster::start(plan), Browser::start());
@@ -208,6 +211,7 @@ async fn a_policy_and_its_bucket_show_dollars_in_three_regions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn support_sees_shared_limits_each_request_once_and_denied_free_users() {
     let ((_redis, daemon), browser) = tokio::join!(alone_with(LIMITS, ""), Browser::start());
     put(&daemon.admin(), "globex", json!({})).await;

@@ -6,6 +6,7 @@ use serde_json::json;
 use std::time::Instant;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn shows_the_cluster_and_follows_a_partition_without_a_reload() {
     let mut fixture = Fixture::start().await;
     let leader = fixture.cluster.agreed_leader(SOON, &[0, 1, 2]).await;

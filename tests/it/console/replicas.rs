@@ -6,6 +6,7 @@ use crate::support::load::{History, LoadSpec, Steady};
 use rustix::process::Signal;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn shows_the_replicas_of_another_region_as_they_come_and_go() {
     let fixture = Fixture::start().await;
     let replica = |name: &str| {

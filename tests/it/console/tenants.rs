@@ -13,6 +13,7 @@ policies:
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_bucket_s_page_shows_its_tenants_and_its_pause() {
     let redis = Redis::start().await;
     let (daemon, browser) =

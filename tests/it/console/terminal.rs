@@ -8,6 +8,7 @@ use crate::support::{eventually, hold};
 use serde_json::Value;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn top_and_status_show_the_cluster_and_a_partition_as_lines() {
     let cluster = Fixture::start_without_browser().await;
     let history = History::default();

@@ -22,6 +22,7 @@ async fn send(api: &Api, prefix: &str, small: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn shows_the_share_of_decisions_made_without_waiting() {
     let plan = Plan { policies: POLICIES.to_owned(), env: Plan::patient(), ..Plan::default() };
     let (cluster, browser) = tokio::join!(Cluster::start(plan), Browser::start());

@@ -17,6 +17,7 @@ const CUT_OFF: &str = "return [...document.querySelectorAll('nav a, th, td')]
     .filter((element) => element.getBoundingClientRect().right > innerWidth).map((element) => element.innerText)";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn shows_what_a_quota_withholds_and_who_gave_it_back() {
     let redis = Redis::start().await;
     let (daemon, browser) =

@@ -25,6 +25,7 @@ async fn status_says(daemon: &Daemon, text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_cut_off_region_says_that_it_denies_within_the_limit_and_what_serves_them() {
     let plan = Plan { policies: POLICIES.to_owned(), ..Plan::default() };
     let (cluster, browser) = tokio::join!(Cluster::start(plan), Browser::start());
@@ -82,6 +83,7 @@ async fn a_cut_off_region_says_that_it_denies_within_the_limit_and_what_serves_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn requests_that_match_nothing_are_logged_once_and_shown_until_the_policies_change() {
     let redis = Redis::start().await;
     let (daemon, browser) =

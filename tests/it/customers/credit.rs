@@ -104,6 +104,7 @@ async fn the_quota_pays_first_and_credit_gets_tokens_back_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn on_a_cluster_too() {
     let masters = Masters::start(3).await;
     let member = start(&masters.url()).await;
@@ -111,6 +112,7 @@ async fn on_a_cluster_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn other_limits_hold_and_a_new_plan_pays_before_credit() {
     let redis = Redis::start().await;
     let member = start(&redis.url()).await;
@@ -140,6 +142,7 @@ async fn other_limits_hold_and_a_new_plan_pays_before_credit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_debt_of_credit_denies_a_check_without_a_cost_once_the_quota_is_used_up() {
     let redis = Redis::start().await;
     let member = start(&redis.url()).await;
@@ -160,6 +163,7 @@ async fn a_debt_of_credit_denies_a_check_without_a_cost_once_the_quota_is_used_u
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_request_just_after_an_upgrade_pays_by_one_of_the_two_plans() {
     let redis = Redis::start().await;
     let member = start(&redis.url()).await;
@@ -177,6 +181,7 @@ async fn a_request_just_after_an_upgrade_pays_by_one_of_the_two_plans() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_crowd_gets_exactly_the_quota_and_the_credit() {
     let redis = Redis::start().await;
     let member = start(&redis.url()).await;
@@ -190,6 +195,7 @@ async fn a_crowd_gets_exactly_the_quota_and_the_credit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn living_on_credit_takes_one_call_and_an_outage_spends_no_money() {
     let redis = Redis::start().await;
     let member = start(&redis.url()).await;

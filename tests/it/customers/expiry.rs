@@ -108,6 +108,7 @@ async fn expired_credit_pays_nothing_on_a_new_daemon_whose_quotas_are_served_thr
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_date_that_cannot_work_is_refused_with_its_reason() {
     let (_redis, member) = alone_at("2041-03-01T12:00Z", POLICIES).await;
     put(&member.admin(), "acme", json!({})).await;
@@ -124,6 +125,7 @@ async fn a_date_that_cannot_work_is_refused_with_its_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn what_a_region_has_spent_while_it_was_cut_off_is_paid_by_the_promotion() {
     let cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
     let admin = cluster.daemons[0].admin();

@@ -57,6 +57,7 @@ fn by_three(cost: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_page_has_shared_limits_and_the_ranking_has_each_request_once_and_free_users() {
     let mut cluster =
         Cluster::start(Plan { policies: LIMITS.into(), env: Plan::patient(), ..Plan::default() }).await;
@@ -85,6 +86,7 @@ async fn a_page_has_shared_limits_and_the_ranking_has_each_request_once_and_free
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_redacted_name_is_kept_only_as_its_hash() {
     let (_redis, mut daemon) = alone_with(LIMITS, "redact: [customer]\n").await;
     provider_denies(&daemon.api(), "sk-secret", 1).await;
@@ -99,6 +101,7 @@ async fn a_redacted_name_is_kept_only_as_its_hash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_last_release_and_this_one_read_each_others_denials() {
     let plan = Plan {
         policies: LIMITS.into(),
@@ -165,6 +168,7 @@ policies:
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_429_names_the_limit_the_cost_and_what_is_left_only_if_its_policy_says_so() {
     let (redis, daemon) =
         alone_with(EXPLAINED, "forward_auth: { domain: api, attributes: { tenant: 'header:x-tenant' } }\n")

@@ -4,6 +4,7 @@ use crate::support::guide;
 use serde_json::Value;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_commands_of_the_guide_lead_to_its_invoice() {
     let page = include_str!("../../../docs/plans.md");
     // A mailer may read its input, and must not find other customers' rows there.

@@ -62,6 +62,7 @@ async fn a_meter_counts_what_is_admitted_and_settled_and_is_no_limit_anywhere() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_meter_alone_counts_on_a_replica_and_through_an_outage() {
     let redis = Redis::start().await;
     let member = start(&redis, "").await;
@@ -83,6 +84,7 @@ async fn a_meter_alone_counts_on_a_replica_and_through_an_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_settlement_lowers_a_meter_after_another_has_settled_a_lost_receipt() {
     let mut redis = Redis::start().await;
     let member = start(&redis, "").await;
@@ -99,6 +101,7 @@ async fn a_settlement_lowers_a_meter_after_another_has_settled_a_lost_receipt() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn values_beyond_the_cap_on_buckets_are_counted_together() {
     let redis = Redis::start().await;
     let member = start(&redis, "caller_limits: { new_buckets_per_second: 1 }\n").await;
@@ -114,6 +117,7 @@ async fn values_beyond_the_cap_on_buckets_are_counted_together() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn adjacent_times_add_up_if_they_select_windows_by_their_start() {
     let redis = Redis::start().await;
     let member = start(&redis, "").await;

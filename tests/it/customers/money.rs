@@ -84,6 +84,7 @@ async fn at_stake(daemon: &Daemon, yaml: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_dry_run_names_the_exact_sum_at_stake() {
     let (_redis, daemon) = business().await;
     let voided = json!(["credit", "voided", 5_400, 2]);
@@ -166,6 +167,7 @@ async fn a_name_that_is_misspelt_in_one_policy_is_noticed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_script_can_be_refused_and_a_rollback_returns_every_balance() {
     let (_redis, daemon) = business().await;
     let file = daemon.config_file().with_file_name("next.yaml");
@@ -199,6 +201,7 @@ async fn a_script_can_be_refused_and_a_rollback_returns_every_balance() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_console_asks_before_it_voids_credit() {
     let ((_redis, daemon), browser) = tokio::join!(business(), Browser::start());
     browser.resize(1280, 800).await;

@@ -39,6 +39,7 @@ async fn an_override_has_one_count_whatever_its_amount() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_value_that_gets_its_own_rule_keeps_its_count() {
     let (redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
     let variables = [("RUNTIME_ROOT", root.path().to_str().unwrap())];
@@ -62,6 +63,7 @@ async fn a_value_that_gets_its_own_rule_keeps_its_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_global_override_holds_over_all_regions() {
     let policies =
         "policies: [{ name: p, domain: d, match: [{ key: tenant }], limit: { quota: 10, per: year },

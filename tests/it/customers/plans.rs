@@ -11,6 +11,7 @@ use serde_json::json;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_change_of_plan_keeps_what_was_used_in_every_mode() {
     let cluster = three_regions().await;
     let (apis, admin) = (cluster.apis(), cluster.daemons[1].admin());
@@ -40,6 +41,7 @@ async fn a_change_of_plan_keeps_what_was_used_in_every_mode() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_partitioned_region_has_the_reserve_of_the_customer_s_plan_and_its_usage_arrives_later() {
     let cluster = three_regions().await;
     let away = (cluster.agreed_leader(DEADLINE, &[0, 1, 2]).await + 1) % 3;
@@ -102,6 +104,7 @@ async fn a_top_up_counts_once_wherever_it_is_sent_and_prepaid_credit_survives_a_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_credit_that_a_lost_redis_held_comes_back_by_itself() {
     let cluster = three_regions().await;
     let (apis, admin, credit) = (cluster.apis(), cluster.daemons[0].admin(), ("credit", "acme"));

@@ -98,6 +98,7 @@ async fn overlap_at_the_end_of_the_plan(stores: &[Redis], member: &Daemon, apis:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn credit_pays_the_excess_of_calls_that_overlap_on_a_member_and_its_replica() {
     let redis = Redis::start().await;
     let member = start(&redis.url()).await;
@@ -106,6 +107,7 @@ async fn credit_pays_the_excess_of_calls_that_overlap_on_a_member_and_its_replic
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn credit_pays_the_excess_of_calls_that_overlap_in_three_regions() {
     let cluster = Cluster::start(Plan { policies: strict(), ..Plan::default() }).await;
     overlap_at_the_end_of_the_plan(&cluster.redis, &cluster.daemons[0], &cluster.apis()).await;
@@ -147,6 +149,7 @@ fn charging_always() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn credit_lets_checks_pass_that_are_always_charged_and_overlap_on_a_member_and_its_replica() {
     let redis = Redis::start().await;
     let settings = Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), &charging_always()) };
@@ -156,12 +159,14 @@ async fn credit_lets_checks_pass_that_are_always_charged_and_overlap_on_a_member
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn credit_lets_checks_pass_that_are_always_charged_and_overlap_in_three_regions() {
     let cluster = Cluster::start(Plan { policies: charging_always(), ..Plan::default() }).await;
     check_at_the_end_of_the_plan(&cluster.redis, &cluster.daemons[0], &cluster.apis()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn credit_lets_a_check_pass_that_is_always_charged_while_a_region_is_away_with_the_rest_of_the_plan() {
     let mut cluster = Cluster::start(Plan { policies: charging_always(), ..Plan::default() }).await;
     let (apis, leader) = (cluster.apis(), cluster.agreed_leader(DEADLINE, &[0, 1, 2]).await);
@@ -177,6 +182,7 @@ async fn credit_lets_a_check_pass_that_is_always_charged_while_a_region_is_away_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_new_day_gets_nothing_from_the_debt_that_settlements_of_the_day_before_leave() {
     let daily =
         "name: day, limit: { quota: 9000, per: day }, then: credit, usage: { keep: 40d }, mode: strict";
@@ -205,6 +211,7 @@ async fn a_new_day_gets_nothing_from_the_debt_that_settlements_of_the_day_before
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_retry_of_a_check_that_redis_left_unanswered_is_paid_by_credit_too() {
     let redis = Redis::start().await;
     let policies = POLICIES.replacen("mode: strict", "mode: approximate, on_fault: serve", 1);
@@ -226,6 +233,7 @@ async fn the_retry_of_a_check_that_redis_left_unanswered_is_paid_by_credit_too()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_plan_gets_the_rest_of_refunds_that_overlap() {
     let masters = Masters::start(3).await;
     let member = start(&masters.url()).await;
@@ -252,6 +260,7 @@ async fn the_plan_gets_the_rest_of_refunds_that_overlap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn credit_pays_while_a_region_is_away_with_the_rest_of_the_plan_and_is_repaid_when_that_is_back() {
     let mut cluster = Cluster::start(Plan { policies: strict(), ..Plan::default() }).await;
     let apis = cluster.apis();
@@ -272,6 +281,7 @@ async fn credit_pays_while_a_region_is_away_with_the_rest_of_the_plan_and_is_rep
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn approximate_credit_gets_back_what_a_settlement_returns_after_data_loss() {
     let mut redis = Redis::start().await;
     let policies = POLICIES.replace("40d }, mode: strict", "40d }, mode: approximate");
@@ -292,6 +302,7 @@ async fn approximate_credit_gets_back_what_a_settlement_returns_after_data_loss(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_settlement_after_data_loss_returns_its_credit_or_is_billed() {
     let mut redis = Redis::start().await;
     let member = start(&redis.url()).await;
@@ -334,6 +345,7 @@ async fn settle_patiently(api: &Api, admitted: &Answer, tokens: i64) -> Answer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_estimate_that_was_repaid_is_settled_whole_after_data_loss() {
     let mut redis = Redis::start().await;
     let member = start(&redis.url()).await;
@@ -357,6 +369,7 @@ async fn an_estimate_that_was_repaid_is_settled_whole_after_data_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_advance_is_repaid_if_redis_stops_before_the_member_has_reported_it() {
     let mut redis = Redis::start().await;
     let mut member = start(&redis.url()).await;
@@ -381,6 +394,7 @@ async fn an_advance_is_repaid_if_redis_stops_before_the_member_has_reported_it()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_settlement_counts_once_if_any_daemon_gets_it_again_after_data_loss() {
     let mut redis = Redis::start().await;
     let member = start(&redis.url()).await;
@@ -406,6 +420,7 @@ async fn a_settlement_counts_once_if_any_daemon_gets_it_again_after_data_loss() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_row_that_a_settlement_begins_after_data_loss_has_its_values() {
     let mut redis = Redis::start().await;
     let member = start(&redis.url()).await;

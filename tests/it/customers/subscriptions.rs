@@ -44,6 +44,7 @@ async fn denials(admin: &Api, name: &str, expected: Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_restart_gives_one_new_quota_in_every_mode_and_region() {
     let cluster = three_regions().await;
     let replica = Daemon::start(cluster.daemons[2].replica_settings()).await;
@@ -170,6 +171,7 @@ async fn a_bad_request_names_its_field_and_changes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_lower_starting_credit_concerns_only_later_customers() {
     let (_redis, daemon) = alone().await;
     let (admin, bucket) = (daemon.admin(), ("credit", "acme"));
@@ -232,6 +234,7 @@ async fn support_sees_balances_and_the_denials_of_all_regions_and_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_balance_has_the_tokens_that_travel_between_regions() {
     let cluster = three_regions().await;
     let (apis, admin, bucket) = (cluster.apis(), cluster.daemons[0].admin(), ("strict", "acme"));
@@ -247,6 +250,7 @@ async fn a_balance_has_the_tokens_that_travel_between_regions() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_month_before_a_subscription_keeps_its_limit_and_has_no_plan() {
     let (_redis, daemon) = alone().await;
     let (api, admin, bucket) = (daemon.api(), daemon.admin(), ("strict", "acme"));

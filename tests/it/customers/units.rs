@@ -43,6 +43,7 @@ pub async fn prints(admin: &Api, command: &str, texts: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn commands_show_money_and_take_and_export_whole_tokens() {
     let (_redis, daemon) = alone_with(DOLLARS, "").await;
     let (api, admin) = (daemon.api(), daemon.admin());
@@ -84,6 +85,7 @@ async fn commands_show_money_and_take_and_export_whole_tokens() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_unit_that_cannot_be_exact_or_read_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let limit = "limit: { quota: 2500, per: day }, mode: strict";
@@ -171,12 +173,14 @@ async fn changes_of_unit_keep_every_bucket(daemon: &Daemon) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_change_of_unit_keeps_every_bucket_in_one_region() {
     let (_redis, daemon) = alone_with(&of_all_kinds(""), "").await;
     changes_of_unit_keep_every_bucket(&daemon).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_change_of_unit_keeps_every_bucket_in_three_regions() {
     let cluster =
         Cluster::start(Plan { policies: of_all_kinds(""), env: Plan::patient(), ..Plan::default() }).await;

@@ -35,6 +35,7 @@ async fn reports_and_refunds_of_any_size_add_up_exactly() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_refund_in_another_region_is_credited_or_the_answer_says_that_it_was_not() {
     let cluster = three_regions().await;
     let apis = cluster.apis();
@@ -172,6 +173,7 @@ async fn a_subscriber_s_month_turns_on_its_day_and_then_becomes_final() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn an_export_has_every_row_and_keeps_values_as_text_or_redacted() {
     const BY_KEY: &str = "policies: [{ name: p, domain: p, match: [{ key: customer }, { key: api_key }],
         limit: { quota: 900, per: year }, usage: { keep: 1d }, mode: split }]";
@@ -218,6 +220,7 @@ async fn an_export_has_every_row_and_keeps_values_as_text_or_redacted() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_customer_s_rows_outlive_their_policy() {
     const BY_ORG: &str =
         "policies: [{ name: p, domain: p, match: [{ key: org }, { key: user }], customer_key: org,
@@ -234,6 +237,7 @@ async fn a_customer_s_rows_outlive_their_policy() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn those_near_a_limit_are_listed_and_keys_named_above_or_plan_keep_their_meaning() {
     const POLICIES: &str = "
 x-sold: &sold { customer_key: customer, limit: { quota: 100, per: year }, usage: { keep: 1d }, mode: split }

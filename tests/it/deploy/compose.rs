@@ -10,6 +10,7 @@ use std::process::Command;
 const REGIONS: [&str; 3] = ["us-east", "eu-west", "ap-south"];
 
 #[test]
+#[ignore = "long"]
 fn the_dockerfile_passes_hadolint() {
     let hadolint = tool("hadolint/bin/hadolint");
     run(Command::new(&hadolint).args(["--no-color", "deploy/Dockerfile"]));
@@ -28,6 +29,7 @@ fn the_dockerfile_passes_hadolint() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_compose_file_is_valid_and_consistent() {
     let compose = resolved_compose();
     let services = compose["services"].as_object().expect("services");
@@ -80,6 +82,7 @@ fn the_compose_file_is_valid_and_consistent() {
 }
 
 #[test]
+#[ignore = "long"]
 fn files_mounted_by_compose_are_valid() {
     let compose = resolved_compose();
     let region = yaml(&file("deploy/compose/region.yaml"));
@@ -125,6 +128,7 @@ fn files_mounted_by_compose_are_valid() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn regions_trust_each_other_with_the_keys_that_the_script_makes() {
     let folder = tempfile::tempdir().expect("a folder");
     let keys = folder.path();

@@ -76,6 +76,7 @@ async fn the_daemon_notifies_systemd_of_readiness_and_status() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_units_pass_systemds_validity_and_security_checks() {
     let (member, replica) = (file("deploy/quorate.service"), file("deploy/quorate-replica@.service"));
     check_unit("quorate.service", &member);
@@ -91,6 +92,7 @@ fn the_units_pass_systemds_validity_and_security_checks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_replica_starts_with_its_units_variables_and_notifies_systemd() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("notify");
@@ -130,6 +132,7 @@ fn check_unit(name: &str, text: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_command_has_a_manual_page() {
     let folder = tempfile::tempdir().expect("a folder");
     run(Command::new(QUORATE).arg("man").arg(folder.path()));
@@ -152,6 +155,7 @@ fn every_command_has_a_manual_page() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_debian_package_lists_only_existing_files() {
     let manifest = file("Cargo.toml");
     let section = manifest.split_once("[package.metadata.deb]").expect("the section").1;

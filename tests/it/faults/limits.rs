@@ -9,6 +9,7 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use std::time::{Duration, Instant};
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_limit_of_zero_denies_all_without_a_retry_time() {
     for mode in ["split", "strict"] {
         let (_redis, daemon) =
@@ -24,6 +25,7 @@ async fn a_limit_of_zero_denies_all_without_a_retry_time() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn large_limits_are_exact_or_refused_with_the_largest_possible() {
     let (_redis, daemon) =
         region(&one_policy("{ rate: 4294967296/s, burst: 4294967296 }", "mode: split"), "").await;
@@ -50,6 +52,7 @@ async fn large_limits_are_exact_or_refused_with_the_largest_possible() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_query_consumes_no_tokens() {
     let (_redis, daemon) = region(&one_policy("{ rate: 1/d, burst: 10 }", "mode: split"), "").await;
     for _ in 0..3 {
@@ -66,6 +69,7 @@ async fn a_query_consumes_no_tokens() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_cost_above_the_burst_is_denied_and_takes_nothing() {
     for mode in ["split", "strict"] {
         let (_redis, daemon) =
@@ -81,6 +85,7 @@ async fn a_cost_above_the_burst_is_denied_and_takes_nothing() {
 
 /// Denied requests consume nothing, even if the region obtains a lease for them that it cannot use.
 #[tokio::test]
+#[ignore = "long"]
 async fn denied_requests_leave_the_pool_unchanged() {
     let case = |(limit, spent, denied): (&'static str, i64, i64)| async move {
         // A disk may take longer than the usual wait to sync an entry.
@@ -110,6 +115,7 @@ async fn denied_requests_leave_the_pool_unchanged() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn two_descriptors_that_never_fit_together_get_no_retry_time() {
     let (_redis, daemon) = region(&one_policy("{ rate: 10/m, burst: 10 }", "mode: split"), "").await;
     let twice: [&[(&str, &str)]; 2] = [&[("tenant", "7")], &[("tenant", "7")]];
@@ -128,6 +134,7 @@ async fn two_descriptors_that_never_fit_together_get_no_retry_time() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn overrides_with_a_missing_or_unknown_unit_are_rejected_harmlessly() {
     let (_redis, daemon) = region(&one_policy("{ rate: 1/d, burst: 5 }", "mode: split"), "").await;
     let mut grpc = Grpc::connect(&daemon.grpc_url()).await;

@@ -7,6 +7,7 @@ use crate::support::{eventually, hold};
 use std::time::{Duration, Instant};
 
 #[tokio::test]
+#[ignore = "long"]
 async fn raising_a_burst_adds_capacity_but_no_tokens() {
     for mode in ["split", "strict"] {
         let policies =
@@ -27,6 +28,7 @@ async fn raising_a_burst_adds_capacity_but_no_tokens() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_raised_share_applies_once_the_change_has_settled() {
     let policies = |rate: u32| one_policy(&format!("{{ rate: {rate}/s, burst: {rate} }}"), "mode: split");
     let (_redis, daemon) = region(&policies(5), "").await;
@@ -49,6 +51,7 @@ async fn a_raised_share_applies_once_the_change_has_settled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_new_rate_takes_effect_on_a_bucket_in_use_without_a_free_burst() {
     let policies =
         |rate: u32| one_policy(&format!("{{ rate: {rate}/s, burst: 10 }}"), "mode: strict, wait: 1s");
@@ -90,6 +93,7 @@ async fn a_new_rate_takes_effect_on_a_bucket_in_use_without_a_free_burst() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_misspelt_key_is_refused_with_its_location_and_the_old_policies_stay() {
     let (_redis, daemon) = region(&one_policy("{ rate: 1/d, burst: 5 }", "mode: split"), "").await;
     let before = daemon.state().await.expect("the state")["policies_version"].clone();

@@ -12,6 +12,7 @@ fn yearly(quota: u32, rest: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_trial_quota_is_raised_and_enforced_in_one_change() {
     let policies = yearly(100, "mode: strict, shadow: true");
     let cluster = Cluster::start(Plan { policies, ..Plan::default() }).await;

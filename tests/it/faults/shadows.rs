@@ -34,6 +34,7 @@ async fn would_pass(api: &Api, domain: &str, tenant: &str, cost: i64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_shadow_policy_counts_what_enforcement_would_do() {
     let (_cluster, apis) = start().await;
     for domain in ["quota", "rate"] {
@@ -64,6 +65,7 @@ async fn a_shadow_policy_counts_what_enforcement_would_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_cost_of_zero_passes_if_another_region_holds_the_tokens_for_a_debt() {
     let (_cluster, apis) = start().await;
     let tenant = [("tenant", "7")];

@@ -42,6 +42,7 @@ async fn serves_from_redis(daemon: &Daemon, deadline: Duration) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_daemon_answers_in_time_while_redis_is_frozen_and_recovers() {
     let (redis, daemon) = region(BY_FAILURE, "").await;
     serves_from_redis(&daemon, Duration::from_secs(10)).await;
@@ -78,6 +79,7 @@ async fn a_redis_outage_is_not_reported_as_an_exhausted_quota() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_start_with_redis_down_waits_and_says_why() {
     let mut redis = Redis::down();
     let mut daemon = Daemon::down(Settings::alone(&redis.url(), BY_FAILURE));
@@ -99,6 +101,7 @@ async fn a_start_with_redis_down_waits_and_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_demoted_primary_is_unavailable_until_promoted() {
     let (redis, daemon) = region(&one_policy("{ rate: 20/s, burst: 20 }", "mode: strict"), "").await;
     let (history, ask) = (History::default(), LoadSpec::new("all", "api", &[("tenant", "7")]));
@@ -124,6 +127,7 @@ async fn a_demoted_primary_is_unavailable_until_promoted() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn every_key_expires_even_if_the_daemon_is_killed() {
     let (redis, mut daemon) = region(
         "

@@ -22,6 +22,7 @@ const KINDS: [&str; 10] = [
 ];
 
 #[tokio::test]
+#[ignore = "long"]
 async fn every_kind_of_limit_denies_over_http_and_grpc() {
     let policy =
         |(n, kind)| format!("  - {{ name: p{n}, domain: d{n}, match: [ {{ key: tenant }} ], {kind} }}\n");
@@ -46,6 +47,7 @@ async fn every_kind_of_limit_denies_over_http_and_grpc() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_pod_denies_by_its_configuration_and_by_an_override() {
     let (redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
     let limit = |(key, unit, count)| {

@@ -129,6 +129,7 @@ async fn a_pod_answers_as_ratelimit_does() {
 
 /// Strict limits lease their tokens, so what remains is an estimate. The decisions are the same.
 #[tokio::test]
+#[ignore = "long"]
 async fn a_member_and_its_replica_decide_the_same_with_strict_limits() {
     let (mut redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
     mount(root.path(), LIMITS);
@@ -175,6 +176,7 @@ async fn a_member_and_its_replica_decide_the_same_with_strict_limits() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_token_bucket_owes_for_usage_but_not_for_denied_requests() {
     let (redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
     mount(root.path(), LIMITS);

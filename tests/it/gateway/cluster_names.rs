@@ -5,6 +5,7 @@ use crate::support::envoy::Envoy;
 use crate::support::redis::Redis;
 
 #[tokio::test]
+#[ignore = "long"]
 async fn envoy_is_answered_under_any_cluster_name_and_header_table_size() {
     let (redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
     let limit = "{ key: tenant, rate_limit: { unit: year, requests_per_unit: 20 } }";

@@ -139,6 +139,7 @@ fn as_ai_gateway(config: &str, tls: &TlsFiles) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_pod_follows_xds_over_mutual_tls_and_charges_tokens_after_the_response() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
     let tls = certificate(folder.path());

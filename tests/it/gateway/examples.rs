@@ -126,6 +126,7 @@ fn gateways() -> [(&'static str, Value, Value); 4] {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn gateways_with_a_config_map_are_limited_by_a_pod_and_then_by_a_replica() {
     let (redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
     let container = &spec("service/ratelimit", "Deployment")["template"]["spec"]["containers"][0];
@@ -154,6 +155,7 @@ async fn gateways_with_a_config_map_are_limited_by_a_pod_and_then_by_a_replica()
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn envoy_gateways_pod_serves_as_a_replica_of_the_member_that_follows_it() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
     let tls = certificate(folder.path());
@@ -177,6 +179,7 @@ async fn envoy_gateways_pod_serves_as_a_replica_of_the_member_that_follows_it() 
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_ai_gateways_quota_holds_in_a_pod_and_in_a_replica() {
     let (redis, server) = (Redis::start().await, ManagementServer::start(None).await);
     server.set("envoy-ai-gateway-ratelimit", &[ai_gateway(1, 5)]);

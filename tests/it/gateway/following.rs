@@ -58,6 +58,7 @@ async fn status_says(daemon: &Daemon, text: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn three_regions_follow_changes_errors_and_an_outage_of_their_gateways() {
     let mut server = ManagementServer::start(None).await;
     // So many limits travel between the regions compressed.

@@ -36,6 +36,7 @@ async fn enforces(member: &Daemon, route: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn ten_thousand_policies_are_committed_and_more_are_refused_over_xds() {
     let (redis, mut server) = (Redis::start().await, ManagementServer::start(None).await);
     server.set("n", &config((0..1).map(route)));
@@ -65,6 +66,7 @@ async fn ten_thousand_policies_are_committed_and_more_are_refused_over_xds() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_rule_with_128_headers_in_a_long_domain_works_and_survives_a_refused_version() {
     let (redis, server) = (Redis::start().await, ManagementServer::start(None).await);
     let (domain, keys) = ("d".repeat(300), (0..128).map(|n| format!("rule-0-match-{n}")).collect::<Vec<_>>());

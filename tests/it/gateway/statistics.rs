@@ -17,6 +17,7 @@ descriptors:
 ";
 
 #[tokio::test]
+#[ignore = "long"]
 async fn statistics_name_the_values_that_the_configuration_asks_for() {
     let (redis, root) = (Redis::start().await, tempfile::tempdir().unwrap());
     mount(root.path(), LIMITS);

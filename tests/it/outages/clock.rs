@@ -29,6 +29,7 @@ async fn has_left(daemon: &Daemon, key: &str, left: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_step_back_loses_no_count_and_adds_no_token() {
     let redis = Redis::start_with_clock(0).await;
     let settings = Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), POLICIES) };

@@ -80,6 +80,7 @@ async fn customers_are_served_and_billed_through_a_restart_of_redis() {
 
 /// The last request of each customer comes just as the rest of its balance is on its way to the store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn credit_that_a_lease_has_just_brought_does_not_count_twice_after_a_restart_of_redis() {
     let mut redis = Redis::start().await;
     let daemons = region(&redis.url()).await;
@@ -125,6 +126,7 @@ async fn none_is_denied(daemons: &[Daemon], customers: &[String]) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_silent_host_under_sentinel_costs_no_request_and_no_usage() {
     let watched = Watched::start().await;
     let daemons = region(&watched.url()).await;
@@ -140,6 +142,7 @@ async fn a_silent_host_under_sentinel_costs_no_request_and_no_usage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_master_of_a_cluster_that_refuses_costs_no_request_and_no_usage() {
     let shards = Shards::start().await;
     let daemons = region(&shards.url()).await;

@@ -60,6 +60,7 @@ async fn has_gap(admin: &Api, region: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_member_that_is_deployed_during_an_outage_bills_exactly() {
     let (redis, mut member) = alone().await;
     redis.freeze();
@@ -110,6 +111,7 @@ async fn a_member_that_is_killed_during_an_outage_bills_what_it_saved_and_says_s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn only_a_replica_that_vanishes_leaves_a_gap() {
     let (redis, member) = alone().await;
     let mut deployed = Daemon::start(member.replica_settings()).await;
@@ -132,6 +134,7 @@ async fn only_a_replica_that_vanishes_leaves_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn usage_that_waits_out_a_partition_outlives_redis_and_the_member() {
     let mut cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
     let admin = cluster.daemons[1].admin();

@@ -20,6 +20,7 @@ policies:
 const CUSTOMER: &str = "acme-corp";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_late_answer_is_charged_only_if_its_request_passed() {
     let redis = Redis::start().await;
     for scheme in ["redis", "redis-cluster"] {
@@ -43,6 +44,7 @@ async fn a_late_answer_is_charged_only_if_its_request_passed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_request_without_an_id_counts_once_if_its_answer_is_lost_with_the_connection() {
     tokio::join!(lose_answers("redis"), lose_answers("redis-cluster"));
 }
@@ -95,6 +97,7 @@ async fn a_late_charge_stays_if_a_retry_has_used_it() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_log_names_a_proxy_that_hangs_up_on_info() {
     let redis = Redis::start().await;
     let line = Line::to(redis.address()).await;

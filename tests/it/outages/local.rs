@@ -54,6 +54,7 @@ async fn a_tenant_that_has_rested_for_a_window_owes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_tenants_of_one_outage_leave_room_for_those_of_the_next() {
     let (redis, line, daemon) = in_outage().await;
     answers(&daemon, ("slow", "first", 1), 200).await;

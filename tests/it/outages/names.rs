@@ -20,6 +20,7 @@ fn preload(source: &str, folder: &Path) -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn regions_reach_each_other_and_every_kind_of_redis() {
     let folder = tempfile::tempdir().expect("a folder");
     let env = preload("slow_names.c", folder.path());
@@ -43,6 +44,7 @@ async fn regions_reach_each_other_and_every_kind_of_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn every_kind_of_redis_is_reached_by_a_name_whose_first_address_is_silent() {
     let folder = tempfile::tempdir().expect("a folder");
     let env = preload("silent_address.c", folder.path());

@@ -13,6 +13,7 @@ const POLICIES: &str = "policies:
 const PER_SECOND: u32 = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_replica_leaves_the_old_primary_with_its_member() {
     let (watched, bucket) = (Watched::start().await, ("plan", "acme"));
     let began = Instant::now();

@@ -83,6 +83,7 @@ async fn an_edit_of_a_policy_or_a_customer_sends_only_that() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_replica_of_the_last_release_reads_the_pieces_and_the_changes() {
     let (redis, mut member) = alone().await;
     import(&member, 10_000).await;

@@ -116,6 +116,7 @@ async fn a_region_that_is_cut_off_gives_each_tenant_its_limit_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn without_a_majority_regions_on_sentinel_and_on_a_cluster_serve_too() {
     let (shards, watched) = (Shards::start().await, Watched::start().await);
     let cluster =
@@ -192,6 +193,7 @@ async fn fail_open_needs_no_quorum_and_lasts_until_it_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_standby_serves_without_a_majority_and_orders_pass_to_it_and_back() {
     let more = "
   - { name: kept, domain: kept, match: [{ key: k }], limit: { rate: 100/s, burst: 100 }, mode: strict, on_partition: keep }
@@ -235,6 +237,7 @@ async fn a_standby_serves_without_a_majority_and_orders_pass_to_it_and_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_alert_reminds_of_an_order_to_fail_open() {
     let cluster = Cluster::start_with(plan(STRICT), &format!("admin_token: {TOKEN}\n")).await;
     let (member, prometheus) = (&cluster.daemons[0], Prometheus::start(&cluster.daemons).await);

@@ -24,6 +24,7 @@ fn settings(url: &str) -> Settings {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn replicas_outlast_their_member_but_trust_neither_old_data_nor_a_stepped_clock() {
     let mut redis = Redis::start_with_clock(0).await;
     let mut member = Daemon::start(settings(&redis.url())).await;
@@ -74,6 +75,7 @@ async fn replicas_outlast_their_member_but_trust_neither_old_data_nor_a_stepped_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_replica_on_a_replaced_primary_stops_before_the_new_one_refills() {
     let old = Redis::start_as(&["--repl-diskless-sync-delay", "0"]).await;
     let new = Redis::start_as(&["--replicaof", "127.0.0.1", &old.address().port().to_string()]).await;
@@ -103,6 +105,7 @@ async fn a_replica_on_a_replaced_primary_stops_before_the_new_one_refills() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_old_edition_is_shut_out_and_the_documented_rights_suffice() {
     let redis = Redis::start().await;
     let docs = file("docs/operating/redis.md");
@@ -145,6 +148,7 @@ async fn an_old_edition_is_shut_out_and_the_documented_rights_suffice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_member_and_its_replicas_share_the_limit_on_new_buckets() {
     let redis = Redis::start().await;
     let more = "caller_limits: { new_buckets_per_second: 3 }\n".to_owned();

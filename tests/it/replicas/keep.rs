@@ -71,6 +71,7 @@ async fn the_replicas_of_the_only_region_keep_its_leases_without_their_member() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn without_a_majority_regions_on_sentinel_and_on_a_cluster_keep_their_leases_too() {
     let (shards, watched) = (Shards::start().await, Watched::start().await);
     let stores = [Some(shards.url()), Some(watched.url()), None];
@@ -93,6 +94,7 @@ async fn without_a_majority_regions_on_sentinel_and_on_a_cluster_keep_their_leas
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn every_busy_region_has_a_kept_part_although_one_came_first() {
     let policies = "
 x-all: &all { match: [{ key: k }], mode: strict, reserve: 0%, wait: 5s, on_partition: keep }

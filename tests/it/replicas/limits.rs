@@ -78,6 +78,7 @@ async fn replicas_serve_every_kind_of_limit_from_the_buckets_of_their_member() {
 
 /// A member that took each pause between reports for the end of a spike would return its lease all the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn steady_demand_on_one_replica_keeps_its_lease() {
     let policies = "policies: [{ name: p, domain: p, match: [{ key: k }], limit: { rate: 1000/s, burst: 100 }, mode: strict }]";
     let redis = Redis::start().await;

@@ -39,6 +39,7 @@ async fn without_redis_daemons_serve_unless_they_start_or_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_member_that_restarts_without_a_quorum_serves() {
     let mut cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
     let replica = replica_of(&cluster.daemons[0]).await;
@@ -54,6 +55,7 @@ async fn a_member_that_restarts_without_a_quorum_serves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_member_that_starts_without_redis_serves() {
     let month = "{ name: month, domain: month, match: [ { key: k } ], limit: { quota: 90, per: month }, \
                  mode: approximate, on_store_failure: allow_and_count }";

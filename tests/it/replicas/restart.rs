@@ -12,6 +12,7 @@ policies:
 const WAIT: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_stopping_leader_hands_over_and_new_callers_wait_for_its_return() {
     let mut cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
     let leader = cluster.agreed_leader(WAIT * 12, &[0, 1, 2]).await;

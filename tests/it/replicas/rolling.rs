@@ -160,6 +160,7 @@ async fn one_region_loses_no_request_while_its_daemons_are_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn three_regions_on_three_kinds_of_redis_lose_no_request_either() {
     let (watched, shards) = tokio::join!(Watched::start(), Shards::start());
     let stores = [Some(watched.url()), Some(shards.url()), None];

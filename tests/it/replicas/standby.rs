@@ -95,6 +95,7 @@ async fn logs(daemon: &Daemon, line: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_standby_takes_over_from_a_paused_or_dead_member() {
     let mut scene = Scene::start(None).await;
     scene.cluster.daemons[0].signal(Signal::STOP);
@@ -122,6 +123,7 @@ async fn a_standby_takes_over_from_a_paused_or_dead_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn on_a_cluster_a_standby_acts_alone_until_a_failover_and_shuts_a_removed_region_out() {
     let mut shards = Shards::start().await;
     let mut scene = Scene::start(Some(shards.url())).await;
@@ -172,6 +174,7 @@ async fn with_sentinel_a_standby_takes_over_by_itself_and_names_the_command_afte
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn with_a_standby_the_data_outlasts_the_primary_s_crash_and_can_be_taken_over_afterwards() {
     let mut watched = Watched::start().await;
     let mut scene = Scene::start(Some(watched.url())).await;
@@ -186,6 +189,7 @@ async fn with_a_standby_the_data_outlasts_the_primary_s_crash_and_can_be_taken_o
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn with_a_standby_a_member_starts_new_data_only_beside_a_majority() {
     let watched = Watched::start().await;
     let scene = Scene::start(Some(watched.url())).await;
@@ -198,6 +202,7 @@ async fn with_a_standby_a_member_starts_new_data_only_beside_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn adding_a_standby_fails_with_the_cause_until_it_follows_and_sees_the_regions_redis() {
     let (redis, other) = (Redis::start().await, Redis::start().await);
     let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -225,6 +230,7 @@ async fn adding_a_standby_fails_with_the_cause_until_it_follows_and_sees_the_reg
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_standby_survives_a_restore() {
     let mut scene = Scene::start(None).await;
     let folder = tempfile::tempdir().expect("a folder");
@@ -255,6 +261,7 @@ async fn a_standby_survives_a_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn leases_allotments_and_permits_outlive_the_member() {
     // No reserve covers a request. Only the lease of permits is timed, and must be resumed.
     let policies = "

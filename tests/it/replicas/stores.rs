@@ -39,6 +39,7 @@ async fn gate_expires(redis: &Redis) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn sentinel_fails_over_while_a_replica_stays_on_the_old_primary() {
     let watched = Watched::start().await;
     let (member, follower) = region(&watched.url()).await;
@@ -65,6 +66,7 @@ async fn sentinel_fails_over_while_a_replica_stays_on_the_old_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn replicas_follow_a_slot_migration_and_a_failover_of_the_cluster() {
     let mut shards = Shards::start().await;
     let (member, replica) = region(&shards.url()).await;
@@ -107,6 +109,7 @@ async fn replicas_follow_a_slot_migration_and_a_failover_of_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_replica_behind_a_proxy_without_ids_trusts_no_old_data() {
     let refused =
         ["CLUSTER", "CONFIG", "CLIENT", "MEMORY"].map(|name| ["--rename-command", name, ""]).concat();

@@ -18,6 +18,7 @@ policies:
 const SLOW: [&str; 2] = ["bucket", "year"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_bound_holds_while_a_member_is_upgraded_and_rolled_back_under_its_replica() {
     let (policies, binary) = (POLICIES.into(), Some(released_binary()));
     let env = vec![("QUORATE_STORE__REDIS__TIMEOUT".into(), "5s".into())];

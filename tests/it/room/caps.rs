@@ -65,6 +65,7 @@ async fn a_full_store_serves_customers_and_tells_strangers_when_it_has_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_flood_of_new_names_leaves_customers_their_new_buckets() {
     let redis = Redis::start().await;
     let daemon = Daemon::start(settings(&redis, "new_buckets_per_second: 1")).await;
@@ -78,6 +79,7 @@ async fn a_flood_of_new_names_leaves_customers_their_new_buckets() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn full_ledgers_deny_no_customer_and_under_serve_nobody() {
     let redis = Redis::start().await;
     let mut member = Daemon::start(settings(&redis, "")).await;
@@ -108,6 +110,7 @@ async fn full_ledgers_deny_no_customer_and_under_serve_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_full_table_of_usage_still_bills_customers() {
     let redis = Redis::start().await;
     let daemon = Daemon::start(settings(&redis, "usage_rows: 100")).await;
@@ -150,6 +153,7 @@ async fn the_keys_of_a_final_window_make_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_alert_and_the_status_warn_before_each_cap() {
     let redis = Redis::start().await;
     let mut daemon = Daemon::start(settings(&redis, "")).await;

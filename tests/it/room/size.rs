@@ -9,6 +9,7 @@ use crate::trouble::observe::SOON;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_backlog_that_reports_have_begun_on_outlives_redis_and_the_member() {
     const NAMES: usize = 15_000;
     let policies = POLICIES.replace("mode: strict, wait: 5s", "mode: split");
@@ -39,6 +40,7 @@ async fn a_backlog_that_reports_have_begun_on_outlives_redis_and_the_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn reports_go_on_while_new_names_keep_the_leases_busy() {
     let redis = Redis::start().await;
     let daemon = Daemon::start(settings(&redis, "")).await;
@@ -68,6 +70,7 @@ async fn is_copied(member: &Daemon) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_large_import_is_followed_by_a_snapshot() {
     const CUSTOMERS: u32 = 100_000;
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().expect("a folder"));

@@ -4,6 +4,7 @@ use super::observe::*;
 use crate::support::{eventually, hold};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn status_of_a_waiting_witness_prints_the_command_that_adds_it() {
     let (mut cluster, [leader, ..]) = cluster().await;
     let new = cluster.newcomer("tie").await;

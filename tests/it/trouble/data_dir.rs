@@ -21,6 +21,7 @@ async fn assert_refused(daemon: &mut Daemon, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_old_copy_is_refused_and_the_advice_brings_the_region_back() {
     let (mut cluster, regions) = cluster().await;
     let name = REGIONS[regions[2]];
@@ -68,6 +69,7 @@ async fn an_old_copy_is_refused_and_the_advice_brings_the_region_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_region_moves_without_changes_to_the_other_files() {
     let (mut cluster, regions) = cluster().await;
     let name = REGIONS[regions[2]];

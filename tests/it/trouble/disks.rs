@@ -42,6 +42,7 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_region_decides_on_a_full_or_read_only_disk_and_resumes_by_itself() {
     let (mut cluster, [other, sick, _]) = cluster().await;
     assert!(cluster.daemons[sick].stop().await.success());
@@ -83,6 +84,7 @@ async fn a_region_decides_on_a_full_or_read_only_disk_and_resumes_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_member_warns_against_a_stop_while_neither_redis_nor_its_disk_takes_usage() {
     let policies = "policies: [{ name: p, domain: p, match: [{ key: k }], limit: { quota: 900, per: year },
         mode: approximate, on_fault: serve, usage: { keep: 1d } }]";

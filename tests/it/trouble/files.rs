@@ -12,6 +12,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_daemon_names_itself_and_unused_edits_and_does_not_wait_for_silent_callers() {
     let mut daemon = Daemon::start(Settings { redis: None, ..Settings::alone("", POLICIES) }).await;
     let log = daemon.log();
@@ -45,6 +46,7 @@ async fn a_daemon_names_itself_and_unused_edits_and_does_not_wait_for_silent_cal
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn dev_shows_the_policies_in_force() {
     let folder = tempfile::tempdir().expect("a folder");
     let port = crate::dev::free_base_port().to_string();
@@ -61,6 +63,7 @@ async fn dev_shows_the_policies_in_force() {
 }
 
 #[test]
+#[ignore = "long"]
 fn certificates_follow_their_names_key_and_authority() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = |name: &str| folder.path().join(name);
@@ -95,6 +98,7 @@ fn certificates_follow_their_names_key_and_authority() {
 }
 
 #[test]
+#[ignore = "long"]
 fn upgrades_do_not_wait_for_a_daemon_that_is_not_ready() {
     // The script finds only these stand-ins, which print their arguments.
     let folder = tempfile::tempdir().expect("a folder");

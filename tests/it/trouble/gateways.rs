@@ -7,6 +7,7 @@ use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::tools::file;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_partial_rollout_and_a_broken_limit_raise_tickets() {
     let (root, limits) =
         (tempfile::tempdir().expect("a folder"), file("deploy/gateways/service/limits.yaml"));

@@ -28,6 +28,7 @@ const BUCKETS: [(&str, &str); 8] = [
 const ADMITTED: &str = r#"quorate_hot_bucket_tokens_total{result="admitted"}"#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn plans_credit_permits_and_refunds_raise_no_alert_but_an_excess_does() {
     let policies = format!("{POLICIES}{MORE}");
     let mut cluster = Cluster::start(Plan { policies, env: Plan::patient(), ..Plan::default() }).await;

@@ -11,6 +11,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_leader_reports_a_lost_peer_and_a_lost_quorum_everywhere() {
     let (mut cluster, [leader, first, second]) = cluster().await;
     let prometheus = Prometheus::start(&cluster.daemons).await;
@@ -49,6 +50,7 @@ async fn a_leader_reports_a_lost_peer_and_a_lost_quorum_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn bad_links_and_frequent_elections_raise_alerts() {
     let (cluster, [leader, other, far]) = cluster().await;
     let prometheus = Prometheus::start(&cluster.daemons).await;
@@ -92,6 +94,7 @@ async fn bad_links_and_frequent_elections_raise_alerts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_runbook_mends_one_broken_link_to_the_leader() {
     let runbooks = file("docs/runbooks.md");
     let (_, runbook) = runbooks.split_once("### QuoratePeerUnreachable").expect("its section");

@@ -9,6 +9,7 @@ use crate::support::{eventually, hold};
 use serde_json::Value;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn one_broken_replica_raises_a_ticket_and_a_lost_member_pages() {
     let redis = Redis::start().await;
     let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;

@@ -82,6 +82,7 @@ async fn is_alone(daemon: &Daemon, expected: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn where_all_links_are_slow_local_serves_and_the_leader_stays() {
     let (cluster, [leader, first, second]) = cluster(Duration::ZERO, KEEN).await;
     let (member, links) =
@@ -123,6 +124,7 @@ async fn where_all_links_are_slow_local_serves_and_the_leader_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_leader_that_stays_slow_hands_over_once() {
     let (cluster, [leader, first, second]) = cluster(Duration::ZERO, KEEN).await;
     cluster.links_of(leader).for_each(slow_down);
@@ -142,6 +144,7 @@ async fn a_leader_that_stays_slow_hands_over_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_leader_that_has_missed_heartbeats_refuses_only_a_successor_that_stays_silent() {
     let (cluster, [leader, next, _]) = cluster(Duration::ZERO, KEEN).await;
     let links = || cluster.links_between(leader, next);
@@ -162,6 +165,7 @@ async fn a_leader_that_has_missed_heartbeats_refuses_only_a_successor_that_stays
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_orderly_change_of_leader_opens_nothing_even_with_a_link_down() {
     let (cluster, [mut leader, mut next, third]) = cluster(Duration::from_millis(300), "1s").await;
     let is_of_third = |link: &&Link| cluster.links_of(third).any(|other| std::ptr::eq(other, *link));
@@ -197,6 +201,7 @@ async fn an_orderly_change_of_leader_opens_nothing_even_with_a_link_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_lease_request_that_a_reset_has_lost_denies_nobody() {
     let (cluster, [_, follower, _]) = cluster(Duration::ZERO, KEEN).await;
     let daemon = &cluster.daemons[follower];

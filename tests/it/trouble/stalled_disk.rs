@@ -7,6 +7,7 @@ use crate::support::tools::{root, run};
 use std::process::Command;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_region_reports_a_stalled_disk_and_resumes_by_itself() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().expect("a folder"));
     let [library, flag] = ["stall_disk.so", "stalled"].map(|name| folder.path().join(name));

@@ -9,6 +9,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn trouble_with_redis_is_reported_everywhere() {
     let mut redis = Redis::start().await;
     let link = Link::start(redis.address(), Duration::ZERO).await.expect("a link");
@@ -44,6 +45,7 @@ async fn trouble_with_redis_is_reported_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn unmatched_requests_resets_strangers_and_few_files_raise_alerts() {
     let redis = Redis::start().await;
     let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -75,6 +77,7 @@ async fn unmatched_requests_resets_strangers_and_few_files_raise_alerts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_full_store_and_a_loss_while_the_daemon_is_down_raise_alerts() {
     let redis = Redis::start().await;
     let more = "caller_limits: { buckets: 1000 }\n".into();

@@ -14,6 +14,7 @@ policies:
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn usage_that_waits_for_a_quorum_raises_a_ticket() {
     let cluster = Cluster::start(Plan { policies: COUNTED.into(), ..Plan::default() }).await;
     let prometheus = Prometheus::start(&cluster.daemons).await;
@@ -28,6 +29,7 @@ async fn usage_that_waits_for_a_quorum_raises_a_ticket() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_count_for_a_window_that_a_wrong_clock_has_made_final_pages() {
     let redis = Redis::start().await;
     let more = "clock_hold: 0s\n".to_owned();

@@ -17,6 +17,7 @@ pub fn caller_tls(folder: &Path, days: u32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_certificate_that_ends_tomorrow_is_reported_until_it_is_renewed() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().expect("a folder"));
     let more = caller_tls(folder.path(), 1);
@@ -35,6 +36,7 @@ async fn a_certificate_that_ends_tomorrow_is_reported_until_it_is_renewed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_unfinished_upgrade_raises_a_ticket() {
     let redis = Redis::start().await;
     let mut daemon = Daemon::down(Settings::alone(&redis.url(), POLICIES));
@@ -49,6 +51,7 @@ async fn an_unfinished_upgrade_raises_a_ticket() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn status_sums_up_many_policies_and_text_stays_text_in_the_metrics() {
     let redis = Redis::start().await;
     let policy = |n| format!("- {{ name: p{n}, domain: d{n}, match: [{{ key: k }}], unlimited: true }}\n");

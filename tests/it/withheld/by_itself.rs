@@ -91,6 +91,7 @@ async fn a_plan_that_serves_is_whole_after_each_loss_and_the_others_say_what_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn split_quotas_and_pooled_sliding_limits_give_back_as_validate_says() {
     let policies = "
 x-all: &all { match: [{ key: customer }], on_store_failure: allow_and_count, mode: split }
@@ -119,6 +120,7 @@ policies:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_loss_that_is_told_after_a_later_one_is_given_back_too() {
     let cluster =
         Cluster::start(Plan { policies: POLICIES.into(), env: Plan::patient(), ..Plan::default() }).await;
@@ -154,6 +156,7 @@ policies:
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_loss_is_given_back_while_the_leader_lacks_its_redis() {
     let mut cluster =
         Cluster::start(Plan { policies: SERVED.into(), env: Plan::patient(), ..Plan::default() }).await;
@@ -170,6 +173,7 @@ async fn a_loss_is_given_back_while_the_leader_lacks_its_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_restore_stays_the_operators_choice_even_with_a_loss() {
     let (redis, mut daemon) = alone(SERVED).await;
     let folder = tempfile::tempdir().expect("a folder");

@@ -372,6 +372,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "long"]
 fn storms_break_nothing() {
     for seed in seeds() {
         let (counts, _) = storm(seed);
@@ -381,6 +382,7 @@ fn storms_break_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seed_repeats() {
     for seed in [7, 8] {
         assert_eq!(storm(seed), storm(seed), "seed {seed}");

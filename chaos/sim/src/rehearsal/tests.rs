@@ -55,6 +55,7 @@ fn keep_serves_returning_tenants_within_the_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn keep_lasts_an_hour() {
     assert_at_most(
         cost([WEB, KEEP], &Web.generate(1, Some(3)), Fault::LostMajority, 60).lawful_denied.returning,

@@ -20,6 +20,7 @@ fn overload(policy: &Policy, round_trips: &[Vec<i64>], spread: Spread) -> (usize
 }
 
 #[test]
+#[ignore = "long"]
 fn a_busy_limit_is_used_whatever_the_skew() {
     let mut cases = Cases::default();
     let approximate = waiting(Micros::ZERO, approximate(1_000, Second, 2_000));
@@ -38,6 +39,7 @@ fn a_busy_limit_is_used_whatever_the_skew() {
 }
 
 #[test]
+#[ignore = "long"]
 fn only_idle_reserves_go_unused() {
     let mut cases = Cases::default();
     for &(regions, round_trip) in some(3, &[(3, 80), (5, 200), (9, 80), (3, 200), (5, 80), (9, 200)]) {
@@ -54,6 +56,7 @@ fn only_idle_reserves_go_unused() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_region_whose_demand_returns_gets_its_fair_share() {
     let (mut sim, rng) = (three(&limit()), SimRng::new(7));
     offer(&mut sim, &rng, &per_second(&[0, 1_500]), s(20));
@@ -83,6 +86,7 @@ fn followed_after(calls: &[Call], from: Micros) -> usize {
 
 /// All demand moves to another region. Recovery may take two round trips plus 200 ms.
 #[test]
+#[ignore = "long"]
 fn leases_follow_moving_demand() {
     let mut cases = Cases::default();
     for (round_trips, most) in [(apart(3, 80), 360), (five(), 360), (apart(9, 80), 360), (apart(3, 200), 600)]
@@ -104,6 +108,7 @@ fn leases_follow_moving_demand() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_region_regains_its_share_within_20_s_of_a_partition() {
     let (mut sim, rng, rates) = (three(&limit()), SimRng::new(7), per_second(&[500; 3]));
     offer(&mut sim, &rng, &rates, s(20));
@@ -119,6 +124,7 @@ fn a_region_regains_its_share_within_20_s_of_a_partition() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_crowd_that_retries_without_waiting_gets_the_burst_and_the_rate() {
     let mut cases = Cases::default();
     for regions in [&[0, 1, 2][..], &[1]] {
@@ -137,6 +143,7 @@ fn a_crowd_that_retries_without_waiting_gets_the_burst_and_the_rate() {
 
 /// A flood that seems to have stopped hands its lease on, and the refill is lost while that travels.
 #[test]
+#[ignore = "long"]
 fn a_flood_that_pauses_every_second_gets_the_rate() {
     let mut sim = three(&waiting(Micros::ZERO, strict(10, Second, 100)));
     for _ in 0..30 {
@@ -148,6 +155,7 @@ fn a_flood_that_pauses_every_second_gets_the_rate() {
 }
 
 #[test]
+#[ignore = "long"]
 fn demand_of_twice_the_quota_uses_all_of_it() {
     for spread in [Spread::Only(0), Spread::Only(2), Spread::Even] {
         let (mut sim, rates) = (three(&hourly_quota(3_000)), spread.rates(Rate::per_second(100), 3));
@@ -156,6 +164,7 @@ fn demand_of_twice_the_quota_uses_all_of_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn five_times_the_limit_gets_most_of_the_first_second() {
     let mut cases = Cases::default();
     for (round_trip, least) in [(80, 885), (200, 720)] {

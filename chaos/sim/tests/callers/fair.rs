@@ -8,6 +8,7 @@ fn without_wait(rate: u64, burst: u64) -> Policy {
 
 /// The stale demand of the region that is cut off must not withhold rate from the others.
 #[test]
+#[ignore = "long"]
 fn a_partition_during_a_spike_does_not_starve_other_regions() {
     let (mut cases, usual, spike) = (Cases::default(), per_second(&[14; 3]), per_second(&[100; 3]));
     for length in [500, 1_000, 2_000, 3_000] {
@@ -31,6 +32,7 @@ fn a_partition_during_a_spike_does_not_starve_other_regions() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_change_does_not_starve_regions() {
     let (mut sim, rng) = (start(&reserving(30, without_wait(60, 120)), &apart(5, 80), 1), SimRng::new(7));
     offer(&mut sim, &rng, &per_second(&[0, 0, 0, 60]), s(10));
@@ -43,6 +45,7 @@ fn a_leader_change_does_not_starve_regions() {
 
 /// The region that is cut off holds most of the rate, and a second the rest. A third gets a part of that.
 #[test]
+#[ignore = "long"]
 fn connected_regions_share_the_rate_outside_a_partition() {
     let (mut sim, rng) = (start(&without_wait(300, 300), &apart(4, 80), 1), SimRng::new(7));
     let (before, after) = (per_second(&[0, 0, 400, 75]), per_second(&[150, 0, 400, 75]));
@@ -133,6 +136,7 @@ impl History {
 
 /// Skips small shares, where chance can deny a large part of the requests.
 #[test]
+#[ignore = "long"]
 fn every_connected_region_gets_its_fair_share() {
     let (seeds, mut judged, mut missed) = (60, 0, Vec::new());
     for seed in 0..seeds {

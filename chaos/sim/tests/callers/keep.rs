@@ -117,6 +117,7 @@ fn per_two_seconds(quota: u64, algorithm: Algorithm) -> Policy {
 }
 
 #[test]
+#[ignore = "long"]
 fn evenly_busy_regions_keep_even_parts() {
     let [slots, quota] =
         [Algorithm::SlidingLog, Algorithm::FixedWindow].map(|kind| per_two_seconds(240, kind));

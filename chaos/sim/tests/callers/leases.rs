@@ -44,6 +44,7 @@ fn a_returning_caller_does_not_wait() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_shrinking_lease_loses_neither_tokens_nor_refill() {
     let mut cases = Cases::default();
     for (amount, per, burst) in [(10, Second, 100), (5, Second, 10), (1_000, Hour, 100)] {

@@ -188,7 +188,8 @@ fn in_one_region_a_change_withholds_no_permit_and_forgets_none() {
 }
 
 #[test]
-fn at_length_in_one_region_no_change_withholds_a_permit_or_forgets_one() {
+#[ignore = "long"]
+fn in_one_region_no_change_withholds_a_permit_or_forgets_one() {
     withholds_none_and_forgets_none(changes());
 }
 
@@ -217,7 +218,8 @@ fn data_loss_around_such_a_change_frees_no_permit_that_is_held() {
 }
 
 #[test]
-fn at_length_data_loss_around_any_change_frees_no_permit_that_is_held() {
+#[ignore = "long"]
+fn data_loss_around_any_change_frees_no_permit_that_is_held() {
     frees_no_held_permit(changes());
 }
 

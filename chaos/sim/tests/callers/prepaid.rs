@@ -114,6 +114,7 @@ fn a_region_without_callers_holds_at_most_a_fiftieth_of_the_balance() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_last_token_of_credit_is_usable_anywhere() {
     for (pause, last) in [(0, 0), (0, 2), (3, 1), (90, 2)] {
         let mut sim = with_credit(10_000);

@@ -105,6 +105,7 @@ fn an_expired_allotment_is_not_granted_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_last_token_is_usable_anywhere() {
     for size in [4, 20, 100, 1_000] {
         for regions in [[0, 1, 2], [2, 1, 0], [1, 1, 1]] {

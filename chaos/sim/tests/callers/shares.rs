@@ -126,6 +126,7 @@ fn with_replicas(policy: &Policy, regions: usize, flows: &[Flow]) -> Outcome {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_light_region_gets_its_share_beside_a_flood() {
     let mut cases = Cases::default();
     for (name, policy) in variants() {
@@ -140,6 +141,7 @@ fn a_light_region_gets_its_share_beside_a_flood() {
 }
 
 #[test]
+#[ignore = "long"]
 fn live_requests_pass_beside_a_flood_of_batch() {
     let mut cases = Cases::default();
     for (name, policy) in variants() {
@@ -156,6 +158,7 @@ fn live_requests_pass_beside_a_flood_of_batch() {
 }
 
 #[test]
+#[ignore = "long"]
 fn batch_alone_gets_the_whole_rate() {
     let mut cases = Cases::default();
     for (name, policy) in variants() {
@@ -171,6 +174,7 @@ fn batch_alone_gets_the_whole_rate() {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_live_requests_pass_beside_small_batch() {
     let (mut cases, provider) = (Cases::default(), waiting(s(1), strict(2_000_000, Minute, 2_000_000)));
     let policy = sharing(true, true, provider);
@@ -199,6 +203,7 @@ fn quiet_tenants_pass_beside_a_flood_with_replicas() {
 }
 
 #[test]
+#[ignore = "long"]
 fn greedy_tenants_get_equal_parts_wherever_they_call() {
     let mut cases = Cases::default();
     for (name, policy) in variants() {
@@ -277,6 +282,7 @@ fn a_request_that_yields_passes_at_its_retry_time_and_not_much_sooner() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_region_that_is_cut_off_still_serves_live_first() {
     let policy = sharing(true, false, reserving(60, hundred()));
     let mut sim = three(&policy);
@@ -286,6 +292,7 @@ fn a_region_that_is_cut_off_still_serves_live_first() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_s_first_request_leaves_the_mark_in_a_pool_that_another_region_has_drained() {
     let policy = sharing(true, false, waiting(s(1), strict(1_000, Hour, 1_000)));
     let mut sim = Script::with_replicas(policy, &apart(3, 80), 1).expect("the simulation starts");
@@ -299,6 +306,7 @@ fn a_replica_s_first_request_leaves_the_mark_in_a_pool_that_another_region_has_d
 }
 
 #[test]
+#[ignore = "long"]
 fn a_flooded_region_that_loses_its_data_soon_serves_live_again() {
     let mut cases = Cases::default();
     // With replicas, the lost lease may be in use until its deadline.

@@ -49,6 +49,7 @@ fn remaining(sim: &mut Script) -> [u64; 3] {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_caller_who_rotates_through_the_regions_gets_exactly_its_limit() {
     let mut cases = Cases::default();
     for (quota, gap) in [(5, 0), (5, 30), (5, 250), (10, 0), (10, 100)] {
@@ -78,6 +79,7 @@ fn simultaneous_requests_in_all_regions_get_exactly_the_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_small_limit_is_whole_in_one_region() {
     for seconds in [10, 900] {
         let mut sim = three(&window(10, seconds));
@@ -86,6 +88,7 @@ fn a_small_limit_is_whole_in_one_region() {
 }
 
 #[test]
+#[ignore = "long"]
 fn retry_after_is_true_in_every_region() {
     let mut cases = Cases::default();
     for (policy, each, cost) in [(log(5, 20), 1, 1), (log(5, 20), 1, 3), (window(1_000, 20), 190, 500)] {
@@ -124,6 +127,7 @@ fn all_regions_agree_on_what_remains() {
 }
 
 #[test]
+#[ignore = "long"]
 fn credit_serves_without_a_wait_and_closes_once_the_limit_is_used() {
     let mut sim = three(&overshooting(30, reserving(0, log(100, 900))));
     let first = ask(&mut sim, 1, 10);
@@ -134,6 +138,7 @@ fn credit_serves_without_a_wait_and_closes_once_the_limit_is_used() {
 }
 
 #[test]
+#[ignore = "long"]
 fn denied_attempts_send_no_lease_requests_and_an_idle_bucket_only_its_return() {
     let mut sim = three(&log(5, 70));
     assert_eq!(admitted(&rotate(&mut sim, 9, s(1))), 5);

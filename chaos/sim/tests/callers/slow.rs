@@ -5,6 +5,7 @@ use quorate_quota::limit::TokenBucket;
 
 /// The second region gets the remainder within its wait, even if the first learns of the demand late.
 #[test]
+#[ignore = "long"]
 fn a_second_region_gets_the_rest_of_a_slow_limit() {
     let mut cases = Cases::default();
     for seed in 0..500 {
@@ -76,6 +77,7 @@ fn take_each_token(sim: &mut Script, every: Micros, route: Route, end: Micros) -
 }
 
 #[test]
+#[ignore = "long"]
 fn every_token_of_a_slow_limit_is_usable_anywhere() {
     let mut cases = Cases::default();
     // A limit, whether it has reserves, the length of the run, and the seconds in which every caller passes.

@@ -44,6 +44,7 @@ fn under(percent: i64, (regions, round_trip): (usize, i64), spread: Spread, seed
 const CLUSTERS: [(usize, i64); 6] = [(3, 80), (9, 80), (5, 200), (3, 200), (5, 80), (9, 200)];
 
 #[test]
+#[ignore = "long"]
 fn demand_below_the_limit_is_admitted_without_waiting() {
     let mut cases = Cases::default();
     for &cluster in some(2, &CLUSTERS) {
@@ -59,6 +60,7 @@ fn demand_below_the_limit_is_admitted_without_waiting() {
 }
 
 #[test]
+#[ignore = "long"]
 fn demand_above_the_limit_gets_what_an_ideal_limiter_admits() {
     let mut cases = Cases::default();
     for &cluster @ (regions, _) in some(2, &CLUSTERS) {
@@ -75,6 +77,7 @@ fn demand_above_the_limit_gets_what_an_ideal_limiter_admits() {
 
 /// The k-th of twenty buckets gets 90% of its limit, divided by k.
 #[test]
+#[ignore = "long"]
 fn sparse_buckets_are_served_at_once() {
     let mut cases = Cases::default();
     for reserve in [5, 20, 50] {
@@ -110,6 +113,7 @@ const ROUTES: [(&str, Route, usize); 5] = [
 
 /// Requests come at even intervals, with 10% jitter.
 #[test]
+#[ignore = "long"]
 fn few_requests_are_denied_at_80_percent_of_a_limit() {
     let mut cases = Cases::default();
     for (amount, per, burst, gap, seconds) in [
@@ -134,6 +138,7 @@ fn few_requests_are_denied_at_80_percent_of_a_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn random_demand_of_80_percent_of_a_quota_is_never_denied() {
     let mut cases = Cases::default();
     for (size, weights) in [(7_200, [1, 1, 1]), (7_200, [8, 1, 1]), (72_000, [0, 0, 1]), (720, [1, 3, 1])] {
@@ -148,6 +153,7 @@ fn random_demand_of_80_percent_of_a_quota_is_never_denied() {
 
 /// No request is denied, even one that arrives just after the lease loop ran.
 #[test]
+#[ignore = "long"]
 fn the_first_requests_of_all_regions_wait_and_are_admitted() {
     let mut cases = Cases::default();
     for seed in 0..160 {
@@ -168,6 +174,7 @@ fn the_first_requests_of_all_regions_wait_and_are_admitted() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_burst_of_one_serves_a_steady_caller_who_turns_to_another_region() {
     let mut sim = three(&waiting(s(1), strict(10, Minute, 1)));
     let region = |number: i64| if number % 12 == 11 { 2 } else { 1 };

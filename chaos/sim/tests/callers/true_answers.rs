@@ -90,6 +90,7 @@ fn a_retry_passes_although_other_regions_hold_the_refill() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_roaming_caller_gets_the_last_tokens_of_a_quota() {
     for gap in [0, 20, 300] {
         let mut sim = three(&daily(Algorithm::FixedWindow, 1_000));
@@ -141,6 +142,7 @@ fn without_its_store_a_region_serves_its_share_of_an_unused_sliding_limit_once()
 }
 
 #[test]
+#[ignore = "long"]
 fn a_caller_that_cannot_wait_finds_the_last_tokens_at_its_retry() {
     let mut sim = three(&waiting(s(0), daily(Algorithm::FixedWindow, 4)));
     for _ in 0..4 {

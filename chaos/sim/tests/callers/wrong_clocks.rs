@@ -51,6 +51,7 @@ impl Accident {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_short_step_changes_no_window() {
     let is_harmless = |seed, hold, direction: i64| {
         let mut accident = Accident::draw(seed, hold);
@@ -65,6 +66,7 @@ fn a_short_step_changes_no_window() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_long_step_ends_with_a_set_back() {
     for seed in SEEDS {
         let mut accident = Accident::draw(seed, HOLD);

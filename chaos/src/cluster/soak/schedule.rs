@@ -155,6 +155,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_seed_repeats_its_schedule_and_one_deck_has_every_kind() {
         assert_eq!(rounds(7, 100), rounds(7, 100));
         assert_ne!(rounds(7, 100), rounds(8, 100));

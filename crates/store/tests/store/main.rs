@@ -13,8 +13,6 @@ mod logins;
 mod maintenance;
 mod managed;
 mod placement;
-#[path = "../../../../tests/it/support/ports.rs"]
-mod ports;
 mod proxy;
 mod receipts;
 mod redis;

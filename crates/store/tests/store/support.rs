@@ -176,7 +176,7 @@ impl Drop for Redis {
 
 /// A node of a Redis Cluster also listens 10,000 ports higher.
 pub fn free_port() -> u16 {
-    crate::ports::reserve(&[0, 10_000])
+    quorate_testing::ports::reserve(&[0, 10_000])
 }
 
 /// Runs a command by its name.

@@ -9,16 +9,19 @@ use quorate_store::redis::RedisStore;
 use quorate_store::{AnyStore, Charge, CountCharge, Store, StoreError, Take};
 
 #[tokio::test]
+#[ignore = "long"]
 async fn redis_6() {
     check("redis-6/bin/redis-server", "Redis 6.2.").await;
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn redis_8() {
     check("redis-8/bin/redis-server", "Redis 8.").await;
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn valkey() {
     check("valkey/bin/valkey-server", "Valkey 9.").await;
 }

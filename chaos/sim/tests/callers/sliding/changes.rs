@@ -58,6 +58,7 @@ fn a_correction_counts_no_slot_of_lost_data() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_size_counts_what_was_used() {
     let mut sim = used_up();
     for (quota, sent, passing) in [(40, 6, 6), (18, 6, 2), (8, 6, 0), (21, 6, 3)] {
@@ -68,6 +69,7 @@ fn a_new_size_counts_what_was_used() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_lower_limit_counts_a_used_reserve_from_the_next_check_there() {
     let mut sim = three(&reserving(30, log(1_000, 900)));
     assert!(ask(&mut sim, 1, 40).admitted);

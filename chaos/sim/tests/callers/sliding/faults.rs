@@ -4,6 +4,7 @@ use super::*;
 use quorate_quota::policy::OnPartition;
 
 #[test]
+#[ignore = "long"]
 fn a_short_cut_does_not_lock_slots_for_a_long_window() {
     for idle_for in [3, 70] {
         let mut sim = three(&reserving(0, log(20, 5 * 3_600)));
@@ -20,6 +21,7 @@ fn a_short_cut_does_not_lock_slots_for_a_long_window() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_cut_off_region_does_not_promise_a_lease() {
     let mut sim = three(&log(5, 900));
     sim.partition(1);
@@ -29,6 +31,7 @@ fn a_cut_off_region_does_not_promise_a_lease() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_region_leases_again_after_a_cut_or_a_restart() {
     let mut sim = three(&reserving(0, log(20, 3_600)));
     assert!(ask(&mut sim, 1, 8).admitted);
@@ -68,6 +71,7 @@ fn a_reserve_is_never_lent() {
 }
 
 #[test]
+#[ignore = "long"]
 fn with_keep_both_sides_of_a_partition_have_half_in_every_window() {
     let mut sim = three(&Policy { on_partition: Some(OnPartition::Keep), ..reserving(0, log(20, 10)) });
     assert!(sim.request(1).admitted);
@@ -81,6 +85,7 @@ fn with_keep_both_sides_of_a_partition_have_half_in_every_window() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_region_that_decides_alone_has_the_rest_of_the_limit_once() {
     let mut sim = three(&Policy { on_partition: Some(OnPartition::Local), ..overshooting(1, log(20, 60)) });
     assert!(ask(&mut sim, 2, 5).admitted);
@@ -96,6 +101,7 @@ fn a_region_that_decides_alone_has_the_rest_of_the_limit_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_bucket_that_was_decided_alone_gets_leases_again() {
     for refund in [0, 1] {
         let policy = Policy { on_partition: Some(OnPartition::Local), ..overshooting(1, log(5, 900)) };
@@ -112,6 +118,7 @@ fn a_bucket_that_was_decided_alone_gets_leases_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn other_regions_learn_what_a_region_has_used_or_refunded_in_a_partition() {
     let mut cases = Cases::default();
     // The longer partition outlasts the lease.
@@ -135,6 +142,7 @@ fn other_regions_learn_what_a_region_has_used_or_refunded_in_a_partition() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_lease_request_from_the_end_of_a_partition_strands_no_slots() {
     let mut cases = Cases::default();
     for lasts in (20_000..22_000).step_by(350) {
@@ -151,6 +159,7 @@ fn a_lease_request_from_the_end_of_a_partition_strands_no_slots() {
 }
 
 #[test]
+#[ignore = "long"]
 fn other_regions_learn_what_a_region_has_used_just_before_a_partition() {
     let mut cases = Cases::default();
     for (regions, is_first, lasts) in

@@ -8,6 +8,7 @@ fn five_in(seconds: u32) -> Policy {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_lease_of_one_visit_goes_back_soon_after_the_window() {
     for (window, gone_after) in [(5, 12), (60, 67), (120, 195)] {
         for (pause, waits) in [(window, false), (gone_after, true)] {
@@ -21,6 +22,7 @@ fn the_lease_of_one_visit_goes_back_soon_after_the_window() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_regular_tenant_keeps_the_lease_of_a_short_window() {
     let mut sim = three(&five_in(5));
     for _ in 0..10 {

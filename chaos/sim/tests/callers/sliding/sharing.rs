@@ -4,6 +4,7 @@ use super::*;
 use quorate_quota::policy::OnPartition;
 
 #[test]
+#[ignore = "long"]
 fn a_steady_tenant_below_its_limit_is_not_denied() {
     let mut cases = Cases::default();
     // A request that has waited counts from its admission, which is up to a third of a second later.
@@ -42,6 +43,7 @@ fn check_shares(
 }
 
 #[test]
+#[ignore = "long"]
 fn floods_share_a_limit_that_one_region_had() {
     let mut cases = Cases::default();
     // In a brief window, the order of the first claims decides much.
@@ -146,6 +148,7 @@ fn a_region_that_has_given_up_occupied_slots_still_gets_the_free_ones() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_renewal_of_a_kept_part_does_not_withdraw_the_claim_for_a_retry() {
     let mut cases = Cases::default();
     let policy = Policy { on_partition: Some(OnPartition::Keep), ..log(100, 70) };

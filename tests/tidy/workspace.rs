@@ -1,8 +1,9 @@
 //! The borders between the packages, as Cargo resolves them.
 
 use super::{assert_none, imports};
-use crate::support::tools::{file, files, root, run};
+use quorate_testing::repository::{file, files, root, run};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -31,7 +32,7 @@ fn path(value: &Value) -> PathBuf {
 
 /// The names of the packages that `package` is built from, itself included.
 fn built_from(package: &str) -> Vec<String> {
-    let tree = cargo(&format!("tree --locked --edges no-dev --prefix none -p {package}"));
+    let tree = cargo(&format!("tree --frozen --edges no-dev --prefix none -p {package}"));
     tree.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
 }
 
@@ -71,7 +72,7 @@ fn the_simulation_builds_no_server_and_no_command() {
 /// Whether a bug can be planted in a build of these packages. Compiles the source of `quorate-bugs` with the
 /// features that Cargo resolves for them, and tries it.
 fn can_plant(packages: &str, edges: &str, debug_assertions: bool) -> bool {
-    let tree = cargo(&format!("tree --locked {packages} --edges {edges} --prefix none --format {{p}}|{{f}}"));
+    let tree = cargo(&format!("tree --frozen {packages} --edges {edges} --prefix none --format {{p}}|{{f}}"));
     let line = tree.lines().find(|line| line.starts_with("quorate-bugs ")).expect("the crate of bugs");
     let features = line.split_once('|').expect("features").1.trim_end_matches(" (*)").split(',');
     let folder = tempfile::tempdir().expect("a folder");
@@ -89,33 +90,39 @@ fn can_plant(packages: &str, edges: &str, debug_assertions: bool) -> bool {
 }
 
 #[test]
-fn no_build_of_the_daemon_can_have_a_planted_bug() {
-    // `--no-default-features` builds no daemon, unless it is given this feature.
-    let packages = packages();
-    let daemon = packages.iter().find(|package| package["name"] == "quorate").expect("the daemon");
-    assert_eq!(target(daemon, "bin")["required-features"], serde_json::json!(["daemon"]));
-
-    for packages in [
-        "-p quorate",
-        "-p quorate --all-features",
-        "-p quorate -p quorate-chaos",
-        "--workspace",
-        "--workspace --all-features",
-        "--workspace --no-default-features --features quorate/daemon",
-    ] {
+fn an_optimised_build_has_no_deliberate_bugs_unless_it_asks_for_them() {
+    for packages in ["-p quorate", "-p quorate --all-features", "-p quorate-chaos", "--workspace"] {
         // With `--all-targets` and `cargo test`, the dev-dependencies add their features.
         for edges in ["no-dev", "normal,build,dev"] {
             assert!(!can_plant(packages, edges, false), "{packages}, with the edges {edges}");
         }
     }
-    assert!(!can_plant("--workspace", "no-dev", true), "a debug build");
-    assert!(can_plant("-p quorate-chaos", "no-dev", false), "the chaos tool alone has the bugs");
+    assert!(can_plant("-p quorate-chaos --features planting", "no-dev", false));
 }
 
-/// A debug build of all tests has the hooks, so that no crate is compiled twice for it.
+/// Each crate that a build compiles for the target, with its features.
+fn crates_with_features(packages: &str, edges: &str) -> BTreeSet<String> {
+    let format = "--prefix none --format {p}|{f}";
+    let tree = cargo(&format!("tree --frozen {packages} --edges {edges},no-proc-macro {format}"));
+    tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+/// Cargo would compile a crate with other features again, and every crate above it.
+#[test]
+fn the_tests_and_the_chaos_tool_share_the_daemon_s_crates() {
+    let all = crates_with_features("--workspace", "normal,dev");
+    for package in ["-p quorate", "-p quorate-chaos"] {
+        let own = crates_with_features(package, "normal");
+        assert!(own.len() > 100, "{own:?}");
+        let rule = "the tests turn on more features of these: add them to the dependencies in Cargo.toml";
+        assert_none(rule, &own.difference(&all).cloned().collect::<Vec<_>>());
+    }
+}
+
+/// A debug build has the hooks.
 #[test]
 fn the_daemon_has_no_code_that_plants_a_bug() {
-    assert!(can_plant("--workspace", "normal,build,dev", true));
+    assert!(can_plant("--workspace", "no-dev", true));
     let (mut wrong, mut has_hooks) = (Vec::new(), false);
     for (name, graph) in graphs() {
         for (module, used) in graph {

@@ -1,9 +1,10 @@
 //! The rules of docs/design/code.md that no lint checks.
 
 mod imports;
+mod manual;
 mod workspace;
 
-use crate::support::tools::{file, files, root};
+use quorate_testing::repository::{file, files, root};
 
 /// rustfmt's `max_width`, which it does not apply to comments.
 const COMMENT_COLUMNS_MAX: usize = 110;
@@ -130,23 +131,15 @@ fn comments_are_as_narrow_as_code() {
 
 #[test]
 fn nothing_is_unfinished() {
-    let markers = ["todo!", "unimplemented!", "dbg!", "#[ignore", "FIXME", "XXX"];
+    let markers = ["todo!", "unimplemented!", "dbg!", "FIXME", "XXX"];
     assert_none("finish these", &lines_where(|line| markers.iter().any(|marker| line.contains(marker))));
 }
 
-/// Otherwise a renamed test would leave the short run unnoticed.
+/// `./tests/run all` runs the ignored tests, so none can be switched off that way.
 #[test]
-fn the_short_run_names_only_tests_that_exist() {
-    let config = file(".config/nextest.toml");
-    let names = config.lines().filter_map(|line| line.trim().strip_prefix("| test(#")?.strip_suffix("*)"));
-    let names: Vec<&str> = names.collect();
-    assert!(names.len() > 20, "{names:?}");
-    let exists = |name: &str| {
-        let (module, start) = name.rsplit_once("::").expect("a module");
-        file(&format!("tests/it/{}.rs", module.replace("::", "/"))).contains(&format!("fn {start}"))
-    };
-    let missing: Vec<String> = names.into_iter().filter(|name| !exists(name)).map(str::to_owned).collect();
-    assert_none(".config/nextest.toml names tests that are gone", &missing);
+fn only_long_tests_are_ignored() {
+    let is_wrong = |line: &str| line.trim().starts_with("#[ignore") && line.trim() != r#"#[ignore = "long"]"#;
+    assert_none(r#"write #[ignore = "long"], or make the test pass"#, &lines_where(is_wrong));
 }
 
 /// `judge` of `crate::judge::funds`.

@@ -1,7 +1,7 @@
-//! Ports that no other test gets. The store's tests use this file too.
+//! Ports that no other test gets.
 
 use std::fs::File;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU16, Ordering};
 use tokio::net::TcpSocket;
@@ -9,6 +9,16 @@ use tokio::net::TcpSocket;
 /// Test servers listen below the range that the kernel takes for outgoing connections, which could otherwise
 /// sit on a port while its server is being restarted.
 const PORTS: std::ops::Range<u16> = 15_000..32_000;
+
+/// A free loopback address. A file lock reserves it for the lifetime of this process.
+pub fn free_address() -> SocketAddr {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, free_ports(1)))
+}
+
+/// The first of `count` free ports in a row, which are reserved like a [`free_address`].
+pub fn free_ports(count: u16) -> u16 {
+    reserve(&Vec::from_iter(0..count))
+}
 
 /// A port from which all `offsets` lead to free ports. File locks reserve them until this process ends.
 pub fn reserve(offsets: &[u16]) -> u16 {

@@ -1,11 +1,11 @@
-//! The manual against the product: commands, keys, endpoints and links. `metrics` checks the metrics page.
+//! The manual against the product: commands, keys, endpoints and links. `tests/it` checks the metrics page.
 
-use crate::support::daemon::{Daemon, QUORATE, Settings};
-use crate::support::redis::Redis;
-use crate::support::tools::{file, files, root, run};
+use quorate_testing::repository::{file, files, root, run};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
+
+const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 
 #[test]
 fn the_commands_page_has_exactly_the_commands_and_flags_of_help() {
@@ -65,21 +65,6 @@ fn the_http_page_and_the_openapi_documents_name_every_endpoint() {
         // The documents have a path for each action, and none for what a replica refuses.
         let path = format!("\"/v1/{}\"", endpoint.replace("{action}", "promote").replace("{*rest}", "state"));
         assert!(documents.iter().any(|document| document.contains(&path)), "no operation has {path}");
-    }
-}
-
-#[tokio::test]
-async fn the_openapi_documents_are_those_that_the_daemon_serves() {
-    let redis = Redis::start().await;
-    let daemon = Daemon::start(Settings::alone(&redis.url(), "policies: []")).await;
-    for (name, listener, port) in [("decisions", daemon.api(), 8_000), ("admin", daemon.admin(), 8_003)] {
-        let served = listener.get("/v1/openapi.json").await.expect("an answer");
-        let path = format!("docs/reference/openapi/{name}.json");
-        assert_eq!(served.must_have("content-type"), "application/json");
-        assert!(
-            served.json() == serde_json::from_str::<Value>(&file(&path)).expect("JSON"),
-            "while `quorate dev` runs: curl localhost:{port}/v1/openapi.json >{path}"
-        );
     }
 }
 

@@ -1,0 +1,36 @@
+//! What tests share: waiting for a condition, free ports, child processes and the repository's files.
+
+pub mod ports;
+pub mod process;
+pub mod repository;
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A deadline that only a hang reaches, even on a machine that is many times slower than a laptop.
+pub const HANG: Duration = Duration::from_secs(180);
+
+/// The polling interval.
+const POLL: Duration = Duration::from_millis(50);
+
+/// Polls `condition` until it gives a value; panics with `what` and the last reason once `deadline` has
+/// passed.
+pub async fn eventually<T, F>(what: &str, deadline: Duration, mut condition: impl FnMut() -> F) -> T
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let end = Instant::now() + deadline;
+    loop {
+        let why = match condition().await {
+            Ok(value) => return value,
+            Err(why) => why,
+        };
+        assert!(Instant::now() < end, "{what}: not within {deadline:?}: {why}");
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// `Ok` if it holds, else the reason: for the conditions of [`eventually`].
+pub fn hold(it_holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
+    if it_holds { Ok(()) } else { Err(why()) }
+}
