@@ -1,5 +1,6 @@
 # The checks that every change must pass. Modifies no files.
 verify:
+    cargo test
     ./tests/run
 
 # The full suite: every scenario with real processes, more seeds, the release build.
@@ -13,7 +14,7 @@ verify-deploy:
 # Applies automatic fixes.
 fix:
     cargo fmt --all
-    cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged -- -D warnings
+    cargo clippy --all-targets --test '*' --fix --allow-dirty --allow-staged -- -D warnings
 
 # How much of a limit three regions use, 80 ms apart (about six minutes).
 utilisation:

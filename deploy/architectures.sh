@@ -57,9 +57,6 @@ require_compiler() (
 )
 
 # build PACKAGE PROFILE ARCHITECTURE: prints the path of the package's binary. Call it in the repository's root.
-#
-# Each package gets a Cargo command of its own. An optimised build that includes the daemon has no deliberate bugs,
-# so a quorate-chaos from the same command could not plant any.
 build() (
     require_compiler "$3" || exit
     folder=$2

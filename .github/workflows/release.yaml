@@ -13,7 +13,6 @@ jobs:
         with: { persist-credentials: false }
       - run: rustup update stable && rustup target add aarch64-unknown-linux-gnu && cargo install --locked cargo-deb
       - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends binutils-aarch64-linux-gnu qemu-user
-      # Each package gets a Cargo command of its own: a quorate-chaos that is built with the daemon cannot plant bugs.
       - name: Build against the oldest glibc that the binaries are to run on
         run: |
           docker run --rm -v "$PWD:/source:ro" -v "$RUNNER_TEMP/target:/target" -v "$(rustc --print sysroot):/rust:ro" \
@@ -21,10 +20,8 @@ jobs:
             sh -ec 'apt-get update
               apt-get install -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross
               for machine in x86_64 aarch64; do
-                for name in quorate quorate-chaos; do
-                  PATH=/rust/bin:$PATH cargo build --locked --profile dist -p $name --bin $name \
-                    --target $machine-unknown-linux-gnu --target-dir /target
-                done
+                PATH=/rust/bin:$PATH cargo build --locked --profile dist --bins \
+                  --target $machine-unknown-linux-gnu --target-dir /target
               done'
       # Those of a cross compiler get no security updates.
       - name: Fetch the libraries of the arm64 image

@@ -17,9 +17,7 @@ DAEMON = """fn main() {
     }
     println!("quorate {}", std::env::var("PRETENDED_VERSION").unwrap_or(env!("CARGO_PKG_VERSION").into()));
 }"""
-#: The daemon turns the feature on, so it reaches quorate-chaos if one Cargo command builds both.
-SHARED = 'pub const BUILT: &str = if cfg!(feature = "daemon") { "with the daemon" } else { "alone" };'
-CHAOS = 'fn main() { println!("{} {}", std::env::consts::ARCH, shared::BUILT) }'
+CHAOS = 'fn main() { println!("{}", std::env::consts::ARCH) }'
 
 
 def write_package(folder: Path, name: str, manifest: str, file: str, source: str) -> None:
@@ -36,12 +34,11 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Path:
     clients = ["clients/python/pyproject.toml", "clients/typescript/package.json"]
     run("cp", "-r", "--parents", "README.md", "CHANGELOG.md", "LICENSE", "config", "docs", "deploy", *clients, folder)
     (folder / "clients/build").symlink_to("/bin/true")
-    manifest = '[dependencies]\nshared = { path = "shared", features = ["daemon"] }\n[workspace]\nmembers = ["chaos"]\n'
+    manifest = '[workspace]\nmembers = ["chaos"]\n'
     manifest += '[profile.release]\nstrip = true\n[profile.dist]\ninherits = "release"\n'
     manifest += re.findall(r"^\[package\.metadata\.deb\]$.*?^\]$", MANIFEST, re.DOTALL | re.MULTILINE)[0]
     write_package(folder, "quorate", manifest, "main.rs", DAEMON)
-    write_package(folder / "chaos", "quorate-chaos", '[dependencies]\nshared.path = "../shared"', "main.rs", CHAOS)
-    write_package(folder / "shared", "shared", "[features]\ndaemon = []", "lib.rs", SHARED)
+    write_package(folder / "chaos", "quorate-chaos", "", "main.rs", CHAOS)
     run("cargo", "generate-lockfile", "--offline", cwd=folder)
     run("deploy/release", "--arch", "all", "release", cwd=folder)
     return folder

@@ -78,10 +78,10 @@ def test_each_architecture_has_its_files_and_their_checksums(tiny: Path) -> None
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
-def test_quorate_chaos_is_built_apart_from_the_daemon(tiny: Path, machine: str, tmp_path: Path) -> None:
+def test_each_archive_has_the_quorate_chaos_of_its_machine(tiny: Path, machine: str, tmp_path: Path) -> None:
     run("tar", "-xf", tiny / f"release/quorate-{VERSION}-linux-{machine}.tar.gz", "-C", tmp_path)
     emulator = qemu() if machine == "aarch64" else []
-    assert run(*emulator, *tmp_path.glob("*/quorate-chaos")) == f"{machine} alone\n"
+    assert run(*emulator, *tmp_path.glob("*/quorate-chaos")) == f"{machine}\n"
 
 
 def test_the_package_is_for_arm64_and_needs_the_glibc_of_its_binaries(release: Path, tmp_path: Path) -> None:

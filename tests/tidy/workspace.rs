@@ -100,19 +100,19 @@ fn an_optimised_build_has_no_deliberate_bugs_unless_it_asks_for_them() {
     assert!(can_plant("-p quorate-chaos --features planting", "no-dev", false));
 }
 
-/// Each crate that a build compiles for the target, with its features.
+/// Each crate that a build compiles, with its features.
 fn crates_with_features(packages: &str, edges: &str) -> BTreeSet<String> {
     let format = "--prefix none --format {p}|{f}";
-    let tree = cargo(&format!("tree --frozen {packages} --edges {edges},no-proc-macro {format}"));
+    let tree = cargo(&format!("tree --frozen {packages} --edges {edges} {format}"));
     tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
 /// Cargo would compile a crate with other features again, and every crate above it.
 #[test]
 fn the_tests_and_the_chaos_tool_share_the_daemon_s_crates() {
-    let all = crates_with_features("--workspace", "normal,dev");
+    let all = crates_with_features("--workspace", "normal,build,dev");
     for package in ["-p quorate", "-p quorate-chaos"] {
-        let own = crates_with_features(package, "normal");
+        let own = crates_with_features(package, "no-dev");
         assert!(own.len() > 100, "{own:?}");
         let rule = "the tests turn on more features of these: add them to the dependencies in Cargo.toml";
         assert_none(rule, &own.difference(&all).cloned().collect::<Vec<_>>());
