@@ -447,7 +447,7 @@ fn steady_demand_below_the_limit_is_admitted() {
 /// Fixed seeds, because the guarantees allow rare denials that D1 cannot tell from false ones.
 #[test]
 #[ignore = "long"]
-fn everyday_requests_within_the_limit_pass() {
+fn everyday_requests_within_the_limit_pass_in_many_seeds() {
     let (seeds, options) = (seed_count(25).max(14), Options { everyday: true, ..on_small_raft() });
     assert!(run_seeds(1, seeds, options).judged > 20 * seeds);
 }
