@@ -2,7 +2,7 @@
 
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
-use crate::support::tools::{file, root};
+use crate::support::tools::file;
 use serde_json::Value;
 
 #[tokio::test]
