@@ -36,6 +36,8 @@ SNAPSHOT_INTERVAL_S = 0.5
 COPIES_EVERY = 768
 # In Envoy's `RateLimitUnit`.
 UNIT_DAY = 4
+# From this size on, the changes of the file `unreported` go to a second one.
+LARGE_COPY_BYTES = 256 * 1_024
 WRONG_CLOCK = pathlib.Path(__file__).resolve().parents[2] / "chaos/src/cluster/wrong_clock.c"
 
 BUSY = {
@@ -110,6 +112,15 @@ SINCE_0_6 = {
     "meter": "domain: paid, unlimited: true, customer_key: k, usage: { per: month, keep: 40d }",
     "served-permits": "limit: { concurrent: 6, ttl: 4s }, mode: approximate, on_fault: serve",
 }
+SHARED = "yield: [{ key: class, value: batch, leave: 30% }], fair_by: tenant"
+IN_DOLLARS = f"mode: strict, unit: {{ symbol: $, per: 100 }}, explain: true, {SOLD}"
+SINCE_0_7 = {
+    "shared": f"limit: {{ rate: 20/s, burst: 60 }}, mode: strict, {SHARED}, pause_max: 5s",
+    "capped": f"limit: {{ quota: 400, per: month }}, then: capped-credit, {IN_DOLLARS}",
+    "capped-day": f"domain: capped, limit: {{ quota: 150, per: day }}, then: capped-credit, {IN_DOLLARS}",
+    "capped-credit": f"domain: capped, limit: {{ quota: 0, per: never }}, {IN_DOLLARS}",
+}
+LOWERED_SINCE_0_7 = {"shared": "limit: { rate: 10/s, burst: 40 }, mode: strict, fair_by: tenant, pause_max: 2s"}
 
 # None of these gains a whole token within an hour.
 QUIET = {
@@ -136,6 +147,12 @@ QUIET_SINCE_0_6 = {
     "paid": f"limit: {{ quota: 40, per: year }}, then: paid-credit, mode: strict, {SOLD}",
     "paid-credit": SINCE_0_6["paid-credit"],
     "meter": SINCE_0_6["meter"],
+}
+QUIET_SINCE_0_7 = {
+    "shared": f"limit: {{ rate: 2/d, burst: 40 }}, mode: strict, reserve: 30%, {SHARED}, pause_max: 24h",
+    "capped": f"limit: {{ quota: 40, per: year }}, then: capped-credit, {IN_DOLLARS}",
+    "capped-quarter": f"domain: capped, limit: {{ quota: 20, per: quarter }}, then: capped-credit, {IN_DOLLARS}",
+    "capped-credit": SINCE_0_7["capped-credit"],
 }
 
 
@@ -164,6 +181,10 @@ def call(port: int, method: str, path: str, body: object = None) -> tuple[int, b
         return error.code, error.read()
     except OSError:
         return 0, b""
+
+
+def after(seconds: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + seconds))
 
 
 def policy_file(policies: Policies) -> str:
@@ -288,6 +309,15 @@ class Region:
         body = {"domain": policy, "attributes": {"k": key}, "cost": cost, "id": str(uuid.uuid4())}
         status, answer = call(self.http, "POST", "/v1/check", body)
         return json.loads(answer).get("receipt") if status == 200 else None
+
+    def share(self, key: str, kind: str, tenant: str, cost: int) -> bool:
+        attributes = {"k": key, "class": kind, "tenant": tenant}
+        body = {"domain": "shared", "attributes": attributes, "cost": cost}
+        return call(self.http, "POST", "/v1/check", body)[0] == 200
+
+    def pause(self, key: str, for_ms: int) -> bool:
+        body = {"domain": "shared", "attributes": {"k": key}, "for_ms": for_ms}
+        return call(self.http, "POST", "/v1/pause", body)[0] == 200
 
     def override(self, per_day: int) -> None:
         """A check with a limit of its own, below 128. Only gRPC has those."""
@@ -467,6 +497,21 @@ def buyer(region: Region) -> Step:
     return step
 
 
+def tenant(region: Region) -> Step:
+    """Live and batch requests for a shared limit with a rare pause, and estimates for two quotas with one credit."""
+
+    def step() -> float:
+        key, chance = random.choice(["hot", "hot", region.name]), random.random()
+        region.share(key, random.choice(["live", "batch"]), random.choice(["large", "large", region.name]), 3)
+        if chance < 0.01:
+            region.pause(key, random.choice([1_000, 60_000]))
+        elif chance < 0.25 and (receipt := region.estimate("capped", key, random.choice([1, 5, 40]))):
+            call(region.http, "POST", "/v1/settle", {"receipt": receipt, "cost": random.choice([0, 3, 30])})
+        return random.choice([0.05, 0.2])
+
+    return step
+
+
 def has_customers(version: str) -> bool:
     return version not in ("0.1.0", "0.2.0")
 
@@ -481,6 +526,10 @@ def reports_gaps(version: str) -> bool:
 
 def counts_exactly(version: str) -> bool:
     return reports_gaps(version) and version != "0.5.0"
+
+
+def keeps_books(version: str) -> bool:
+    return counts_exactly(version) and version != "0.6.0"
 
 
 def subscriber(region: Region, policies: Policies) -> Step:
@@ -534,6 +583,8 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
     has_gaps = reports_gaps(args.version)
     callers += [subscriber(region, SINCE_0_5) for region in (a, b, c) if has_gaps]
     callers += [buyer(region) for region in (a, b, c) if counts_exactly(args.version)]
+    has_books = keeps_books(args.version)
+    callers += [tenant(region) for region in (a, b, c) if has_books]
     with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S, cluster.save_earlier_log):
         with cluster.repeating(flood(a), *callers):
             time.sleep(12)
@@ -549,8 +600,12 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
                 sell(cluster)
             if has_gaps:
                 cluster.lasting |= SINCE_0_5
+            if has_books:
+                cluster.lasting |= SINCE_0_7
             if counts_exactly(args.version):
                 sell_credit(cluster)
+            if has_books:
+                sell_dated_credit(cluster)
             if serves:
                 serve_through_faults(cluster)
             correct_buckets(cluster, is_first_release())
@@ -566,6 +621,8 @@ def record_busy(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
                 cluster.lasting |= LOWERED_SINCE_0_4
             if has_gaps:
                 cluster.lasting |= LOWERED_SINCE_0_5
+            if has_books:
+                cluster.lasting |= LOWERED_SINCE_0_7
             change_policies(cluster, is_first_release())
             if has_gaps:
                 cluster.command("withheld give-back --all --reason recording")
@@ -598,6 +655,16 @@ def sell_credit(cluster: Cluster) -> None:
     cluster.apply(BUSY)
     for key in ("hot", "a"):
         cluster.command(f"bucket add --policy paid-credit k={key} --amount 2000 --id paid-{key}")
+
+
+def sell_dated_credit(cluster: Cluster) -> None:
+    """Of these top-ups, one is partly taken back, and all but the last expire during the recording."""
+    soon, later, never = after(15), after(50), after(86_400)
+    top_ups = [("hot", 900, soon), ("a", 2000, soon), ("hot", 3000, later), ("hot", -400, later), ("b", 500, never)]
+    add = "bucket add --policy capped-credit"
+    cluster.command(f"{add} k=hot --amount 1500 --id bought")
+    for number, (key, amount, expires) in enumerate(top_ups):
+        cluster.command(f"{add} k={key} --amount={amount} --id dated-{number} --expires {expires}")
 
 
 def serve_through_faults(cluster: Cluster) -> None:
@@ -725,10 +792,16 @@ def record_sole(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
     cluster.found()
     cluster.lasting |= unweighted | SINCE_0_4 | SINCE_0_5
     callers = [caller(a, lambda: False), customer(a), buyer(a), subscriber(a, SINCE_0_4 | SINCE_0_5)]
+    has_books = keeps_books(args.version)
+    if has_books:
+        cluster.lasting |= SINCE_0_7
+        callers.append(tenant(a))
     with cluster.repeating(lambda: cluster.save_snapshot() or SNAPSHOT_INTERVAL_S, cluster.save_earlier_log):
         with cluster.repeating(*callers):
             sell(cluster)
             sell_credit(cluster)
+            if has_books:
+                sell_dated_credit(cluster)
             correct_buckets(cluster, is_first_release=False)
         # Data that is lost after an orderly stop leaves no gap.
         a.stop()
@@ -736,7 +809,8 @@ def record_sole(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> Clus
         a.start(args.binary)
         a.await_ready()
         with cluster.repeating(*callers):
-            time.sleep(3)
+            # What the usage proves to be unspent goes back by itself.
+            time.sleep(15 if has_books else 3)
             cluster.command("withheld give-back --all --reason recording")
             end_an_open_gap(cluster, a)
             change_customers(cluster)
@@ -812,6 +886,8 @@ def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> C
     sold = (QUIET_SINCE_0_3 if sells else {}) | (QUIET_SINCE_0_5 if has_gaps else {})
     has_credit = counts_exactly(args.version)
     sold |= QUIET_SINCE_0_6 if has_credit else {}
+    has_books = keeps_books(args.version)
+    sold |= QUIET_SINCE_0_7 if has_books else {}
     cluster = Cluster(cleanup, args.binary, quiet | sold)
     # The log names these ports, so the test listens on the same. Each release has its own.
     port = 14_000 + 10 * int(args.version.split(".")[1])
@@ -823,6 +899,8 @@ def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> C
         a.spend("served", "deferred", 30)
     estimates = sell_quiet_limits(cluster) if sells else []
     estimates += [spend_quota_and_credit(cluster, a)] if has_credit else []
+    estimates += [spend_dated_credit(cluster, b)] if has_books else []
+    shared = share_and_pause(a, b) if has_books else []
     keys = spend_quiet_limits(a, b, quiet, args.version)
     if serves:
         cluster.command("fail-open --for 24h --policy credit --reason recording")
@@ -831,6 +909,8 @@ def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> C
     for region in (witness, a, b):
         if sells and region is b:
             b.spend("plan-split", "pro", 7)
+        if has_books and region is b:
+            leave_a_large_copy(b)
         if has_gaps and region is b:
             leave_files(b)
         region.stop()
@@ -840,13 +920,25 @@ def record_stopped(cleanup: contextlib.ExitStack, args: argparse.Namespace) -> C
     about = {
         "stopped_at": int(time.time()),
         "peers": {region.name: f"127.0.0.1:{region.peer}" for region in (a, b, witness)},
-        "buckets": [[policy, key] for policy in quiet for key in keys],
+        "buckets": [[policy, key] for policy in quiet for key in keys] + [["shared", key] for key in shared],
         "estimates": estimates,
         "served": ["gap", "deferred"] if has_gaps else [],
         "credited": ["pro"] if has_credit else [],
+        "capped": ["pro"] if has_books else [],
     }
     (cluster.out / "about.json").write_text(json.dumps(about))
     return cluster
+
+
+def leave_a_large_copy(region: Region) -> None:
+    """A region without a quorum counts so much that a last cost of 5 is only in the file of changes."""
+    for number in range(LARGE_COPY_BYTES // 240):
+        region.spend("plan-split", f"{number:x>240}", 1)
+    region.await_file("unreported.changes")
+    time.sleep(3)
+    region.spend("plan-split", "last", 5)
+    changes = region.folder / "data" / "unreported.changes"
+    until("the change is on disk", lambda: changes.exists() and b"last" in changes.read_bytes())
 
 
 def leave_files(region: Region) -> None:
@@ -880,6 +972,32 @@ def spend_quota_and_credit(cluster: Cluster, region: Region) -> dict[str, object
     receipt = until("a receipt", lambda: region.estimate("paid", "pro", 30))
     assert region.post("/v1/check", "paid", "pro", 290)[0] == 429
     return {"region": region.name, "policy": "paid", "customer": "pro", "receipt": receipt}
+
+
+def spend_dated_credit(cluster: Cluster, region: Region) -> dict[str, object]:
+    """Leaves an expiry and a denial, and returns an estimate of which two quotas have paid 5 and credit 25."""
+    add = "bucket add --policy capped-credit k=pro"
+    cluster.command(f"{add} --amount 70 --id expired --expires {after(5)}")
+    until("the expiry", lambda: b'"expired":70' in call(region.admin, "GET", "/v1/customers/pro/activity")[1])
+    cluster.command(f"{add} --amount 200 --id bought")
+    cluster.command(f"{add} --amount 100 --id expiring --expires {after(30 * 86_400)}")
+    region.spend("capped", "pro", 15)
+    receipt = until("a receipt", lambda: region.estimate("capped", "pro", 30))
+    assert region.post("/v1/check", "capped", "pro", 290)[0] == 429
+    return {"region": region.name, "policy": "capped", "customer": "pro", "receipt": receipt}
+
+
+def share_and_pause(a: Region, b: Region) -> list[str]:
+    """Tenants spend a shared limit, also through a replica that then stops. Returns the keys of the buckets."""
+    replica = a.start_beside("replica")
+    body = {"domain": "shared", "attributes": {"k": "paused", "class": "live", "tenant": "one"}, "cost": 3}
+    until("the replica admits", lambda: call(replica["http"], "POST", "/v1/check", body)[0] == 200)
+    a.beside["replica"].terminate()
+    a.beside["replica"].wait(DEADLINE_S)
+    for region, kind, name in [(a, "live", "one"), (b, "batch", "two"), (b, "live", "three")]:
+        until("a share", functools.partial(region.share, "tenants", kind, name, 5))
+    until("a pause", lambda: b.pause("paused", 86_400_000))
+    return ["tenants", "paused"]
 
 
 def spend_quiet_limits(a: Region, b: Region, policies: Policies, version: str) -> list[str]:

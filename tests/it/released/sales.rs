@@ -51,7 +51,7 @@ pub async fn served(admin: &Api, customers: &[String]) -> String {
         let row = row(admin, "served", customer).await;
         lines += &format!("served {customer}: {}\n", fields(&row, &["used", "limit", "plan", "lost"]));
     }
-    let page = admin.get("/v1/usage").await.expect("an answer").json();
+    let page = admin.get("/v1/usage?limit=1").await.expect("an answer").json();
     for gap in page["gaps"].as_array().into_iter().flatten() {
         lines += &format!("gap: {}\n", fields(gap, &["region", "from", "to"]));
     }
@@ -70,6 +70,25 @@ pub async fn credited(admin: &Api, customers: &[String]) -> String {
         let activity = activity.expect("an answer").json();
         for denial in activity["denials"].as_array().into_iter().flatten().filter(|d| d["policy"] == "paid") {
             lines += &format!("denied {customer}: {}\n", fields(denial, &["region", "reason", "count"]));
+        }
+    }
+    lines
+}
+
+/// Lines with these customers' balances and denials in the domain `capped`.
+pub async fn capped(admin: &Api, customers: &[String]) -> String {
+    const BALANCE: &[&str] = &["policy", "limit", "used", "remaining", "withheld", "expiring", "expired"];
+    const DENIAL: &[&str] = &["policy", "region", "reason", "count", "cost", "remaining"];
+    let mut lines = String::new();
+    for customer in customers {
+        let activity = admin.get(&format!("/v1/customers/{customer}/activity")).await;
+        let activity = activity.expect("an answer").json();
+        for (list, names) in [("balances", BALANCE), ("denials", DENIAL)] {
+            let items = activity[list].as_array().into_iter().flatten();
+            for item in items.filter(|item| item["policy"].as_str().is_some_and(|p| p.starts_with("capped")))
+            {
+                lines += &format!("{list} of {customer}: {}\n", fields(item, names));
+            }
         }
     }
     lines

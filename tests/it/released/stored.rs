@@ -9,6 +9,7 @@ use crate::support::tools::{root, run};
 use crate::support::{eventually, hold};
 use crate::trouble::observe::{command, degraded};
 use futures::future::join_all;
+use quorate_testing::HANG;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -19,7 +20,6 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 
-const DEADLINE: Duration = Duration::from_secs(90);
 /// How long the cluster was down, by its wall clocks. No lease lasts that long.
 const DOWN_S: i64 = 120;
 /// By then a release has taken back the leases that it finds.
@@ -45,6 +45,9 @@ struct About {
     /// The customers of the domain `paid`, which has a quota, its credit and a meter.
     #[serde(default)]
     credited: Vec<String>,
+    /// The customers of the domain `capped`, which has two quotas and credit that expires.
+    #[serde(default)]
+    capped: Vec<String>,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,23 +81,36 @@ async fn data_of_0_6_0_gives_the_same_levels_credit_meters_and_denials() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_0_7_0_gives_the_same_levels_dated_credit_and_pauses() {
+    reopen("0.7.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn usage_that_0_5_0_has_left_on_disk_outlives_the_data_in_redis() {
-    usage_on_disk_outlives_the_data_in_redis("0.5.0").await;
+    usage_on_disk_outlives_the_data_in_redis("0.5.0", &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn usage_that_0_6_0_has_left_on_disk_outlives_the_data_in_redis() {
-    usage_on_disk_outlives_the_data_in_redis("0.6.0").await;
+    usage_on_disk_outlives_the_data_in_redis("0.6.0", &[]).await;
 }
 
-async fn usage_on_disk_outlives_the_data_in_redis(version: &str) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn usage_that_0_7_0_has_left_on_disk_outlives_the_data_in_redis() {
+    // Only the file `unreported.changes` has this.
+    usage_on_disk_outlives_the_data_in_redis("0.7.0", &[("plan-split", "last", 5)]).await;
+}
+
+async fn usage_on_disk_outlives_the_data_in_redis(version: &str, more: &[(&str, &str, i64)]) {
     let (folder, about, _turn) = unpack(version);
     let (mut daemons, redis) = prepare(folder.path(), &about).await;
     redis[1].cli(&["FLUSHALL"]).await;
     start(&mut daemons).await;
     // The log has 60 and 30. The file `unreported` has 7 more of the first, and `backlog` 9 of the second.
-    for (policy, customer, used) in [("plan-split", "pro", 67), ("served", "deferred", 39)] {
-        eventually(&format!("{customer} has used {used} of {policy}"), DEADLINE, || async {
+    for &(policy, customer, used) in
+        [("plan-split", "pro", 67), ("served", "deferred", 39)].iter().chain(more)
+    {
+        eventually(&format!("{customer} has used {used} of {policy}"), HANG, || async {
             let row = sales::row(&daemons[0].admin(), policy, customer).await;
             hold(row["used"] == used, || row.to_string())
         })
@@ -130,7 +146,7 @@ async fn is_leased_once_every_member_has_started(version: &str) {
     // A region's reserve is 6 tokens.
     let api = first.api();
     let passes = async |policy, cost| {
-        eventually(&format!("{policy} admits {cost}"), DEADLINE, || async {
+        eventually(&format!("{policy} admits {cost}"), HANG, || async {
             let answer = api.check(policy, &[("k", "new")], cost).await;
             hold(answer.status == 200, || answer.text)
         })
@@ -145,7 +161,7 @@ async fn is_leased_once_every_member_has_started(version: &str) {
     passes("rate", 10).await;
     passes("quota", 10).await;
     // From 0.4.0 on, the data has an order to fail open.
-    eventually("nothing else is degraded", DEADLINE, || async {
+    eventually("nothing else is degraded", HANG, || async {
         let answer = first.admin().get("/readyz").await?;
         let causes = answer.json()["degraded"].as_array().cloned().unwrap_or_default();
         hold(causes.iter().all(|one| one["cause"] == "fail_open"), || answer.text)
@@ -173,7 +189,7 @@ async fn beside_an_unfinished_upgrade_to_0_6_0_a_member_says_what_to_do() {
     assert_ne!(api.check("quota", &[("k", "new")], 10).await.status, 200, "its reserve is 6 tokens");
     let (code, told) = command(member, &["upgrade", "finish"]).await;
     assert_eq!(code, Some(0), "{told}");
-    eventually("the region leases", DEADLINE, || async {
+    eventually("the region leases", HANG, || async {
         let answer = api.check("quota", &[("k", "new")], 10).await;
         hold(answer.status == 200, || answer.text)
     })
@@ -223,16 +239,17 @@ async fn reopen(version: &str) {
     pooled.extend(about.served.iter().map(|customer| ("served".to_owned(), customer.clone())));
     pooled.extend(about.credited.iter().map(|customer| ("paid-credit".to_owned(), customer.clone())));
     let (admin, apis) = (daemons[0].admin(), [daemons[0].api(), daemons[1].api()]);
-    let admitted = join_all(spent.iter().map(|(policy, key)| admits(&apis, policy, key))).await.concat();
+    // First, because receipts expire.
     sales::settle(&apis, &about.estimates).await;
+    let admitted = join_all(spent.iter().map(|(policy, key)| admits(&apis, policy, key))).await.concat();
     let describe = || async {
         let mut lines = admitted.clone();
         for (policy, key) in &pooled {
-            lines +=
-                &eventually("both regions show a bucket", DEADLINE, || has_left(&admin, policy, key)).await;
+            lines += &eventually("both regions show a bucket", HANG, || has_left(&admin, policy, key)).await;
         }
         lines += &sales::describe(&admin, &about.estimates).await;
         lines += &sales::credited(&admin, &about.credited).await;
+        lines += &(sales::capped(&admin, &about.capped).await + &pauses(&admin).await);
         lines + &sales::served(&admin, &about.served).await + &orders(&admin).await
     };
 
@@ -243,7 +260,7 @@ async fn reopen(version: &str) {
     }
     let expected = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     // Tokens on their way back to the pool are missing from a total.
-    eventually(&format!("this build agrees with {version}"), DEADLINE, || async {
+    eventually(&format!("this build agrees with {version}"), HANG, || async {
         let found = describe().await;
         let different: Vec<_> = expected.lines().zip(found.lines()).filter(|(a, b)| a != b).collect();
         hold(expected == found, || format!("expected and found: {different:#?}"))
@@ -321,6 +338,13 @@ async fn has_left(admin: &Api, policy: &str, key: &str) -> Result<String, String
     Ok(format!("{policy} {key}: {} left\n", total.ok_or(answer.text)?.div_euclid(1_000_000)))
 }
 
+/// A line for each paused bucket.
+async fn pauses(admin: &Api) -> String {
+    let state = admin.get("/v1/pauses").await.expect("an answer").json();
+    let pauses = state["pauses"].as_array().into_iter().flatten();
+    pauses.map(|pause| format!("paused: {} {}\n", pause["policy"], pause["what"])).collect()
+}
+
 /// A line for each order to fail open.
 async fn orders(admin: &Api) -> String {
     let state = admin.get("/v1/fail-open").await.expect("an answer").json();
@@ -347,7 +371,7 @@ async fn exhaust(api: &Api, policy: &str, key: &str) -> i64 {
     let mut admitted = 0;
     // These add up to more than the whole limit.
     for cost in [32, 16, 8, 4, 2, 1] {
-        let passes = eventually("a decision", DEADLINE, || async {
+        let passes = eventually("a decision", HANG, || async {
             let answer = api.post(path, &check_body(policy, &[("k", key)], cost)).await?;
             hold(
                 answer.status == 200
