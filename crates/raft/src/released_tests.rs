@@ -5,13 +5,14 @@ use super::log::LogStore;
 use super::save::SavedPool;
 use super::snapshot;
 use super::types::{SnapshotMeta, leadership};
+use lzma_rust2::XzReader;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogReader as _;
 use quorate_pool::{Entry, Pool};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Cursor;
 use std::ops::Range;
 use std::path::Path;
-use std::process::Command;
 
 struct LoggedEntry {
     index: u64,
@@ -63,8 +64,8 @@ async fn replay_release(version: &str, level: u32, added: Range<u8>) {
         let name = format!("tests/released/{version}/{recording}.tar.xz");
         let folder = tempfile::tempdir().unwrap();
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(&name);
-        let unpacked = Command::new("tar").arg("-xJf").arg(archive).current_dir(&folder).status().unwrap();
-        assert!(unpacked.success(), "{name}");
+        let archive = XzReader::new(Cursor::new(std::fs::read(archive).unwrap()), false);
+        tar::Archive::new(archive).unpack(&folder).expect(&name);
         let (start, pool) = first_pool(&folder.path().join("first-pool"));
         let log = read_log(&folder.path().join("a"), start).await;
         let snapshots = read_snapshots(&folder.path().join("snapshots"));
