@@ -6,3 +6,6 @@ mod facts;
 mod sales;
 mod script;
 mod stored;
+
+/// The last release.
+pub const RELEASE: &str = "0.7.0";

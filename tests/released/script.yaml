@@ -1,7 +1,8 @@
-# Calls that must mean the same to the last release and to this build. Both run them side by side, each on three
-# regions with Redis. Use only what the release has, and limits that gain no token during the run.
+# Calls that must mean the same to the last release and to this build, on three regions with Redis. Use only what the
+# release has, limits that gain no token during the run, and the longest `wait`. After a change, record the release's
+# answers again, as README.md says.
 #
-#   name      names the step in excuses.yaml
+#   name      names the step in the recording and in excuses.yaml
 #   region    0 (the default), 1 or 2
 #   http      a method and a path for the callers' listener, with `headers` and `body`; `$LEASE` is the last permit,
 #             and `$RECEIPT` the last receipt
@@ -9,11 +10,14 @@
 #   grpc      ShouldRateLimit
 #   run       a command
 #   status    the release's HTTP status, gRPC code or exit code
-#   until     repeats the call until these paths have these values; that of a list is `[its length]`
+#   until     repeats the call until these paths have these values; that of a list is `[its length]`.
+#             A decision with `no_lease` is always repeated.
+#   settles   the call changes nothing, and its answer follows the steps before it with a delay; so it is repeated
+#             until it agrees with the recording
 #   reads     `json-or-lines` (the default); `words`: lines without their numbers; `yaml`; `nothing`;
 #             `flags`: those of the command and of all below it; `metrics`: types, labels, and the values of `series`
-#   leeway    paths that cannot be equal: `seconds` and `millis` must be close, `varies` keeps its type, and
-#             `skips` may be missing
+#   leeway    paths that cannot be equal: `seconds` and `millis` may differ by the time that a run has taken,
+#             `varies` keeps its type, and `skips` may be missing
 
 settings: |
   redact: [email]
@@ -42,7 +46,7 @@ files:
       - { name: strict-quota, domain: strict-quota, match: [{ key: k }], limit: { quota: 600, per: year }, mode: strict, wait: 5s }
       - { name: strict-permits, domain: strict-permits, match: [{ key: k }], limit: { concurrent: 9, ttl: 60s }, mode: strict, wait: 5s }
       - { name: small, domain: small, match: [{ key: k }], limit: { quota: 20, per: day }, mode: strict, wait: 5s }
-      - { name: loose, domain: loose, match: [{ key: k }], limit: { quota: 600, per: year }, mode: approximate, max_overshoot: 10% }
+      - { name: loose, domain: loose, match: [{ key: k }], limit: { quota: 600, per: year }, mode: approximate, max_overshoot: 10%, wait: 5s }
       - { name: tenant, domain: api, match: [{ key: tenant }], limit: { quota: 30, per: year }, mode: split }
       - { name: gold, domain: api, match: [{ key: tenant, value: "gold*" }], limit: { quota: 300, per: year }, mode: split }
       - { name: search, domain: api, match: [{ key: tenant }, { key: op, value: search }], limit: { rate: 3/d, burst: 6 }, mode: split }
@@ -59,7 +63,7 @@ files:
           limit: { quota: 5, per: day, algorithm: sliding_log } }
       - { name: kept, domain: kept, match: [{ key: k }], limit: { rate: 6/d, burst: 600 }, mode: strict, wait: 5s, on_partition: keep }
       - { name: served, domain: served, match: [{ key: k }], limit: { quota: 600, per: year }, mode: approximate,
-          max_overshoot: 10%, on_partition: local, on_store_failure: allow_and_count }
+          max_overshoot: 10%, on_partition: local, on_store_failure: allow_and_count, wait: 5s }
       - { name: billed, domain: billed, match: [{ key: customer }], customer_key: customer, mode: approximate, on_fault: serve,
           wait: 5s, limit: { quota: 600, per: month }, plans: { pro: { quota: 6000 } }, usage: { keep: 40d } }
       - { name: paid, domain: paid, match: [{ key: buyer }], customer_key: buyer, mode: strict, wait: 5s,
@@ -70,6 +74,18 @@ files:
           usage: { per: day, keep: 40d } }
       - { name: served-permits, domain: served-permits, match: [{ key: k }], limit: { concurrent: 9, ttl: 60s },
           mode: approximate, on_fault: serve, wait: 5s }
+      - { name: month-cap, domain: capped, match: [{ key: payer }], customer_key: payer, mode: strict, wait: 5s, explain: true,
+          limit: { quota: 1000, per: month }, then: wallet, unit: { symbol: $, per: 100 }, usage: { keep: 40d } }
+      - { name: day-cap, domain: capped, match: [{ key: payer }], customer_key: payer, mode: strict, wait: 5s, explain: true,
+          limit: { quota: 100, per: day }, then: wallet, unit: { symbol: $, per: 100 }, usage: { keep: 40d } }
+      - { name: wallet, domain: capped, match: [{ key: payer }], customer_key: payer, mode: strict, wait: 5s, explain: true,
+          limit: { quota: 0, per: never }, unit: { symbol: $, per: 100 }, usage: { keep: 40d } }
+      - { name: explained, domain: explained, match: [{ key: k }], limit: { quota: 1500, per: year }, mode: split, explain: true,
+          unit: { symbol: $, per: 100 } }
+      - { name: yielding, domain: yielding, match: [{ key: k }], limit: { rate: 3/d, burst: 300 }, mode: split,
+          yield: [{ key: class, value: batch, leave: 30% }] }
+      - { name: fair, domain: fair, match: [{ key: k }], limit: { rate: 3/d, burst: 300 }, mode: split, fair_by: tenant }
+      - { name: provider, domain: provider, match: [{ key: k }], limit: { rate: 3/d, burst: 300 }, mode: split, pause_max: 12h }
   customers.csv: |
     name,anchor,tokens
     globex,2031-01-31,6000
@@ -79,6 +95,10 @@ files:
       - { name: rate, domain: rate, match: [{ key: k }], limit: { rate: 3/d, burst: 15 }, mode: split }
       - { name: quota, domain: quota, match: [{ key: k }], limit: { quota: 30, per: month }, mode: split }
       - { name: added, domain: added, match: [{ key: k }], unlimited: true }
+  shared.yaml: |
+    policies:
+      - { name: llm, domain: outbound, match: [{ key: provider }], limit: { rate: 2000000/m }, mode: strict,
+          yield: [{ key: class, value: batch, leave: 30% }], fair_by: customer, pause_max: 5m }
   typical.yaml: |
     policies:
       - { name: large, domain: api, match: [{ key: a }], limit: { rate: 1000/s, burst: 2000 }, mode: strict }
@@ -127,6 +147,7 @@ steps:
   - { name: validate-alone, run: quorate validate alone.yaml --json, status: 0 }
   - { name: validate-serving, run: "quorate validate serving.yaml --regions 3 --json", status: 0 }
   - { name: validate-details, run: "quorate validate serving.yaml --regions 3 --details", reads: words, status: 0 }
+  - { name: validate-shared, run: "quorate validate shared.yaml --regions 3 --json", status: 0 }
   - { name: validate-wrong, run: quorate validate wrong.yaml --json, status: 1 }
   - { name: validate-missing, run: quorate validate missing.yaml, status: 2 }
   - { name: import, run: quorate import envoy-ratelimit envoy.yaml, reads: yaml, status: 0 }
@@ -137,18 +158,20 @@ steps:
   - { name: lead, run: quorate region transfer-leader ap-south, reads: nothing, status: 0, until: { status: 0 } }
   - { name: healthz, admin: GET /healthz, status: 200 }
   - { name: readyz, admin: GET /readyz, status: 200, until: { status: 200 } }
-  - { name: ready, run: quorate status --ready, status: 0 }
+  - { name: ready, run: quorate status --ready, status: 0, until: { status: 0 } }
   - name: regions
     admin: GET /v1/regions
     status: 200
+    settles: true
     # The new leader has yet to hear from the others.
     until: { body.regions.1.reachable: true, body.regions.2.reachable: true }
-  - { name: region-list, run: quorate region list, reads: words, status: 0 }
-  - { name: region-list-json, run: quorate region list --json, status: 0 }
+  - { name: region-list, run: quorate region list, reads: words, status: 0, settles: true }
+  - { name: region-list-json, run: quorate region list --json, status: 0, settles: true }
   - { name: region-unknown, run: quorate region promote nowhere, status: 1 }
   - name: state
     admin: GET /v1/state
     status: 200
+    settles: true
     until:
       body.degraded: [0]
       body.regions.eu-west.said.leader: ap-south
@@ -163,11 +186,11 @@ steps:
       body.regions.us-east.said.clock.set_backs: 0
     leeway:
       millis: [body.now_ms, body.time_of_day_ms, "*.clock.offset_ms"]
-      varies: [body.version, "*.said.version", "*_us", "*age_ms", "*uptime_ms", "*.session", "*.term", "*.applied", "*.last",
+      varies: [body.version, "*.said.version", "*.store.version", "*_us", "*age_ms", "*uptime_ms", "*.session", "*.term", "*.applied", "*.last",
                "*.matched", "*.epoch", "body.events.0.*", body.events, "body.history.*"]
       skips: ["body.events.1*", "body.events.2*", "body.events.3*", "body.events.4*", "body.events.5*", "body.events.6*",
               "body.events.7*", "body.events.8*", "body.events.9*", "body.history.regions.*.*"]
-  - { name: status, run: quorate status, reads: words, status: 0, until: { status: 0 } }
+  - { name: status, run: quorate status, reads: words, status: 0, settles: true, until: { status: 0 } }
   # Quotas work once a region knows the cluster time.
   - { name: clock-0, region: 0, http: POST /v1/check, body: &clock { domain: clock, attributes: { k: a } }, status: 200, until: { status: 200 } }
   - { name: clock-1, region: 1, http: POST /v1/check, body: *clock, status: 200, until: { status: 200 } }
@@ -249,6 +272,7 @@ steps:
     reads: metrics
     series: [quorate_decisions_total, quorate_cost_tokens_total, quorate_bad_requests_total, quorate_unmatched_total]
     status: 200
+    settles: true
     leeway: { skips: ['*policy="clock"*', "label.*", "type.*"] }
 
   # Pooled limits. What is left after a lease depends on when the lease arrives.
@@ -280,14 +304,16 @@ steps:
 
   # Customers
   - { name: customer-put, admin: PUT /v1/customers/acme, body: { plan: pro, anchor: "2031-01-17T00:00:00Z" }, status: 200,
-      leeway: &dated { varies: ["*.at"] } }
+      leeway: &dated { varies: ["*.at", "*.from"] } }
   - { name: customer-stale, admin: PATCH /v1/customers/acme, body: { suspended: true }, headers: { if-match: '"99"' }, status: 412 }
   - { name: customer-wrong-plan, admin: PUT /v1/customers/other, body: { plan: gold }, status: 400 }
   - { name: customer-unknown, admin: GET /v1/customers/other, status: 404 }
   - { name: customers-import, run: quorate customers import customers.csv, status: 0 }
-  - { name: customer-suspend, run: quorate customers set initech --suspend --reason unpaid --json, status: 0, leeway: *dated }
-  - { name: customer, admin: GET /v1/customers/globex, status: 200, leeway: *dated, until: { body.balances.0.remaining: 6000 } }
-  - { name: customer-show, run: quorate customers show acme, reads: words, status: 0 }
+  # A change shows the balances too, without the regions that answer late.
+  - { name: customer-suspend, run: quorate customers set initech --suspend --reason unpaid --json, status: 0,
+      leeway: &changed { varies: ["*.at", "*.from", "*.balances.*.remaining", "*.balances.*.withheld", "*.incomplete"], skips: ["*.incomplete.*"] } }
+  - { name: customer, admin: GET /v1/customers/globex, status: 200, settles: true, leeway: *dated, until: { body.balances.0.remaining: 6000 } }
+  - { name: customer-show, run: quorate customers show acme, reads: words, status: 0, settles: true }
   - { name: customers, admin: GET /v1/customers, status: 200 }
   - { name: customers-list, run: quorate customers list, status: 0 }
   - { name: suspended, http: POST /v1/check, body: { domain: llm, attributes: { customer: initech } }, status: 429 }
@@ -309,17 +335,18 @@ steps:
   - { name: no-credit, http: POST /v1/check, body: { domain: credit, attributes: { customer: globex } }, status: 429 }
   - { name: prepay, run: quorate bucket add --policy credit customer=acme --amount 500 --id order-2 --json, status: 0 }
   - { name: prepaid, http: POST /v1/check, body: { domain: credit, attributes: { customer: acme }, cost: 40 }, status: 200, leeway: *leased, until: { status: 200 } }
-  - { name: usage, admin: "GET /v1/usage?policy=tokens&customer=acme", status: 200, until: { body.usage.0.used: 120 } }
-  - { name: usage-prepaid, admin: "GET /v1/usage?policy=credit&customer=acme", status: 200, until: { body.usage.0.used: 40 } }
-  - { name: usage-csv, run: quorate usage --csv, status: 0 }
+  - { name: usage, admin: "GET /v1/usage?policy=tokens&customer=acme", status: 200, settles: true, until: { body.usage.0.used: 120 } }
+  - { name: usage-prepaid, admin: "GET /v1/usage?policy=credit&customer=acme", status: 200, settles: true, until: { body.usage.0.used: 40 } }
+  - { name: usage-csv, run: quorate usage --csv, status: 0, settles: true }
   - { name: usage-wrong, admin: "GET /v1/usage?costumer=acme", status: 400 }
   - { name: take-back, admin: "POST /v1/buckets/tokens/add?customer=acme", body: { amount: -100, id: chargeback-1 }, status: 200 }
-  - { name: activity, run: quorate customers activity acme, reads: words, status: 0 }
-  - { name: restart, run: quorate customers restart acme --id subscription-1, reads: words, status: 0 }
+  - { name: activity, run: quorate customers activity acme, reads: words, status: 0, settles: true,
+      leeway: &repeated { skips: ["stdout: no denials*"] } }
+  - { name: restart, run: quorate customers restart acme --id subscription-1, reads: words, status: 0, leeway: *repeated }
   - { name: after-restart, http: POST /v1/check, body: { domain: llm, attributes: { customer: acme }, cost: 0 }, status: 200, leeway: { seconds: [headers.ratelimit-policy.w] } }
   - { name: customer-remove, run: quorate customers remove acme, status: 0 }
   - { name: withheld, admin: GET /v1/withheld, status: 200 }
-  - { name: give-back, run: quorate withheld give-back --all --reason asked --dry-run --json, status: 0 }
+  - { name: give-back, run: quorate withheld give-back --all --reason asked --dry-run --json, status: 0, settles: true }
   - { name: upgrade-finish, run: quorate upgrade finish, reads: words, status: 0 }
 
   # Slots, and serving through faults
@@ -335,17 +362,15 @@ steps:
 
   # The default overshoot, plans in rows of usage, and who is near a limit
   - { name: billed-unused, http: POST /v1/check, body: { domain: billed, attributes: { customer: hooli }, cost: 0 }, status: 200 }
-  - { name: billed-plan, run: quorate customers set hooli --plan pro --json, status: 0,
-      leeway: { varies: ["*.at", "*.balances.*.remaining"] } }
-  # In the release, a region that has yet to apply the plan tells its former share.
-  - { name: billed-balances, admin: GET /v1/customers/hooli/activity, status: 200, leeway: *dated,
+  - { name: billed-plan, run: quorate customers set hooli --plan pro --json, status: 0, leeway: *changed }
+  - { name: billed-balances, admin: GET /v1/customers/hooli/activity, status: 200, settles: true, leeway: *dated,
       until: { body.balances.0.remaining: 9000, body.balances.2.remaining: 6000 } }
   - { name: billed, http: POST /v1/check, body: { domain: billed, attributes: { customer: hooli }, cost: 5000 }, status: 200, leeway: *leased, until: { status: 200 } }
   - { name: billed-little, http: POST /v1/check, body: { domain: billed, attributes: { customer: globex } }, status: 200 }
-  - { name: usage-billed, admin: "GET /v1/usage?policy=billed", status: 200, until: { body.usage: [2] } }
-  - { name: usage-above, admin: "GET /v1/usage?policy=billed&above=80%25", status: 200, until: { body.usage.0.used: 5000 } }
-  - { name: usage-above-csv, run: quorate usage --above 80% --csv, status: 0 }
-  - { name: usage-export, admin: "GET /v1/usage?policy=billed&format=csv", status: 200 }
+  - { name: usage-billed, admin: "GET /v1/usage?policy=billed", status: 200, settles: true, until: { body.usage: [2] } }
+  - { name: usage-above, admin: "GET /v1/usage?policy=billed&above=80%25", status: 200, settles: true, until: { body.usage.0.used: 5000 } }
+  - { name: usage-above-csv, run: quorate usage --above 80% --csv, status: 0, settles: true }
+  - { name: usage-export, admin: "GET /v1/usage?policy=billed&format=csv", status: 200, settles: true }
   - { name: usage-above-wrong, admin: "GET /v1/usage?above=much", status: 400 }
   - { name: plan-free, admin: PUT /v1/customers/hooli, body: { plan: free }, status: 200, leeway: *dated }
 
@@ -355,54 +380,103 @@ steps:
   - { name: paid, http: POST /v1/check, body: { domain: paid, attributes: { buyer: wayne }, cost: 300, id: paid }, status: 200, leeway: *leased, until: { status: 200 } }
   - { name: paid-settle, http: POST /v1/settle, body: { receipt: $RECEIPT, cost: 250 }, status: 200, leeway: *leased }
   - { name: paid-denied, http: POST /v1/check, body: { domain: paid, attributes: { buyer: wayne }, cost: 400 }, status: 429, leeway: *leased }
-  - { name: usage-paid, admin: "GET /v1/usage?policy=paid-credit", status: 200, until: { body.usage.0.used: 150 } }
-  - { name: usage-left-below, run: quorate usage --policy paid-credit --left-below 351 --csv, status: 0 }
-  - { name: usage-left-enough, admin: "GET /v1/usage?policy=paid-credit&left_below=350", status: 200 }
+  - { name: usage-paid, admin: "GET /v1/usage?policy=paid-credit", status: 200, settles: true, until: { body.usage.0.used: 150 } }
+  - { name: usage-left-below, run: quorate usage --policy paid-credit --left-below 351 --csv, status: 0, settles: true }
+  - { name: usage-left-enough, admin: "GET /v1/usage?policy=paid-credit&left_below=350", status: 200, settles: true }
   - { name: metered, http: POST /v1/check, body: { domain: metered, attributes: { buyer: wayne, model: large }, cost: 70 }, status: 200 }
   - { name: metered-elsewhere, region: 1, http: POST /v1/report, body: { domain: metered, attributes: { buyer: wayne, model: small }, cost: 5 }, status: 200 }
-  - { name: usage-sum, admin: "GET /v1/usage?policy=meter&sum_by=buyer", status: 200, until: { body.usage.0.used: 75 } }
-  - { name: usage-sum-csv, run: quorate usage --policy meter --sum-by model --csv, status: 0 }
-  - { name: denials, admin: "GET /v1/customers/wayne/activity?from=2031-03-12&to=2031-03-13", status: 200, until: { body.denials.0.policy: paid },
-      leeway: { varies: ["*.at", "*.minute", "*.remaining", "*_ms"] } }
-  - { name: customer-search, admin: "GET /v1/customer-search?name=way", status: 200 }
+  - { name: usage-sum, admin: "GET /v1/usage?policy=meter&sum_by=buyer", status: 200, settles: true, until: { body.usage.0.used: 75 } }
+  - { name: usage-sum-csv, run: quorate usage --policy meter --sum-by model --csv, status: 0, settles: true }
+  # A request that was repeated after `no_lease` has left a denial. So denials are those of a name that needs no lease.
+  - { name: buyer-activity, admin: "GET /v1/customers/wayne/activity", status: 200, settles: true,
+      leeway: &undenied { varies: ["*.at", body.from, "*.denied_requests", "*.denied"], skips: ["body.denials*"] } }
+  - { name: too-costly, http: POST /v1/check, body: { domain: paid, attributes: { buyer: oscorp }, cost: 101 }, status: 429 }
+  - { name: denials, admin: "GET /v1/customers/oscorp/activity?from=2031-03-12&to=2031-03-13", status: 200, settles: true,
+      until: { body.denials.0.policy: paid }, leeway: { varies: ["*.minute", "*_ms"] } }
+  - { name: ranking, admin: "GET /v1/customer-search?name=osc&sort=denied", status: 200, settles: true }
+  - { name: customer-search, admin: "GET /v1/customer-search?name=way", status: 200, settles: true, leeway: *undenied }
   - { name: served-permit, http: POST /v1/acquire, body: { domain: served-permits, attributes: { k: a } }, status: 200, leeway: *leased }
-  - { name: gaps, run: quorate gaps list --json, status: 0 }
+  - { name: gaps, run: quorate gaps list --json, status: 0, settles: true }
   - { name: gaps-end, run: quorate gaps end us-east --reason asked --json, status: 0 }
   - { name: gaps-end-unknown, admin: POST /v1/gaps/end, body: { region: nowhere, reason: asked }, status: 404 }
-  - { name: set-back, run: quorate clock set-back --reason asked --dry-run --json, status: 0, leeway: { varies: [stdout.from, stdout.to, "stdout.offsets_ms.*"] } }
+  - { name: set-back, run: quorate clock set-back --reason asked --dry-run --json, status: 0, settles: true, leeway: { varies: [stdout.from, stdout.to, "stdout.offsets_ms.*"] } }
 
-  # Metrics. Some appear a second after the traffic.
+  # Several quotas with one credit, credit that expires, money, and the books
+  - { name: payer, admin: PUT /v1/customers/stark, body: {}, status: 200, leeway: *dated }
+  - { name: wallet, admin: "POST /v1/buckets/wallet/add?payer=stark", body: { amount: 500, id: order-4 }, status: 200 }
+  - { name: dated, admin: "POST /v1/buckets/wallet/add?payer=stark", body: { amount: 400, id: gift-1, expires: "2031-04-01T00:00:00Z" }, status: 200 }
+  - { name: dated-command, run: quorate bucket add --policy wallet payer=stark --amount 70 --id gift-2 --expires 2031-05-01, status: 0 }
+  - { name: dated-take-back, run: quorate bucket add --policy wallet payer=stark --amount=-20 --id gift-3 --expires 2031-05-01 --json, status: 0 }
+  - { name: dated-past, admin: "POST /v1/buckets/wallet/add?payer=stark", body: { amount: 1, id: gift-4, expires: "2031-03-01T00:00:00Z" }, status: 409 }
+  - { name: dated-quota, admin: "POST /v1/buckets/day-cap/add?payer=stark", body: { amount: 1, id: gift-5, expires: "2031-04-01T00:00:00Z" }, status: 409 }
+  - { name: capped, http: POST /v1/check, body: { domain: capped, attributes: { payer: stark }, cost: 250 }, status: 200, leeway: *leased, until: { status: 200 } }
+  - { name: usage-capped, admin: "GET /v1/usage?customer=stark&from=2031-03-12&to=2031-03-13&select_by=start", status: 200, settles: true,
+      until: { body.usage.0.used: 100 } }
+  - { name: usage-wallet, admin: "GET /v1/usage?policy=wallet", status: 200, settles: true, until: { body.usage.0.used: 150 } }
+  - { name: usage-money, run: quorate usage --customer stark, status: 0, settles: true }
+  - { name: payer-balances, admin: GET /v1/customers/stark/activity, status: 200, settles: true, leeway: *undenied }
+  - { name: audit, admin: "GET /v1/audit?customer=stark", status: 200, settles: true }
+  - { name: audit-command, run: quorate audit --policy wallet --json, status: 0, settles: true, until: { status: 0 } }
+
+  # Explanations
+  - { name: explained, http: POST /v1/check, body: { domain: explained, attributes: { k: a }, cost: 300 }, status: 200 }
+  - { name: explained-denied, http: POST /v1/check, body: { domain: explained, attributes: { k: a }, cost: 250 }, status: 429 }
+  - { name: explained-grpc, grpc: { domain: explained, hits: 250, descriptors: [{ entries: [[k, a]] }] }, status: 0 }
+
+  # Shared limits and pauses
+  - { name: batch, http: POST /v1/check, body: { domain: yielding, attributes: { k: a, class: batch }, cost: 60 }, status: 200 }
+  - { name: batch-yields, http: POST /v1/check, body: { domain: yielding, attributes: { k: a, class: batch }, cost: 20 }, status: 429 }
+  - { name: batch-grpc, grpc: { domain: yielding, hits: 20, descriptors: [{ entries: [[k, a], [class, batch]] }] }, status: 0 }
+  - { name: live, http: POST /v1/check, body: { domain: yielding, attributes: { k: a, class: live }, cost: 20 }, status: 200 }
+  - { name: tenant, http: POST /v1/check, body: { domain: fair, attributes: { k: a, tenant: large }, cost: 50 }, status: 200, leeway: *leased }
+  - { name: tenant-yields, http: POST /v1/check, body: { domain: fair, attributes: { k: a, tenant: large }, cost: 40 }, status: 429, leeway: *leased }
+  - { name: tenant-other, http: POST /v1/check, body: { domain: fair, attributes: { k: a, tenant: small }, cost: 5 }, status: 200, leeway: *leased }
+  - { name: pause, http: POST /v1/pause, body: { domain: provider, attributes: { k: a }, for_ms: 86400000 }, status: 200 }
+  - { name: pause-unmatched, http: POST /v1/pause, body: { domain: rate, attributes: { k: a }, for_ms: 1000 }, status: 200 }
+  - { name: pause-wrong, http: POST /v1/pause, body: { domain: provider, attributes: { k: a } }, status: 400 }
+  - { name: paused, http: POST /v1/check, body: &paused { domain: provider, attributes: { k: a }, cost: 0 }, status: 429 }
+  - { name: paused-elsewhere, region: 1, http: POST /v1/check, body: *paused, status: 429, until: { status: 429 } }
+  - { name: pauses, admin: GET /v1/pauses, status: 200, settles: true, leeway: { millis: ["*.left_ms"] } }
+  - { name: pauses-command, run: quorate bucket pauses, reads: words, status: 0, settles: true }
+  # Orders to fail open take their numbers in the background.
+  - { name: pause-end, admin: "POST /v1/buckets/provider/reset?k=a", body: { reason: asked }, status: 200, until: { status: 200 }, leeway: &numbered { varies: ["*.number"] } }
+  - { name: after-pause, http: POST /v1/check, body: *paused, status: 200, until: { status: 200 } }
+
+  # Metrics. Some appear a second after the traffic, and go again without it.
+  - { name: traffic, http: POST /v1/check, body: { domain: yielding, attributes: { k: b, class: batch }, cost: 60 }, status: 200 }
   - name: metrics
     admin: GET /metrics
     reads: metrics
     status: 200
+    settles: true
     until: { label.quorate_hot_bucket_tokens_total.bucket: true, label.quorate_pool_tokens.holder: true }
 
   # Buckets
-  - { name: bucket, admin: "GET /v1/buckets/quota?k=a", status: 200 }
-  - { name: bucket-pooled-rate, admin: "GET /v1/buckets/strict-rate?k=idle", status: 200 }
-  - { name: bucket-pooled-quota, admin: "GET /v1/buckets/strict-quota?k=idle", status: 200 }
-  - { name: bucket-small, admin: "GET /v1/buckets/small?k=idle", status: 200 }
-  - { name: bucket-permits, admin: "GET /v1/buckets/permits?k=idle", status: 200 }
-  - { name: bucket-redacted, admin: "GET /v1/buckets/secret?email=a", status: 200 }
+  - { name: bucket, admin: "GET /v1/buckets/quota?k=a", status: 200, settles: true }
+  - { name: bucket-pooled-rate, admin: "GET /v1/buckets/strict-rate?k=idle", status: 200, settles: true }
+  - { name: bucket-pooled-quota, admin: "GET /v1/buckets/strict-quota?k=idle", status: 200, settles: true }
+  - { name: bucket-small, admin: "GET /v1/buckets/small?k=idle", status: 200, settles: true }
+  - { name: bucket-permits, admin: "GET /v1/buckets/permits?k=idle", status: 200, settles: true }
+  - { name: bucket-redacted, admin: "GET /v1/buckets/secret?email=a", status: 200, settles: true }
   - { name: bucket-unknown, admin: "GET /v1/buckets/nothing?k=a", status: 404 }
   - { name: bucket-wrong-key, admin: "GET /v1/buckets/quota?other=a", status: 400 }
-  - { name: bucket-show, run: quorate bucket show --policy quota k=a, reads: words, status: 0 }
-  - { name: bucket-show-json, run: quorate bucket show --policy log --json k=a, status: 0 }
-  # Orders to fail open take their numbers in the background.
-  - { name: reset, admin: "POST /v1/buckets/quota/reset?k=a", body: { reason: asked }, status: 200, leeway: &numbered { varies: ["*.number"] } }
+  - { name: bucket-show, run: quorate bucket show --policy quota k=a, reads: words, status: 0, settles: true }
+  - { name: bucket-show-json, run: quorate bucket show --policy log --json k=a, status: 0, settles: true }
+  - { name: reset, admin: "POST /v1/buckets/quota/reset?k=a", body: { reason: asked }, status: 200, until: { status: 200 }, leeway: *numbered }
   - { name: after-reset, http: POST /v1/check, body: { domain: quota, attributes: { k: a }, cost: 0 }, status: 200, until: { body.limits.0.remaining: 10 } }
-  - { name: set, run: quorate bucket set --policy quota --left 12 --reason asked --json k=d, status: 0, leeway: *numbered }
+  - { name: set, run: quorate bucket set --policy quota --left 12 --reason asked --json k=d, status: 0, until: { status: 0 }, leeway: *numbered }
   - { name: after-set, http: POST /v1/check, body: { domain: quota, attributes: { k: d }, cost: 0 }, status: 200, until: { body.limits.0.remaining: 4 } }
   - { name: set-too-much, admin: "POST /v1/buckets/quota/set?k=d", body: { left: 31, reason: asked }, status: 409 }
-  - { name: reset-pooled, run: quorate bucket reset --policy strict-quota --reason asked --json k=a, status: 0, leeway: *numbered }
+  - { name: reset-pooled, run: quorate bucket reset --policy strict-quota --reason asked --json k=a, status: 0, until: { status: 0 }, leeway: *numbered }
 
   # The state, with traffic
   - name: status-json
     run: quorate status --json
     status: 0
+    settles: true
     until: { status: 0 }
-    leeway: { varies: ["*"], skips: ["stdout.events.*", "stdout.history.*", "stdout.hottest.*", "stdout.buckets.*", "stdout.traffic.*"] }
+    leeway: { varies: ["*"], skips: ["stdout.events.*", "stdout.history.*", "stdout.hottest.*", "stdout.buckets.*", "stdout.traffic.*",
+                                      "*.warnings.*"] }
   - { name: top, run: quorate top --count 1, reads: nothing, status: 0 }
   - { name: console, admin: GET /console, reads: nothing, status: 200 }
   - { name: log-filter, admin: GET /v1/log-filter, status: 200 }
@@ -420,6 +494,7 @@ steps:
   - { name: diff-json, run: quorate policies diff smaller.yaml --json, status: 1 }
   - { name: apply-wrong, run: quorate policies apply wrong.yaml, status: 1 }
   - { name: apply-too-many, run: quorate policies apply smaller.yaml --max-removals 1, status: 1 }
+  - { name: apply-at-stake, run: quorate policies apply smaller.yaml --max-at-stake 0, status: 1 }
   - { name: apply-dry-run, run: quorate policies apply smaller.yaml --dry-run --json, status: 0 }
   - { name: put-wrong, admin: PUT /v1/policies, body: "policies: 1", headers: { content-type: application/yaml }, status: 400 }
   - { name: put-stale, admin: PUT /v1/policies, body: "policies: []", headers: { content-type: application/yaml, if-match: '"9"' }, status: 412 }

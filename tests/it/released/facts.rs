@@ -3,9 +3,8 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-
-/// Two clusters that run the script side by side are never further apart.
-const SECONDS_APART_MAX: f64 = 60.0;
+use std::fmt;
+use std::time::Duration;
 
 /// What an answer says, by paths such as `body.limits.0.remaining`.
 #[derive(Debug, Default)]
@@ -15,7 +14,7 @@ pub struct Facts(BTreeMap<String, Value>);
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Leeway {
-    /// Times, which must be close.
+    /// Times, which may differ by as much as the two runs can be apart.
     seconds: Vec<String>,
     millis: Vec<String>,
     /// These must be there, and keep their type.
@@ -102,11 +101,48 @@ impl Facts {
         }
     }
 
-    /// Each of these facts that `other` lacks or contradicts: its path, and both values.
-    pub fn differences(&self, other: &Self, leeways: [&Leeway; 2]) -> Vec<(String, String)> {
+    /// What a comparison needs of these facts. A value that varies becomes a blank of its type.
+    pub fn essence(mut self, leeways: [&Leeway; 2]) -> Self {
+        self.0.retain(|path, _| !leeways.iter().any(|leeway| lists(&leeway.skips, path)));
+        let has_fields = |path: &str| {
+            let start = format!("{path}.");
+            self.0.range(start.clone()..).next().is_some_and(|(next, _)| next.starts_with(&start))
+        };
+        let needed = self.0.iter().filter(|(path, value)| !(value.is_object() && has_fields(path)));
+        let blanked = needed.map(|(path, value)| {
+            let varies = leeways.iter().any(|leeway| lists(&leeway.varies, path));
+            let value = match value {
+                Value::Bool(_) if varies => json!(true),
+                Value::Number(_) if varies => json!(0),
+                Value::String(_) if varies => json!(""),
+                Value::Array(_) if varies => json!([0]),
+                other => other.clone(),
+            };
+            (path.clone(), value)
+        });
+        Self(blanked.collect())
+    }
+
+    /// Reads what `Display` has written.
+    pub fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> Self {
+        let fact = |line: &str| {
+            let (path, value) = line.split_once('\t').expect(line);
+            (path.to_owned(), serde_json::from_str(value).expect(line))
+        };
+        Self(lines.map(fact).collect())
+    }
+
+    /// Whether a limit has denied a request only because its lease came too late.
+    pub fn lacks_a_lease(&self) -> bool {
+        self.0.iter().any(|(path, value)| fits("body.limits.*.reason", path) && value == "no_lease")
+    }
+
+    /// Each of these facts that `other` lacks or contradicts: its path, and both values. The two runs are at
+    /// most this far `apart`.
+    pub fn differences(&self, other: &Self, leeways: [&Leeway; 2], apart: Duration) -> Vec<(String, String)> {
         let differs = |(path, value): (&String, &Value)| {
             let found = other.get(path);
-            let is_same = found == Some(value) || leeways.iter().any(|l| l.allows(path, value, found));
+            let is_same = found == Some(value) || leeways.iter().any(|l| l.allows(path, value, found, apart));
             let found = found.map_or("missing".to_owned(), Value::to_string);
             (!is_same).then(|| (path.clone(), format!("was {value}, is {found}")))
         };
@@ -114,18 +150,29 @@ impl Facts {
     }
 }
 
+/// A line for each fact: its path, a tab, and its value in JSON.
+impl fmt::Display for Facts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|(path, value)| writeln!(f, "{path}\t{value}"))
+    }
+}
+
 impl Leeway {
-    fn allows(&self, path: &str, old: &Value, new: Option<&Value>) -> bool {
-        let lists = |patterns: &[String]| patterns.iter().any(|pattern| fits(pattern, path));
+    fn allows(&self, path: &str, old: &Value, new: Option<&Value>, apart: Duration) -> bool {
+        let lists = |patterns: &[String]| lists(patterns, path);
         let Some(new) = new else { return lists(&self.skips) };
         let within = |max: f64| old.as_f64().zip(new.as_f64()).is_some_and(|(a, b)| (a - b).abs() <= max);
         let keeps_type =
             old.is_null() || new.is_null() || std::mem::discriminant(old) == std::mem::discriminant(new);
         lists(&self.skips)
             || lists(&self.varies) && keeps_type
-            || lists(&self.seconds) && within(SECONDS_APART_MAX)
-            || lists(&self.millis) && within(SECONDS_APART_MAX * 1_000.0)
+            || lists(&self.seconds) && within(apart.as_secs_f64())
+            || lists(&self.millis) && within(apart.as_secs_f64() * 1_000.0)
     }
+}
+
+fn lists(patterns: &[String], path: &str) -> bool {
+    patterns.iter().any(|pattern| fits(pattern, path))
 }
 
 /// Whether a text fits a pattern in which `*` stands for any text.
@@ -150,7 +197,9 @@ fn only_added_fields_and_the_leeway_are_no_difference() {
         facts.add("body", body);
         facts
     };
-    let old = json!({ "left": 4, "reset_ms": 900_000, "id": 7, "list": [1], "hot": [1] });
+    let old = json!({ "left": 4, "reset_ms": 900_000, "id": 7, "list": [1], "hot": [1], "own": {} });
+    let leeways = [&leeway, &Leeway::default()];
+    let recorded = Facts::parse(facts(&old).essence(leeways).to_string().lines());
     for (field, value, is_different) in [
         ("new", Some(json!(1)), false),
         ("left", Some(json!(5)), true),
@@ -162,11 +211,12 @@ fn only_added_fields_and_the_leeway_are_no_difference() {
         ("id", None, true),
         ("list", Some(json!([1, 2])), true),
         ("hot", None, false),
+        ("own", None, true),
     ] {
         let mut new = old.as_object().unwrap().clone();
         new.remove(field);
         new.extend(value.map(|value| (field.to_owned(), value)));
-        let differences = facts(&old).differences(&facts(&new.into()), [&leeway, &Leeway::default()]);
+        let differences = recorded.differences(&facts(&new.into()), leeways, Duration::from_secs(60));
         assert_eq!(differences.len(), usize::from(is_different), "{field}: {differences:?}");
     }
 }

@@ -1,8 +1,10 @@
-//! Runs the steps of `tests/released/script.yaml` against a cluster of one binary.
+//! Runs the steps of `tests/released/script.yaml` against a cluster of the build under test.
 
 use super::facts::{Facts, Leeway};
 use crate::support::client::{Api, Grpc, descriptor, rls_request};
+use crate::support::clock::WrongClock;
 use crate::support::cluster::{Cluster, Plan};
+use crate::support::daemon::binary;
 use crate::support::{eventually, hold};
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::RateLimitOverride;
@@ -10,15 +12,17 @@ use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::DescriptorStatus;
 use envoy_types::pb::envoy::r#type::v3::RateLimitUnit;
 use envoy_types::pb::google::protobuf::{self, UInt64Value, value::Kind};
+use quorate_testing::HANG;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::{Output, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 
-const DEADLINE: Duration = Duration::from_secs(90);
+/// All wall clocks start at 2031-03-12T12:00:00Z, far from the end of any window in the script.
+const START_S: i64 = 1_931_083_200;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -46,6 +50,7 @@ pub struct Step {
     reads: Reading,
     series: Vec<String>,
     until: BTreeMap<String, Value>,
+    pub settles: bool,
     pub status: Option<i64>,
     pub leeway: Leeway,
 }
@@ -82,8 +87,11 @@ struct GrpcDescriptor {
 /// A cluster and the commands of one binary.
 pub struct Subject {
     cluster: Cluster,
-    binary: OsString,
+    binary: PathBuf,
+    /// That of the commands.
+    clock: WrongClock,
     folder: TempDir,
+    started: Instant,
     /// The last permit handle, which `$LEASE` in a body stands for.
     lease: String,
     /// The same for `$RECEIPT`.
@@ -91,14 +99,14 @@ pub struct Subject {
 }
 
 impl Subject {
-    /// Starts a cluster whose wall clocks are `clock` seconds ahead.
-    pub async fn start(script: &Script, binary: OsString, clock: i64) -> Self {
-        let binary = std::path::absolute(binary).unwrap().into_os_string();
+    pub async fn start(script: &Script) -> Self {
+        let started = Instant::now();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+        let clock = START_S - i64::try_from(now).unwrap();
         let plan = Plan {
             policies: script.files["policies.yaml"].clone(),
             clocks: Some([(clock, clock); 3]),
             env: Plan::patient(),
-            binary: Some(binary.clone()),
             ..Plan::default()
         };
         let folder = tempfile::tempdir().unwrap();
@@ -107,20 +115,27 @@ impl Subject {
         }
         Self {
             cluster: Cluster::start_with(plan, &script.settings).await,
-            binary,
+            binary: std::path::absolute(binary()).unwrap(),
+            clock: WrongClock::new(folder.path(), clock),
             folder,
+            started,
             lease: String::new(),
             receipt: String::new(),
         }
     }
 
-    /// Makes a step's call, as often as its `until` needs.
+    /// How far the wall clocks have moved.
+    pub fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Makes a step's call, as often as its `until` needs. A request without a lease has charged nothing, so
+    /// that is repeated too.
     pub async fn answer(&mut self, step: &Step) -> Facts {
-        let what = format!("{}, `{}`", self.binary.display(), step.name);
-        let facts = eventually(&what, DEADLINE, || async {
+        let facts = eventually(&step.name, HANG, || async {
             let facts = self.call(step).await;
             let is_done = step.until.iter().all(|(path, value)| facts.get(path) == Some(value));
-            hold(is_done, || format!("{facts:#?}")).map(|()| facts)
+            hold(is_done && !facts.lacks_a_lease(), || facts.to_string()).map(|()| facts)
         })
         .await;
         for (path, last) in [("body.lease", &mut self.lease), ("body.receipt", &mut self.receipt)] {
@@ -193,8 +208,9 @@ impl Subject {
         let mut process = tokio::process::Command::new(&self.binary);
         process.args(command.split_whitespace().skip(1)).current_dir(&self.folder).stdin(Stdio::null());
         process.env_clear().env("USER", "operator").kill_on_drop(true);
+        self.clock.give_to(process.as_std_mut());
         process.env("QUORATE_ADDR", daemon.api().url()).env("QUORATE_ADMIN", daemon.admin().url());
-        tokio::time::timeout(DEADLINE, process.output()).await.expect(command).expect("quorate starts")
+        tokio::time::timeout(HANG, process.output()).await.expect(command).expect("quorate starts")
     }
 }
 
