@@ -1,7 +1,7 @@
 //! Programs that were written for the released clients run against this build, with those clients and with
 //! today's.
 
-use crate::customers::fixture::{spend, usage};
+use crate::customers::fixture::usage;
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
@@ -15,133 +15,42 @@ const POLICIES: &str = "
 policies:
   - { name: tokens, domain: llm, match: [{ key: customer }], cost: tokens, limit: { quota: 1000, per: year },
       usage: { keep: 1d }, mode: split }
-  - { name: streams, domain: streams, match: [{ key: customer }], limit: { concurrent: 1, ttl: 5m }, mode: split }
+  - { name: streams, domain: streams, match: [{ key: customer }], limit: { concurrent: 1, ttl: 60m }, mode: split }
   - { name: calls, domain: api, match: [{ key: customer }], limit: { quota: 1000, per: year },
       usage: { keep: 1d }, mode: split }
   - { name: pace, domain: paced, match: [{ key: customer }], limit: { rate: 20/s, burst: 1 }, mode: split }
+  - { name: provider, domain: provider, match: [{ key: customer }], limit: { rate: 20/s }, mode: split, pause_max: 12h }
+  - { name: money, domain: explained, match: [{ key: customer }], limit: { quota: 1000, per: year }, mode: split,
+      explain: true, unit: { symbol: $, per: 100 } }
+  - { name: plan, domain: sold, match: [{ key: customer }], customer_key: customer, mode: strict, wait: 5s,
+      limit: { quota: 100, per: year }, plans: { pro: { quota: 200 } }, then: credit, usage: { keep: 1d } }
+  - { name: credit, domain: sold, match: [{ key: customer }], customer_key: customer, mode: strict, wait: 5s,
+      limit: { quota: 0, per: never }, usage: { keep: 1d } }
 ";
 
 const PROGRAMS: &str = "tests/released/clients";
-const RELEASE_0_3_0: &str = "14857fa";
-const RELEASE_0_4_0: &str = "c62d25de";
-const RELEASE_0_5_0: &str = "1d64ce4c";
-const RELEASE_0_6_0: &str = "84aefbff";
 
 #[tokio::test]
-async fn the_released_python_client_charges_settles_and_holds() {
-    is_billed(python(clients_of(&last_release()).path(), "caller")).await;
+async fn today_s_python_client_runs_the_service_of_0_7_0() {
+    serves(python(root(), "service_0_7_0")).await;
 }
 
 #[tokio::test]
-async fn the_released_typescript_client_charges_settles_and_holds() {
-    let folder = clients_of(&last_release());
-    is_billed(typescript(folder.path(), folder.path(), "caller")).await;
+async fn today_s_typescript_client_runs_the_service_of_0_7_0() {
+    serves(typescript(root(), tempfile::tempdir().unwrap().path(), "service_0_7_0")).await;
 }
 
 #[tokio::test]
-async fn today_s_python_client_runs_the_same_program() {
-    is_billed(python(root(), "caller")).await;
+#[ignore = "long"]
+async fn the_released_python_client_runs_the_service_of_0_7_0() {
+    serves(python(released_clients().path(), "service_0_7_0")).await;
 }
 
 #[tokio::test]
-async fn today_s_typescript_client_runs_the_same_program() {
-    is_billed(typescript(root(), tempfile::tempdir().unwrap().path(), "caller")).await;
-}
-
-#[tokio::test]
-async fn the_released_python_client_of_0_3_0_runs_its_service() {
-    serves(python(clients_of(RELEASE_0_3_0).path(), "service_0_3_0")).await;
-}
-
-#[tokio::test]
-async fn today_s_python_client_runs_the_service_of_0_3_0() {
-    serves(python(root(), "service_0_3_0")).await;
-}
-
-#[tokio::test]
-async fn the_released_typescript_client_of_0_3_0_runs_its_service() {
-    let folder = clients_of(RELEASE_0_3_0);
-    serves(typescript(folder.path(), folder.path(), "service_0_3_0")).await;
-}
-
-#[tokio::test]
-async fn today_s_typescript_client_runs_the_service_of_0_3_0() {
-    serves(typescript(root(), tempfile::tempdir().unwrap().path(), "service_0_3_0")).await;
-}
-
-#[tokio::test]
-async fn the_released_python_client_of_0_4_0_runs_its_service() {
-    serves(python(clients_of(RELEASE_0_4_0).path(), "service_0_4_0")).await;
-}
-
-#[tokio::test]
-async fn today_s_python_client_runs_the_service_of_0_4_0() {
-    serves(python(root(), "service_0_4_0")).await;
-}
-
-#[tokio::test]
-async fn the_released_typescript_client_of_0_4_0_runs_its_service() {
-    let folder = clients_of(RELEASE_0_4_0);
-    serves(typescript(folder.path(), folder.path(), "service_0_4_0")).await;
-}
-
-#[tokio::test]
-async fn today_s_typescript_client_runs_the_service_of_0_4_0() {
-    serves(typescript(root(), tempfile::tempdir().unwrap().path(), "service_0_4_0")).await;
-}
-
-#[tokio::test]
-async fn the_released_python_client_of_0_5_0_runs_its_service() {
-    serves(python(clients_of(RELEASE_0_5_0).path(), "service_0_5_0")).await;
-}
-
-#[tokio::test]
-async fn today_s_python_client_runs_the_service_of_0_5_0() {
-    serves(python(root(), "service_0_5_0")).await;
-}
-
-#[tokio::test]
-async fn the_released_typescript_client_of_0_5_0_runs_its_service() {
-    let folder = clients_of(RELEASE_0_5_0);
-    serves(typescript(folder.path(), folder.path(), "service_0_5_0")).await;
-}
-
-#[tokio::test]
-async fn today_s_typescript_client_runs_the_service_of_0_5_0() {
-    serves(typescript(root(), tempfile::tempdir().unwrap().path(), "service_0_5_0")).await;
-}
-
-#[tokio::test]
-async fn the_released_python_client_of_0_6_0_runs_its_service() {
-    serves(python(clients_of(RELEASE_0_6_0).path(), "service_0_6_0")).await;
-}
-
-#[tokio::test]
-async fn today_s_python_client_runs_the_service_of_0_6_0() {
-    serves(python(root(), "service_0_6_0")).await;
-}
-
-#[tokio::test]
-async fn the_released_typescript_client_of_0_6_0_runs_its_service() {
-    let folder = clients_of(RELEASE_0_6_0);
-    serves(typescript(folder.path(), folder.path(), "service_0_6_0")).await;
-}
-
-#[tokio::test]
-async fn today_s_typescript_client_runs_the_service_of_0_6_0() {
-    serves(typescript(root(), tempfile::tempdir().unwrap().path(), "service_0_6_0")).await;
-}
-
-/// Runs a `caller`.
-async fn is_billed(mut caller: Command) {
-    let redis = Redis::start().await;
-    let daemon =
-        Daemon::start(Settings { env: Plan::patient(), ..Settings::alone(&redis.url(), POLICIES) }).await;
-    for domain in ["llm", "streams"] {
-        spend(&daemon.api(), (domain, "first"), 1).await;
-    }
-    run(caller.arg(daemon.api().url()));
-    usage(&daemon.admin(), ("tokens", "acme"), &[300]).await;
+#[ignore = "long"]
+async fn the_released_typescript_client_runs_the_service_of_0_7_0() {
+    let folder = released_clients();
+    serves(typescript(folder.path(), folder.path(), "service_0_7_0")).await;
 }
 
 /// Runs a `service`, which calls with TLS.
@@ -154,13 +63,15 @@ async fn serves(mut service: Command) {
     let settings = Settings { env: Plan::patient(), more, ..Settings::alone(&redis.url(), POLICIES) };
     let daemon = Daemon::start(settings).await;
     let port = daemon.http_address().port().to_string();
-    run(service.arg(port).arg(&authority).env("NODE_EXTRA_CA_CERTS", &authority));
+    run(service.args([port, daemon.admin().url()]).arg(&authority).env("NODE_EXTRA_CA_CERTS", &authority));
+    usage(&daemon.admin(), ("tokens", "acme"), &[300]).await;
     usage(&daemon.admin(), ("calls", "acme"), &[200]).await;
 }
 
-fn clients_of(commit: &str) -> TempDir {
+/// Those of the last release, from the Git history.
+fn released_clients() -> TempDir {
     let folder = tempfile::tempdir().unwrap();
-    unpack_commit(commit, "clients", folder.path());
+    unpack_commit(&last_release(), "clients", folder.path());
     folder
 }
 

@@ -1,4 +1,4 @@
-"""What the programs for TLS share. Their arguments are the port and the authority of a daemon named `region.test`."""
+"""What the programs share. Their arguments are the port, admin URL and authority of a daemon named `region.test`."""
 
 import http.client
 import json
@@ -10,7 +10,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-PORT, AUTHORITY = int(sys.argv[1]), sys.argv[2]
+PORT, ADMIN_URL, AUTHORITY = int(sys.argv[1]), sys.argv[2], sys.argv[3]
+#: Seconds that only a hang takes.
+HANG = 180
 URL = f"https://region.test:{PORT}"
 #: Those of `region.test`.
 ADDRESSES = ["127.0.0.1"]
@@ -43,18 +45,24 @@ def first_address(*, is_silent: bool) -> Iterator[None]:
 
 
 def post(path: str, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-    connection = http.client.HTTPSConnection("region.test", PORT, context=trust(), timeout=20)
+    connection = http.client.HTTPSConnection("region.test", PORT, context=trust(), timeout=HANG)
     connection.request("POST", path, json.dumps(body), {"content-type": "application/json"})
     with connection.getresponse() as answer:
         return answer.status, json.load(answer)
 
 
+def until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + HANG
+    while not condition():
+        assert time.monotonic() < deadline, f"not within {HANG} s"
+        time.sleep(0.1)
+
+
 def await_the_daemon() -> None:
-    deadline = time.monotonic() + 30
-    for domain in "api", "llm", "streams", "paced":
-        while (answer := post("/v1/check", {"domain": domain, "attributes": {"customer": "first"}}))[0] != 200:
-            assert time.monotonic() < deadline, answer
-            time.sleep(0.1)
+    def admits(domain: str) -> bool:
+        return post("/v1/check", {"domain": domain, "attributes": {"customer": "first"}, "cost": 0})[0] == 200
+
+    until(lambda: all(map(admits, ["api", "llm", "streams", "paced"])))
 
 
 async def visit(app: Callable[..., Awaitable[None]], path: str, kind: str = "http") -> dict[str, Any]:

@@ -1,8 +1,10 @@
-/** What the programs for TLS share. Their argument is the port of a daemon named `region.test`. */
+/** What the programs share. Their arguments are the port and the admin URL of a daemon named `region.test`. */
 
 declare const process: { argv: string[] };
 
-export const port = process.argv[2];
+export const [port, adminUrl] = process.argv.slice(2);
+/** A time that only a hang takes. */
+export const HANG_MS = 180_000;
 export const url = `https://region.test:${port}`;
 
 // The name's first address refuses connections.
@@ -23,10 +25,14 @@ export function atOnce<T>(length: number, call: () => T | Promise<T>): Promise<T
   return Promise.all(Array.from({ length }, call));
 }
 
-const deadline = Date.now() + 30_000;
-for (const domain of ["api", "llm", "streams", "paced"]) {
-  while (!(await post("/v1/check", { domain, attributes: { customer: "first" } })).ok) {
-    expect(Date.now() < deadline, domain);
+export async function until(what: string, condition: () => Promise<boolean>): Promise<void> {
+  const deadline = Date.now() + HANG_MS;
+  while (!(await condition())) {
+    expect(Date.now() < deadline, what);
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
+}
+
+for (const domain of ["api", "llm", "streams", "paced"]) {
+  await until(domain, async () => (await post("/v1/check", { domain, attributes: { customer: "first" }, cost: 0 })).ok);
 }
