@@ -9,3 +9,5 @@ mod stored;
 
 /// The last release.
 pub const RELEASE: &str = "0.7.0";
+/// Its feature level.
+pub const RELEASE_LEVEL: u32 = 10;

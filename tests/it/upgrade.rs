@@ -4,6 +4,7 @@
 mod sales;
 
 use crate::customers::overrides::passes;
+use crate::released::{RELEASE, RELEASE_LEVEL};
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings, quorate, released_binary};
@@ -12,6 +13,7 @@ use crate::support::meter::Bound;
 use crate::support::redis::Redis;
 use crate::support::{eventually, free_address, hold};
 use crate::trouble::observe::{command, degraded};
+use quorate_pool::FEATURE_LEVEL;
 use quorate_raft::{RTT_MAX_DEFAULT, Raft, RaftConfig, UPGRADE_ADVICE};
 use sales::Sales;
 use serde_json::{Value, json};
@@ -47,6 +49,7 @@ policies:
       limit: { quota: 100, per: year }, then: bought }
   - { name: bought, domain: paid, match: [{ key: k }], customer_key: k, mode: strict, wait: 5s,
       limit: { quota: 500, per: never } }
+  - { name: paused, domain: paused, match: [{ key: k }], limit: { rate: 20/s }, mode: strict, pause_max: 12h }
 ";
 /// Applied to the old cluster, so that only its log has it.
 const ADDED: &str = "  - { name: added, domain: added, match: [{ key: k }], unlimited: true }\n";
@@ -55,8 +58,9 @@ const MIXED: &str = "  - { name: mixed, domain: mixed, match: [{ key: k }], exem
 /// Applied once every daemon is upgraded.
 const LATER: &str =
     "  - { name: later, domain: later, match: [{ key: k }], limit: { rate: 20/s }, mode: strict }\n";
-const RELEASE: &str = "0.6.0";
 const THIS_BUILD: &str = env!("CARGO_PKG_VERSION");
+/// Without new features, an upgrade has nothing to finish.
+const HAS_NEW_FEATURES: bool = FEATURE_LEVEL > RELEASE_LEVEL;
 /// Each region has 30 tokens of each of these.
 const SPLIT: [&str; 3] = ["slow", "split", "log"];
 const KEY: &[(&str, &str)] = &[("k", "7")];
@@ -95,7 +99,11 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
             apply(&admin, &[ADDED, MIXED]).await;
             status_shows(&admin, leader, [RELEASE, RELEASE]).await;
             let (code, told) = command(&cluster.daemons[first], &["upgrade", "finish"]).await;
-            assert!(code == Some(1) && told.contains(REGIONS[leader]), "{told}");
+            if HAS_NEW_FEATURES {
+                assert!(code == Some(1) && told.contains(REGIONS[leader]), "{told}");
+            } else {
+                assert_eq!(code, Some(0), "{told}");
+            }
         }
         cluster.daemons[region].upgrade().await;
         every_region_admits(&history).await;
@@ -129,10 +137,10 @@ async fn a_released_cluster_is_upgraded_under_load_and_forgets_nothing() {
     assert_accounts_remain(&cluster).await;
 }
 
-/// The peer is this build's Raft, which announces the feature level of 0.5.0.
+/// The peer is this build's Raft, which announces the feature level before the last release's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
-async fn beside_a_member_of_0_5_0_a_daemon_stays_out_and_says_what_to_do() {
+async fn beside_a_member_of_0_6_0_a_daemon_stays_out_and_says_what_to_do() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
     let (mut settings, old_address) = (Settings::alone(&redis.url(), POLICIES), free_address());
     settings.regions.push(("old".into(), format!("http://{old_address}")));
@@ -147,7 +155,7 @@ async fn beside_a_member_of_0_5_0_a_daemon_stays_out_and_says_what_to_do() {
         tls: None,
         rtt_max: RTT_MAX_DEFAULT,
         redaction: None,
-        feature_level: 8,
+        feature_level: RELEASE_LEVEL - 1,
     };
     let listener = tokio::net::TcpListener::bind(old_address).await.unwrap();
     let old = Raft::start(config, Vec::new()).await.unwrap();
@@ -156,9 +164,9 @@ async fn beside_a_member_of_0_5_0_a_daemon_stays_out_and_says_what_to_do() {
     let mut daemon = Daemon::down(settings);
     daemon.spawn();
 
-    let headline = degraded(&daemon, "upgrade", "0.5.0 or older runs in old").await;
+    let headline = degraded(&daemon, "upgrade", "0.6.0 or older runs in old").await;
     assert!(headline.contains("NOT READY"), "{headline}");
-    assert!(headline.contains("upgrade every region to 0.6.0 first"), "{headline}");
+    assert!(headline.contains(&format!("upgrade every region to {RELEASE} first")), "{headline}");
     eventually("it logs an error with the advice", DEADLINE, || async {
         let log = daemon.log();
         hold(log.lines().any(|line| line.contains(" ERROR ") && line.contains(UPGRADE_ADVICE)), || log)
@@ -172,7 +180,7 @@ async fn beside_a_member_of_0_5_0_a_daemon_stays_out_and_says_what_to_do() {
 /// Every daemon is upgraded. This member goes back to the release and forth again.
 async fn goes_back_until_it_is_finished(member: &mut Daemon, history: &History) {
     const REMINDER: &str = "run `quorate upgrade finish`";
-    assert!(command(member, &["status"]).await.1.contains(REMINDER));
+    assert_eq!(command(member, &["status"]).await.1.contains(REMINDER), HAS_NEW_FEATURES);
     assert!(member.stop().await.success());
     member.binary = released_binary();
     member.spawn();
@@ -218,6 +226,8 @@ async fn use_the_release(cluster: &Cluster, apis: &[Api]) -> Vec<Value> {
     spend(&apis[4], "paid", 500).await;
     let report = apis[3].post("/v1/report", &check_body("owed", KEY, 900)).await.expect("an answer");
     assert_eq!(report.status, 200, "{}", report.text);
+    let pause = json!({ "domain": "paused", "attributes": { "k": "7" }, "for_ms": 43_200_000 });
+    assert_eq!(apis[4].post("/v1/pause", &pause).await.expect("an answer").json()["paused"], true);
     apply(&cluster.daemons[0].admin(), &[ADDED]).await;
     permits
 }
@@ -302,6 +312,7 @@ async fn assert_remembered(api: &Api, permit: &Value) {
     }
     assert_eq!(api.check("permits", KEY, 1).await.status, 429, "the permit is still in use");
     assert_eq!(api.post("/v1/renew", permit).await.expect("an answer").status, 200);
+    assert_eq!(api.check("paused", KEY, 1).await.reason(), "paused");
     assert_eq!(api.check("added", KEY, 1).await.limit()["policy"], "added");
 }
 

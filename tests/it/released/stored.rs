@@ -133,6 +133,11 @@ async fn data_of_0_5_0_is_leased_once_every_member_has_started() {
     is_leased_once_every_member_has_started("0.5.0").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_0_6_0_is_leased_once_every_member_has_started() {
+    is_leased_once_every_member_has_started("0.6.0").await;
+}
+
 async fn is_leased_once_every_member_has_started(version: &str) {
     let (folder, about, _turn) = unpack(version);
     let (mut daemons, _redis) = prepare(folder.path(), &about).await;
@@ -170,14 +175,15 @@ async fn is_leased_once_every_member_has_started(version: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beside_an_unfinished_upgrade_to_0_6_0_a_member_says_what_to_do() {
-    let (folder, about, _turn) = unpack("0.5.0");
+#[ignore = "long"]
+async fn beside_an_unfinished_upgrade_to_0_7_0_a_member_says_what_to_do() {
+    let (folder, about, _turn) = unpack("0.6.0");
     let (mut daemons, _redis) = prepare(folder.path(), &about).await;
     for daemon in &mut daemons {
         daemon.binary = released_binary();
     }
     start(&mut daemons).await;
-    // Such a member has its customers in the edition, as one of 0.5.0 leaves it in Redis.
+    // A replica of this build reads what such a member publishes.
     let replica = Daemon::start(daemons[0].replica_settings()).await;
     assert_eq!(replica.api().check("plan-split", &[("k", "pro")], 0).await.limit()["limit"], 1_000);
 

@@ -309,9 +309,10 @@ pub fn binary() -> OsString {
     std::env::var_os("DAEMON_BINARY").unwrap_or_else(|| QUORATE.into())
 }
 
-/// The last release: `$RELEASED_BINARY`, or the one that `./tests/run` builds from the Git history.
+/// The last release: `$RELEASED_BINARY`, or the one that `./tests/run all` builds from the Git history.
+/// Only long tests may use it.
 pub fn released_binary() -> OsString {
-    std::env::var_os("RELEASED_BINARY").unwrap_or_else(|| super::tools::tool("released/quorate").into())
+    std::env::var_os("RELEASED_BINARY").unwrap_or_else(|| super::tools::tool("optimised/quorate").into())
 }
 
 /// Runs a `quorate` command to its end.

@@ -1,10 +1,11 @@
 //! What the release has sold before the upgrade, and a customer who goes on spending during it.
 
 use super::DEADLINE;
-use crate::customers::fixture::{answers, exhaust, put, top_up, usage};
+use crate::customers::fixture::{answers, exhaust, put, send, top_up, usage};
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::REGIONS;
 use crate::support::{eventually, hold};
+use reqwest::Method;
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,6 +17,8 @@ type Bucket = (&'static str, &'static str);
 /// With its top-up, each has 1,000 tokens.
 const IDLE: [(Bucket, u64); 2] = [(("plan", "idle"), 600), (("credit", "idle"), 1_000)];
 const BUSY: [Bucket; 2] = [("plan", "busy"), ("credit", "busy")];
+/// The date of a top-up of 300, of which 100 are spent before the upgrade.
+const EXPIRES: &str = "2100-01-01T00:00:00Z";
 /// What each region's estimate of 100 turns out to cost.
 const COSTS: [i64; 3] = [40, 100, 130];
 
@@ -34,6 +37,11 @@ impl Sales {
         put(admin, "idle", json!({ "limits": { "plan": 400 } })).await;
         put(admin, "unpaid", json!({ "plan": "pro", "suspended": true })).await;
         prepay(admin).await;
+        put(admin, "gifted", json!({})).await;
+        let gift = json!({ "amount": 300, "id": "gift", "expires": EXPIRES });
+        let answer = send(admin, Method::POST, "/v1/buckets/credit/add?customer=gifted", &gift, &[]).await;
+        assert_eq!(answer.status, 200, "{answer:?}");
+        estimate(&daemons_of(apis, 0), ("credit", "gifted"), 100, "gift").await;
         let mut sales =
             Self { estimates: Vec::new(), callers: JoinSet::new(), stop: CancellationToken::new() };
         for region in 0..REGIONS.len() {
@@ -56,6 +64,10 @@ impl Sales {
             assert_eq!((&rows[0]["limit"], &rows[0]["lost"]), (&json!(1_000_000), &json!([])), "{bucket:?}");
         }
         answers(apis, ("plan", "unpaid"), "reason", "suspended").await;
+        let activity = admin.get("/v1/customers/gifted/activity").await.expect("an answer").json();
+        let credit =
+            activity["balances"].as_array().expect("balances").iter().find(|b| b["policy"] == "credit");
+        assert_eq!(credit.expect("credit")["expiring"], json!([{ "amount": 200, "expires": EXPIRES }]));
 
         // The ids are known, so this adds nothing.
         prepay(admin).await;

@@ -14,7 +14,7 @@ use std::process::Command;
 const HOUR: Micros = Micros::seconds(3_600);
 const KEPT: Part = Part { burst: Tokens::whole(7), ..Part::NONE };
 /// The commit of the last release.
-const RELEASE: &str = "84aefbff";
+const RELEASE: &str = "5fa11d65";
 
 fn live(incarnation: u64, until: Micros) -> Option<Liveness> {
     Some(Liveness::new(Incarnation::numbered(incarnation), until))
@@ -186,9 +186,10 @@ async fn a_return_that_a_hidden_failover_undoes_is_made_again_before_anything_el
 fn released_take() -> Option<String> {
     let mut script = String::new();
     for name in
-        "core slots tables take_load tally receipt_pages receipts usage take_slots take take_save".split(' ')
+        "numbers core slots tables take_load tally receipt_pages receipts usage take_slots take take_save"
+            .split(' ')
     {
-        let file = format!("{RELEASE}:src/store/redis/scripts/{name}.lua");
+        let file = format!("{RELEASE}:crates/store/src/redis/scripts/{name}.lua");
         let shown =
             Command::new("git").args(["show", &file]).current_dir(env!("CARGO_MANIFEST_DIR")).output();
         script += &String::from_utf8(shown.ok().filter(|shown| shown.status.success())?.stdout).unwrap();
@@ -220,6 +221,7 @@ async fn take_as_released(admin: &Client, script: &str, b: TestBucket, at: Micro
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_replica_of_the_last_release_spends_a_lease_as_long_as_the_liveness() {
     let Some(script) = released_take() else {
         return eprintln!("skipped: this checkout lacks the commit {RELEASE}");
