@@ -8,7 +8,7 @@ use quorate_quota::amount::Micros;
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-pub use simulated::{ClockReading, simulate};
+pub use simulated::{ClockReading, follow, is_simulated, simulate};
 pub use steady::{SteadyClock, SteadyState};
 
 /// Reads the monotonic clock, whose origin is arbitrary.
@@ -51,18 +51,12 @@ pub fn boot_id() -> Option<u128> {
     *BOOT
 }
 
-/// Whether the simulation overrides the clocks on this thread.
-#[must_use]
-pub fn is_simulated() -> bool {
-    simulated::reading().is_some()
-}
-
 fn read(id: rustix::time::ClockId) -> Micros {
     let time = rustix::time::clock_gettime(id);
     Micros::seconds(time.tv_sec) + Micros(time.tv_nsec.div_euclid(1_000))
 }
 
-/// Clocks that `quorate-chaos` sets.
+/// Clocks that `quorate-chaos` and tests set.
 mod simulated {
     use quorate_quota::amount::Micros;
     use std::cell::Cell;
@@ -76,18 +70,47 @@ mod simulated {
         pub wall: Micros,
     }
 
+    #[derive(Clone, Copy)]
+    enum Source {
+        Machine,
+        Simulation(ClockReading),
+        Test(fn() -> ClockReading),
+    }
+
     thread_local! {
-        static READING: Cell<Option<ClockReading>> = const { Cell::new(None) };
+        static SOURCE: Cell<Source> = const { Cell::new(Source::Machine) };
     }
 
     /// Overrides the clocks on this thread, or restores the real ones with `None`. Returns the previous
     /// override.
     pub fn simulate(reading: Option<ClockReading>) -> Option<ClockReading> {
-        READING.replace(reading)
+        SOURCE.replace(reading.map_or(Source::Machine, Source::Simulation)).reading()
+    }
+
+    /// Makes the clocks on this thread show what `read` returns. Unlike [`simulate`], it changes nothing
+    /// else that the daemon's code does.
+    pub fn follow(read: fn() -> ClockReading) {
+        SOURCE.set(Source::Test(read));
+    }
+
+    /// Whether the simulation overrides the clocks on this thread.
+    #[must_use]
+    pub fn is_simulated() -> bool {
+        matches!(SOURCE.get(), Source::Simulation(_))
     }
 
     pub(super) fn reading() -> Option<ClockReading> {
-        READING.get()
+        SOURCE.get().reading()
+    }
+
+    impl Source {
+        fn reading(self) -> Option<ClockReading> {
+            match self {
+                Self::Machine => None,
+                Self::Simulation(reading) => Some(reading),
+                Self::Test(read) => Some(read()),
+            }
+        }
     }
 }
 

@@ -1,5 +1,6 @@
-//! What tests share: waiting for a condition, free ports, child processes and the repository's files.
+//! What tests share: waiting for a condition, clocks, free ports, child processes and the repository's files.
 
+pub mod clock;
 pub mod ports;
 pub mod process;
 pub mod repository;

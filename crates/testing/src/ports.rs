@@ -24,7 +24,9 @@ pub fn free_ports(count: u16) -> u16 {
 pub fn reserve(offsets: &[u16]) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     static MINE: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    let locks = std::env::temp_dir().join("quorate-test-ports");
+    // Another user's folder would not be writable.
+    let user = rustix::process::geteuid().as_raw();
+    let locks = std::env::temp_dir().join(format!("quorate-test-ports-{user}"));
     std::fs::create_dir_all(&locks).expect("a folder for locks");
     let lock = |port: u16| {
         let lock = File::create(locks.join(port.to_string())).ok()?;
