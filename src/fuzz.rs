@@ -17,7 +17,6 @@ use quorate_server::{grpc, http};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 pub use quorate_raft::fuzz::{log, peer, snapshot};
 
@@ -172,16 +171,15 @@ mod tests {
         }
     }
 
-    /// A substitute for a fuzzer: runs seeded mutations of the corpus. Each target gets 300 inputs, or runs
-    /// for `FUZZ_SECONDS` if that is set.
+    /// A substitute for a fuzzer: runs seeded mutations of the corpus. Each target gets 300 inputs, or
+    /// `FUZZ_INPUTS` if that is set.
     #[test]
     fn mutations_of_the_corpus_cause_no_panic() {
-        let time = std::env::var("FUZZ_SECONDS").ok().map(|s| Duration::from_secs(s.parse().unwrap()));
+        let inputs: u64 = std::env::var("FUZZ_INPUTS").map_or(300, |inputs| inputs.parse().unwrap());
         for (name, target) in TARGETS {
             let mut rng = StdRng::seed_from_u64(7);
             let corpus = corpus(name);
-            let (began, mut tried) = (tokio::time::Instant::now(), 0_u64);
-            while time.map_or(tried < 300, |time| began.elapsed() < time) {
+            for _ in 0..inputs {
                 let data = mutated(&corpus, &mut rng);
                 if let Err(panic) = std::panic::catch_unwind(|| target(&data)) {
                     eprintln!(
@@ -190,9 +188,7 @@ mod tests {
                     );
                     std::panic::resume_unwind(panic);
                 }
-                tried += 1;
             }
-            println!("{name}: {tried} inputs in {:?}", began.elapsed());
         }
     }
 

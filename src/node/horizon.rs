@@ -149,6 +149,7 @@ mod tests {
     const NOON: Micros = Micros::seconds(1_800_014_400);
 
     fn at_noon() -> Saved {
+        quorate_testing::clock::follow_tokio();
         let time = ClusterTime::default();
         time.set_anchor(Some(Anchor { wall: NOON, unpaused: NOON, mono: clock::now() }));
         Saved { horizon: NOON, agreed: time.export(Micros::ZERO).unwrap(), at: Clocks::read() }

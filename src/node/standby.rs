@@ -372,8 +372,9 @@ cluster: { name: test, regions: { a: 'http://127.0.0.1:7001', b: 'http://127.0.0
     }
 
     /// Its replicas report what it tells them as `remaining`.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_standby_sees_the_pool_refill_between_log_entries() {
+        quorate_testing::clock::follow_tokio();
         let mut config = config::region::parse(Path::new("region.yaml"), REGION_FILE, &[]).unwrap();
         let (standby, _) = Standby::split_off(&mut config).unwrap().unwrap();
         assert_eq!(&*config.region, "a-standby", "the pool has no tokens for this name");

@@ -18,6 +18,7 @@ use quorate_quota::verdict::Verdict;
 use quorate_store::memory::MemoryStore;
 use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_telemetry::Metrics;
+use quorate_testing::clock::follow_tokio;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -78,7 +79,13 @@ fn one_of_two(policies: &[Policy], at: Micros) -> (MemoryStore, Core) {
     (memory, Core::new(active, metrics, MemoryStore::monotonic(at)))
 }
 
-/// One of two regions, without a lease loop.
+/// The wall clock of a [`Region`], also before there is one.
+pub fn wall() -> Micros {
+    follow_tokio();
+    clock::wall()
+}
+
+/// One of two regions, without a lease loop. All its clocks follow Tokio's, which a test should pause.
 pub struct Region {
     pub store: CountingStore,
     pub core: Arc<Core>,
@@ -107,6 +114,7 @@ impl Region {
     }
 
     pub fn wired(policies: &[Policy], start: Micros, wire: impl FnOnce(Core) -> Core) -> Self {
+        follow_tokio();
         let (memory, core) = one_of_two(policies, start);
         let (core, takes, down) = (Arc::new(wire(core)), Arc::default(), Arc::default());
         let store = CountingStore {
@@ -162,7 +170,7 @@ impl Region {
         self.core.metrics().denials_from_memory.get()
     }
 
-    /// Repeats the request until the cache answers it, so that a slow machine does not fail the test.
+    /// Repeats the request until the cache answers it.
     pub async fn deny_from_cache(&self, key: &str, cost: i64) -> Verdict {
         loop {
             let before = self.cache_hits();

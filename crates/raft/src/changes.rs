@@ -138,7 +138,7 @@ mod tests {
         (RegionId(0), BucketId(u128::from(n).to_be_bytes()))
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_slow_reader_sees_each_change_once() {
         let feeds = Feeds::default();
         let (mut a, mut b) = (feeds.subscribe(), feeds.subscribe());

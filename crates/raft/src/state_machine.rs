@@ -284,7 +284,7 @@ mod tests {
         Suite::test_all(Stores).await.unwrap();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_raft_clock_starts_with_the_leaders_first_entry() {
         let temp = tempfile::tempdir().unwrap();
         let (_log, mut machine) = open(temp.path()).unwrap();

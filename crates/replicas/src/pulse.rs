@@ -215,6 +215,7 @@ impl Watcher {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+    use quorate_testing::{HANG, eventually, hold};
 
     #[tokio::test]
     async fn a_watcher_learns_of_the_end_and_of_usage_that_ends_with_it() {
@@ -239,9 +240,8 @@ mod tests {
             assert!(!have_one_place(id, Pulse::new(&place).id()), "two cannot run at one place");
             drop(pulse);
             // A child that another test has forked may hold the socket until it executes its program.
-            while watcher.end().is_none() || !is_gone(id) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+            let has_ended = || std::future::ready(hold(watcher.end().is_some() && is_gone(id), String::new));
+            eventually("the pulse to end", HANG, has_ended).await;
             assert_eq!(watcher.end(), Some(has_failed));
             assert!(have_one_place(id, Pulse::new(&place).id()));
         }

@@ -60,8 +60,17 @@ pub fn counts() -> LogCounts {
 }
 
 /// The throttle's record of recent lines.
-#[derive(Debug, Default)]
-pub struct Repeats(Mutex<RecentLines>);
+#[derive(Debug)]
+pub struct Repeats {
+    recent: Mutex<RecentLines>,
+    clock: fn() -> Duration,
+}
+
+impl Default for Repeats {
+    fn default() -> Self {
+        Self { recent: Mutex::default(), clock: now }
+    }
+}
 
 /// Applies [`Repeats`] to a subscriber layer.
 #[derive(Debug)]
@@ -109,7 +118,7 @@ impl<S> Filter<S> for RepeatsFilter {
         let mut text = LineVisitor::new(metadata);
         metadata.callsite().hash(&mut text.hash);
         event.record(&mut text);
-        self.0.should_write(text.hash.finish(), metadata, text.text, now())
+        self.0.should_write(text.hash.finish(), metadata, text.text, (self.0.clock)())
     }
 }
 
@@ -146,7 +155,7 @@ impl Repeats {
     pub fn write_summaries(&self, all: bool) {
         let expired = {
             let mut lines = self.lines();
-            let now = now();
+            let now = (self.clock)();
             let expired = |line: &RecentLine| all || now >= line.since + WINDOW;
             let expired: Vec<RecentLine> =
                 lines.known.extract_if(|_, line| expired(line)).map(|(_, line)| line).collect();
@@ -172,7 +181,7 @@ impl Repeats {
     }
 
     fn lines(&self) -> MutexGuard<'_, RecentLines> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -269,7 +278,8 @@ mod tests {
     }
 
     fn logged(log: impl FnOnce(&Repeats)) -> Vec<String> {
-        let (written, repeats) = (Output::default(), Arc::new(Repeats::default()));
+        let written = Output::default();
+        let repeats = Arc::new(Repeats { clock: || Duration::ZERO, ..Repeats::default() });
         let writer = written.clone();
         let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
         let lines = lines.with_writer(move || writer.clone()).with_filter(RepeatsFilter(repeats.clone()));

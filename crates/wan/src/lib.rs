@@ -8,8 +8,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -243,15 +242,8 @@ async fn proxy(mut client: TcpStream, mut state: watch::Receiver<LinkState>, bus
     };
     let Some(mut server) = connected else { return abort(&client) };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    let (client_halves, server_halves) = (client.split(), server.split());
-    let pumps = async {
-        tokio::try_join!(
-            pump(client_halves.0, server_halves.1, state.clone(), Direction::ToTarget, busy),
-            pump(server_halves.0, client_halves.1, state.clone(), Direction::FromTarget, busy),
-        )
-    };
     let broken = tokio::select! {
-        done = pumps => done.is_err(),
+        done = carry(client.split(), server.split(), &state, busy) => done.is_err(),
         _ = reset => true,
     };
     if broken {
@@ -260,14 +252,31 @@ async fn proxy(mut client: TcpStream, mut state: watch::Receiver<LinkState>, bus
     }
 }
 
-/// Connects to the target after one round trip, which emulates the TCP handshake over the link.
 async fn connect(state: &mut watch::Receiver<LinkState>) -> Option<TcpStream> {
+    handshake(state).await;
+    let target = state.borrow().target;
+    tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await.ok()?.ok()
+}
+
+/// Takes one round trip, which emulates the TCP handshake over the link.
+async fn handshake(state: &mut watch::Receiver<LinkState>) {
     for direction in [Direction::ToTarget, Direction::FromTarget] {
         let due = Instant::now() + delay(state.borrow().conditions(direction));
         wait_for_delivery(state, direction, due).await;
     }
-    let target = state.borrow().target;
-    tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await.ok()?.ok()
+}
+
+/// Copies both directions between the halves of two streams.
+async fn carry<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+    client: (R, W),
+    server: (R, W),
+    state: &watch::Receiver<LinkState>,
+    busy: &BusyUntil,
+) -> std::io::Result<((), ())> {
+    tokio::try_join!(
+        pump(client.0, server.1, state.clone(), Direction::ToTarget, busy),
+        pump(server.0, client.1, state.clone(), Direction::FromTarget, busy),
+    )
 }
 
 /// Makes the stream send RST when it is dropped.
@@ -278,8 +287,8 @@ fn abort(stream: &TcpStream) {
 /// Copies one direction until the source ends, then shuts the sink down after the last byte. Fails if either
 /// side breaks.
 async fn pump(
-    mut from: ReadHalf<'_>,
-    mut to: WriteHalf<'_>,
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
     state: watch::Receiver<LinkState>,
     direction: Direction,
     busy: &BusyUntil,
@@ -334,57 +343,102 @@ fn delay(conditions: Conditions) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::io::{DuplexStream, duplex, split};
+    use tokio::time::timeout;
+
+    const SILENCE: Duration = Duration::from_secs(60);
+
+    /// A link whose connections are pipes in memory, so that it can run in paused time.
+    struct Piped {
+        link: Link,
+        busy: Arc<BusyUntil>,
+    }
+
+    impl Piped {
+        async fn new(delay: Duration) -> Self {
+            Self { link: Link::start(echo().await, delay).await.unwrap(), busy: Arc::default() }
+        }
+
+        /// The caller's end and the target's.
+        fn connect(&self) -> (DuplexStream, DuplexStream) {
+            let ((caller, client), (server, target)) = (duplex(1 << 16), duplex(1 << 16));
+            let (mut state, busy) = (self.link.state.subscribe(), Arc::clone(&self.busy));
+            tokio::spawn(async move {
+                handshake(&mut state).await;
+                carry(split(client), split(server), &state, &busy).await
+            });
+            (caller, target)
+        }
+
+        fn connect_to_echo(&self) -> DuplexStream {
+            let (caller, target) = self.connect();
+            tokio::spawn(send_back(target));
+            caller
+        }
+    }
+
+    async fn send_back(stream: impl AsyncRead + AsyncWrite) {
+        let (mut from, mut to) = split(stream);
+        let _ = tokio::io::copy(&mut from, &mut to).await;
+    }
 
     async fn echo() -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         tokio::spawn(async move {
-            while let Ok((mut stream, _)) = listener.accept().await {
-                tokio::spawn(async move {
-                    let (mut from, mut to) = stream.split();
-                    let _ = tokio::io::copy(&mut from, &mut to).await;
-                });
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(send_back(stream));
             }
         });
         addr
     }
 
-    async fn ping(stream: &mut TcpStream) -> std::io::Result<Duration> {
-        let sent = Instant::now();
+    async fn ping(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> std::io::Result<()> {
         stream.write_all(b"ping").await?;
         let mut back = [0; 4];
         stream.read_exact(&mut back).await?;
         assert_eq!(&back, b"ping");
-        Ok(sent.elapsed())
+        Ok(())
     }
 
-    #[tokio::test]
+    async fn millis_of(work: impl Future<Output = std::io::Result<()>>) -> u128 {
+        let began = Instant::now();
+        work.await.unwrap();
+        began.elapsed().as_millis()
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn delays_both_ways() {
-        let link = Link::start(echo().await, Duration::from_millis(20)).await.unwrap();
-        let mut stream = TcpStream::connect(link.addr()).await.unwrap();
-        assert!(ping(&mut stream).await.unwrap() >= Duration::from_millis(80), "with the handshake");
-        assert!(ping(&mut stream).await.unwrap() >= Duration::from_millis(40));
-        link.set_delay_one_way(Direction::ToTarget, Duration::ZERO);
-        link.set_delay_one_way(Direction::FromTarget, Duration::ZERO);
-        assert!(ping(&mut stream).await.unwrap() < Duration::from_millis(40));
+        let piped = Piped::new(Duration::from_millis(20)).await;
+        let mut stream = piped.connect_to_echo();
+        assert_eq!(millis_of(ping(&mut stream)).await, 80, "with the handshake");
+        assert_eq!(millis_of(ping(&mut stream)).await, 40);
+        piped.link.set_delay_one_way(Direction::ToTarget, Duration::ZERO);
+        piped.link.set_delay_one_way(Direction::FromTarget, Duration::ZERO);
+        assert_eq!(millis_of(ping(&mut stream)).await, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_partition_loses_nothing() {
+        let piped = Piped::new(Duration::ZERO).await;
+        let mut stream = piped.connect_to_echo();
+        ping(&mut stream).await.unwrap();
+        piped.link.partition();
+        stream.write_all(b"held").await.unwrap();
+        let mut back = [0; 4];
+        assert!(timeout(SILENCE, stream.read_exact(&mut back)).await.is_err(), "the partition is silent");
+        piped.link.heal();
+        stream.read_exact(&mut back).await.unwrap();
+        assert_eq!(&back, b"held");
     }
 
     #[tokio::test]
-    async fn a_partition_loses_nothing_and_a_reset_is_reported() {
+    async fn a_reset_is_reported() {
         let link = Link::start(echo().await, Duration::ZERO).await.unwrap();
         let mut stream = TcpStream::connect(link.addr()).await.unwrap();
         ping(&mut stream).await.unwrap();
-        link.partition();
-        stream.write_all(b"held").await.unwrap();
-        let mut back = [0; 4];
-        let silent = tokio::time::timeout(Duration::from_millis(100), stream.read_exact(&mut back)).await;
-        assert!(silent.is_err(), "the partition is silent");
-        link.heal();
-        stream.read_exact(&mut back).await.unwrap();
-        assert_eq!(&back, b"held");
-
         link.reset();
-        let gone = stream.read_exact(&mut back).await.unwrap_err();
+        let gone = stream.read_exact(&mut [0; 4]).await.unwrap_err();
         assert_eq!(gone.kind(), std::io::ErrorKind::ConnectionReset);
         let mut stream = TcpStream::connect(link.addr()).await.unwrap();
         ping(&mut stream).await.unwrap();
@@ -406,65 +460,54 @@ mod tests {
         assert_eq!(got, sent);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn each_direction_has_its_own_conditions() {
-        let link = Link::start(echo().await, Duration::ZERO).await.unwrap();
-        let mut stream = TcpStream::connect(link.addr()).await.unwrap();
+        let piped = Piped::new(Duration::ZERO).await;
+        let (link, mut stream) = (&piped.link, piped.connect_to_echo());
         ping(&mut stream).await.unwrap();
         link.set_delay_one_way(Direction::FromTarget, Duration::from_millis(100));
-        let took = ping(&mut stream).await.unwrap();
-        assert!(
-            (Duration::from_millis(100)..Duration::from_millis(200)).contains(&took),
-            "one way: {took:?}"
-        );
+        assert_eq!(millis_of(ping(&mut stream)).await, 100, "one way");
 
         // The request is held, so the target has nothing to echo.
         link.set_delay_one_way(Direction::FromTarget, Duration::ZERO);
         link.partition_one_way(Direction::ToTarget);
-        let silent = tokio::time::timeout(Duration::from_millis(100), ping(&mut stream)).await;
-        assert!(silent.is_err());
+        assert!(timeout(SILENCE, ping(&mut stream)).await.is_err());
         link.heal_one_way(Direction::ToTarget);
         let mut back = [0; 4];
         stream.read_exact(&mut back).await.unwrap();
         assert_eq!(&back, b"ping");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_one_way_partition_holds_only_the_reply() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let link = Link::start(listener.local_addr().unwrap(), Duration::ZERO).await.unwrap();
-        let mut caller = TcpStream::connect(link.addr()).await.unwrap();
-        let (mut target, _) = listener.accept().await.unwrap();
-        link.partition_one_way(Direction::FromTarget);
+        let piped = Piped::new(Duration::ZERO).await;
+        let (mut caller, mut target) = piped.connect();
         let mut four = [0; 4];
+        caller.write_all(b"open").await.unwrap();
+        target.read_exact(&mut four).await.unwrap();
+        piped.link.partition_one_way(Direction::FromTarget);
         caller.write_all(b"ping").await.unwrap();
         target.read_exact(&mut four).await.unwrap();
         target.write_all(b"pong").await.unwrap();
-        let silent = tokio::time::timeout(Duration::from_millis(100), caller.read_exact(&mut four)).await;
-        assert!(silent.is_err(), "the answer is held");
-        link.heal();
+        assert!(timeout(SILENCE, caller.read_exact(&mut four)).await.is_err(), "the answer is held");
+        piped.link.heal();
         caller.read_exact(&mut four).await.unwrap();
         assert_eq!(&four, b"pong");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn connections_share_the_bandwidth() {
-        let link = Link::start(echo().await, Duration::ZERO).await.unwrap();
-        link.set_bandwidth_one_way(Direction::ToTarget, NonZeroU64::new(100_000));
-        let (mut a, mut b) =
-            (TcpStream::connect(link.addr()).await.unwrap(), TcpStream::connect(link.addr()).await.unwrap());
-        let began = Instant::now();
-        let echo_10_kb = async |stream: &mut TcpStream| {
-            stream.write_all(&[1; 10_000]).await.unwrap();
-            stream.read_exact(&mut [0; 10_000]).await.unwrap();
+        let piped = Piped::new(Duration::ZERO).await;
+        piped.link.set_bandwidth_one_way(Direction::ToTarget, NonZeroU64::new(100_000));
+        let (mut a, mut b) = (piped.connect_to_echo(), piped.connect_to_echo());
+        let echo_10_kb = async |stream: &mut DuplexStream| {
+            stream.write_all(&[1; 10_000]).await?;
+            stream.read_exact(&mut [0; 10_000]).await.map(drop)
         };
-        tokio::join!(echo_10_kb(&mut a), echo_10_kb(&mut b));
-        let took = began.elapsed();
-        assert!(took >= Duration::from_millis(200), "20 kB at 100 kB/s: {took:?}");
-        link.set_bandwidth_one_way(Direction::ToTarget, None);
-        let began = Instant::now();
-        echo_10_kb(&mut a).await;
-        assert!(began.elapsed() < Duration::from_millis(200), "{:?}", began.elapsed());
+        let both = async { tokio::try_join!(echo_10_kb(&mut a), echo_10_kb(&mut b)).map(drop) };
+        assert_eq!(millis_of(both).await, 200, "20 kB at 100 kB/s");
+        piped.link.set_bandwidth_one_way(Direction::ToTarget, None);
+        assert_eq!(millis_of(echo_10_kb(&mut a)).await, 0);
     }
 
     #[tokio::test]

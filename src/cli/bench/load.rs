@@ -221,15 +221,16 @@ mod tests {
         assert_eq!(due, [1, 1, 2, 3, 4]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn requests_without_a_lane_count_as_not_sent() {
         let plan = Plan::new(Some(1_000), Duration::ZERO, Duration::from_millis(100), 1);
+        tokio::time::sleep_until(plan.end).await;
         plan.pace();
         assert_eq!(plan.not_sent(), 100);
         assert_eq!(plan.next(0).await, None, "it is over");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn targets_share_requests_evenly() {
         let plan = Plan::new(Some(1_000), Duration::ZERO, Duration::from_millis(100), 3);
         for queue in &plan.queues {
@@ -240,6 +241,7 @@ mod tests {
             due.push((plan.next(target).await.unwrap() - plan.start).as_millis());
         }
         assert_eq!(due, [2, 0, 1, 4, 5, 3], "they take turns");
+        tokio::time::sleep_until(plan.end).await;
         plan.pace();
         let left: Vec<usize> = plan.queues.iter().map(|queue| queue.due.available_permits()).collect();
         assert_eq!(left, [34, 33, 33]);

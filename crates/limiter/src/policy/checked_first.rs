@@ -56,7 +56,7 @@ mod tests {
     use quorate_quota::policy::{GatewayLevel, GatewayRule, Mode, Policy};
     use std::sync::Arc;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_budget_among_the_overrides_does_not_turn_the_prices_of_another_into_usage() {
         let path = vec![GatewayLevel { key: "route".into(), ..GatewayLevel::default() }];
         let gateway = Some(Arc::new(GatewayRule { path, ..GatewayRule::default() }));

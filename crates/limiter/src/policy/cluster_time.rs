@@ -418,6 +418,7 @@ impl ClusterTime {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_testing::clock::follow_tokio;
 
     const NOON: Micros = Micros::seconds(1_800_014_400);
     const MINUTE: Window = Window { start: NOON, end: Micros(NOON.0 + 60_000_000) };
@@ -455,6 +456,7 @@ mod tests {
 
     #[test]
     fn a_window_that_replicas_entered_early_does_not_start_again() {
+        follow_tokio();
         let window = Window { start: NOON + Micros::seconds(30), end: NOON + Micros::seconds(33) };
         let export = |wall| started(at(wall).unwrap());
         let (earlier, later) = (export(NOON + Micros::seconds(60)), export(NOON));
@@ -470,6 +472,7 @@ mod tests {
 
     #[test]
     fn the_wall_clock_is_clamped_to_cluster_time() {
+        follow_tokio();
         let time = ClusterTime::default();
         assert_eq!((time.now(), current_window(&time, Period::Never)), (None, None));
         let own = clock::wall();
@@ -494,6 +497,7 @@ mod tests {
 
     #[test]
     fn a_set_back_forgets_the_future_also_of_replicas() {
+        follow_tokio();
         let (own, hour) = (clock::wall(), Micros::seconds(3_600));
         let sent = |time: &ClusterTime| {
             postcard::from_bytes::<Agreed>(&postcard::to_stdvec(&time.export(Micros::ZERO).unwrap()).unwrap())
@@ -517,6 +521,7 @@ mod tests {
 
     #[test]
     fn the_time_reached_covers_former_anchors_and_replicas() {
+        follow_tokio();
         let (own, hour) = (clock::wall(), Micros::seconds(3_600));
         let lead = |time: &ClusterTime| (time.reached() - own).0 / PRESUMED_LOSS.0;
         let [member, publisher, restarted] = [(); 3].map(|()| ClusterTime::default());
@@ -610,6 +615,7 @@ mod tests {
 
     #[test]
     fn small_drift_does_not_move_the_window() {
+        follow_tokio();
         let time = ClusterTime::default();
         time.set_anchor(at(clock::wall()));
         let period = Period::Calendar(quorate_quota::limit::Unit::Year);

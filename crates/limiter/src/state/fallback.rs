@@ -414,7 +414,7 @@ mod tests {
     use quorate_quota::amount::Rate;
     use quorate_quota::bucket::ReserveShape;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn local_buckets_start_empty_and_refill_at_the_reserves_rate() {
         let clock = Arc::new(AtomicI64::new(Micros::seconds(1_000).0));
         let now = Arc::clone(&clock);
@@ -442,7 +442,7 @@ mod tests {
         assert_eq!(level(&fallback).await, 0, "each outage starts empty");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn concurrent_requests_repay_once_and_keep_later_usage() {
         let (bucket, cost, enforce) = (BucketId([1; 16]), Tokens::whole(10), true);
         let shape = ReserveShape::refilling(Rate::ZERO, Tokens::whole(100));

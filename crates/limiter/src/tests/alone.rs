@@ -4,7 +4,7 @@ use crate::Decide as _;
 use crate::calls::Call;
 use crate::cluster_time::Anchor;
 use crate::faults::{Losses, Opening, Openings};
-use crate::testing::{Region, policy};
+use crate::testing::{Region, policy, wall};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::DatasetOrigin;
@@ -26,7 +26,7 @@ fn both(on_partition: Option<OnPartition>) -> [Policy; 2] {
 
 /// Its store's clock is right, so it has all of this year's reserve.
 fn connected(policies: &[Policy]) -> Region {
-    let wall = clock::wall();
+    let wall = wall();
     let receipts = ReceiptLimits::new(Micros::seconds(900), 1);
     let region = Region::wired(policies, wall, |core| core.with_receipts(receipts));
     region.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
@@ -43,7 +43,7 @@ async fn reason(region: &Region, key: &str, cost: i64) -> Reason {
     region.check(key, cost).await.limits[0].reason
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_flapping_link_gives_no_new_burst() {
     let region = cut_off(&both(Some(OnPartition::Local)));
     for key in ["rate", "quota"] {
@@ -54,7 +54,7 @@ async fn a_flapping_link_gives_no_new_burst() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_was_used_before_the_cut_counts() {
     let region = connected(&both(Some(OnPartition::Local)));
     region.report("rate", 300).await;
@@ -63,7 +63,7 @@ async fn what_was_used_before_the_cut_counts() {
     assert_eq!(reason(&region, "rate", 100).await, Reason::Ok);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_a_loss_in_the_partition_only_a_quota_that_counts_through_outages_goes_on() {
     let cases = [(OnStoreFailure::Deny, false), (OnStoreFailure::AllowAndCount, true)];
     for (on_store_failure, passes) in cases {
@@ -76,7 +76,7 @@ async fn after_a_loss_in_the_partition_only_a_quota_that_counts_through_outages_
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_retry_is_told_the_same_remaining() {
     let region = cut_off(&both(Some(OnPartition::Local)));
     let request = Request { domain: "api", subject: Subject::Attributes(&[("quota", "7")]), cost: 100 };
@@ -90,7 +90,7 @@ async fn a_retry_is_told_the_same_remaining() {
 }
 
 /// So its key expires by the reserve's rate, as ever.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_regions_own_bucket_never_gets_the_whole_limit() {
     let region = cut_off(&both(None));
     let until = clock::now() + Micros::seconds(3_600);
@@ -103,7 +103,7 @@ async fn the_regions_own_bucket_never_gets_the_whole_limit() {
     assert_eq!(reason(&region, "rate", 30).await, Reason::Ok, "its reserve and overdraft");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_that_one_limit_denies_costs_the_other_nothing() {
     let region = cut_off(&both(Some(OnPartition::Local)));
     assert!(region.check("rate", 200).await.allowed);
@@ -113,7 +113,7 @@ async fn a_request_that_one_limit_denies_costs_the_other_nothing() {
     assert!(region.check("quota", 230).await.allowed);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_partition_is_named_at_once_with_a_retry_soon() {
     let region = cut_off(&both(None).map(|policy| Policy { wait: Micros::seconds(10), ..policy }));
     region.core.faults().note_absence(Micros::seconds(16));
@@ -126,7 +126,7 @@ async fn a_long_partition_is_named_at_once_with_a_retry_soon() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_a_cost_that_the_withheld_part_would_cover_is_put_down_to_it() {
     let region = connected(&[Policy { limit: YEARLY, ..policy("quota", Mode::Split, Micros::ZERO) }]);
     assert_eq!(reason(&region, "quota", 200).await, Reason::Ok);

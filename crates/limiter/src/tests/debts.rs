@@ -22,7 +22,7 @@ fn remaining(verdict: &Verdict) -> (bool, u64) {
     (verdict.allowed, verdict.limits[0].remaining)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reported_usage_beyond_the_level_becomes_debt() {
     let region = new_region(&[policy("tenant", Mode::Split, Charging::Fitting)]);
     assert_eq!(remaining(&region.report("tenant", 150).await), (true, 50));
@@ -42,7 +42,7 @@ async fn reported_usage_beyond_the_level_becomes_debt() {
     assert_eq!(remaining(&region.report("tenant", -200).await), (true, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_denied_request_is_charged_where_the_policy_says_always() {
     let fitting = policy("requests", Mode::Split, Charging::Fitting);
     let region = new_region(&[fitting, policy("bytes", Mode::Split, Charging::Always)]);
@@ -61,7 +61,7 @@ async fn a_denied_request_is_charged_where_the_policy_says_always() {
     assert_eq!(remaining(&region.check("bytes", 0).await), (true, 40));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_zero_cost_check_passes_if_the_pool_covers_the_debt() {
     // The region has 10 tokens. The pool has 380, and grants nothing in this test.
     let region = new_region(&[policy("tenant", Mode::Strict, Charging::Fitting)]);
@@ -73,7 +73,7 @@ async fn a_zero_cost_check_passes_if_the_pool_covers_the_debt() {
     assert_eq!(region.core.demand().take_flagged().len(), 1, "the bucket is flagged");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn remote_debt_denies_unless_the_local_level_covers_it() {
     let region = new_region(&[policy("tenant", Mode::Strict, Charging::Fitting)]);
     assert!(region.check("tenant", 1).await.allowed);
@@ -99,7 +99,7 @@ async fn remote_debt_denies_unless_the_local_level_covers_it() {
     assert!(region.check("tenant", 4).await.allowed);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn counted_limits_go_into_debt() {
     for algorithm in [Algorithm::SlidingLog, Algorithm::SlidingWindow] {
         let per = Period::Calendar(Unit::Day);
@@ -115,7 +115,7 @@ async fn counted_limits_go_into_debt() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn permits_above_a_lowered_limit_close_as_much_of_the_reserve() {
     let (ttl, fifth) = (Micros::seconds(60), Fraction::percent(20));
     let (limit, reserve) =

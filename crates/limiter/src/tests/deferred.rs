@@ -7,7 +7,7 @@ use crate::cluster_time::Anchor;
 use crate::receipt::{ActualCosts, SettleError};
 use crate::state::backlog::Backlog;
 use crate::state::deferred_cost::LimitRefill;
-use crate::testing::{Region, policy};
+use crate::testing::{Region, policy, wall};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, Unit};
@@ -36,8 +36,7 @@ fn set_day(region: &Region, days_ahead: i64) {
 }
 
 fn without_store(policies: &[Policy]) -> Region {
-    let region =
-        Region::wired(policies, clock::wall(), |core| core.with_receipts(ReceiptLimits::new(DAY, 1)));
+    let region = Region::wired(policies, wall(), |core| core.with_receipts(ReceiptLimits::new(DAY, 1)));
     set_day(&region, 1);
     region.store.down.store(true, Relaxed);
     region
@@ -61,7 +60,7 @@ fn usage(region: &Region) -> Vec<i64> {
     totals
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_shadow_policy_does_not_keep_a_report_from_being_deferred() {
     let tried =
         Policy { name: "tried".into(), shadow: true, on_store_failure: OnStoreFailure::Deny, ..rate("q") };
@@ -72,7 +71,7 @@ async fn a_shadow_policy_does_not_keep_a_report_from_being_deferred() {
     assert_eq!(usage(&region), [7]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn costs_count_once_even_if_their_report_is_repeated() {
     let region = without_store(&[rate("r"), quota("q")]);
     for _ in 0..5 {
@@ -89,7 +88,7 @@ async fn costs_count_once_even_if_their_report_is_repeated() {
     assert_eq!((left(&region, "r").await, left(&region, "q").await, usage(&region)), (150, 143, vec![57]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refund_does_not_overtake_its_charge() {
     let region = without_store(&[quota("q")]);
     let request = Request { domain: "api", subject: Subject::Attributes(&[("q", "7")]), cost: 100 };
@@ -103,7 +102,7 @@ async fn a_refund_does_not_overtake_its_charge() {
     assert_eq!((left(&region, "q").await, usage(&region)), (160, vec![40]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refund_follows_its_charge_into_the_backlog_when_the_store_is_back() {
     for id in [None, Some("a")] {
         let region = without_store(&[quota("q"), quota("other")]);
@@ -118,7 +117,7 @@ async fn a_refund_follows_its_charge_into_the_backlog_when_the_store_is_back() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refund_waits_for_its_charge_in_the_backlog_of_another_daemon() {
     let [charging, mut refunding] = [(); 2].map(|()| without_store(&[quota("q")]));
     refunding.store.memory = charging.store.memory.clone();
@@ -132,7 +131,7 @@ async fn a_refund_waits_for_its_charge_in_the_backlog_of_another_daemon() {
     assert_eq!((left(&charging, "q").await, usage(&charging)), (160, vec![40]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_cost_stays_in_its_window() {
     let region = without_store(&[quota("q")]);
     region.check("q", 150).await;
@@ -142,7 +141,7 @@ async fn each_cost_stays_in_its_window() {
     assert_eq!((left(&region, "q").await, usage(&region)), (180, vec![20, 150]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_another_policy_refuses_is_not_counted() {
     let region = without_store(&[quota("q"), Policy { on_store_failure: OnStoreFailure::Deny, ..rate("d") }]);
     assert!(!region.check_all(&["q", "d"], 10).await.allowed);
@@ -152,7 +151,7 @@ async fn what_another_policy_refuses_is_not_counted() {
     assert_eq!(left(&region, "q").await, 200);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn ids_and_settlements_work_without_the_store() {
     let region = without_store(&[quota("q")]);
     let check = async |cost| {
@@ -174,7 +173,7 @@ async fn ids_and_settlements_work_without_the_store() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_settlement_counts_although_it_reaches_the_store_before_its_estimate() {
     for actual in [30, 130] {
         let region = without_store(&[quota("q")]);
@@ -190,7 +189,7 @@ async fn a_settlement_counts_although_it_reaches_the_store_before_its_estimate()
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refund_that_credit_has_no_room_for_reaches_the_quota_whichever_call_fails() {
     for calls in 1..=3 {
         let plan =
@@ -213,7 +212,7 @@ async fn a_refund_that_credit_has_no_room_for_reaches_the_quota_whichever_call_f
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_daemon_whose_time_is_behind_a_receipt_settles_it_only_in_its_window() {
     let [ahead, behind] = [(); 2].map(|()| without_store(&[quota("q")]));
     set_day(&ahead, 2);
@@ -226,7 +225,7 @@ async fn a_daemon_whose_time_is_behind_a_receipt_settles_it_only_in_its_window()
     assert!(behind.limiter.settle(&receipt, actual).await.unwrap().is_settled);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_backlog_admits_and_goes_on_counting_the_buckets_that_it_has() {
     let region = without_store(&[rate("a"), rate("b")]);
     region.core.backlog().update(|backlog| *backlog = Backlog::of_size(400));
@@ -240,7 +239,7 @@ async fn a_full_backlog_admits_and_goes_on_counting_the_buckets_that_it_has() {
     assert_eq!(region.core.gaps().unlogged(), None, "these policies have no usage");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn usage_that_finds_no_room_is_a_gap() {
     let region = without_store(&[quota("q")]);
     region.core.backlog().update(|backlog| *backlog = Backlog::of_size(0));
@@ -288,7 +287,7 @@ async fn next_daemon(folder: &Path) -> (Vec<i64>, bool) {
     (usage(&region), region.core.gaps().unlogged().is_some())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_next_daemon_charges_the_backlog_once_and_knows_whether_it_is_whole() {
     for is_killed in [false, true] {
         let (folder, region) = (tempfile::tempdir().unwrap(), with_backlog().await);
@@ -312,7 +311,7 @@ async fn with_estimate_and_settlement() -> [Region; 2] {
     [other, settling]
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_settlement_that_waits_for_its_estimate_outlasts_its_daemon() {
     let (folder, [other, killed]) = (tempfile::tempdir().unwrap(), with_estimate_and_settlement().await);
     let is_saved = || std::fs::metadata(folder.path().join("backlog")).is_ok_and(|file| file.len() > 0);
@@ -326,7 +325,7 @@ async fn a_settlement_that_waits_for_its_estimate_outlasts_its_daemon() {
     assert_eq!(usage(&next), [30]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_settlement_that_waits_is_sent_although_the_disk_takes_no_write() {
     let (folder, [other, settling]) = (tempfile::tempdir().unwrap(), with_estimate_and_settlement().await);
     let missing = folder.path().join("missing");
@@ -364,7 +363,7 @@ async fn killed_while_sending(folder: &Path, requests: usize) -> Region {
     second
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_backlog_that_was_being_sent_counts_once_or_is_dropped_with_a_gap() {
     for keeps_data in [true, false] {
         let folder = tempfile::tempdir().unwrap();
@@ -381,7 +380,7 @@ async fn a_backlog_that_was_being_sent_counts_once_or_is_dropped_with_a_gap() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_disk_that_takes_no_write_does_not_hold_the_backlog_up() {
     let (folder, region) = (tempfile::tempdir().unwrap(), with_backlog().await);
     let recovers = async {
@@ -395,7 +394,7 @@ async fn a_disk_that_takes_no_write_does_not_hold_the_backlog_up() {
     assert_eq!(usage(&region), [40]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_backlog_that_a_release_has_saved_is_read() {
     let folder = tempfile::tempdir().unwrap();
     let frozen = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/backlog-1.bin"));
@@ -407,7 +406,7 @@ async fn the_backlog_that_a_release_has_saved_is_read() {
     assert_eq!(next_daemon(folder.path()).await, (vec![40], false));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_quota_owes_its_excess_and_a_rate_does_not() {
     let region = without_store(&[rate("r"), quota("q")]);
     assert!(region.check_all(&["r", "q"], 300).await.allowed);

@@ -19,7 +19,7 @@ fn bucket(name: &str, mode: Mode, burst: u64) -> Policy {
     Policy { limit, ..policy(name, mode, Micros::ZERO) }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_denied_by_another_policy_is_not_counted_as_admitted() {
     // The region has half of each burst.
     let region = Region::new(&[bucket("search", Mode::Split, 400), bucket("tenant", Mode::Split, 20)]);
@@ -41,7 +41,7 @@ async fn a_request_denied_by_another_policy_is_not_counted_as_admitted() {
 }
 
 /// A connected region counts the tokens that it could lease. A partitioned region counts only its reserve.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn remaining_includes_the_pool_unless_partitioned() {
     let per = Period::Calendar(Unit::Year);
     let quota = Limit::Quota(Quota { quota: 400, per, algorithm: Algorithm::FixedWindow });
@@ -66,7 +66,7 @@ async fn remaining_includes_the_pool_unless_partitioned() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_denial_does_not_report_unleased_permits_as_remaining() {
     let limit = Limit::Concurrent(Concurrent { permits: 9, ttl: Micros::seconds(60) });
     let region = Region::new(&[Policy { limit, ..bucket("exports", Mode::Strict, 1) }]);
@@ -76,7 +76,7 @@ async fn a_denial_does_not_report_unleased_permits_as_remaining() {
     assert_eq!((denied.allowed, denied.limits[0].remaining), (false, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn remaining_excludes_the_overshoot() {
     let approximate = Mode::Approximate { max_overshoot: Fraction::percent(50) };
     let region = Region::new(&[bucket("rate", approximate, 100)]);
@@ -84,7 +84,7 @@ async fn remaining_excludes_the_overshoot() {
     assert!(!denied.allowed && denied.remaining <= denied.limit, "{denied:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
     let (ttl, lease_length) = (Micros::seconds(600), Micros::seconds(400));
     let limit = Limit::Concurrent(Concurrent { permits: 9, ttl });
@@ -111,12 +111,12 @@ async fn a_handle_ends_with_the_lease_even_if_a_shadow_bucket_is_refused() {
     assert!(expires <= lease_length, "{expires:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn remaining_leaves_out_known_usage_while_the_pool_is_busy() {
     let per = Period::Calendar(Unit::Year);
     let limit = Limit::Quota(Quota { quota: 400, per, algorithm: Algorithm::FixedWindow });
     let quota = Policy { limit, ..bucket("quota", Mode::Strict, 400) };
-    let wall = clock::wall();
+    let wall = crate::testing::wall();
     let region = Region::wired(&[quota], wall, |core| core.with_pool(|_| ()));
     region.core.time().set_anchor(Some(Anchor { wall, unpaused: wall, mono: clock::now() }));
     let bucket = window_bucket(bucket_id("quota", [("quota", "7")]), per, per.window_at(wall).start);

@@ -7,7 +7,6 @@ use crate::faults::Losses;
 use crate::testing::{self, Region};
 use crate::{Core, Decide as _};
 use futures::FutureExt as _;
-use quorate_clock as clock;
 use quorate_fixtures::cluster::{A, B, apply, limit, live_cluster_of, rate_ops, request, set};
 use quorate_pool::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -32,7 +31,7 @@ async fn founded(policy: Policy) -> (Pool, Arc<BucketDemand>) {
     let probe = Region::with_time(&[Policy { wait: Micros::ZERO, ..policy.clone() }]);
     probe.check("tenant", 600).await;
     // The pool numbers its policies from 0, and a test region from 1.
-    let pool = live_cluster_of(vec![limit(1, 1, 0), policy], FEATURE_LEVEL, clock::wall());
+    let pool = live_cluster_of(vec![limit(1, 1, 0), policy], FEATURE_LEVEL, testing::wall());
     (pool, probe.core.demand().take_flagged().pop().expect("the bucket is flagged"))
 }
 
@@ -87,7 +86,7 @@ async fn a_pool_that_has_gone_with_its_limit_does_not_count_as_spent() {
     let bucket = testing::policy("tenant", Mode::Strict, Micros::ZERO);
     let unlimited = Policy { limit: Limit::Unlimited, ..bucket.clone() };
     for (before, after) in [(sliding.clone(), Some(split)), (sliding, None), (bucket, Some(unlimited))] {
-        let mut pool = live_cluster_of(vec![limit(1, 1, 0), before.clone()], FEATURE_LEVEL, clock::wall());
+        let mut pool = live_cluster_of(vec![limit(1, 1, 0), before.clone()], FEATURE_LEVEL, testing::wall());
         let unchanged = pool.clone();
         let applied = apply(&mut pool, 0, set([limit(1, 1, 0)].into_iter().chain(after.clone()).collect()));
         assert!(matches!(applied.policies, Some(PolicyOutcome::Set(_))));
@@ -126,7 +125,7 @@ async fn a_wait_that_times_out_beside_a_busy_pool_lacks_its_lease() {
     assert_eq!(tokio::join!(biased; reason(&member), grant).0, Reason::NoLease);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replica_counts_an_allotment_on_its_way_although_its_news_is_old() {
     for (region, expected) in [(A, Reason::NoLease), (B, Reason::OverLimit)] {
         let (pool, bucket) = allotted_to(region).await;
@@ -222,11 +221,8 @@ async fn a_replica_that_hears_of_a_quota_s_repayment_asks_about_the_credit_befor
     };
     replica.check("tenant", 0).await;
     tell(&remote.take_inquiries(), [full, low]);
-    // News is dated by the real clock.
-    let told_at = clock::now();
-    while clock::now() == told_at {
-        std::hint::spin_loop();
-    }
+    // The second news is the newer one.
+    tokio::time::sleep(Micros::millis(1).to_duration()).await;
     tell(&[(POLICY, bucket)], [low, full]);
 
     let member = async {
@@ -239,7 +235,7 @@ async fn a_replica_that_hears_of_a_quota_s_repayment_asks_about_the_credit_befor
     assert_eq!(verdict.binding().map(|limit| limit.reason), Some(Reason::NoLease), "{verdict:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_times_of_a_quota_count_from_the_end_of_the_wait() {
     let member = member(None, yearly(Micros::millis(300)));
     let before = member.check("tenant", 0).await.limits[0].until_full.unwrap();
@@ -257,7 +253,7 @@ async fn a_cut_off_region_goes_by_the_permits_in_use_and_not_by_the_pool() {
     // In the first case the store has returned two, and the pool has not heard of it.
     for (held, expected) in [(1, Reason::NoLease), (3, Reason::OverLimit)] {
         let mut pool =
-            live_cluster_of(vec![self::limit(1, 1, 0), policy.clone()], FEATURE_LEVEL, clock::wall());
+            live_cluster_of(vec![self::limit(1, 1, 0), policy.clone()], FEATURE_LEVEL, testing::wall());
         let (want, seen) = (Tokens::whole(3), Stamp { term: 1, raft_time: pool.raft_time() });
         let asked = LeaseRequest { policy: POLICY, bucket, want, seen, demand: Rate(1), ..request(A, 1) };
         apply(&mut pool, 0, vec![Op::RequestLease(asked)]);
@@ -280,7 +276,7 @@ async fn a_cut_off_region_goes_by_the_permits_in_use_and_not_by_the_pool() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_split_share_that_is_still_to_come_adds_to_a_lost_one_and_gives_a_retry() {
     let policy = testing::policy("tenant", Mode::Split, Micros::ZERO);
     let (region, start) = (Region::new(std::slice::from_ref(&policy)), Micros::seconds(1_000));

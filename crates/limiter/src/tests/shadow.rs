@@ -24,7 +24,7 @@ fn request(cost: i64) -> Request<'static> {
     Request { domain: "api", subject: Subject::Attributes(&[("tenant", "7")]), cost }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn costs_count_as_if_their_leases_had_arrived() {
     for limit in [RATE, QUOTA] {
         let region = Region::with_time(&[shadow(limit)]);
@@ -41,7 +41,7 @@ async fn costs_count_as_if_their_leases_had_arrived() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_crowd_shares_what_may_be_owed() {
     for limit in [RATE, QUOTA] {
         let mut region = Region::with_time(&[shadow(limit)]);
@@ -52,7 +52,7 @@ async fn a_crowd_shares_what_may_be_owed() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unconditional_cost_counts_once() {
     let region = Region::with_time(&[Policy { charge: Charging::Always, ..shadow(QUOTA) }]);
     for (cost, reason) in [(10, Reason::Ok), (8, Reason::Ok), (1, Reason::Shadow), (0, Reason::Shadow)] {
@@ -60,7 +60,7 @@ async fn an_unconditional_cost_counts_once() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn permits_count_as_if_their_leases_had_arrived() {
     let region =
         Region::new(&[shadow(Limit::Concurrent(Concurrent { permits: 2, ttl: Micros::seconds(60) }))]);
@@ -73,7 +73,7 @@ async fn permits_count_as_if_their_leases_had_arrived() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_that_another_policy_denies_costs_nothing() {
     let region = Region::with_time(&[shadow(QUOTA), testing::policy("other", Mode::Split, Micros::ZERO)]);
     assert!(region.check("other", 200).await.allowed);
@@ -82,7 +82,7 @@ async fn a_request_that_another_policy_denies_costs_nothing() {
     assert_eq!(region.check("tenant", 0).await.limits[0].remaining, 18);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_may_be_owed_where_enforcement_would_get_no_lease() {
     let region = Region::with_time(&[Policy { wait: Micros::ZERO, ..shadow(QUOTA) }]);
     assert_eq!(region.check("tenant", 1).await.limits[0].reason, Reason::Shadow, "it may not wait");
@@ -98,7 +98,7 @@ async fn nothing_may_be_owed_where_enforcement_would_get_no_lease() {
     assert_eq!(hurried.limits[0].reason, Reason::Shadow, "the caller would have given up");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_is_billed_in_a_partition_leaves_the_balance() {
     let region = Region::with_time(&[Policy { keeps_usage: Some(Micros::seconds(3_600)), ..shadow(QUOTA) }]);
     region.core.faults().set_pool_stale(true);

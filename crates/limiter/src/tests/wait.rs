@@ -35,7 +35,7 @@ fn at_once(region: &Region, cost: i64, deadline_s: Option<u64>) -> Option<Verdic
     region.limiter.call(&request, call).now_or_never().map(|answer| answer.unwrap().verdict)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_with_too_little_time_is_answered_at_once_and_starts_the_lease() {
     for (wait, deadline) in [(100, Some(5)), (5, None), (5, Some(100))] {
         let region = far_region(waiting(wait));
@@ -46,7 +46,7 @@ async fn a_request_with_too_little_time_is_answered_at_once_and_starts_the_lease
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cost_above_one_limit_draws_no_lease_for_another() {
     for (burst, denied) in [(49, 0), (50, 50)] {
         let limit = Limit::TokenBucket(TokenBucket { amount: 1, per: Unit::Second, burst });
@@ -58,7 +58,7 @@ async fn a_cost_above_one_limit_draws_no_lease_for_another() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_waits_if_its_tokens_can_come_in_time() {
     assert_eq!(at_once(&far_region(waiting(100)), 50, Some(100)), None, "by a lease");
     assert_eq!(at_once(&Region::new(&[waiting(5)]), 50, Some(1)), None, "no lease has been timed yet");
@@ -137,7 +137,7 @@ async fn a_request_goes_on_waiting_if_the_lease_loop_has_decided_without_it() {
     assert!((&mut request).now_or_never().is_some_and(|verdict| !verdict.allowed));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_requests_of_its_own_fill_a_daemon_s_queue() {
     for (queue, waits) in [(Queue::Here, false), (Queue::Reported, true)] {
         let region = Region::new(&[waiting(5)]);
@@ -171,7 +171,7 @@ async fn an_overdraft_that_grows_during_the_wait_adds_no_tokens() {
     assert_eq!(request.await.limits[0].remaining, 10, "the reserve");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_slow_lease_keeps_no_request_from_waiting() {
     let region = Region::new(&[waiting(5)]);
 
@@ -196,7 +196,7 @@ async fn a_balance_waits_for_a_pool_that_is_applying_an_entry() {
     assert_eq!(member.check(&policy.name, 0).await.limits[0].remaining, 10, "only the reserve is left");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_that_nothing_could_serve_is_denied_at_once_and_counts_as_demand() {
     let empty = |core: Core| core.with_pool(|read| read(&Pool::default(), Micros::ZERO, RegionId(0)));
     let member = Region::wired(&[waiting(5)], Micros::ZERO, empty);

@@ -48,7 +48,7 @@ async fn assert_admits_nothing(region: &Region, policy: &Policy) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_limit_of_zero_denies_a_cost_of_zero() {
     for policy in every_kind(0) {
         for charge in [Charging::Fitting, Charging::Always] {
@@ -58,7 +58,7 @@ async fn a_limit_of_zero_denies_a_cost_of_zero() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_limit_of_two_passes_a_cost_of_zero() {
     for policy in every_kind(2) {
         let region = Region::with_time(std::slice::from_ref(&policy));
@@ -66,7 +66,7 @@ async fn a_limit_of_two_passes_a_cost_of_zero() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_split_share_of_zero_denies_a_cost_of_zero() {
     for policy in every_kind(100).into_iter().filter(|policy| policy.mode == Mode::Split) {
         let policy = Policy { weights: [("there".into(), 1)].into(), ..policy };
@@ -74,7 +74,7 @@ async fn a_split_share_of_zero_denies_a_cost_of_zero() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_limit_of_zero_denies_while_the_store_fails() {
     for policy in every_kind(0).into_iter().filter(|policy| policy.mode != Mode::Strict) {
         for on_store_failure in [OnStoreFailure::Allow, OnStoreFailure::Local] {
@@ -86,7 +86,7 @@ async fn a_limit_of_zero_denies_while_the_store_fails() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_shadow_limit_of_zero_counts_a_denial() {
     for policy in every_kind(0) {
         let verdict = Region::with_time(&[Policy { shadow: true, ..policy }]).check("tenant", 0).await;
@@ -94,7 +94,7 @@ async fn a_shadow_limit_of_zero_counts_a_denial() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_override_of_zero_denies_and_spares_the_other_limits() {
     let region = Region::new(&[testing::policy("tenant", Mode::Split, Micros::ZERO)]);
     let zero = TokenBucket { amount: 0, per: Unit::Hour, burst: 0 };

@@ -95,15 +95,16 @@ impl Store for GateStore {
     }
 }
 
-/// Runs a step, and another as if `time` had passed.
+/// Runs a step, and another after `time`.
 async fn pass(publisher: &mut Publisher<GateStore, HistoryOnDisk>, time: Micros) -> Answer<()> {
     publisher.step().await?;
-    publisher.alone_since = publisher.alone_since.map(|since| since - time);
+    tokio::time::sleep(time.to_duration()).await;
     publisher.step().await
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_is_alone_again_only_after_a_long_silence_and_without_a_gate() {
+    quorate_testing::clock::follow_tokio();
     let (folder, memory) = (tempfile::tempdir().unwrap(), MemoryStore::monotonic(Micros::ZERO));
     let config = HostConfig {
         admin_url: String::new(),

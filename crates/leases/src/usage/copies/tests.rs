@@ -3,6 +3,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::calendar::Window;
 use quorate_quota::usage::{Label, UsagePeriod, Values};
 use quorate_store::{Content, DataFile};
+use quorate_testing::{HANG, eventually, hold};
 use std::collections::BTreeMap;
 
 const FIRST: Session = Session { nonce: 1, kept: false, dataset_id: 7 };
@@ -35,9 +36,8 @@ fn after_loss(mut copies: Copies, applied: ReportId) -> BTreeMap<BucketId, i64> 
 }
 
 async fn until_written(copies: &Copies) {
-    while copies.changes().0 > copies.changes().1 {
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    let is_written = || hold(copies.changes().0 <= copies.changes().1, || format!("{:?}", copies.changes()));
+    eventually("the changes to be written", HANG, async || is_written()).await;
 }
 
 #[test]

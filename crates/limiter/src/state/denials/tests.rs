@@ -10,7 +10,6 @@ use quorate_quota::verdict::Reason;
 use quorate_store::Store as _;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
 const BUCKET: BucketId = BucketId([7; 16]);
 const NOW: Micros = Micros::seconds(5);
@@ -139,23 +138,22 @@ fn split(name: &str) -> Policy {
     policy(name, Mode::Split, Micros::ZERO)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_empty_bucket_calls_the_store_ten_times_a_second() {
     let region = Region::new(&[split("tenant")]);
     assert!(region.check("tenant", 200).await.allowed);
-    let began = Instant::now();
     let mut last = region.check("tenant", 1).await;
     for _ in 0..1_000 {
+        tokio::time::sleep(Duration::from_millis(1)).await;
         last = region.check("tenant", 1).await;
     }
-    let periods = u64::try_from(began.elapsed().as_millis() / 100).expect("fits u64");
-    assert!(region.takes() <= 3 + periods, "{} calls in {periods} periods", region.takes());
+    assert!((10..=12).contains(&region.takes()), "{} calls", region.takes());
     assert_eq!(region.cache_hits() + region.takes(), 1_002, "each request is a cache hit or a store call");
     let [limit] = &last.limits[..] else { panic!("{last:?}") };
     assert_eq!((last.allowed, limit.reason, limit.remaining), (false, Reason::OverLimit, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_single_enforced_charges_are_cached() {
     let region = Region::new(&[split("tenant"), Policy { shadow: true, ..split("shadow") }]);
     region.check("tenant", 200).await;
@@ -173,7 +171,7 @@ async fn only_single_enforced_charges_are_cached() {
     assert_eq!((region.takes() - takes, region.cache_hits()), (7, cache_hits));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_refund_invalidates_the_denial() {
     let region = Region::new(&[split("tenant")]);
     region.check("tenant", 200).await;
@@ -196,7 +194,7 @@ async fn a_denial_shows_what_a_report_or_several_limits_have_taken() {
     assert_eq!(remaining().await, before - 50);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_cache_does_not_hide_a_store_outage() {
     let region = Region::new(&[split("tenant"), split("user")]);
     region.check("tenant", 200).await;
@@ -208,11 +206,11 @@ async fn the_cache_does_not_hide_a_store_outage() {
     region.store.down.store(false, Ordering::Relaxed);
     region.deny_from_cache("tenant", 1).await;
     region.store.down.store(true, Ordering::Relaxed);
-    tokio::time::sleep(DENIAL_TTL.to_duration()).await;
+    tokio::time::sleep((DENIAL_TTL + Micros(1)).to_duration()).await;
     assert_eq!(region.check("tenant", 1).await.limits[0].reason, Reason::StoreUnavailable);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cached_denials_count_as_demand() {
     let region = Region::new(&[policy("strict", Mode::Strict, Micros::ZERO)]);
     while region.check("strict", 1).await.allowed {}
@@ -227,7 +225,7 @@ async fn cached_denials_count_as_demand() {
     assert_eq!((offered.cost, offered.denied), (Tokens::whole(requests), Tokens::whole(requests)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn waiting_requests_bypass_the_cache() {
     let region = Arc::new(Region::new(&[policy("strict", Mode::Strict, Micros::seconds(60))]));
     let active = region.core.active();
