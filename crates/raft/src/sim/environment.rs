@@ -12,7 +12,7 @@ use crate::local_pool::LocalPool;
 use crate::network::client::Client;
 use crate::observer::Observer;
 use crate::types::{LogEntry, LogId, leadership};
-use crate::{routes, start};
+use crate::{routes, start, unfinished};
 use openraft::EntryPayload;
 use quorate_pool::{Pool, Stamp};
 use quorate_quota::policy::Policy;
@@ -56,6 +56,12 @@ impl Raft {
             let _ = done.send(started.map(|node| Self { node }));
         }));
         started.await.unwrap_or_else(|_| Err(RaftError::Config("the machine crashed".into())))
+    }
+
+    /// Lets a simulated node on `host` complete or undo the changes of members that an operator has left
+    /// half done, as a daemon does.
+    pub fn resolve_changes_on(&self, host: &Arc<dyn SimHost>) {
+        tokio::spawn(run_on(host, unfinished::resolve_changes(Arc::clone(&self.node))));
     }
 }
 

@@ -1,20 +1,23 @@
-//! The test cluster. Each region has its own runtime, so that a test can kill it.
+//! The test cluster, on [`Simulated`] or [`Real`] machines.
 
+use crate::real::Real;
+use crate::simulated::{Conditions, Simulated};
 use quorate_pool::{AddRegion, Applied, FEATURE_LEVEL, Op, PolicyOutcome, RemoveRegion};
 use quorate_quota::policy::RegionName;
 use quorate_raft::{
     LogLimits, MemberError, PeerTls, ProposeError, Raft, RaftConfig, RaftError, RaftStatus, Role,
 };
+use quorate_testing::ports::free_address;
+use quorate_testing::{HANG, eventually};
 use quorate_wan::Link;
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::future::ready;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::MutexGuard;
 use std::time::Duration;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
-use tokio::runtime::Runtime;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 pub const NAMES: [&str; 3] = ["ap-south", "eu-west", "us-east"];
 /// Regions that join later. The first sorts before the founders, so its position differs from its node id.
@@ -24,12 +27,14 @@ pub const RTT: Duration = Duration::from_millis(250);
 pub const SHORT_RTT: Duration = Duration::from_millis(80);
 pub const NO_DELAY: Duration = Duration::ZERO;
 pub const TIMEOUT: Duration = Duration::from_secs(20);
+/// Where a simulated region is said to listen. Its transport goes by names.
+const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 pub struct Cluster {
+    machines: Machines,
+    nodes: Vec<Option<Raft>>,
     pub temp: TempDir,
     pub addrs: Vec<SocketAddr>,
-    pub links: BTreeMap<(usize, usize), Link>,
-    pub nodes: Vec<Option<Node>>,
     pub name: String,
     pub rtt_max: Duration,
     pub limits: LogLimits,
@@ -39,29 +44,37 @@ pub struct Cluster {
     pub feature_levels: Vec<u32>,
 }
 
-pub struct Node {
-    pub runtime: Runtime,
-    pub raft: Raft,
+enum Machines {
+    Simulated(Simulated),
+    Real(Real),
 }
 
 impl Cluster {
-    /// Prepares three regions without starting them.
-    pub async fn new(delay: Duration, rtt_max: Duration) -> Self {
+    /// Prepares three simulated regions without starting them. The test must have paused its clock.
+    pub fn new(delay: Duration, rtt_max: Duration) -> Self {
+        Self::on(Machines::Simulated(Simulated::new(delay)), vec![NO_ADDRESS; NAMES.len()], rtt_max)
+    }
+
+    /// The same on real sockets and files.
+    pub fn real() -> Self {
+        Self::on(Machines::Real(Real::default()), NAMES.map(|_| free_address()).to_vec(), RTT)
+    }
+
+    /// The same with links, which [`Self::isolate`] needs.
+    pub async fn real_with_links() -> Self {
+        let addrs = NAMES.map(|_| free_address()).to_vec();
+        Self::on(Machines::Real(Real::with_links(&addrs).await), addrs, RTT)
+    }
+
+    fn on(machines: Machines, addrs: Vec<SocketAddr>, rtt_max: Duration) -> Self {
         let _ = tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
             .with_test_writer()
             .try_init();
-        let addrs: Vec<_> = NAMES.iter().map(|_| free_addr()).collect();
-        let mut links = BTreeMap::new();
-        for from in 0..NAMES.len() {
-            for to in (0..NAMES.len()).filter(|&to| to != from) {
-                links.insert((from, to), Link::start(addrs[to], delay).await.unwrap());
-            }
-        }
         Self {
             temp: tempfile::tempdir().unwrap(),
             addrs,
-            links,
+            machines,
             nodes: (0..NAMES.len()).map(|_| None).collect(),
             name: "test".into(),
             rtt_max,
@@ -74,10 +87,14 @@ impl Cluster {
     }
 
     pub async fn started(delay: Duration, rtt_max: Duration) -> Self {
-        let mut cluster = Self::new(delay, rtt_max).await;
-        cluster.start_all().await;
-        cluster.leader().await;
-        cluster
+        Self::new(delay, rtt_max).founded().await
+    }
+
+    /// Starts the three regions, and waits until each knows the cluster.
+    pub async fn founded(mut self) -> Self {
+        self.start_all().await;
+        self.settled().await;
+        self
     }
 
     pub async fn start_all(&mut self) {
@@ -90,9 +107,9 @@ impl Cluster {
         NAMES.get(i).or_else(|| JOINERS.get(i - NAMES.len())).unwrap()
     }
 
-    /// Prepares the next joining region and returns its index. It reaches the others directly, without links.
+    /// Prepares the next joining region and returns its index.
     pub fn prepare_joiner(&mut self) -> usize {
-        self.addrs.push(free_addr());
+        self.addrs.push(self.by_machines(|| NO_ADDRESS, free_address));
         self.nodes.push(None);
         self.tls.push(None);
         self.redaction.push(None);
@@ -106,14 +123,16 @@ impl Cluster {
 
     pub fn config(&self, i: usize) -> RaftConfig {
         let scheme = if self.tls[i].is_some() { "https" } else { "http" };
-        let addr = |to| self.links.get(&(i, to)).map_or(self.addrs[to], Link::addr);
-        let host = |addr: SocketAddr| format!("{scheme}://localhost:{}", addr.port());
+        let addr = |to| match &self.machines {
+            Machines::Real(real) => real.links.get(&(i, to)).map_or(self.addrs[to], Link::addr),
+            Machines::Simulated(_) => self.addrs[to],
+        };
         let joiner = (i >= NAMES.len()).then_some(i);
         let known = (0..NAMES.len()).chain(joiner);
         RaftConfig {
             region: Self::name(i).into(),
             cluster: self.name.clone(),
-            regions: known.map(|to| (Self::name(to).into(), host(addr(to)))).collect(),
+            regions: known.map(|to| (Self::name(to).into(), format!("{scheme}://{}", addr(to)))).collect(),
             data_dir: self.dir(i),
             may_found: true,
             node_id: None,
@@ -126,37 +145,43 @@ impl Cluster {
     }
 
     pub async fn start(&mut self, i: usize) -> Result<(), RaftError> {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let (config, limits, addr) = (self.config(i), self.limits, self.addrs[i]);
-        let started = runtime.spawn(async move {
-            let listener = bind(addr).await;
-            let raft = Raft::start_with(config, vec![], limits).await?;
-            let serving = raft.clone();
-            tokio::spawn(async move { serving.serve_peers(listener).await });
-            Ok::<_, RaftError>(raft)
+        let config = self.config(i);
+        self.nodes[i] = Some(match &mut self.machines {
+            Machines::Simulated(simulated) => simulated.start(config, self.limits).await?,
+            Machines::Real(real) => real.start(config, self.limits, self.addrs[i]).await?,
         });
-        match started.await.unwrap() {
-            Ok(raft) => {
-                self.nodes[i] = Some(Node { runtime, raft });
-                Ok(())
-            }
-            Err(error) => {
-                runtime.shutdown_background();
-                Err(error)
-            }
-        }
+        Ok(())
     }
 
     /// Stops a region like `kill -9`, without a graceful shutdown.
     pub async fn kill(&mut self, i: usize) {
-        let Node { runtime, raft } = self.nodes[i].take().unwrap();
-        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(Duration::from_secs(5))).await.unwrap();
-        drop(raft);
+        let region = Self::name(i).into();
+        match &mut self.machines {
+            Machines::Simulated(simulated) => simulated.kill(&region).await,
+            Machines::Real(real) => real.kill(&region).await,
+        }
+        self.nodes[i] = None;
+    }
+
+    fn by_machines<T>(&self, simulated: impl FnOnce() -> T, real: impl FnOnce() -> T) -> T {
+        if matches!(self.machines, Machines::Real(_)) { real() } else { simulated() }
+    }
+
+    pub fn network(&self) -> MutexGuard<'_, Conditions> {
+        let Machines::Simulated(simulated) = &self.machines else { panic!("the network is real") };
+        simulated.network()
+    }
+
+    /// Where region `i` makes its calls, so that their connections end with it.
+    pub fn runtime(&self, i: usize) -> Handle {
+        match &self.machines {
+            Machines::Simulated(_) => Handle::current(),
+            Machines::Real(real) => real.runtime(Self::name(i)),
+        }
     }
 
     pub fn raft(&self, i: usize) -> &Raft {
-        &self.nodes[i].as_ref().unwrap().raft
+        self.nodes[i].as_ref().unwrap()
     }
 
     pub fn status(&self, i: usize) -> RaftStatus {
@@ -168,14 +193,31 @@ impl Cluster {
     }
 
     pub async fn propose(&self, i: usize, ops: Vec<Op>, within: Duration) -> Result<Applied, ProposeError> {
-        let Node { runtime, raft } = self.nodes[i].as_ref().unwrap();
-        let raft = raft.clone();
-        runtime.spawn(async move { raft.propose(ops, Instant::now() + within).await }).await.unwrap()
+        let raft = self.raft(i).clone();
+        self.runtime(i).spawn(async move { raft.propose(ops, Instant::now() + within).await }).await.unwrap()
+    }
+
+    /// Region `i` gets an empty entry committed. In simulated time its first proposal must succeed. On a
+    /// real machine, any stall can cost the answer.
+    pub async fn commit(&self, i: usize) {
+        let propose = async || self.propose(i, vec![], TIMEOUT).await.map_err(|error| error.to_string());
+        eventually("a commit", self.by_machines(|| Duration::ZERO, || HANG), propose).await;
+    }
+
+    /// How long to wait for a condition. In simulated time, that is still far longer than any promised delay.
+    pub fn patience(&self) -> Duration {
+        self.by_machines(|| Duration::from_secs(30), || HANG)
+    }
+
+    /// Polls until `probe` returns a value.
+    pub async fn until<T>(&self, what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+        let states = || format!("{:#?}", Vec::from_iter(self.alive().map(|i| self.status(i))));
+        eventually(what, self.patience(), || ready(probe().ok_or_else(states))).await
     }
 
     /// Waits until the cluster is founded, and returns the leader's index.
     pub async fn leader(&self) -> usize {
-        until("a leader of a founded cluster", || {
+        self.until("a leader of a founded cluster", || {
             self.alive().find(|&i| {
                 self.status(i).role == Role::Leader && !self.raft(i).pool().read().regions().is_empty()
             })
@@ -187,22 +229,31 @@ impl Cluster {
     pub async fn settled(&self) {
         let leader = self.leader().await;
         let applied = self.status(leader).applied;
-        until("all regions to catch up", || {
+        self.until("all regions to catch up", || {
             self.alive().all(|i| self.status(i).applied >= applied).then_some(())
         })
         .await;
     }
 
     pub fn isolate(&self, i: usize) {
-        self.links.iter().filter(|((a, b), _)| *a == i || *b == i).for_each(|(_, link)| link.partition());
+        match &self.machines {
+            Machines::Simulated(simulated) => _ = simulated.network().isolated.insert(Self::name(i).into()),
+            Machines::Real(real) => {
+                let own = real.links.iter().filter(|((a, b), _)| *a == i || *b == i);
+                own.for_each(|(_, link)| link.partition());
+            }
+        }
     }
 
     pub fn heal(&self) {
-        self.links.values().for_each(Link::heal);
+        match &self.machines {
+            Machines::Simulated(simulated) => simulated.network().isolated.clear(),
+            Machines::Real(real) => real.links.values().for_each(Link::heal),
+        }
     }
 
     pub fn url(&self, i: usize) -> String {
-        format!("http://localhost:{}", self.addrs[i].port())
+        format!("http://{}", self.addrs[i])
     }
 
     /// Adds region `i` to the pool and returns its node id.
@@ -223,7 +274,8 @@ impl Cluster {
     }
 
     pub async fn wait_for_version(&self, i: usize, version: u64) {
-        until("the pool to follow", || (self.raft(i).pool().read().version() >= version).then_some(())).await;
+        self.until("the pool to follow", || (self.raft(i).pool().read().version() >= version).then_some(()))
+            .await;
     }
 
     pub async fn remove(&self, via: usize, i: usize, presume_dead: bool) {
@@ -239,18 +291,13 @@ impl Cluster {
 
     /// Retries a change until it succeeds.
     pub async fn change(&self, via: usize, change: impl AsyncFn(&Raft) -> Result<(), MemberError>) {
-        let begun = Instant::now();
-        loop {
-            match change(self.raft(via)).await {
-                Ok(()) => return,
-                // On a busy machine, a briefly silent region also causes a refusal.
-                Err(MemberError::NotNow(why) | MemberError::Refused(why)) => {
-                    assert!(begun.elapsed() < TIMEOUT, "{why}");
-                }
-                Err(other) => panic!("{other}"),
-            }
-            sleep(Duration::from_millis(50)).await;
-        }
+        let attempt = async || match change(self.raft(via)).await {
+            Ok(()) => Ok(()),
+            // A region that has not answered a ping yet also causes a refusal.
+            Err(MemberError::NotNow(why) | MemberError::Refused(why)) => Err(why),
+            Err(other) => panic!("{other}"),
+        };
+        eventually("a change of members", TIMEOUT, attempt).await;
     }
 
     /// Starts region `i`, adds it as a learner and promotes it.
@@ -271,45 +318,6 @@ impl Cluster {
         let members = self.status(i).members;
         members.iter().filter(|m| m.voter).map(|m| m.region.to_string()).collect()
     }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for node in self.nodes.drain(..).flatten() {
-            node.runtime.shutdown_background();
-        }
-    }
-}
-
-/// An address below the ephemeral ports (32768 and up), so that it stays free while its region is down.
-pub fn free_addr() -> SocketAddr {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let base = 10_000 + u16::try_from(std::process::id() % 200).unwrap() * 100;
-    loop {
-        let addr = SocketAddr::from(([127, 0, 0, 1], base + NEXT.fetch_add(1, Ordering::Relaxed)));
-        if std::net::TcpListener::bind(addr).is_ok() {
-            return addr;
-        }
-    }
-}
-
-pub async fn bind(addr: SocketAddr) -> TcpListener {
-    let listener = until("a free port", || std::net::TcpListener::bind(addr).ok()).await;
-    listener.set_nonblocking(true).unwrap();
-    TcpListener::from_std(listener).unwrap()
-}
-
-/// Polls until `probe` returns a value. The timeout is far longer than any promised delay.
-pub async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let waiting = async {
-        loop {
-            if let Some(found) = probe() {
-                return found;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(Duration::from_secs(30), waiting).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
 }
 
 pub fn deadline() -> Instant {

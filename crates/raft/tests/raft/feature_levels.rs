@@ -17,18 +17,20 @@ async fn propose_newest(cluster: &Cluster, i: usize) -> Result<Applied, ProposeE
 
 async fn is_cut_off(cluster: &Cluster, i: usize) {
     let is_refused = || cluster.status(i).peers.iter().all(|peer| peer.why.is_some()).then_some(());
-    until("the old member to be refused", is_refused).await;
+    cluster.until("the old member to be refused", is_refused).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_support() {
-    let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT).await;
+    let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT);
     cluster.feature_levels.fill(NEXT_LEVEL);
     cluster.feature_levels[1] = PEER_LEVEL_MIN;
     // It is part of the majority that founds the cluster.
     cluster.start(0).await.unwrap();
     cluster.start(1).await.unwrap();
-    until("the founding", || (!cluster.raft(0).pool().read().regions().is_empty()).then_some(())).await;
+    cluster
+        .until("the founding", || (!cluster.raft(0).pool().read().regions().is_empty()).then_some(()))
+        .await;
     cluster.start(2).await.unwrap();
     cluster.leader().await;
     cluster.settled().await;
@@ -65,7 +67,7 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
     }
     let known =
         || (0..NAMES.len()).all(|i| cluster.raft(i).pool().read().cluster().feature_level() == NEXT_LEVEL);
-    until("all members to reach the feature level", || known().then_some(())).await;
+    cluster.until("all members to reach the feature level", || known().then_some(())).await;
 
     // A downgraded member is refused.
     cluster.kill(1).await;
@@ -74,21 +76,21 @@ async fn a_member_of_the_previous_release_blocks_operations_that_it_does_not_sup
     is_cut_off(&cluster, 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_from_before_the_previous_release_makes_no_majority() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
-    cluster.settled().await;
     let leader = cluster.leader().await;
     let (old, third) = ((leader + 1) % NAMES.len(), (leader + 2) % NAMES.len());
     cluster.kill(old).await;
     cluster.feature_levels[old] = PEER_LEVEL_MIN - 1;
     cluster.start(old).await.unwrap();
     is_cut_off(&cluster, old).await;
-    until("the leader to say why", || {
-        let mut reasons = cluster.status(leader).peers.into_iter().filter_map(|peer| peer.why);
-        reasons.find(|why| why.contains("it runs 0.5.0 or older"))
-    })
-    .await;
+    cluster
+        .until("the leader to say why", || {
+            let mut reasons = cluster.status(leader).peers.into_iter().filter_map(|peer| peer.why);
+            reasons.find(|why| why.contains("it runs 0.5.0 or older"))
+        })
+        .await;
 
     cluster.kill(third).await;
     assert!(cluster.propose(leader, vec![], Duration::from_secs(2)).await.is_err());
@@ -102,9 +104,9 @@ async fn a_member_from_before_the_previous_release_makes_no_majority() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn raft_time_advances_while_a_witness_leads() {
-    let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT).await;
+    let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT);
     cluster.witnesses = vec![NAMES[2].into()];
     cluster.start_all().await;
     let leader = cluster.leader().await;
@@ -118,13 +120,17 @@ async fn raft_time_advances_while_a_witness_leads() {
     if leader != 2 {
         cluster.raft(leader).transfer_leader(&NAMES[2].into()).await.unwrap();
     }
-    until("the witness to lead", || (cluster.status(0).leader.as_deref() == Some(NAMES[2])).then_some(()))
+    cluster
+        .until("the witness to lead", || {
+            (cluster.status(0).leader.as_deref() == Some(NAMES[2])).then_some(())
+        })
         .await;
     let before = cluster.raft(0).pool().read().raft_time();
     cluster.isolate(1);
     let applied = cluster.propose(0, vec![], TIMEOUT).await;
     assert!(applied.is_ok(), "{applied:?}");
-    until("Raft time to advance", || (cluster.raft(0).pool().read().raft_time() > before).then_some(()))
+    cluster
+        .until("Raft time to advance", || (cluster.raft(0).pool().read().raft_time() > before).then_some(()))
         .await;
     assert_eq!(cluster.status(0).leader.as_deref(), Some(NAMES[2]));
 }

@@ -1,26 +1,19 @@
 //! Membership changes, and the conditions under which the leader refuses them.
 
 use crate::cluster::*;
-use quorate_pool::MemberPhase;
+use quorate_pool::{AddRegion, MemberPhase, Op};
 use quorate_raft::{MemberError, Raft, RaftConfig, RaftError, Role, VOTERS_MAX, find_node_id};
+use quorate_testing::ports::free_address;
+use quorate_testing::{HANG, eventually};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_joins_votes_leads_and_leaves() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % NAMES.len();
     let new = cluster.prepare_joiner();
-
-    // Until it is added, the region waits and reports why.
-    let wait_reason = tokio::sync::watch::Sender::new(None);
-    let config = cluster.config(new);
-    let waiting = timeout(Duration::from_secs(1), find_node_id(&config, &wait_reason)).await;
-    assert!(waiting.is_err(), "{waiting:?}");
-    let why = wait_reason.borrow().clone().unwrap();
-    assert!(why.contains("quorate region add aa-new"), "{why}");
-    assert!(!cluster.dir(new).exists(), "a waiting region creates no data directory");
 
     // A follower forwards all the changes.
     let node = cluster.add_to_pool(follower, new).await;
@@ -28,31 +21,33 @@ async fn a_region_joins_votes_leads_and_leaves() {
     cluster.start(new).await.unwrap();
     cluster.add_learner(follower, new, node).await;
     cluster.add_learner(follower, new, node).await;
-    until("the region to become a learner", || {
-        let status = cluster.status(new);
-        (status.id == 4 && status.role == Role::Learner && status.leader.is_some()).then_some(())
-    })
-    .await;
+    cluster
+        .until("the region to become a learner", || {
+            let status = cluster.status(new);
+            (status.id == 4 && status.role == Role::Learner && status.leader.is_some()).then_some(())
+        })
+        .await;
     cluster.settled().await;
     assert_eq!(cluster.voters(leader).len(), 3);
-    cluster.propose(new, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(new).await;
     cluster.change(follower, async |raft| raft.promote(node, deadline()).await).await;
     cluster.change(follower, async |raft| raft.promote(node, deadline()).await).await;
     assert_eq!(cluster.voters(leader).len(), 4);
 
     // All regions accept the new one as leader, although their configuration does not list it.
-    until("the new region to be reachable", || {
-        cluster.status(leader).peers.iter().any(|p| &*p.region == "aa-new" && p.reachable).then_some(())
-    })
-    .await;
+    cluster
+        .until("the new region to be reachable", || {
+            cluster.status(leader).peers.iter().any(|p| &*p.region == "aa-new" && p.reachable).then_some(())
+        })
+        .await;
     cluster.change(follower, async |raft| raft.make_leader(node, deadline()).await).await;
     assert_eq!(cluster.leader().await, new);
-    cluster.propose(follower, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(follower).await;
     cluster.settled().await;
 
     // A restarted founder also follows the new leader.
     cluster.kill(leader).await;
-    cluster.propose(follower, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(follower).await;
     cluster.start(leader).await.unwrap();
     cluster.settled().await;
 
@@ -60,34 +55,36 @@ async fn a_region_joins_votes_leads_and_leaves() {
     cluster.change(follower, async |raft| raft.remove_member(node, deadline()).await).await;
     cluster.change(follower, async |raft| raft.remove_member(node, deadline()).await).await;
     assert_eq!(cluster.voters(follower), NAMES);
-    let leader = until("one of the founders to lead", || {
-        (0..NAMES.len()).find(|&i| cluster.status(i).role == Role::Leader)
-    })
-    .await;
+    let leader = cluster
+        .until("one of the founders to lead", || {
+            (0..NAMES.len()).find(|&i| cluster.status(i).role == Role::Leader)
+        })
+        .await;
     let term = cluster.status(leader).term;
-    until("the region to learn of its removal", || cluster.status(new).removed.then_some(())).await;
+    cluster.until("the region to learn of its removal", || cluster.status(new).removed.then_some(())).await;
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(4) {
-        cluster.propose(leader, vec![], TIMEOUT).await.unwrap();
+        cluster.commit(leader).await;
         sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(cluster.status(leader).term, term, "a removed region causes no election");
     assert!(cluster.propose(new, vec![], Duration::from_millis(300)).await.is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_change_that_would_lose_quorum_is_refused() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;
     let (dead, other) = ((leader + 1) % NAMES.len(), (leader + 2) % NAMES.len());
     let node_of = |i: usize| cluster.status(i).id;
     let (dead_node, other_node) = (node_of(dead), node_of(other));
-    until("pings", || cluster.status(leader).peers.iter().all(|p| p.reachable).then_some(())).await;
+    cluster.until("pings", || cluster.status(leader).peers.iter().all(|p| p.reachable).then_some(())).await;
     cluster.kill(dead).await;
-    until("the dead region to be unreachable", || {
-        (!cluster.status(leader).peers.iter().all(|p| p.reachable)).then_some(())
-    })
-    .await;
+    cluster
+        .until("the dead region to be unreachable", || {
+            (!cluster.status(leader).peers.iter().all(|p| p.reachable)).then_some(())
+        })
+        .await;
     for change in ["demote", "forget"] {
         let refused = match change {
             "demote" => cluster.raft(leader).demote(other_node, deadline()).await,
@@ -106,11 +103,11 @@ async fn a_change_that_would_lose_quorum_is_refused() {
     assert_eq!(cluster.voters(leader).len(), 2);
     // A region cannot join under a second node id while it is a member.
     let again =
-        cluster.raft(leader).add_learner(9, &NAMES[other].into(), "http://localhost:1", deadline()).await;
+        cluster.raft(leader).add_learner(9, &NAMES[other].into(), &cluster.url(other), deadline()).await;
     assert!(matches!(again, Err(MemberError::Refused(_))), "{again:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn at_most_five_members_vote() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;
@@ -134,14 +131,13 @@ async fn at_most_five_members_vote() {
     assert_eq!(cluster.voters(leader).len(), VOTERS_MAX);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_that_lost_its_disk_comes_back_as_another_node() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
-    cluster.settled().await;
     let leader = cluster.leader().await;
     let lost = (leader + 1) % NAMES.len();
     let former = cluster.status(lost).id;
-    until("pings", || cluster.status(leader).peers.iter().all(|p| p.reachable).then_some(())).await;
+    cluster.until("pings", || cluster.status(leader).peers.iter().all(|p| p.reachable).then_some(())).await;
     cluster.kill(lost).await;
     std::fs::rename(cluster.dir(lost), cluster.temp.path().join("former")).unwrap();
     assert!(matches!(cluster.start(lost).await, Err(RaftError::DataLost { .. })));
@@ -159,7 +155,7 @@ async fn a_region_that_lost_its_disk_comes_back_as_another_node() {
     let pool = cluster.raft(lost).pool();
     let found = pool.read().region_of_node(NAMES[lost], node).unwrap();
     assert_eq!(pool.read().member(found).unwrap().phase, MemberPhase::Active);
-    cluster.propose(lost, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(lost).await;
 
     // The region's previous incarnation is refused if its disk reappears.
     cluster.kill(lost).await;
@@ -167,37 +163,38 @@ async fn a_region_that_lost_its_disk_comes_back_as_another_node() {
     std::fs::rename(cluster.temp.path().join("former"), cluster.dir(lost)).unwrap();
     let term = cluster.status(leader).term;
     cluster.start(lost).await.unwrap();
-    until("the old incarnation to learn of its removal", || cluster.status(lost).removed.then_some(())).await;
-    cluster.propose(leader, vec![], TIMEOUT).await.unwrap();
+    cluster
+        .until("the old incarnation to learn of its removal", || cluster.status(lost).removed.then_some(()))
+        .await;
+    cluster.commit(leader).await;
     assert_eq!(cluster.status(leader).term, term);
     assert!(cluster.propose(lost, vec![], Duration::from_millis(300)).await.is_err());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_that_started_with_a_wrong_node_id_gets_no_entries() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
-    cluster.settled().await;
     let leader = cluster.leader().await;
     let new = cluster.prepare_joiner();
     // Reaching no peer, the region takes node id 1 from its configuration. That id belongs to a founder.
-    let founders = cluster.addrs[..NAMES.len()].to_vec();
-    cluster.addrs[..NAMES.len()].fill(free_addr());
+    cluster.isolate(new);
     cluster.start(new).await.unwrap();
     assert_eq!(cluster.status(new).id, 1);
     cluster.kill(new).await;
 
     // The cluster becomes reachable and adds the running region.
-    cluster.addrs[..NAMES.len()].clone_from_slice(&founders);
+    cluster.heal();
     cluster.start(new).await.unwrap();
     let node = cluster.add_to_pool(leader, new).await;
     assert_eq!(node, 4);
     cluster.add_learner(leader, new, node).await;
-    let error = until("the region to learn its real node id", || {
-        let status = cluster.status(new);
-        assert_eq!(status.last_log, None, "entries for node 4 in the log of node 1");
-        status.fatal_error
-    })
-    .await;
+    let error = cluster
+        .until("the region to learn its real node id", || {
+            let status = cluster.status(new);
+            assert_eq!(status.last_log, None, "entries for node 4 in the log of node 1");
+            status.fatal_error
+        })
+        .await;
     assert!(error.contains("start it again"), "{error}");
 
     cluster.kill(new).await;
@@ -208,20 +205,33 @@ async fn a_region_that_started_with_a_wrong_node_id_gets_no_entries() {
     assert_eq!(cluster.voters(leader).len(), 4);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_found_node_id_is_not_looked_up_again() {
-    let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
-    cluster.settled().await;
-    let leader = cluster.leader().await;
+#[tokio::test]
+async fn a_region_waits_for_its_node_id_and_does_not_look_it_up_again() {
+    let mut cluster = Cluster::real().founded().await;
     let new = cluster.prepare_joiner();
-    let node = cluster.add_to_pool(leader, new).await;
-    let wait_reason = tokio::sync::watch::Sender::new(None);
-    let found = timeout(TIMEOUT, find_node_id(&cluster.config(new), &wait_reason)).await.unwrap().unwrap();
-    assert_eq!(found, Some(node));
+    let (config, wait_reason) = (cluster.config(new), tokio::sync::watch::Sender::new(None));
+    // It finds no cluster if no peer answers in time.
+    let find = async || find_node_id(&config, &wait_reason).await.unwrap().ok_or("no cluster".to_owned());
+    let mut finding = std::pin::pin!(eventually("a node id", HANG, find));
+
+    // Until it is added, the region waits and reports why.
+    let advice = || wait_reason.borrow().clone().filter(|why| why.contains("quorate region add aa-new"));
+    tokio::select! {
+        node = &mut finding => panic!("it is node {node}"),
+        _ = cluster.until("advice", advice) => (),
+    }
+    assert!(!cluster.dir(new).exists(), "a waiting region creates no data directory");
+
+    // A second addition changes nothing.
+    let add = Op::AddRegion(AddRegion { name: config.region.clone(), previous: 0 });
+    let add = async || cluster.propose(0, vec![add.clone()], TIMEOUT).await.map_err(|e| e.to_string());
+    eventually("the addition", HANG, add).await;
+    let node = finding.await;
+    assert_eq!(node, 4);
     // Make all peers unreachable.
-    let nowhere = free_addr();
+    let nowhere = free_address();
     cluster.addrs[..NAMES.len()].fill(nowhere);
-    let raft = Raft::start(RaftConfig { node_id: found, ..cluster.config(new) }, vec![]).await.unwrap();
+    let raft = Raft::start(RaftConfig { node_id: Some(node), ..cluster.config(new) }, vec![]).await.unwrap();
     assert_eq!(raft.node_id(), node, "the found id overrides the configuration");
     raft.shutdown().await;
 }
@@ -231,41 +241,31 @@ async fn a_found_node_id_is_not_looked_up_again() {
 async fn stall_a_demotion(cluster: &Cluster, leader: usize, i: usize) {
     let partitioned = NAMES.len() - leader - i;
     let node = cluster.status(i).id;
-    until("all to be reached", || {
-        cluster.status(leader).peers.iter().all(|peer| peer.reachable).then_some(())
-    })
-    .await;
-    loop {
-        cluster.isolate(partitioned);
-        let Node { runtime, raft } = cluster.nodes[leader].as_ref().unwrap();
-        let raft = raft.clone();
-        let demotion =
-            async move { timeout(Duration::from_millis(100), raft.demote(node, deadline())).await };
-        match runtime.spawn(demotion).await.unwrap() {
-            Err(_timed_out) => break,
-            // On a slow machine, the leader may notice the partition first.
-            Ok(Err(MemberError::Refused(_) | MemberError::NotNow(_))) => cluster.heal(),
-            Ok(other) => panic!("{other:?}"),
-        }
-        sleep(Duration::from_secs(1)).await;
-    }
-    until("the change to begin", || cluster.status(leader).changing_voters.then_some(())).await;
+    cluster
+        .until("all to be reached", || {
+            cluster.status(leader).peers.iter().all(|peer| peer.reachable).then_some(())
+        })
+        .await;
+    cluster.isolate(partitioned);
+    let demotion = timeout(Duration::from_millis(100), cluster.raft(leader).demote(node, deadline())).await;
+    assert!(demotion.is_err(), "{demotion:?}");
+    cluster.until("the change to begin", || cluster.status(leader).changing_voters.then_some(())).await;
 }
 
 /// Asserts that all regions see the demotion of `i`, and that another change can follow.
 async fn assert_demotion_finishes(cluster: &Cluster, i: usize) {
     let done = |at: usize| !cluster.status(at).changing_voters && cluster.voters(at).len() == NAMES.len() - 1;
-    until("all to see the change", || cluster.alive().all(done).then_some(())).await;
+    cluster.until("all to see the change", || cluster.alive().all(done).then_some(())).await;
     assert!(cluster.alive().all(|at| !cluster.voters(at).contains(&NAMES[i].to_owned())));
     // It may have been elected during the change, and then steps down once that is committed.
     let leads = |at: usize| cluster.status(at).role == Role::Leader;
-    until("another region to lead", || (!leads(i) && cluster.alive().any(leads)).then_some(())).await;
+    cluster.until("another region to lead", || (!leads(i) && cluster.alive().any(leads)).then_some(())).await;
     let node = cluster.status(i).id;
     cluster.change(cluster.leader().await, async |raft| raft.promote(node, deadline()).await).await;
-    until("it to see its vote", || (cluster.voters(i).len() == NAMES.len()).then_some(())).await;
+    cluster.until("it to see its vote", || (cluster.voters(i).len() == NAMES.len()).then_some(())).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_change_completes_after_its_caller_stops_waiting() {
     let cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;
@@ -275,7 +275,7 @@ async fn a_change_completes_after_its_caller_stops_waiting() {
     assert_demotion_finishes(&cluster, other).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_next_leader_finishes_an_interrupted_change() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;

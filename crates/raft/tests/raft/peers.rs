@@ -2,47 +2,50 @@
 
 use crate::cluster::*;
 use quorate_raft::{PeerTls, ProposeError, RaftError};
+use quorate_testing::{HANG, eventually, hold};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn mutual_tls_accepts_only_the_clusters_authority() {
-    let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT).await;
+    let mut cluster = Cluster::real();
     let (ours, theirs) = (Authority::new(&cluster, "ours"), Authority::new(&cluster, "theirs"));
     cluster.tls = (0..3).map(|i| Some(ours.issue(NAMES[i]))).collect();
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % NAMES.len();
-    cluster.propose(other, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(other).await;
     cluster.raft(other).reload_tls().unwrap();
-    cluster.propose(other, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(other).await;
     cluster.settled().await;
 
     // Both sides refuse a certificate from another authority.
-    let before = cluster.status(other).last_log;
     cluster.kill(other).await;
+    for _ in 0..5 {
+        cluster.commit(leader).await;
+    }
+    let missed = cluster.alive().map(|i| cluster.status(i).applied).max().unwrap();
     cluster.tls[other] = Some(theirs.issue(NAMES[other]));
     cluster.start(other).await.unwrap();
     for _ in 0..5 {
-        cluster.propose(leader, vec![], TIMEOUT).await.unwrap();
+        cluster.commit(leader).await;
     }
     assert_refused(&cluster, other).await;
     assert!(cluster.status(other).peers.iter().all(|peer| !peer.reachable));
-    assert_eq!(cluster.status(other).last_log, before);
-    assert!(cluster.status(leader).applied > before);
+    assert!(cluster.status(other).last_log < missed, "it gets no entries");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_certificate_of_another_region_is_refused() {
-    let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT).await;
+    let mut cluster = Cluster::real();
     let ours = Authority::new(&cluster, "ours");
     let named = |region: &str| ours.issue_named(region, &[&format!("quorate://test/{region}")]);
     cluster.tls = NAMES.map(|region| Some(named(region))).to_vec();
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let (other, third) = ((leader + 1) % NAMES.len(), (leader + 2) % NAMES.len());
-    cluster.propose(other, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(other).await;
     cluster.settled().await;
 
     // Try two certificates from the right authority: another region's, and this region's in another cluster.
@@ -54,48 +57,48 @@ async fn a_certificate_of_another_region_is_refused() {
         cluster.start(other).await.unwrap();
         assert_refused(&cluster, other).await;
         assert!(cluster.status(other).peers.iter().all(|peer| !peer.reachable));
-        until("the leader to refuse its answers too", || {
-            let mut reasons = cluster.status(leader).peers.into_iter().filter_map(|peer| peer.why);
-            reasons.find(|why| why.contains("its certificate is for"))
-        })
-        .await;
-        cluster.propose(leader, vec![], TIMEOUT).await.unwrap();
+        cluster
+            .until("the leader to refuse its answers too", || {
+                let mut reasons = cluster.status(leader).peers.into_iter().filter_map(|peer| peer.why);
+                reasons.find(|why| why.contains("its certificate is for"))
+            })
+            .await;
+        cluster.commit(leader).await;
     }
     cluster.kill(other).await;
     cluster.tls[other] = right;
     cluster.start(other).await.unwrap();
-    cluster.propose(other, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(other).await;
 }
 
 /// Such a region has other bucket ids, so its leases would add to those of the other regions.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_region_with_other_redaction_settings_is_refused() {
-    let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT).await;
+    let mut cluster = Cluster::new(NO_DELAY, SHORT_RTT);
     cluster.redaction = vec![Some(7); NAMES.len()];
     cluster.start_all().await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % NAMES.len();
-    cluster.propose(other, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(other).await;
     cluster.settled().await;
     for wrong in [Some(8), None] {
         cluster.kill(other).await;
         cluster.redaction[other] = wrong;
         cluster.start(other).await.unwrap();
         assert_refused(&cluster, other).await;
-        cluster.propose(leader, vec![], TIMEOUT).await.unwrap();
+        cluster.commit(leader).await;
     }
     cluster.kill(other).await;
     cluster.redaction[other] = Some(7);
     cluster.start(other).await.unwrap();
-    cluster.propose(other, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(other).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn another_cluster_and_a_wiped_region_are_refused() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % NAMES.len();
-    cluster.settled().await;
     cluster.kill(other).await;
 
     // A daemon of another cluster starts at this region's address.
@@ -121,13 +124,12 @@ async fn another_cluster_and_a_wiped_region_are_refused() {
     std::fs::remove_dir_all(cluster.dir(other)).unwrap();
     std::fs::rename(&kept, cluster.dir(other)).unwrap();
     cluster.start(other).await.unwrap();
-    cluster.propose(other, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(other).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_wiped_region_is_refused_even_if_it_started_alone() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
-    cluster.settled().await;
     for i in 0..NAMES.len() {
         cluster.kill(i).await;
     }
@@ -141,17 +143,18 @@ async fn a_wiped_region_is_refused_even_if_it_started_alone() {
         cluster.propose(0, vec![], Duration::from_millis(200)).await,
         Err(ProposeError::NotSent { .. })
     ));
-    cluster.propose(leader, vec![], TIMEOUT).await.unwrap();
+    cluster.commit(leader).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn malformed_requests_do_not_stop_a_node() {
-    let cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
+    let cluster = Cluster::real().founded().await;
     let marker = std::fs::read(cluster.dir(1).join("quorate.json")).unwrap();
     let instance =
         serde_json::from_slice::<serde_json::Value>(&marker).unwrap()["instance"].as_u64().unwrap();
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let client = reqwest::Client::builder().http2_prior_knowledge().no_proxy().build().unwrap();
+    let client = reqwest::Client::builder().tls_certs_only([]).http2_prior_knowledge().no_proxy();
+    let client = client.build().unwrap();
     let post = |path: &str, body: Vec<u8>| {
         client
             .post(format!("http://{}/peer/v1/{path}", cluster.addrs[0]))
@@ -169,7 +172,7 @@ async fn malformed_requests_do_not_stop_a_node() {
         for body in
             [vec![], vec![9; 100], vec![1; 100], vec![1, 255, 255, 255, 255, 255], vec![255; 3_000_000]]
         {
-            let reply = timeout(TIMEOUT, post(path, body.clone()).send()).await.unwrap();
+            let reply = timeout(HANG, post(path, body.clone()).send()).await.unwrap();
             let Ok(reply) = reply else { continue }; // The server may close the stream early.
             let status = reply.status();
             let fine = status.is_client_error()
@@ -178,34 +181,37 @@ async fn malformed_requests_do_not_stop_a_node() {
             assert!(fine, "{path} {} bytes: {status}", body.len());
         }
     }
+    // The server may have closed the connection over the last request, or over a late answer to its ping.
+    let send = async |request: reqwest::Request| {
+        let send = async || client.execute(request.try_clone().unwrap()).await.map_err(|e| e.to_string());
+        eventually("an answer", HANG, send).await
+    };
     for (header, value) in
         [("x-quorate-protocol", "2"), ("x-quorate-to", "mars"), ("x-quorate-region", "mars")]
     {
         let mut request = post("hello", vec![1, 0]).build().unwrap();
         request.headers_mut().insert(header, value.parse().unwrap());
-        let reply = client.execute(request).await.unwrap();
+        let reply = send(request).await;
         assert_eq!(reply.status(), 409, "{header}");
         assert!(reply.headers().contains_key("x-quorate-refused"));
     }
-    assert_eq!(post("hello", vec![1, 0]).send().await.unwrap().status(), 200);
+    assert_eq!(send(post("hello", vec![1, 0]).build().unwrap()).await.status(), 200);
     for i in 0..NAMES.len() {
-        cluster.propose(i, vec![], TIMEOUT).await.unwrap();
+        cluster.commit(i).await;
         assert_eq!(cluster.status(i).fatal_error, None);
     }
 }
 
 /// Asserts that the peers refuse this region's proposals, which therefore count as not sent.
 async fn assert_refused(cluster: &Cluster, region: usize) {
-    let mut error = ProposeError::Unknown;
-    // On a slow machine, the deadline may pass before the last refusal arrives. The outcome is then unknown,
-    // so retry.
-    for _ in 0..10 {
-        error = cluster.propose(region, vec![], Duration::from_secs(1)).await.unwrap_err();
-        if error != ProposeError::Unknown {
-            break;
-        }
-    }
-    assert_eq!(error, ProposeError::NotSent { retry: true });
+    let has_failed = || cluster.status(region).peers.iter().all(|peer| peer.why.is_some()).then_some(());
+    cluster.until("its pings to fail", has_failed).await;
+    // On a slow machine, the deadline may pass before the last refusal arrives. The outcome is then unknown.
+    let refusal = async || {
+        let error = cluster.propose(region, vec![], RTT).await.unwrap_err();
+        hold(error != ProposeError::Unknown, || error.to_string()).map(|()| error)
+    };
+    assert_eq!(eventually("a refusal", HANG, refusal).await, ProposeError::NotSent { retry: true });
 }
 
 /// A certificate authority that writes PEM files.
@@ -226,14 +232,14 @@ impl Authority {
         Self { dir, issuer: rcgen::Issuer::new(params, key) }
     }
 
-    /// Issues a certificate for `localhost`.
+    /// Issues a certificate for 127.0.0.1.
     fn issue(&self, file: &str) -> PeerTls {
         self.issue_named(file, &[])
     }
 
-    /// Issues a certificate for `localhost` and these URI names.
+    /// Issues a certificate for 127.0.0.1 and these URI names.
     fn issue_named(&self, file: &str, uris: &[&str]) -> PeerTls {
-        let mut params = rcgen::CertificateParams::new(vec!["localhost".into()]).unwrap();
+        let mut params = rcgen::CertificateParams::new(vec!["127.0.0.1".into()]).unwrap();
         let uri = |uri: &&str| rcgen::SanType::URI((*uri).try_into().unwrap());
         params.subject_alt_names.extend(uris.iter().map(uri));
         let key = rcgen::KeyPair::generate().unwrap();

@@ -5,11 +5,10 @@ use quorate_pool::{Ack, AddRegion, FEATURE_LEVEL, MemberPhase, Op, RegionId};
 use quorate_raft::OPS_MAX;
 use std::time::Duration;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_next_leader_undoes_an_addition_that_never_reached_the_group() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;
-    cluster.settled().await;
     // The first witness raises the feature level, here in a proposal that leaves no room for that.
     let mut ops = vec![Op::Ack(Ack { region: RegionId(0), version: 0 }); OPS_MAX - 1];
     ops.push(Op::AddWitness(AddRegion { name: "tie".into(), previous: 0 }));
@@ -26,9 +25,10 @@ async fn the_next_leader_undoes_an_addition_that_never_reached_the_group() {
         |name: &str| pool.read().members().any(|m| &*m.name == name && m.phase == MemberPhase::Active);
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(is_active(Cluster::name(half)) && is_active("tie"), "the operator gets time for the second step");
-    until("both additions to be undone", || {
-        (!is_active(Cluster::name(half)) && !is_active("tie")).then_some(())
-    })
-    .await;
+    cluster
+        .until("both additions to be undone", || {
+            (!is_active(Cluster::name(half)) && !is_active("tie")).then_some(())
+        })
+        .await;
     assert!(is_active(Cluster::name(whole)), "a learner stays, even if its daemon has not started");
 }
