@@ -292,8 +292,63 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::pin::Pin;
     use std::task::{Context, Poll};
-    use tokio::io::{DuplexStream, ReadBuf};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadBuf};
     use tokio::sync::Barrier;
+    use tokio::time::{Instant, sleep};
+
+    const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
+
+    /// Sends `first`, and then a byte of `slowly` each second. Returns what the server has sent, and after
+    /// how many seconds it has hung up.
+    async fn call(limits: &ConnectionLimits, first: &[u8], slowly: &[u8]) -> (String, u64) {
+        let (client, server) = tokio::io::duplex(1 << 16);
+        let ((mut from, mut to), (_running, stopping)) = (tokio::io::split(client), watch::channel(false));
+        let service = service_fn(|_| std::future::ready(Ok(hyper::Response::new(Empty::<Bytes>::new()))));
+        let (peer, began) = ((Protocol::Http, (Ipv4Addr::LOCALHOST, 1).into()), Instant::now());
+        let sending = async {
+            to.write_all(first).await.unwrap();
+            for byte in slowly {
+                sleep(Duration::from_secs(1)).await;
+                to.write_all(&[*byte]).await.unwrap();
+            }
+            sleep(limits.idle_timeout * 2).await;
+        };
+        tokio::select! {
+            biased;
+            () = serve_stream(peer, server, service, limits, stopping) => {}
+            () = sending => panic!("the connection stays open"),
+        }
+        let mut answer = String::new();
+        from.read_to_string(&mut answer).await.unwrap();
+        (answer, began.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_without_requests_is_closed() {
+        let limits = ConnectionLimits::default();
+        assert_eq!(call(&limits, b"", b"").await, (String::new(), 30));
+        let (answer, seconds) = call(&limits, REQUEST, b"").await;
+        assert!(answer.starts_with("HTTP/1.1 200") && (600..=630).contains(&seconds), "{seconds}: {answer}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_connection_is_closed_long_before_it_is_idle() {
+        let limits = ConnectionLimits { age_max: Some(Duration::from_secs(100)), ..Default::default() };
+        let (answer, seconds) = call(&limits, REQUEST, b"").await;
+        assert!(answer.starts_with("HTTP/1.1 200") && (90..=100).contains(&seconds), "{seconds}: {answer}");
+    }
+
+    /// A trickle of bytes keeps the socket active without ever completing a request.
+    #[tokio::test(start_paused = true)]
+    async fn trickling_connections_are_closed() {
+        let endless = [&b"POST /v1/check HTTP/1.1\r\nx: "[..], &[b'y'; 1_000]].concat();
+        // The 30 s of a head begin with its first byte, or with the one that rules HTTP/2 out.
+        for (first, answers, closed_after) in [(&b""[..], 0, 32), (REQUEST, 1, 31)] {
+            let (answer, seconds) = call(&ConnectionLimits::default(), first, &endless).await;
+            assert_eq!(answer.matches("HTTP/1.1 200").count(), answers, "{answer}");
+            assert_eq!(seconds, closed_after);
+        }
+    }
 
     /// A stream that counts writes and, like a socket, claims to support vectored ones.
     struct Counted(DuplexStream, Arc<AtomicU64>);

@@ -431,16 +431,16 @@ mod tests {
 
     #[test]
     fn parses_grpc_timeout_and_leaves_a_margin() {
-        let timeout = |text: &str| {
+        let parsed = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("grpc-timeout", text.parse().unwrap());
             timeout_of(&headers)
         };
-        assert_eq!(timeout("20m"), Some(Duration::from_millis(20)));
-        assert_eq!(timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
-        assert_eq!(timeout("1500u"), Some(Duration::from_micros(1_500)));
+        assert_eq!(parsed("20m"), Some(Duration::from_millis(20)));
+        assert_eq!(parsed("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
+        assert_eq!(parsed("1500u"), Some(Duration::from_micros(1_500)));
         for bad in ["", "m", "20", "-5m", "123456789m", "1.5S", "20ms"] {
-            assert_eq!(timeout(bad), None, "{bad}");
+            assert_eq!(parsed(bad), None, "{bad}");
         }
         assert_eq!(decision_timeout(Duration::from_millis(4)), Duration::from_millis(2));
         assert_eq!(decision_timeout(Duration::from_millis(20)), Duration::from_millis(15));

@@ -110,3 +110,33 @@ fn log_task_failure(ended: Result<(), tokio::task::JoinError>) {
         quorate_logging::error!(%error, "a connection's task died: please report this");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::socket::Stream;
+    use quorate_telemetry::metrics::Protocol;
+    use std::net::Ipv4Addr;
+    use std::os::unix::net::UnixStream;
+    use std::sync::Arc;
+    use tokio::sync::Semaphore;
+    use tokio::time::{Instant, sleep};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_ends_with_the_last_connection_or_at_its_timeout() {
+        for (lasts, expected) in [(9, (true, 9)), (60, (false, 10))] {
+            let ((queue, connections), (_stop, stopping)) = (mpsc::channel(1), watch::channel(true));
+            let accepted = Accepted {
+                protocol: Protocol::Http,
+                peer: (Ipv4Addr::LOCALHOST, 1).into(),
+                stream: Stream::Unix(UnixStream::pair().unwrap().0),
+                permit: Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap(),
+                slot: None,
+            };
+            queue.send(accepted).await.unwrap();
+            let (began, drain) = (Instant::now(), (stopping, Duration::from_secs(10)));
+            let is_clean = work(connections, drain, |_, _| sleep(Duration::from_secs(lasts))).await;
+            assert_eq!((is_clean, began.elapsed().as_secs()), expected);
+        }
+    }
+}

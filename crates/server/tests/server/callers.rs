@@ -1,7 +1,7 @@
 //! TLS, client certificates, bearer tokens and the connection limit per address, over real sockets.
 
 use crate::limiter::{Limiter, policy};
-use crate::{Answer, Fixture, TEST_TIMEOUT, client};
+use crate::{Answer, Fixture, client_builder, patient};
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::Entry;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
@@ -12,6 +12,7 @@ use quorate_os::tls::TlsFiles;
 use quorate_quota::limit::Unit;
 use quorate_server::Options;
 use quorate_server::callers::{BearerTokens, CallerAuth, CallerTls};
+use quorate_testing::HANG;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -31,7 +32,7 @@ fn limiter() -> Limiter {
 }
 
 fn options(callers: CallerAuth) -> Options {
-    Options { workers: 1, callers, ..Options::default() }
+    Options { workers: 1, callers, ..patient() }
 }
 
 fn tokens(names: &[&str]) -> Arc<BearerTokens> {
@@ -58,7 +59,7 @@ impl Authority {
     /// Issues a certificate and key, replacing any files of this name.
     fn issue(&self, name: &str) -> TlsFiles {
         let key = KeyPair::generate().unwrap();
-        let params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+        let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let path = |what: &str| self.folder.path().join(format!("{name}.{what}"));
         std::fs::write(path("cert"), certificate.pem()).unwrap();
@@ -72,7 +73,7 @@ impl Authority {
 
     /// A client that trusts this CA and presents `identity`. gRPC needs `http2`.
     fn client(&self, identity: Option<&TlsFiles>, http2: bool) -> reqwest::Client {
-        let _ = client();
+        let http = client_builder();
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.ca()).unwrap()).unwrap();
         let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
@@ -86,15 +87,13 @@ impl Authority {
             }
         };
         config.alpn_protocols = if http2 { vec![b"h2".to_vec()] } else { vec![b"http/1.1".to_vec()] };
-        let builder =
-            reqwest::Client::builder().tls_backend_preconfigured(config).no_proxy().timeout(TEST_TIMEOUT);
         // Disable pooling, so that each call makes a new handshake.
-        builder.pool_max_idle_per_host(0).build().unwrap()
+        http.tls_backend_preconfigured(config).pool_max_idle_per_host(0).build().unwrap()
     }
 }
 
 async fn check(client: &reqwest::Client, to: SocketAddr) -> Result<Answer, reqwest::Error> {
-    let url = format!("https://localhost:{}/v1/check", to.port());
+    let url = format!("https://127.0.0.1:{}/v1/check", to.port());
     Ok(Answer::of(client.post(url).body(BODY).send().await?).await)
 }
 
@@ -129,7 +128,7 @@ async fn both_listeners_serve_tls() {
     for http2 in [false, true] {
         assert_eq!(check(&authority.client(None, http2), http).await.unwrap().status, 200);
     }
-    let base = format!("https://localhost:{}", grpc.port());
+    let base = format!("https://127.0.0.1:{}", grpc.port());
     assert_eq!(should_rate_limit(&authority.client(None, true), &base, None).await.unwrap(), "0");
     assert!(
         should_rate_limit(&authority.client(None, false), &base, None).await.is_err(),
@@ -143,9 +142,7 @@ async fn both_listeners_serve_tls() {
     let mut plain = TcpStream::connect(http).await.unwrap();
     plain.write_all(b"POST /v1/check HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     let mut answer = Vec::new();
-    let _ = timeout(TEST_TIMEOUT, plain.read_to_end(&mut answer))
-        .await
-        .expect("the server closes the connection");
+    let _ = timeout(HANG, plain.read_to_end(&mut answer)).await.expect("the server closes the connection");
     assert!(!answer.starts_with(b"HTTP/"), "{answer:?}");
     assert!(front.server.drain().await);
 }
@@ -156,7 +153,7 @@ async fn client_certificates_are_verified_and_identify_the_caller() {
     let files = TlsFiles { ca: Some(ours.ca()), ..ours.issue("server") };
     let tls = Arc::new(CallerTls::load(files).unwrap());
     let front = Fixture::with(limiter(), options(CallerAuth { tls: Some(tls), tokens: None })).await;
-    let (http, base) = (front.server.http(), format!("https://localhost:{}", front.server.grpc().port()));
+    let (http, base) = (front.server.http(), format!("https://127.0.0.1:{}", front.server.grpc().port()));
     let (alice, mallory) = (ours.issue("alice"), theirs.issue("mallory"));
     assert_eq!(check(&ours.client(Some(&alice), true), http).await.unwrap().status, 200);
     assert_eq!(should_rate_limit(&ours.client(Some(&alice), true), &base, None).await.unwrap(), "0");
@@ -259,9 +256,7 @@ async fn the_proxy_token_takes_precedence_over_authorization() {
 async fn grpc_requires_a_token_except_for_health() {
     let callers = CallerAuth { tls: None, tokens: Some(tokens(&["alice"])) };
     let front = Fixture::with(limiter(), options(callers)).await;
-    let _ = client();
-    let http2 =
-        reqwest::Client::builder().http2_prior_knowledge().no_proxy().timeout(TEST_TIMEOUT).build().unwrap();
+    let http2 = client_builder().http2_prior_knowledge().build().unwrap();
     let base = format!("http://{}", front.server.grpc());
     assert_eq!(should_rate_limit(&http2, &base, Some(ALICE)).await.unwrap(), "0");
     // 16: UNAUTHENTICATED.
@@ -285,9 +280,9 @@ async fn connections_per_address_are_limited() {
         format!("POST /v1/check HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{BODY}", BODY.len());
     let open = async || {
         let mut stream = TcpStream::connect(to).await.unwrap();
-        stream.write_all(request.as_bytes()).await.unwrap();
+        stream.write_all(request.as_bytes()).await.ok()?;
         let mut head = [0; 12];
-        let read = timeout(TEST_TIMEOUT, stream.read_exact(&mut head)).await.expect("an answer, or the end");
+        let read = timeout(HANG, stream.read_exact(&mut head)).await.expect("an answer, or the end");
         read.ok().map(|_| {
             assert_eq!(&head, b"HTTP/1.1 200");
             stream
@@ -305,5 +300,5 @@ async fn connections_per_address_are_limited() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(TEST_TIMEOUT, again).await.expect("closing a connection frees its slot");
+    timeout(HANG, again).await.expect("closing a connection frees its slot");
 }

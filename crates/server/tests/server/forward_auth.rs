@@ -23,9 +23,8 @@ fn config(domain: &str) -> ForwardAuth {
 }
 
 async fn front(limiter: Limiter, domain: &str) -> Fixture {
-    let request_timeout = Duration::from_millis(300);
     let forward_auth = Some(config(domain).into());
-    Fixture::with(limiter, Options { workers: 1, forward_auth, request_timeout, ..Options::default() }).await
+    Fixture::with(limiter, Options { workers: 1, forward_auth, ..crate::patient() }).await
 }
 
 fn tenants(burst: u64) -> Policy {
@@ -81,7 +80,9 @@ async fn a_store_outage_follows_on_store_failure() {
 
 #[tokio::test]
 async fn a_timeout_is_503() {
-    let front = front(Limiter::new(vec![tenants(9)]), "gated").await;
+    let (forward_auth, request_timeout) = (Some(config("gated").into()), Duration::from_millis(50));
+    let options = Options { forward_auth, request_timeout, ..crate::patient() };
+    let front = Fixture::with(Limiter::new(vec![tenants(9)]), options).await;
     let (answer, text) = ask(&front, Method::GET, &[("x-tenant", "7")]).await;
     assert_eq!((answer.status, text.as_str()), (503, ""));
 }
@@ -139,7 +140,7 @@ async fn unmatched_requests_follow_the_setting() {
     let without_address = |unmatched| async move {
         let mut config = config("api");
         config.attributes.remove(0);
-        let options = Options { workers: 1, forward_auth: Some(config.into()), ..Options::default() };
+        let options = Options { workers: 1, forward_auth: Some(config.into()), ..crate::patient() };
         let front = Fixture::with(Limiter::with_unmatched(vec![tenants(9)], unmatched), options).await;
         ask(&front, Method::GET, &[]).await
     };

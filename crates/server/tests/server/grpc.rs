@@ -1,7 +1,7 @@
 //! `ShouldRateLimit`, health and reflection, with tonic's client.
 
 use crate::limiter::{Limiter, policy};
-use crate::{Fixture, TEST_TIMEOUT, client};
+use crate::{Fixture, client_builder};
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::{
     Entry, RateLimitOverride,
@@ -11,18 +11,30 @@ use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, 
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::RateLimitServiceClient;
 use envoy_types::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
 use envoy_types::pb::google::protobuf::UInt64Value;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Bytes;
+use hyper::{client, server};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use proptest::prelude::*;
+use quorate_config::LimitHeaders;
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::{Limit, Unit};
 use quorate_quota::policy::Policy;
+use quorate_telemetry::Metrics;
+use quorate_testing::HANG;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
+use tonic::service::Routes;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code as Grpc, Status};
+
+const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
 impl Fixture {
     async fn channel(&self) -> Channel {
         let url = format!("http://{}", self.server.grpc());
-        Endpoint::new(url).unwrap().timeout(TEST_TIMEOUT).connect().await.unwrap()
+        Endpoint::new(url).unwrap().timeout(HANG).connect().await.unwrap()
     }
 
     async fn should_rate_limit(&self, request: RateLimitRequest) -> Result<RateLimitResponse, Status> {
@@ -270,18 +282,30 @@ async fn a_store_outage_is_over_limit_with_a_reason() {
     assert!(headers(&answer).contains(&("retry-after", "1")));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_response_arrives_before_the_callers_deadline() {
-    let front = Fixture::new(Limiter::new(vec![Policy { domain: "gated".into(), ..tenants(1, 1) }])).await;
+    let limiter = Limiter::new(vec![Policy { domain: "gated".into(), ..tenants(1, 1) }]);
+    let ([_, fields], metrics) = (LimitHeaders::default().choices(), Arc::new(Metrics::new("test")));
+    let service = quorate_server::grpc::Grpc::new(limiter.clone(), Routes::default(), fields, HANG, metrics);
+    let (ours, theirs) = tokio::io::duplex(1 << 16);
+    let serving = server::conn::http2::Builder::new(TokioExecutor::new());
+    tokio::spawn(serving.serve_connection(TokioIo::new(theirs), service));
+    // tonic's client would enforce the deadline itself.
+    let (mut sender, connection) =
+        client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(ours)).await.unwrap();
+    tokio::spawn(connection);
+
     let message =
         RateLimitRequest { domain: "gated".into(), ..request(vec![descriptor(&[("tenant", "7")])]) };
-    let body = frame(&prost::Message::encode_to_vec(&message));
-    // tonic's client would enforce the deadline itself.
-    let call = h2_client().post(method(&front)).header("grpc-timeout", "1S").body(body);
-    let answer = call.send().await.unwrap().bytes().await.unwrap();
+    let body = Full::<Bytes>::from(frame(&prost::Message::encode_to_vec(&message)));
+    let call = hyper::Request::post(format!("http://here{METHOD}")).header("grpc-timeout", "1S");
+    let call = call.header("content-type", "application/grpc").body(body).unwrap();
+    let began = Instant::now();
+    let answer = sender.send_request(call).await.unwrap().collect().await.unwrap().to_bytes();
     let answer: RateLimitResponse = prost::Message::decode(&answer[5..]).unwrap();
     assert_eq!(answer.overall_code(), Code::Ok, "the limiter decides at its deadline");
-    assert_eq!(front.limiter.deadlines(), [Some(Duration::from_millis(950))]);
+    assert_eq!(limiter.deadlines(), [Some(Duration::from_millis(950))]);
+    assert_eq!(began.elapsed(), Duration::from_millis(950));
 }
 
 #[tokio::test]
@@ -379,16 +403,14 @@ fn types_in(message: &prost_types::DescriptorProto, types: &mut Vec<String>) {
 }
 
 fn method(front: &Fixture) -> String {
-    format!("http://{}/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", front.server.grpc())
+    format!("http://{}{METHOD}", front.server.grpc())
 }
 
 /// A plain HTTP/2 client that sends gRPC's headers.
 fn h2_client() -> reqwest::Client {
-    let _ = client();
     let headers = [("content-type", "application/grpc"), ("te", "trailers")];
     let headers = headers.map(|(k, v)| (k.parse().unwrap(), v.parse().unwrap())).into_iter().collect();
-    let builder = reqwest::Client::builder().no_proxy().http2_prior_knowledge();
-    builder.default_headers(headers).timeout(TEST_TIMEOUT).build().unwrap()
+    client_builder().http2_prior_knowledge().default_headers(headers).build().unwrap()
 }
 
 fn frame(message: &[u8]) -> Vec<u8> {

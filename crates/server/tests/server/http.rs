@@ -56,7 +56,7 @@ async fn only_configured_headers_are_sent() {
     ];
     for (wanted, expected) in cases {
         let limit_headers = LimitHeaders { http: wanted, ..LimitHeaders::default() };
-        let options = Options { workers: 1, limit_headers, ..Options::default() };
+        let options = Options { workers: 1, limit_headers, ..crate::patient() };
         let front = Fixture::with(Limiter::new(vec![tenants(1, 1)]), options).await;
         assert_eq!(front.check(cost("7", 1)).await.status, 200);
         let denied = front.check(cost("7", 1)).await;

@@ -1,6 +1,5 @@
 //! Tests of the front ends over real sockets, mostly with the fake in `limiter`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, clippy::print_stderr)]
-#![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
 mod admin;
 mod callers;
@@ -13,15 +12,21 @@ mod permits;
 mod receipts;
 
 use limiter::Limiter;
+use quorate_server::connection::ConnectionLimits;
 use quorate_server::{self as server, Listeners, Options, Server, listen};
 use quorate_telemetry::Metrics;
+use quorate_testing::HANG;
 use std::net::SocketAddr;
 use std::sync::{Arc, Once};
-use std::time::Duration;
 use tokio::sync::watch;
 
-/// Long enough for anything on a busy machine; reaching it fails the test.
-const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Options whose timeouts end nothing before a test gives up, however slow the machine is.
+fn patient() -> Options {
+    let never = 2 * HANG;
+    let connection =
+        ConnectionLimits { head_timeout: never, ping_timeout: never, ..ConnectionLimits::default() };
+    Options { workers: 2, connection, request_timeout: never, drain_timeout: never, ..Options::default() }
+}
 
 /// A running server and a client for it.
 struct Fixture {
@@ -34,7 +39,7 @@ struct Fixture {
 
 impl Fixture {
     async fn new(limiter: Limiter) -> Self {
-        Self::with(limiter, Options { workers: 2, ..Options::default() }).await
+        Self::with(limiter, patient()).await
     }
 
     async fn with(limiter: Limiter, options: Options) -> Self {
@@ -76,7 +81,12 @@ impl Answer {
 }
 
 fn client() -> reqwest::Client {
+    client_builder().build().unwrap()
+}
+
+/// It trusts no authority, so it needs none of the system's.
+fn client_builder() -> reqwest::ClientBuilder {
     static PROVIDER: Once = Once::new();
     PROVIDER.call_once(|| rustls::crypto::ring::default_provider().install_default().unwrap());
-    reqwest::Client::builder().no_proxy().timeout(TEST_TIMEOUT).build().unwrap()
+    reqwest::Client::builder().tls_certs_only([]).no_proxy().timeout(HANG)
 }

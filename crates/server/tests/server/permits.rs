@@ -1,14 +1,14 @@
 //! Permits and other counted limits over HTTP, with the real limiter and a memory store on a manual clock.
 
 use crate::limiter::policy;
-use crate::{Answer, TEST_TIMEOUT, client};
+use crate::{Answer, client, patient};
 use quorate_limiter::active::{ActivePolicies, ActivePolicy};
 use quorate_limiter::{Core, Limiter};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota, Unit};
 use quorate_quota::policy::{OnStoreFailure, Policy, RegionName};
-use quorate_server::{self as server, Listeners, Options, Server, listen};
+use quorate_server::{self as server, Listeners, Server, listen};
 use quorate_store::memory::MemoryStore;
 use quorate_store::{Install, Prepare, Prepared, ReceiptLimits, Store, StoreError, Take, Taken};
 use quorate_telemetry::Metrics;
@@ -87,9 +87,8 @@ impl Region {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let listeners = Listeners { http: listen::bind(any).unwrap(), grpc: listen::bind(any).unwrap() };
         let (_, ready) = watch::channel(true);
-        let options = Options { workers: 2, ..Options::default() };
         let build = move |_| Limiter::new(store.clone(), Arc::clone(&core));
-        let server = server::start(listeners, options, metrics, ready, build).await.unwrap();
+        let server = server::start(listeners, patient(), metrics, ready, build).await.unwrap();
         Self { server, client: client(), now, down }
     }
 
@@ -103,7 +102,7 @@ impl Region {
 
     pub async fn post(&self, path: &str, body: &Value) -> Answer {
         let url = format!("http://{}/v1/{path}", self.server.http());
-        let request = self.client.post(url).body(body.to_string()).timeout(TEST_TIMEOUT);
+        let request = self.client.post(url).body(body.to_string());
         Answer::of(request.send().await.unwrap()).await
     }
 
