@@ -128,7 +128,7 @@ fn output_file_equals_stdout() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(1024) })]
+    #![proptest_config(ProptestConfig::with_cases(1024))]
 
     /// Each request gets upstream's limit, and requests share a bucket exactly if they share an upstream
     /// counter.

@@ -386,7 +386,7 @@ fn oracle(policies: &[Policy], entries: &[(&str, &str)]) -> Option<u32> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(512) })]
+    #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
     fn descriptor_matching_agrees_with_the_oracle(
