@@ -1,12 +1,7 @@
 //! Tests the exit codes and output streams of commands that need no daemon.
 
-use std::process::{Command, Output, Stdio};
-
-fn quorate(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.args(arguments).stdin(Stdio::null());
-    command
-}
+use crate::quorate;
+use std::process::{Output, Stdio};
 
 /// Exit code, standard output, standard error.
 fn outcome(output: &Output) -> (Option<i32>, String, String) {

@@ -1,7 +1,7 @@
 //! Files, variables and flags as people write them.
 
+use crate::quorate;
 use std::fs::File;
-use std::process::Command;
 
 const REGION: &str =
     "region: a\nlisten: { peer: 127.0.0.1:1 }\ncluster: { name: c, regions: { a: http://127.0.0.1:1 } }\n";
@@ -13,8 +13,8 @@ fn run(arguments: &[&str], variables: &[(&str, &str)], input: impl AsRef<[u8]>) 
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("input");
     std::fs::write(&file, input).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    command.args(arguments).envs(variables.iter().copied()).current_dir(&folder);
+    let mut command = quorate(arguments);
+    command.envs(variables.iter().copied()).current_dir(&folder);
     let output = command.stdin(File::open(file).unwrap()).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
 }
