@@ -118,10 +118,13 @@ impl Module {
 /// Whether an item is compiled for tests or fuzzing only.
 fn test_only(attributes: &[syn::Attribute]) -> bool {
     let lists = attributes.iter().filter_map(|attribute| attribute.meta.require_list().ok());
-    lists.filter(|list| list.path.is_ident("cfg")).any(|list| {
-        let condition = list.tokens.to_string().replace(' ', "");
-        condition == "test" || condition.starts_with("all(test") || condition == "any(test,fuzzing)"
-    })
+    let mut conditions = lists.filter(|list| list.path.is_ident("cfg"));
+    conditions.any(|list| is_for_tests(&list.tokens.to_string().replace(' ', "")))
+}
+
+/// The same for the condition of a `cfg`, without spaces.
+pub fn is_for_tests(condition: &str) -> bool {
+    condition == "test" || condition.starts_with("all(test") || condition == "any(test,fuzzing)"
 }
 
 impl Visit<'_> for Module {

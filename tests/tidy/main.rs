@@ -2,6 +2,7 @@
 
 mod imports;
 mod manual;
+mod real_time;
 mod workspace;
 
 use quorate_testing::repository::{file, files, root};

@@ -15,7 +15,7 @@ fn cargo(arguments: &str) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-fn packages() -> Vec<Value> {
+pub fn packages() -> Vec<Value> {
     let metadata: Value =
         serde_json::from_str(&cargo("metadata --no-deps --format-version 1")).expect("JSON");
     metadata["packages"].as_array().expect("a list").clone()
@@ -26,7 +26,7 @@ fn target<'a>(package: &'a Value, kind: &str) -> &'a Value {
     targets.iter().find(|target| target["kind"][0] == kind).expect("a target of that kind")
 }
 
-fn path(value: &Value) -> PathBuf {
+pub fn path(value: &Value) -> PathBuf {
     value.as_str().expect("a path").into()
 }
 
