@@ -20,16 +20,16 @@ pub fn http_client(ca: Option<&Path>) -> anyhow::Result<reqwest::Client> {
     build_client(reqwest::Client::builder().timeout(TIMEOUT), ca)
 }
 
-fn build_client(mut builder: reqwest::ClientBuilder, ca: Option<&Path>) -> anyhow::Result<reqwest::Client> {
+fn build_client(builder: reqwest::ClientBuilder, ca: Option<&Path>) -> anyhow::Result<reqwest::Client> {
     if let Some(file) = ca {
         let pem = std::fs::read(file).map_err(|error| unreadable(file, error))?;
         let certificates = reqwest::Certificate::from_pem_bundle(&pem).unwrap_or_default();
         if certificates.is_empty() {
             bail!("{}: has no certificate; name a PEM file with the authority's", file.display());
         }
-        builder = builder.tls_backend_preconfigured(quorate_os::tls::command_client(file)?);
     }
     builder
+        .tls_backend_preconfigured(quorate_os::tls::command_client(ca)?)
         .no_proxy()
         .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")))
         .build()

@@ -30,6 +30,16 @@ fn bad_arguments_print_one_line_to_stderr() {
 }
 
 #[test]
+fn plain_http_needs_no_authorities() {
+    let admin = format!("http://{}", quorate_testing::ports::free_address());
+    let empty = tempfile::tempdir().unwrap();
+    let mut status = quorate(&["status", "--admin", &admin]);
+    status.env("SSL_CERT_FILE", empty.path().join("none.pem")).env("SSL_CERT_DIR", empty.path());
+    let (_, _, err) = outcome(&status.output().unwrap());
+    assert!(err.starts_with(&format!("quorate: no answer from {admin}")), "{err}");
+}
+
+#[test]
 fn help_goes_to_stdout_only_when_requested() {
     for arguments in [&["--help"][..], &["check", "--help"], &["region", "add", "-h"], &["--version"]] {
         let (code, out, err) = outcome(&quorate(arguments).output().unwrap());

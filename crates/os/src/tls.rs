@@ -127,18 +127,27 @@ pub fn external_client(files: &ClientFiles) -> Result<Arc<ClientConfig>, TlsErro
 
 /// Builds the client configuration of a command. `trusted` holds authorities, or the listener's own
 /// certificate, which is accepted under any name: inside a pod, commands dial an address that it lacks.
+/// Without that file it trusts the system's authorities. A system may have none, and plain HTTP still works.
 ///
 /// # Errors
 /// The file is unusable.
-pub fn command_client(trusted: &Path) -> Result<ClientConfig, TlsError> {
-    let verifier = ListedOrIssued::new(certificates(trusted)?, authorities(trusted)?, provider());
-    let verifier = verifier.map_err(|e| unusable(trusted, &e))?.under_any_name();
-    let mut config = ClientConfig::builder_with_provider(provider())
+pub fn command_client(trusted: Option<&Path>) -> Result<ClientConfig, TlsError> {
+    let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(|e| unusable(trusted, &e))?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_no_client_auth();
+        .map_err(|e| unusable(trusted.unwrap_or(Path::new("")), &e))?;
+    let builder = match trusted {
+        Some(trusted) => {
+            let verifier = ListedOrIssued::new(certificates(trusted)?, authorities(trusted)?, provider());
+            let verifier = verifier.map_err(|e| unusable(trusted, &e))?.under_any_name();
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
+        }
+        None => {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            builder.with_root_certificates(roots)
+        }
+    };
+    let mut config = builder.with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
