@@ -71,6 +71,21 @@ fn a_second_spike_elsewhere_gets_the_remainder() {
     cases.assert_all_met();
 }
 
+/// If the spender's last tokens came early, it tells of them only once it has been idle for 2 s.
+#[test]
+fn other_regions_know_of_a_spent_burst_within_four_seconds() {
+    for per in [Minute, Day] {
+        let mut sim = three(&strict(6, per, 30));
+        let spent = spike(&mut sim, 0, 40) + spike(&mut sim, 0, 4);
+        assert!((27..=30).contains(&spent), "{per:?}: {spent} of 30");
+        idle(&mut sim, s(4));
+        for region in [1, 2] {
+            let told = sim.remaining(region).expect("an answer");
+            assert!(told <= 3, "{per:?}: region {region} says that {told} are left");
+        }
+    }
+}
+
 #[test]
 fn simultaneous_spikes_share_the_burst() {
     let mut cases = Cases::default();
