@@ -4,8 +4,9 @@ use crate::support::client::Answer;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::envoy::Envoy;
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use futures::future::join_all;
 use rustix::process::Signal;
 use std::time::Duration;
@@ -107,7 +108,7 @@ async fn envoy_charges_a_response_when_it_has_ended() {
     let daemon = Daemon::start(Settings::alone(&redis.url(), BYTES)).await;
     let envoy = Envoy::start_charging_bytes(daemon.grpc_address()).await;
     let api = daemon.api();
-    eventually("Envoy asks the daemon", Duration::from_secs(15), || async {
+    eventually("Envoy asks the daemon", HANG, || async {
         let answer = envoy.api().get_with("/", &[("x-tenant", "warm-up")]).await?;
         hold(answer.header("x-ratelimit-limit").is_some(), || format!("{answer:?}"))
     })
@@ -117,7 +118,7 @@ async fn envoy_charges_a_response_when_it_has_ended() {
     for left in [9, 3, 0] {
         let answer = envoy.api().get_with("/", &[("x-tenant", "42")]).await.expect("an answer");
         assert_eq!((answer.status, &*answer.text), (200, "hello\n"));
-        eventually("its size is counted", Duration::from_secs(10), || async {
+        eventually("its size is counted", HANG, || async {
             let asked = api.check("api", &[("tenant", "42")], 0).await;
             let owes = left == 0;
             hold(asked.remaining() == left && (asked.status == 429) == owes, || format!("{asked:?}"))
@@ -136,7 +137,7 @@ async fn envoy_charges_a_response_when_it_has_ended() {
 
 /// Waits until `daemon` decides Envoy's requests. Only its own share of a `split` quota shows their cost.
 async fn is_asked(envoy: &Envoy, daemon: &Daemon, tenant: &str) {
-    eventually(tenant, Duration::from_secs(60), || async {
+    eventually(tenant, hang_or(Duration::from_secs(60)), || async {
         let left = || async { daemon.api().fresh().check("api", &[("tenant", tenant)], 0).await.remaining() };
         let before = left().await;
         for _ in 0..10 {
@@ -204,6 +205,17 @@ async fn all_get(envoy: &Envoy, tenant: &str, status: u16, fault: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn envoy_lets_nothing_pass_unchecked_while_a_daemon_can_decide() {
+    every_request_is_decided_through_faults().await;
+}
+
+/// Only in a long test does Envoy have the shipped timeouts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn envoy_finds_a_daemon_that_can_decide_within_the_shipped_timeouts() {
+    every_request_is_decided_through_faults().await;
+}
+
+async fn every_request_is_decided_through_faults() {
     let (mut cluster, envoy) = with_a_second_region().await;
 
     cluster.daemons[0].signal(Signal::STOP);

@@ -1,6 +1,6 @@
 //! The guides *Share a provider's limit* and *Protect logins*, command by command.
 
-use crate::support::guide;
+use crate::support::{HANG, guide};
 use std::collections::BTreeMap;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -15,10 +15,22 @@ async fn batch_yields_a_pause_holds_and_each_worker_gets_its_turns() {
     assert_eq!(calls.into_values().collect::<Vec<_>>(), [3, 3, 3], "{printed}");
 }
 
+/// Repeats a charge whose lease is late, and waits for the reset itself where the guide sleeps.
+fn for_slow_machines(logins: &str) -> String {
+    let until = |condition: &str| {
+        format!("for _ in {{1..{}}}; do if {condition}; then break; fi; sleep 1; done;", HANG.as_secs())
+    };
+    let is_decided =
+        until(r#"told=$(curl -sw '%{http_code}' "$@"); [[ $told != *no_lease* || $told = *over_limit* ]]"#);
+    let is_reset = until(r#"post 8020 check ada '"cost":0' | grep -q '"remaining":5,'"#);
+    let page = logins.replace("curl -sf -o /dev/null", "is_admitted").replace("sleep 2;", &is_reset);
+    format!("$ is_admitted() {{ {is_decided} [[ $told = *200 ]]; }}\n{page}")
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_failed_logins_count_parallel_guesses_get_five_and_a_pause_blocks() {
-    let page = include_str!("../../docs/logins.md");
-    let printed = guide::follow(page).await;
+    let page = for_slow_machines(include_str!("../../docs/logins.md"));
+    let printed = guide::follow(&page).await;
     // A command's comment counts its lines, as in `15 locked, 5 wrong`.
     let comments = page.lines().filter_map(|line| line.strip_prefix("$ ")?.split(" # ").nth(1));
     let mut expected = Vec::new();

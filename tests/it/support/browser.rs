@@ -106,20 +106,16 @@ impl Browser {
             .find((e) => e.innerText.includes(arguments[1]));
             found?.scrollIntoView({ block: 'center' });
             return found ?? null";
-        let element = self.run(script, json!([css, text])).await;
-        let id = element[ELEMENT].as_str().unwrap_or_else(|| panic!("no `{css}` with `{text}`"));
-        self.post(&format!("/element/{id}/click"), &json!({})).await;
+        self.act_on(script, json!([css, text]), "click", &json!({})).await;
     }
 
     /// Types into a field. `clear` empties it first.
     pub async fn type_into(&self, css: &str, text: &str, clear: bool) {
         let script = "return document.querySelector(arguments[0])";
-        let element = self.run(script, json!([css])).await;
-        let id = element[ELEMENT].as_str().unwrap_or_else(|| panic!("no `{css}`"));
         if clear {
-            self.post(&format!("/element/{id}/clear"), &json!({})).await;
+            self.act_on(script, json!([css]), "clear", &json!({})).await;
         }
-        self.post(&format!("/element/{id}/value"), &json!({"text": text})).await;
+        self.act_on(script, json!([css]), "value", &json!({"text": text})).await;
     }
 
     /// Presses keys, wherever the focus is.
@@ -175,19 +171,38 @@ impl Browser {
         std::fs::write(&file, png).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
     }
 
+    /// Sends a command to the element that a script finds. If the page replaces the element in between, the
+    /// command has no effect, and goes to the new one.
+    async fn act_on(&self, script: &str, arguments: Value, command: &str, body: &Value) {
+        eventually(&format!("{command} on {arguments}"), HANG, || async {
+            let element = self.run(script, arguments.clone()).await;
+            let id = element[ELEMENT].as_str().unwrap_or_else(|| panic!("no element for {arguments}"));
+            let Err(why) = self.try_post(&format!("/element/{id}/{command}"), body).await else {
+                return Ok(());
+            };
+            assert!(why.contains("stale element reference"), "{why}");
+            Err(why)
+        })
+        .await;
+    }
+
     async fn devtools(&self, command: &str, parameters: Value) -> Value {
         self.post("/goog/cdp/execute", &json!({"cmd": command, "params": parameters})).await
     }
 
     async fn post(&self, path: &str, body: &Value) -> Value {
+        self.try_post(path, body).await.unwrap_or_else(|why| panic!("{why}"))
+    }
+
+    async fn try_post(&self, path: &str, body: &Value) -> Result<Value, String> {
         let url = format!("{}{path}", self.session);
         let request = self.http.post(&url).header("content-type", "application/json");
         let answer = request.body(body.to_string()).send().await.unwrap_or_else(|e| panic!("{url}: {e:?}"));
         let ok = answer.status().is_success();
         let text = answer.text().await.unwrap_or_else(|e| panic!("{url}: {e:?}"));
         let mut answer: Value = serde_json::from_str(&text).unwrap_or_else(|e| panic!("{url}: {e}: {text}"));
-        assert!(ok, "{url} {body}: {}", answer["value"]["message"]);
-        answer["value"].take()
+        hold(ok, || format!("{url} {body}: {}", answer["value"]["message"]))?;
+        Ok(answer["value"].take())
     }
 }
 

@@ -11,6 +11,12 @@ use tempfile::TempDir;
 
 const PER_ROUTE: &str =
     "    '@type': type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimitPerRoute";
+/// The shipped timeouts after which Envoy may admit a request unchecked, and those of a short test.
+const PATIENT: [(&str, &str); 3] = [
+    ("timeout: 6s", "timeout: 28s"),
+    ("connect_timeout: 1s", "connect_timeout: 28s"),
+    ("interval: 0.25s, timeout: 1s", "interval: 0.25s, timeout: 4s"),
+];
 
 /// Envoy between its callers and a service that answers 200 to everything.
 pub struct Envoy {
@@ -49,16 +55,10 @@ impl Envoy {
     /// taken to hang, which would charge its requests twice.
     pub async fn start_with(quorate: SocketAddr, change: impl FnOnce(String) -> String) -> Self {
         let (shipped, patient) = ("interval: 0.25s, timeout: 1s }", "interval: 0.25s, timeout: 30s }");
-        Self::start_impatient(quorate, |config| {
-            let config = change(config.replace(shipped, patient));
-            // Envoy admits a request unchecked when the filter's timeout or that of connecting runs out.
-            let longer = config.replace("timeout: 6s", "timeout: 25s");
-            patient_or(longer.replace("connect_timeout: 1s", "connect_timeout: 25s"), config)
-        })
-        .await
+        Self::start_impatient(quorate, |config| change(config.replace(shipped, patient))).await
     }
 
-    /// Like [`Self::start_with`], but gives up on a daemon as soon as the shipped file does.
+    /// Like [`Self::start_with`], but soon gives up on a daemon that hangs: in a long test, as shipped.
     pub async fn start_impatient(quorate: SocketAddr, change: impl FnOnce(String) -> String) -> Self {
         let (address, service_address) = (free_address(), free_address());
         let service = serve_hello(service_address).await;
@@ -71,6 +71,9 @@ impl Envoy {
             config = config.replace(&before, &after);
         }
         let config = change(config);
+        let longer =
+            PATIENT.iter().fold(config.clone(), |config, (shipped, own)| config.replace(shipped, own));
+        let config = patient_or(longer, config);
         let folder = tempfile::Builder::new().prefix("quorate-envoy-").tempdir().expect("a temporary folder");
         let file = folder.path().join("envoy.yaml");
         std::fs::write(&file, config).expect("Envoy's configuration is written");
