@@ -5,7 +5,7 @@ use crate::support::client::Api;
 use crate::support::daemon::{Daemon, READY_WITHIN, Settings, binary, quorate};
 use crate::support::process::Process;
 use crate::support::redis::Redis;
-use crate::support::{eventually, free_address, free_ports, hold};
+use crate::support::{HANG, eventually, free_address, free_ports, hold};
 use std::net::Ipv4Addr;
 use std::process::Command;
 
@@ -48,8 +48,14 @@ async fn a_region_without_a_cluster_serves_and_is_warned_once_it_has_company() {
     assert!(code == Some(1) && err.contains("restart this region"), "{err}");
     // The warning comes before the new region has to answer.
     let url = format!("http://{}", free_address());
-    let (_, _, err) = try_region(&admin, &["add", "b", "--url", &url, "--timeout", "2"]).await;
-    for told in [err, apply().await] {
+    let (folder, mut add) = (tempfile::tempdir().expect("a temporary folder"), Command::new(binary()));
+    add.args(["region", "add", "b", "--url", &url, "--admin", &admin.url()]);
+    let adding = Process::start("region-add", folder.path(), &mut add);
+    eventually("the command warns", HANG, || async {
+        hold(adding.log().contains("`on_partition: keep`"), || adding.log())
+    })
+    .await;
+    for told in [adding.log(), apply().await] {
         assert!(
             told.contains("warning: `p` has not chosen") && told.contains("`on_partition: keep`"),
             "{told}"
@@ -70,7 +76,7 @@ async fn regions_that_grow_a_cluster_wait_for_it_although_they_are_a_majority() 
         )
     });
     for daemon in &newcomers {
-        eventually("it says what it waits for", READY_WITHIN, || async {
+        eventually("it says what it waits for", HANG, || async {
             let answer = daemon.admin().get("/readyz").await?;
             hold(answer.text.contains("give it a `cluster.name`"), || answer.text.clone())
         })

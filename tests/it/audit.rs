@@ -6,8 +6,9 @@ use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings, released_binary};
 use crate::support::load::{History, LoadSpec, Steady};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use crate::trouble::observe::command;
 use crate::trouble::prometheus::Prometheus;
 use serde_json::{Value, json};
@@ -47,7 +48,7 @@ pub async fn with_unbalanced_bucket() -> (Redis, Daemon) {
 
 /// Waits until `quorate audit` exits with this `code` and prints `text`. Returns all that it has printed.
 async fn audit(daemon: &Daemon, code: i32, text: &str) -> String {
-    eventually(&format!("the audit exits with {code} and says `{text}`"), DEADLINE, || async {
+    eventually(&format!("the audit exits with {code} and says `{text}`"), hang_or(DEADLINE), || async {
         let (found, told) = command(daemon, &["audit"]).await;
         hold(found == Some(code) && told.contains(text), || format!("{found:?}: {told}")).map(|()| told)
     })
@@ -69,7 +70,7 @@ async fn balance(daemon: &Daemon, (policy, customer): (&str, &str)) -> Value {
 
 /// Waits until `withheld list` prints `text`.
 async fn lists(daemon: &Daemon, text: &str) {
-    eventually(&format!("`{text}` is listed"), DEADLINE, || async {
+    eventually(&format!("`{text}` is listed"), hang_or(DEADLINE), || async {
         let (_, told) = command(daemon, &["withheld", "list"]).await;
         hold(told.contains(text), || told)
     })
@@ -77,7 +78,7 @@ async fn lists(daemon: &Daemon, text: &str) {
 }
 
 async fn give_back(daemon: &Daemon, policy: &str) {
-    eventually("it is given back", DEADLINE, || async {
+    eventually("it is given back", hang_or(DEADLINE), || async {
         let (code, told) =
             command(daemon, &["withheld", "give-back", "--policy", policy, "--reason", "x"]).await;
         hold(code == Some(0) && told.contains(&format!("`{policy}` gives back")), || told)
@@ -271,9 +272,9 @@ async fn after_a_loss_only_what_an_unanswered_charge_may_have_spent_waits_for_an
     assert!(status.contains("withheld `plan`: 1 bucket lacks 26000 tokens"), "{status}");
     let browser = Browser::start().await;
     browser.open(&format!("{}/console#/customers/acme", daemon.admin().url())).await;
-    browser.shows(".banner", "plan: 1 bucket lacks 26", DEADLINE).await;
-    browser.shows("[aria-label='Balance of plan']", "26,000 withheld", DEADLINE).await;
-    eventually("no metric says that every caller lacks something", DEADLINE, || async {
+    browser.shows(".banner", "plan: 1 bucket lacks 26", HANG).await;
+    browser.shows("[aria-label='Balance of plan']", "26,000 withheld", HANG).await;
+    eventually("no metric says that every caller lacks something", HANG, || async {
         let metrics = daemon.admin().get("/metrics").await?.text;
         hold(!metrics.contains("quorate_withheld_ratio{"), || "it does".into())
     })

@@ -2,7 +2,7 @@
 
 use crate::customers::fixture::put;
 use crate::support::daemon::{Daemon, Settings, binary};
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use crate::trouble::observe::{SOON, command};
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -67,7 +67,7 @@ async fn a_snapshot_leaves_by_standard_output_and_returns_by_standard_input() {
     assert_ends(&snapshot(here, &restore, cut).await, 1, "standard input: it is damaged");
     assert_ends(&snapshot(here, &restore, &saved.stdout).await, 0, "of a new cluster");
     daemon.spawn();
-    eventually("the customer is back", SOON, || async {
+    eventually("the customer is back", HANG, || async {
         let (code, told) = command(&daemon, &["customers", "list", "--plan", "pro"]).await;
         hold(code == Some(0) && told.contains("acme"), || told)
     })

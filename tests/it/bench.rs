@@ -1,6 +1,7 @@
 //! `quorate bench` reports requests and responses accurately at any machine speed.
 
 use crate::support::daemon::{Daemon, QUORATE, Settings};
+use crate::support::patience::hang_or;
 use crate::support::{eventually, free_address, hold};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -33,7 +34,7 @@ fn bench(args: &[&str]) -> Command {
 }
 
 async fn run(args: &[&str]) -> Output {
-    let output = tokio::time::timeout(PATIENCE, bench(args).output()).await.expect("it ends");
+    let output = tokio::time::timeout(hang_or(PATIENCE), bench(args).output()).await.expect("it ends");
     output.expect("it starts")
 }
 
@@ -192,7 +193,8 @@ async fn ctrl_c_gives_the_report_so_far() {
 #[tokio::test]
 async fn impossible_runs_report_an_error() {
     let nobody = format!("grpc://{}", free_address());
-    let output = run(&["-t", &nobody, "--domain", "d", "--duration", "1s", "--warm-up", "0s"]).await;
+    // A stall of the machine must leave it the time for one attempt.
+    let output = run(&["-t", &nobody, "--domain", "d", "--duration", "4s", "--warm-up", "0s"]).await;
     assert_eq!(output.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&output.stdout).contains("unreachable"));
     assert!(String::from_utf8_lossy(&output.stderr).contains("none of the requests was decided"));

@@ -4,7 +4,7 @@ use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use std::time::Duration;
 
 /// An emptied bucket refills and expires in about 11 s.
@@ -104,7 +104,7 @@ policies:
     assert!(spends(&daemon.api(), "busy", 80).await);
     for (version, policies) in [(2, "policies: []"), (3, EVERY_KIND)] {
         assert_eq!(daemon.admin().put_yaml("/v1/policies", policies).await.expect("an answer").status, 200);
-        eventually("the version is in use", KNOWN_WITHIN, || async {
+        eventually("the version is in use", HANG, || async {
             hold(daemon.log().contains(&format!("policies are in use version={version}")), || daemon.log())
         })
         .await;

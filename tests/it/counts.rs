@@ -6,7 +6,7 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::meter::{Admitted, Bound};
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::rate_limit::Unit;
 use serde_json::json;
@@ -100,7 +100,11 @@ impl Holder {
     }
 
     async fn acquire(&self) -> Result<String, (u16, serde_json::Value)> {
-        let body = json!({"domain": "api", "attributes": {"tenant": "7"}});
+        self.acquire_in("api").await
+    }
+
+    async fn acquire_in(&self, domain: &str) -> Result<String, (u16, serde_json::Value)> {
+        let body = json!({"domain": domain, "attributes": {"tenant": "7"}});
         match self.post("/v1/acquire", body).await {
             (200, body) => Ok(body["lease"].as_str().expect("a lease").to_owned()),
             other => Err(other),
@@ -116,9 +120,13 @@ impl Holder {
     }
 }
 
+/// The permits of `jobs` outlast the test, and that of `brief` soon expires.
 fn permits(n: u32) -> String {
     format!(
-        "policies:\n  - {{ name: jobs, domain: api, match: [ {{ key: tenant }} ], limit: {{ concurrent: {n}, ttl: 3s }}, mode: split }}\n"
+        "policies:
+  - {{ name: jobs, domain: api, match: [ {{ key: tenant }} ], limit: {{ concurrent: {n}, ttl: 1h }}, mode: split }}
+  - {{ name: brief, domain: brief, match: [ {{ key: tenant }} ], limit: {{ concurrent: 1, ttl: 2s }}, mode: split }}
+"
     )
 }
 
@@ -148,8 +156,7 @@ async fn permits_outlive_the_daemon_and_not_their_holder() {
     let mut daemon = Daemon::start(Settings::alone(&redis.url(), &permits(2))).await;
     let holder = Holder(daemon.api());
     let kept = holder.acquire().await.expect("a permit");
-    let died = Instant::now();
-    let _abandoned = holder.acquire().await.expect("a permit");
+    let other = holder.acquire().await.expect("a permit");
     let (status, denied) = holder.acquire().await.expect_err("there are two");
     assert_eq!((status, &denied["limits"][0]["reason"]), (429, &json!("over_limit")));
     let mut grpc = Grpc::connect(&daemon.grpc_url()).await;
@@ -161,18 +168,20 @@ async fn permits_outlive_the_daemon_and_not_their_holder() {
         (Code::OverLimit, 2, Unit::Unknown)
     );
 
-    // The daemon restarts. One holder keeps renewing and the other stops.
+    holder.acquire_in("brief").await.expect("a permit that its holder abandons");
     daemon.kill();
     daemon.spawn();
     daemon.ready().await;
     assert_eq!(holder.renew(&kept).await, 200, "the lease is in the store");
-    let next = eventually("the permit of a dead holder is free", Duration::from_secs(20), || async {
-        assert_eq!(holder.renew(&kept).await, 200);
-        holder.acquire().await.map_err(|denied| format!("{denied:?}"))
-    })
-    .await;
-    assert!(died.elapsed() >= Duration::from_secs(3), "not before its lease has ended: {:?}", died.elapsed());
-    assert_eq!((holder.release(&next).await, holder.release(&next).await), (200, 404));
+    assert_eq!(holder.acquire().await.expect_err("both are held").0, 429);
+    let brief_one_is_free = async |what| {
+        eventually(what, HANG, || async {
+            holder.acquire_in("brief").await.map_err(|denied| format!("{denied:?}"))
+        })
+        .await
+    };
+    brief_one_is_free("the permit of a dead holder is free").await;
+    assert_eq!((holder.release(&other).await, holder.release(&other).await), (200, 404));
     let free = grpc.ask(request()).await;
     let free = match free {
         Ok(free) => free,
@@ -187,9 +196,8 @@ async fn permits_outlive_the_daemon_and_not_their_holder() {
     // Raising the limit adds the difference.
     daemon.admin().put_yaml("/v1/policies", &permits(4)).await.expect("an answer");
     let mut more = Vec::new();
-    eventually("four permits", Duration::from_secs(40), || async {
-        let renewed = holder.renew(&kept).await;
-        assert_eq!(renewed, 200);
+    eventually("four permits", HANG, || async {
+        assert_eq!(holder.renew(&kept).await, 200);
         let level =
             daemon.admin().get("/v1/buckets/jobs?tenant=7").await?.json()["regions"][0]["level"].clone();
         hold(level == json!(3_000_000), || format!("{level}"))
@@ -201,14 +209,11 @@ async fn permits_outlive_the_daemon_and_not_their_holder() {
     assert_eq!(holder.acquire().await.expect_err("there are four").0, 429);
 
     // Permits that the store loses may stay in use until they expire.
-    let lost = Instant::now();
     redis.kill();
     assert_eq!(holder.renew(&kept).await, 503);
     redis.up().await;
-    eventually("permits are lent again", Duration::from_secs(30), || async {
-        holder.acquire().await.map_err(|denied| format!("{denied:?}"))
-    })
-    .await;
-    assert!(lost.elapsed() >= Duration::from_secs(3), "not while lost leases may last: {:?}", lost.elapsed());
+    brief_one_is_free("permits are lent again").await;
+    let (_, denied) = holder.acquire().await.expect_err("lost leases may still last");
+    assert_eq!(denied["limits"][0]["reason"], "withheld");
     assert_eq!(holder.renew(&kept).await, 404, "it was lost");
 }

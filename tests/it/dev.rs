@@ -4,7 +4,7 @@ use crate::cluster::spike_gets_the_limit;
 use crate::support::client::Api;
 use crate::support::daemon::QUORATE;
 use crate::support::process::Process;
-use crate::support::{eventually, free_ports, hold};
+use crate::support::{HANG, eventually, free_ports, hold};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -52,7 +52,7 @@ async fn runs_that_start_together_pick_different_free_ports() {
         (Process::start("quorate-dev", folder.path(), &mut command), folder)
     });
     for (dev, _) in &runs {
-        let address: SocketAddr = eventually("dev prints its addresses", Duration::from_secs(60), || async {
+        let address: SocketAddr = eventually("dev prints its addresses", HANG, || async {
             let log = dev.log();
             let told = log.lines().find_map(|line| serde_json::from_str::<Value>(line).ok());
             let url = told.and_then(|told| told["regions"][0]["http"].as_str()?.get(7..)?.parse().ok());

@@ -15,7 +15,7 @@ policies:
   - name: by-address
     domain: api
     match: [ { key: ip }, { key: path, value: /by-address } ]
-    limit: { rate: 6/m, burst: 3 }
+    limit: { rate: 6/d, burst: 3 }
     mode: split
   - name: preflights
     domain: api
@@ -81,7 +81,7 @@ async fn forwarded_headers_select_the_bucket() {
     let denied = ask("203.0.113.5", "d").await;
     assert_eq!((denied.status, denied.text.as_str()), (429, ""));
     assert!(denied.must_have("retry-after").parse::<u64>().expect("whole seconds") >= 1);
-    assert_eq!(denied.must_have("ratelimit-policy"), "\"by-address\";q=6;w=60");
+    assert_eq!(denied.must_have("ratelimit-policy"), "\"by-address\";q=6;w=86400");
     assert_eq!(ask("203.0.113.6", "d").await.status, 200, "another address");
     assert_eq!(ask_for("OPTIONS", "203.0.113.5", "d").await.status, 200, "preflights are exempt");
 }

@@ -6,6 +6,7 @@ use crate::gateway::pod::{Pod, mount};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::load::unix_ms;
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, free_address, hold};
 use crate::trouble::observe::degraded;
@@ -116,7 +117,7 @@ impl Hosts {
 
     /// Waits until these months have this usage, and returns their rows.
     async fn is_billed(&self, months: &[(&str, i64)]) -> Vec<Value> {
-        eventually(&format!("the invoice has {months:?}"), DEADLINE, || async {
+        eventually(&format!("the invoice has {months:?}"), hang_or(DEADLINE), || async {
             let rows = self.rows().await?;
             let billed = Value::from_iter(rows.iter().map(|row| json!([row["start"], row["used"]])));
             hold(billed == json!(months), || format!("{rows:?}")).map(|()| rows)
@@ -136,7 +137,7 @@ impl Hosts {
     }
 
     async fn is_well(&self) {
-        eventually("`status` exits with 0", DEADLINE, || async {
+        eventually("`status` exits with 0", hang_or(DEADLINE), || async {
             let (code, text) = self.run(&["status"]).await;
             hold(code == Some(0), || text)
         })

@@ -3,8 +3,9 @@
 use crate::customers::fixture::{DEADLINE, check, put, usage};
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
-use crate::support::tools::run;
+use crate::support::tools::try_to_run;
 use crate::support::{eventually, hold};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -79,7 +80,7 @@ impl Shop {
 
     /// Waits until the invoice has a mark, and checks that it bills nothing twice.
     pub async fn is_marked(&self) {
-        eventually("the row is marked", DEADLINE, || async {
+        eventually("the row is marked", hang_or(DEADLINE), || async {
             let page = self.daemon.admin().get("/v1/usage?policy=plan&customer=acme").await?.json();
             assert!(page["usage"][0]["used"].as_i64() <= Some(self.admitted), "{page}");
             hold(page["usage"][0]["lost"] == json!(["solo"]), || page.to_string())
@@ -102,7 +103,12 @@ impl Shop {
 
     pub fn copy(&self, name: &str) -> PathBuf {
         let copy = self.daemon.data_dir().with_file_name(name);
-        run(Command::new("cp").arg("-a").arg(self.daemon.data_dir()).arg(&copy));
+        let (_, said) = try_to_run(
+            Command::new("cp").env("LC_ALL", "C").arg("-a").arg(self.daemon.data_dir()).arg(&copy),
+        );
+        // A running daemon renames its temporary files meanwhile.
+        let is_copied = copy.exists() && said.lines().all(|line| line.ends_with("No such file or directory"));
+        assert!(is_copied, "{said}");
         copy
     }
 
@@ -137,7 +143,7 @@ pub async fn is_refused(daemon: &mut Daemon, says: &[&str]) -> String {
 }
 
 pub async fn has_ended(daemon: &mut Daemon, says: &[&str]) -> String {
-    assert_eq!(daemon.ended(DEADLINE).await.code(), Some(2));
+    assert_eq!(daemon.ended(hang_or(DEADLINE)).await.code(), Some(2));
     let last =
         daemon.log().lines().rfind(|line| line.starts_with("quorate: ")).unwrap_or_default().to_owned();
     assert!(says.iter().all(|part| last.contains(part)), "{says:?} in {last}");
@@ -146,7 +152,7 @@ pub async fn has_ended(daemon: &mut Daemon, says: &[&str]) -> String {
 
 /// Waits until a daemon without Redis answers callers.
 pub async fn serves(daemon: &Daemon) {
-    eventually("it serves", DEADLINE, || async {
+    eventually("it serves", hang_or(DEADLINE), || async {
         let answer = daemon.admin().get("/readyz?serving").await?;
         hold(answer.status == 200, || answer.text)
     })

@@ -4,6 +4,7 @@ use super::fixture::*;
 use crate::customers::fixture::{DEADLINE, check, put, spend};
 use crate::outages::invoices::is_on_disk;
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, free_address, hold};
 use crate::trouble::observe::command;
@@ -24,7 +25,7 @@ async fn open(redis: &Redis) -> Shop {
 
 /// Waits until just these rows are marked, and returns the gaps.
 async fn marks(shop: &Shop, rows: usize, marked: &[&str]) -> Value {
-    eventually(&format!("{marked:?} are marked"), DEADLINE, || async {
+    eventually(&format!("{marked:?} are marked"), hang_or(DEADLINE), || async {
         let page = shop.daemon.admin().get("/v1/usage").await?.json();
         let all = page["usage"].as_array().cloned().unwrap_or_default();
         let name = |row: &Value| format!("{} {}", row["policy"], row["values"]["customer"]).replace('"', "");

@@ -2,7 +2,8 @@
 
 use super::fixture::*;
 use crate::customers::fixture::{DEADLINE, check};
-use crate::support::daemon::Daemon;
+use crate::support::daemon::{Daemon, Settings};
+use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use crate::trouble::observe::command;
 
@@ -15,7 +16,11 @@ async fn admits_most_of_each_limit(daemon: &Daemon) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_denies_nobody_under_serve_and_recovers_what_redis_has() {
-    let (mut redis, mut shop) = Shop::with_redis().await;
+    // A restore settles only once the old cluster's permits have expired, which is after this test.
+    let permits = "{ name: jobs, domain: jobs, match: [{ key: customer }], limit: { concurrent: 9, ttl: 5m },
+      mode: strict }";
+    let mut redis = Redis::start().await;
+    let mut shop = Shop::start(Settings::alone(&redis.url(), &format!("{POLICIES}  - {permits}\n"))).await;
     for policy in ["rate", "log"] {
         assert_eq!(check(&shop.daemon.api(), (policy, "acme"), 100).await.status, 200);
     }

@@ -1,11 +1,11 @@
 //! With one region, the console leads from a part of a name to the answer to a support question.
 
 use super::accessibility::CONTRAST;
-use super::fixture::{HOSTILE, SOON};
+use super::fixture::HOSTILE;
 use crate::customers::fixture::put;
 use crate::customers::support::{BY_MODEL, alone_at, ask, go_to_day};
 use crate::support::browser::Browser;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use serde_json::json;
 
 const ENTER: &str = "\u{e007}";
@@ -17,7 +17,7 @@ const BARS: &str = "return [...document.querySelectorAll('.columns')].map((panel
     [...panel.querySelectorAll('.column')].map((bar) => [Math.round(bar.getBoundingClientRect().left), bar.title]))";
 
 async fn has_names(browser: &Browser, names: &[&str]) {
-    eventually(&format!("the list has {names:?}"), SOON, || async {
+    eventually(&format!("the list has {names:?}"), HANG, || async {
         let shown = browser.texts("[aria-label='Customers'] tbody th").await;
         hold(shown == names, || format!("{shown:?}"))
     })
@@ -61,10 +61,10 @@ async fn support_finds_a_customer_and_sees_its_use_by_day_and_model_and_its_deni
 
     browser.open(&format!("{}/console", daemon.admin().url())).await;
     browser
-        .shows("[aria-label='Customers closest to a limit'] tbody tr:first-child", "90% of 1M", SOON)
+        .shows("[aria-label='Customers closest to a limit'] tbody tr:first-child", "90% of 1M", HANG)
         .await;
     assert_eq!(ask(&daemon, ("acme-labs", "large"), 6_000_000).await, 429);
-    browser.shows("[aria-label='Customers with the most denials']", "acme-labs", SOON).await;
+    browser.shows("[aria-label='Customers with the most denials']", "acme-labs", HANG).await;
     let first_page = browser.texts("main").await.concat().to_lowercase();
     for word in ["pool", "lease", "reserve", "leader", "lawful"] {
         assert!(!first_page.contains(word), "{word} in {first_page}");
@@ -79,31 +79,31 @@ async fn support_finds_a_customer_and_sees_its_use_by_day_and_model_and_its_deni
     reads_well("list").await;
 
     browser.click("th a", "acme").await;
-    browser.shows("[aria-label='Balance of plan']", "2.4M of 5M used", SOON).await;
-    browser.shows(".panel-head", "Use of tokens per day, by model", SOON).await;
-    browser.shows(".legend", "large 2,100,000", SOON).await;
-    browser.shows("[aria-label='Denials, the newest first']", "2041-03-11 12:0", SOON).await;
-    browser.shows("td", "the cost did not fit its limit", SOON).await;
-    browser.shows(".last-denial", "UTC by plan: the cost did not fit its limit", SOON).await;
+    browser.shows("[aria-label='Balance of plan']", "2.4M of 5M used", HANG).await;
+    browser.shows(".panel-head", "Use of tokens per day, by model", HANG).await;
+    browser.shows(".legend", "large 2,100,000", HANG).await;
+    browser.shows("[aria-label='Denials, the newest first']", "2041-03-11 12:0", HANG).await;
+    browser.shows("td", "the cost did not fit its limit", HANG).await;
+    browser.shows(".last-denial", "UTC by plan: the cost did not fit its limit", HANG).await;
     let bars = browser.run(BARS, json!([])).await;
     assert_eq!(bars[0].as_array().map(Vec::len), Some(3), "{bars}");
     assert_eq!(bars[0][1][1], format!("2041-03-11\nlarge: 700,000\n{HOSTILE}: 100,000"));
     assert_eq!(bars[1], json!([[bars[0][1][0], "2041-03-11\nover_limit: 1"]]), "below the use of its day");
     reads_well("customer").await;
     browser.run(choose, json!(["policy", "plan"])).await;
-    browser.shows(".panel-head", "Use of tokens per month", SOON).await;
+    browser.shows(".panel-head", "Use of tokens per month", HANG).await;
 
     go("#/customers/zoe").await;
-    browser.shows(".title", "free user", SOON).await;
-    browser.shows("[aria-label='Balance of plan']", "100,000 of 1,000,000 left", SOON).await;
+    browser.shows(".title", "free user", HANG).await;
+    browser.shows("[aria-label='Balance of plan']", "100,000 of 1,000,000 left", HANG).await;
     go("#/customers/Acme").await;
-    browser.shows(".title", "not known", SOON).await;
-    browser.shows("[aria-label='Similar names']", "acme-labs", SOON).await;
+    browser.shows(".title", "not known", HANG).await;
+    browser.shows("[aria-label='Similar names']", "acme-labs", HANG).await;
     assert_eq!(browser.texts(".balance").await, [""; 0]);
 
     let bucket = daemon.admin().get("/v1/buckets/plan?customer=acme").await.unwrap().json();
     go(&format!("#/buckets/plan/{}", bucket["bucket"].as_str().unwrap())).await;
-    browser.shows("h3", "Quota 5M", SOON).await;
+    browser.shows("h3", "Quota 5M", HANG).await;
     assert_eq!(browser.texts("img").await, [""; 0]);
     assert_eq!(browser.complaints().await, [""; 0]);
 }

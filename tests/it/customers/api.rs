@@ -3,7 +3,7 @@
 use super::fixture::*;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use reqwest::Method;
 use serde_json::json;
 
@@ -42,7 +42,7 @@ async fn put_replaces_patch_merges_and_both_take_a_condition() {
     let replaced = send(&admin, Method::PUT, ACME, &json!({}), &[]).await.json();
     assert_eq!((&replaced["plan"], &replaced["limits"]), (&json!(null), &json!({})));
     assert_eq!(admin.put_yaml("/v1/policies", &without_plan).await.unwrap().status, 200);
-    eventually("the changes are logged", DEADLINE, || async {
+    eventually("the changes are logged", HANG, || async {
         hold(daemon.log().matches("audit: customer change").count() == 3, || daemon.log())
     })
     .await;

@@ -3,20 +3,16 @@
 use super::fixture::*;
 use crate::support::client::{Api, check_body};
 use crate::support::daemon::Daemon;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use reqwest::Method;
 use serde_json::json;
-use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
 
 const HISTORIES: u64 = 9;
 const STEPS: u32 = 8;
-/// See "One set of books" in the guarantees.
-const AGREE_WITHIN: Duration = Duration::from_secs(5);
 
 /// One customer, and the counter that its bucket must agree with.
 struct History<'a> {
@@ -46,18 +42,12 @@ impl History<'_> {
 
     async fn play(&mut self) {
         self.resize().await;
-        let mut agreed_at = Instant::now();
         for step in 0..STEPS {
             self.compare().await;
-            let limit = self.limit();
             self.step(&format!("{}-{step}", self.bucket.1)).await;
-            // A region shows a lower limit, or a debt, before it has given up the tokens that it holds.
-            if self.limit() < limit || self.left() == 0 {
-                agreed_at = Instant::now() + AGREE_WITHIN;
-            }
         }
         self.compare().await;
-        sleep_until(agreed_at).await;
+        self.regions_hold_no_excess().await;
         let left = self.left();
         for cost in [left / 2, left - left / 2].into_iter().filter(|cost| *cost > 0) {
             spend(&self.apis[0], self.bucket, cost).await;
@@ -71,6 +61,20 @@ impl History<'_> {
         answers(self.apis, self.bucket, "limit", self.limit()).await;
         answers(self.apis, self.bucket, "used", self.used()).await;
         answers(self.apis, self.bucket, "remaining", self.left()).await;
+    }
+
+    /// A region shows a lower limit, or a debt, before it has given up the tokens that it holds.
+    async fn regions_hold_no_excess(&self) {
+        let path = format!("/v1/buckets/{}?customer={}", self.bucket.0, self.bucket.1);
+        eventually(&format!("the regions hold at most {}", self.left()), HANG, || async {
+            let view = self.admin.get(&path).await?.json();
+            let regions = view["regions"].as_array().into_iter().flatten();
+            let held: Option<i64> = regions.map(|region| Some(region["level"].as_i64()?.max(0))).sum();
+            hold(held.is_some_and(|micro_tokens| micro_tokens / 1_000_000 <= self.left()), || {
+                view.to_string()
+            })
+        })
+        .await;
     }
 
     async fn step(&mut self, id: &str) {
@@ -116,7 +120,7 @@ impl History<'_> {
     async fn estimate(&self, api: &Api, cost: i64, id: &str) -> i64 {
         let mut body = check_body(self.bucket.0, &[("customer", self.bucket.1)], cost);
         body["id"] = id.into();
-        let answer = eventually("a lease arrives", DEADLINE, || async {
+        let answer = eventually("a lease arrives", HANG, || async {
             let answer = send(api, Method::POST, "/v1/check", &body, &[]).await;
             hold(answer.reason() != "no_lease", || answer.text.clone()).map(|()| answer)
         })

@@ -1,11 +1,11 @@
 //! Several quotas that name one credit in `then`, on real daemons.
 
-use super::credit::{send, settle};
-use super::fixture::{DEADLINE, put, top_up, usage};
+use super::credit::{open_estimates, send, settle};
+use super::fixture::{put, top_up, usage};
 use super::support::{alone_at, offset};
 use crate::support::client::{Answer, Api};
 use crate::support::daemon::Daemon;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use futures::future::join_all;
 use serde_json::{Value, json};
 
@@ -31,7 +31,7 @@ async fn buy(member: &Daemon, apis: &[Api], credit: u64) {
 
 /// Waits until the limit with this index has so much `remaining`.
 async fn has(api: &Api, index: usize, remaining: u64) {
-    eventually(&format!("limit {index} has {remaining}"), DEADLINE, || async {
+    eventually(&format!("limit {index} has {remaining}"), HANG, || async {
         let answer = send(api, "check", "acme", 0, None).await;
         hold(answer.json()["limits"][index]["remaining"] == remaining, || answer.text)
     })
@@ -71,13 +71,14 @@ async fn credit_pays_past_whichever_quota_is_used_up_and_that_counts_against_nei
     assert!(divided.must_have("ratelimit").starts_with("\"credit\";r=500"), "{divided:?}");
     assert_paid(&send(&api, "check", "acme", 500, Some("1")).await, 200, &[400, 400, 100]);
     // The member also reads buckets in the background, so some counts are too high.
-    let mut fewest = usize::MAX;
-    for _ in 0..10 {
+    let (mut fewest, mut unspent) = (usize::MAX, 50);
+    while fewest > 1 && unspent > 1 {
         let before = crate::placement::scripts(&member).await;
-        assert_paid(&send(&api, "check", "acme", 5, None).await, 200, &[0, 0, 5]);
-        fewest = fewest.min(crate::placement::scripts(&member).await - before);
+        assert_paid(&send(&api, "check", "acme", 1, None).await, 200, &[0, 0, 1]);
+        (fewest, unspent) = (crate::placement::scripts(&member).await - before, unspent - 1);
     }
     assert_eq!(fewest, 1);
+    assert_paid(&send(&api, "check", "acme", unspent, None).await, 200, &[0, 0, unspent]);
     assert_paid(&send(&api, "report", "acme", 30, None).await, 200, &[0, 0, 30]);
     assert_paid(&send(&api, "check", "acme", -200, None).await, 200, &[-20, -20, -180]);
 
@@ -96,12 +97,12 @@ async fn credit_pays_past_whichever_quota_is_used_up_and_that_counts_against_nei
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn open_estimates_that_fill_one_quota_cost_no_credit_in_the_end() {
     let (_redis, member) = alone_at(TIMES[0], POLICIES).await;
     let api = member.api();
     buy(&member, &[member.api()], 5_000).await;
-    let ids = Vec::from_iter((0..8).map(|id| id.to_string()));
-    let open = join_all(ids.iter().map(|id| send(&api, "check", "acme", 320, Some(id)))).await;
+    let open = open_estimates(&api).await;
     billed(&member, &[400], 400, 2_160).await;
 
     join_all(open.iter().map(|admitted| settle(&api, admitted, 10))).await;

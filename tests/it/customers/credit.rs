@@ -5,6 +5,7 @@ use crate::support::client::{Answer, Api, Grpc, descriptor, rls_request};
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::masters::Masters;
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use futures::future::join_all;
@@ -28,7 +29,7 @@ pub(super) async fn buy(member: &Daemon, apis: &[Api], customer: &str, credit: u
     put(&member.admin(), customer, json!({})).await;
     assert_eq!(top_up(&member.admin(), ("credit", customer), credit, customer).await.status, 200);
     for api in apis {
-        eventually("the credit is known", DEADLINE, || async {
+        eventually("the credit is known", hang_or(DEADLINE), || async {
             let answer = send(api, "check", customer, 0, None).await;
             hold(answer.json()["limits"][1]["remaining"] == credit, || answer.text)
         })
@@ -41,6 +42,21 @@ pub(super) async fn send(api: &Api, what: &str, customer: &str, tokens: i64, id:
         json!({ "domain": "llm", "attributes": { "customer": customer }, "costs": { "tokens": tokens } });
     id.inspect(|id| body["id"] = json!(format!("{customer}-{id}")));
     api.post(&format!("/v1/{what}"), &body).await.expect("an answer")
+}
+
+/// Eight estimates of 320 at once, all of which must pass. One whose lease is late is sent again.
+pub(super) async fn open_estimates(api: &Api) -> Vec<Answer> {
+    let estimate = async |id: u8| {
+        let answer = eventually("a lease arrives", hang_or(DEADLINE), || async {
+            let answer = send(api, "check", "acme", 320, Some(&id.to_string())).await;
+            hold(answer.status == 200 || !answer.text.contains("no_lease"), || answer.text.clone())
+                .map(|()| answer)
+        })
+        .await;
+        assert_eq!(answer.status, 200, "{answer:?}");
+        answer
+    };
+    join_all((0..8).map(estimate)).await
 }
 
 pub(super) async fn settle(api: &Api, admitted: &Answer, tokens: i64) -> Answer {

@@ -6,7 +6,8 @@ use super::support::{alone_at, offset};
 use crate::support::client::{Answer, Api};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, quorate};
-use crate::support::{eventually, hold};
+use crate::support::patience::hang_or;
+use crate::support::{HANG, eventually, hold};
 use jiff::{SignedDuration, Timestamp};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -26,7 +27,7 @@ async fn promote(admin: &Api, policy: &str, amount: i64, expires: &str) -> Answe
 
 /// Waits until the credit's balance has these `fields`.
 async fn has_balance(admin: &Api, fields: Value) {
-    eventually(&format!("the balance has {fields}"), DEADLINE, || async {
+    eventually(&format!("the balance has {fields}"), hang_or(DEADLINE), || async {
         let balance = admin.get("/v1/customers/acme/activity").await?.json()["balances"][0].take();
         let mut wanted = fields.as_object().into_iter().flatten();
         hold(wanted.all(|(key, value)| balance[key] == *value), || balance.to_string())
@@ -75,7 +76,7 @@ async fn only_what_is_unspent_expires_and_the_history_tells_of_it() {
     assert!(said.contains("the unspent part of 500\n"), "{said}");
     let said = printed(&admin, "audit").await;
     assert!(said.contains("credit has expired in 1 bucket") && said.contains("the books balance"), "{said}");
-    eventually("the region has returned the expired part of its stock", DEADLINE, || async {
+    eventually("the region has returned the expired part of its stock", HANG, || async {
         let bucket = admin.get("/v1/buckets/credit?customer=acme").await?;
         let stock = bucket.json()["regions"][0]["level"].as_i64();
         hold(stock.is_some_and(|micro_tokens| micro_tokens <= 1_300_000_000), || bucket.text)

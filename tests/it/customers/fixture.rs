@@ -3,6 +3,7 @@
 use crate::support::client::{Answer, Api, check_body};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use reqwest::Method;
@@ -37,11 +38,11 @@ pub async fn three_regions() -> Cluster {
     Cluster::start(Plan { policies: POLICIES.into(), rtt, env: Plan::patient(), ..Plan::default() }).await
 }
 
-/// Repeats a request while the cluster is unavailable, which the back office's requests allow.
+/// Repeats a request while the cluster is unavailable or late, which the back office's requests allow.
 pub async fn send(admin: &Api, method: Method, path: &str, body: &Value, headers: &[(&str, &str)]) -> Answer {
-    eventually(path, DEADLINE, || async {
+    eventually(path, hang_or(DEADLINE), || async {
         let answer = admin.request(method.clone(), path, &body.to_string(), headers).await?;
-        hold(answer.status != 503, || answer.text.clone()).map(|()| answer)
+        hold(![503, 504].contains(&answer.status), || answer.text.clone()).map(|()| answer)
     })
     .await
 }
@@ -68,7 +69,7 @@ pub async fn report(api: &Api, (policy, customer): (&str, &str), cost: i64) -> A
 
 /// Asks until the `cost` is admitted.
 pub async fn spend(api: &Api, bucket: (&str, &str), cost: i64) -> Answer {
-    eventually(&format!("{bucket:?} admits {cost}"), DEADLINE, || async {
+    eventually(&format!("{bucket:?} admits {cost}"), hang_or(DEADLINE), || async {
         let answer = check(api, bucket, cost).await;
         hold(answer.status == 200, || answer.text.clone()).map(|()| answer)
     })
@@ -79,7 +80,7 @@ pub async fn spend(api: &Api, bucket: (&str, &str), cost: i64) -> Answer {
 pub async fn answers(apis: &[Api], bucket: (&str, &str), field: &str, value: impl Into<Value>) {
     let value = value.into();
     for api in apis {
-        eventually(&format!("{bucket:?} has {field} {value}"), DEADLINE, || async {
+        eventually(&format!("{bucket:?} has {field} {value}"), hang_or(DEADLINE), || async {
             let answer = check(api, bucket, 0).await;
             hold(answer.json()["limits"][0][field] == value, || answer.text)
         })
@@ -103,7 +104,7 @@ pub async fn exhaust(apis: &[Api], bucket: (&str, &str), steps: &[i64]) -> i64 {
 
 /// Waits until the bucket's rows have these sums, the oldest first, and returns them.
 pub async fn usage(admin: &Api, (policy, customer): (&str, &str), used: &[i64]) -> Vec<Value> {
-    eventually(&format!("{policy} has counted {used:?}"), DEADLINE, || async {
+    eventually(&format!("{policy} has counted {used:?}"), hang_or(DEADLINE), || async {
         let answer = admin.get(&format!("/v1/usage?policy={policy}&customer={customer}")).await?;
         let rows = answer.json()["usage"].as_array().cloned().unwrap_or_default();
         hold(rows.iter().map(|row| &row["used"]).eq(used), || answer.text).map(|()| rows)

@@ -4,6 +4,7 @@ use super::fixture::{DEADLINE, put, top_up, usage};
 use crate::support::browser::Browser;
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use crate::trouble::observe::command;
@@ -41,7 +42,7 @@ async fn spend(daemon: &Daemon, customer: &str, cost: u64) -> u16 {
 }
 
 async fn spends(daemon: &Daemon, customer: &str, cost: u64) {
-    eventually("the customer is served", DEADLINE, || async {
+    eventually("the customer is served", hang_or(DEADLINE), || async {
         let status = spend(daemon, customer, cost).await;
         hold(status == 200, || status.to_string())
     })

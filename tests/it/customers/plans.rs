@@ -3,7 +3,7 @@
 use super::fixture::*;
 use crate::support::client::{Grpc, check_body, descriptor, rls_request};
 use crate::support::daemon::Daemon;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use crate::trouble::observe::logs;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use reqwest::Method;
@@ -87,7 +87,7 @@ async fn a_top_up_counts_once_wherever_it_is_sent_and_prepaid_credit_survives_a_
     logs(&cluster.daemons[1], "the data is gone").await;
     spend(&apis[1], credit, 60_000).await;
     assert_eq!(check(&apis[1], credit, 10_001).await.status, 429);
-    eventually("the row is unmarked, since the region was idle", DEADLINE, || async {
+    eventually("the row is unmarked, since the region was idle", HANG, || async {
         let row = usage(&admins[0], credit, &[60_500]).await.remove(0);
         let found = (&row["end"], &row["limit"], &row["lost"]);
         hold(found == (&json!(null), &json!(70_500), &json!([])), || row.to_string())
@@ -150,7 +150,7 @@ async fn every_kind_of_limit_and_every_way_to_ask_goes_by_the_customer_on_a_repl
 
     // Without its data, the store must not take a suspended customer for an unknown one.
     redis.cli(&["FLUSHALL"]).await;
-    eventually("the replica has the customers again", DEADLINE, || async {
+    eventually("the replica has the customers again", HANG, || async {
         let answer = check(&api, ("loose", "acme"), 1).await;
         assert_ne!(answer.status, 200, "{answer:?}");
         hold(answer.status == 429 && answer.reason() == "suspended", || answer.text)

@@ -1,12 +1,13 @@
 //! Credit advances and the quota repays, on real daemons. A settlement after data loss is whole.
 
-use super::credit::{POLICIES, assert_paid, buy, send, settle, start};
+use super::credit::{POLICIES, assert_paid, buy, open_estimates, send, settle, start};
 use super::fixture::{self, DEADLINE, put, top_up, usage};
 use super::support::{alone_at, go_to};
 use crate::support::client::{Answer, Api};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::masters::Masters;
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use crate::withheld::give_back;
@@ -40,7 +41,7 @@ async fn billed_together(member: &Daemon, customer: &str, policies: [&str; 2], t
 
 /// Waits until one check of these `tokens` passes, after which nothing does.
 async fn has_exactly(api: &Api, customer: &str, tokens: i64) {
-    eventually(&format!("{customer} can spend {tokens}"), DEADLINE, || async {
+    eventually(&format!("{customer} can spend {tokens}"), hang_or(DEADLINE), || async {
         let answer = send(api, "check", customer, tokens, None).await;
         hold(answer.status == 200, || answer.text)
     })
@@ -58,8 +59,7 @@ async fn open_estimates_that_fill_the_plan_cost_no_credit_in_the_end() {
     let member = start(&redis.url()).await;
     let api = member.api();
     buy(&member, &[member.api()], "acme", 5_000).await;
-    let ids = Vec::from_iter((0..8).map(|id| id.to_string()));
-    let open = join_all(ids.iter().map(|id| send(&api, "check", "acme", 320, Some(id)))).await;
+    let open = open_estimates(&api).await;
     billed(&member, "acme", [1_000, 1_560]).await;
 
     join_all(open.iter().map(|admitted| settle(&api, admitted, 10))).await;

@@ -4,6 +4,7 @@ use super::fixture::*;
 use crate::support::client::Api;
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use reqwest::Method;
@@ -21,7 +22,7 @@ async fn post(admin: &Api, path: &str, body: Value) -> Value {
 
 /// Waits until acme has this limit, remainder and debt.
 async fn balance(admin: &Api, policy: &str, expected: Value) {
-    eventually(&format!("{policy} has the balance {expected}"), DEADLINE, || async {
+    eventually(&format!("{policy} has the balance {expected}"), hang_or(DEADLINE), || async {
         let shown = admin.get("/v1/customers/acme").await?.json();
         let of = shown["balances"].as_array().unwrap().iter().find(|of| of["policy"] == policy).unwrap();
         hold(json!([of["limit"], of["remaining"], of["debt"]]) == expected, || of.to_string())
@@ -31,7 +32,7 @@ async fn balance(admin: &Api, policy: &str, expected: Value) {
 
 /// Waits until a name has these numbers of denials, by policy, reason and region.
 async fn denials(admin: &Api, name: &str, expected: Value) {
-    eventually(&format!("{name} has the denials {expected}"), DEADLINE, || async {
+    eventually(&format!("{name} has the denials {expected}"), hang_or(DEADLINE), || async {
         let shown = admin.get(&format!("/v1/customers/{name}/activity")).await?.json();
         let mut sums = BTreeMap::<_, u64>::new();
         for row in shown["denials"].as_array().unwrap() {

@@ -4,7 +4,7 @@ use super::fixture::*;
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use jiff::Timestamp;
 use reqwest::Method;
 use serde_json::json;
@@ -152,7 +152,7 @@ async fn a_subscriber_s_month_turns_on_its_day_and_then_becomes_final() {
         ["2041-01-31T09:00:00Z", "2041-02-28T09:00:00Z", true],
         ["2041-02-28T09:00:00Z", "2041-03-31T09:00:00Z", false],
     ]);
-    eventually("the month is final", DEADLINE, || async {
+    eventually("the month is final", HANG, || async {
         let rows = usage(&admin, bucket, &[900, 40]).await;
         let windows = rows.iter().map(|row| json!([row["start"], row["end"], row["final"]])).collect();
         hold(expected == serde_json::Value::Array(windows), || format!("{rows:?}"))

@@ -1,6 +1,7 @@
 //! The systemd unit, and the daemon's notifications, received on a socket that stands in for systemd.
 
 use crate::support::daemon::{Daemon, QUORATE, Settings};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::tools::{file, root, run, try_to_run};
 use crate::support::{eventually, hold};
@@ -29,7 +30,7 @@ impl Heard {
 
     /// Waits for a message with this line.
     async fn wait_for(&mut self, line: &str) {
-        eventually(&format!("systemd hears {line}"), SOON, || {
+        eventually(&format!("systemd hears {line}"), hang_or(SOON), || {
             let mut buffer = [0; 4096];
             while let Ok(n) = self.socket.recv(&mut buffer) {
                 self.messages.push(String::from_utf8_lossy(&buffer[..n]).into_owned());

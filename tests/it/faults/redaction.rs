@@ -10,7 +10,7 @@ async fn a_redacted_value_never_leaks() {
 policies:
   - { name: by-key, domain: api, match: [ { key: api_key } ], limit: { rate: 10/m, burst: 3 }, mode: strict }
 ";
-    let (redis, daemon) = region(policies, "redact: [api_key]\n").await;
+    let (redis, mut daemon) = region(policies, "redact: [api_key]\n").await;
     for _ in 0..6 {
         let answer = daemon.api().check("api", &[("api_key", SECRET)], 1).await;
         assert!(!answer.text.contains(SECRET), "{}", answer.text);
@@ -33,6 +33,8 @@ policies:
                  end return ''";
     assert!(!redis.keys().await.is_empty(), "there is something to look at");
     assert_eq!(redis.cli(&["EVAL", holds, "0", SECRET]).await, "", "in Redis");
+    // A running daemon renames its temporary files.
+    daemon.kill();
     for file in files_under(&daemon.data_dir()) {
         let bytes = std::fs::read(&file).expect("a file of the data folder");
         let found = bytes.windows(SECRET.len()).any(|window| window == SECRET.as_bytes());

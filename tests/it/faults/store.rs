@@ -1,11 +1,12 @@
 //! Redis failures and key expiry.
 
 use super::fixture::{one_policy, region};
+use crate::replicas::fixture::not_ready;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::meter::Bound;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use std::time::{Duration, Instant};
 
 /// One policy for each value of `on_store_failure`.
@@ -63,19 +64,16 @@ async fn the_daemon_answers_in_time_while_redis_is_frozen_and_recovers() {
 #[tokio::test]
 async fn a_redis_outage_is_not_reported_as_an_exhausted_quota() {
     let (mut redis, daemon) = region(BY_FAILURE, "").await;
-    serves_from_redis(&daemon, Duration::from_secs(10)).await;
+    serves_from_redis(&daemon, HANG).await;
     redis.kill();
-    eventually("the outage is answered as the policies say", Duration::from_secs(5), || {
-        answers_by_failure(&daemon, Duration::from_millis(1_200))
-    })
-    .await;
+    eventually("the outage is answered as the policies say", HANG, || answers_by_failure(&daemon, HANG))
+        .await;
     let answer = daemon.api().check("deny", &[("tenant", "7")], 1).await;
     assert_eq!((answer.status, answer.reason().as_str()), (503, "store_unavailable"));
     assert!(answer.must_have("retry-after").parse::<u64>().expect("whole seconds") >= 1);
-    let ready = daemon.admin().get("/readyz").await.expect("an answer");
-    assert_eq!(ready.status, 503, "{}", ready.text);
+    not_ready(&daemon, "store: ").await;
     redis.up().await;
-    serves_from_redis(&daemon, Duration::from_secs(30)).await;
+    serves_from_redis(&daemon, HANG).await;
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use crate::support::client::{Api, Grpc, descriptor, rls_request};
 use crate::support::envoy::Envoy;
 use crate::support::redis::Redis;
 use crate::support::tools::yaml;
-use crate::support::{eventually, free_address, hold};
+use crate::support::{HANG, eventually, free_address, hold};
 use futures::future::join_all;
 use quorate_os::tls::TlsFiles;
 use rustix::process::Signal;
@@ -35,7 +35,7 @@ async fn pods_share_their_counts_and_can_be_replaced() {
     let (mut first, second) = (Pod::start(&redis, &[folder]).await, Pod::start(&redis, &[folder]).await);
     assert_eq!(admitted(&[&first, &second]).await, 40);
     first.process.signal(Signal::TERM);
-    assert!(first.process.ended(SOON).await.success());
+    assert!(first.process.ended(HANG).await.success());
     drop(second);
 
     let statsd = tokio::net::TcpListener::bind(free_address()).await.unwrap();
@@ -56,10 +56,13 @@ async fn pods_share_their_counts_and_can_be_replaced() {
     assert!(third.debug.get("/stats").await.unwrap().text.contains(&format!("{total} 20\n")));
     let scraped = Api::new(metrics).get("/metrics").await.unwrap().text;
     assert!(scraped.contains("policy=\"d.k\"") && !scraped.contains("quorate_raft_"), "{scraped}");
-    let (mut flush, mut lines) =
-        (tokio::time::timeout(SOON, statsd.accept()).await.unwrap().unwrap().0, String::new());
-    flush.read_to_string(&mut lines).await.unwrap();
-    assert!(lines.contains(total) && lines.ends_with("|c\n"), "{lines}");
+    eventually("a flush has the hits", HANG, || async {
+        let (mut flush, _) = tokio::time::timeout(HANG, statsd.accept()).await.unwrap().unwrap();
+        let mut lines = String::new();
+        flush.read_to_string(&mut lines).await.unwrap();
+        hold(lines.contains(total) && lines.ends_with("|c\n"), || lines)
+    })
+    .await;
 
     mount(root.path(), &limits(99).replace("year", "yaer"));
     third.logs("limits.yaml:2:").await;
@@ -73,7 +76,7 @@ async fn pods_share_their_counts_and_can_be_replaced() {
     let mut grpc = Grpc::connect(&format!("http://{}", fourth.grpc)).await;
     let error = grpc.ask(rls_request("d", vec![descriptor(&[("k", "v")])])).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::Unavailable);
-    eventually("the pod that watches Redis is unhealthy", SOON, || async {
+    eventually("the pod that watches Redis is unhealthy", HANG, || async {
         hold(third.http.get("/healthcheck").await?.status == 500, String::new)
     })
     .await;
@@ -81,7 +84,7 @@ async fn pods_share_their_counts_and_can_be_replaced() {
     redis.up().await;
     // One after the other, or the faster pod could use the limit up meanwhile.
     for pod in [&third, &fourth] {
-        eventually("the pod counts again", SOON, || async {
+        eventually("the pod counts again", HANG, || async {
             let answer = pod.ask("d", "k=v").await;
             hold(answer.status == 200, || format!("{answer:?}"))
         })

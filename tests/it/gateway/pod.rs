@@ -2,6 +2,7 @@
 
 use crate::support::client::{Answer, Api};
 use crate::support::daemon::binary;
+use crate::support::patience::hang_or;
 use crate::support::process::Process;
 use crate::support::redis::Redis;
 use crate::support::tools::{root, run};
@@ -29,7 +30,7 @@ impl Pod {
     /// Starts a pod on free ports, and waits until it is healthy. `variables` override those of the test.
     pub async fn start(redis: &Redis, variables: &[(&str, &str)]) -> Self {
         let pod = Self::spawn(redis, variables);
-        eventually("the pod is healthy", SOON, || async {
+        eventually("the pod is healthy", hang_or(SOON), || async {
             let answer = pod.http.get("/healthcheck").await?;
             hold((answer.status, &*answer.text) == (200, "OK"), || answer.text.clone())
         })
@@ -61,7 +62,7 @@ impl Pod {
 
     /// Waits until `/rlconfig` contains `text`.
     pub async fn has_limit(&self, text: &str) {
-        eventually(text, SOON, || async {
+        eventually(text, hang_or(SOON), || async {
             let limits = self.debug.get("/rlconfig").await?.text;
             hold(limits.contains(text), || limits.clone())
         })
@@ -70,7 +71,8 @@ impl Pod {
 
     /// Waits until the log contains `text`.
     pub async fn logs(&self, text: &str) {
-        eventually(text, SOON, || async { hold(self.process.log().contains(text), String::new) }).await;
+        eventually(text, hang_or(SOON), || async { hold(self.process.log().contains(text), String::new) })
+            .await;
     }
 }
 
