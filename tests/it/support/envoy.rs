@@ -1,17 +1,22 @@
 //! A real Envoy with the shipped configuration.
 
 use super::client::Api;
+use super::patience::patient_or;
 use super::process::Process;
-use super::{eventually, free_address, hold};
+use super::{HANG, eventually, free_address, hold};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 use tempfile::TempDir;
 
 const PER_ROUTE: &str =
     "    '@type': type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimitPerRoute";
-const START_WITHIN: Duration = Duration::from_secs(60);
+/// The shipped timeouts after which Envoy may admit a request unchecked, and those of a short test.
+const PATIENT: [(&str, &str); 3] = [
+    ("timeout: 6s", "timeout: 28s"),
+    ("connect_timeout: 1s", "connect_timeout: 28s"),
+    ("interval: 0.25s, timeout: 1s", "interval: 0.25s, timeout: 4s"),
+];
 
 /// Envoy between its callers and a service that answers 200 to everything.
 pub struct Envoy {
@@ -53,7 +58,7 @@ impl Envoy {
         Self::start_impatient(quorate, |config| change(config.replace(shipped, patient))).await
     }
 
-    /// Like [`Self::start_with`], but gives up on a daemon as soon as the shipped file does.
+    /// Like [`Self::start_with`], but soon gives up on a daemon that hangs: in a long test, as shipped.
     pub async fn start_impatient(quorate: SocketAddr, change: impl FnOnce(String) -> String) -> Self {
         let (address, service_address) = (free_address(), free_address());
         let service = serve_hello(service_address).await;
@@ -66,6 +71,9 @@ impl Envoy {
             config = config.replace(&before, &after);
         }
         let config = change(config);
+        let longer =
+            PATIENT.iter().fold(config.clone(), |config, (shipped, own)| config.replace(shipped, own));
+        let config = patient_or(longer, config);
         let folder = tempfile::Builder::new().prefix("quorate-envoy-").tempdir().expect("a temporary folder");
         let file = folder.path().join("envoy.yaml");
         std::fs::write(&file, config).expect("Envoy's configuration is written");
@@ -89,7 +97,7 @@ impl Envoy {
 
     /// Requests without a tenant are not limited, so they tell whether Envoy runs and nothing else.
     async fn ready(&self) {
-        eventually("Envoy answers", START_WITHIN, || async {
+        eventually("Envoy answers", HANG, || async {
             let answer = self.api().get("/").await?;
             hold(answer.status == 200, || format!("{} {}", answer.status, answer.text))
         })
