@@ -27,7 +27,7 @@ fn without(settings: Settings, beginnings: &[&str]) -> Daemon {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_without_a_cluster_serves_and_is_warned_once_it_has_company() {
     let redis = Redis::start().await;
-    let lines = ["region:", "cluster:", "  name:", "  regions:", "    solo:", "  witnesses:"];
+    let lines = ["region:", "cluster:", "  name:", "  regions:", "    solo:", "  witnesses:", "  rtt_max:"];
     let mut member = without(Settings::alone(&redis.url(), UNCHOSEN), &lines);
     member.ready().await;
     let mut replica = without(member.replica_settings(), &lines);

@@ -1,15 +1,13 @@
 //! A real Chromium, driven over WebDriver (W3C, plain HTTP and JSON) by its own driver.
 
 use super::process::Process;
-use super::{eventually, free_address, hold};
+use super::{HANG, eventually, free_address, hold};
 use serde_json::{Value, json};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// The driver, and a browser that starts for the first time, may take this long on a busy machine.
-const START_WITHIN: Duration = Duration::from_secs(60);
 /// The JSON key of a WebDriver element reference.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
@@ -39,9 +37,9 @@ impl Browser {
         command.arg(format!("--port={}", address.port())).process_group(0);
         let driver = Process::start("chromedriver", folder.path(), &mut command);
         let http = reqwest::Client::builder().no_proxy().http1_only().tls_backend_preconfigured(no_tls());
-        let http = http.timeout(START_WITHIN).build().expect("an HTTP client");
+        let http = http.timeout(HANG).build().expect("an HTTP client");
         let base = format!("http://{address}");
-        eventually("chromedriver answers", START_WITHIN, || async {
+        eventually("chromedriver answers", HANG, || async {
             let answer = http.get(format!("{base}/status")).send().await;
             answer.map(drop).map_err(|e| e.to_string())
         })
@@ -65,6 +63,7 @@ impl Browser {
         );
         let wanted = json!({"capabilities": {"alwaysMatch": {
             "goog:chromeOptions": {"args": arguments},
+            "timeouts": {"script": HANG.as_secs() * 1_000},
             "goog:loggingPrefs": {"browser": "ALL"},
         }}});
         let mut browser = Self { http, session: base, driver, _folder: folder };

@@ -1,5 +1,6 @@
 //! HTTP and gRPC clients.
 
+use super::patience::{hang_or, patient_policies};
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descriptor::Entry;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_service_client::RateLimitServiceClient;
@@ -10,7 +11,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 use tonic::transport::Channel;
 
-/// No test waits longer for one answer.
+/// No long test waits longer for one answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// An HTTP/1.1 keep-alive client for one listener of a daemon or Envoy.
@@ -113,11 +114,11 @@ impl Api {
         self.send(headers.iter().fold(request, |request, (name, value)| request.header(*name, *value))).await
     }
 
-    /// PUT of a YAML file.
+    /// PUT of a policy file.
     pub async fn put_yaml(&self, path: &str, yaml: &str) -> Result<Answer, String> {
         let request =
             self.http.put(format!("{}{path}", self.url())).header("content-type", "application/yaml");
-        self.send(request.body(yaml.to_owned())).await
+        self.send(request.body(patient_policies(yaml))).await
     }
 
     /// POST of JSON.
@@ -153,9 +154,9 @@ impl Api {
             let (status, headers) = (response.status().as_u16(), response.headers().clone());
             Ok(Answer { status, headers, text: response.text().await? })
         };
-        let answer: Result<Answer, reqwest::Error> = tokio::time::timeout(ANSWER_WITHIN, whole)
-            .await
-            .map_err(|_| format!("no answer in {ANSWER_WITHIN:?}"))?;
+        let within = hang_or(ANSWER_WITHIN);
+        let answer: Result<Answer, reqwest::Error> =
+            tokio::time::timeout(within, whole).await.map_err(|_| format!("no answer in {within:?}"))?;
         answer.map_err(|e| format!("{e:?}"))
     }
 }
@@ -184,9 +185,10 @@ impl Grpc {
 
     /// `ShouldRateLimit`
     pub async fn ask(&mut self, request: RateLimitRequest) -> Result<RateLimitResponse, tonic::Status> {
-        let answer = tokio::time::timeout(ANSWER_WITHIN, self.0.should_rate_limit(request)).await;
+        let within = hang_or(ANSWER_WITHIN);
+        let answer = tokio::time::timeout(within, self.0.should_rate_limit(request)).await;
         answer
-            .unwrap_or_else(|_| panic!("no answer over gRPC in {ANSWER_WITHIN:?}"))
+            .unwrap_or_else(|_| panic!("no answer over gRPC in {within:?}"))
             .map(tonic::Response::into_inner)
     }
 }
@@ -207,7 +209,7 @@ fn new_client() -> reqwest::Client {
     // already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = reqwest::Client::builder().no_proxy().http1_only().tls_backend_preconfigured(no_tls());
-    builder.pool_max_idle_per_host(512).timeout(ANSWER_WITHIN).build().expect("an HTTP client")
+    builder.pool_max_idle_per_host(512).timeout(hang_or(ANSWER_WITHIN)).build().expect("an HTTP client")
 }
 
 /// TLS that trusts nobody: test traffic stays on loopback, in the clear.

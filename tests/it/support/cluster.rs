@@ -4,7 +4,7 @@
 use super::client::Api;
 use super::daemon::{Daemon, Settings};
 use super::redis::Redis;
-use super::{eventually, free_address, hold};
+use super::{HANG, eventually, free_address, hold};
 use quorate_wan::Link;
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -12,8 +12,6 @@ use std::time::Duration;
 
 /// The regions of a test cluster.
 pub const REGIONS: [&str; 3] = ["ap-south", "eu-west", "us-east"];
-/// The deadline for the first election.
-const LEADER_WITHIN: Duration = Duration::from_secs(60);
 
 /// A running cluster. `redis[i]` and `daemons[i]` are those of `REGIONS[i]`.
 pub struct Cluster {
@@ -47,7 +45,7 @@ pub struct Plan {
 
 impl Plan {
     /// Settings for daemons that a busy machine may stop for a second: calls to Redis and between regions may
-    /// take that long. An election then takes up to 14 s.
+    /// take that long. An election then takes up to 14 s. Short tests have these settings by default.
     pub fn patient() -> Vec<(String, String)> {
         let settings = [("QUORATE_STORE__REDIS__TIMEOUT", "5s"), ("QUORATE_CLUSTER__RTT_MAX", "1s")];
         settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
@@ -98,7 +96,7 @@ impl Cluster {
         for daemon in &mut cluster.daemons {
             daemon.ready().await;
         }
-        cluster.agreed_leader(LEADER_WITHIN, &[0, 1, 2]).await;
+        cluster.agreed_leader(HANG, &[0, 1, 2]).await;
         cluster
     }
 

@@ -2,8 +2,9 @@
 
 use super::client::Api;
 use super::clock::WrongClock;
+use super::patience::{hang_or, patient_or, patient_policies};
 use super::process::Process;
-use super::{eventually, free_address, hold};
+use super::{HANG, eventually, free_address, hold};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::ffi::OsString;
@@ -17,8 +18,8 @@ use tempfile::TempDir;
 /// The binary that Cargo builds with the tests.
 pub const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
 
-/// A daemon must be ready within this (a first election across a WAN takes seconds).
-pub const READY_WITHIN: Duration = Duration::from_secs(60);
+/// A daemon must be ready within this.
+pub const READY_WITHIN: Duration = HANG;
 /// The stop timeout from `docs/operating/upgrade.md`: 10 s for requests in flight, `drain_within`, and slack.
 const STOP_WITHIN: Duration = Duration::from_secs(30);
 
@@ -37,7 +38,7 @@ pub struct Settings {
     pub policies: String,
     /// More lines for `region.yaml`. `$REGION` stands for its region, and they may begin with `policies`.
     pub more: String,
-    /// Environment variables.
+    /// Environment variables. They override `region.yaml`, and so the timeouts of short tests.
     pub env: Vec<(String, String)>,
     /// Where it listens for peers (links have to know before it runs).
     pub peer: SocketAddr,
@@ -173,7 +174,7 @@ impl Daemon {
     pub async fn stop(&mut self) -> ExitStatus {
         let mut process = self.process.take().expect("the daemon was started");
         process.signal(Signal::TERM);
-        process.ended(STOP_WITHIN).await
+        process.ended(hang_or(STOP_WITHIN)).await
     }
 
     /// Stops the daemon, starts the build under test on the same folder, and waits until it is ready.
@@ -283,7 +284,8 @@ impl Daemon {
             _ if witness => {}
             Some(url) => {
                 // The default of 20 ms is too short for a machine that also builds and runs the tests.
-                let _ = writeln!(yaml, "store:\n  redis:\n    url: {url}\n    timeout: 500ms");
+                let timeout = patient_or("5s", "500ms");
+                let _ = writeln!(yaml, "store:\n  redis:\n    url: {url}\n    timeout: {timeout}");
             }
             None => yaml.push_str("store:\n  embedded: {}\n"),
         }
@@ -293,12 +295,13 @@ impl Daemon {
             let _ = writeln!(yaml, "    {region}: {url}");
         }
         let _ = writeln!(yaml, "  witnesses: [{}]", s.witnesses.join(", "));
+        yaml.push_str(patient_or("  rtt_max: 1s\n", ""));
         if !s.more.starts_with("policies:") {
             yaml.push_str("policies: policies.yaml\n");
         }
         yaml.push_str(&s.more.replace("$REGION", &s.region));
         std::fs::write(self.config_file(), yaml).expect("region.yaml is written");
-        std::fs::write(self.folder.path().join("policies.yaml"), &s.policies)
+        std::fs::write(self.folder.path().join("policies.yaml"), patient_policies(&s.policies))
             .expect("policies.yaml is written");
     }
 }
@@ -316,7 +319,7 @@ pub fn released_binary() -> OsString {
 
 /// Runs a `quorate` command to its end.
 pub async fn quorate(args: &[&str]) -> Output {
-    quorate_within(args, Duration::from_secs(30)).await
+    quorate_within(args, HANG).await
 }
 
 /// Runs a slow `quorate` command to its end.

@@ -1,17 +1,16 @@
 //! A real Envoy with the shipped configuration.
 
 use super::client::Api;
+use super::patience::patient_or;
 use super::process::Process;
-use super::{eventually, free_address, hold};
+use super::{HANG, eventually, free_address, hold};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 use tempfile::TempDir;
 
 const PER_ROUTE: &str =
     "    '@type': type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimitPerRoute";
-const START_WITHIN: Duration = Duration::from_secs(60);
 
 /// Envoy between its callers and a service that answers 200 to everything.
 pub struct Envoy {
@@ -50,7 +49,13 @@ impl Envoy {
     /// taken to hang, which would charge its requests twice.
     pub async fn start_with(quorate: SocketAddr, change: impl FnOnce(String) -> String) -> Self {
         let (shipped, patient) = ("interval: 0.25s, timeout: 1s }", "interval: 0.25s, timeout: 30s }");
-        Self::start_impatient(quorate, |config| change(config.replace(shipped, patient))).await
+        Self::start_impatient(quorate, |config| {
+            let config = change(config.replace(shipped, patient));
+            // Envoy admits a request unchecked when the filter's timeout or that of connecting runs out.
+            let longer = config.replace("timeout: 6s", "timeout: 25s");
+            patient_or(longer.replace("connect_timeout: 1s", "connect_timeout: 25s"), config)
+        })
+        .await
     }
 
     /// Like [`Self::start_with`], but gives up on a daemon as soon as the shipped file does.
@@ -89,7 +94,7 @@ impl Envoy {
 
     /// Requests without a tenant are not limited, so they tell whether Envoy runs and nothing else.
     async fn ready(&self) {
-        eventually("Envoy answers", START_WITHIN, || async {
+        eventually("Envoy answers", HANG, || async {
             let answer = self.api().get("/").await?;
             hold(answer.status == 200, || format!("{} {}", answer.status, answer.text))
         })

@@ -1,6 +1,7 @@
 //! Runs the commands of a guide against `quorate dev`.
 
 use super::daemon::{READY_WITHIN, binary};
+use super::patience::patient_policies;
 use super::process::Process;
 use super::tools::{root, tool};
 use super::{eventually, free_ports, hold};
@@ -13,7 +14,7 @@ pub async fn follow(page: &str) -> String {
     let policies = block(page, "yaml").expect("policies");
     let (folder, base) = (tempfile::tempdir().expect("a temporary folder"), free_ports(30));
     let file = folder.path().join("policies.yaml");
-    std::fs::write(&file, policies).expect("the folder is writable");
+    std::fs::write(&file, patient_policies(policies)).expect("the folder is writable");
     if let Some(program) = block(page, "python") {
         std::fs::write(folder.path().join("worker.py"), program).expect("the folder is writable");
     }

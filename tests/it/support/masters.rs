@@ -1,11 +1,9 @@
 //! A real Redis Cluster without replicas, whose masters have equal ranges of slots.
 
 use super::redis::Redis;
-use super::{eventually, free_address, hold};
-use std::time::Duration;
+use super::{HANG, eventually, free_address, hold};
 
 const SLOTS: usize = 16_384;
-const START_WITHIN: Duration = Duration::from_secs(120);
 
 pub struct Masters(pub Vec<Redis>);
 
@@ -27,7 +25,7 @@ impl Masters {
             masters.push(master);
         }
         for master in &masters {
-            eventually("the cluster has formed", START_WITHIN, || async {
+            eventually("the cluster has formed", HANG, || async {
                 let info = master.cli(&["CLUSTER", "INFO"]).await;
                 hold(info.contains("cluster_state:ok"), || info)
             })

@@ -14,10 +14,11 @@ pub mod load;
 pub mod masters;
 pub mod meter;
 pub mod otlp;
+pub mod patience;
 pub mod proxies;
 pub mod redis;
 pub mod sentinel;
 pub mod tools;
 
 pub use quorate_testing::ports::{free_address, free_ports};
-pub use quorate_testing::{eventually, hold, process};
+pub use quorate_testing::{HANG, eventually, hold, process};

@@ -3,14 +3,11 @@
 use super::client::Api;
 use super::envoy::serve_hello;
 use super::process::Process;
-use super::{eventually, free_address, hold};
+use super::{HANG, eventually, free_address, hold};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 use tempfile::TempDir;
-
-const START_WITHIN: Duration = Duration::from_secs(60);
 
 /// A proxy between its callers and a service that answers 200 to everything.
 pub struct Proxy {
@@ -91,7 +88,7 @@ impl Proxy {
         std::fs::write(&file, change(with_ports(example, &ports))).expect("the configuration is written");
         let process = Process::start(name, folder.path(), &mut command(folder.path(), &file, address));
         let proxy = Self { address, _process: process, _folder: folder, service };
-        eventually(&format!("{name} answers"), START_WITHIN, || async {
+        eventually(&format!("{name} answers"), HANG, || async {
             let answer = proxy.api().get("/").await?;
             hold(answer.status == 200, || format!("{} {}", answer.status, answer.text))
         })

@@ -2,14 +2,12 @@
 
 use super::clock::WrongClock;
 use super::process::Process;
-use super::{eventually, free_address};
+use super::{HANG, eventually, free_address};
 use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
-
-const START_WITHIN: Duration = Duration::from_secs(60);
 
 /// A Redis. Its folder outlives restarts; it keeps no data over one unless it is told to [`Redis::save`].
 pub struct Redis {
@@ -69,7 +67,7 @@ impl Redis {
             clock.give_to(&mut command);
         }
         self.process = Some(Process::start("redis", self.folder.path(), &mut command));
-        eventually("redis-server answers", START_WITHIN, || async {
+        eventually("redis-server answers", HANG, || async {
             match self.try_cli(&["PING"]).await {
                 Ok(pong) if pong == "PONG" => Ok(()),
                 Ok(other) | Err(other) => Err(other),

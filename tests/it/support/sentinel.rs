@@ -1,14 +1,12 @@
 //! A Redis that fails over under Sentinel.
 
+use super::patience::patient_or;
 use super::process::Process;
 use super::redis::{Redis, cli};
-use super::{eventually, free_address, hold};
+use super::{HANG, eventually, free_address, hold};
 use std::net::SocketAddr;
 use std::process::Command;
-use std::time::Duration;
 use tempfile::TempDir;
-
-const AGREE_WITHIN: Duration = Duration::from_secs(120);
 
 /// A primary, a Redis replica, and three Sentinels that watch them.
 pub struct Watched {
@@ -25,7 +23,7 @@ impl Watched {
         let redis_replica = Redis::start_as(&follow).await;
         let sentinels = (0..3).map(|_| sentinel(&port)).collect();
         let watched = Self { primary, redis_replica, sentinels };
-        eventually("the Sentinels agree, and know the replica", AGREE_WITHIN, || async {
+        eventually("the Sentinels agree, and know the replica", HANG, || async {
             for (address, ..) in &watched.sentinels {
                 let quorum = cli(*address, &["SENTINEL", "CKQUORUM", "main"]).await?;
                 hold(quorum.contains("3 usable"), || quorum)?;
@@ -48,7 +46,7 @@ impl Watched {
     /// Asks for a failover while the primary is well.
     #[allow(dead_code, reason = "not for the benches")]
     pub async fn fail_over(&self) {
-        eventually("a failover begins", AGREE_WITHIN, || async {
+        eventually("a failover begins", HANG, || async {
             let answer = cli(self.sentinels[0].0, &["SENTINEL", "FAILOVER", "main"]).await?;
             hold(answer == "OK", || answer)
         })
@@ -59,7 +57,7 @@ impl Watched {
     #[allow(dead_code, reason = "for the benches")]
     pub async fn failed_over(&self) {
         for (address, ..) in &self.sentinels[1..] {
-            eventually("a Sentinel names the new primary", AGREE_WITHIN, || async {
+            eventually("a Sentinel names the new primary", HANG, || async {
                 let named = cli(*address, &["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"]).await?;
                 hold(named.ends_with(&self.redis_replica.address().port().to_string()), || named)
             })
@@ -84,9 +82,11 @@ impl Watched {
 fn sentinel(primary: &str) -> (SocketAddr, Process, TempDir) {
     let (address, folder) = (free_address(), tempfile::tempdir().expect("a folder"));
     let file = folder.path().join("sentinel.conf");
+    let (down_after, failover_timeout) = patient_or((5_000, 15_000), (2_000, 3_000));
     let lines = format!(
         "port {}\nbind 127.0.0.1\nsentinel monitor main 127.0.0.1 {primary} 2\n\
-         sentinel down-after-milliseconds main 2000\nsentinel failover-timeout main 3000\n",
+         sentinel down-after-milliseconds main {down_after}\n\
+         sentinel failover-timeout main {failover_timeout}\n",
         address.port()
     );
     std::fs::write(&file, lines).expect("a file");
