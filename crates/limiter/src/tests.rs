@@ -5,6 +5,7 @@ mod debts;
 mod deferred;
 mod numbers;
 mod reasons;
+mod settlements;
 mod shadow;
 mod verdicts;
 mod wait;

@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use quorate_quota::policy::Mode;
+use quorate_quota::verdict::Reason;
 
 #[test]
 fn demand_within_the_reserve_sends_no_lease_request() {
@@ -112,6 +113,28 @@ fn leases_fit_a_lowered_limit_after_one_request_each() {
         }
         let requests = sim.lease_requests() - before;
         cases.check(fits(&sim) && requests <= 3, format!("{rates:?} a second: {requests} lease requests"));
+    }
+    cases.assert_all_met();
+}
+
+#[test]
+fn a_request_that_comes_before_its_restarted_region_has_joined_waits_for_its_lease() {
+    let policy = waiting(s(5), reserving(0, strict(100, Second, 100)));
+    let mut cases = Cases::default();
+    // The daemon is back 3 s after the restart.
+    for after in (3_000..4_000).step_by(100).map(ms) {
+        let mut sim = start(&policy, &apart(3, 200), 1);
+        sim.restart(1);
+        idle(&mut sim, after);
+        let reason = loop {
+            let reason = sim.verdict(1, Tokens::whole(1)).map(|verdict| verdict.reason);
+            match reason.filter(|reason| *reason != Reason::StoreUnavailable) {
+                Some(reason) => break reason,
+                None => idle(&mut sim, ms(10)),
+            }
+            assert!(sim.now() < s(30), "the daemon decides nothing");
+        };
+        cases.check(reason == Reason::Ok, format!("after {after:?}: {reason:?} at {:?}", sim.now()));
     }
     cases.assert_all_met();
 }
