@@ -2,10 +2,11 @@
 
 use crate::support::client::{Answer, check_body};
 use crate::support::daemon::Daemon;
+use crate::support::patience::{hang_or, with_lease};
 use crate::support::{eventually, hold};
 use std::time::Duration;
 
-/// Generous, for a busy machine.
+/// The deadline of long tests.
 pub const DEADLINE: Duration = Duration::from_secs(90);
 
 pub async fn replica_of(member: &Daemon) -> Daemon {
@@ -21,9 +22,14 @@ pub async fn check(daemon: &Daemon, domain: &str, key: &str, cost: i64) -> Answe
     post(daemon, "/v1/check", domain, key, cost).await
 }
 
+/// A check that a stall does not leave [without its lease](with_lease).
+pub async fn decided(daemon: &Daemon, domain: &str, key: &str, cost: i64) -> Answer {
+    with_lease(|| check(daemon, domain, key, cost)).await
+}
+
 /// Repeats a check until it has this status.
 pub async fn answers(daemon: &Daemon, (domain, key, cost): (&str, &str, i64), status: u16) -> Answer {
-    eventually(&format!("{domain}: {status}"), DEADLINE, || async {
+    eventually(&format!("{domain}: {status}"), hang_or(DEADLINE), || async {
         let answer = check(daemon, domain, key, cost).await;
         hold(answer.status == status, || answer.text.clone()).map(|()| answer)
     })
@@ -48,7 +54,7 @@ pub async fn exhaust(daemons: &[&Daemon], domain: &str, key: &str) -> usize {
 
 /// Waits until `/readyz` gives this reason.
 pub async fn not_ready(daemon: &Daemon, reason: &str) {
-    eventually(reason, DEADLINE, || async {
+    eventually(reason, hang_or(DEADLINE), || async {
         let answer = daemon.admin().get("/readyz").await?;
         hold(answer.status == 503 && answer.text.contains(reason), || answer.text)
     })
@@ -57,7 +63,7 @@ pub async fn not_ready(daemon: &Daemon, reason: &str) {
 
 /// Waits until the first series of a metric has an acceptable value.
 pub async fn metric(daemon: &Daemon, name: &str, accepts: impl Fn(f64) -> bool) {
-    eventually(name, DEADLINE, || async {
+    eventually(name, hang_or(DEADLINE), || async {
         let text = daemon.admin().get("/metrics").await?.text;
         let line = text.lines().find(|line| line.starts_with(&format!("{name}{{"))).ok_or("it is missing")?;
         let value = line.rsplit(' ').next().and_then(|value| value.parse().ok());
@@ -68,7 +74,7 @@ pub async fn metric(daemon: &Daemon, name: &str, accepts: impl Fn(f64) -> bool) 
 
 /// Waits until the daemon is ready, with or without this warning.
 pub async fn is_degraded(daemon: &Daemon, warning: &str, expected: bool) {
-    eventually(&format!("{warning}: {expected}"), DEADLINE, || async {
+    eventually(&format!("{warning}: {expected}"), hang_or(DEADLINE), || async {
         let answer = daemon.admin().get("/readyz").await?;
         hold(answer.status == 200 && answer.text.contains(warning) == expected, || answer.text)
     })

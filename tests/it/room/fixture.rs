@@ -3,6 +3,7 @@
 use crate::support::client::Api;
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use crate::trouble::observe::SOON;
@@ -56,7 +57,7 @@ pub async fn metric(daemon: &Daemon, name: &str) -> f64 {
 
 /// Waits until the rows that a `query` selects have used this much together. Returns their sum.
 pub async fn has_used(admin: &Api, query: &str, used: usize) -> Value {
-    eventually(&format!("{query} has used {used}"), SOON, || async {
+    eventually(&format!("{query} has used {used}"), hang_or(SOON), || async {
         let answer = admin.get(&format!("/v1/usage?sum_by=&{query}")).await?;
         let sum = answer.json()["usage"][0].clone();
         hold(sum["used"] == used, || answer.text).map(|()| sum)

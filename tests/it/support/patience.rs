@@ -2,7 +2,8 @@
 //!
 //! Long tests and benchmarks run on a quiet machine, and keep the product's timeouts.
 
-use super::HANG;
+use super::client::Answer;
+use super::{HANG, eventually, hold};
 use std::time::Duration;
 
 /// `patient` in a short test, and `usual` elsewhere.
@@ -15,6 +16,20 @@ pub fn patient_or<T>(patient: T, usual: T) -> T {
 /// A deadline that long tests assert, and that in a short test only a hang reaches.
 pub fn hang_or(usual: Duration) -> Duration {
     patient_or(HANG, usual)
+}
+
+/// Repeats a request while it is denied for want of a lease, which charges nothing.
+///
+/// A region whose proposal stalls for 750 ms takes itself for cut off, and ends every wait for a lease. No
+/// setting lengthens that. The simulation's scripts check that the first attempt passes.
+#[allow(dead_code, reason = "not for the benches")]
+pub async fn with_lease<F: Future<Output = Answer>>(request: impl Fn() -> F) -> Answer {
+    eventually("the region gets a lease", HANG, || async {
+        let answer = request().await;
+        let lacks_lease = answer.status == 429 && answer.text.contains("no_lease");
+        hold(!lacks_lease, || answer.text.clone()).map(|()| answer)
+    })
+    .await
 }
 
 /// In a short test, gives each pooled policy the longest `wait`. A file that names any `wait` stays as it is.

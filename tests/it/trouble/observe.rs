@@ -2,6 +2,7 @@
 
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, quorate};
+use crate::support::patience::hang_or;
 use crate::support::{eventually, hold};
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ pub async fn command(daemon: &Daemon, args: &[&str]) -> (Option<i32>, String) {
 /// Waits until `/readyz`, `status`, the log and the metrics report `cause` with `text`. Returns the first
 /// line of `status`.
 pub async fn degraded(daemon: &Daemon, cause: &str, text: &str) -> String {
-    eventually(&format!("degraded by {cause}: {text}"), SOON, || async {
+    eventually(&format!("degraded by {cause}: {text}"), hang_or(SOON), || async {
         let ready = daemon.admin().get("/readyz").await?.text;
         hold(ready.contains(&format!("\"cause\":\"{cause}\"")) && ready.contains(text), || ready)?;
         let is_logged = daemon.log().lines().any(|line| line.contains("degraded") && line.contains(text));
@@ -45,7 +46,7 @@ pub async fn degraded(daemon: &Daemon, cause: &str, text: &str) -> String {
 
 /// Waits until the region reaches all peers, reports nothing wrong, and gets a lease.
 pub async fn healthy(daemon: &Daemon) {
-    eventually("the region is healthy", SOON, || async {
+    eventually("the region is healthy", hang_or(SOON), || async {
         let ready = daemon.admin().get("/readyz").await?;
         hold(ready.status == 200 && !ready.text.contains("degraded"), || ready.text)?;
         // The cost exceeds the reserve.
@@ -57,9 +58,18 @@ pub async fn healthy(daemon: &Daemon) {
     .await;
 }
 
+/// Waits until `quorate status` with these `flags` exits with 0, which a slow log prevents. Returns its output.
+pub async fn healthy_status(daemon: &Daemon, flags: &[&str]) -> String {
+    eventually("the status is good", hang_or(SOON), || async {
+        let (code, status) = command(daemon, &[&["status"], flags].concat()).await;
+        hold(code == Some(0), || status.clone()).map(|()| status)
+    })
+    .await
+}
+
 /// Waits until the region is ready and admits a request from its reserve.
 pub async fn still_decides(daemon: &Daemon) {
-    eventually("the region admits its reserve", SOON, || async {
+    eventually("the region admits its reserve", hang_or(SOON), || async {
         let ready = daemon.admin().get("/readyz").await?;
         hold(ready.status == 200, || ready.text)?;
         let answer = daemon.api().check("pooled", &[("k", "reserve")], 1).await;
@@ -69,7 +79,10 @@ pub async fn still_decides(daemon: &Daemon) {
 }
 
 pub async fn logs(daemon: &Daemon, text: &str) {
-    eventually(text, SOON, || async { hold(daemon.log().contains(text), || "not in the log".into()) }).await;
+    eventually(text, hang_or(SOON), || async {
+        hold(daemon.log().contains(text), || "not in the log".into())
+    })
+    .await;
 }
 
 /// Repeats `action` until `until` completes.

@@ -3,6 +3,7 @@
 use super::observe::SOON;
 use crate::support::client::Api;
 use crate::support::daemon::Daemon;
+use crate::support::patience::hang_or;
 use crate::support::process::Process;
 use crate::support::tools::{file, files};
 use crate::support::{eventually, free_address, hold};
@@ -46,7 +47,7 @@ impl Prometheus {
         command.current_dir(folder.path()).args(["--config.file=config.json", "--storage.tsdb.path=data"]);
         command.arg(format!("--web.listen-address={address}"));
         let (process, api) = (Process::start("prometheus", folder.path(), &mut command), Api::new(address));
-        eventually("Prometheus scrapes the daemons", SOON, || async {
+        eventually("Prometheus scrapes the daemons", hang_or(SOON), || async {
             let answer = api.get("/api/v1/query?query=quorate_ready").await?.text;
             hold(answer.matches("quorate_ready").count() == daemons.len(), || answer)
         })
@@ -77,7 +78,7 @@ impl Prometheus {
 
     async fn wait_for(&self, names: &[&str], should_fire: bool) {
         for name in names {
-            eventually(&format!("{name} fires: {should_fire}"), SOON, || async {
+            eventually(&format!("{name} fires: {should_fire}"), hang_or(SOON), || async {
                 let answer = self.api.get("/api/v1/alerts").await?.json();
                 let alerts = answer["data"]["alerts"].as_array().expect("alerts").iter();
                 let firing: Vec<_> =
