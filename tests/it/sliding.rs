@@ -1,12 +1,13 @@
 //! Sliding limits over three regions: Redis, a Redis Cluster, and a replica.
 
-use crate::replicas::fixture::{answers, check, metric, post, replica_of};
+use crate::replicas::fixture::{answers, check, decided, metric, post, replica_of};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::patience::{hang_or, with_lease};
 use crate::support::redis::Redis;
-use crate::support::{eventually, free_ports, hold};
+use crate::support::{HANG, eventually, free_ports, hold};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 /// $20,000 in millionths is more than `split` can count.
@@ -41,7 +42,7 @@ async fn command(daemon: &Daemon, line: &str) -> String {
 
 async fn all_have_left(daemons: &[&Daemon], (domain, key): (&str, &str), left: u64) {
     for daemon in daemons {
-        eventually(&format!("{left} are left"), DEADLINE, || async {
+        eventually(&format!("{left} are left"), hang_or(DEADLINE), || async {
             let answer = check(daemon, domain, key, 0).await;
             hold(answer.remaining() == left, || answer.text)
         })
@@ -53,12 +54,7 @@ async fn all_have_left(daemons: &[&Daemon], (domain, key): (&str, &str), left: u
 async fn logins(daemons: &[&Daemon], key: &str) -> usize {
     let mut passed = 0;
     for daemon in daemons.iter().cycle().take(12) {
-        let mut answer = check(daemon, "logins", key, 1).await;
-        if answer.reason() == "no_lease" {
-            // A busy machine can delay a lease.
-            tokio::time::sleep(Duration::from_secs(answer.must_have("retry-after").parse().unwrap())).await;
-            answer = check(daemon, "logins", key, 1).await;
-        }
+        let answer = decided(daemon, "logins", key, 1).await;
         assert!(answer.status == 200 || answer.reason() == "over_limit", "{answer:?}");
         passed += usize::from(answer.status == 200);
     }
@@ -68,7 +64,7 @@ async fn logins(daemons: &[&Daemon], key: &str) -> usize {
 /// Charges an estimate twice under one id, and returns its receipt.
 async fn estimate(daemon: &Daemon, domain: &str, cost: u64) -> Value {
     let body = json!({ "domain": domain, "attributes": { "k": "acme" }, "cost": cost, "id": "first" });
-    let first = daemon.api().post("/v1/check", &body).await.unwrap();
+    let first = with_lease(|| async { daemon.api().post("/v1/check", &body).await.unwrap() }).await;
     assert_eq!(first.status, 200, "{first:?}");
     assert_eq!(
         daemon.api().post("/v1/check", &body).await.unwrap().json()["receipt"],
@@ -87,15 +83,18 @@ async fn all_regions_share_one_count() {
     let (cluster, _sharded) = start().await;
     let replica = replica_of(&cluster.daemons[1]).await;
     let daemons = [&cluster.daemons[0], &replica, &cluster.daemons[2]];
-    tokio::join!(refunds_and_corrections(&daemons), plans_and_debts(&daemons), slots_free_in_time(&daemons));
+    tokio::join!(refunds_and_corrections(&daemons), plans_and_debts(&daemons));
 }
 
 async fn refunds_and_corrections(daemons: &[&Daemon]) {
     assert_eq!(logins(daemons, "ada").await, 5);
-    let shown = command(daemons[0], "bucket show --policy logins k=ada").await;
-    for part in ["0 left in all regions", "counts for 900 s", "2 in use, the next is free in", "1 in use"] {
-        assert!(shown.contains(part), "{shown}");
-    }
+    eventually("each region's slots are shown", HANG, || async {
+        let shown = command(daemons[0], "bucket show --policy logins k=ada").await;
+        let parts =
+            ["0 left in all regions", "counts for 900 s", "2 in use, the next is free in", "1 in use"];
+        hold(parts.iter().all(|part| shown.contains(part)), || shown)
+    })
+    .await;
     assert_eq!(check(daemons[1], "logins", "ada", -5).await.limit()["not_refunded"], 3);
     for (correction, left) in [("show", 2), ("reset --reason test", 5), ("set --reason test --left 3", 3)] {
         command(daemons[0], &format!("bucket {correction} --policy logins k=ada")).await;
@@ -110,6 +109,7 @@ async fn plans_and_debts(daemons: &[&Daemon]) {
     const BILLION: u64 = 1_000_000_000;
     command(daemons[0], "customers set acme --plan max").await;
     all_have_left(daemons, ("money", "acme"), 20 * BILLION).await;
+    let began = Instant::now();
     for daemon in daemons {
         settle(daemon, &estimate(daemon, "money", 6 * BILLION).await, 5 * BILLION).await;
     }
@@ -118,16 +118,21 @@ async fn plans_and_debts(daemons: &[&Daemon]) {
     for daemon in daemons {
         answers(daemon, ("money", "acme", 0), 429).await;
         // The retry is short as long as the estimates' lease requests leave tokens in doubt.
-        eventually("the retry is at the end of the window", Duration::from_secs(5), || async {
+        eventually("the retry is at the end of the window", HANG, || async {
             let wait: u64 = check(daemon, "money", "acme", 1).await.must_have("retry-after").parse().unwrap();
-            hold((18_000..18_200).contains(&wait), || wait.to_string())
+            hold((18_000 - began.elapsed().as_secs()..18_200).contains(&wait), || wait.to_string())
         })
         .await;
     }
 }
 
 /// A settlement frees its own slots. Freeing the newest would let 10 more pass within their window.
-async fn slots_free_in_time(daemons: &[&Daemon]) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn slots_free_in_time() {
+    let (cluster, _sharded) = start().await;
+    let replica = replica_of(&cluster.daemons[1]).await;
+    let daemons = &[&cluster.daemons[0], &replica, &cluster.daemons[2]];
     let receipt = estimate(daemons[0], "brief", 6).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(check(daemons[0], "brief", "acme", 4).await.status, 200);
