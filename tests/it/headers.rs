@@ -1,12 +1,11 @@
 //! The limit headers say only what is known, agree with each other, and describe the limit that a seller
 //! chose.
 
-use crate::customers::fixture::DEADLINE;
 use crate::support::client::{Answer, Grpc, descriptor, rls_request};
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use std::collections::BTreeMap;
 
 const POLICIES: &str = "
@@ -61,7 +60,7 @@ async fn no_count_is_claimed_without_redis_and_a_withheld_quota_has_one_time() {
     assert_eq!((denied.status, denied.header("x-ratelimit-remaining"), denied.remaining()), (503, None, 0));
 
     redis.up().await;
-    let withheld = eventually("the lost reserve is withheld", DEADLINE, || async {
+    let withheld = eventually("the lost reserve is withheld", HANG, || async {
         let answer = api.check("strict", &[("customer", "a")], 900).await;
         hold(answer.reason() == "withheld", || answer.text.clone()).map(|()| of_http(&answer))
     })

@@ -5,6 +5,7 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
+use crate::trouble::observe::logs;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,13 +24,6 @@ async fn region(more: &str) -> (Redis, Daemon) {
     settings.env = vec![("QUORATE_LOG".to_owned(), String::new()), ("RUST_LOG".to_owned(), String::new())];
     let daemon = Daemon::start(settings).await;
     (redis, daemon)
-}
-
-async fn logs(daemon: &Daemon, what: &str) {
-    eventually(&format!("it logs `{what}`"), SOON, || async {
-        hold(daemon.log().contains(what), || daemon.log())
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -95,17 +89,13 @@ async fn the_log_filter_reloads_at_runtime() {
 
 #[tokio::test]
 async fn json_lines_have_the_fields_that_the_documentation_names() {
-    let (mut redis, daemon) = region("telemetry: { log: json }\n").await;
+    let (mut redis, mut daemon) = region("telemetry: { log: json }\n").await;
     logs(&daemon, "\"message\":\"ready\"").await;
     redis.kill();
     logs(&daemon, "detached from Redis").await;
     logs(&daemon, "not ready").await;
     redis.up().await;
-    eventually("it is ready again", SOON, || async {
-        let ready = daemon.admin().get("/readyz").await?;
-        hold(ready.status == 200, || ready.text.clone())
-    })
-    .await;
+    daemon.ready().await;
     let documented =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operating/monitor.md"));
     let documented = documented.expect("docs/operating/monitor.md");

@@ -6,8 +6,9 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, flood};
 use crate::support::process::Process;
 use crate::support::redis::Redis;
-use crate::support::{eventually, free_address, hold};
+use crate::support::{HANG, eventually, free_address, hold};
 use crate::trouble::warnings::caller_tls;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -114,13 +115,14 @@ async fn with_warnings() -> (Daemon, Redis, tempfile::TempDir) {
     (daemon, redis, folder)
 }
 
-async fn three_regions_under_load() -> (Cluster, History) {
+/// Floods each of three policies for so many `seconds`.
+async fn three_regions_under_load(seconds: u64) -> (Cluster, History) {
     let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(40), ..Plan::default() };
     let cluster = Cluster::start(plan).await;
     let history = History::default();
     for domain in ["strict", "approximate", "split"] {
         let ask = LoadSpec::new(domain, domain, &[("tenant", "7")]);
-        flood(&ask, &cluster.apis(), 60, 8, Duration::from_secs(4), &history).await;
+        flood(&ask, &cluster.apis(), 60, 8, Duration::from_secs(seconds), &history).await;
     }
     for api in cluster.apis() {
         api.check("nowhere", &[("tenant", "7")], 1).await;
@@ -133,17 +135,19 @@ async fn three_regions_under_load() -> (Cluster, History) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_match_the_documentation_and_count_what_happened() {
-    let (cluster, history) = three_regions_under_load().await;
-    let (expected, (troubled, _redis, _folder)) = (documented(), with_warnings().await);
-    let (_lost, unbalanced) = crate::audit::with_unbalanced_bucket().await;
-    let all = eventually("all that is documented is exposed", SOON, || async {
+    let ((troubled, _redis, _folder), (_lost, unbalanced)) =
+        tokio::join!(with_warnings(), crate::audit::with_unbalanced_bucket());
+    let (expected, (cluster, history)) = (documented(), three_regions_under_load(1).await);
+    // Some series come late, and others end with the load.
+    let exposed = RefCell::new(BTreeMap::<String, (String, BTreeSet<String>)>::new());
+    let all = eventually("all that is documented is exposed", HANG, || async {
         let all = scrapes(&cluster).await;
         let warned = [Scrape::of(&troubled.admin()).await, Scrape::of(&unbalanced.admin()).await];
-        let mut exposed = BTreeMap::<String, (String, BTreeSet<String>)>::new();
+        let mut exposed = exposed.borrow_mut();
         for (name, (kind, labels)) in all.iter().chain(&warned).flat_map(|scrape| scrape.families.clone()) {
             exposed.entry(name).or_insert((kind, BTreeSet::new())).1.extend(labels);
         }
-        for (name, what) in &exposed {
+        for (name, what) in exposed.iter() {
             // Waiting cannot fix an undocumented metric.
             let known =
                 expected.get(name).unwrap_or_else(|| panic!("{name} is not in docs/reference/metrics.md"));
@@ -153,7 +157,8 @@ async fn metrics_match_the_documentation_and_count_what_happened() {
         let missing: Vec<_> =
             expected.iter().filter(|(name, what)| exposed.get(*name) != Some(*what)).collect();
         hold(missing.is_empty(), || format!("missing: {missing:?}"))?;
-        Ok(all)
+        let leaders: f64 = all.iter().map(|scrape| scrape.sum("quorate_raft_leader", &[])).sum();
+        hold(leaders == 1.0, || format!("{leaders} leaders")).map(|()| all)
     })
     .await;
     for (index, scrape) in all.iter().enumerate() {
@@ -184,8 +189,6 @@ async fn metrics_match_the_documentation_and_count_what_happened() {
         let denied = scrape.sum("quorate_decisions_total", &[("result", "denied")]);
         assert!(remembered <= denied, "{remembered} were denied from memory, and {denied} in all");
     }
-    let leaders: f64 = all.iter().map(|scrape| scrape.sum("quorate_raft_leader", &[])).sum();
-    assert_eq!(leaders, 1.0);
     lint(&cluster).await;
 }
 
@@ -194,7 +197,7 @@ async fn metrics_match_the_documentation_and_count_what_happened() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn prometheus_scrapes_and_the_documented_query_finds_no_violation() {
-    let (cluster, _) = three_regions_under_load().await;
+    let (cluster, _) = three_regions_under_load(4).await;
     let targets: Vec<String> =
         cluster.daemons.iter().map(|d| d.admin().url().replace("http://", "").to_owned()).collect();
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -272,7 +275,7 @@ async fn lint(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn metrics_show_that_the_bound_holds() {
-    let (cluster, history) = three_regions_under_load().await;
+    let (cluster, history) = three_regions_under_load(4).await;
     eventually("the figures come together", SOON, || async {
         let all = scrapes(&cluster).await;
         for (scrape, region) in all.iter().zip(REGIONS) {

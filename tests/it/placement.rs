@@ -5,6 +5,7 @@ use crate::support::client::Answer;
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings, released_binary};
 use crate::support::masters::Masters;
+use crate::support::patience::hang_or;
 use crate::support::{eventually, hold};
 use crate::trouble::observe::command;
 use serde_json::{Value, json};
@@ -81,7 +82,7 @@ pub async fn scripts(daemon: &Daemon) -> usize {
 
 /// Waits until `status` shows the placement, and returns the store's session.
 async fn placed_by(member: &Daemon, placement: &str, unlike_session: &Value) -> Value {
-    let session = eventually(&format!("placement by {placement}"), DEADLINE, || async {
+    let session = eventually(&format!("placement by {placement}"), hang_or(DEADLINE), || async {
         let store = member.state().await?["store"].clone();
         let is_so = store["attached"] == true && store["placement"] == placement;
         hold(is_so && store["session"] != *unlike_session, || store.to_string())?;

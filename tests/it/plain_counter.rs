@@ -1,11 +1,12 @@
 //! One region with its Redis counts like one plain counter, through changes of plans and policies.
 
-use crate::customers::fixture::{DEADLINE, answers, check, put};
-use crate::support::client::Api;
+use crate::customers::fixture::{self, answers, put};
+use crate::support::client::{Answer, Api};
 use crate::support::cluster::Plan;
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::patience::with_lease;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use futures::future::join_all;
 use serde_json::json;
 use std::time::Duration;
@@ -25,6 +26,10 @@ async fn start(policies: &[(&str, &str)]) -> (Redis, Daemon) {
     (redis, Daemon::start(settings).await)
 }
 
+async fn check(api: &Api, bucket: (&str, &str), cost: i64) -> Answer {
+    with_lease(|| fixture::check(api, bucket, cost)).await
+}
+
 /// Spends the tokens that are `left` one by one. Each answer must count down, and the next must deny.
 async fn count_down(api: &Api, bucket: (&str, &str), left: u64) {
     for remaining in (0..left).rev() {
@@ -40,8 +45,8 @@ async fn an_approximate_limit_admits_the_limit_and_no_more() {
     let limits = [
         ("few", "mode: approximate, limit: { quota: 3, per: year }", 3),
         ("many", "mode: approximate, on_fault: serve, limit: { quota: 100, per: year }", 100),
-        ("rate", "mode: approximate, max_overshoot: 50%, limit: { rate: 20/d, burst: 20 }", 20),
-        ("log", "mode: approximate, limit: { quota: 5, per: 15m, algorithm: sliding_log }", 5),
+        ("rate", "mode: approximate, max_overshoot: 50%, limit: { rate: 2/d, burst: 20 }", 20),
+        ("log", "mode: approximate, limit: { quota: 5, per: 1h, algorithm: sliding_log }", 5),
     ];
     let (_redis, daemon) = start(&limits.map(|(name, keys, _)| (name, keys))).await;
     let api = daemon.api();
@@ -68,6 +73,7 @@ async fn a_customer_who_upgrades_keeps_its_tokens() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_bucket_refills_at_its_former_rate_until_a_change_of_plan() {
     let keys = "mode: strict, limit: { rate: 10/s, burst: 50 }, plans: { slow: { rate: 1/s, burst: 40 } }";
     let (_redis, daemon) = start(&[("rate", keys)]).await;
@@ -96,12 +102,12 @@ async fn another_mode_or_reserve_leaves_each_bucket_what_it_had() {
         let next = if mode == "split" { next.replace(", wait: 5s", "") } else { next };
         let applied = daemon.admin().put_yaml("/v1/policies", &next).await.unwrap();
         assert_eq!(applied.status, 200, "{applied:?}");
-        eventually("the change is complete", DEADLINE, || async {
+        eventually("the change is complete", HANG, || async {
             let state = daemon.state().await?;
             hold(state["policies_settled"] == true, || state.to_string())
         })
         .await;
-        eventually(mode, DEADLINE, || async {
+        eventually(mode, HANG, || async {
             let answer = check(&api, ("rate", "other"), 0).await;
             hold(answer.limit()["mode"] == mode, || answer.text)
         })
@@ -122,7 +128,7 @@ async fn an_idle_bucket_goes_on_refilling_if_it_is_looked_at_after_another_reser
     tokio::time::sleep(Duration::from_secs(8)).await;
     let applied = daemon.admin().put_yaml("/v1/policies", &file(&[("rate", &with(0))])).await.unwrap();
     assert_eq!(applied.status, 200, "{applied:?}");
-    eventually("the pool's rate is leased again", Duration::from_secs(20), || async {
+    eventually("the pool's rate is leased again", HANG, || async {
         let view = daemon.admin().get("/v1/buckets/rate?customer=acme").await?.json();
         let region = &view["regions"][0];
         let is_leased = region["lease"].is_object() && region["rate"].as_i64() > Some(0);

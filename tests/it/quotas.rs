@@ -6,9 +6,11 @@ use crate::support::client::{Grpc, descriptor, rls_request};
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::load::{Event, History, LoadSpec, Steady, flood, unix_ms};
+use crate::support::patience::with_lease;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::{Code, rate_limit::Unit};
+use jiff::Timestamp;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -366,29 +368,41 @@ async fn a_new_leader_or_a_partition_costs_a_split_quota_nothing() {
 
 #[tokio::test]
 async fn answers_say_when_the_window_ends() {
-    let (_redis, daemon) = region(&policies("{ quota: 3, per: month }", "mode: strict, wait: 1s")).await;
+    const DAY: i64 = 86_400;
+    // The daemon starts ten days before the end of a February with 29.
+    let end = "2040-03-01T00:00Z".parse::<Timestamp>().expect("a time").as_second();
+    let offset = end - 10 * DAY - Timestamp::now().as_second();
+    let is_the_rest = |seconds: i64| {
+        let left = end - offset - Timestamp::now().as_second();
+        (left - 3..=10 * DAY + 3).contains(&seconds)
+    };
+    let number = |header: &str| header.parse().expect("a number");
+    let redis = Redis::start().await;
+    let settings = Settings::alone(&redis.url(), &policies("{ quota: 3, per: month }", "mode: strict"));
+    let daemon = Daemon::start(Settings { clock: Some(offset), ..settings }).await;
     let api = daemon.api();
-    let first = api.check("api", &[("tenant", "7")], 1).await;
+    let check = |cost| {
+        let api = &api;
+        with_lease(move || api.check("api", &[("tenant", "7")], cost))
+    };
+    let first = check(1).await;
     assert_eq!((first.status, first.remaining()), (200, 2), "{first:?}");
-    let left = |answer: &str| answer.parse::<u64>().expect("a number");
-    let month = this_month();
-    let reset = left(first.must_have("x-ratelimit-reset"));
-    assert!(reset.abs_diff(month.1) <= 3, "{reset} of {month:?}");
-    assert_eq!(first.must_have("ratelimit-policy"), format!("\"p\";q=3;w={}", month.0));
+    assert!(is_the_rest(number(first.must_have("x-ratelimit-reset"))), "{first:?}");
+    assert_eq!(first.must_have("ratelimit-policy"), format!("\"p\";q=3;w={}", 29 * DAY));
     assert_eq!(
         api.check("api", &[("tenant", "7")], 4).await.header("retry-after"),
         None,
         "more than the quota"
     );
     // A lease request that got nothing is not repeated at once.
-    eventually("what is left can be had", seconds(10), || async {
+    eventually("what is left can be had", HANG, || async {
         let answer = api.check("api", &[("tenant", "7")], 2).await;
         hold(answer.status == 200, || format!("{answer:?}"))
     })
     .await;
-    let denied = api.check("api", &[("tenant", "7")], 1).await;
+    let denied = check(1).await;
     assert_eq!((denied.status, denied.reason().as_str()), (429, "over_limit"));
-    assert!(left(denied.must_have("retry-after")).abs_diff(month.1) <= 3, "{denied:?}");
+    assert!(is_the_rest(number(denied.must_have("retry-after"))), "{denied:?}");
 
     let mut grpc = Grpc::connect(&daemon.grpc_url()).await;
     let answer = grpc.ask(rls_request("api", vec![descriptor(&[("tenant", "7")])])).await.expect("an answer");
@@ -396,31 +410,10 @@ async fn answers_say_when_the_window_ends() {
     let limit = answer.statuses[0].current_limit.as_ref().expect("a limit");
     assert_eq!((limit.requests_per_unit, limit.unit), (3, Unit::Month.into()));
     let until = answer.statuses[0].duration_until_reset.as_ref().expect("a time");
-    assert!(u64::try_from(until.seconds).expect("positive").abs_diff(month.1) <= 3, "{until:?} of {month:?}");
+    assert!(is_the_rest(until.seconds), "{until:?}");
     let bucket = daemon.admin().get("/v1/buckets/p?tenant=7").await.expect("an answer").json();
     assert_eq!(bucket["regions"][0]["level"], 0, "{bucket}");
-    assert!(
-        bucket["window"]["ends_ms"]
-            .as_u64()
-            .is_some_and(|end| (end / 1_000 - unix_ms() / 1_000).abs_diff(month.1) <= 3),
-        "{bucket}"
-    );
-}
-
-/// This month's length and remainder in seconds, according to `date`.
-fn this_month() -> (u64, u64) {
-    let date = |what: &str| {
-        let output =
-            std::process::Command::new("date").args(["-u", "-d", what, "+%s"]).output().expect("date");
-        String::from_utf8_lossy(&output.stdout).trim().parse::<u64>().expect("a number")
-    };
-    let first = String::from_utf8_lossy(
-        &std::process::Command::new("date").args(["-u", "+%Y-%m-01"]).output().expect("date").stdout,
-    )
-    .trim()
-    .to_owned();
-    let (start, end) = (date(&first), date(&format!("{first} +1 month")));
-    (end - start, end - unix_ms() / 1_000)
+    assert_eq!(bucket["window"]["ends_ms"], end * 1_000, "{bucket}");
 }
 
 #[tokio::test]

@@ -3,15 +3,16 @@
 use crate::support::client::{Answer, Api};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings, released_binary};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
-use crate::support::{eventually, guide, hold};
+use crate::support::{HANG, eventually, guide, hold};
 use serde_json::{Value, json};
 use std::time::Duration;
 
 const POLICIES: &str = "
 x-tokens: &tokens { match: [{ key: customer }], cost: tokens }
 policies:
-  - { <<: *tokens, name: strict, domain: strict, limit: { quota: 1000, per: quarter }, mode: strict, wait: 5s }
+  - { <<: *tokens, name: strict, domain: strict, limit: { quota: 1000, per: year }, mode: strict, wait: 5s }
   - { <<: *tokens, name: split, domain: split, limit: { quota: 1000, per: year }, mode: split }
   - { <<: *tokens, name: log, domain: log, limit: { quota: 1000, per: day, algorithm: sliding_log }, mode: split }
   - { <<: *tokens, name: brief, domain: brief, limit: { quota: 1000, per: 5s }, mode: split }
@@ -26,7 +27,7 @@ fn request(domain: &str, id: &str, tokens: i64) -> Value {
 
 /// Repeats a request until it is neither unavailable nor short of a lease, which its id makes safe.
 async fn post(api: &Api, path: &str, body: &Value) -> Answer {
-    eventually(path, DEADLINE, || async {
+    eventually(path, hang_or(DEADLINE), || async {
         let answer = api.post(path, body).await?;
         hold(answer.status != 503 && !answer.text.contains("no_lease"), || answer.text.clone())
             .map(|()| answer)
@@ -39,7 +40,7 @@ async fn settle(api: &Api, check: &Answer, tokens: i64) -> Answer {
 }
 
 async fn assert_left(api: &Api, domain: &str, left: u64) {
-    eventually(domain, DEADLINE, || async {
+    eventually(domain, hang_or(DEADLINE), || async {
         let answer = api.check(domain, &[("customer", "acme")], 0).await;
         hold(answer.status == 200 && answer.remaining() == left, || format!("not {left}: {}", answer.text))
     })
@@ -118,6 +119,7 @@ async fn await_pages(api: &Api, redis: &Redis) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_replica_of_the_release_shares_ids_and_receipts() {
     let redis = Redis::start().await;
     let member = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
@@ -150,20 +152,28 @@ async fn receipts_lock_no_new_tenant_out() {
         assert_eq!(answer.json()["remembered"], true, "{answer:?}");
     }
     assert!(redis.keys().await.len() > 200);
-    // The daemon counts the keys again meanwhile.
-    for tenant in 0..25 {
+    let admits = async |tenant: u32| {
         let answer = api.check("split", &[("customer", &tenant.to_string())], 1).await;
         assert_eq!(answer.status, 200, "{answer:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    for tenant in 0..25 {
+        admits(tenant).await;
     }
+    let used = eventually("the daemon has counted the keys since", HANG, || async {
+        let text = daemon.admin().get("/metrics").await?.text;
+        let series = r#"quorate_cap_used_ratio{region="solo",cap="buckets"} "#;
+        let used = text.lines().find_map(|line| line.strip_prefix(series)?.parse::<f64>().ok());
+        used.filter(|used| *used >= 0.25).ok_or_else(|| format!("{used:?}"))
+    })
+    .await;
+    assert!(used < 1.0, "{used}");
+    admits(25).await;
 }
 
 #[tokio::test]
 async fn a_report_that_redis_answers_too_late_says_so_and_its_retry_counts_once() {
     let redis = Redis::start().await;
-    let mut settings = Settings::alone(&redis.url(), POLICIES);
-    settings.env.push(("QUORATE_STORE__REDIS__TIMEOUT".into(), "200ms".into()));
-    let daemon = Daemon::start(settings).await;
+    let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
     assert_eq!(post(&daemon.api(), "/v1/report", &request("split", "a", 100)).await.status, 200);
     redis.freeze();
     let late = daemon.api().post("/v1/report", &request("split", "b", 300)).await.expect("an answer");

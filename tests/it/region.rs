@@ -3,8 +3,10 @@
 use crate::support::client::{Grpc, descriptor, rls_request};
 use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::meter::{Admitted, Bound};
+use crate::support::patience::with_lease;
 use crate::support::redis::Redis;
-use crate::support::{eventually, free_address, hold};
+use crate::support::{HANG, eventually, free_address, hold};
+use crate::trouble::observe::healthy_status;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::rate_limit::Unit;
 use std::time::{Duration, Instant};
@@ -169,7 +171,11 @@ async fn commands_answer_with_their_exit_codes() {
                 .code()
         }
     };
-    assert_eq!(check("1").await, Some(0), "allowed");
+    eventually("a request is allowed", HANG, || async {
+        let code = check("1").await;
+        hold(code == Some(0), || format!("{code:?}"))
+    })
+    .await;
     assert_eq!(check("21").await, Some(1), "above the burst: denied");
 
     let config = daemon.config_file().display().to_string();
@@ -195,11 +201,10 @@ async fn commands_answer_with_their_exit_codes() {
         assert!(why.lines().any(|line| line.starts_with(&format!("{wrong}:4:5: "))), "{args:?}: {why}");
     }
 
-    let status = quorate(&["status", "--admin", &admin, "--json"]).await;
-    assert_eq!(status.status.code(), Some(0), "{}", String::from_utf8_lossy(&status.stderr));
-    let state: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
+    let state: serde_json::Value =
+        serde_json::from_str(&healthy_status(&daemon, &["--json"]).await).expect("JSON");
     assert_eq!(state["region"], "solo", "{state}");
-    assert_eq!(quorate(&["status", "--admin", &admin]).await.status.code(), Some(0));
+    healthy_status(&daemon, &[]).await;
 
     assert_eq!(quorate(&["check", "--domain", "api"]).await.status.code(), Some(2), "no attributes");
     assert_eq!(quorate(&["no-such-command"]).await.status.code(), Some(2));
@@ -212,13 +217,13 @@ async fn commands_answer_with_their_exit_codes() {
 
 #[tokio::test]
 async fn the_embedded_store_serves_with_no_redis_at_all() {
-    let settings = Settings { redis: None, ..Settings::alone("", SLOW) };
+    let settings = Settings { redis: None, ..Settings::alone("", &SLOW.replace("6/m", "1/d")) };
     let daemon = Daemon::start(settings).await;
-    let mut admitted = 0;
+    let (api, mut admitted) = (daemon.api(), 0);
     for _ in 0..30 {
-        admitted += u32::from(daemon.api().check("api", &[("tenant", "7")], 1).await.status == 200);
+        admitted += u32::from(with_lease(|| api.check("api", &[("tenant", "7")], 1)).await.status == 200);
     }
-    assert!((19..=21).contains(&admitted), "{admitted} of a burst of 20");
+    assert_eq!(admitted, 20);
 }
 
 #[tokio::test]

@@ -5,8 +5,9 @@ use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::load::{History, LoadSpec, flood};
 use crate::support::meter::Bound;
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use serde_json::json;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -220,7 +221,7 @@ const KINDS: [(&str, &str); 5] = [
     ("quota-strict", "{ quota: 12, per: year }, mode: strict"),
     ("quota-approximate", "{ quota: 12, per: year }, mode: approximate, max_overshoot: 1%"),
     ("quota-split", "{ quota: 12, per: year }, mode: split"),
-    ("window-split", "{ quota: 12, per: day, algorithm: sliding_window }, mode: split"),
+    ("window-split", "{ quota: 12, per: 366d, algorithm: sliding_window }, mode: split"),
     ("log-split", "{ quota: 12, per: day, algorithm: sliding_log }, mode: split"),
 ];
 
@@ -239,7 +240,7 @@ fn one_of_each_kind() -> String {
 /// Asks all regions in turn until `expected` have passed, and then until each has denied twice in a row.
 async fn passes(cluster: &Cluster, kind: &str, expected: std::ops::RangeInclusive<i64>, when: &str) {
     let (mut passed, mut denied) = (0, 0);
-    let end = std::time::Instant::now() + seconds(20);
+    let end = std::time::Instant::now() + HANG;
     while denied < 2 || passed < *expected.start() && std::time::Instant::now() < end {
         let before = passed;
         for api in cluster.apis() {
@@ -247,6 +248,7 @@ async fn passes(cluster: &Cluster, kind: &str, expected: std::ops::RangeInclusiv
                 passed += 1;
             }
         }
+        tokio::time::sleep(Duration::from_millis(20)).await;
         denied = if passed == before { denied + 1 } else { 0 };
     }
     assert!(expected.contains(&passed), "{kind}, {when}: {passed} passed, not {expected:?}");
@@ -264,7 +266,7 @@ async fn corrected(cluster: &Cluster, kind: &str, args: &[&str]) -> String {
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(0), "{kind} {args:?}: {out} {err}");
     for daemon in &cluster.daemons {
-        eventually("it is in the log", seconds(30), || async {
+        eventually("it is in the log", hang_or(seconds(30)), || async {
             let log = daemon.log();
             let mut lines = log.lines().filter(|line| line.contains("an operator has"));
             hold(lines.any(|line| line.contains(&reason)), || format!("{kind} {args:?}: no line"))

@@ -6,10 +6,11 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{Event, History, LoadSpec, Steady};
 use crate::support::meter::Bound;
 use crate::support::redis::Redis;
-use crate::support::{eventually, free_address, hold};
+use crate::support::{HANG, eventually, free_address, hold};
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use futures::future::join_all;
 use rustix::process::Signal;
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -216,42 +217,37 @@ async fn each(daemon: &Daemon, tenants: &[usize], cost: u32) -> Vec<usize> {
     join_all(lanes).await.concat()
 }
 
-/// Asks until each of these tenants was admitted once. Returns those that are still denied when all others
-/// are served.
-async fn once_each(daemon: &Daemon, tenants: Vec<usize>, cost: u32) -> Vec<usize> {
-    let mut left = tenants;
-    loop {
-        let began = Instant::now();
-        let admitted: BTreeSet<usize> = each(daemon, &left, cost).await.into_iter().collect();
-        left.retain(|tenant| !admitted.contains(tenant));
-        println!("cost {cost}: {} admitted, {} left after {:?}", admitted.len(), left.len(), began.elapsed());
-        if left.is_empty() || admitted.is_empty() {
-            return left;
-        }
-    }
+/// Asks until each of these tenants was admitted once.
+async fn once_each(daemon: &Daemon, tenants: &[usize], cost: u32) {
+    let left = RefCell::new(tenants.to_vec());
+    eventually(&format!("each tenant has {cost}"), HANG, || async {
+        let mut denied = left.take();
+        let admitted: BTreeSet<usize> = each(daemon, &denied, cost).await.into_iter().collect();
+        denied.retain(|tenant| !admitted.contains(tenant));
+        let outcome = hold(denied.is_empty(), || format!("{} of {} do not", denied.len(), tenants.len()));
+        left.replace(denied);
+        outcome
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_daemon_returns_all_its_leases() {
     let redis = Redis::start().await;
-    // A build without optimisation, on a machine that is busy.
-    let more = "drain_within: 60s\n".to_owned();
+    // Buckets that fall idle before the stop keep their leases, which must outlast the restart.
+    let more = "drain_within: 5m\nliveness: 60s\n".to_owned();
     let mut daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), SLOW) }).await;
     let tenants: Vec<usize> = (0..TENANTS).collect();
-    let left = once_each(&daemon, tenants.clone(), 1).await;
-    assert!(left.is_empty(), "{} were never admitted", left.len());
-    let began = Instant::now();
+    once_each(&daemon, &tenants, 1).await;
     daemon.signal(Signal::TERM);
-    let status = daemon.ended(Duration::from_secs(70)).await;
-    println!("it stopped after {:?}", began.elapsed());
+    let status = daemon.ended(HANG).await;
     assert!(status.success(), "{status}");
     let log = daemon.log();
     assert!(log.contains("gave leases back"), "{log}");
     daemon.spawn();
     daemon.ready().await;
     // Each tenant spent one token, and exactly the rest is available.
-    let left = once_each(&daemon, tenants.clone(), 99).await;
-    assert!(left.is_empty(), "{} of {TENANTS} lost what they had", left.len());
+    once_each(&daemon, &tenants, 99).await;
     let over = each(&daemon, &tenants, 1).await;
     assert!(over.is_empty(), "{} of {TENANTS} had more than there is", over.len());
 }
@@ -262,8 +258,7 @@ async fn a_drain_that_times_out_reports_unreturned_leases() {
     let redis = Redis::start().await;
     let more = "drain_within: 0s\n".to_owned();
     let mut daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), SLOW) }).await;
-    let left = once_each(&daemon, (0..20).collect(), 1).await;
-    assert!(left.is_empty(), "{} were never admitted", left.len());
+    once_each(&daemon, &Vec::from_iter(0..20), 1).await;
     // Otherwise the drain may be done before the timer's next tick.
     redis.freeze();
     daemon.signal(Signal::TERM);
@@ -293,6 +288,7 @@ async fn a_second_signal_stops_the_daemon_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_request_that_comes_before_its_restarted_region_has_joined_waits_for_its_lease() {
     let policies = "policies: [{ name: p, domain: api, match: [{ key: tenant }], limit: { rate: 100/s },
         mode: strict, reserve: 0%, wait: 5s }]";

@@ -3,8 +3,8 @@
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::Daemon;
-use crate::support::{eventually, hold};
-use crate::trouble::observe::{SOON, command, degraded};
+use crate::support::{HANG, eventually, hold};
+use crate::trouble::observe::{command, degraded};
 
 /// Each region has a reserve or share of 10, and of 30 on the plan `pro`.
 const POLICIES: &str = "
@@ -33,7 +33,7 @@ async fn exhaust(api: &Api, domain: &str, key: &str) -> u32 {
 }
 
 async fn passes(daemon: &Daemon, domain: &str, key: &str, cost: i64) {
-    eventually(&format!("{domain} admits {cost}"), SOON, || async {
+    eventually(&format!("{domain} admits {cost}"), HANG, || async {
         daemon.admin().get("/readyz").await?;
         let answer = daemon.api().fresh().check(domain, &[("k", key)], cost).await;
         hold(answer.status == 200, || answer.text)

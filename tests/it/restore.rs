@@ -6,8 +6,8 @@ use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, quorate};
 use crate::support::load::{History, LoadSpec, Steady, unix_ms};
 use crate::support::meter::Bound;
-use crate::support::{eventually, hold};
-use crate::trouble::observe::{SOON, command, degraded};
+use crate::support::{HANG, eventually, hold};
+use crate::trouble::observe::{command, degraded};
 use crate::trouble::prometheus::Prometheus;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -183,7 +183,7 @@ policies:
 
 /// Waits until the rows of usage have these totals, and these regions may have lost some.
 async fn has_usage(daemon: &Daemon, totals: &[i64], lost: &[&str]) {
-    eventually("the usage is reported", SOON, || async {
+    eventually("the usage is reported", HANG, || async {
         let answer = daemon.admin().get("/v1/usage").await?;
         let rows = answer.json()["usage"].as_array().cloned().unwrap_or_default();
         let mut used: Vec<i64> = rows.iter().filter_map(|row| row["used"].as_i64()).collect();
@@ -209,7 +209,7 @@ async fn a_restored_cluster_says_that_it_denies_and_finds_its_usage_again() {
         assert_eq!(spend(region, key, cost).await.status, 200);
     }
     has_usage(&cluster.daemons[0], &[35, 42], &[]).await;
-    eventually("the stores know that it is reported", SOON, || async {
+    eventually("the stores know that it is reported", HANG, || async {
         let keys = futures::future::join_all(cluster.redis.iter().map(|redis| redis.keys())).await.concat();
         hold(!keys.iter().any(|key| key.ends_with("unreported")), || format!("{keys:?}"))
     })
@@ -233,7 +233,7 @@ async fn a_restored_cluster_says_that_it_denies_and_finds_its_usage_again() {
     assert_eq!(spend(0, "new", 1).await.status, 429);
     Prometheus::start(&cluster.daemons).await.fires(&["QuorateRestoreDenies"]).await;
 
-    eventually("giving back ends the denials", SOON, || async {
+    eventually("giving back ends the denials", HANG, || async {
         let told = command(daemon, &["withheld", "give-back", "--all", "--reason", "x"]).await.1;
         let (code, status) = command(daemon, &["status"]).await;
         hold(code == Some(0) && spend(0, "new", 500).await.status == 200, || told + &status)

@@ -1,9 +1,11 @@
 //! A region withstands abusive or numerous callers, and reloads credentials at runtime.
 
 use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::tools::{self, root};
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
+use crate::trouble::observe::logs;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::StreamExt as _;
@@ -40,7 +42,7 @@ struct Caller {
 
 impl Caller {
     fn new(daemon: &Daemon, token: &'static str) -> Self {
-        let http = reqwest::Client::builder().no_proxy().timeout(WITHIN).build().expect("a client");
+        let http = reqwest::Client::builder().no_proxy().timeout(hang_or(WITHIN)).build().expect("a client");
         Self { http, url: format!("{}/v1/check", daemon.api().url()), token }
     }
 
@@ -257,14 +259,10 @@ async fn tokens_reload_at_runtime() {
     assert_eq!((status(&old).await, status(&new).await), (200, 401));
     // An invalid file changes nothing. A valid file soon takes effect.
     write(&daemon, "tokens", "newcomer short\n");
-    eventually("the fault is told", WITHIN, || {
-        let log = daemon.log();
-        async move { hold(log.contains("a file has changed and cannot be used"), || "not yet".to_owned()) }
-    })
-    .await;
+    logs(&daemon, "a file has changed and cannot be used").await;
     assert_eq!((status(&old).await, status(&new).await), (200, 401));
     write(&daemon, "tokens", "newcomer newcomers-own-secret-token\n");
-    eventually("the new token counts", WITHIN, || async {
+    eventually("the new token counts", HANG, || async {
         let both = (status(&old).await, status(&new).await);
         hold(both == (401, 200), || format!("{both:?}"))
     })
@@ -280,11 +278,8 @@ async fn tokens_reload_at_runtime() {
     assert_eq!((change("the-first-admin-token").await, change("the-other-admin-token").await), (200, 401));
     write(&daemon, "admin", "the-other-admin-token\n");
     daemon.signal(Signal::HUP);
-    eventually("the other token counts", WITHIN, || async {
-        let both = (change("the-first-admin-token").await, change("the-other-admin-token").await);
-        hold(both == (401, 200), || format!("{both:?}"))
-    })
-    .await;
+    logs(&daemon, "reloaded the log filter, certificates and tokens").await;
+    assert_eq!((change("the-first-admin-token").await, change("the-other-admin-token").await), (401, 200));
     let log = daemon.log();
     for secret in ["admin-token", "own-secret-token"] {
         assert!(!log.contains(secret), "a token is in the log");
@@ -371,7 +366,7 @@ async fn the_admin_listener_speaks_tls() {
         (output.status.code(), String::from_utf8_lossy(&said).into_owned())
     };
     let status = ["status", "--admin", &url, "--ca"];
-    eventually("it is ready", WITHIN, || async {
+    eventually("it is ready", HANG, || async {
         let (code, said) = run(&[&status[..], &[&ca]].concat()).await;
         hold(code == Some(0), || said)
     })
@@ -391,7 +386,7 @@ async fn the_admin_listener_speaks_tls() {
     assert_eq!(run(&[&apply[..], &["--token-file", &token]].concat()).await.0, Some(0));
 
     certificate(&daemon);
-    eventually("the new certificate is in use", WITHIN, || async {
+    eventually("the new certificate is in use", HANG, || async {
         let (code, said) = run(&[&status[..], &[&ca]].concat()).await;
         hold(code == Some(0), || said)
     })

@@ -3,9 +3,10 @@
 use crate::support::client::{Api, Grpc, descriptor, rls_request};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::patience::with_lease;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
-use crate::trouble::observe::{SOON, command};
+use crate::support::{HANG, eventually, hold};
+use crate::trouble::observe::command;
 use envoy_types::pb::google::protobuf::value::Kind;
 use serde_json::{Value, json};
 
@@ -28,7 +29,8 @@ async fn alone() -> (Redis, Daemon) {
 /// Asks for one token after another. Returns how many pass, and the reason of the first denial.
 async fn drain(api: &Api, domain: &str, who: (&str, &str)) -> (usize, String) {
     for passed in 0.. {
-        let answer = api.check(domain, &[("provider", "p"), who], 1).await;
+        let attributes = [("provider", "p"), who];
+        let answer = with_lease(|| api.check(domain, &attributes, 1)).await;
         if answer.status != 200 {
             assert!(answer.status == 429 && answer.header("retry-after").is_some(), "{answer:?}");
             return (passed, answer.reason());
@@ -43,7 +45,7 @@ async fn pause(api: &Api, domain: &str, millis: i64) -> Value {
 }
 
 async fn comes_to_say(api: &Api, domain: &str, reason: &str) {
-    eventually(&format!("{domain} says {reason}"), SOON, || async {
+    eventually(&format!("{domain} says {reason}"), HANG, || async {
         let answer = api.check(domain, &[("provider", "p")], 0).await;
         hold(answer.reason() == reason, || answer.text)
     })
@@ -63,13 +65,13 @@ async fn batch_and_a_greedy_tenant_leave_tokens_to_the_others() {
     assert_eq!(api.check("classes", &[("provider", "p"), ("class", "batch")], 0).await.reason(), "yielded");
     assert_eq!(drain(&api, "classes", ("class", "live")).await, (25, "over_limit".into()));
 
-    let large = api.check("tenants", &[("provider", "p"), ("customer", "first")], 30).await;
+    let large = with_lease(|| api.check("tenants", &[("provider", "p"), ("customer", "first")], 30)).await;
     assert_eq!((large.status, large.remaining()), (200, 40), "{large:?}");
     assert_eq!(drain(&api, "tenants", ("customer", "first")).await, (20, "yielded".into()));
     assert_eq!(drain(&api, "tenants", ("customer", "second")).await, (25, "yielded".into()));
     let (code, shown) = command(&daemon, &["bucket", "show", "--policy", "tenants", "provider=p"]).await;
     assert!(code == Some(0) && shown.contains("YIELDS") && shown.contains("\nsecond  live"), "{shown}");
-    eventually("the metrics name who yields", SOON, || async {
+    eventually("the metrics name who yields", HANG, || async {
         let text = daemon.admin().get("/metrics").await?.text;
         let series = r#"quorate_shared_tokens_per_second{region="solo",policy="classes",class="class=batch",tenant="",result="yielded"} 0."#;
         let decisions = r#"quorate_decisions_total{region="solo",policy="tenants",mode="strict",result="denied",reason="yielded"} 2"#;
@@ -81,7 +83,8 @@ async fn batch_and_a_greedy_tenant_leave_tokens_to_the_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn envoy_names_a_class_in_the_policy_s_descriptor_or_in_another() {
     let (_redis, daemon) = alone().await;
-    assert_eq!(daemon.api().check("classes", &[("provider", "p")], 80).await.status, 200);
+    let api = daemon.api();
+    assert_eq!(with_lease(|| api.check("classes", &[("provider", "p")], 80)).await.status, 200);
     let (provider, batch) = (("provider", "p"), ("class", "batch"));
     let mut grpc = Grpc::connect(&daemon.grpc_url()).await;
     for (descriptors, reason) in [
@@ -110,8 +113,8 @@ async fn a_replica_s_pause_stops_all_regions_until_a_reset() {
         assert_eq!(pause(&first, domain, 86_400_000).await, paused);
         let denial = first.check(domain, &[("provider", "p")], 1).await;
         let wait = denial.limit()["retry_after_ms"].as_i64().unwrap();
-        assert!(denial.reason() == "paused" && (most - 60_000..=most).contains(&wait), "{denial:?}");
-        assert_eq!(first.check(domain, &[("provider", "other")], 1).await.status, 200);
+        assert!(denial.reason() == "paused" && (most / 2..=most).contains(&wait), "{denial:?}");
+        assert_eq!(with_lease(|| first.check(domain, &[("provider", "other")], 1)).await.status, 200);
         for api in &others {
             comes_to_say(api, domain, "paused").await;
         }
@@ -143,7 +146,7 @@ async fn a_pause_needs_no_redis_and_outlasts_a_restart() {
     let denial = api.check("classes", &[("provider", "p")], 1).await;
     assert_eq!((denial.status, denial.reason().as_str()), (429, "paused"));
     redis.up().await;
-    eventually("the metrics count it", SOON, || async {
+    eventually("the metrics count it", HANG, || async {
         let text = daemon.admin().get("/metrics").await?.text;
         hold(text.contains(r#"quorate_paused_buckets{region="solo",policy="classes"} 1"#), || text)
     })

@@ -6,11 +6,9 @@ use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::envoy::Envoy;
 use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::meter::{Admitted, Bound};
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use std::time::{Duration, Instant};
 
-/// Each step takes a second or two. The rest is slack for a busy machine.
-const SOON: Duration = Duration::from_secs(60);
 /// The domain and the key are those of `deploy/envoy.yaml`.
 const POLICIES: &str = "
 policies:
@@ -20,7 +18,7 @@ policies:
 /// Waits until a region has admitted twenty more requests.
 async fn admits(history: &History, region: usize) {
     let from = Instant::now();
-    eventually(&format!("{} admits requests", REGIONS[region]), SOON, || async {
+    eventually(&format!("{} admits requests", REGIONS[region]), HANG, || async {
         let admitted = history.admitted_in("all", region, from, Instant::now());
         hold(admitted >= 20, || format!("{admitted}; by second:\n{}", history.by_second("all")))
     })
@@ -30,7 +28,7 @@ async fn admits(history: &History, region: usize) {
 /// Sends requests through Envoy until one is admitted and one denied. Returns the admitted ones.
 async fn ask_through(envoy: &Envoy) -> Vec<Admitted> {
     let (mut admitted, mut denied) = (Vec::new(), false);
-    let end = Instant::now() + SOON;
+    let end = Instant::now() + HANG;
     while admitted.is_empty() || !denied {
         assert!(Instant::now() < end, "{} let through, denied: {denied}", admitted.len());
         let sent = Instant::now();
@@ -65,24 +63,24 @@ async fn three_regions_keep_one_limit_through_faults() {
     let load = Steady::start(&ask, &cluster.apis(), &[15; 3], &history);
     let through_envoy = ask_through(&envoy).await;
 
-    let leader = cluster.agreed_leader(SOON, &[0, 1, 2]).await;
+    let leader = cluster.agreed_leader(HANG, &[0, 1, 2]).await;
     let (here, alone) = ((leader + 1) % 3, (leader + 2) % 3);
     browser.open(&format!("{}/console", cluster.daemons[here].admin().url())).await;
     let healthy = |region: usize| format!("[data-region='{}'][data-health='Healthy']", REGIONS[region]);
     for (region, name) in REGIONS.iter().enumerate() {
-        browser.shows(&healthy(region), name, SOON).await;
+        browser.shows(&healthy(region), name, HANG).await;
     }
-    browser.shows("table", "tenant=42", SOON).await;
+    browser.shows("table", "tenant=42", HANG).await;
 
     cluster.cut_off(alone);
     let cut_off = format!("[data-region='{}'][data-health='Cut off']", REGIONS[alone]);
-    browser.shows(&cut_off, REGIONS[alone], SOON).await;
+    browser.shows(&cut_off, REGIONS[alone], HANG).await;
     admits(&history, here).await;
     cluster.heal(alone);
-    browser.shows(&healthy(alone), REGIONS[alone], SOON).await;
+    browser.shows(&healthy(alone), REGIONS[alone], HANG).await;
 
     cluster.daemons[leader].kill();
-    cluster.agreed_leader(SOON, &[here, alone]).await;
+    cluster.agreed_leader(HANG, &[here, alone]).await;
     admits(&history, here).await;
     cluster.daemons[leader].spawn();
     cluster.daemons[leader].ready().await;

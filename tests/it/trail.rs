@@ -2,7 +2,8 @@
 
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, QUORATE, Settings, quorate};
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
+use crate::trouble::observe::logs;
 use serde_json::{Value, json};
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,7 +14,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const POLICIES: &str = "
 policies:
   - { name: plan, domain: api, match: [{ key: tenant }, { key: secret }], limit: { quota: 90, per: year },
-      mode: strict, reserve: 0% }
+      mode: strict, reserve: 0%, wait: 5s }
   - { name: logins, domain: auth, match: [{ key: user }], limit: { rate: 6/m }, mode: split }
   - { name: health, domain: api, match: [{ key: path }], unlimited: true }
 ";
@@ -38,7 +39,7 @@ fn file(daemon: &Daemon, text: &str) -> String {
 
 /// Waits for events with this text, and returns them.
 async fn events(daemon: &Daemon, text: &str) -> Vec<Value> {
-    eventually(text, DEADLINE, || async {
+    eventually(text, HANG, || async {
         let all = daemon.state().await?["events"].take();
         let matches = |event: &&Value| event["text"].as_str().is_some_and(|found| found.contains(text));
         let found: Vec<Value> = all.as_array().into_iter().flatten().filter(matches).cloned().collect();
@@ -49,8 +50,7 @@ async fn events(daemon: &Daemon, text: &str) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_and_resets_leave_a_trail_in_every_region() {
-    let env = Plan::patient().into_iter().filter(|(name, _)| !name.contains("STORE")).collect();
-    let plan = Plan { policies: POLICIES.into(), env, ..Plan::default() };
+    let plan = Plan { policies: POLICIES.into(), ..Plan::default() };
     let mut cluster = Cluster::start_among(plan, "redact: [secret]\n", &["us-east"]).await;
     let [first, second, _] = &cluster.daemons[..] else { unreachable!() };
     let original = run(first, "policies show", 0).await.0;
@@ -79,6 +79,7 @@ async fn changes_and_resets_leave_a_trail_in_every_region() {
     assert_eq!(run(first, "policies show --version 1", 0).await.0, original);
     assert!(run(first, "policies rollback 9", 1).await.1.contains("choose from 1 to 3"));
     assert_eq!(json_of(first, "policies rollback 1 --dry-run").await["version"], 4);
+    events(second, "version 3 is in force").await;
     assert_eq!(json_of(second, "policies rollback 1 --if-version 3 --reason oops").await["version"], 4);
     assert_eq!(run(second, "policies show", 0).await.0, original);
 
@@ -90,17 +91,14 @@ async fn changes_and_resets_leave_a_trail_in_every_region() {
     let reset = "`plan`: the bucket tenant=42, secret=#";
     for daemon in &cluster.daemons {
         assert!(events(daemon, reset).await[0]["at"].as_str().is_some_and(|at| at.ends_with('Z')));
-        eventually("it is logged", DEADLINE, || async {
-            hold(daemon.log().contains(reset), || daemon.log())
-        })
-        .await;
+        logs(daemon, reset).await;
         assert!(!daemon.log().contains("hunter2"));
     }
 
     // A restarted region keeps its events, repeats none, and reports what it missed.
     let before = events(first, reset).await;
     assert!(cluster.daemons[0].stop().await.success());
-    cluster.agreed_leader(DEADLINE, &[1, 2]).await;
+    cluster.agreed_leader(HANG, &[1, 2]).await;
     run(&cluster.daemons[1], "policies rollback 2 --reason meanwhile", 0).await;
     cluster.daemons[0].spawn();
     cluster.daemons[0].ready().await;

@@ -1,5 +1,6 @@
 //! Quick token buckets where one region serves, and when a second one joins.
 
+use crate::customers::fixture::spend;
 use crate::members::region;
 use crate::room::fixture::crowd;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
@@ -7,7 +8,7 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::meter::Bound;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use crate::trouble::observe::SOON;
 
 const POLICIES: &str = "
@@ -26,15 +27,19 @@ async fn a_quick_bucket_leaves_nothing_in_the_pool() {
     let api = daemon.api();
     assert_eq!(crowd(&api, "quick", 0..NAMES, 90).await, NAMES);
     assert_eq!(crowd(&api, "quick", 0..NAMES, 100).await, 0);
-    assert_eq!(crowd(&api, "slow", 0..3, 90).await, 3);
-    eventually("only the slow buckets have ledgers", SOON, || async {
+    for name in ["a", "b", "c"] {
+        spend(&api, ("slow", name), 90).await;
+    }
+    // One look must do, since the ledger of a quick bucket would be gone once that has refilled.
+    let ledgers = eventually("the slow buckets have ledgers", HANG, || async {
         let text = daemon.admin().get("/metrics").await?.text;
         let series = text.lines().filter(|line| line.starts_with("quorate_pool_buckets{"));
-        let ledgers = Vec::from_iter(series.filter(|line| !line.ends_with(" 0.0")));
-        let is_slow_only = matches!(ledgers[..], [line] if line.contains("slow") && line.ends_with(" 3.0"));
-        hold(is_slow_only, || format!("{ledgers:?}"))
+        let ledgers = Vec::from_iter(series.filter(|line| !line.ends_with(" 0.0")).map(str::to_owned));
+        let has_slow = ledgers.iter().any(|line| line.contains("slow") && line.ends_with(" 3.0"));
+        hold(has_slow, || format!("{ledgers:?}")).map(|()| ledgers)
     })
     .await;
+    assert_eq!(ledgers.len(), 1, "{ledgers:?}");
     assert_eq!(api.check("quick", &[("customer", "acme")], 1).await.limit()["mode"], "strict");
 }
 

@@ -3,7 +3,7 @@
 
 use crate::support::client::{Answer, Api, check_body};
 use crate::support::cluster::{Cluster, Plan};
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use std::time::Duration;
 
 const POLICIES: &str = "
@@ -112,25 +112,32 @@ async fn refunded_tokens_are_available_in_every_region() {
 async fn a_quota_forgives_none_of_a_debt() {
     let split = "  - { name: split, domain: split, match: [{ key: tenant }], limit: { quota: 3000, per: year }, mode: split }";
     let cluster = Cluster::start(Plan { policies: format!("{POLICIES}{split}\n"), ..Plan::default() }).await;
-    let api = &cluster.apis()[1];
+    let apis = cluster.apis();
+    let shows = async |region: usize, domain: &str, tenant: &str, left: Option<u64>| {
+        eventually("the region shows what is left", HANG, || async {
+            let answer = apis[region].check(domain, &[("tenant", tenant)], 0).await;
+            // Other regions may keep their reserves.
+            let is_right = match left {
+                Some(left) => answer.status == 200 && (left - 50..=left).contains(&answer.remaining()),
+                None => answer.status == 429,
+            };
+            hold(is_right, || format!("{domain} {tenant}, not {left:?}: {answer:?}"))
+        })
+        .await;
+    };
     for domain in ["quota", "split"] {
-        for (tenant, reports, left) in
-            [("a", &[600, 100_000, -99_900][..], Some(300)), ("b", &[3_000, -1_500], None)]
-        {
-            for cost in reports {
-                report(api, domain, tenant, *cost).await;
-                tokio::time::sleep(Duration::from_millis(500)).await;
+        for (tenant, reports) in [
+            ("a", [(600, Some(400)), (100_000, None), (-99_900, Some(300))]),
+            ("b", [(3_000, None), (-1_500, None), (-800, Some(300))]),
+        ] {
+            for (cost, left) in reports {
+                report(&apis[1], domain, tenant, cost).await;
+                shows(1, domain, tenant, left).await;
+                if domain == "quota" && left.is_none() {
+                    // The refund is to find the debt in the pool.
+                    shows(0, domain, tenant, None).await;
+                }
             }
-            eventually("the region shows what is left", HEARD_WITHIN, || async {
-                let answer = api.check(domain, &[("tenant", tenant)], 0).await;
-                // Other regions may keep their reserves.
-                let is_right = match left {
-                    Some(left) => answer.status == 200 && (left - 50..=left).contains(&answer.remaining()),
-                    None => answer.status == 429,
-                };
-                hold(is_right, || format!("{domain}, {reports:?}: {answer:?}"))
-            })
-            .await;
         }
     }
 }

@@ -5,8 +5,9 @@ mod by_itself;
 use crate::support::client::{Api, check_body};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use crate::trouble::observe::{SOON, command, logs};
 use crate::trouble::prometheus::Prometheus;
 use serde_json::Value;
@@ -27,7 +28,7 @@ fn one_policy(limit: &str, rest: &str) -> String {
 
 /// Spends in steps of 10 until no region has any left. Returns how much passed.
 async fn exhaust(apis: &[Api], domain: &str, key: &str) -> u32 {
-    let (mut admitted, end) = (0, Instant::now() + SOON);
+    let (mut admitted, end) = (0, Instant::now() + hang_or(SOON));
     for api in apis {
         loop {
             let answer = api.check(domain, &[("k", key)], 10).await;
@@ -43,7 +44,7 @@ async fn exhaust(apis: &[Api], domain: &str, key: &str) -> u32 {
 
 /// Waits until a daemon lists quotas that `accepts` takes.
 async fn withheld(daemon: &Daemon, accepts: impl Fn(&[Value]) -> bool) -> Vec<Value> {
-    eventually("the withheld quotas are listed", SOON, || async {
+    eventually("the withheld quotas are listed", hang_or(SOON), || async {
         let answer = daemon.admin().get("/v1/withheld").await?;
         let list = answer.json()["withheld"].as_array().cloned().unwrap_or_default();
         hold(accepts(&list), || answer.text).map(|()| list)
@@ -141,7 +142,7 @@ async fn a_split_quota_that_has_lost_its_accounts_and_its_store_is_given_back() 
     assert_eq!(exhaust(&[daemon.api()], "d", "a").await, 0);
 
     give_back(&daemon, &["--all"]).await;
-    eventually("the share is back", SOON, || async {
+    eventually("the share is back", HANG, || async {
         let answer = daemon.api().check("d", &[("k", "a")], 0).await;
         hold(answer.remaining() == 300, || answer.text)
     })

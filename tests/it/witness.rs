@@ -2,10 +2,11 @@
 
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
-use crate::support::daemon::{quorate, quorate_within};
+use crate::support::daemon::quorate;
 use crate::support::load::{self, History, LoadSpec, Steady};
 use crate::support::meter::Bound;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
+use crate::trouble::observe::healthy_status;
 use std::time::Duration;
 
 const POLICIES: &str = "
@@ -16,8 +17,8 @@ const WITNESS: usize = 2;
 /// The deadline for a lease to expire and the effect to be measured.
 const LEASES_END: Duration = Duration::from_secs(90);
 
-async fn cluster(plan: Plan) -> Cluster {
-    let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(80), ..plan };
+async fn cluster() -> Cluster {
+    let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(80), ..Plan::default() };
     Cluster::start_among(plan, "", &[REGIONS[WITNESS]]).await
 }
 
@@ -28,7 +29,7 @@ async fn admits(history: &History, region: usize, low: usize, high: usize) {
 }
 
 async fn printed(args: &[&str]) -> String {
-    let output = quorate_within(args, Duration::from_secs(60)).await;
+    let output = quorate(args).await;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert_eq!(output.status.code(), Some(0), "{args:?}: {}{}", text(&output.stdout), text(&output.stderr));
     text(&output.stdout)
@@ -37,7 +38,7 @@ async fn printed(args: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn with_a_witness_either_of_two_regions_may_be_partitioned() {
-    let cluster = cluster(Plan::default()).await;
+    let cluster = cluster().await;
     let history = History::default();
     let serving: Vec<Api> = cluster.apis()[..WITNESS].to_vec();
     let load = Steady::start(&LoadSpec::new("all", "api", &[("tenant", "7")]), &serving, &[8, 8], &history);
@@ -72,9 +73,7 @@ async fn with_a_witness_either_of_two_regions_may_be_partitioned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_witness_reports_its_role_and_serves_no_callers() {
-    // `status` fails while the log is slow. A witness would refuse the rest of `Plan::patient`.
-    let env = vec![("QUORATE_CLUSTER__RTT_MAX".into(), "1s".into())];
-    let cluster = cluster(Plan { env, ..Plan::default() }).await;
+    let cluster = cluster().await;
     let witness = &cluster.daemons[WITNESS];
     let ready = witness.admin().get("/readyz").await.expect("an answer");
     assert_eq!((ready.status, ready.json()["witness"].as_bool()), (200, Some(true)), "{}", ready.text);
@@ -83,10 +82,10 @@ async fn a_witness_reports_its_role_and_serves_no_callers() {
     assert!(witness.api().get("/v1/check").await.is_err(), "nobody listens there");
 
     let via = cluster.daemons[0].admin().url();
-    let status = printed(&["status", "--admin", &via]).await;
+    let status = healthy_status(&cluster.daemons[0], &[]).await;
     assert!(status.contains("voters ap-south, eu-west, us-east (witness)"), "{status}");
     assert!(!status.contains("passes   us-east"), "{status}");
-    let its = printed(&["status", "--admin", &witness.admin().url()]).await;
+    let its = healthy_status(witness, &[]).await;
     assert!(its.contains("region   us-east (witness) of test") && its.contains("store    none"), "{its}");
     let top = printed(&["top", "--admin", &via, "--count", "1"]).await;
     assert!(top.contains("2 regions") && !top.contains(REGIONS[WITNESS]), "{top}");
@@ -109,7 +108,7 @@ async fn a_witness_reports_its_role_and_serves_no_callers() {
     assert_eq!(refused.status, 400, "{}", refused.text);
     let put = cluster.daemons[0].admin().put_yaml("/v1/policies", &POLICIES.replace("12/s", "10/s")).await;
     assert_eq!(put.expect("an answer").status, 200);
-    eventually("the change is settled", Duration::from_secs(40), || async {
+    eventually("the change is settled", HANG, || async {
         let state = cluster.daemons[0].state().await?;
         hold(state["policies_settled"].as_bool() == Some(true), || "not yet".into())
     })

@@ -2,11 +2,11 @@
 
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan};
-use crate::support::{eventually, hold};
+use crate::support::patience::with_lease;
+use crate::support::{HANG, eventually, hold};
+use crate::trouble::observe::logs;
 use jiff::Timestamp;
-use std::time::Duration;
 
-const DEADLINE: Duration = Duration::from_secs(120);
 /// The day that begins here has 23 hours in Berlin.
 const MIDNIGHT: &str = "2041-03-31T00:00+01";
 const POLICIES: &str = "
@@ -22,7 +22,7 @@ async fn exhaust(apis: &[Api], domain: &str) -> (usize, u64) {
     let (mut admitted, mut reset_ms) = (0, 0);
     for api in apis {
         for _ in 0..200 {
-            let answer = api.check(domain, &[("k", "1")], 1).await;
+            let answer = with_lease(|| api.check(domain, &[("k", "1")], 1)).await;
             admitted += usize::from(answer.status == 200);
             reset_ms = answer.limit()["reset_ms"].as_u64().unwrap_or_default();
             if ["over_limit", "withheld"].contains(&&*answer.reason()) {
@@ -37,7 +37,7 @@ async fn exhaust(apis: &[Api], domain: &str) -> (usize, u64) {
 async fn days_turn_at_local_midnight_and_a_new_zone_gives_no_second_quota() {
     let midnight_s = MIDNIGHT.parse::<Timestamp>().expect("a time").as_second();
     let offset_s = |before_s: i64| midnight_s - before_s - Timestamp::now().as_second();
-    let clocks = Some([(offset_s(600), 0); 3]);
+    let clocks = Some([(offset_s(1_500), 0); 3]);
     let plan = Plan { policies: POLICIES.into(), clocks, env: Plan::patient(), ..Plan::default() };
     let cluster = Cluster::start_with(plan, "clock_hold: 0s\n").await;
     let (apis, admin) = (cluster.apis(), cluster.daemons[0].admin());
@@ -48,10 +48,7 @@ async fn days_turn_at_local_midnight_and_a_new_zone_gives_no_second_quota() {
     let answer = admin.put_yaml("/v1/policies", &moved).await.expect("an answer");
     assert!(answer.text.contains("`moved` keeps its running window"), "{}", answer.text);
     for daemon in &cluster.daemons {
-        eventually("the region uses the change", DEADLINE, || async {
-            hold(daemon.log().contains("policies are in use version=2"), || daemon.log())
-        })
-        .await;
+        logs(daemon, "policies are in use version=2").await;
     }
     assert_eq!(exhaust(&apis, "moved").await, (0, 0), "the next day has begun only in Tokyo");
     let shown = admin.get("/v1/policies").await.expect("the policies").text;
@@ -60,7 +57,7 @@ async fn days_turn_at_local_midnight_and_a_new_zone_gives_no_second_quota() {
 
     cluster.daemons.iter().for_each(|daemon| daemon.set_clock(offset_s(25)));
     for api in &apis {
-        eventually("the day turns", DEADLINE, || async {
+        eventually("the day turns", HANG, || async {
             let answer = api.check("moved", &[("k", "1")], 0).await;
             hold(answer.remaining() > 0, || answer.text)
         })

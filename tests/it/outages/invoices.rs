@@ -4,8 +4,9 @@ use crate::customers::fixture::{DEADLINE, check, spend, usage};
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use crate::trouble::prometheus::Prometheus;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -36,7 +37,7 @@ async fn admit(daemon: &Daemon, requests: usize, cost: i64) {
 /// Waits until a file of the member has content that has stayed the same for two seconds.
 pub async fn is_on_disk(member: &Daemon, file: &str) {
     let read = || std::fs::read(member.data_dir().join(file)).unwrap_or_default();
-    eventually(&format!("{file} is written"), DEADLINE, || async {
+    eventually(&format!("{file} is written"), hang_or(DEADLINE), || async {
         let before = read();
         sleep(Duration::from_secs(2)).await;
         hold(!before.is_empty() && before == read(), || format!("{} bytes", before.len()))
@@ -50,7 +51,7 @@ async fn gaps(admin: &Api, query: &str) -> Vec<Value> {
 }
 
 async fn has_gap(admin: &Api, region: &str) {
-    eventually("the export names the gap", DEADLINE, || async {
+    eventually("the export names the gap", hang_or(DEADLINE), || async {
         let page = admin.get("/v1/usage").await?.json();
         hold(page["gaps"][0]["region"] == region && page["usage"][0]["lost"] == json!([region]), || {
             page.to_string()
@@ -92,7 +93,13 @@ async fn a_member_that_is_killed_during_an_outage_bills_what_it_saved_and_says_s
 
     redis.freeze();
     admit(&member, 60, 1_000).await;
-    is_on_disk(&member, "backlog").await;
+    // The file is written whole, so it has all that came before this customer.
+    assert_eq!(check(&member.api(), ("plan", "the-last"), 1).await.status, 200);
+    eventually("the backlog is on the disk", HANG, || async {
+        let saved = std::fs::read(member.data_dir().join("backlog")).unwrap_or_default();
+        hold(String::from_utf8_lossy(&saved).contains("the-last"), || format!("{} bytes", saved.len()))
+    })
+    .await;
     member.kill();
     member.spawn();
     redis.thaw();

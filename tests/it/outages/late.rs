@@ -78,8 +78,13 @@ async fn lose_answers(scheme: &str) {
 async fn a_late_charge_stays_if_a_retry_has_used_it() {
     let redis = Redis::start().await;
     let line = Line::to(redis.address()).await;
-    let member = Daemon::start(Settings::alone(&format!("redis://{}", line.address), POLICIES)).await;
-    let replica = Daemon::start(Settings { redis: Some(redis.url()), ..member.replica_settings() }).await;
+    let timeout = |time: &str| ("QUORATE_STORE__REDIS__TIMEOUT".to_owned(), time.to_owned());
+    // After 5 s the member would drop the connection, and the answer would be lost instead of late.
+    let settings = Settings::alone(&format!("redis://{}", line.address), POLICIES);
+    let member = Daemon::start(Settings { env: vec![timeout("500ms")], ..settings }).await;
+    let mut settings = Settings { redis: Some(redis.url()), ..member.replica_settings() };
+    settings.env.push(timeout("5s"));
+    let replica = Daemon::start(settings).await;
     let bucket = ("strict", CUSTOMER);
     for (id, is_retried_early, used) in [("a", true, 10), ("b", false, 20)] {
         let body = json!({"domain": "strict", "attributes": {"customer": CUSTOMER}, "cost": 10, "id": id});

@@ -2,8 +2,8 @@
 
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
-use crate::trouble::observe::{SOON, logs};
+use crate::support::{HANG, eventually, hold};
+use crate::trouble::observe::logs;
 
 const POLICIES: &str =
     "policies: [{ name: p, domain: p, match: [{ key: k }], limit: { rate: 1/d, burst: 100 }, mode: split }]";
@@ -13,7 +13,7 @@ const REFUSED: &str = "Redis refuses the new login";
 async fn reconnect(redis: &Redis, daemons: &[Daemon]) {
     assert_ne!(redis.cli(&["CLIENT", "KILL", "USER", "app"]).await, "0");
     for daemon in daemons {
-        eventually("it is back", SOON, || async {
+        eventually("it is back", HANG, || async {
             let ready = daemon.admin().get("/readyz").await?;
             hold(ready.status == 200, || ready.text)?;
             let answer = daemon.api().check("p", &[("k", "7")], 0).await;
@@ -80,7 +80,7 @@ async fn a_login_that_expires_closes_no_connection() {
     logs(&replica, REFUSED).await;
     assert_eq!(replica.api().check("p", &[("k", "7")], 10).await.remaining(), 80);
     add("new").await;
-    eventually("no connection has the old login", SOON, || async {
+    eventually("no connection has the old login", HANG, || async {
         let clients = redis.cli(&["CLIENT", "LIST"]).await;
         hold(!clients.contains("user=old"), || clients)
     })

@@ -3,6 +3,7 @@
 use super::fixture::{DEADLINE, replica_of};
 use crate::customers::fixture::{POLICIES, alone, answers, put};
 use crate::support::daemon::{Daemon, released_binary};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use crate::trouble::observe::command;
@@ -39,7 +40,7 @@ async fn pieces(redis: &Redis) -> Vec<String> {
 }
 
 async fn edition_lacks_customers(redis: &Redis) {
-    eventually("the edition is small", DEADLINE, || async {
+    eventually("the edition is small", hang_or(DEADLINE), || async {
         let bytes: usize = redis.cli(&["STRLEN", EDITION]).await.parse().unwrap();
         hold((1..=POLICIES_BYTES).contains(&bytes), || bytes.to_string())
     })

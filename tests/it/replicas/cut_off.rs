@@ -4,8 +4,9 @@ use super::fixture::{DEADLINE, answers, check, replica_of};
 use crate::stores::Shards;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::Daemon;
+use crate::support::patience::hang_or;
 use crate::support::sentinel::Watched;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use crate::trouble::observe::{command, degraded};
 use crate::trouble::prometheus::Prometheus;
 use reqwest::Method;
@@ -46,7 +47,7 @@ async fn with_customers(plan: Plan) -> Cluster {
     let (pro, suspended) = (json!({ "plan": "pro" }), json!({ "plan": "pro", "suspended": true }));
     for (name, terms) in [("old", &pro), ("new", &pro), ("late", &pro), ("spent", &pro), ("out", &suspended)]
     {
-        eventually(name, DEADLINE, || async {
+        eventually(name, hang_or(DEADLINE), || async {
             let (admin, path) = (cluster.daemons[0].admin(), format!("/v1/customers/{name}"));
             let answer = admin.request(Method::PUT, &path, &terms.to_string(), &[]).await?;
             hold(answer.status == 200, || answer.text)
@@ -70,7 +71,7 @@ async fn spend_all(daemons: &[&Daemon], domain: &str, key: &str) -> usize {
 
 /// Waits until a check that costs nothing shows this field.
 async fn shows(daemon: &Daemon, (domain, key): (&str, &str), field: &str, accepts: impl Fn(u64) -> bool) {
-    eventually(&format!("{field} of {domain} {key}"), DEADLINE, || async {
+    eventually(&format!("{field} of {domain} {key}"), hang_or(DEADLINE), || async {
         let limit = check(daemon, domain, key, 0).await.limit();
         hold(limit[field].as_u64().is_some_and(&accepts), || limit.to_string())
     })
@@ -85,6 +86,10 @@ async fn a_region_that_is_cut_off_gives_each_tenant_its_limit_once() {
         answers(&replica, (domain, "old", 300), 200).await;
     }
     answers(&cluster.daemons[1], ("plan", "spent", 950), 200).await;
+    // Little also remains in a region that a stall has cut off before it has heard of that.
+    for daemon in [&cluster.daemons[0], &replica] {
+        shows(daemon, ("plan", "spent"), "used", |used| used == 950).await;
+    }
     shows(&cluster.daemons[0], ("plan", "spent"), "remaining", |left| left <= 50).await;
 
     cluster.cut_off(0);
@@ -143,7 +148,7 @@ async fn fail_open(daemon: &Daemon, args: &[&str]) -> (Option<i32>, String) {
 
 /// Waits until a new tenant is denied for want of a lease.
 async fn is_closed(daemon: &Daemon, domain: &str) {
-    eventually("no_lease", DEADLINE, || async {
+    eventually("no_lease", hang_or(DEADLINE), || async {
         let answer = check(daemon, domain, &rand::random::<u64>().to_string(), 100).await;
         let is_soon = answer.header("retry-after").and_then(|s| s.parse().ok()).is_some_and(|s: u32| s <= 60);
         hold(answer.reason() == "no_lease" && is_soon, || answer.text.clone())
@@ -180,14 +185,18 @@ async fn fail_open_needs_no_quorum_and_lasts_until_it_ends() {
     assert_eq!(fail_open(member, &["--end"]).await.0, Some(0));
     is_closed(&replica, "rate").await;
 
-    assert_eq!(fail_open(member, &["--for", "4s", "--policy", "rate", "--reason", "brief"]).await.0, Some(0));
-    answers(member, ("rate", "brief", 500), 200).await;
+    let open_for =
+        async |time| fail_open(member, &["--for", time, "--policy", "rate", "--reason", "one"]).await.0;
+    assert_eq!(open_for("1h").await, Some(0));
+    answers(member, ("rate", "one policy", 500), 200).await;
+    // This order replaces the other, and runs out.
+    assert_eq!(open_for("1s").await, Some(0));
     is_closed(member, "rate").await;
 
     (0..2).for_each(|region| cluster.heal(region));
-    eventually("the audit trail", DEADLINE, || async {
+    eventually("the audit trail", HANG, || async {
         let events = cluster.daemons[2].state().await?["events"].to_string();
-        hold(events.matches("fail-open of").count() == 3 && events.contains("ticket 7"), || events.clone())
+        hold(events.matches("fail-open of").count() == 4 && events.contains("ticket 7"), || events.clone())
     })
     .await;
 }

@@ -1,12 +1,14 @@
 //! Callers cannot tell a replica from its member, and operators can.
 
-use super::fixture::{DEADLINE, answers, check, exhaust, metric, not_ready, post, replica_of};
+use super::fixture::{DEADLINE, answers, check, decided, exhaust, metric, not_ready, post, replica_of};
 use crate::support::client::{Grpc, descriptor, rls_request};
 use crate::support::cluster::{Cluster, Plan};
-use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, Steady};
+use crate::support::patience::with_lease;
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
+use crate::trouble::observe::command;
 use serde_json::json;
 use std::time::Duration;
 
@@ -18,10 +20,10 @@ policies:
   - { name: log, domain: log, match: [{ key: k }], mode: split,
       limit: { quota: 90, per: day, algorithm: sliding_log } }
   - { name: window, domain: window, match: [{ key: k }], mode: split,
-      limit: { quota: 90, per: day, algorithm: sliding_window } }
+      limit: { quota: 90, per: 366d, algorithm: sliding_window } }
   - { name: strict, domain: strict, match: [{ key: k }], limit: { rate: 1/d, burst: 600 }, mode: strict, wait: 5s }
   - { name: plan, domain: plan, match: [{ key: k }], limit: { quota: 600, per: year }, mode: strict, wait: 5s }
-  - { name: jobs, domain: jobs, match: [{ key: k }], limit: { concurrent: 9, ttl: 60s }, mode: strict, wait: 5s }
+  - { name: jobs, domain: jobs, match: [{ key: k }], limit: { concurrent: 9, ttl: 300s }, mode: strict, wait: 5s }
   - { name: busy, domain: busy, match: [{ key: k }], limit: { rate: 3000/s, burst: 3000 }, mode: split }
 ";
 const FORWARD_AUTH: &str = "forward_auth: { domain: bucket, attributes: { k: 'header:x-k' } }\n";
@@ -96,10 +98,10 @@ async fn leases_and_debts(one: &Daemon, two: &Daemon, far: &Daemon) {
     for domain in ["strict", "plan"] {
         // Far more than the reserve, so each request waits for a lease.
         for daemon in [one, two] {
-            let answer = check(daemon, domain, "7", 200).await;
+            let answer = decided(daemon, domain, "7", 200).await;
             assert_eq!(answer.status, 200, "{}", answer.text);
         }
-        eventually("another region's replica knows what remains", DEADLINE, || async {
+        eventually("another region's replica knows what remains", HANG, || async {
             let remaining = check(far, domain, "7", 0).await.remaining();
             hold(remaining <= 200, || remaining.to_string())
         })
@@ -113,7 +115,7 @@ async fn leases_and_debts(one: &Daemon, two: &Daemon, far: &Daemon) {
 }
 
 async fn permits(one: &Daemon, two: &Daemon) {
-    let held = post(one, "/v1/acquire", "jobs", "7", 6).await;
+    let held = with_lease(|| post(one, "/v1/acquire", "jobs", "7", 6)).await;
     assert_eq!(held.status, 200, "{}", held.text);
     let handle = json!({ "lease": held.json()["lease"] });
     assert_eq!(post(two, "/v1/acquire", "jobs", "7", 6).await.status, 429);
@@ -121,7 +123,7 @@ async fn permits(one: &Daemon, two: &Daemon) {
         let answer = two.api().post(path, &handle).await.unwrap();
         assert!(answer.status < 300, "{path}: {}", answer.text);
     }
-    assert_eq!(post(two, "/v1/acquire", "jobs", "7", 6).await.status, 200);
+    assert_eq!(with_lease(|| post(two, "/v1/acquire", "jobs", "7", 6)).await.status, 200);
 }
 
 async fn what_operators_see(cluster: &Cluster, replica: &Daemon) {
@@ -136,7 +138,7 @@ async fn what_operators_see(cluster: &Cluster, replica: &Daemon) {
         &[50],
         &History::default(),
     );
-    eventually("another region sees the replicas and their traffic", DEADLINE, || async {
+    eventually("another region sees the replicas and their traffic", HANG, || async {
         let state = cluster.daemons[2].state().await?;
         let (said, traffic) = (&state["regions"]["ap-south"]["said"], &state["traffic"]["busy"]["regions"]);
         let admitted = traffic["ap-south"]["admitted"].as_u64().unwrap_or(0);
@@ -145,9 +147,11 @@ async fn what_operators_see(cluster: &Cluster, replica: &Daemon) {
         })
     })
     .await;
-    let status =
-        String::from_utf8(quorate(&["status", "--admin", &member.admin().url()]).await.stdout).unwrap();
-    assert!(status.contains("2 of 2 ready") && status.matches("requests/s").count() == 2, "{status}");
+    eventually("the member's status lists them", HANG, || async {
+        let (_, status) = command(member, &["status"]).await;
+        hold(status.contains("2 of 2 ready") && status.matches("requests/s").count() == 2, || status)
+    })
+    .await;
     metric(member, "quorate_replica_decisions_total", |count| count > 0.0).await;
     metric(replica, "quorate_replica", |is| is == 1.0).await;
     assert!(!replica.admin().get("/metrics").await.unwrap().text.contains("quorate_raft_"));

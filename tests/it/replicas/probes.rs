@@ -17,7 +17,7 @@ async fn probe(daemon: &Daemon) -> Result<bool, String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_redis_daemons_serve_unless_they_start_or_drain() {
     let mut redis = Redis::start().await;
-    let settings = Settings { more: "drain_wait: 60s\n".into(), ..Settings::alone(&redis.url(), POLICIES) };
+    let settings = Settings { more: "drain_wait: 5m\n".into(), ..Settings::alone(&redis.url(), POLICIES) };
     let member = Daemon::start(settings).await;
     let replica = replica_of(&member).await;
     answers(&replica, ("open", "a", 1), 200).await;

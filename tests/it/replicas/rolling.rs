@@ -9,6 +9,7 @@ use crate::support::daemon::{Daemon, Settings};
 use crate::support::envoy::Envoy;
 use crate::support::load::{Event, History, LoadSpec, Steady, admits};
 use crate::support::meter::Bound;
+use crate::support::patience::{hang_or, patient_or};
 use crate::support::redis::Redis;
 use crate::support::sentinel::Watched;
 use crate::support::tools::yaml;
@@ -16,6 +17,7 @@ use crate::support::{eventually, hold};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Requests are normally at most some 35 ms apart.
@@ -66,15 +68,16 @@ fn for_replicas(config: &str, addresses: [Value; 3]) -> String {
     let mut config = yaml(config);
     let manager = &mut config["static_resources"]["listeners"][0]["filter_chains"][0]["filters"][0];
     let filter = &mut manager["typed_config"]["http_filters"][0]["typed_config"];
-    (filter["failure_mode_deny"], filter["timeout"]) = (true.into(), "8s".into());
+    (filter["failure_mode_deny"], filter["timeout"]) = (true.into(), patient_or("25s", "8s").into());
     let cluster = &mut config["static_resources"]["clusters"][1];
     let endpoints = addresses.map(|address| json!({ "endpoint": { "address": address } }));
     cluster["load_assignment"]["endpoints"][0]["lb_endpoints"] = json!(endpoints);
     config.to_string()
 }
 
-/// One tenant asks for two thirds of the limit, and another for five thirds.
-async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
+/// One tenant asks for two thirds of the limit, and another for five thirds. Each request must get a decision
+/// within the bound. Returns the history, and when the replacements began and ended.
+async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) -> (History, Range<Instant>) {
     let apis: Vec<_> = regions.iter().map(|region| region.envoy.api()).collect();
     let history = History::default();
     let loads = [("within", 10), ("above", 25)].map(|(name, rate)| {
@@ -82,7 +85,7 @@ async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
             shares.iter().map(|share| share * rate * u64::from(factor("ROLLING_SCALE"))).collect();
         Steady::start(&LoadSpec::new(name, "api", &[]), &apis, &rates, &history)
     });
-    admits(&history, "above", 0, (60.., Duration::from_secs(5)), DEADLINE).await;
+    admits(&history, "above", 0, (60.., Duration::from_secs(5)), hang_or(DEADLINE)).await;
     let began = Instant::now();
     for is_killed in (0..factor("ROLLING_ROUNDS")).flat_map(|_| [false, true]) {
         for region in regions.iter_mut() {
@@ -101,10 +104,23 @@ async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
     let ended = Instant::now();
     drop(loads);
 
-    let events: Vec<Event> = history.events().into_iter().filter(|event| event.sent >= began).collect();
+    let events = events_since(&history, began);
     let undecided: Vec<_> = events.iter().filter(|event| ![200, 429].contains(&event.status)).collect();
     assert!(undecided.is_empty(), "{undecided:?}");
     Bound::per_second(limit(), 2 * limit()).must_hold(&history.admitted("above"));
+    for region in regions {
+        metric(&region.daemons[0], "quorate_replicas_ready", |count| count == 2.0).await;
+    }
+    (history, began..ended)
+}
+
+fn events_since(history: &History, began: Instant) -> Vec<Event> {
+    history.events().into_iter().filter(|event| event.sent >= began).collect()
+}
+
+/// Both tenants got nearly all that was theirs, which takes a quiet machine.
+fn assert_limit_was_usable((history, Range { start: began, end: ended }): (History, Range<Instant>)) {
+    let events = events_since(&history, began);
     let worst = worst_second(&events, began);
     let used = history.count("above", None, 200, began, ended) as f64 * 100.0
         / f64::from(limit())
@@ -116,9 +132,6 @@ async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) {
     println!("admitted above a limit of {}, by second: {:?}", limit(), each.collect::<Vec<_>>());
     assert!(worst >= 95, "{}", history.denials("within"));
     assert!(used >= 90.0);
-    for region in regions {
-        metric(&region.daemons[0], "quorate_replicas_ready", |count| count == 2.0).await;
-    }
 }
 
 /// The lowest percentage admitted to the tenant within its limit: in all, and by the second of sending.
@@ -142,7 +155,7 @@ fn worst_second(events: &[Event], began: Instant) -> usize {
 }
 
 async fn serves_envoy(daemon: &Daemon) {
-    eventually("Envoy uses the new daemon", DEADLINE, || async {
+    eventually("Envoy uses the new daemon", hang_or(DEADLINE), || async {
         let text = daemon.admin().get("/metrics").await?.text;
         let counts = text.lines().filter(|line| line.starts_with("quorate_decisions_total"));
         let decided: u64 = counts.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum();
@@ -151,12 +164,22 @@ async fn serves_envoy(daemon: &Daemon) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_region_loses_no_request_while_its_daemons_are_replaced() {
+async fn replace_one_region() -> (History, Range<Instant>) {
     let redis = Redis::start().await;
     let member =
         Daemon::start(Settings { more: DRAIN.into(), ..Settings::alone(&redis.url(), &policies()) }).await;
-    replace_every_daemon(&mut [Region::around(member).await], &[6]).await;
+    replace_every_daemon(&mut [Region::around(member).await], &[6]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_region_loses_no_request_while_its_daemons_are_replaced() {
+    replace_one_region().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn one_region_admits_its_limit_while_its_daemons_are_replaced() {
+    assert_limit_was_usable(replace_one_region().await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -167,5 +190,5 @@ async fn three_regions_on_three_kinds_of_redis_lose_no_request_either() {
     let plan = Plan { policies: policies(), rtt: Duration::from_millis(40), stores, ..Plan::default() };
     let mut cluster = Cluster::start_with(plan, DRAIN).await;
     let mut regions = join_all(cluster.daemons.drain(..).map(Region::around)).await;
-    replace_every_daemon(&mut regions, &[3, 2, 1]).await;
+    assert_limit_was_usable(replace_every_daemon(&mut regions, &[3, 2, 1]).await);
 }

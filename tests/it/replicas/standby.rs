@@ -6,10 +6,11 @@ use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings, quorate};
 use crate::support::load::{History, LoadSpec, Steady, admits};
 use crate::support::meter::Bound;
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::sentinel::Watched;
 use crate::support::{eventually, hold};
-use crate::trouble::observe::command;
+use crate::trouble::observe::{command, logs};
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ impl Scene {
     /// A fair share is 30 requests a second, and one lease lasts 10 s.
     async fn has_its_share_for(&self, seconds: u8) {
         let (least, over) = (25 * usize::from(seconds), Duration::from_secs(seconds.into()));
-        admits(&self.history, "all", 0, (least.., over), DEADLINE).await;
+        admits(&self.history, "all", 0, (least.., over), hang_or(DEADLINE)).await;
     }
 
     async fn standby_is_in_charge(&self, expected: bool) {
@@ -88,10 +89,6 @@ async fn region(daemon: &Daemon, args: &[&str]) -> i32 {
     let output = quorate(&[&["region", "--admin", &daemon.admin().url()], args].concat()).await;
     println!("{output:?}");
     output.status.code().expect("an exit code")
-}
-
-async fn logs(daemon: &Daemon, line: &str) {
-    eventually(line, DEADLINE, || async { hold(daemon.log().contains(line), String::new) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -160,13 +157,27 @@ async fn with_sentinel_a_standby_takes_over_by_itself_and_names_the_command_afte
 
     scene.cluster.daemons[0].kill();
     scene.standby_is_in_charge(true).await;
-    // Without it, the replica would stop after 30 s.
-    scene.has_its_share_for(35).await;
+    scene.leases_for("taken-over").await;
 
     watched.primary.kill();
     let command = format!("`quorate region {} --admin {}`", TAKE_OVER.join(" "), scene.standby.admin().url());
     not_ready(&scene.standby, &command).await;
     logs(&scene.standby, &command).await;
+    scene.needs_the_command_after_data_loss("failed-over").await;
+    scene.bound_must_hold();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn with_sentinel_a_standby_keeps_the_replicas_serving_and_needs_the_command_after_each_loss() {
+    let mut watched = Watched::start().await;
+    let mut scene = Scene::start(Some(watched.url())).await;
+    scene.cluster.daemons[0].kill();
+    scene.standby_is_in_charge(true).await;
+    // Without it, the replica would stop after 30 s.
+    scene.has_its_share_for(35).await;
+
+    watched.primary.kill();
     scene.needs_the_command_after_data_loss("failed-over").await;
     watched.redis_replica.cli(&["FLUSHALL"]).await;
     scene.needs_the_command_after_data_loss("flushed").await;

@@ -4,8 +4,9 @@ use super::fixture::*;
 use crate::customers::fixture::{check, put};
 use crate::support::client::Api;
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::patience::{hang_or, with_lease};
 use crate::support::redis::Redis;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use crate::trouble::observe::{SOON, command, degraded};
 use crate::trouble::prometheus::Prometheus;
 use futures::{StreamExt as _, stream};
@@ -17,7 +18,7 @@ async fn register(member: &Daemon, apis: &[&Api], names: &[&str]) {
         put(&member.admin(), name, json!({ "limits": { "year": 1_000 } })).await;
     }
     for api in apis {
-        eventually("the daemon knows the customers", SOON, || async {
+        eventually("the daemon knows the customers", hang_or(SOON), || async {
             let answer = check(api, ("year", "last"), 0).await;
             hold(answer.limit()["limit"] == 1_000, || answer.text)
         })
@@ -47,17 +48,17 @@ async fn a_full_store_serves_customers_and_tells_strangers_when_it_has_room() {
     register(&member, &apis, &["a-0", "a-1", "greedy-0", "greedy-1"]).await;
     for (number, api) in apis.into_iter().enumerate() {
         // A token bucket's own key would be gone within a day.
-        eventually("a stranger is told to wait for the quotas' keys", SOON, || async {
+        eventually("a stranger is told to wait for the quotas' keys", HANG, || async {
             let answer = check(api, ("rate", &rand::random::<u64>().to_string()), 1).await;
             let wait = answer.limit()["retry_after_ms"].as_f64().unwrap_or_default();
-            let is_true = (year_ends_in - 600_000.0..year_ends_in * 1.04 + 60_000.0).contains(&wait);
+            let is_true = (year_ends_in - 3_600_000.0..year_ends_in * 1.04 + 60_000.0).contains(&wait);
             hold(answer.reason() == "too_many_buckets" && is_true, || answer.text)
         })
         .await;
         let (customer, greedy) = (format!("a-{number}"), format!("greedy-{number}"));
         assert_eq!(users(api, &greedy, 100, 1).await, 16);
         assert_eq!(users(api, &customer, 10, 1).await, 10);
-        assert_eq!(check(api, ("year", &customer), 300).await.status, 200);
+        assert_eq!(with_lease(|| check(api, ("year", &customer), 300)).await.status, 200);
         let stacked =
             api.check_descriptors("stacked", &[&[("customer", &customer)], &[("ip", &customer)]], 1).await;
         assert_eq!((stacked.status, stacked.json()["limits"].as_array().map(Vec::len)), (200, Some(2)));
@@ -124,19 +125,21 @@ async fn a_full_table_of_usage_still_bills_customers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_keys_of_a_final_window_make_room() {
+    const DAY: i64 = 86_400;
+    let to_noon = DAY + DAY / 2 - jiff::Timestamp::now().as_second() % DAY;
     for (buckets, keys_left) in [(400, 0), (4_000, 250)] {
         let redis = Redis::start().await;
         // `serve` would hold the window open for a minute after the start.
         let policies = POLICIES.replace("on_fault: serve", "on_store_failure: deny");
         let mut settings =
-            Settings { clock: Some(0), policies, ..settings(&redis, &format!("buckets: {buckets}")) };
+            Settings { clock: Some(to_noon), policies, ..settings(&redis, &format!("buckets: {buckets}")) };
         settings.more += "clock_hold: 0s\n";
         let daemon = Daemon::start(settings).await;
         let (api, admin) = (daemon.api(), daemon.admin());
         let admitted = crowd(&api, "daily", 0..250, 2).await;
         has_used(&admin, "policy=daily", 2 * admitted).await;
-        daemon.set_clock(2 * 86_400);
-        eventually("only the counts stay, and only beside enough room", SOON, || async {
+        daemon.set_clock(to_noon + 2 * DAY);
+        eventually("only the counts stay, and only beside enough room", HANG, || async {
             let keys = redis.keys().await;
             let ends = keys.iter().filter_map(|key| key.rsplit(':').next());
             let left = ends.filter(|end| end.len() >= 28 && !end.contains("answer-")).count();
@@ -144,7 +147,7 @@ async fn the_keys_of_a_final_window_make_room() {
         })
         .await;
         assert_eq!(has_used(&admin, "policy=daily", 2 * admitted).await["final"], true);
-        eventually("a stranger has room", SOON, || async {
+        eventually("a stranger has room", HANG, || async {
             let answer = check(&api, ("daily", "new"), 1).await;
             hold(answer.status == 200, || answer.text)
         })

@@ -4,6 +4,7 @@ use super::{give_back, is_due, withheld};
 use crate::customers::fixture::{answers, check, put, spend, top_up, usage};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings, quorate};
+use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use crate::trouble::observe::{SOON, command};
@@ -30,7 +31,7 @@ async fn alone(policies: &str) -> (Redis, Daemon) {
 
 /// Waits until the audit trail has `count` gifts that nobody asked for, and returns the last.
 async fn gifts(daemon: &Daemon, count: usize) -> String {
-    eventually("it is given back", SOON, || async {
+    eventually("it is given back", hang_or(SOON), || async {
         let log = daemon.log();
         let is_gift =
             |line: &&str| line.contains("was given back by quorate") && line.contains("`allow_and_count`");
