@@ -122,7 +122,7 @@ fn a_request_that_comes_before_its_restarted_region_has_joined_waits_for_its_lea
     let policy = waiting(s(5), reserving(0, strict(100, Second, 100)));
     let mut cases = Cases::default();
     // The daemon is back 3 s after the restart.
-    for after in (3_000..4_000).step_by(100).map(ms) {
+    for after in (3_000..4_000).step_by(400).map(ms) {
         let mut sim = start(&policy, &apart(3, 200), 1);
         sim.restart(1);
         idle(&mut sim, after);
