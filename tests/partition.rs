@@ -2,17 +2,11 @@
 //!
 //! `quorate dev` needs no Redis, so `cargo test` runs this. `tests/it` has the tests with real peers.
 
-#[allow(dead_code, reason = "this test needs only a part of the client")]
-#[path = "it/support/client.rs"]
-mod client;
-
-use client::{Api, check_body};
 use quorate_testing::ports::free_ports;
 use quorate_testing::process::Process;
 use quorate_testing::{HANG, eventually, hold};
 use serde_json::Value;
 use std::cell::Cell;
-use std::net::Ipv4Addr;
 use std::process::Command;
 
 const POLICIES: &str = "
@@ -25,39 +19,59 @@ policies:
     on_partition: reserve
     reserve: 30%
 ";
+const REQUEST: &str = r#"{"domain": "api", "attributes": {"tenant": "acme"}}"#;
 const QUOTA: u32 = 90;
 /// Each region's part of the reserve.
 const RESERVE: u32 = 9;
 
-/// The caller's own count for one tenant.
-#[derive(Default)]
-struct Ledger {
+// Each listener's distance from the base port.
+const US_EAST: u16 = 0;
+const EU_WEST: u16 = 10;
+const AP_SOUTH: u16 = 20;
+const NETWORK: u16 = 9;
+
+/// Calls `dev` as one tenant, and keeps its own count.
+struct Caller {
+    http: reqwest::Client,
+    base_port: u16,
     admitted: Cell<u32>,
-    /// Requests without a decision, which may have been charged. Only a stalled machine has any.
+    /// Requests that timed out in the daemon, and may have been charged. Only a stalled machine has any.
     undecided: Cell<u32>,
 }
 
-impl Ledger {
+impl Caller {
+    fn new(base_port: u16) -> Self {
+        let no_tls = quorate_os::tls::client(None).expect("a configuration");
+        let http = reqwest::Client::builder().no_proxy().tls_backend_preconfigured(no_tls).timeout(HANG);
+        let http = http.build().expect("a client");
+        Self { http, base_port, admitted: Cell::new(0), undecided: Cell::new(0) }
+    }
+
+    async fn post(&self, listener: u16, path: &str) -> (u16, String) {
+        let url = format!("http://127.0.0.1:{}{path}", self.base_port + listener);
+        let answer = self.http.post(url).body(REQUEST).send().await.expect("an answer");
+        (answer.status().as_u16(), answer.text().await.expect("a body"))
+    }
+
     /// Sends one request, and returns the reason in its answer.
-    async fn ask(&self, region: &Api) -> String {
-        match region.post("/v1/check", &check_body("api", &[("tenant", "acme")], 1)).await {
-            Ok(answer) if [200, 429].contains(&answer.status) => {
-                self.admitted.update(|count| count + u32::from(answer.status == 200));
-                answer.reason()
-            }
-            other => {
-                self.undecided.update(|count| count + 1);
-                format!("{other:?}")
-            }
+    async fn ask(&self, region: u16) -> String {
+        let (status, body) = self.post(region, "/v1/check").await;
+        match status {
+            200 => self.admitted.update(|count| count + 1),
+            429 => {}
+            503 | 504 => self.undecided.update(|count| count + 1),
+            _ => panic!("{status}: {body}"),
         }
+        let answer: Value = serde_json::from_str(&body).expect("JSON");
+        answer["limits"][0]["reason"].as_str().map_or(body, str::to_owned)
     }
 
     /// Asks these regions in turn until the tenant has spent `total`.
-    async fn spend_up_to(&self, total: u32, regions: &[Api]) {
+    async fn spend_up_to(&self, total: u32, regions: &[u16]) {
         eventually(&format!("{total} requests pass"), HANG, || async {
             let mut reasons = Vec::new();
             for region in regions {
-                reasons.push(self.ask(region).await);
+                reasons.push(self.ask(*region).await);
             }
             let spent = self.admitted.get() + self.undecided.get();
             hold(spent >= total, || format!("{spent} have, and the last answers were {reasons:?}"))
@@ -65,8 +79,8 @@ impl Ledger {
         .await;
     }
 
-    async fn is_denied(&self, region: &Api, reason: &str) {
-        eventually(&format!("{} denies with {reason}", region.url()), HANG, || async {
+    async fn is_denied(&self, region: u16, reason: &str) {
+        eventually(&format!("a denial with {reason}"), HANG, || async {
             let given = self.ask(region).await;
             hold(given == reason, || given)
         })
@@ -83,29 +97,23 @@ async fn three_regions_admit_exactly_one_quota_through_a_partition() {
     let dev = Process::start("dev", folder.path(), command.arg(base.to_string()).current_dir(&folder));
     eventually("dev is ready", HANG, || async { hold(dev.log().contains("\"regions\""), || dev.log()) })
         .await;
-    let listener = |offset: u16| Api::new((Ipv4Addr::LOCALHOST, base + offset).into());
-    let (regions, network) = ([0, 10, 20].map(listener), listener(9));
-    let (us_east, majority) = regions.split_at(1);
-    let set_links = async |path| {
-        assert_eq!(network.post(path, &Value::Null).await.expect("an answer").status, 200);
-    };
-    let ledger = Ledger::default();
+    let caller = Caller::new(base);
 
     // Alone, a region serves its reserve and no more. It does not blame the tenant for that.
-    set_links("/cut/us-east").await;
-    ledger.spend_up_to(RESERVE, us_east).await;
-    ledger.is_denied(&us_east[0], "no_lease").await;
-    assert!(ledger.admitted.get() <= RESERVE, "us-east admitted {}", ledger.admitted.get());
+    assert_eq!(caller.post(NETWORK, "/cut/us-east").await.0, 200);
+    caller.spend_up_to(RESERVE, &[US_EAST]).await;
+    caller.is_denied(US_EAST, "no_lease").await;
+    assert!(caller.admitted.get() <= RESERVE, "us-east admitted {}", caller.admitted.get());
 
     // The other two have a majority, so they lease more than their reserves.
-    ledger.spend_up_to(QUOTA / 2, majority).await;
+    caller.spend_up_to(QUOTA / 2, &[EU_WEST, AP_SOUTH]).await;
 
     // Once it is back, us-east leases too, and nothing of the quota is lost.
-    set_links("/join/us-east").await;
-    ledger.spend_up_to(QUOTA / 2 + RESERVE, us_east).await;
-    ledger.spend_up_to(QUOTA, &regions).await;
-    for region in &regions {
-        ledger.is_denied(region, "over_limit").await;
+    assert_eq!(caller.post(NETWORK, "/join/us-east").await.0, 200);
+    caller.spend_up_to(QUOTA / 2 + RESERVE, &[US_EAST]).await;
+    caller.spend_up_to(QUOTA, &[US_EAST, EU_WEST, AP_SOUTH]).await;
+    for region in [US_EAST, EU_WEST, AP_SOUTH] {
+        caller.is_denied(region, "over_limit").await;
     }
-    assert!(ledger.admitted.get() <= QUOTA, "the regions admitted {}", ledger.admitted.get());
+    assert!(caller.admitted.get() <= QUOTA, "the regions admitted {}", caller.admitted.get());
 }
