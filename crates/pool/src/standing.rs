@@ -212,11 +212,6 @@ impl StandingAllotments {
         self.kept.ack(ack, now);
     }
 
-    /// Serializes like [`StandingV10`].
-    pub(super) fn v10_fields(&self) -> impl Serialize + '_ {
-        (&self.buckets, &self.covers, self.paused_until, self.sweep_after)
-    }
-
     /// The buckets with a standing allotment, each after its policy.
     pub(super) fn names(&self) -> impl Iterator<Item = (u32, BucketId)> {
         self.buckets.iter().map(|(name, holders)| (holders.policy(), *name))

@@ -3,17 +3,15 @@
 //! | bytes | content |
 //! | --- | --- |
 //! | 6 | `QRSNAP` |
-//! | 1 | format: 4, 5, 7, 8, 9, 10, 11, 12 or 13 |
+//! | 1 | format: 14 |
 //! | 4 | length of the metadata, big-endian |
 //! | variable | metadata, then the pool, both in postcard |
 //! | 4 | CRC-32 of all preceding bytes |
 //!
-//! The writer picks the oldest format that can represent the pool, so that members not yet upgraded can read
-//! it. `pool/formats.rs` lists the differences.
+//! Formats 4, 5 and 7 to 13 are read too. `pool/legacy/formats.rs` lists the differences.
 
 use super::types::SnapshotMeta;
 use quorate_pool::{Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13};
-use serde::Serialize;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -24,17 +22,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) const SNAPSHOT_BYTES_MAX: u64 = 4 * 1_024 * 1_024 * 1_024;
 /// The newest snapshot, and a fallback in case it is unreadable.
 const SNAPSHOTS_KEPT: usize = 2;
-const MAGIC: &[u8; 7] = b"QRSNAP\x0e";
-const MAGIC_13: &[u8; 7] = b"QRSNAP\x0d";
-const MAGIC_12: &[u8; 7] = b"QRSNAP\x0c";
-const MAGIC_11: &[u8; 7] = b"QRSNAP\x0b";
-const MAGIC_10: &[u8; 7] = b"QRSNAP\x0a";
-const MAGIC_9: &[u8; 7] = b"QRSNAP\x09";
-const MAGIC_8: &[u8; 7] = b"QRSNAP\x08";
-const MAGIC_7: &[u8; 7] = b"QRSNAP\x07";
-const MAGIC_5: &[u8; 7] = b"QRSNAP\x05";
-const MAGIC_4: &[u8; 7] = b"QRSNAP\x04";
-const HEADER_BYTES: usize = MAGIC.len() + 4;
+const MAGIC: &[u8; 6] = b"QRSNAP";
+const FORMAT: u8 = 14;
+const HEADER_BYTES: usize = MAGIC.len() + 1 + 4;
 const CHECKSUM_BYTES: usize = 4;
 const TEMPORARY: &str = "tmp";
 /// The size of the write buffer.
@@ -88,44 +78,20 @@ impl SnapshotFile {
     }
 }
 
-/// Encodes a snapshot in the oldest format that can represent the pool.
+/// Encodes a snapshot.
 pub(super) fn write_to(out: impl Write, meta: &SnapshotMeta, pool: &Pool) -> io::Result<()> {
     let mut sum = crc32fast::Hasher::new();
     let hashing = InspectWriter { out, inspect: |bytes: &[u8]| sum.update(bytes) };
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, hashing);
     let encoded = postcard::to_stdvec(meta).map_err(io::Error::other)?;
-    if let Some(older) = PoolV4::downgrade(pool) {
-        write_body(&mut out, MAGIC_4, &encoded, &older)
-    } else if let Some(older) = PoolV5::downgrade(pool) {
-        write_body(&mut out, MAGIC_5, &encoded, &older)
-    } else if let Some(older) = PoolV7::downgrade(pool) {
-        write_body(&mut out, MAGIC_7, &encoded, &older)
-    } else if let Some(older) = PoolV8::downgrade(pool) {
-        write_body(&mut out, MAGIC_8, &encoded, &older)
-    } else if let Some(older) = PoolV9::downgrade(pool) {
-        write_body(&mut out, MAGIC_9, &encoded, &older)
-    } else if let Some(older) = PoolV10::downgrade(pool) {
-        write_body(&mut out, MAGIC_10, &encoded, &older)
-    } else if let Some(older) = PoolV11::downgrade(pool) {
-        write_body(&mut out, MAGIC_11, &encoded, &older)
-    } else if let Some(older) = PoolV12::downgrade(pool) {
-        write_body(&mut out, MAGIC_12, &encoded, &older)
-    } else if let Some(older) = PoolV13::downgrade(pool) {
-        write_body(&mut out, MAGIC_13, &encoded, &older)
-    } else {
-        write_body(&mut out, MAGIC, &encoded, pool)
-    }?;
+    out.write_all(MAGIC)?;
+    out.write_all(&[FORMAT])?;
+    out.write_all(&u32::try_from(encoded.len()).map_err(io::Error::other)?.to_be_bytes())?;
+    out.write_all(&encoded)?;
+    postcard::to_io(pool, &mut out).map_err(io::Error::other)?;
     let InspectWriter { mut out, .. } = out.into_inner().map_err(io::IntoInnerError::into_error)?;
     out.write_all(&sum.finalize().to_be_bytes())?;
     out.flush()
-}
-
-/// Writes everything but the checksum.
-fn write_body(out: &mut impl Write, magic: &[u8], meta: &[u8], pool: &impl Serialize) -> io::Result<()> {
-    out.write_all(magic)?;
-    out.write_all(&u32::try_from(meta.len()).map_err(io::Error::other)?.to_be_bytes())?;
-    out.write_all(meta)?;
-    postcard::to_io(pool, out).map(drop).map_err(io::Error::other)
 }
 
 /// Verifies and decodes a snapshot.
@@ -138,25 +104,25 @@ pub(super) fn decode(content: &[u8]) -> io::Result<(SnapshotMeta, Pool)> {
         return Err(damaged("its checksum is wrong"));
     }
     let (head, rest) = body.split_at(HEADER_BYTES);
-    let (magic, length) = head.split_at(MAGIC.len());
+    let (magic, length) = head.split_at(MAGIC.len() + 1);
     let length = u32::from_be_bytes(length.try_into().map_err(io::Error::other)?);
     let (meta, pool) = usize::try_from(length)
         .ok()
         .and_then(|length| rest.split_at_checked(length))
         .ok_or_else(|| damaged("its metadata is cut short"))?;
     let meta = postcard::from_bytes(meta).map_err(|e| damaged(&e.to_string()))?;
-    let pool = match magic {
-        magic if magic == MAGIC => postcard::from_bytes(pool),
-        magic if magic == MAGIC_13 => postcard::from_bytes(pool).map(|pool: PoolV13| pool.into()),
-        magic if magic == MAGIC_12 => postcard::from_bytes(pool).map(|pool: PoolV12| pool.into()),
-        magic if magic == MAGIC_11 => postcard::from_bytes(pool).map(|pool: PoolV11| pool.into()),
-        magic if magic == MAGIC_10 => postcard::from_bytes(pool).map(|pool: PoolV10| pool.into()),
-        magic if magic == MAGIC_9 => postcard::from_bytes(pool).map(|pool: PoolV9| pool.into()),
-        magic if magic == MAGIC_8 => postcard::from_bytes(pool).map(|pool: PoolV8| pool.into()),
-        magic if magic == MAGIC_7 => postcard::from_bytes(pool).map(|pool: PoolV7| pool.into()),
-        magic if magic == MAGIC_5 => postcard::from_bytes(pool).map(|pool: PoolV5| pool.into()),
-        magic if magic == MAGIC_4 => postcard::from_bytes(pool).map(|pool: PoolV4| pool.into()),
-        [.., format @ 1..=3] if magic.starts_with(b"QRSNAP") => return Err(unsupported(*format)),
+    let pool = match magic.strip_prefix(MAGIC) {
+        Some([FORMAT]) => postcard::from_bytes(pool),
+        Some([13]) => postcard::from_bytes(pool).map(|pool: PoolV13| pool.into()),
+        Some([12]) => postcard::from_bytes(pool).map(|pool: PoolV12| pool.into()),
+        Some([11]) => postcard::from_bytes(pool).map(|pool: PoolV11| pool.into()),
+        Some([10]) => postcard::from_bytes(pool).map(|pool: PoolV10| pool.into()),
+        Some([9]) => postcard::from_bytes(pool).map(|pool: PoolV9| pool.into()),
+        Some([8]) => postcard::from_bytes(pool).map(|pool: PoolV8| pool.into()),
+        Some([7]) => postcard::from_bytes(pool).map(|pool: PoolV7| pool.into()),
+        Some([5]) => postcard::from_bytes(pool).map(|pool: PoolV5| pool.into()),
+        Some([4]) => postcard::from_bytes(pool).map(|pool: PoolV4| pool.into()),
+        Some([format @ 1..=3]) => return Err(unsupported(*format)),
         _ => return Err(damaged("it has another format; use the version that wrote it, or a newer one")),
     };
     Ok((meta, pool.map_err(|e| damaged(&e.to_string()))?))

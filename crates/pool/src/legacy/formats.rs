@@ -1,4 +1,4 @@
-//! The layouts of the pool in older snapshot formats.
+//! Reads the pool in older snapshot formats.
 //!
 //! | format | adds |
 //! | --- | --- |
@@ -19,14 +19,13 @@
 use super::loans::Loans;
 use super::peaks::Peaks;
 use crate::Pool;
-use crate::books::Books;
 use crate::calendars::LateRegions;
 use crate::cluster::Cluster;
 use crate::cluster_time::{Lead, WallClocks};
 use crate::corrections::Corrections;
 use crate::customers::Customers;
 use crate::datasets::{DatasetNotes, Datasets};
-use crate::entry::{GatewayConfig, LendReserve, RegionId, SERVES_THROUGH_FAULTS};
+use crate::entry::{GatewayConfig, RegionId};
 use crate::former_terms::FormerTerms;
 use crate::former_ttls::FormerTtls;
 use crate::gaps::UsageGaps;
@@ -68,7 +67,7 @@ struct CommonFields {
 }
 
 /// [`Members`] in snapshot format 4, which has no witnesses.
-#[derive(Clone, Debug, Deserialize, Serialize)]
+#[derive(Debug, Deserialize)]
 struct MembersV4 {
     names: Vec<RegionName>,
     states: Vec<MemberState>,
@@ -82,28 +81,11 @@ impl From<MembersV4> for Members {
     }
 }
 
-impl From<Members> for MembersV4 {
-    /// The caller must ensure that there are no witnesses.
-    fn from(members: Members) -> Self {
-        let Members { names, states, next_node, witnesses: _ } = members;
-        Self { names, states, next_node }
-    }
-}
-
 /// Snapshot format 4.
 #[derive(Debug, Deserialize)]
 pub struct PoolV4 {
     members: MembersV4,
     common: CommonFields,
-}
-
-impl PoolV4 {
-    /// The pool in this format, or `None` above feature level 1.
-    #[must_use]
-    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        (pool.cluster.feature_level() == 1)
-            .then(|| (MembersV4::from(pool.cluster.members.clone()), pool.common_fields()))
-    }
 }
 
 impl From<PoolV4> for Pool {
@@ -118,14 +100,6 @@ pub struct PoolV5 {
     members: Members,
     common: CommonFields,
     feature_level: u32,
-}
-
-impl PoolV5 {
-    /// The pool in this format, or `None` if its feature level allows loans.
-    #[must_use]
-    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        (pool.cluster.feature_level() < LendReserve::FEATURE_LEVEL).then(|| pool.v5_fields())
-    }
 }
 
 impl From<PoolV5> for Pool {
@@ -148,15 +122,6 @@ pub struct PoolV7 {
     loans: Loans,
 }
 
-impl PoolV7 {
-    /// The pool in this format, or `None` if it has state that only later formats hold.
-    #[must_use]
-    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        (pool.limits.former_ttls == FormerTtls::default() && pool.fits_v8())
-            .then(|| (pool.v5_fields(), &pool.limits.loans))
-    }
-}
-
 impl From<PoolV7> for Pool {
     fn from(PoolV7 { v5, loans }: PoolV7) -> Self {
         let mut pool = Self::from(v5);
@@ -170,14 +135,6 @@ impl From<PoolV7> for Pool {
 pub struct PoolV8 {
     v7: PoolV7,
     former_ttls: FormerTtls,
-}
-
-impl PoolV8 {
-    /// The pool in this format, or `None` if it has state that only later formats hold.
-    #[must_use]
-    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        pool.fits_v8().then(|| (pool.v5_fields(), &pool.limits.loans, &pool.limits.former_ttls))
-    }
 }
 
 impl From<PoolV8> for Pool {
@@ -198,14 +155,6 @@ pub struct PoolV9 {
     late_regions: LateRegions,
     gateways: Vec<GatewayConfig>,
     never_pooled: BTreeSet<u32>,
-}
-
-impl PoolV9 {
-    /// The pool in this format, or `None` if it has state that only later formats hold.
-    #[must_use]
-    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        pool.fits_v9().then(|| pool.v9_fields())
-    }
 }
 
 impl From<PoolV9> for Pool {
@@ -238,29 +187,6 @@ pub struct PoolV10 {
     restored: BTreeSet<u32>,
 }
 
-impl PoolV10 {
-    /// The pool in this format, or `None` from feature level 7 on. Below it, later fields stay empty.
-    #[must_use]
-    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        let leases = (
-            &pool.limits.caps.peaks,
-            &pool.cluster.liveness.lives,
-            pool.ledgers.standing.v10_fields(),
-            &pool.cluster.lead,
-        );
-        let books = (
-            &pool.limits.customers,
-            &pool.limits.layouts,
-            &pool.usage,
-            &pool.cluster.dataset_notes,
-            &pool.limits.given_back,
-            &pool.limits.retired,
-            &pool.limits.caps.restored,
-        );
-        (pool.cluster.feature_level() < SERVES_THROUGH_FAULTS).then(|| (pool.v9_fields(), leases, books))
-    }
-}
-
 impl From<PoolV10> for Pool {
     fn from(v10: PoolV10) -> Self {
         let mut pool = Self::from(v10.v9);
@@ -291,15 +217,6 @@ pub struct PoolV11 {
     restore: Option<Restore>,
 }
 
-impl PoolV11 {
-    /// The pool in this format, or `None` from feature level 8 on.
-    #[must_use]
-    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        let Pool { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, .. } = pool;
-        (!former_terms.has_begun()).then_some((cluster, limits, ledgers, usage, trail, gateways, restore))
-    }
-}
-
 impl From<PoolV11> for Pool {
     fn from(PoolV11 { cluster, limits, ledgers, usage, trail, gateways, restore }: PoolV11) -> Self {
         Self { cluster, limits, ledgers, usage, trail, gateways, restore, ..Self::default() }
@@ -311,15 +228,6 @@ impl From<PoolV11> for Pool {
 pub struct PoolV12 {
     v11: PoolV11,
     former_terms: FormerTerms,
-}
-
-impl PoolV12 {
-    /// The pool in this format, or `None` once it has what feature level 9 adds.
-    #[must_use]
-    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        let fits = pool.gaps == UsageGaps::default() && pool.set_backs == SetBacks::default();
-        (fits && pool.fits_v13()).then(|| pool.v12_fields())
-    }
 }
 
 impl From<PoolV12> for Pool {
@@ -336,14 +244,6 @@ pub struct PoolV13 {
     set_backs: SetBacks,
 }
 
-impl PoolV13 {
-    /// The pool in this format, or `None` once it has what feature level 10 adds.
-    #[must_use]
-    pub fn downgrade(pool: &Pool) -> Option<impl Serialize + '_> {
-        pool.fits_v13().then(|| pool.v13_fields())
-    }
-}
-
 impl From<PoolV13> for Pool {
     fn from(PoolV13 { v12, gaps, set_backs }: PoolV13) -> Self {
         Self { gaps, set_backs, ..v12.into() }
@@ -351,61 +251,9 @@ impl From<PoolV13> for Pool {
 }
 
 impl Pool {
-    fn fits_v13(&self) -> bool {
-        self.limits.books == Books::default()
-            && self.advances.is_empty()
-            && self.pauses == Default::default()
-            && self.expiries == Default::default()
-    }
-
-    /// Serializes like [`PoolV13`].
+    /// Serializes like [`PoolV13`], with which today's format begins.
     pub(crate) fn v13_fields(&self) -> impl Serialize + '_ {
-        (self.v12_fields(), &self.gaps, &self.set_backs)
-    }
-
-    /// Serializes like [`PoolV12`].
-    fn v12_fields(&self) -> impl Serialize + '_ {
         let Self { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, .. } = self;
-        (cluster, limits, ledgers, usage, trail, gateways, restore, former_terms)
-    }
-
-    fn fits_v9(&self) -> bool {
-        !self.cluster.leases_stay()
-    }
-
-    fn fits_v8(&self) -> bool {
-        self.fits_v9()
-            && self.cluster.datasets == Datasets::default()
-            && self.limits.corrections == Corrections::default()
-            && self.trail.oldest_version().is_none()
-            && self.limits.caps.never_pooled.is_empty()
-    }
-
-    /// Serializes like [`PoolV9`].
-    fn v9_fields(&self) -> impl Serialize + '_ {
-        let Limits { corrections, late_regions, caps, .. } = &self.limits;
-        let v8 = (self.v5_fields(), &self.limits.loans, &self.limits.former_ttls);
-        (
-            v8,
-            &self.cluster.datasets,
-            corrections,
-            &self.trail,
-            late_regions,
-            &self.gateways,
-            &caps.never_pooled,
-        )
-    }
-
-    /// Serializes like [`PoolV5`].
-    fn v5_fields(&self) -> impl Serialize + '_ {
-        (&self.cluster.members, self.common_fields(), self.cluster.feature_level)
-    }
-
-    /// Serializes like [`CommonFields`].
-    fn common_fields(&self) -> impl Serialize + '_ {
-        let Cluster { raft_time, term, clocks, .. } = &self.cluster;
-        let Limits { policies, caps, .. } = &self.limits;
-        let Ledgers { buckets, evict_after, resets, windows, .. } = &self.ledgers;
-        (raft_time, term, policies, buckets, evict_after, resets, clocks, windows, &caps.windows)
+        (cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, &self.gaps, &self.set_backs)
     }
 }

@@ -141,7 +141,6 @@ fn a_raise_gives_a_new_region_its_share() {
 fn an_older_feature_level_freezes_the_shares_and_predicts_it() {
     let mut pool = cluster(5, Policy { shadow: true, ..quota(100) });
     assert_eq!(change(&mut pool, quota(1_000)), 100);
-    assert!(PoolV9::downgrade(&pool).is_some());
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(6)]);
     assert_eq!(change(&mut pool, quota(2_000)), 100, "the former holdings are unknown");
 }

@@ -102,14 +102,11 @@ fn a_witness_clock_counts_for_cluster_time() {
 }
 
 #[test]
-fn the_feature_level_only_rises_and_level_1_fits_format_4() {
+fn the_feature_level_only_rises() {
     let mut pool = cluster(vec![limit(100, 100, 10)]);
-    assert_eq!((pool.cluster().feature_level(), PoolV4::downgrade(&pool).is_some()), (1, true));
-    let bytes = postcard::to_stdvec(&PoolV4::downgrade(&pool)).unwrap();
-    let read: Option<PoolV4> = postcard::from_bytes(&bytes).unwrap();
-    assert_eq!(Pool::from(read.unwrap()), pool);
+    assert_eq!(pool.cluster().feature_level(), 1);
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(2)]);
-    assert_eq!((pool.cluster().feature_level(), PoolV4::downgrade(&pool).is_some()), (2, false));
+    assert_eq!(pool.cluster().feature_level(), 2);
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(1)]);
     assert_eq!(pool.cluster().feature_level(), 2);
     let bytes = postcard::to_stdvec(&pool).unwrap();

@@ -58,7 +58,7 @@ fn corruption_and_truncation_are_detected() {
 
 /// Builds one pool step by step from a frozen log, and compares it with a frozen sample of each format.
 #[test]
-fn every_format_is_read_and_written_byte_for_byte() {
+fn every_older_format_is_read() {
     let entries: Vec<Entry> =
         postcard::from_bytes(include_bytes!("../../../../tests/formats/entries-1.bin")).unwrap();
     let mut replayed = Pool::default();
@@ -86,17 +86,13 @@ fn every_format_is_read_and_written_byte_for_byte() {
     };
     let ops = (0..3).map(report).collect();
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
-    let frozen = sample("pool-4.snapshot", || written(&replayed, 8));
-    assert_eq!(decode(&frozen).unwrap(), (meta(8), replayed.clone()));
-    assert_eq!(written(&replayed, 8), frozen, "older members must be able to read the output");
+    assert_is_sample(&replayed, "pool-4.snapshot", 4, 8);
 
     // Format 5: a witness.
     let add = AddRegion { name: "tie".into(), previous: 0 };
     let ops = vec![Op::RaiseFeatureLevel(2), Op::AddWitness(add)];
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
-    let frozen = sample("pool-5.snapshot", || written(&replayed, 9));
-    let (_, pool) = decode(&frozen).unwrap();
-    assert_eq!((&pool, written(&pool, 9)), (&replayed, frozen));
+    let pool = assert_is_sample(&replayed, "pool-5.snapshot", 5, 9);
     assert!(pool.members().any(|member| member.witness));
 
     // Format 7: the feature level of reserve loans. The loan itself is void.
@@ -105,9 +101,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
         ..LendReserve::default()
     };
     assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![Op::LendReserve(loan)] }).refused);
-    let frozen = sample("pool-7.snapshot", || written(&replayed, 10));
-    let (_, pool) = decode(&frozen).unwrap();
-    assert_eq!((&pool, written(&pool, 10)), (&replayed, frozen));
+    let pool = assert_is_sample(&replayed, "pool-7.snapshot", 7, 10);
     assert_eq!(pool.cluster().feature_level(), LendReserve::FEATURE_LEVEL);
 
     // Format 8: a shortened permit TTL.
@@ -127,9 +121,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
     assert_eq!(lifetimes, [stored_ttl(Micros::seconds(60)); 2]);
     let stamp = Stamp { raft_time: replayed.raft_time() + Micros::seconds(61), ..stamp };
     assert!(!replayed.apply(65_537, &Entry { stamp, ops: vec![] }).refused);
-    let frozen = sample("pool-8.snapshot", || written(&replayed, 11));
-    let (_, pool) = decode(&frozen).unwrap();
-    assert_eq!((&pool, written(&pool, 11)), (&replayed, frozen));
+    let pool = assert_is_sample(&replayed, "pool-8.snapshot", 8, 11);
     let lifetime = |raft_time| pool.limits().permit_lifetime(pool.policies().next().unwrap().id, raft_time);
     assert_eq!(
         [lifetime(pool.raft_time()), lifetime(stamp.raft_time + Micros::seconds(1))],
@@ -164,9 +156,7 @@ fn every_format_is_read_and_written_byte_for_byte() {
         Op::NoteReset(Box::new(ResetNote { bucket: planned, left, note, ..ResetNote::default() })),
     ];
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
-    let frozen = sample("pool-9.snapshot", || written(&replayed, 12));
-    let (_, pool) = decode(&frozen).unwrap();
-    assert_eq!((&pool, written(&pool, 12)), (&replayed, frozen));
+    let pool = assert_is_sample(&replayed, "pool-9.snapshot", 9, 12);
     assert!(pool.cluster().knows_dataset(RegionId(1)));
     assert_eq!(pool.correction(&planned).and_then(|correction| correction.left), left);
 
@@ -200,35 +190,27 @@ fn every_format_is_read_and_written_byte_for_byte() {
         vec![Op::RenewLiveness(renewal), Op::RequestRate(RateRequest { request, ..RateRequest::default() })];
     assert!(!replayed.apply(65_537, &Entry { stamp, ops }).refused);
     assert_eq!(replayed.lease(leased, region).map(|lease| lease.burst), Some(want));
-    let frozen = sample("pool-10.snapshot", || written(&replayed, 13));
-    assert!(frozen.starts_with(MAGIC_10));
-    let (_, pool) = decode(&frozen).unwrap();
-    assert_eq!((&pool, written(&pool, 13)), (&replayed, frozen));
+    assert_is_sample(&replayed, "pool-10.snapshot", 10, 13);
 }
 
 #[test]
 fn customers_and_usage_match_their_sample() {
     let shop = quorate_fixtures::customers::busy_shop();
-    let frozen = sample("pool-10-customers.snapshot", || written(&shop, 13));
-    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 13)), (shop, frozen));
+    assert_is_sample(&shop, "pool-10-customers.snapshot", 10, 13);
 }
 
 #[test]
-fn format_11_begins_with_feature_level_7() {
+fn a_restored_pool_matches_its_sample() {
     let mut shop = quorate_fixtures::customers::busy_shop();
-    assert!(written(&shop, 14).starts_with(MAGIC_10));
     let stamp = Stamp { term: 9, raft_time: shop.raft_time() };
     assert!(!shop.apply(9, &Entry { stamp, ops: vec![Op::RaiseFeatureLevel(7)] }).refused);
-    let file = written(&shop, 14);
-    assert!(file.starts_with(MAGIC_11));
-    assert_eq!(decode(&file).unwrap().1, shop);
+    assert_eq!(decode(&written(&shop, 14)).unwrap().1, shop);
     let kept = quorate_fixtures::kept_standing::kept();
     assert_eq!(decode(&written(&kept, 14)).unwrap().1, kept);
 
     let mut restored = shop.restored(&["r0".into()], &[], quorate_pool::AssumeSpent::All).unwrap();
-    let frozen = sample("pool-11.snapshot", || written(&restored, 15));
-    let mut read = decode(&frozen).unwrap().1;
-    assert_eq!(written(&read, 15), frozen);
+    let mut read = decode(&older_sample("pool-11.snapshot", 11)).unwrap().1;
+    assert_eq!(decode(&written(&read, 15)).unwrap().1, read);
     // A restore raises the feature level, which was 7 for the sample.
     let stamp = Stamp { term: read.term(), raft_time: read.raft_time() };
     for pool in [&mut read, &mut restored] {
@@ -247,32 +229,26 @@ fn format_11_begins_with_feature_level_7() {
 #[test]
 fn former_terms_match_their_sample() {
     let shop = quorate_fixtures::customers::shop_after_a_downgrade();
-    let frozen = sample("pool-12.snapshot", || written(&shop, 16));
-    assert!(frozen.starts_with(MAGIC_12));
-    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 16)), (shop, frozen));
+    assert_is_sample(&shop, "pool-12.snapshot", 12, 16);
 }
 
 #[test]
 fn set_backs_match_their_sample() {
     let pool = quorate_fixtures::set_backs::after_a_set_back();
-    let frozen = sample("pool-13-set-backs.snapshot", || written(&pool, 17));
-    assert!(frozen.starts_with(MAGIC_13));
-    assert_eq!((decode(&frozen).unwrap().1, written(&pool, 17)), (pool, frozen));
+    assert_is_sample(&pool, "pool-13-set-backs.snapshot", 13, 17);
 }
 
 #[test]
 fn gaps_match_their_sample() {
     let shop = quorate_fixtures::gaps::shop_with_gaps();
-    let frozen = sample("pool-13.snapshot", || written(&shop, 17));
-    assert!(frozen.starts_with(MAGIC_13));
-    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 17)), (shop, frozen));
+    assert_is_sample(&shop, "pool-13.snapshot", 13, 17);
 }
 
 #[test]
 fn books_match_their_sample() {
     let shop = quorate_fixtures::books::shop_with_books();
     let frozen = sample("pool-14.snapshot", || written(&shop, 18));
-    assert!(frozen.starts_with(MAGIC));
+    assert_eq!(frozen[MAGIC.len()], FORMAT);
     assert_eq!((decode(&frozen).unwrap().1, written(&shop, 18)), (shop, frozen));
 }
 
@@ -303,6 +279,21 @@ fn file(magic: &[u8], meta: &SnapshotMeta, pool: &[u8]) -> Vec<u8> {
     let length = u32::try_from(meta.len()).unwrap().to_be_bytes();
     let body = [magic, &length, &meta, pool].concat();
     [&body, &crc32fast::hash(&body).to_be_bytes()[..]].concat()
+}
+
+/// Asserts that the sample of an older `format` has this pool at this log `index`, and that today's format loses
+/// nothing of it. Returns the pool as it was read.
+fn assert_is_sample(pool: &Pool, name: &str, format: u8, index: u64) -> Pool {
+    let read = decode(&older_sample(name, format)).unwrap();
+    assert_eq!((&read.0, &read.1), (&meta(index), pool), "{name}");
+    assert_eq!(decode(&written(pool, index)).unwrap(), read, "{name}");
+    read.1
+}
+
+fn older_sample(name: &str, format: u8) -> Vec<u8> {
+    let frozen = sample(name, || panic!("this build cannot write {name}"));
+    assert_eq!(frozen[MAGIC.len()], format, "{name}");
+    frozen
 }
 
 /// Reads a frozen sample. With `WRITE_SAMPLES` set, creates it if it is missing.
