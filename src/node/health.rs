@@ -133,14 +133,14 @@ fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
     let named =
         |has: fn(&PeerStatus) -> bool| list(status.peers.iter().filter(|p| has(p)).map(|p| &p.region));
     if let Some(old) = named(|peer| peer.feature_level.is_some_and(|level| level < PEER_LEVEL_MIN)) {
-        return Some(format!("0.5.0 or older runs in {old}: {UPGRADE_ADVICE}"));
+        return Some(format!("0.6.0 or older runs in {old}: {UPGRADE_ADVICE}"));
     }
     let pool = daemon.raft().pool();
     let pool = pool.read();
     if pool.regions().is_empty() || pool.cluster().can_lease() {
         return None;
     }
-    // A leader of 0.6.0 does not raise the log by itself, even if every member supports the level.
+    // A leader of 0.7.0 does not raise the log by itself, even if every member supports the level.
     let remedy = match named(|peer| peer.feature_level.is_none_or(|level| level < PEER_LEVEL_MIN)) {
         Some(behind) => {
             format!(" until this release answers in {behind}; start it there, or remove the region")
@@ -148,7 +148,7 @@ fn upgrade(daemon: &MemberDaemon, status: &RaftStatus) -> Option<String> {
         None => "; if that lasts for over 30 s, run `quorate upgrade finish`".to_owned(),
     };
     Some(format!(
-        "the upgrade to 0.6.0 was never finished, so pooled limits fall to this region's reserve{remedy}; see docs/operating/upgrade.md#from-older-releases"
+        "the upgrade to 0.7.0 was never finished, so pooled limits fall to this region's reserve{remedy}; see docs/operating/upgrade.md#from-older-releases"
     ))
 }
 

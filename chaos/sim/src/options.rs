@@ -42,7 +42,7 @@ pub struct Options {
     pub failovers: bool,
     /// Run only failovers that every daemon outlives instead, and check that they cost nothing.
     pub maintenance: bool,
-    /// Begin with timed leases, and raise the feature level during the faults. Some seeds always do.
+    /// Begin one feature level below the newest, and raise it during the faults. Some seeds always do.
     pub upgrade: bool,
     /// The fault profile; `None` lets the seed choose.
     pub profile: Option<FaultProfile>,

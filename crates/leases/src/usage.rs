@@ -466,8 +466,7 @@ impl UsageReports {
             return;
         }
         self.copy_next.0 = now + RETRY_INTERVAL;
-        // Until its log is raised, an older release may start on it again, and would miss marked counts.
-        let marks = keeps_room(region) && self.has_room(region);
+        let marks = self.has_room(region);
         let (store, page) = (region.session_store(), if marks { 0 } else { self.copy_next.1 });
         let age = age_of(now);
         self.call.spawn(async move {

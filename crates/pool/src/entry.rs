@@ -237,7 +237,7 @@ pub const FEATURE_LEVEL: u32 = 10;
 /// The feature level of the previous release. A node takes no calls or answers from a peer below it, and a
 /// region leases only once the log has reached it. It equals [`FEATURE_LEVEL`] until a release adds an
 /// operation.
-pub const PEER_LEVEL_MIN: u32 = 9;
+pub const PEER_LEVEL_MIN: u32 = 10;
 
 /// From this feature level on, leases stay, nobody lends reserve, and a default reserve holds a token.
 pub const LEASES_STAY: u32 = 6;

@@ -13,7 +13,7 @@ use std::time::Duration;
 pub const RTT_MAX_DEFAULT: Duration = Duration::from_millis(250);
 
 /// What to do about a peer below [`PEER_LEVEL_MIN`](quorate_pool::PEER_LEVEL_MIN).
-pub const UPGRADE_ADVICE: &str = "this release runs only beside 0.6.0, so upgrade every region to 0.6.0 first and \
+pub const UPGRADE_ADVICE: &str = "this release runs only beside 0.7.0, so upgrade every region to 0.7.0 first and \
      finish that upgrade, or stop all daemons and start them with this release; see \
      docs/operating/upgrade.md#from-older-releases";
 

@@ -6,7 +6,7 @@ use super::network::client::{PeerCallError, PeerLane};
 use super::network::wire::{self, Propose, ProposeReply, path};
 use super::node::RaftNode;
 use openraft::async_runtime::watch::WatchReceiver;
-use quorate_pool::{Applied, Op, PEER_LEVEL_MIN};
+use quorate_pool::{Applied, Op};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -58,13 +58,7 @@ pub(super) async fn propose_once(
     let Some(_call) = node.begin_call() else { return Err(not_sent) };
     let Some((leader, region)) = node.leader() else { return Err(not_sent) };
     if leader == node.client.peers.me.node_id {
-        let raised = raise_feature_level(node, ops)?;
-        if raised.len() == ops.len() || check_size(&raised).is_ok() {
-            return node.proposals.propose(&raised, deadline).await;
-        }
-        // The proposal fills an entry, so the level rises in an entry of its own.
-        let raise = Arc::new(vec![Op::RaiseFeatureLevel(required_feature_level(ops))]);
-        node.proposals.propose(&raise, deadline).await.map_err(|_| not_sent)?;
+        check_feature_level(node, ops)?;
         return node.proposals.propose(ops, deadline).await;
     }
     let hops = hops.checked_sub(1).ok_or(not_sent)?;
@@ -105,28 +99,24 @@ async fn until_deposed(node: &RaftNode, leader: u64) {
     tokio::time::sleep(node.client.timing.call_timeout()).await;
 }
 
-/// Prepends an operation that raises the log's feature level, if `ops` need a higher one.
-///
-/// Fails unless every member has announced that level. From [`PEER_LEVEL_MIN`] on, a level must also be
-/// asked for. The founding proposal is exempt, because the pool has no members yet.
-fn raise_feature_level(node: &RaftNode, ops: &Arc<Vec<Op>>) -> Result<Arc<Vec<Op>>, ProposeError> {
+/// Refuses `ops` above the log's feature level, unless they ask to raise it and every member has announced
+/// that level. The founding proposal is exempt, because the pool has no members yet.
+fn check_feature_level(node: &RaftNode, ops: &[Op]) -> Result<(), ProposeError> {
     let level = required_feature_level(ops);
     if level <= node.local.feature_level() || node.local.pool().read().regions().is_empty() {
-        return Ok(Arc::clone(ops));
+        return Ok(());
     }
     if let Some(id) = member_without_support(node, level) {
         return Err(ProposeError::TooNew { node: id });
     }
-    if level >= PEER_LEVEL_MIN && !ops.contains(&Op::RaiseFeatureLevel(level)) {
+    if !ops.contains(&Op::RaiseFeatureLevel(level)) {
         return Err(ProposeError::TooNew { node: node.client.peers.me.node_id });
     }
-    let mut raised = vec![Op::RaiseFeatureLevel(level)];
-    raised.extend(ops.iter().cloned());
     quorate_logging::info!(
         raft_level = level,
         "all regions support this feature level, so the cluster now refuses older versions"
     );
-    Ok(Arc::new(raised))
+    Ok(())
 }
 
 /// Whether the log may hold operations of this feature level, as far as this node knows.

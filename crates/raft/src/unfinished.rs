@@ -22,8 +22,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FINISH_REMOVAL_AFTER: Duration = Duration::from_secs(3);
 /// Leaves `quorate region add` time to repeat a step that timed out.
 const UNDO_ADDITION_AFTER: Duration = Duration::from_secs(20);
-/// From this feature level on, every node waits for the entry that adds it.
-const WAITS_FOR_OWN_ENTRY: u32 = 5;
 
 pub(super) async fn resolve_changes(node: Arc<RaftNode>) {
     let mut first_seen = BTreeMap::new();
@@ -40,7 +38,7 @@ pub(super) async fn resolve_changes(node: Arc<RaftNode>) {
                         quorate_logging::debug!(region = %member.name, %error, "cannot finish a removal yet")
                     }
                 }
-            } else if age >= UNDO_ADDITION_AFTER && node.local.feature_level() >= WAITS_FOR_OWN_ENTRY {
+            } else if age >= UNDO_ADDITION_AFTER {
                 undo_addition(&node, &member).await;
             }
         }

@@ -129,7 +129,7 @@ pub enum Listing {
 pub enum Mark {
     /// The log has them as they were this long `ago`.
     Reported { ago: Micros },
-    /// The member has a copy of them as they were then. Releases up to 0.5.0 would not find them any more.
+    /// The member has a copy of them as they were then.
     Copied { ago: Micros },
     /// Their windows are final, so their buckets go. If given the latest end of those, the counts go too.
     Final { drops_until: Option<Micros> },

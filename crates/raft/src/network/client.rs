@@ -29,7 +29,7 @@ use tokio::time::Instant;
 /// The HTTP/2 flow control window of one stream. A connection's window is twice as large.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 8 * 1_024 * 1_024;
 
-const TOO_OLD: &str = "it runs 0.5.0 or older, which is too old for this release";
+const TOO_OLD: &str = "it runs 0.6.0 or older, which is too old for this release";
 
 /// Calls other regions. Cheap to clone.
 #[derive(Clone, Debug)]

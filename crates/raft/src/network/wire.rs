@@ -18,7 +18,7 @@ const FORMAT: u8 = 1;
 
 /// The size limit of small calls: votes, pings, leader transfers and heartbeats.
 pub(crate) const CALL_BYTES_MAX: usize = 64 * 1_024;
-/// The largest reply to a status query. Releases before 0.7.0 take only [`CALL_BYTES_MAX`].
+/// The largest reply to a status query.
 pub(crate) const QUERY_REPLY_BYTES_MAX: usize = 1_024 * 1_024;
 /// The size limit of an append: a full batch, one more entry and the envelope.
 pub(crate) const APPEND_BYTES_MAX: usize = log::BATCH_BYTES + ENTRY_BYTES_MAX + CALL_BYTES_MAX;

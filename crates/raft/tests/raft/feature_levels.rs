@@ -86,7 +86,7 @@ async fn a_member_from_before_the_previous_release_makes_no_majority() {
     is_cut_off(&cluster, old).await;
     until("the leader to say why", || {
         let mut reasons = cluster.status(leader).peers.into_iter().filter_map(|peer| peer.why);
-        reasons.find(|why| why.contains("it runs 0.5.0 or older"))
+        reasons.find(|why| why.contains("it runs 0.6.0 or older"))
     })
     .await;
 

@@ -2,7 +2,7 @@
 
 use crate::node::member::MemberDaemon;
 use crate::node::status::books::{self, Drifts};
-use quorate_pool::{KEEPS_BOOKS, Member, MemberPhase, Pool, Statement};
+use quorate_pool::{Member, MemberPhase, Pool, Statement};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{Mode, OnStoreFailure, Policy, RegionName};
@@ -153,9 +153,6 @@ fn drifts_of<'a>(
     let Some(best) = own.clone().find(|answer| answer.data.is_some()).or_else(|| own.next()) else {
         return Err(match peers.iter().find(|peer| peer.region == member.name) {
             Some(peer) if !peer.reachable => "it is unreachable",
-            Some(peer) if peer.feature_level.is_some_and(|level| level < KEEPS_BOOKS) => {
-                "it runs an older release"
-            }
             _ => LATE,
         });
     };
