@@ -4,7 +4,7 @@
 //! and a deadline earlier.
 //!
 //! Customers [travel apart](super::customers). An edition that an older release has left in the store has
-//! them all, and so has one of 0.6.0 before its upgrade is finished.
+//! them all.
 
 use super::messages::{decode, encode, if_present};
 use quorate_limiter::Core;
@@ -20,8 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Precedes an edition without customers. Replicas up to 0.5.0 refuse that, and would otherwise take every
-/// customer for unknown.
+/// Precedes an edition without customers.
 const WITHOUT_CUSTOMERS: u8 = 2;
 
 #[derive(Debug, Serialize, Deserialize)]

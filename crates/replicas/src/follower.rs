@@ -40,8 +40,7 @@ const NO_MESSAGES: &str =
     "Redis takes no messages for it; is Redis full, or are +rpush +ltrim +lpop +blpop missing?";
 const NOT_REPORTED: &str =
     "this replica has yet to report to it, which takes a moment after a start or a failover of Redis";
-const NO_EDITION: &str =
-    "it has not published its policies for replicas; is it ready, and new enough to have replicas?";
+const NO_EDITION: &str = "it has not published its policies for replicas; is it ready?";
 const READS_CUSTOMERS: &str = "this replica is still reading its customers";
 const OTHER_FORMAT: &str = "its policies cannot be read; run the same version on all daemons of a region";
 const OTHER_REDACTION: &str = "its `redact` or `redact_key` differs; use the same on all daemons";

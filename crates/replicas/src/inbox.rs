@@ -136,9 +136,6 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             return;
         }
         if let Some(status) = report.status {
-            if status.version.starts_with("0.6.") {
-                self.store.note_older_replica();
-            }
             self.roster.record(self.core, report.from, status);
             roster::add_outcomes(self.core, &report.outcomes);
             self.core.metrics().unmatched_requests.merge(report.unmatched);

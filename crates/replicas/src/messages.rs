@@ -62,7 +62,7 @@ pub(super) struct Bulletin {
     /// Empty. Like the unused flags, it keeps the layout that releases read and have left in Redis.
     #[serde(deserialize_with = "if_present")]
     pub unused: Vec<Tokens>,
-    /// Only older releases fill it.
+    /// Filled only in a bulletin that an older release has left in Redis.
     #[serde(deserialize_with = "if_present")]
     pub customers: LaterChanges,
     #[serde(deserialize_with = "if_present")]
@@ -75,7 +75,6 @@ pub(super) struct Bulletin {
     /// Set if the edition lacks the customers. It then takes the place of `customers`.
     #[serde(deserialize_with = "if_present")]
     pub recent_customers: Option<Recent>,
-    /// If it were set, a member of 0.6.0 would put all customers into its editions.
     #[serde(deserialize_with = "if_present")]
     pub second_unused_flag: bool,
     /// See [`Faults::lacks_memory`](quorate_limiter::faults::Faults::lacks_memory).
@@ -97,7 +96,7 @@ pub(super) struct KnownFaults {
     pub openings: Openings,
 }
 
-/// Reads an appended field, which the messages of an earlier release lack.
+/// Reads an appended field, which is missing from what an earlier release has left in Redis.
 pub(super) fn if_present<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
     input: D,
 ) -> Result<T, D::Error> {
@@ -150,23 +149,16 @@ pub(super) struct Report {
     /// The rest of each of `open`.
     pub windows: Vec<(Scale, WindowPast)>,
     pub resizes: Vec<Resize>,
-    #[serde(deserialize_with = "if_present")]
     pub denials: Handover,
     /// By policy id, since the last status.
-    #[serde(deserialize_with = "if_present")]
     pub outcomes: Vec<(u32, Outcomes)>,
-    #[serde(deserialize_with = "if_present")]
     pub unmatched: Vec<UnmatchedKind>,
     /// Goes with a status, while a policy has usage.
-    #[serde(deserialize_with = "if_present")]
     pub usage: Option<UsageStatus>,
-    #[serde(deserialize_with = "if_present")]
     pub shares: Vec<ShareReport>,
     /// Those that no bulletin has had yet.
-    #[serde(deserialize_with = "if_present")]
     pub pauses: Vec<(BucketId, Pause)>,
     /// The rest of `denials`.
-    #[serde(deserialize_with = "if_present")]
     pub particulars: Particulars,
 }
 
@@ -223,28 +215,20 @@ pub(super) struct NewsBatch {
     /// What the log has of the usage of each, apart from the count in the store.
     pub used_elsewhere: Vec<i64>,
     /// Of those that are sliding limits.
-    #[serde(deserialize_with = "if_present")]
     pub prospects: Vec<(BucketId, SlotProspect)>,
     /// The [`Reach::turn`] of each.
-    #[serde(deserialize_with = "if_present")]
     pub turns: Vec<Option<Turn>>,
     /// The [`Reach::details`] of each.
-    #[serde(deserialize_with = "if_present")]
     pub details: Vec<Details>,
     /// The [`Details::unseen_reserves`] of each.
-    #[serde(deserialize_with = "if_present")]
     pub unseen_reserves: Vec<Tokens>,
     /// The [`Policy::moves`](quorate_quota::policy::Policy::moves) of each, as the pool has them.
-    #[serde(deserialize_with = "if_present")]
     pub moves: Vec<Option<u32>>,
     /// The [`Details::unleased`] of each.
-    #[serde(deserialize_with = "if_present")]
     pub unleased: Vec<Unleased>,
     /// For the policies and buckets with `fair_by` that the replica has reported.
-    #[serde(deserialize_with = "if_present")]
     pub totals: Vec<(u32, BucketId, Arc<Totals>)>,
     /// The [`UsageElsewhere::repaid`](quorate_limiter::remote_pool::UsageElsewhere::repaid) of each.
-    #[serde(deserialize_with = "if_present")]
     pub repaid: Vec<i64>,
 }
 

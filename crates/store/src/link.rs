@@ -25,9 +25,6 @@ pub trait ReplicaLink: Store + AccountedStore {
     /// Says which other daemons may use the store.
     fn expect(&self, company: Company);
 
-    /// Says that a replica of 0.6.0 runs. It cannot tell what a server lacks, so a failover is data loss.
-    fn note_older_replica(&self) {}
-
     /// Reads the last publication, without its edition.
     fn read_board(&self) -> impl Future<Output = Result<Board, StoreError>> + Send;
 

@@ -126,7 +126,7 @@ struct Sums {
     has_overflowed: bool,
 }
 
-/// The rest of each entry of a [`Handover`]. Replicas of 0.6.0 send none.
+/// The rest of each entry of a [`Handover`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Particulars(Vec<(Vec<Detail>, Names)>);
 

@@ -126,10 +126,6 @@ async fn enrol(
                     answered = Some(enrolment.term);
                     continue;
                 }
-                Standing::Unheard => {
-                    writers.forget_calls();
-                    continue;
-                }
                 Standing::Admitted | Standing::Called(_) | Standing::Pleads => {
                     "it is checking that Redis has all calls"
                 }

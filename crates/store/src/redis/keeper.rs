@@ -220,9 +220,6 @@ impl<'a> Keeper<'a> {
             // Its member may be back on the former server, and nothing would keep the two apart.
             return Err(CallError::Fenced);
         }
-        if state.sharing.has_older_replica() {
-            return Err(state.lose("a replica of 0.6.0 cannot say whether Redis has all its calls"));
-        }
         let call = RollCall::new((state, self.index), (attached, writers), connection);
         let open = call.open().await?;
         let was_heard = lock(&state.sharing.wrote_at).is_some_and(|at| at.elapsed() < NO_TAKEOVER_WITHIN);

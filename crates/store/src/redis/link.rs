@@ -8,7 +8,6 @@ use super::error::CallError;
 use super::handle::RedisStore;
 use super::lane::Lane;
 use super::scripts::{SCRIPTS, ScriptCall, run};
-use super::state::lock;
 use super::timeouts::{ABANDON_AFTER, META_TTL};
 use super::wire::{KeyPrefix, SessionKeys, decode_board, decode_time};
 use super::writers::write_as_is;
@@ -24,7 +23,7 @@ use quorate_quota::bucket::BucketId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `BLPOP` waits.
@@ -104,10 +103,6 @@ impl ReplicaLink for RedisStore {
 
     fn expect(&self, company: Company) {
         self.shards.state.sharing.expect(company);
-    }
-
-    fn note_older_replica(&self) {
-        *lock(&self.shards.state.sharing.older_replica_at) = Some(Instant::now());
     }
 
     async fn read_board(&self) -> Result<Board, StoreError> {

@@ -2,7 +2,7 @@
 //!
 //! A bucket that is looked up in the wrong shard is absent, and therefore full. So a dataset keeps its
 //! placement for life, every daemon reads that from Redis, and a call runs only under the placement by which
-//! it was routed. `placement.lua` keeps releases up to 0.5.0 off data that they would misread.
+//! it was routed.
 
 use super::slots::SHARDS;
 use crate::ReceiptStep;
@@ -12,7 +12,7 @@ use quorate_quota::customers::CustomerId;
 /// What selects a bucket's shard. Both ways are part of the stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Placement {
-    /// The first bytes of its id, as in releases up to 0.5.0. A single server counts as this.
+    /// The first bytes of its id. A single server counts as this.
     #[default]
     ByBucket,
     /// The last bytes of its id. They are its customer's if it has one, and otherwise a digest.

@@ -31,9 +31,6 @@ use std::time::Duration;
 use tokio::sync::{Notify, SetOnce, watch};
 use tokio::time::Instant;
 
-/// Outlasts the calls that a daemon remembers, and the gate of a replaced primary.
-const OLDER_REPLICA_COUNTS_FOR: Duration = Duration::from_secs(90);
-
 /// The state of the whole store.
 pub(super) struct RedisState {
     pub(super) deployment: Arc<Deployment>,
@@ -72,8 +69,6 @@ pub(super) struct RedisState {
 pub(super) struct Sharing {
     pub(super) is_replica: bool,
     pub(super) is_standby: bool,
-    /// When the member last heard a replica that numbers no calls.
-    pub(super) older_replica_at: Mutex<Option<Instant>>,
     /// See [`Company`].
     pub(super) expects_replicas: AtomicBool,
     pub(super) consent: Consent,
@@ -96,10 +91,6 @@ impl Sharing {
         let sharing = Self::default();
         sharing.expect(company);
         sharing
-    }
-
-    pub(super) fn has_older_replica(&self) -> bool {
-        lock(&self.older_replica_at).is_some_and(|at| at.elapsed() < OLDER_REPLICA_COUNTS_FOR)
     }
 
     pub(super) fn expect(&self, company: Company) {

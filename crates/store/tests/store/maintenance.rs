@@ -233,15 +233,6 @@ async fn nobody_waits_for_a_replica_that_has_stopped_or_was_struck_off() {
     assert_eq!(level(&store, b).await, 4);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beside_a_replica_of_the_last_release_a_restart_is_data_loss() {
-    let mut redis = Redis::start(&[]).await;
-    let (store, first) = member(&redis.config()).await;
-    store.note_older_replica();
-    save(&redis).await;
-    assert_ne!(crash(&mut redis, &store).await.dataset_id, first.dataset_id);
-}
-
 async fn start_in(folder: &Path, redis: &Redis) -> (RedisStore, Session) {
     let store = RedisStore::connect_member(&redis.config(), 1, Company::None, None, Some(folder)).unwrap();
     let session = session(&store, None).await;

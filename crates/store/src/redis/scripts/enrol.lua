@@ -12,7 +12,6 @@
 --          W: it waits for admission
 --          H: a roll call is open, and the replica's numbers follow
 --          B: the server lacks calls or a term
---          O: the same under a member of 0.6.0, which will not ask for them
 local APPLIES, PLEADS, UNSEEN = -1, -2, -3
 local MEMBER_SILENT_AFTER = 3000000
 local GATE_UNTIL_AT, NEVER = 186, 9007199254740991
@@ -23,6 +22,7 @@ if not meta or string.sub(meta, 9, 16) ~= string.sub(ARGV[1], 9) then
 end
 local id, known_term = struct.unpack('<dd', ARGV[2])
 local name, numbers = string.format('%.0f', id), stored or '\0'
+-- A member that attaches has a session before it has a term.
 local has_caller = calling and string.sub(calling, 1, 8) == string.sub(meta, 1, 8)
 local term = calling and struct.unpack('<d', calling, 9) or 0
 local state = struct.pack('<dBd', TIME, string.byte(meta, MARK_AT), term)
@@ -45,9 +45,6 @@ if ARGV[3] == 'look' then
   return 'K' .. state
 end
 if check_turn(numbers) or has_caller and term < known_term then
-  if not has_caller then
-    return 'O' .. state
-  end
   enter_on_roll(PLEADS)
   return 'B' .. state
 end

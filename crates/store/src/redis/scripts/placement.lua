@@ -1,9 +1,8 @@
 -- Finds a shard's meta key, whose name tells the placement of its dataset (see placement.rs).
 --
--- A daemon of 0.5.0 knows only the first name, and only placement by bucket. Under placement by customer the
--- meta key has the second name, and the first holds a *barrier*. That is a sorted set, so every script of
--- such a daemon fails when it reads the key, and changes nothing. Without its barrier a dataset counts as
--- lost, since that daemon may have started another.
+-- Under placement by bucket the meta key has the first name. Under placement by customer it has the second, and
+-- the first holds a *barrier*: a sorted set, on which a GET fails. Without its barrier a dataset counts as lost.
+-- Daemons of 0.7.0 go by that rule too, so the barrier must be written for as long as they share the data.
 
 -- Returns the meta key's value, and whether the dataset is placed by customer.
 ---@param first string

@@ -221,8 +221,6 @@ pub(in crate::redis) enum Standing {
     Called(Vec<u64>),
     /// The server lacks calls, and the member will ask for them.
     Pleads,
-    /// It lacks calls that nobody will ask for.
-    Unheard,
 }
 
 pub(in crate::redis) fn decode_enrolment(answer: Bytes) -> Result<Enrolment, CallError> {
@@ -237,7 +235,6 @@ pub(in crate::redis) fn decode_enrolment(answer: Bytes) -> Result<Enrolment, Cal
         b'W' => Standing::Applies,
         b'H' => Standing::Called(decode_numbers(reader.0)?),
         b'B' => Standing::Pleads,
-        b'O' => Standing::Unheard,
         _ => return Err(malformed()),
     };
     Ok(Enrolment { time, full, term, standing })
