@@ -55,9 +55,7 @@ fn main() -> ExitCode {
     let _ = rustls::crypto::ring::default_provider().install_default();
     // A daemon sets up its own log.
     if !matches!(command, Command::Serve(_) | Command::Planted(_)) {
-        // Filters for releases up to 0.6.0 name the simulated daemon's modules so.
-        let filter = std::env::var("RUST_LOG").unwrap_or_default().replace("quorate_sim::", "quorate::");
-        let filter = tracing_subscriber::EnvFilter::new(filter);
+        let filter = tracing_subscriber::EnvFilter::new(std::env::var("RUST_LOG").unwrap_or_default());
         tracing_subscriber::fmt()
             .with_timer(Elapsed(Instant::now()))
             .with_env_filter(filter)

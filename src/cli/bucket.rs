@@ -123,9 +123,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 print(&admin, request, *json, reset_text).await
             }
             Action::Add { bucket, amount, id, expires, reason, json } => {
-                let mut body = json!({ "amount": amount, "id": id, "reason": reason });
-                // Earlier releases refuse the field, even if it is null.
-                expires.iter().for_each(|time| body["expires"] = json!(time));
+                let body = json!({ "amount": amount, "id": id, "expires": expires, "reason": reason });
                 print(&admin, bucket.request(&admin, "/add", Some(body))?, *json, added_text).await
             }
             Action::Set { bucket, left, reason, json } => {

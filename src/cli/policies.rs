@@ -144,13 +144,7 @@ async fn diff(
         Ok(policies.iter().map(config::print::policy).collect())
     };
     let before = config::policies::parse(Path::new("policies in force"), in_force, None)?;
-    let (mut after, noted) =
-        (config::policies::parse(file, &text, None)?, config::former_wait::noted(in_force));
-    config::former_wait::keep(
-        &mut after,
-        &text,
-        before.iter().filter(|policy| noted.contains(&*policy.name)),
-    );
+    let after = config::policies::parse(file, &text, None)?;
     let [mut old, mut new] =
         [before, after].map(|all| all.iter().map(config::print::policy).collect::<Vec<_>>());
     // `apply` keeps a gateway's policies, whether or not the file repeats them.

@@ -6,9 +6,7 @@ use super::screen::{self, Polling, rate};
 use quorate_logging::text::printable;
 use quorate_quota::policy::STANDBY_SUFFIX;
 use quorate_raft::VOTERS_MAX;
-use quorate_server::state::{
-    AMBIGUOUS_VERSION, CapState, PolicyState, RegionView, State, TrafficState, release_after_first,
-};
+use quorate_server::state::{CapState, PolicyState, RegionView, RequestRates, State, TrafficState};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::iter::repeat;
@@ -46,8 +44,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             return check_ready(&args.admin.endpoint).await;
         }
         let polling = Polling { count: if args.watch { None } else { Some(1) }, redraw: args.watch };
-        let show =
-            |state: &State, text: &str| if args.json { text.to_owned() } else { describe(state, text) };
+        let show = |state: &State, text: &str| if args.json { text.to_owned() } else { describe(state) };
         let state = screen::poll(&args.admin, polling, show).await?;
         let is_well = state.not_ready.is_empty() && state.degraded.is_empty();
         Ok(ExitCode::from(if is_well { 0 } else { EXIT_NO }))
@@ -67,17 +64,17 @@ async fn check_ready(endpoint: &client::Endpoint) -> anyhow::Result<ExitCode> {
 }
 
 /// Three paragraphs, the most urgent first: health, the cluster's parts, and policies.
-fn describe(state: &State, json: &str) -> String {
+fn describe(state: &State) -> String {
     let paragraphs = [
-        [health(state, json), warnings(state), overview(state), waits(state)].concat(),
+        [health(state), warnings(state), overview(state), waits(state)].concat(),
         [store(state), caps(state), peers(state), gateways(state), replicas(state), raft(state)].concat(),
         [traffic(state), policies(state), buckets(state)].concat(),
     ];
     paragraphs.join("\n").trim_end().to_owned()
 }
 
-fn health(state: &State, json: &str) -> String {
-    let (me, what, release) = (&state.region, witness(state, &state.region), own_release(state, json));
+fn health(state: &State) -> String {
+    let (me, what, release) = (&state.region, witness(state, &state.region), &state.version);
     let mut out =
         format!("region   {me}{what} of {}, quorate {release}, {}\n", state.cluster, headline(state));
     for degradation in state.degraded.iter().skip(1) {
@@ -187,11 +184,7 @@ fn peers(state: &State) -> String {
 fn traffic(state: &State) -> String {
     let mut out = String::new();
     for (name, region) in state.regions.iter().filter(|(_, region)| !region.witness) {
-        let rates = state.traffic.values().filter_map(|traffic| traffic.regions.get(name));
-        let tokens = rates
-            .fold((0_u64, 0_u64), |(a, d), r| (a.saturating_add(r.admitted), d.saturating_add(r.denied)));
-        // A region of 0.3.0 reports no requests.
-        let (admitted, denied) = region.requests.map_or(tokens, |of| (of.admitted, of.denied));
+        let RequestRates { admitted, denied } = region.requests.unwrap_or_default();
         let old = if region.reachable { "" } else { " (when last heard)" };
         let _ = writeln!(out, "passes   {name:<16} admits {}, denies {}{old}", rate(admitted), rate(denied));
     }
@@ -283,8 +276,7 @@ fn replicas(state: &State) -> String {
             );
             continue;
         }
-        let releases: BTreeSet<_> =
-            region.said.replicas.iter().map(|r| release_after_first(&r.version)).collect();
+        let releases: BTreeSet<_> = region.said.replicas.iter().map(|r| &*r.version).collect();
         let _ = writeln!(
             out,
             "replicas {name:<16} {} of {} ready, quorate {}",
@@ -298,7 +290,7 @@ fn replicas(state: &State) -> String {
                 "  {:<24} {}, quorate {}, policies version {}, allows {} and denies {} requests/s",
                 printable(&replica.name),
                 if replica.ready { "ready" } else { "NOT READY" },
-                printable(release_after_first(&replica.version)),
+                printable(&replica.version),
                 replica.policies_version,
                 replica.allowed_per_s,
                 replica.denied_per_s
@@ -333,19 +325,10 @@ fn waits(state: &State) -> String {
     std::iter::once(total).chain(troubled).filter_map(|(what, counts)| line(what, counts)).collect()
 }
 
-/// The release of the answering daemon. The state of 0.1.0 lacks the field `degraded`.
-fn own_release<'s>(state: &'s State, json: &str) -> &'s str {
-    let is_first = state.version == AMBIGUOUS_VERSION
-        && serde_json::from_str::<serde_json::Value>(json).is_ok_and(|json| json.get("degraded").is_none());
-    if is_first { &state.version } else { release_after_first(&state.version) }
-}
-
 /// A peer's release, for its line; empty until it has reported.
 fn peer_release(state: &State, peer: &str) -> String {
     match state.regions.get(peer).map_or("", |region| &region.said.version) {
         "" => String::new(),
-        // Only later daemons tell the two apart.
-        AMBIGUOUS_VERSION if state.version == AMBIGUOUS_VERSION => ", quorate 0.1.0 or 0.2.0".into(),
         version => format!(", quorate {}", printable(version)),
     }
 }
@@ -384,20 +367,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_two_releases_are_told_apart_where_the_state_allows_it() {
-        let releases = |own: &str, peer: &str| {
-            let json = format!(r#"{{{own}, "regions": {{"b": {{"said": {{"version": "{peer}"}}}}}}}}"#);
-            let state: State = serde_json::from_str(&json).unwrap();
-            format!("{}{}", own_release(&state, &json), peer_release(&state, "b"))
-        };
-        let (first, second) = (r#""version": "0.1.0""#, r#""version": "0.1.0", "degraded": []"#);
-        assert_eq!(releases(first, "0.1.0"), "0.1.0, quorate 0.1.0 or 0.2.0");
-        assert_eq!(releases(second, "0.3.0"), "0.2.0, quorate 0.3.0");
-        assert_eq!(releases(second, ""), "0.2.0");
-        assert_eq!(releases(r#""version": "0.3.0""#, "0.1.0"), "0.3.0, quorate 0.1.0");
-    }
-
-    #[test]
     fn the_first_paragraph_names_every_region_in_trouble() {
         let state = serde_json::json!({
             "region": "a", "cluster": "prod", "version": "0.4.0",
@@ -410,7 +379,7 @@ mod tests {
         let expected = "\
 region   a of prod, quorate 0.4.0, ready
 cluster  1 of 3 regions are ready; b is not ready; c does not answer";
-        let text = describe(&serde_json::from_value(state).unwrap(), "");
+        let text = describe(&serde_json::from_value(state).unwrap());
         assert_eq!(text.split("\n\n").next(), Some(expected));
     }
 

@@ -29,7 +29,6 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use history::InForce;
 use policies::apply_policies;
-use quorate_config::former_wait;
 use quorate_server::admin::{
     AdminSource, ApplyError, BucketError, EndGapsRequest, Feed, GiveBackRequest, PolicyChange, RegionAction,
     ResetError, ResetRequest, SetBackRequest,
@@ -50,10 +49,7 @@ impl AdminSource for MemberDaemon {
 
     fn policies(&self) -> (u64, String) {
         let in_force = InForce::read(self);
-        (
-            in_force.version,
-            in_force.yaml(&in_force.policies) + &former_wait::note(in_force.with_former_wait()),
-        )
+        (in_force.version, in_force.yaml(&in_force.policies))
     }
 
     fn history(&self) -> PolicyHistory {

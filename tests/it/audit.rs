@@ -4,7 +4,7 @@ use crate::customers::fixture::{DEADLINE, answers, check, put, report, spend, to
 use crate::replicas::fixture::{metric, not_ready, replica_of};
 use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
-use crate::support::daemon::{Daemon, Settings, released_binary};
+use crate::support::daemon::{Daemon, Settings};
 use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
@@ -283,23 +283,6 @@ async fn after_a_loss_only_what_an_unanswered_charge_may_have_spent_waits_for_an
     audit(&daemon, 0, "checked 3 buckets: the books balance").await;
     lists(&daemon, "nothing is withheld").await;
     answers(&[daemon.api()], ACME, "remaining", 89_000).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn regions_of_an_older_release_are_named() {
-    let binary = Some(released_binary());
-    let plan = Plan { policies: POLICIES.into(), env: Plan::patient(), binary, ..Plan::default() };
-    let mut cluster = Cluster::start(plan).await;
-    spend(&cluster.daemons[1].api(), ACME, 700).await;
-    cluster.daemons[0].upgrade().await;
-    for region in &REGIONS[1..] {
-        audit(&cluster.daemons[0], 2, &format!("1 bucket in {region}: it runs an older release")).await;
-    }
-    for daemon in &mut cluster.daemons[1..] {
-        daemon.upgrade().await;
-    }
-    audit(&cluster.daemons[0], 0, "checked 1 bucket: the books balance").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

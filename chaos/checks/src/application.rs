@@ -20,7 +20,7 @@ mod offer;
 mod sizing;
 mod statements;
 
-pub use api::{Api, DatesUnknown, Reply, Settled, TopUp};
+pub use api::{Api, Reply, Settled, TopUp};
 pub use offer::{Offer, is_behind_quota};
 
 use crate::ledger::Ledger;

@@ -2,8 +2,8 @@
 
 use super::admin::Admin;
 use crate::workload::client;
-use anyhow::{Context as _, anyhow};
-use quorate_checks::application::{Api, DatesUnknown, Offer, Reply, Settled, TopUp};
+use anyhow::Context as _;
+use quorate_checks::application::{Api, Offer, Reply, Settled, TopUp};
 use quorate_checks::ledger::{Bucket, Costs, Entry, Row};
 use quorate_checks::oracle::Outcome;
 use quorate_checks::play::Decision;
@@ -25,8 +25,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 /// Of each customer in a run. A ledger keeps them all.
 pub const REQUESTS_MAX: i64 = 5_000;
 const REASON: &str = "quorate-chaos";
-/// How a daemon of an earlier release refuses a date, and a new one until its upgrade is finished.
-const DATE_REFUSALS: [&str; 2] = ["unknown field `expires`", "the cluster is too old"];
 
 /// What an application sells, and to whom.
 #[derive(Clone, Debug)]
@@ -131,9 +129,7 @@ impl Api for Http {
             body["expires"] = time_text(expires).context("the date is out of range")?.into();
         }
         let path = ["buckets", &policy.name, "add"];
-        let done = self.admin.change(region, (Method::POST, &path), &bucket.values, &body).await;
-        let refuses_date = |why: &str| expires.is_some() && DATE_REFUSALS.iter().any(|own| why.contains(own));
-        done.map_err(|error| if refuses_date(&error.to_string()) { anyhow!(DatesUnknown) } else { error })
+        self.admin.change(region, (Method::POST, &path), &bucket.values, &body).await
     }
 
     async fn time(&self) -> anyhow::Result<Micros> {

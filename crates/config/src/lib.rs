@@ -12,7 +12,6 @@ pub mod envoy_ratelimit;
 pub mod error;
 mod faults;
 mod file;
-pub mod former_wait;
 mod gateway;
 mod limits;
 mod plans;

@@ -14,7 +14,6 @@ mod gateway;
 mod history;
 mod layouts;
 mod money;
-mod release;
 mod sharing;
 mod unit;
 mod withheld;
@@ -39,7 +38,6 @@ pub use gateway::GatewayState;
 pub use history::{HistoryEntry, PolicyHistory, rfc3339};
 pub use layouts::LayoutChangeState;
 pub use money::MoneyState;
-pub use release::{AMBIGUOUS_VERSION, release_after_first};
 pub use sharing::{PauseList, PauseState, TenantState};
 pub use unit::{UnitState, amount_text};
 pub use withheld::{

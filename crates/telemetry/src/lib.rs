@@ -240,23 +240,12 @@ fn filter_text(configured: Option<&str>) -> String {
 
 fn parse_filter(filter: &str) -> Result<EnvFilter, TelemetryError> {
     let invalid = |why| TelemetryError::Filter { filter: filter.into(), why };
-    let directives = expand_aliases(&normalize(filter).map_err(invalid)?);
+    let directives = normalize(filter).map_err(invalid)?;
     // Of two directives for the same target, the later one wins. A filter that names only modules thus keeps
     // the warnings of all others.
     EnvFilter::builder()
         .parse(format!("warn,{LIBRARY_FILTER},{directives}"))
         .map_err(|e| invalid(e.to_string()))
-}
-
-/// Follows each directive for `quorate::reconcile` with one for `quorate::leases`, of which it is an alias.
-fn expand_aliases(filter: &str) -> String {
-    let mut directives = Vec::new();
-    for directive in filter.split(',') {
-        directives.push(directive.to_owned());
-        let rest = directive.trim_start().strip_prefix("quorate::reconcile");
-        directives.extend(rest.map(|rest| format!("quorate::leases{rest}")));
-    }
-    directives.join(",")
 }
 
 fn tracer(endpoint: &str, options: &TelemetryOptions) -> Result<SdkTracerProvider, TelemetryError> {
@@ -290,25 +279,6 @@ fn tracer(endpoint: &str, options: &TelemetryOptions) -> Result<SdkTracerProvide
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Whether `$filter` lets a DEBUG line with `$target` through.
-    macro_rules! logs_debug {
-    ($filter:expr, $target:literal) => {
-        tracing::subscriber::with_default(tracing_subscriber::registry().with($filter), || {
-            tracing::enabled!(target: $target, tracing::Level::DEBUG)
-        })
-    };
-}
-
-    #[test]
-    fn reconcile_is_an_alias_of_leases() {
-        let filter = |text| EnvFilter::new(expand_aliases(text));
-        assert!(logs_debug!(filter("info,quorate::reconcile=debug"), "quorate::leases::drain"));
-        assert!(logs_debug!(filter("quorate::reconcile::drain"), "quorate::leases::drain"));
-        assert!(!logs_debug!(filter("info,quorate::reconcile=debug"), "quorate::raft"));
-        assert!(!logs_debug!(filter("debug,quorate::reconcile=off"), "quorate::leases"));
-        assert!(parse_filter("quorate::reconcile=debug").unwrap().to_string().contains("::leases=debug"));
-    }
 
     #[test]
     fn only_a_level_can_silence_warnings() {

@@ -169,12 +169,6 @@ async fn send(
             client::detail(&body)
         );
     }
-    // These are the answers of 0.1.0.
-    let detail = client::detail(&body);
-    let lacks_rollback = matches!(target, Target::Version(_)) && detail == "there is nothing here";
-    if lacks_rollback || detail.starts_with("`reason` is no parameter") {
-        bail!("{url} keeps no history; give --admin an upgraded region's admin address");
-    }
     for line in refusals(name, &body) {
         errln!("{line}");
     }

@@ -2,12 +2,11 @@
 
 use super::differences::Differences;
 use crate::node::member::MemberDaemon;
-use quorate_config::{self as config, former_wait};
+use quorate_config as config;
 use quorate_pool::{GatewayConfig, Trail};
 use quorate_quota::policy::Policy;
 use quorate_server::admin::ApplyError;
 use quorate_server::state::{HistoryEntry, PolicyHistory, PolicyVersion, rfc3339};
-use std::collections::HashMap;
 use std::sync::Arc;
 
 /// The policies in force and their past, copied so that nothing slow happens under the pool's lock.
@@ -17,7 +16,6 @@ pub struct InForce {
     /// Names a gateway that some region follows.
     pub gateway: Option<String>,
     trail: Trail,
-    may_be_of_first_release: bool,
 }
 
 impl InForce {
@@ -27,31 +25,7 @@ impl InForce {
         let policies = pool.policies().map(|view| Arc::clone(view.policy)).collect();
         let describe = |config: &GatewayConfig| format!("{}, which {} follows", config.origin, config.region);
         let gateway = pool.gateway_configs().next().map(describe);
-        Self {
-            version: pool.version(),
-            policies,
-            gateway,
-            trail: pool.trail().clone(),
-            may_be_of_first_release: pool.cluster().may_be_of_first_release(),
-        }
-    }
-
-    /// The policies that have had the default `wait` of 0.1.0 since that release.
-    pub fn with_former_wait(&self) -> impl Iterator<Item = &Policy> {
-        let has_it = |policy: &&Arc<Policy>| {
-            self.may_be_of_first_release && Some(policy.wait) == former_wait::default_of(policy)
-        };
-        let mut candidates = self.policies.iter().filter(has_it).peekable();
-        let oldest = self.trail.oldest_version().filter(|_| candidates.peek().is_some());
-        let oldest = oldest.and_then(|version| self.trail.policies_at(version, self.policies.clone()));
-        let oldest: Option<HashMap<_, _>> =
-            oldest.map(|all| all.into_iter().map(|p| (Arc::clone(&p.name), p)).collect());
-        let is_unchanged = move |policy: &&Arc<Policy>| {
-            oldest.as_ref().is_none_or(|oldest| {
-                oldest.get(&policy.name).is_some_and(|old| old.as_written() == policy.as_written())
-            })
-        };
-        candidates.filter(is_unchanged).map(|policy| &**policy)
+        Self { version: pool.version(), policies, gateway, trail: pool.trail().clone() }
     }
 
     /// Whether a gateway owns this policy, so that operators cannot change it.

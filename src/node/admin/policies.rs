@@ -134,9 +134,8 @@ fn requested(
     regions: &[RegionName],
 ) -> Result<Vec<Arc<Policy>>, ApplyError> {
     let Some(version) = change.restores else {
-        let mut policies = config::policies::parse(Path::new("policies"), &change.yaml, Some(regions))
+        let policies = config::policies::parse(Path::new("policies"), &change.yaml, Some(regions))
             .map_err(|errors| ApplyError::Invalid(errors.to_string().lines().map(str::to_owned).collect()))?;
-        config::former_wait::keep(&mut policies, &change.yaml, in_force.with_former_wait());
         return Ok(policies.into_iter().map(Arc::new).collect());
     };
     let mut policies = in_force.policies_at(version)?;

@@ -148,7 +148,7 @@ impl Group {
 }
 
 impl Hour {
-    /// The hour as 0.6.0 stores it, and then the details and names, which that release ignores.
+    /// The hour, and then the details and names, which the files of 0.6.0 lack.
     pub fn encode(&self) -> Vec<u8> {
         let details = self.parts.iter().flat_map(|part| &part.counts).map(|count| &count.detail);
         // Serializing these types to memory cannot fail.

@@ -11,7 +11,7 @@ use quorate_quota::policy::Share;
 use quorate_raft::RaftStatus;
 use quorate_server::state::{
     HotBucket, HotRegion, LeasedState, LedgerState, OwnLimit, PeerHotBucket, PeerReport, RegionReport,
-    RegionView, ShareState, State, TrafficState, release_after_first,
+    RegionView, ShareState, State, TrafficState,
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -35,7 +35,7 @@ pub fn describe_cluster(
     let overview = daemon.overview().data();
     state.regions = region_views(daemon, status, pool_at.pool, &overview);
     if let Some(me) = state.regions.get_mut(&*daemon.config().region) {
-        (me.said, me.age_ms) = (with_releases(own_report), Some(0));
+        (me.said, me.age_ms) = (own_report, Some(0));
     }
     let reports = latest_reports(daemon, &overview);
     let mut hottest = hottest(&reports);
@@ -131,7 +131,7 @@ fn region_views(
             witness: member.is_some_and(|member| member.witness),
             epoch: member.map_or(0, |member| pool.epoch(member.id).0),
             age_ms: latest.map(|(at, _)| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
-            said: latest.map(|(_, report)| with_releases(report.region.clone())).unwrap_or_default(),
+            said: latest.map(|(_, report)| report.region.clone()).unwrap_or_default(),
             requests: if me {
                 overview.own_report.requests
             } else {
@@ -141,15 +141,6 @@ fn region_views(
         (name, view)
     };
     names.into_iter().map(view).collect()
-}
-
-/// Corrects the version that daemons of 0.2.0 state. No report comes from 0.1.0.
-fn with_releases(mut report: RegionReport) -> RegionReport {
-    report.version = release_after_first(&report.version).to_owned();
-    for replica in &mut report.replicas {
-        replica.version = release_after_first(&replica.version).to_owned();
-    }
-    report
 }
 
 /// The latest report of every region, this region's first.

@@ -5,7 +5,6 @@ use super::cluster::present;
 use crate::node::denials::{self, KEPT_MINUTES, RANKED_MINUTES, Span, Spans, Total};
 use crate::node::member::MemberDaemon;
 use quorate_limiter::denial_log::{Detail, Minute};
-use quorate_pool::KEEPS_BOOKS;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::policy::{Policy, RegionName, STANDBY_SUFFIX};
@@ -27,8 +26,7 @@ pub struct Told<T> {
     /// Newest first.
     counts: Vec<T>,
     is_incomplete: bool,
-    /// That of each count, if they were asked for. Releases before 0.7.0 have none.
-    #[serde(default)]
+    /// That of each count.
     details: Vec<Detail>,
 }
 
@@ -36,14 +34,13 @@ pub struct Told<T> {
 type OfMinute = (Minute, u32, Reason, u64);
 
 impl<T> Told<T> {
-    fn of(Spans { counts, is_incomplete }: Spans, detailed: bool, count: impl Fn(Span) -> T) -> Self {
-        let details = counts.iter().filter(|_| detailed).map(|span| span.5).collect();
+    fn of(Spans { counts, is_incomplete }: Spans, count: impl Fn(Span) -> T) -> Self {
+        let details = counts.iter().map(|span| span.5).collect();
         Self { counts: counts.into_iter().map(count).collect(), is_incomplete, details }
     }
 
     fn spans(self, span: impl Fn(T, Detail) -> Span) -> Spans {
-        let details = self.details.into_iter().chain(std::iter::repeat(Detail::default()));
-        let counts = self.counts.into_iter().zip(details).map(|(count, detail)| span(count, detail));
+        let counts = self.counts.into_iter().zip(self.details).map(|(count, detail)| span(count, detail));
         Spans { counts: counts.collect(), is_incomplete: self.is_incomplete }
     }
 }
@@ -63,38 +60,18 @@ pub fn minutes_of(range: TimeRange) -> Range<Minute> {
     start..range.to.map_or(kept.end, |to| Minute::at(to - Micros(1)).plus(1)).max(start)
 }
 
-pub async fn last_hour_here(
-    daemon: &MemberDaemon,
-    customer: CustomerId,
-    detailed: bool,
-) -> Option<Told<OfMinute>> {
-    let spans = read(daemon, customer, last(60), detailed).await?.newest(COUNTS_MAX);
-    Some(Told::of(spans, detailed, |Span(minute, _, policy, reason, count, _)| {
-        (minute, policy, reason, count)
-    }))
+pub async fn last_hour_here(daemon: &MemberDaemon, customer: CustomerId) -> Option<Told<OfMinute>> {
+    let spans = read(daemon, customer, last(60)).await?.newest(COUNTS_MAX);
+    Some(Told::of(spans, |Span(minute, _, policy, reason, count, _)| (minute, policy, reason, count)))
 }
 
-pub async fn here(
-    daemon: &MemberDaemon,
-    customer: CustomerId,
-    within: Range<Minute>,
-    detailed: bool,
-) -> Option<Told<Span>> {
-    Some(Told::of(read(daemon, customer, within, detailed).await?.coarsened(COUNTS_MAX), detailed, |span| {
-        span
-    }))
+pub async fn here(daemon: &MemberDaemon, customer: CustomerId, within: Range<Minute>) -> Option<Told<Span>> {
+    Some(Told::of(read(daemon, customer, within).await?.coarsened(COUNTS_MAX), |span| span))
 }
 
-async fn read(
-    daemon: &MemberDaemon,
-    customer: CustomerId,
-    within: Range<Minute>,
-    with_shared: bool,
-) -> Option<Spans> {
+async fn read(daemon: &MemberDaemon, customer: CustomerId, within: Range<Minute>) -> Option<Spans> {
     let revision = daemon.raft().pool().read().customers().get(customer).map(|known| known.revision);
-    let mut found = denials::read(daemon, move |history| history.of(customer, revision, &within)).await?;
-    found.counts.retain(|span| with_shared || !span.5.is_shared);
-    Some(found)
+    denials::read(daemon, move |history| history.of(customer, revision, &within)).await
 }
 
 /// The answers of this region and of its peers to a `query`.
@@ -118,13 +95,12 @@ pub async fn everywhere(
     let answers = if range.is_open() {
         let query = StatusQuery::Denials { customer: customer.0, detailed: true };
         let span = |(minute, policy, reason, count), detail| Span(minute, 1, policy, reason, count, detail);
-        gather(daemon, last_hour_here(daemon, customer, true), query, span).await
+        gather(daemon, last_hour_here(daemon, customer), query, span).await
     } else {
         let within = minutes_of(range);
         let (from, to) = (within.start.0, within.end.0);
         let query = StatusQuery::DenialsWithin { customer: customer.0, from, to, detailed: true };
-        gather(daemon, here(daemon, customer, within, true), query, |span, detail| Span { 5: detail, ..span })
-            .await
+        gather(daemon, here(daemon, customer, within), query, |span, detail| Span { 5: detail, ..span }).await
     };
     let pool = daemon.raft().pool();
     let pool = pool.read();
@@ -166,21 +142,11 @@ pub fn text(minute: Minute) -> String {
     rfc3339(u64::try_from(minute.start().ceil_millis()).unwrap_or(0))
 }
 
-/// The ids that this region's own limits have denied most often, with their numbers.
-pub async fn most_denied_here(daemon: &MemberDaemon) -> Option<Vec<(u64, u64)>> {
-    let most = largest(daemon, |total| total.denials).await?;
-    Some(most.into_iter().map(|(id, total)| (id, total.denials)).collect())
-}
-
 /// The ids of which this region has denied the most requests.
 pub async fn most_requests_here(daemon: &MemberDaemon) -> Option<Vec<(u64, Total)>> {
-    largest(daemon, |total| total.requests).await
-}
-
-async fn largest(daemon: &MemberDaemon, size: fn(&Total) -> u64) -> Option<Vec<(u64, Total)>> {
     let most = denials::read(daemon, move |history| {
         let mut totals = Vec::from_iter(history.totals(&last(RANKED_MINUTES)));
-        totals.sort_unstable_by_key(|(_, total)| Reverse(size(total)));
+        totals.sort_unstable_by_key(|(_, total)| Reverse(total.requests));
         totals.truncate(COUNTS_MAX);
         totals
     });
@@ -189,22 +155,10 @@ async fn largest(daemon: &MemberDaemon, size: fn(&Total) -> u64) -> Option<Vec<(
 
 /// The denials of the last 24 hours by customer's id: all of this region, and the largest of the others.
 pub async fn last_day(daemon: &MemberDaemon) -> HashMap<u64, Total> {
-    let may_have_older_peers = daemon.raft().pool().read().cluster().feature_level() < KEEPS_BOOKS;
-    let of_older_peers = async {
-        match may_have_older_peers {
-            true => ask_peers::<Vec<(u64, u64)>>(daemon, &StatusQuery::MostDenied).await,
-            false => BTreeMap::new(),
-        }
-    };
-    let (mine, mut others, older) = tokio::join!(
+    let (mine, others) = tokio::join!(
         denials::read(daemon, |history| history.totals(&last(RANKED_MINUTES))),
-        ask_peers::<Vec<(u64, Total)>>(daemon, &StatusQuery::MostDeniedRequests),
-        of_older_peers
+        ask_peers::<Vec<(u64, Total)>>(daemon, &StatusQuery::MostDeniedRequests)
     );
-    for (node, counts) in older {
-        let total = |(id, denials)| (id, Total { denials, requests: denials, name: None });
-        others.entry(node).or_insert_with(|| counts.into_iter().map(total).collect());
-    }
     let mut totals = mine.unwrap_or_default();
     for (id, Total { denials, requests, name }) in others.into_values().flatten() {
         let sum = totals.entry(id).or_default();

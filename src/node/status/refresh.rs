@@ -108,15 +108,13 @@ async fn answer_query(daemon: &MemberDaemon, query: &[u8]) -> Option<Vec<u8>> {
         StatusQuery::Tenants { policy, bucket } => {
             serde_json::to_vec(&super::sharing::tenants_here(daemon, policy, parse_bucket_id(&bucket)?)?).ok()
         }
-        StatusQuery::Denials { customer, detailed } => {
-            serde_json::to_vec(&denials::last_hour_here(daemon, CustomerId(customer), detailed).await?).ok()
+        StatusQuery::Denials { customer, .. } => {
+            serde_json::to_vec(&denials::last_hour_here(daemon, CustomerId(customer)).await?).ok()
         }
-        StatusQuery::DenialsWithin { customer, from, to, detailed } => {
-            let found =
-                denials::here(daemon, CustomerId(customer), Minute(from)..Minute(to), detailed).await?;
+        StatusQuery::DenialsWithin { customer, from, to, .. } => {
+            let found = denials::here(daemon, CustomerId(customer), Minute(from)..Minute(to)).await?;
             serde_json::to_vec(&found).ok()
         }
-        StatusQuery::MostDenied => serde_json::to_vec(&denials::most_denied_here(daemon).await?).ok(),
         StatusQuery::MostDeniedRequests => {
             serde_json::to_vec(&denials::most_requests_here(daemon).await?).ok()
         }

@@ -26,31 +26,7 @@ pub fn changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
 /// A message for each reset after this reset number.
 pub fn resets_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
     let noted = pool.trail().resets().filter(|(number, _)| *number > seen);
-    let mut messages: BTreeMap<_, _> = noted.map(|(number, reset)| (number, describe(pool, reset))).collect();
-    // A cluster with older members keeps no trail, and knows the bucket only by its id.
-    for (bucket, reset) in pool.resets().filter(|(_, reset)| reset.number > seen) {
-        messages.entry(reset.number).or_insert_with(|| {
-            let policy = pool.policies().find(|view| view.id == reset.policy);
-            describe(
-                pool,
-                &ResetNote {
-                    policy: policy.map(|view| view.policy.name.to_string()).unwrap_or_default(),
-                    bucket,
-                    values: bucket.to_string(),
-                    left: pool
-                        .correction(&bucket)
-                        .and_then(|correction| correction.left)
-                        .map(|left| pool.scale(reset.policy).shown(left)),
-                    note: ChangeNote {
-                        by: reset.by.clone(),
-                        reason: reset.reason.clone(),
-                        ..Default::default()
-                    },
-                },
-            )
-        });
-    }
-    messages
+    noted.map(|(number, reset)| (number, describe(pool, reset))).collect()
 }
 
 /// A message for each change of customers after this revision.

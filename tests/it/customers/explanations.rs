@@ -120,19 +120,16 @@ async fn the_last_release_and_this_one_read_each_others_denials() {
     eventually("the upgraded region leases", DEADLINE, || spend_once(&apis[0])).await;
     three_limits_deny(&apis[0], "later").await;
     provider_denies(&apis[0], "later", 1).await;
-    // The release cannot tell that one request had three denials.
-    for name in ["stored", "told"] {
-        page_has(&new, name, 3, by_three(Value::Null)).await;
+    let mut of_later = by_three(json!(1_000));
+    of_later["provider"] = json!([1, true, 40]);
+    for admin in [&new, &old] {
+        for name in ["stored", "told"] {
+            page_has(admin, name, 1, by_three(json!(1_000))).await;
+        }
+        page_has(admin, "later", 2, of_later.clone()).await;
+        let ranked = json!([["later", true, 2, 3], ["stored", true, 1, 3], ["told", true, 1, 3]]);
+        lists(admin, "/v1/customer-search?sort=denied&name=t", RANKING, ranked).await;
     }
-    let ranked = json!([["stored", true, 3, 3], ["told", true, 3, 3], ["later", true, 2, 3]]);
-    lists(&new, "/v1/customer-search?sort=denied&name=t", RANKING, ranked).await;
-    let own = ("denials", &["/policy", "/count"][..]);
-    for path in ["/v1/customers/later/activity", "/v1/customers/later/activity?from=2020-01-01"] {
-        lists(&old, path, own, json!([["quarter", 1], ["rate", 1], ["year", 1]])).await;
-    }
-    let worded = LIMITS.replace("wait: 5s", "wait: 5s, unit: { symbol: $, per: 100 }");
-    let refusal = new.put_yaml("/v1/policies", &worded).await.unwrap();
-    assert!(refusal.status != 200 && refusal.text.contains("upgrade"), "{refusal:?}");
 
     let member = &mut cluster.daemons[0];
     assert!(member.stop().await.success());

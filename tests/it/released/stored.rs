@@ -8,6 +8,7 @@ use crate::support::redis::Redis;
 use crate::support::tools::{root, run};
 use crate::support::{eventually, hold};
 use crate::trouble::observe::{command, degraded};
+use crate::trouble::prometheus::Prometheus;
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::Value;
@@ -181,24 +182,15 @@ async fn beside_an_unfinished_upgrade_to_0_6_0_a_member_says_what_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_0_1_0_has_applied_does_not_differ_for_its_default_wait() {
-    let (folder, about, _turn) = unpack("0.1.0");
+#[ignore = "long"]
+async fn an_unfinished_upgrade_raises_a_ticket() {
+    let (folder, about, _turn) = unpack("0.6.0");
     let (mut daemons, _redis) = prepare(folder.path(), &about).await;
-    daemons.iter_mut().for_each(Daemon::spawn);
-    join_all(daemons.iter_mut().map(Daemon::ready)).await;
-    let shown = command(&daemons[0], &["policies", "show"]).await.1;
-    assert!(shown.contains("wait: 250ms"), "{shown}");
-    let lines = shown.lines().filter(|line| !line.starts_with('#') && !line.contains("wait: 250ms"));
-    let file = folder.path().join("policies.yaml").display().to_string();
-    fs::write(&file, lines.collect::<Vec<_>>().join("\n")).unwrap();
-    for action in ["diff", "apply", "diff"] {
-        let (code, told) = command(&daemons[0], &["policies", action, &file]).await;
-        assert_eq!(code, Some(0), "{told}");
-    }
-    assert_eq!(
-        command(&daemons[0], &["policies", "show"]).await.1.matches("250ms").count(),
-        shown.matches("250ms").count()
-    );
+    start(&mut daemons[..2]).await;
+    let prometheus = Prometheus::start(&daemons[..1]).await;
+    prometheus.fires(&["QuorateUpgradeUnfinished"]).await;
+    start(&mut daemons[2..]).await;
+    prometheus.is_quiet(&["QuorateUpgradeUnfinished"]).await;
 }
 
 /// A release's recording, and the lock on its ports.

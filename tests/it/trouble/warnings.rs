@@ -2,7 +2,7 @@
 
 use super::observe::*;
 use super::prometheus::Prometheus;
-use crate::support::daemon::{Daemon, Settings, released_binary};
+use crate::support::daemon::{Daemon, Settings};
 use crate::support::redis::Redis;
 use crate::support::tools::run;
 use std::path::Path;
@@ -33,21 +33,6 @@ async fn a_certificate_that_ends_tomorrow_is_reported_until_it_is_renewed() {
     caller_tls(folder.path(), 90);
     prometheus.is_quiet(&["QuorateCertificateEnds"]).await;
     assert!(!command(&daemon, &["status"]).await.1.contains("warning"));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn an_unfinished_upgrade_raises_a_ticket() {
-    let redis = Redis::start().await;
-    let mut daemon = Daemon::down(Settings::alone(&redis.url(), POLICIES));
-    daemon.binary = released_binary();
-    daemon.spawn();
-    daemon.ready().await;
-    daemon.upgrade().await;
-    let prometheus = Prometheus::start(std::slice::from_ref(&daemon)).await;
-    prometheus.fires(&["QuorateUpgradeUnfinished"]).await;
-    assert_eq!(command(&daemon, &["upgrade", "finish"]).await.0, Some(0));
-    prometheus.is_quiet(&["QuorateUpgradeUnfinished"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

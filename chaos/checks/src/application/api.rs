@@ -27,7 +27,6 @@ pub trait Api {
     /// Registers a customer, or replaces its terms.
     async fn set_customer(&self, region: usize, name: &str, terms: &Terms) -> anyhow::Result<()>;
 
-    /// The error is [`DatesUnknown`] if the cluster is too old for a top-up that expires.
     async fn top_up(&self, region: usize, top_up: TopUp<'_>) -> anyhow::Result<()>;
 
     /// The Unix time by the cluster's clock, which may differ from this machine's.
@@ -53,16 +52,6 @@ pub struct TopUp<'a> {
     pub id: &'a str,
     /// By [the cluster's clock](Api::time), in whole seconds.
     pub expires: Option<Micros>,
-}
-
-/// A cluster of an earlier release has refused a top-up for its date.
-#[derive(Clone, Copy, Debug)]
-pub struct DatesUnknown;
-
-impl std::fmt::Display for DatesUnknown {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("The cluster is too old for credit that expires, so nobody has got a promotion.")
-    }
 }
 
 #[derive(Clone, Debug)]

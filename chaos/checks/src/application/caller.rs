@@ -1,6 +1,6 @@
 //! One customer's requests and purchases.
 
-use super::api::{Api, DatesUnknown, Reply, TopUp};
+use super::api::{Api, Reply, TopUp};
 use super::cast::Part;
 use super::habits::BUYS_AT;
 use super::{LEAD, Setting, sleep};
@@ -62,10 +62,6 @@ impl<A: Api> Caller<'_, A> {
     pub async fn take_promotions(&self, expires: Micros) -> anyhow::Result<()> {
         for (number, what) in self.part.promotions.iter().enumerate() {
             let given = self.buy(what, &format!("promotion-{number}"), Some(expires), PATIENCE).await;
-            if given.as_ref().is_err_and(anyhow::Error::is::<DatesUnknown>) {
-                self.ledger.borrow_mut().note(DatesUnknown.to_string());
-                continue;
-            }
             given.with_context(|| format!("cannot give the customer {} a promotion", self.name()))?;
             let change = Change { span: BEFORE_RUN, what: what.clone() };
             self.ledger.borrow_mut().customers[self.number].changes.push(change);
@@ -211,7 +207,7 @@ impl<A: Api> Caller<'_, A> {
                     send().await.and(send().await)
                 }
             };
-            if done.as_ref().err().is_none_or(anyhow::Error::is::<DatesUnknown>) || self.now() >= until {
+            if done.is_ok() || self.now() >= until {
                 return done;
             }
             region = (region + 1) % self.setting.called;

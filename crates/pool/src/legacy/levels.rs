@@ -22,12 +22,6 @@ impl Cluster {
     pub fn leases_stay(&self) -> bool {
         self.feature_level() >= LEASES_STAY
     }
-
-    /// False if the cluster is known to have been founded after 0.1.0, whose regions named no data.
-    #[must_use]
-    pub fn may_be_of_first_release(&self) -> bool {
-        self.members.all().all(|member| self.datasets.first_epoch(member.id) != Some(1))
-    }
 }
 
 impl Pool {

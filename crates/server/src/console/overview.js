@@ -38,7 +38,7 @@ function regionCard(name, region) {
   const is = health(name, region);
   const said = region.said ?? {};
   const totals = total(Object.values(model.state.traffic ?? {}).map((traffic) => traffic.regions?.[name] ?? {}));
-  const [passed, unit] = region.requests ? [region.requests, "Requests"] : [totals, "Tokens"];
+  const passed = region.requests ?? { admitted: 0, denied: 0 };
   const lawful = passed.denied * totals.lawfulShare;
   const store = said.store ?? {};
   const silent = !region.reachable;
@@ -64,7 +64,7 @@ function regionCard(name, region) {
       hasPeers && fact("Round trip", region.me ? "here" : silent ? "–" : f.trip(region.rtt_us)),
       (!region.witness || store.kind === "redis") && fact("Store", storeWords(store)),
       !region.witness && [
-        fact(`${unit} admitted`, h("b", {}, f.rate(passed.admitted))),
+        fact("Requests admitted", h("b", {}, f.rate(passed.admitted))),
         (totals.lawful_denied > 0 || !isOneRegion()) && fact(totals.lawful_denied > 0 ? "In the last minute" : "Decides without waiting", withoutWaiting(totals)),
         fact("Denied, over the limit", h("b", {}, f.rate(passed.denied - lawful))),
         fact("Denied, within the limit", h("b", { class: lawful > 0 ? "denies" : "" }, f.rate(lawful))),

@@ -29,7 +29,7 @@ pub struct RegionView {
     pub age_ms: Option<u64>,
     /// The region's latest report.
     pub said: RegionReport,
-    /// Its requests, with those of its replicas. Daemons before 0.4.0 report none.
+    /// Its requests, with those of its replicas. Null if the region has not reported yet.
     pub requests: Option<RequestRates>,
 }
 
@@ -163,7 +163,7 @@ pub struct RateState {
     pub denied: u64,
     /// Requests that `on_store_failure` decided because the store did not answer, in thousandths per second.
     pub fallbacks: u64,
-    /// The number of decisions in the last minute. Daemons before 0.3.0 count none.
+    /// The number of decisions in the last minute.
     pub decisions: u64,
     /// How many of them came after a wait for a lease.
     pub waited: u64,
@@ -327,21 +327,12 @@ pub enum StatusQuery {
     Denials {
         /// The customer's id.
         customer: u64,
-        /// Also those by shared limits, and the details. Releases before 0.7.0 ignore this.
-        #[serde(default)]
+        /// Always true. Without it, 0.7.0 leaves out the details, and the denials by shared limits.
         detailed: bool,
     },
     /// Requests a customer's denials in a range of minutes since the Unix epoch, without the minute `to`.
-    DenialsWithin {
-        customer: u64,
-        from: i64,
-        to: i64,
-        #[serde(default)]
-        detailed: bool,
-    },
-    /// Requests the customers with the most denials in the last 24 hours.
-    MostDenied,
-    /// The same by requests, and with the names of free users. Releases before 0.7.0 give no answer.
+    DenialsWithin { customer: u64, from: i64, to: i64, detailed: bool },
+    /// Requests the customers with the most denied requests in the last 24 hours, with the names of free users.
     MostDeniedRequests,
     /// Requests how far buckets have drifted from their counts of usage in the region's store.
     Books {
