@@ -414,7 +414,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.overuse.run(region, borrowed, now);
         self.debts.renew(region, now);
         region.core().shares().rank(region.core().replicas().alive() + 1);
-        let mut ops = Vec::new();
+        // The raise comes first, so that the rest of its entry applies at the new level.
+        let mut ops = Vec::from_iter(self.leader.raise_level(region, now));
         ops.extend(self.joining.join(region, now));
         ops.extend(self.joining.report_data(region, self.usage.reported_epoch(), now));
         ops.extend(self.joining.describe_data(region, now));
@@ -424,7 +425,6 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
         ops.extend(self.policies.acknowledge_kept(region, now));
         ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
-        ops.extend(self.leader.raise_level(region, now));
         ops.extend(Some(region.core().resizes().take()).filter(|due| !due.is_empty()).map(Op::Resize));
         ops.extend(self.pauses.next(region));
         let probes = self.proposals.contact().needs_probe(now);

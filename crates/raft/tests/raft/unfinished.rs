@@ -1,8 +1,7 @@
 //! A new leader undoes an addition that its predecessor left half done.
 
 use crate::cluster::*;
-use quorate_pool::{Ack, AddRegion, FEATURE_LEVEL, MemberPhase, Op, RegionId};
-use quorate_raft::OPS_MAX;
+use quorate_pool::{AddRegion, MemberPhase, Op};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -10,11 +9,8 @@ async fn the_next_leader_undoes_an_addition_that_never_reached_the_group() {
     let mut cluster = Cluster::started(NO_DELAY, SHORT_RTT).await;
     let leader = cluster.leader().await;
     cluster.settled().await;
-    // The first witness raises the feature level, here in a proposal that leaves no room for that.
-    let mut ops = vec![Op::Ack(Ack { region: RegionId(0), version: 0 }); OPS_MAX - 1];
-    ops.push(Op::AddWitness(AddRegion { name: "tie".into(), previous: 0 }));
-    cluster.propose(leader, ops, TIMEOUT).await.unwrap();
-    cluster.propose(leader, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], TIMEOUT).await.unwrap();
+    let witness = Op::AddWitness(AddRegion { name: "tie".into(), previous: 0 });
+    cluster.propose(leader, vec![witness], TIMEOUT).await.unwrap();
     let (half, whole) = (cluster.prepare_joiner(), cluster.prepare_joiner());
     cluster.add_to_pool(leader, half).await;
     let node = cluster.add_to_pool(leader, whole).await;
