@@ -31,7 +31,6 @@ from quorate import (
     UnavailableError,
     UsageRow,
     descriptors,
-    office_protocol,
 )
 from servers import NODE_APPS, Redis, admin_of, daemon, one_region
 from support import DEAD_URL, HERE, Link
@@ -385,18 +384,6 @@ def test_fields_of_a_later_daemon_are_ignored(open_office: Open, office: Any, re
     answer["balances"] = [balance | {"later": [{"a": 1}]} for balance in answer["balances"]]
     with answering((200, json.dumps(answer))) as (url, _):
         assert open_office(url).balances(customer) == office.balances(customer) != []
-
-
-def test_a_balance_of_0_6_0_has_nothing_that_expires(open_office: Open) -> None:
-    old: dict[str, Any] = {"policy": "credit", "values": {}, "limit": 5, "top_ups": 5, "used": 0, "remaining": 5}
-    old |= {"debt": 0, "start": None, "end": None}
-    with answering((200, json.dumps({"balances": [old]}))) as (url, _):
-        assert open_office(url).balances("acme") == [Balance(**old, expiring=(), expired=0)]
-
-
-def test_a_top_up_without_a_date_has_only_the_fields_of_0_6_0() -> None:
-    request = office_protocol.top_up("credit", {"customer": "acme"}, 5, "pay-1", None, "")
-    assert json.loads(request.content) == {"amount": 5, "id": "pay-1", "reason": ""}
 
 
 def test_slow_calls_hold_up_no_decision(region: str, customer: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -280,13 +280,6 @@ def test_external_dns_finds_either_spelling(keys: dict[str, Path]) -> None:
     assert service["metadata"]["annotations"] == dict.fromkeys(names, "quorate.us-east.example")
 
 
-def test_only_an_image_that_knows_on_partition_gets_it() -> None:
-    for tag, has_it in (("", True), ("0.3.0", False), ("0.30.0", True)):
-        assert (
-            "on_partition" in render({"image": {"tag": tag}})["ConfigMap/quorate"]["data"]["policies.yaml"]
-        ) == has_it
-
-
 def test_a_copy_works_as_a_subchart_and_misses_its_alerts_aloud(tmp_path: Path) -> None:
     shutil.copytree(CHART, tmp_path / "charts/quorate", symlinks=True)
     needs = [{"name": "quorate", "version": "*", "condition": "quorate.enabled"}]

@@ -106,9 +106,7 @@ export class BackOffice {
    */
   async balances(customer: Name): Promise<Balance[]> {
     const path = `/v1/customers/${segment("customer", customer)}/activity`;
-    // Daemons up to 0.6.0 have no credit that expires.
-    const read = ({ balances }: { balances?: Balance[] }): Balance[] | undefined =>
-      balances?.map(({ expiring = [], expired = 0, ...others }) => ({ ...others, expiring, expired }));
+    const read = ({ balances }: { balances?: Balance[] }): Balance[] | undefined => balances;
     return this.#listener.ask({ call: "balances", path, read });
   }
 
@@ -157,8 +155,7 @@ export class BackOffice {
       call: "topUp",
       path: `/v1/buckets/${segment("policy", policy)}/add`,
       query: pairs(values),
-      // Daemons up to 0.6.0 refuse `expires`, even as null.
-      body: encode({ ...exact("", others), id: text("id", id), expires: time("expires", expires) ?? undefined }),
+      body: encode({ ...exact("", others), id: text("id", id), expires: time("expires", expires) }),
       read: ({ limit, end = null, expiring = [], warnings = [] }) =>
         limit === undefined ? undefined : { policy, limit, end, expiring, warnings },
     });

@@ -25,11 +25,8 @@ export interface Balance {
   remaining: number | null;
   /** What was used beyond the limit. Null unless the policy has `usage`. */
   debt: number | null;
-  /**
-   * What the bucket lacks although its usage does not show it as spent. Null unless the policy keeps books, and
-   * absent from daemons up to 0.6.0.
-   */
-  withheld?: number | null;
+  /** What the bucket lacks although its usage does not show it as spent. Null unless the policy keeps books. */
+  withheld: number | null;
   /** The running window, if the limit has one that ends. */
   start: string | null;
   end: string | null;

@@ -123,17 +123,6 @@ test("dated credit is spent first and expires", async () => {
   await becomes(credit, [830, 800, [late], 40]);
 });
 
-test("0.6.0 has nothing that expires, and gets no such field", async () => {
-  const old = { policy: "credit", values: {}, limit: 5, top_ups: 5, used: 0, remaining: 5, debt: 0, start, end };
-  const { office } = proxied([200, JSON.stringify({ balances: [old] })]);
-  assert.deepEqual(await office.balances("acme"), [{ ...old, expiring: [], expired: 0 }]);
-  const send: typeof fetch = async (_, options) => {
-    assert.deepEqual(await new Response(options?.body).json(), { amount: 5, id: "1" });
-    return Response.json({ limit: 5 });
-  };
-  await new BackOffice({ url, fetch: send }).topUp("credit", { customer: "acme" }, { amount: 5, id: 1, expires: null });
-});
-
 test("each name reaches its own customer", async () => {
   const plain: string[] = JSON.parse(NAMES);
   const names = [...plain.map((name) => name + crypto.randomUUID()), Date.now(), 2n ** 64n + BigInt(Date.now())];

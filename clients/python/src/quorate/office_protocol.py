@@ -190,9 +190,8 @@ def top_up(
     if not isinstance(amount, int) or isinstance(amount, bool):
         raise ValueError(f"amount is {amount!r}; give an int, such as money in millionths of a dollar")
     target = _target(f"/v1/buckets/{_segment('policy', policy)}/add", _values(values))
-    # Daemons up to 0.6.0 refuse this field, even as null.
-    dated = {} if expires is None else {"expires": _time("expires", expires)}
-    content = protocol.encode({"amount": amount, "id": _text("id", id), "reason": reason, **dated})
+    until = None if expires is None else _time("expires", expires)
+    content = protocol.encode({"amount": amount, "id": _text("id", id), "expires": until, "reason": reason})
     return Request("top_up", target, lambda body: _with_expiring(TopUp, body), content)
 
 

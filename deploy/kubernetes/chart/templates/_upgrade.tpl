@@ -48,18 +48,3 @@ the autoscaler acts. A server-side apply can drop it once the autoscaler has cha
   {{- end }}
 {{- end }}
 {{- end }}
-
-{{/*
-The first policies. A daemon before 0.4.0 does not start with the default's `on_partition: keep`. So that is left out
-for such an image, and where it would be the only change to an installed file, which older pods may still read.
-*/}}
-{{- define "quorate.policyFile" }}
-{{- $policies := ternary .Values.policies list (empty .Values.gateway.type) }}
-{{- $plain := list }}
-{{- range $policies }}
-  {{- $plain = append $plain (ternary (omit . "on_partition") . (eq (toString .on_partition) "keep")) }}
-{{- end }}
-{{- $installed := dig "data" "policies.yaml" "" (lookup "v1" "ConfigMap" .Release.Namespace "quorate") | fromYaml }}
-{{- $isOlder := regexMatch `^v?0\.[1-3]\.` .Values.image.tag }}
-{{- toYaml (dict "policies" (ternary $plain $policies (or $isOlder (eq (toJson $installed.policies) (toJson $plain))))) }}
-{{- end }}

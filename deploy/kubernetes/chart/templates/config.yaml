@@ -42,7 +42,7 @@ data:
   region.yaml: |
     {{- include "quorate.regionFile" . | nindent 4 }}
   policies.yaml: |
-    {{- include "quorate.policyFile" . | nindent 4 }}
+    {{- toYaml (dict "policies" (ternary $v.policies list (empty $v.gateway.type))) | nindent 4 }}
   {{- with $v.gateway.defaults }}
   defaults.yaml: |
     {{- toYaml (dict "defaults" .) | nindent 4 }}
