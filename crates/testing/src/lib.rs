@@ -2,6 +2,7 @@
 
 pub mod ports;
 pub mod process;
+pub mod proxy;
 pub mod repository;
 
 use std::time::Duration;

@@ -1,9 +1,5 @@
 //! Replicas on Sentinel, on a Redis Cluster, and behind a managed service's proxy.
 
-#[path = "../../../crates/store/tests/store/proxy.rs"]
-#[allow(dead_code, reason = "shared with the store's tests")]
-mod proxy;
-
 use super::fixture::{DEADLINE, answers, check, exhaust, is_degraded, metric, not_ready, replica_of};
 use crate::stores::Shards;
 use crate::support::cluster::Plan;
@@ -12,7 +8,7 @@ use crate::support::load::{History, LoadSpec, Steady, admits};
 use crate::support::meter::Bound;
 use crate::support::redis::Redis;
 use crate::support::sentinel::Watched;
-use proxy::RedisProxy;
+use quorate_testing::proxy::RedisProxy;
 use std::time::Duration;
 
 const POLICIES: &str = "

@@ -105,7 +105,7 @@ impl Redis {
     /// Compiles the library that shifts the server's clock.
     fn step_clock(&self) -> PathBuf {
         let library = self.dir.path().join("step_clock.so");
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/store/step_clock.c");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../testing/src/step_clock.c");
         let built =
             Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).status();
         assert!(built.expect("a C compiler is needed for this test").success());

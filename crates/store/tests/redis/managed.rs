@@ -1,11 +1,11 @@
 //! Real servers that are set up to hide and refuse what managed services do.
 
-use crate::proxy::RedisProxy;
 use crate::suite::suite;
 use crate::support::*;
 use quorate_store::AnyStore;
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_telemetry::Metrics;
+use quorate_testing::proxy::RedisProxy;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
