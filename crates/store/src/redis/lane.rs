@@ -6,7 +6,7 @@ use super::linger::Arrivals;
 use super::placement::Placement;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
-use super::timeouts::{BACKGROUND_TIMEOUT, BUSY_MAX, META_TTL};
+use super::timeouts::{BUSY_MAX, META_TTL};
 use super::wire::{self, DatasetMark};
 use super::writers::{Call, write, write_as_is};
 use super::{patience, pump};
@@ -133,7 +133,7 @@ impl Lane {
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, StoreError> {
         let began = Instant::now();
-        let answer = timeout(BACKGROUND_TIMEOUT, call).await;
+        let answer = timeout(self.shard.background_timeout(), call).await;
         self.shard.observe_call(kind, began);
         answer.map_err(|_| StoreError::Unknown)?.map_err(|error| {
             self.shard.report_error(&error, &self.cell, live);
@@ -149,7 +149,8 @@ impl Lane {
     }
 
     pub(super) fn time_range(&self) -> Result<TimeRange, StoreError> {
-        self.shard.call_range(quorate_clock::now(), BACKGROUND_TIMEOUT).ok_or(StoreError::Unavailable)
+        let within = self.shard.background_timeout();
+        self.shard.call_range(quorate_clock::now(), within).ok_or(StoreError::Unavailable)
     }
 
     pub(super) async fn contains(
@@ -285,7 +286,8 @@ pub(super) async fn renew_on(
     live: &LiveConnection,
     liveness: Option<Liveness>,
 ) -> Result<Micros, CallError> {
-    let clock = shard.call_range(quorate_clock::now(), BACKGROUND_TIMEOUT).zip(shard.clock_checkpoint());
+    let clock =
+        shard.call_range(quorate_clock::now(), shard.background_timeout()).zip(shard.clock_checkpoint());
     let is_lost = || shard.lost.load(Ordering::SeqCst);
     let call = live.attached.keys.renew(clock.filter(|_| !is_lost()).ok_or(CallError::Fenced)?, liveness);
     let now = write_as_is(live, &SCRIPTS.renew, call, wire::decode_time).await?;

@@ -5,7 +5,6 @@
 use super::connection::send_command;
 use super::error::CallError;
 use super::handle::RedisStore;
-use super::timeouts::BACKGROUND_TIMEOUT;
 use crate::{KeyCursor, StoreError};
 use bytes::{Buf, Bytes};
 use fred::clients::Client;
@@ -33,7 +32,7 @@ impl RedisStore {
             live => {
                 let live = live?;
                 let step = step(&live.client, live.attached.keys.bucket_pattern(), slowdowns, from.at);
-                timeout(BACKGROUND_TIMEOUT, step).await.map_err(|_| StoreError::Unknown)?
+                timeout(lane.shard.background_timeout(), step).await.map_err(|_| StoreError::Unknown)?
             }
         };
         match at {

@@ -11,7 +11,7 @@ use super::primary::PrimaryWatch;
 use super::receipt_room::ReceiptRoom;
 use super::server_info::ServerInfo;
 use super::slots::slot;
-use super::timeouts::BUSY_MAX;
+use super::timeouts::{BACKGROUND_TIMEOUT, BUSY_MAX};
 use super::wire::{KeyPrefix, SessionKeys};
 use super::writers::Writers;
 use crate::Consent;
@@ -407,6 +407,11 @@ impl ShardState {
             && !self.prefix.is_standalone();
         self.lost.fetch_or(has_evicted, Ordering::SeqCst);
         has_evicted
+    }
+
+    /// How long Redis may take to answer the lease loop. [`Self::longest_call`] covers that too.
+    pub(super) fn background_timeout(&self) -> Duration {
+        self.timeout.max(BACKGROUND_TIMEOUT)
     }
 
     /// Bounds on how far this server's clock is ahead of the daemon's.

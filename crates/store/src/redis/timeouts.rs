@@ -10,7 +10,7 @@ pub(super) const BUSY_MAX: Duration = Duration::from_millis(500);
 /// When an unanswered call is abandoned, together with its connection.
 pub(super) const ABANDON_AFTER: Duration = Duration::from_secs(5);
 
-/// The timeout of the lease loop's calls, which are not on the decision path.
+/// The timeout of calls that are not on the decision path. The lease loop's get no less than a decision.
 pub(super) const BACKGROUND_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long the meta key outlives the last heartbeat. A region that comes back later starts empty.
