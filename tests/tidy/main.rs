@@ -135,11 +135,16 @@ fn nothing_is_unfinished() {
     assert_none("finish these", &lines_where(|line| markers.iter().any(|marker| line.contains(marker))));
 }
 
-/// `./tests/run all` runs the ignored tests, so none can be switched off that way.
+/// `./tests/run all` runs the ignored tests, so none can be switched off that way. `./tests/run` runs the
+/// store's unit tests that need Redis, and finds them by their module.
 #[test]
 fn only_long_tests_are_ignored() {
-    let is_wrong = |line: &str| line.trim().starts_with("#[ignore") && line.trim() != r#"#[ignore = "long"]"#;
-    assert_none(r#"write #[ignore = "long"], or make the test pass"#, &lines_where(is_wrong));
+    let mut wrong =
+        lines_where(|line| line.trim().starts_with("#[ignore") && line.trim() != r#"#[ignore = "long"]"#);
+    wrong.retain(|line| {
+        !(line.starts_with("crates/store/src/redis/twin_tests") && line.ends_with(r#""needs Redis"]"#))
+    });
+    assert_none(r#"write #[ignore = "long"], or make the test pass"#, &wrong);
 }
 
 /// `judge` of `crate::judge::funds`.

@@ -4,6 +4,7 @@ pub mod ports;
 pub mod process;
 pub mod proxy;
 pub mod repository;
+pub mod step_clock;
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -34,4 +35,16 @@ where
 /// `Ok` if it holds, else the reason: for the conditions of [`eventually`].
 pub fn hold(it_holds: bool, why: impl FnOnce() -> String) -> Result<(), String> {
     if it_holds { Ok(()) } else { Err(why()) }
+}
+
+/// Runs `work` with real sockets or files while Tokio's time stands still, so that no timeout ends it however
+/// slow the machine is. Only `tokio::time::advance` moves the time. It needs a runtime with one thread.
+pub async fn untimed<T>(work: impl Future<Output = T>) -> T {
+    // Paused time leaps to the next timer whenever the runtime is idle, unless a blocking task is running.
+    let (_working, ended) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || ended.recv_timeout(HANG));
+    tokio::time::pause();
+    let output = work.await;
+    tokio::time::resume();
+    output
 }

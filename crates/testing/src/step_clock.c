@@ -1,5 +1,5 @@
-/* Preloaded into a redis-server under test, to shift its wall clock. Other clocks are unchanged.
-   The file named by STEP_CLOCK holds the offset in microseconds, as a native int64_t; changes apply at once.
+/* Preloaded into a redis-server under test, to shift or stop its wall clock. Other clocks are unchanged.
+   The file named by STEP_CLOCK holds the settings below; changes apply at once.
    libfaketime would do the same, but hangs when Redis is linked with jemalloc. */
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -11,21 +11,23 @@
 #include <time.h>
 #include <unistd.h>
 
-static volatile const int64_t *offset;
+/* In microseconds. The clock runs while `stopped_at` is 0. */
+static volatile const struct { int64_t offset, stopped_at; } *settings;
 
-__attribute__((constructor)) static void map_offset(void) {
+__attribute__((constructor)) static void map_settings(void) {
     const char *path = getenv("STEP_CLOCK");
     int file = path ? open(path, O_RDONLY) : -1;
     if (file < 0) return;
-    void *map = mmap(NULL, sizeof(int64_t), PROT_READ, MAP_SHARED, file, 0);
-    if (map != MAP_FAILED) offset = map;
+    void *map = mmap(NULL, sizeof *settings, PROT_READ, MAP_SHARED, file, 0);
+    if (map != MAP_FAILED) settings = map;
     close(file);
 }
 
 int clock_gettime(clockid_t id, struct timespec *to) {
     int failed = (int)syscall(SYS_clock_gettime, id, to);
-    if (failed || !offset || (id != CLOCK_REALTIME && id != CLOCK_REALTIME_COARSE)) return failed;
-    int64_t us = (int64_t)to->tv_sec * 1000000 + to->tv_nsec / 1000 + *offset;
+    if (failed || !settings || (id != CLOCK_REALTIME && id != CLOCK_REALTIME_COARSE)) return failed;
+    int64_t us = (int64_t)to->tv_sec * 1000000 + to->tv_nsec / 1000 + settings->offset;
+    if (settings->stopped_at) us = settings->stopped_at;
     to->tv_sec = us / 1000000;
     to->tv_nsec = us % 1000000 * 1000 + to->tv_nsec % 1000;
     return 0;

@@ -73,6 +73,19 @@ impl Accounts {
     /// journal.
     #[must_use]
     pub fn open(dir: &Path) -> Arc<Self> {
+        let accounts = Self::recover(dir);
+        let weak = Arc::downgrade(&accounts);
+        let spawned = std::thread::Builder::new()
+            .name("accounts".to_owned())
+            .spawn(move || maintain_until_closed(&weak));
+        if let Err(error) = spawned {
+            quorate_logging::warn!(%error, "cannot start compacting the accounts of quotas, so their file will keep growing");
+        }
+        accounts
+    }
+
+    /// Like [`Self::open`], without the thread that maintains the journal.
+    fn recover(dir: &Path) -> Arc<Self> {
         let path = dir.join(FILE);
         let read = journal::read(&path);
         let journal = Journal::new(path);
@@ -89,15 +102,7 @@ impl Accounts {
                 Self::new(Recovered::default(), journal)
             }
         };
-        let accounts = Arc::new(accounts);
-        let weak = Arc::downgrade(&accounts);
-        let spawned = std::thread::Builder::new()
-            .name("accounts".to_owned())
-            .spawn(move || maintain_until_closed(&weak));
-        if let Err(error) = spawned {
-            quorate_logging::warn!(%error, "cannot start compacting the accounts of quotas, so their file will keep growing");
-        }
-        accounts
+        Arc::new(accounts)
     }
 
     fn new(recovered: Recovered, journal: Journal) -> Self {

@@ -165,14 +165,16 @@ mod tests {
     use crate::redis::config::RedisConfig;
     use crate::redis::location::Location;
     use futures::future::join_all;
-    use std::sync::atomic::{AtomicU32, Ordering};
+    use quorate_testing::untimed;
+    use std::cell::Cell;
     use tokio::net::TcpListener;
 
-    #[tokio::test]
-    async fn concurrent_calls_share_one_look_up() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    async fn listening<const N: usize>() -> (ClusterNodes, [TcpListener; N]) {
+        let bound = join_all([(); N].map(|()| TcpListener::bind("127.0.0.1:0"))).await;
+        let listeners = Vec::from_iter(bound.into_iter().map(Result::unwrap));
+        let hosts = Vec::from_iter(listeners.iter().map(|node| node.local_addr().unwrap().to_string()));
         let config = RedisConfig {
-            url: format!("redis-cluster://{}", listener.local_addr().unwrap()),
+            url: format!("redis-cluster://{}", hosts.join(",")),
             url_source: None,
             tls: None,
             timeout: ROUND,
@@ -183,22 +185,42 @@ mod tests {
         let (location, logins) = Location::parse(&config.url).unwrap();
         let hosts = location.hosts().to_vec();
         let nodes = ClusterNodes::new(Arc::new(Dialer::new(&config, location, logins)), hosts);
-        let (connections, began) = (AtomicU32::new(0), Instant::now());
+        (nodes, listeners.try_into().unwrap())
+    }
+
+    #[tokio::test]
+    async fn concurrent_calls_share_one_look_up() {
+        let ((nodes, [listener]), connections) = (listening().await, Cell::new(0));
         let hang_up = async {
             while listener.accept().await.is_ok() {
-                connections.fetch_add(1, Ordering::SeqCst);
+                connections.set(connections.get() + 1);
             }
         };
-        let calls = join_all((0..12).map(|_| async {
+        let calls = || async {
             for _ in 0..5 {
                 nodes.locate().await.unwrap_err();
             }
-        }));
+        };
+        let rounds = untimed(async {
+            for round in 1..=3 {
+                join_all((0..12).map(|_| calls())).await;
+                assert_eq!(connections.get(), round);
+                tokio::time::advance(ROUND).await;
+            }
+        });
         tokio::select! {
-            _ = calls => {}
+            () = rounds => {}
             () = hang_up => panic!("the listener has failed"),
         }
-        let connections = connections.into_inner();
-        assert!(connections > 0 && ROUND * (connections - 1) <= began.elapsed(), "{connections}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_node_is_awaited_for_one_round() {
+        let ((nodes, [_silent, _other]), began) = (listening().await, Instant::now());
+        let other = &nodes.shared.configured[1];
+        let map = Arc::new(SlotMap::of_proxy(other));
+        nodes.shared.tally.send_modify(|tally| tally.record(other, Ok(Arc::clone(&map)), began));
+        assert_eq!(nodes.locate().await, Ok(map.owners.clone()));
+        assert_eq!(Instant::now(), began + ROUND);
     }
 }

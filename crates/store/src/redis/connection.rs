@@ -198,13 +198,28 @@ pub(super) async fn info(client: &Client) -> Result<ServerInfo, CallError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::redis::twin_tests::Server;
+    use quorate_testing::untimed;
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
+    /// Answers each command on one connection as if it were `PING`.
+    async fn serve(listener: TcpListener) {
+        let (commands, mut answers) = listener.accept().await.unwrap().0.into_split();
+        let mut lines = BufReader::new(commands).lines();
+        while let Some(line) = lines.next_line().await.unwrap() {
+            if line.starts_with('*') {
+                answers.write_all(b"+PONG\r\n").await.unwrap();
+            }
+        }
+    }
 
     #[tokio::test]
     async fn a_call_on_a_lost_connection_fails_at_once() {
-        let (server, other) = Server::start().await;
-        let (client, mut task) = dial(&other.client_config()).await.unwrap();
-        drop(server);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = ServerConfig::new_centralized("127.0.0.1", listener.local_addr().unwrap().port());
+        let serving = tokio::spawn(serve(listener));
+        let (client, mut task) = untimed(dial(&Config { server, ..Config::default() })).await.unwrap();
+        serving.abort();
         task.lost().await;
         let error = ask::<String>(&client, "PING", Vec::new()).await.unwrap_err();
         assert!(error.ends_connection() && error != CallError::no_answer(CONNECT_TIMEOUT), "{error}");

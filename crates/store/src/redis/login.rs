@@ -194,3 +194,28 @@ impl Rotation {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::Instant;
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_hear_of_a_new_login_within_a_second() {
+        let password = Arc::new(Mutex::new("old"));
+        let file = Arc::clone(&password);
+        let read = move || {
+            let login = Login { user: None, password: Some(file.lock().unwrap().to_string()) };
+            Logins { server: login.clone(), sentinel: login }
+        };
+        let source = Arc::new(LoginSource::new(read(), Some(Arc::new(move || Ok(read())))));
+        source.follow().await;
+        for new in ["new", "newer"] {
+            let (mut changes, began) = (source.server.0.subscribe(), Instant::now());
+            *password.lock().unwrap() = new;
+            changes.changed().await.unwrap();
+            assert!(Instant::now() <= began + Duration::from_secs(1));
+            assert_eq!(source.server.logins().0.password.as_deref(), Some(new));
+        }
+    }
+}

@@ -157,7 +157,7 @@ impl Memo {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn terms_stay_but_a_stop_counts_once_and_never_in_a_copy() {
         let [folder, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let memo = Memo::open(folder.path());

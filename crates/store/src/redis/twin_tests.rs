@@ -1,5 +1,8 @@
 //! Runs the Lua scripts and their Rust twins, `quota::bucket` and `quota::counted`, on the same random
 //! traces. Every number in every answer must match.
+//!
+//! These are unit tests because they build calls in the private wire format. `cargo test` ignores them, and
+//! `./tests/run` runs them.
 
 mod count_inputs;
 mod coverage;
@@ -21,9 +24,10 @@ use quorate_quota::bucket::{
 };
 use quorate_quota::calendar::Window;
 use quorate_quota::lease_times::STORED_LEASE_MAX;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
-use tokio::time::Instant;
+use quorate_testing::process::Process;
+use quorate_testing::step_clock::StepClock;
+use quorate_testing::{HANG, eventually};
+use std::process::Command;
 use trace::Trace;
 
 const TRACES: u64 = 80;
@@ -31,45 +35,38 @@ const STEPS: usize = 250;
 /// Makes the scripts read their time from the key `now`.
 const TEST_CLOCK: &str = "local TIME = tonumber(redis.call('GET', 'now'))";
 
-pub(super) struct Server {
-    child: Child,
+/// A Redis whose own clock stands still, so that no key expires or ages while a test runs.
+struct Server {
+    _process: Process,
     _dir: tempfile::TempDir,
 }
 
 impl Server {
-    pub(super) async fn start() -> (Self, Client) {
+    async fn start() -> (Self, Client) {
         let dir = tempfile::tempdir().unwrap();
-        let socket = dir.path().join("s");
+        let (socket, clock) = (dir.path().join("s"), StepClock::new(dir.path()));
         let mut command = Command::new("redis-server");
-        command.args(["--port", "0", "--save", "", "--unixsocket"]).arg(&socket);
-        command.current_dir(dir.path()).stdout(Stdio::null());
-        let server =
-            Self { child: command.spawn().expect("redis-server is needed for this test"), _dir: dir };
+        command.args(["--port", "0", "--save", "", "--unixsocket"]).arg(&socket).current_dir(dir.path());
+        clock.stop_at(Micros::seconds(1_700_000_000).0);
+        clock.preload(&mut command);
+        let server = Self { _process: Process::start("redis", dir.path(), &mut command), _dir: dir };
         let config = Config { server: ServerConfig::Unix { path: socket }, ..Config::default() };
-        for _ in 0..6_000 {
+        let connect = || async {
             let client = Client::new(config.clone(), None, None, None);
-            if client.init().await.is_ok() {
-                return (server, client);
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        panic!("redis-server does not answer")
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+            client.init().await.map(|_| client).map_err(|error| error.to_string())
+        };
+        (server, eventually("redis-server answers", HANG, connect).await)
     }
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn scripts_match_their_rust_twins() {
     run_traces(TRACES, |trace| trace).await.assert_sufficient();
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn scripts_match_their_rust_twins_on_sliding_limits() {
     run_traces(TRACES / 3, |trace| trace.of_sliding_limits()).await.assert_sufficient_for_slots();
 }
@@ -105,6 +102,7 @@ async fn run_traces(traces: u64, adapt: impl Fn(Trace<'_>) -> Trace<'_>) -> Cove
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn another_session_or_none_is_fenced() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
@@ -129,6 +127,7 @@ async fn another_session_or_none_is_fenced() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn quota_key_lives_until_its_window_ends() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
@@ -147,7 +146,6 @@ async fn quota_key_lives_until_its_window_ends() {
         let debt = DebtRule::default();
         let take =
             |cost| TakeCharge { bucket, shape, initial, cost: Tokens::whole(cost), enforce: true, debt };
-        let began = Instant::now();
         for cost in 0..=level {
             let mut batch = TakeBatch::default();
             batch.push(&Take::of([Charge::Bucket(take(i64::from(cost > 0)))]));
@@ -166,13 +164,12 @@ async fn quota_key_lives_until_its_window_ends() {
         }
         let left: i64 = client.pttl(trace.keys.bucket(&bucket)).await.unwrap();
         let expected = if level > 0 { (ends_in + bucket::KEEP_MARGIN.0) / 1_000 } else { -2 };
-        // The TTL runs down on the real clock.
-        let elapsed_ms = i64::try_from(began.elapsed().as_millis()).unwrap() + 1;
-        assert!((expected - elapsed_ms..=expected + 1).contains(&left), "{left} of {expected}");
+        assert!((expected..=expected + 1).contains(&left), "{left} of {expected}");
     }
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn bucket_key_lives_until_the_bucket_is_full() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);
@@ -240,6 +237,7 @@ async fn bucket_key_lives_until_the_bucket_is_full() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn a_key_is_patched_only_while_its_lifetime_covers_its_bucket() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     let mut trace = Trace::begin(&client, &scripts, 3).await;
@@ -265,6 +263,7 @@ async fn a_key_is_patched_only_while_its_lifetime_covers_its_bucket() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn a_long_quota_gets_a_new_lifetime_every_ten_minutes() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     let mut trace = Trace::begin(&client, &scripts, 3).await;
@@ -294,6 +293,7 @@ async fn a_long_quota_gets_a_new_lifetime_every_ten_minutes() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn the_keys_of_a_flood_expire_over_half_a_minute() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     let mut trace = Trace::begin(&client, &scripts, 3).await;
@@ -321,6 +321,7 @@ async fn the_keys_of_a_flood_expire_over_half_a_minute() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn after_data_loss_a_refunded_key_lives_until_absent_buckets_are_full() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(TEST_CLOCK);

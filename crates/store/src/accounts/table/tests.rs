@@ -33,10 +33,11 @@ impl Region {
         region
     }
 
-    /// A region whose earlier spending is unknown.
+    /// A region whose earlier spending is unknown. The clocks of the test's thread stand still from here on.
     fn unknown() -> Self {
+        clock::simulate(Some(clock::ClockReading { monotonic: Micros::seconds(77), wall: NOON }));
         let dir = tempfile::tempdir().unwrap();
-        let accounts = Accounts::open(dir.path());
+        let accounts = Accounts::recover(dir.path());
         let mut region = Self { dir, accounts, store: MemoryStore::monotonic(NOON) };
         region.lose_store_data();
         region
@@ -59,7 +60,7 @@ impl Region {
     /// Restarts the daemon and loses the store's data. `meanwhile` may alter the journal.
     fn restart(&mut self, meanwhile: impl FnOnce(&Self)) {
         meanwhile(self);
-        self.accounts = Accounts::open(self.dir.path());
+        self.accounts = Accounts::recover(self.dir.path());
         self.lose_store_data();
     }
 
@@ -277,7 +278,7 @@ async fn machine_crash_leaves_accounts_valid_only_for_their_dataset() {
             .all(|(_, account)| account.is_unverified && account.dataset_id == dataset_id)
     );
     // The store has kept its data.
-    region.accounts = Accounts::open(region.dir.path());
+    region.accounts = Accounts::recover(region.dir.path());
 
     let taken = accounts::take(
         &region.store,
@@ -325,13 +326,13 @@ async fn damaged_journal_is_not_trusted() {
 #[tokio::test]
 async fn unwritable_journal_keeps_accounts_in_memory() {
     let mut region = Region::unknown();
-    region.accounts = Accounts::open(&region.dir.path().join("missing"));
+    region.accounts = Accounts::recover(&region.dir.path().join("missing"));
     region.lose_store_data();
     region.mark_full();
     assert!(region.spend(1, 100, 10).await.0);
     region.lose_store_data();
     assert_eq!(region.spend(1, 100, 89).await, (true, 0));
-    region.accounts = Accounts::open(&region.dir.path().join("missing"));
+    region.accounts = Accounts::recover(&region.dir.path().join("missing"));
     region.lose_store_data();
     assert_eq!(region.spend(1, 100, 1).await, (false, 0), "the next daemon has no accounts");
     // The journal comes back once its folder exists.

@@ -313,9 +313,12 @@ impl<'a> Crowd<'a> {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn both_stores_give_the_same_answers_while_they_sweep_and_expire() {
     let (_server, client) = Server::start().await;
     let scripts = Scripts::with_clock(&format!("{TEST_CLOCK}{EXPIRY}"));
+    // Times are converted through the daemon's clock, which must not move meanwhile.
+    clock::simulate(Some(clock::ClockReading::default()));
     for seed in seeds(SEEDS).chain([READS_ENDED_LEASE]) {
         let mut crowd = Crowd::begin(&client, &scripts, seed).await;
         println!("seed {seed}");

@@ -72,6 +72,7 @@ impl Trace<'_> {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn receipts_expire_as_their_twins_do() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     let (mut trace, mut twin) = (Trace::begin(&client, &scripts, 1).await, Receipts::default());
@@ -91,6 +92,7 @@ async fn receipts_expire_as_their_twins_do() {
 
 /// Pages of over 23 records have spare ones, which no answer may show.
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn full_pages_answer_as_their_twins_do() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     let (mut trace, mut twin) = (Trace::begin(&client, &scripts, 1).await, Receipts::default());
@@ -115,6 +117,7 @@ async fn full_pages_answer_as_their_twins_do() {
 
 /// At 1/128 of both.
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn the_default_memory_holds_10_000_ids_a_second() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     // On a busy machine the slow log keeps the calls' arguments, and `used_memory` counts them.
@@ -146,6 +149,7 @@ async fn the_default_memory_holds_10_000_ids_a_second() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn a_brief_receipt_lasts_a_minute_and_then_frees_its_room() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     let (mut trace, mut twin) = (Trace::begin(&client, &scripts, 1).await, Receipts::default());
@@ -171,6 +175,7 @@ async fn a_brief_receipt_lasts_a_minute_and_then_frees_its_room() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn no_key_of_receipts_counts_as_a_bucket() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     let mut trace = Trace::begin(&client, &scripts, 1).await;
@@ -184,6 +189,7 @@ async fn no_key_of_receipts_counts_as_a_bucket() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn calls_name_the_own_keys_of_receipts_for_as_long_as_0_3_0_may_have_left_any() {
     let ((_server, client), scripts) = (Server::start().await, Scripts::with_clock(TEST_CLOCK));
     let mut trace = Trace::begin(&client, &scripts, 1).await;

@@ -551,7 +551,7 @@ impl<'a> Trace<'a> {
             buckets.map(|id| if is_counted(id) { self.keys.permit_lease(id) } else { self.keys.bucket(id) });
         for key in keys.chain(self.counts.stored().map(|id| self.keys.bucket(id))) {
             let left: i64 = self.client.pttl(key).await.unwrap();
-            // -2: the key has expired on the server's real clock. -1 would mean that it has no TTL.
+            // -2: there is no such key. -1 would mean that it has no TTL.
             assert!(left > 0 || left == -2, "{left}");
         }
     }
