@@ -6,7 +6,7 @@ use quorate_quota::bucket::{Initial, ReserveShape, StoreWindow};
 use quorate_quota::calendar::Window;
 use quorate_store::accounts::Accounts;
 use quorate_store::redis::RedisStore;
-use quorate_store::{AccountedCharges, Charge, ChargeWindow, Store, StoreError, Take, TakeCharge, Taken};
+use quorate_store::{AccountedCharges, Charge, ChargeWindow, Store, StoreError, Take, TakeCharge};
 use std::path::Path;
 
 const TODAY: Window =
@@ -53,14 +53,12 @@ pub fn quotas_request(all: &[TestBucket], cost: i64) -> Take {
 
 /// Retries until the store answers. Returns whether the charge fitted, and the level.
 async fn take_retrying(store: &RedisStore, take: Take) -> (bool, i64) {
-    let outcome = |taken: Taken| (taken.outcomes[0].fits(), taken.outcomes[0].level().floor());
-    loop {
-        match store.take(take.clone()).await {
-            Ok(taken) => return outcome(taken),
-            Err(StoreError::Unknown) => panic!("it may have been taken"),
-            Err(_) => tokio::time::sleep(std::time::Duration::from_millis(5)).await,
-        }
-    }
+    let taken = retry(|| async {
+        let taken = store.take(take.clone()).await;
+        taken.inspect_err(|error| assert_ne!(*error, StoreError::Unknown, "it may have been taken"))
+    });
+    let outcome = &taken.await.outcomes[0];
+    (outcome.fits(), outcome.level().floor())
 }
 
 /// Sends concurrent requests for one token each. Returns how many were allowed.
@@ -97,7 +95,7 @@ async fn quota_survives_data_loss_almost_intact() {
     );
 
     // Both the daemon and Redis restart.
-    store.close().await;
+    close(&store).await;
     redis.kill();
     redis.run().await;
     let store = redis.store();
@@ -106,7 +104,7 @@ async fn quota_survives_data_loss_almost_intact() {
     assert_eq!(take_retrying(&store, quota_request(2, 1, true)).await, (false, 0));
     let passed = spike(&store, 1, 1_000).await;
     assert!((760..=800).contains(&passed), "{passed} + 200 must be at or just below 1,000");
-    store.close().await;
+    close(&store).await;
 
     // Only the daemon restarts. It learns the amount spent from Redis, for shadow charges too.
     let store = redis.store();
@@ -114,7 +112,7 @@ async fn quota_survives_data_loss_almost_intact() {
     assert!(session(&store, None).await.kept);
     assert!(!take_retrying(&store, quota_request(1, 1, true)).await.0);
     assert_eq!(take_retrying(&store, quota_request(3, 500, true)).await, (true, 500));
-    store.close().await;
+    close(&store).await;
     let store = redis.store();
     with_accounts(&store, dir.path());
     session(&store, None).await;

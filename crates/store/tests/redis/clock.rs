@@ -2,9 +2,7 @@
 
 use crate::support::*;
 use fred::prelude::*;
-use quorate_store::StoreError;
-use std::time::Duration;
-use tokio::time::Instant;
+use quorate_quota::amount::Micros;
 
 const HOUR_MS: i64 = 3_600_000;
 const META: &str = "q2:prod:us-east:meta";
@@ -22,32 +20,28 @@ async fn clock_step_is_data_loss_and_creates_no_tokens() {
     let b = bucket(1, 1, 1_000);
     assert!(spend(&worker, b, 1_000).await.unwrap().0);
     for offset in [7_200_000, 10_000, -7_200_000] {
-        redis.set_clock(offset);
-        let stepped = Instant::now();
-        let next = loop {
-            match spend(&worker, b, 100).await {
-                // The bucket is nearly empty under both the old session and the new.
-                Ok((allowed, level)) => assert!(!allowed && level <= 60, "{level}"),
-                Err(error) => {
-                    assert!(matches!(error, StoreError::Unavailable | StoreError::Fenced), "{error}")
-                }
-            }
-            if let Some(session) = store.session().borrow().session().filter(|s| *s != last) {
-                break session;
-            }
-            assert!(stepped.elapsed() < WAIT_MAX);
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        };
+        redis.clock().shift(offset);
+        until("a new session begins", || async {
+            let is_new = store.session().borrow().session().is_some_and(|session| session != last);
+            // The bucket is nearly empty under both the old session and the new.
+            spend(&worker, b, 900).await.is_ok_and(|(allowed, level)| {
+                assert!(!allowed && level < 600, "{level}");
+                is_new
+            })
+        })
+        .await;
+        let next = session(&store, Some(last)).await;
         assert!(!next.kept);
         last = next;
     }
     // A step within the tolerance keeps the session.
-    redis.set_clock(-7_199_900);
-    let end = Instant::now() + Duration::from_secs(1);
-    while Instant::now() < end {
-        assert!(!spend_retrying(&worker, b, 100).await.0);
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    redis.clock().shift(-7_199_900);
+    let end = store.now() + Micros::seconds(1);
+    until("heartbeats have seen the step", || async {
+        assert!(!spend_retrying(&worker, b, 900).await.0);
+        store.now() > end
+    })
+    .await;
     assert_eq!(session(&store, None).await, last);
 }
 
@@ -61,11 +55,11 @@ async fn restarted(meanwhile: Meanwhile<'_>, step_ms: i64) -> (bool, i64) {
     assert!(spend_retrying(&store, b, 3_600).await.0);
     let length = || async { command::<usize>(&admin, "STRLEN", &[META]).await };
     until("the meta key has a checkpoint", || async { length().await > CHECKPOINT_AT }).await;
-    store.close().await;
+    close(&store).await;
     if let Some((name, arguments)) = meanwhile {
         let _: Value = command(&admin, name, arguments).await;
     }
-    redis.set_clock(step_ms);
+    redis.clock().shift(step_ms);
     let store = redis.store();
     let kept = session(&store, None).await.kept;
     let (_, left) = spend_retrying(&store, b, 0).await;

@@ -2,27 +2,32 @@
 
 use crate::accounts::quotas_request;
 use crate::liveness::publication;
-use crate::receipts;
+use crate::suite::receipts::{LIMITS, reported, send, step, take};
 use crate::suite::suite;
+use crate::suite::usage::counting;
 use crate::support::*;
-use crate::usage::counting;
 use fred::prelude::*;
+use futures::future::join_all;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, Hold, Initial, Lease, LeaseEnd};
+use quorate_quota::bucket::{Hold, Initial, Lease, LeaseEnd};
 use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits, PermitId};
+use quorate_store::ReceiptAction::{Issue, Settle};
+use quorate_store::ReceiptOutcome::{Applied, Found, NoRoom};
 use quorate_store::accounts::Accounts;
 use quorate_store::link::{Mailbox, ReplicaLink as _};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
-    AnyStore, Charge, CountCharge, Install, Keep, Listing, Prepare, ReceiptAction, ReceiptOutcome, Session,
-    Store, StoreError, Take,
+    AnyStore, Charge, CountCharge, Install, Keep, Listing, Prepare, ReceiptId, ReceiptLimits, ReceiptStep,
+    Session, Store, StoreError, Take,
 };
+use quorate_testing::untimed;
 
+/// The nodes never suspect each other within a test, so a stall starts no failover.
 const ARGS: &[&str] = &[
     "--cluster-enabled",
     "yes",
     "--cluster-node-timeout",
-    "5000",
+    "600000",
     "--cluster-require-full-coverage",
     "no",
     "--cluster-replica-validity-factor",
@@ -39,7 +44,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub async fn start(replicas: usize) -> Self {
-        let nodes = futures::future::join_all((0..3 + replicas).map(|_| Redis::start(ARGS))).await;
+        let nodes = join_all((0..3 + replicas).map(|_| Redis::start(ARGS))).await;
         let ports: Vec<u16> = nodes.iter().map(|node| node.port).collect();
         Self::of(nodes, &ports).await
     }
@@ -53,7 +58,7 @@ impl Cluster {
                 [&["--tls-cluster", "yes", "--tls-replication", "yes", "--tls-port", &port], files, ARGS];
             Redis::start(&own.concat()).await
         });
-        let nodes = futures::future::join_all(nodes).await;
+        let nodes = join_all(nodes).await;
         (Self::of(nodes, &ports).await, ports)
     }
 
@@ -68,23 +73,31 @@ impl Cluster {
             let _: () = command(&admin, "CLUSTER", &["ADDSLOTSRANGE", &first, &last]).await;
         }
         let cluster = Self { masters, replicas };
-        let first = cluster.masters[0].admin().await;
-        for port in &ports[1..] {
-            let _: () = command(&first, "CLUSTER", &["MEET", "127.0.0.1", &port.to_string()]).await;
+        // Gossip would introduce them too, but slowly.
+        let nodes = Vec::from_iter(cluster.nodes().zip(ports));
+        for (at, (node, _)) in nodes.iter().enumerate() {
+            let admin = node.admin().await;
+            for (other, port) in &nodes[..at] {
+                let (port, bus) = (port.to_string(), other.bus_port().to_string());
+                let _: () = command(&admin, "CLUSTER", &["MEET", "127.0.0.1", &port, &bus]).await;
+            }
         }
         until("all nodes know each other", || async {
-            for node in cluster.masters.iter().chain(&cluster.replicas) {
-                let nodes: String = command(&node.admin().await, "CLUSTER", &["NODES"]).await;
-                let known = nodes.lines().filter(|line| line.contains("connected")).count();
-                let state: String = command(&node.admin().await, "CLUSTER", &["INFO"]).await;
-                if known < 3 + cluster.replicas.len() || !state.contains("cluster_state:ok") {
+            for node in cluster.nodes() {
+                let nodes: String = command_once(node, "CLUSTER", &["NODES"]).await.unwrap_or_default();
+                let known = nodes.lines().filter(|line| !line.contains("handshake")).count();
+                let state: String = command_once(node, "CLUSTER", &["INFO"]).await.unwrap_or_default();
+                if known < 3 + cluster.replicas.len()
+                    || !state.contains("cluster_state:ok")
+                    || !state.contains("slots_assigned:16384")
+                {
                     return false;
                 }
             }
             true
         })
         .await;
-        let id: String = command(&first, "CLUSTER", &["MYID"]).await;
+        let id: String = command(&cluster.masters[0].admin().await, "CLUSTER", &["MYID"]).await;
         for replica in &cluster.replicas {
             let _: () = command(&replica.admin().await, "CLUSTER", &["REPLICATE", &id]).await;
             until("the replica is in sync", || async {
@@ -96,18 +109,20 @@ impl Cluster {
         cluster
     }
 
+    pub fn nodes(&self) -> impl Iterator<Item = &Redis> {
+        self.masters.iter().chain(&self.replicas)
+    }
+
+    /// Makes the first master's replica take its place.
+    pub async fn fail_over(&self) {
+        let _: () = command(&self.replicas[0].admin().await, "CLUSTER", &["FAILOVER", "TAKEOVER"]).await;
+    }
+
     pub fn config(&self) -> RedisConfig {
         // Nothing listens at the first address, so the store must try the next.
         let url = format!("redis-cluster://127.0.0.1:{},127.0.0.1:{}", free_port(), self.masters[2].port);
         RedisConfig { url, ..self.masters[0].config() }
     }
-}
-
-/// A bucket on shard `shard % 12`, which the first two bytes of its id select.
-pub fn on_shard(shard: u8, cap: i64) -> TestBucket {
-    let mut id = [77; 16];
-    id[..2].copy_from_slice(&[shard, 0]);
-    TestBucket { id: BucketId(id), ..bucket(0, 0, cap) }
 }
 
 async fn levels(store: &RedisStore) -> Vec<i64> {
@@ -135,7 +150,6 @@ async fn passes_the_suite_and_handles_requests_across_shards() {
     concurrent_requests_get_exactly_the_limit(&worker).await;
     concurrent_requests_get_exactly_the_quota(&worker).await;
     leases_reach_every_shard(&worker).await;
-    one_full_master_fails_a_renewal(&cluster, &store).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -146,18 +160,18 @@ async fn a_retry_completes_a_request_that_broke_off_between_shards() {
     let store = worker(&store).await;
     let admin = cluster.masters[2].admin().await;
     // The last master has shards 8 to 11.
-    let report = [0, 11].map(|shard| receipts::reported(on_shard(shard, 10), 3));
+    let report = [0, 11].map(|shard| reported(on_shard(shard, 10), 3));
     let check = [1, 10].map(|shard| on_shard(shard, 10).charge(3));
-    let [report_id, check_id] = [2, 3].map(|id| receipts::step(id, ReceiptAction::Issue));
+    let [report_id, check_id] = [2, 3].map(|id| step(id, Issue));
     let _: () = command(&admin, "CONFIG", &["SET", "maxmemory", "1"]).await;
-    assert_eq!(receipts::take(&store, report_id, &report).await.err(), Some(StoreError::Unknown));
-    assert!(receipts::take(&store, check_id, &check).await.is_err());
+    assert_eq!(take(&store, report_id, &report).await.err(), Some(StoreError::Unknown));
+    assert!(take(&store, check_id, &check).await.is_err());
     assert_eq!(spend(&store, on_shard(0, 10), 0).await, Ok((true, 7)), "a report is not rolled back");
     assert_eq!(spend(&store, on_shard(1, 10), 0).await, Ok((true, 10)));
     let _: () = command(&admin, "CONFIG", &["SET", "maxmemory", "0"]).await;
     assert_eq!(levels(&store).await[10..], [10, 10]);
     for (id, charges) in [(report_id, report), (check_id, check)] {
-        assert_eq!(receipts::send(&store, id, &charges).await, (Some(ReceiptOutcome::Applied), vec![7, 7]));
+        assert_eq!(send(&store, id, &charges).await, (Some(Applied), vec![7, 7]));
     }
 }
 
@@ -166,15 +180,22 @@ async fn the_parts_of_a_request_need_no_room_of_their_own() {
     let cluster = Cluster::start(0).await;
     let (store, _) = full_store(&cluster.config()).await;
     let store = worker(&store).await;
-    receipts::twins_pay_once_on_a_full_shard(&store).await;
-    receipts::a_busy_tenant_gets_all_the_room_and_pays_once(&store).await;
+    twins_pay_once_on_a_full_shard(&store).await;
+    a_busy_tenant_gets_all_the_room_and_pays_once(&store).await;
 }
 
-async fn one_full_master_fails_a_renewal(cluster: &Cluster, store: &RedisStore) {
-    let session = session(store, None).await;
-    store.renew(session, None).await.unwrap();
-    let _: () = command(&cluster.masters[2].admin().await, "CONFIG", &["SET", "maxmemory", "1"]).await;
-    assert_eq!(store.renew(session, None).await, Err(StoreError::Unavailable));
+#[tokio::test]
+async fn one_full_master_fails_a_renewal() {
+    let cluster = Cluster::start(0).await;
+    let (store, session) = full_store(&cluster.config()).await;
+    whole(&AnyStore::Redis(store.clone())).await;
+    // After the next heartbeat that writes, its shards would be away, and a renewal would leave them out.
+    untimed(async {
+        store.renew(session, None).await.unwrap();
+        let _: () = command(&cluster.masters[2].admin().await, "CONFIG", &["SET", "maxmemory", "1"]).await;
+        assert_eq!(store.renew(session, None).await, Err(StoreError::Unavailable));
+    })
+    .await;
 }
 
 async fn a_request_before_the_first_connection_is_rolled_back(store: &RedisStore) {
@@ -231,7 +252,7 @@ async fn concurrent_requests_get_exactly_the_limit(store: &RedisStore) {
             if i % 2 == 0 { vec![x.charge(1), y.charge(1)] } else { vec![y.charge(1), x.charge(1)] };
         store.take(Take::of(charges.into_iter().map(Charge::Bucket)))
     });
-    let answers = futures::future::join_all(requests).await;
+    let answers = join_all(requests).await;
     let mut allowed =
         answers.iter().filter(|answer| answer.as_ref().is_ok_and(|taken| taken.allowed)).count();
     assert!(answers.iter().all(Result::is_ok), "no request times out: {answers:?}");
@@ -248,7 +269,7 @@ async fn concurrent_requests_get_exactly_the_quota(store: &RedisStore) {
     store.set_accounts(Accounts::open(dir.path()));
     let quotas = [on_shard(50, 60), on_shard(55, 100)];
     let requests = (0..200).map(|_| store.take(quotas_request(&quotas, 1)));
-    let answers = futures::future::join_all(requests).await;
+    let answers = join_all(requests).await;
     assert!(answers.iter().all(Result::is_ok), "{answers:?}");
     let mut allowed = answers.into_iter().flatten().filter(|taken| taken.allowed).count();
     assert!(allowed <= 60, "{allowed}");
@@ -344,16 +365,19 @@ async fn move_keys(cluster: &Cluster) -> String {
 
 async fn expect_away(store: &RedisStore, slot: &str, why: &str) {
     let is_named = |away: &String| away.contains(slot) && away.contains(why);
-    until("health names the shard", || async { store.health().away.iter().any(is_named) }).await;
-    assert_eq!(store.health().down, None);
+    until("health names the shard", || async {
+        let health = store.health();
+        health.down.is_none() && health.away.iter().any(is_named)
+    })
+    .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_slot_that_moves_and_a_master_that_dies_hold_up_only_their_own_shards() {
     let mut cluster = Cluster::start(1).await;
-    let (store, first) = full_store(&RedisConfig { timeout: FAILURE_TIMEOUT, ..cluster.config() }).await;
+    let (store, first) = full_store(&cluster.config()).await;
     let (worker, b) = (worker(&store).await, on_shard(11, 10));
-    assert_eq!(spend_retrying(&worker, b, 4).await, (true, 6));
+    assert_eq!(spend(&worker, b, 4).await, Ok((true, 6)));
     let copied =
         || async { command::<Vec<String>>(&cluster.replicas[0].admin().await, "KEYS", &["*term"]).await };
     until("the replica has the session", || async { copied().await.len() == 4 }).await;
@@ -372,16 +396,22 @@ async fn a_slot_that_moves_and_a_master_that_dies_hold_up_only_their_own_shards(
     // The first master dies. Until its replica takes over, the others decide, renew and report.
     cluster.masters[0].kill();
     expect_away(&store, "645", "failed").await;
-    until("all its shards are away", || async { (0..4).all(|shard| store.is_away(&on_shard(shard, 0).id)) })
-        .await;
     worker.take(counting(&[(on_shard(6, 10), 5)])).await.unwrap();
-    let found = store.unreported(100, Listing::Oldest).await.unwrap();
-    assert_eq!((found.counts.len(), found.is_partial, store.is_away(&on_shard(6, 0).id)), (1, true, false));
-    store.renew(first, None).await.unwrap();
-    assert_eq!(store.publish(first, Some(publication())).await, Ok(false));
-    store.send(Mailbox::Member, "a report".into()).await.unwrap();
-    assert_eq!(store.receive(Mailbox::Member).await.unwrap(), ["a report"]);
-    assert_eq!(store.read_edition().await.unwrap(), "terms");
+    until("its shards are away, and no others", || async {
+        (0..12).all(|shard| store.is_away(&on_shard(shard, 0).id) == (shard < 4))
+    })
+    .await;
+    let found = untimed(async {
+        store.renew(first, None).await.unwrap();
+        assert_eq!(store.publish(first, Some(publication())).await, Ok(false));
+        store.send(Mailbox::Member, "a report".into()).await.unwrap();
+        assert_eq!(store.receive(Mailbox::Member).await.unwrap(), ["a report"]);
+        assert_eq!(store.read_edition().await.unwrap(), "terms");
+        store.unreported(100, Listing::Oldest).await.unwrap()
+    })
+    .await;
+    assert_eq!((found.counts.len(), found.is_partial), (1, true));
+    cluster.fail_over().await;
     assert_eq!(levels(&worker).await, [6, 6, 6, 6, 6, 6, 5, 6, 6, 6, 6, 6]);
     assert_eq!(session(&store, None).await, first);
 
@@ -394,11 +424,51 @@ async fn a_slot_that_moves_and_a_master_that_dies_hold_up_only_their_own_shards(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_that_breaks_off_is_data_loss() {
     let cluster = Cluster::start(0).await;
-    let (store, first) = full_store(&RedisConfig { timeout: FAILURE_TIMEOUT, ..cluster.config() }).await;
+    let (store, first) = full_store(&cluster.config()).await;
     let (from, to) = (cluster.masters[2].admin().await, cluster.masters[1].admin().await);
     let to_id: String = command(&to, "CLUSTER", &["MYID"]).await;
     let _: () = command(&from, "CLUSTER", &["SETSLOT", LAST_SLOT, "MIGRATING", &to_id]).await;
     expect_away(&store, LAST_SLOT, "moving").await;
     let _: () = command(&from, "CLUSTER", &["SETSLOT", LAST_SLOT, "STABLE"]).await;
     expect_empty_session(&store, first).await;
+}
+
+/// One tenant with three limits uses most of the room. Each check and each settlement is sent twice at once.
+async fn a_busy_tenant_gets_all_the_room_and_pays_once(store: &impl Store) {
+    let limits = ReceiptLimits::new(LIMITS.lifetime, 1);
+    let limits = ReceiptLimits { max: limits.max / 16, ..limits };
+    let buckets = [170, 171, 175].map(|shard| on_shard(shard, 1_000_000));
+    let (keys, _) = store.contains(Vec::new()).await.unwrap();
+    let request = async |n: u64| {
+        let id = ReceiptId(std::array::from_fn(|at| n.to_le_bytes()[at % 4]));
+        let estimates = (Issue, buckets.map(|bucket| bucket.charge(10)));
+        for (action, charges) in [estimates, (Settle, buckets.map(|bucket| reported(bucket, -3)))] {
+            let step = ReceiptStep { id, limits, ..step(0, action) };
+            let twins = join_all([(); 2].map(|()| send(store, step, &charges))).await;
+            let outcomes = [twins[0].0.unwrap(), twins[1].0.unwrap()];
+            assert!(matches!(outcomes, [Applied, Found(_)] | [Found(_), Applied]), "{n}: {outcomes:?}");
+        }
+    };
+    let rounds = limits.max * 8 / 10 / 12;
+    for round in 0..rounds {
+        join_all((0..12).map(|n| request(round * 12 + n))).await;
+    }
+    for bucket in buckets {
+        assert_eq!(spend(store, bucket, 0).await, Ok((true, 1_000_000 - 7 * 12 * rounds.cast_signed())));
+    }
+    let has_only_buckets = || async { store.contains(Vec::new()).await.unwrap().0 == keys + 3 };
+    until("only the buckets count as keys", has_only_buckets).await;
+}
+
+/// The shard of the bucket has used up its share, but not that of the id.
+async fn twins_pay_once_on_a_full_shard(store: &impl Store) {
+    let small = |id, action| ReceiptStep { limits: ReceiptLimits { max: 24, ..LIMITS }, ..step(id, action) };
+    for (id, outcome) in [(0, Applied), (12, Applied), (24, NoRoom)] {
+        assert_eq!(send(store, small(id, Issue), &[]).await.0, Some(outcome));
+    }
+    let bucket = on_shard(0, 100);
+    for (action, charge, left) in [(Issue, [bucket.charge(50)], 50), (Settle, [reported(bucket, -20)], 70)] {
+        join_all([(); 2].map(|()| send(store, small(1, action), &charge))).await;
+        assert_eq!(spend(store, bucket, 0).await, Ok((true, left)));
+    }
 }

@@ -1,108 +1,19 @@
-//! Leases that stay, and the liveness on which they hang.
+//! The liveness in the meta key: across restarts, failovers and releases.
 
 use crate::managed::{NO_REPLICATION_ID, hiding};
+use crate::suite::liveness::{HOUR, KEPT, lease, lease_keeping, live, pass_deadline};
 use crate::suite::prepare;
 use crate::support::*;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, Incarnation, Initial, Lease, LeaseEnd, Liveness, Part};
 use quorate_store::link::{Bytes, Company, Publication, ReplicaLink, UNATTENDED_MAX};
 use quorate_store::redis::RedisStore;
-use quorate_store::{AnyStore, Install, RegionStore, Session, Store, StoreError};
+use quorate_store::{AnyStore, Store};
+use quorate_testing::untimed;
 use std::process::Command;
 
-const HOUR: Micros = Micros::seconds(3_600);
-const KEPT: Part = Part { burst: Tokens::whole(7), ..Part::NONE };
 /// The commit of the last release.
 const RELEASE: &str = "84aefbff";
-
-fn live(incarnation: u64, until: Micros) -> Option<Liveness> {
-    Some(Liveness::new(Incarnation::numbered(incarnation), until))
-}
-
-/// Gives full buckets a lease of 20 tokens each. Returns its own deadline, which is near.
-async fn lease(store: &impl Store, buckets: &[TestBucket], incarnation: u64) -> Micros {
-    lease_keeping(store, buckets, incarnation, Part::NONE).await
-}
-
-async fn lease_keeping(store: &impl Store, buckets: &[TestBucket], incarnation: u64, kept: Part) -> Micros {
-    // A slow machine may miss the deadline, which installs nothing: retry with a longer lease.
-    for seq in 1..10 {
-        let deadline = store.prepare(Vec::new()).await.unwrap().0 + Micros::millis(100 << seq);
-        let liveness = Liveness::new(Incarnation::numbered(incarnation), deadline);
-        let (burst, end) = (Tokens::whole(20), LeaseEnd::WithLiveness(liveness));
-        let lease = Lease { seq, granted: burst, burst, end, kept, ..Lease::default() };
-        let install = |b: &TestBucket| Install {
-            bucket: b.id,
-            shape: b.shape,
-            initial: Initial::Full,
-            lease,
-            permits: None,
-        };
-        let levels = store.install(buckets.iter().map(install).collect()).await.unwrap();
-        if levels.iter().zip(buckets).all(|(level, b)| *level == b.shape.cap + burst) {
-            return deadline;
-        }
-    }
-    panic!("the lease is never installed")
-}
-
-/// Waits until `time` has passed on every shard, without reading a leased bucket.
-async fn pass(store: &impl Store, time: Micros) {
-    let now = || async { store.take(bucket(253, 0, 1).take(0)).await.unwrap().now };
-    until("the time passes", || async { now().await > time + Micros::millis(100) }).await;
-}
-
-/// Twelve buckets of 10 tokens, one on each shard of a Redis Cluster.
-fn on_every_shard(mark: u8) -> Vec<TestBucket> {
-    let on_shard = |shard| {
-        let mut id = [mark; 16];
-        id[..2].copy_from_slice(&[shard, 0]);
-        TestBucket { id: BucketId(id), ..bucket(0, 0, 10) }
-    };
-    (0..12).map(on_shard).collect()
-}
-
-async fn expect_all(store: &AnyStore, buckets: &[TestBucket], cost: i64, expected: (bool, i64), why: &str) {
-    for b in buckets {
-        assert_eq!(spend(store, *b, cost).await, Ok(expected), "{why}");
-    }
-}
-
-pub async fn leases_last_as_long_as_the_liveness(store: &AnyStore, session: Session) {
-    let [own, other, unread] = [150, 151, 152].map(on_every_shard);
-    let stranger = Session { nonce: session.nonce ^ 1, ..session };
-    assert_eq!(store.renew(stranger, None).await, Err(StoreError::Fenced));
-    let now = store.renew(session, None).await.unwrap();
-    assert!(now > Micros::ZERO && now <= store.prepare(vec![prepare(own[0], 0, 0)]).await.unwrap().0);
-
-    store.renew(session, live(1, now + HOUR)).await.unwrap();
-    let mut last = Micros::ZERO;
-    for (buckets, incarnation) in [(&own, 1), (&other, 2), (&unread, 1)] {
-        last = last.max(lease(store, buckets, incarnation).await);
-    }
-    store.renew(session, None).await.unwrap();
-    assert_eq!(store.renew(stranger, live(2, now + HOUR)).await, Err(StoreError::Fenced));
-    pass(store, last).await;
-    expect_all(store, &own, 0, (true, 30), "the lease outlasts its own deadline").await;
-    expect_all(store, &other, 11, (false, 10), "only in its incarnation").await;
-
-    store.renew(session, live(2, now + HOUR)).await.unwrap();
-    expect_all(store, &other, 11, (false, 10), "a lease that a denial saw end stays ended").await;
-    store.renew(session, live(1, last)).await.unwrap();
-    expect_all(store, &unread, 11, (false, 10), "an earlier deadline replaces a later one").await;
-
-    let kept = on_every_shard(153);
-    let last = lease_keeping(store, &kept, 3, KEPT).await;
-    pass(store, last).await;
-    for (first, incarnation, until, left) in [(3, 3, last, 16), (3, 4, now + HOUR, 15), (5, 5, now + HOUR, 9)]
-    {
-        let keeps_since = Some(Incarnation::numbered(first));
-        let liveness = live(incarnation, until).map(|live| Liveness { keeps_since, ..live });
-        store.renew(session, liveness).await.unwrap();
-        expect_all(store, &kept, 1, (true, left), "a kept part lasts as long as its run").await;
-    }
-}
 
 #[tokio::test]
 async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
@@ -114,21 +25,22 @@ async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
     store.renew(first, live(1, store.now() + HOUR)).await.unwrap();
     let deadline = lease(&store, &[b], 1).await;
     let has_gate = async || {
-        let seen = RedisStore::watch_owner(&redis.config(), None).unwrap().look().await.unwrap();
-        (store.read_board().await.unwrap().gate.is_some(), seen.owner.unwrap().unattended_for.is_some())
+        let mut standby = RedisStore::watch_owner(&redis.config(), None).unwrap();
+        let (seen, board) = untimed(async { (standby.look().await, store.read_board().await) }).await;
+        (board.unwrap().gate.is_some(), seen.unwrap().owner.unwrap().unattended_for.is_some())
     };
     assert_eq!(has_gate().await, (false, false));
-    store.publish(first, Some(publication())).await.unwrap();
+    retry(|| store.publish(first, Some(publication()))).await;
     store.renew(first, None).await.unwrap();
     assert_eq!(has_gate().await, (true, true));
-    store.publish(first, None).await.unwrap();
+    retry(|| store.publish(first, None)).await;
     assert_eq!(has_gate().await, (false, false));
     store.mark_full(first).await.unwrap();
-    store.close().await;
+    close(&store).await;
 
     let restarted = connect();
     assert!(session(&restarted, None).await.kept && !restarted.hides_failovers());
-    pass(&restarted, deadline).await;
+    pass_deadline(&AnyStore::Redis(restarted.clone()), deadline).await;
     assert_eq!(spend(&restarted, b, 1).await, Ok((true, 29)));
 }
 
@@ -166,16 +78,15 @@ async fn a_return_that_a_hidden_failover_undoes_is_made_again_before_anything_el
         lease(&store, &[b], 1).await;
         let _: () = command(&admin, "SAVE", &[]).await;
         assert_eq!(store.prepare(vec![prepare(b, 0, 0)]).await.unwrap().1[0].returned, Tokens::whole(20));
+        let mut states = store.session();
         let _: () = command(&admin, "DEBUG", &["RELOAD", "NOSAVE"]).await;
         match first_call {
-            "renew" => {
-                until("a renewal passes", || async { store.renew(first, liveness).await.is_ok() }).await
-            }
+            "renew" => _ = retry(|| store.renew(first, liveness)).await,
             "prepare" => {
                 let prepared = store.prepare(vec![prepare(b, 99, 0)]).await;
                 assert!(prepared.is_err() || prepared.is_ok_and(|(_, all)| all[0].burst == Tokens::ZERO));
             }
-            _ => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
+            _ => changed(&mut states).await,
         }
         assert_eq!(spend_retrying(&store, b, 11).await, (false, 10), "{first_call}");
         assert_eq!(session(&store, None).await, first);
@@ -232,9 +143,9 @@ async fn a_replica_of_the_last_release_spends_a_lease_as_long_as_the_liveness() 
     let own_deadline = lease_keeping(&store, &[b], 1, KEPT).await;
     assert_eq!(released(store.now()).await, Err('T'), "the placeholder of a fence admits nobody");
 
-    store.publish(session, Some(publication())).await.unwrap();
+    retry(|| store.publish(session, Some(publication()))).await;
     assert_eq!(released(own_deadline - Micros(1)).await, Ok(29));
-    pass(&store, own_deadline).await;
+    pass_deadline(&AnyStore::Redis(store.clone()), own_deadline).await;
     assert_eq!(spend(&store, b, 1).await, Ok((true, 28)), "its write keeps the incarnation");
     assert_eq!(released(deadline - Micros(1)).await, Ok(27));
     assert_eq!(released(deadline).await, Ok(9), "only the reserve is left");

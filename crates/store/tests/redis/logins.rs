@@ -5,12 +5,8 @@ use crate::support::*;
 use fred::prelude::*;
 use quorate_store::link::{Mailbox, ReplicaLink};
 use quorate_store::redis::{RedisConfig, RedisStore};
+use quorate_testing::untimed;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
-use tokio::time::timeout;
-
-/// The mailbox blocks for 3 s, and the rest is slack.
-const USED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Returns the configuration, and what stands for its file.
 fn with_source(redis: &Redis, url: String) -> (RedisConfig, Arc<Mutex<String>>) {
@@ -33,11 +29,11 @@ async fn connections(admin: &Client, user: &str) -> Vec<String> {
 }
 
 async fn move_to(admin: &Client, user: &str, ids: &[String]) {
-    let moved = until(user, || async { connections(admin, user).await == ids });
-    timeout(USED_WITHIN, moved).await.expect("the same connections have the new login in time");
+    until("the same connections have the new login", || async { connections(admin, user).await == ids })
+        .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn every_open_connection_takes_a_new_login() {
     let redis = Redis::start(&[]).await;
     let sentinel = Sentinel::watch(redis.port, 1, "");
@@ -60,7 +56,7 @@ async fn every_open_connection_takes_a_new_login() {
     let (worker, mail) = (worker(&store).await, store.clone());
     let mailbox = tokio::spawn(async move { while mail.receive(Mailbox::Member).await.is_ok() {} });
     let mut standby = RedisStore::watch_owner(&config, None).unwrap();
-    standby.look().await.unwrap();
+    untimed(standby.look()).await.unwrap();
     // Those of the control task, the worker, the mailbox and the standby; and the control task's Sentinel.
     until("all are connected", || async {
         (connections(&admins[0], "old").await.len(), connections(&admins[1], "old").await.len()) == (4, 1)
@@ -75,7 +71,7 @@ async fn every_open_connection_takes_a_new_login() {
         let _: i64 = command(admin, "ACL", &["DELUSER", "old"]).await;
     }
     assert_eq!(spend(&worker, bucket(1, 0, 10), 4).await, Ok((true, 6)));
-    assert!(standby.look().await.unwrap().owner.is_some() && !mailbox.is_finished());
+    assert!(untimed(standby.look()).await.unwrap().owner.is_some() && !mailbox.is_finished());
     assert_eq!(store.session().borrow().session(), Some(first));
 }
 
@@ -91,9 +87,7 @@ async fn the_former_login_serves_until_redis_accepts_the_new_one() {
     let open = connections(&admin, "old").await;
 
     *file.lock().unwrap() = url("new");
-    let refused =
-        until("a refusal", || async { !command::<Vec<Value>>(&admin, "ACL", &["LOG"]).await.is_empty() });
-    timeout(USED_WITHIN, refused).await.expect("the new login is tried in time");
+    until("a refusal", || async { !command::<Vec<Value>>(&admin, "ACL", &["LOG"]).await.is_empty() }).await;
     let late = worker(&store).await;
     assert_eq!(spend(&early, bucket(1, 0, 10), 4).await, Ok((true, 6)));
     assert_eq!(spend(&late, bucket(1, 0, 10), 4).await, Ok((true, 2)));

@@ -1,6 +1,5 @@
-//! One suite for both stores, and tests against real Redis servers that fail in various ways.
+//! The suite for every store on real Redis servers, and servers that fail in various ways.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, clippy::print_stderr)]
-#![allow(clippy::disallowed_methods, reason = "tests and benchmarks measure with whatever clock they like")]
 
 mod accounts;
 mod clock;
@@ -8,16 +7,18 @@ mod cluster;
 mod counted;
 mod discovery;
 mod full;
+mod lifetimes;
 mod liveness;
 mod logins;
 mod maintenance;
 mod managed;
 mod placement;
-mod receipts;
 mod secured;
 mod sentinel;
 mod single;
+#[path = "../suite/mod.rs"]
 mod suite;
 mod support;
+mod timeouts;
 mod usage;
 mod versions;

@@ -1,26 +1,25 @@
 //! Restarts and failovers after which the data goes on, and those after which it must not.
 
-use crate::counted::{count, permit};
 use crate::liveness::publication;
 use crate::managed::{NO_REPLICATION_ID, hiding};
-use crate::receipts::{send, step};
+use crate::suite::counted::{count, permit};
+use crate::suite::receipts::{send, step};
+use crate::suite::usage::counting;
 use crate::support::*;
-use crate::usage::counting;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Initial, Lease, LeaseEnd, ReserveShape, StoreWindow, WindowStart};
 use quorate_quota::counted::{CountAction, CountKind};
 use quorate_store::ReceiptAction::{Issue, Read, Settle};
 use quorate_store::link::{Company, ReplicaLink};
 use quorate_store::redis::{RedisConfig, RedisStore};
-use quorate_store::resend::STRUCK_OFF_AFTER;
 use quorate_store::{
     Install, Keep, Listing, Prepare, Prepared, ReceiptOutcome, Session, Store, StoreError, TAKEOVER_AFTER,
     Take, Taken,
 };
 use quorate_telemetry::Metrics;
+use quorate_testing::untimed;
+use std::cell::Cell;
 use std::path::Path;
-use std::time::Duration;
-use tokio::time::sleep;
 
 /// A replica's worker, which follows the first edition.
 #[derive(Clone)]
@@ -63,7 +62,7 @@ impl Store for Replica {
 /// A member that has published for replicas.
 async fn member(config: &RedisConfig) -> (RedisStore, Session) {
     let (store, session) = full_store(config).await;
-    store.publish(session, Some(publication())).await.unwrap();
+    retry(|| store.publish(session, Some(publication()))).await;
     (store, session)
 }
 
@@ -83,7 +82,7 @@ async fn level(store: &impl Store, bucket: TestBucket) -> i64 {
     spend_retrying(store, bucket, 0).await.1
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn what_an_old_dump_lacks_is_sent_again_exactly_once() {
     sends_again_exactly_once(Redis::start(&[]).await).await;
 }
@@ -113,7 +112,7 @@ pub async fn sends_again_exactly_once(mut redis: Redis) {
     assert!(permits.act(&replica, 2, CountAction::Acquire(permit(2))).await.unwrap().fits);
     assert_eq!(log.take(&replica, 4).await, (true, 1));
     assert_eq!(log.take(&replica, 4).await, (false, 1));
-    store.write_note(b"a note".to_vec()).await.unwrap();
+    untimed(store.write_note(b"a note".to_vec())).await.unwrap();
 
     for saves in [false, true] {
         if saves {
@@ -129,11 +128,11 @@ pub async fn sends_again_exactly_once(mut redis: Redis) {
         assert!(matches!(receipt, Some(ReceiptOutcome::Found(found)) if found.is_settled), "{receipt:?}");
         assert_eq!(levels, [90]);
         assert_eq!([permits.take(&worker, 0).await, log.take(&worker, 0).await], [(true, 1); 2]);
-        assert_eq!(store.read_note().await.unwrap(), b"a note");
+        assert_eq!(retry(|| store.read_note()).await, b"a note");
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn what_the_pool_has_granted_is_there_again_and_what_it_got_back_is_gone() {
     let mut redis = Redis::start(&[]).await;
     let (store, first) = full_store(&redis.config()).await;
@@ -156,21 +155,39 @@ async fn what_the_pool_has_granted_is_there_again_and_what_it_got_back_is_gone()
     assert_eq!((again.level, again.burst), (Tokens::whole(5), Tokens::whole(25)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn forgotten_charges_count_at_their_own_times_and_leave_no_debt() {
     let mut redis = Redis::start(&[]).await;
     let (store, first) = full_store(&redis.config()).await;
-    let (b, mut taken) = (bucket(1, 100, 10), 0);
+    let (b, taken) = (bucket(1, 100, 10), Cell::new(0));
     save(&redis).await;
-    while taken < 150 {
-        taken += i32::from(spend(&store, b, 1).await.unwrap().0);
-        sleep(Duration::from_millis(2)).await;
-    }
+    until("the bucket has refilled many times", || async {
+        for _ in 0..10 {
+            let is_allowed = spend(&store, b, 1).await.unwrap().0;
+            taken.set(taken.get() + u32::from(is_allowed));
+        }
+        taken.get() >= 150
+    })
+    .await;
     assert_eq!(crash(&mut redis, &store).await, first);
     assert!(level(&store, b).await >= 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Publishes while `work` runs. Where failovers are hidden, a replica connects only after a publication.
+async fn publishing<T>(member: &RedisStore, session: Session, work: impl Future<Output = T>) -> T {
+    let publish = async {
+        loop {
+            pass(Micros::millis(300)).await;
+            let _ = member.publish(session, Some(publication())).await;
+        }
+    };
+    tokio::select! {
+        output = work => output,
+        () = publish => unreachable!(),
+    }
+}
+
+#[tokio::test]
 async fn a_rollback_on_open_connections_is_found_by_whoever_it_concerns() {
     let redis = Redis::start(&["--enable-debug-command", "yes"]).await;
     // The second shows the same ids before and after, and has lost none of the member's calls.
@@ -178,48 +195,41 @@ async fn a_rollback_on_open_connections_is_found_by_whoever_it_concerns() {
         let (admin, b) = (redis.admin().await, bucket(id, 0, 10));
         let _: () = command(&admin, "FLUSHALL", &[]).await;
         let (store, first) = member(&config).await;
-        let publish = async {
-            loop {
-                let _ = store.publish(first, Some(publication())).await;
-                sleep(Duration::from_millis(300)).await;
-            }
-        };
-        let replica =
-            tokio::select! { replica = Replica::start(&config) => replica, () = publish => unreachable!() };
+        let replica = publishing(&store, first, Replica::start(&config)).await;
         save(&redis).await;
         assert_eq!(spend(&replica, b, 7).await, Ok((true, 3)));
         let _: () = command(&admin, "DEBUG", &["RELOAD", "NOSAVE"]).await;
-        assert_eq!(spend_retrying(&replica, b, 7).await, (false, 3));
+        assert_eq!(publishing(&store, first, spend_retrying(&replica, b, 7)).await, (false, 3));
         assert_eq!(session(&store, None).await, first);
-        replica.control.close().await;
-        store.close().await;
+        close(&replica.control).await;
+        close(&store).await;
     }
 }
 
-/// Drops all of a runtime's tasks and connections without a last call, as a kill does.
-fn killed<T>(life: impl AsyncFnOnce() -> T) -> T {
+/// Spends on a new replica, and drops all its tasks and connections without a last call, as a kill does.
+async fn spend_and_die(config: RedisConfig, b: TestBucket, cost: i64) -> Result<(bool, i64), StoreError> {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    tokio::task::block_in_place(|| runtime().block_on(life()))
+    let life = async move { spend(&Replica::start(&config).await, b, cost).await };
+    tokio::task::spawn_blocking(move || runtime().block_on(life)).await.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_replica_that_dies_with_redis_is_data_loss_even_if_redis_has_forgotten_it() {
     let mut redis = Redis::start(&[]).await;
     let (store, first) = member(&redis.config()).await;
     let (b, config) = (bucket(1, 0, 10), redis.config());
     save(&redis).await;
-    assert_eq!(killed(async || spend(&Replica::start(&config).await, b, 7).await), Ok((true, 3)));
+    assert_eq!(spend_and_die(config.clone(), b, 7).await, Ok((true, 3)));
     assert_ne!(crash(&mut redis, &store).await, first);
     assert_eq!(spend_retrying(&store, b, 1).await, (false, 0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn nobody_waits_for_a_replica_that_has_stopped_or_was_struck_off() {
     let mut redis = Redis::start(&[]).await;
     let (store, first) = member(&redis.config()).await;
     let (b, config) = (bucket(1, 0, 10), redis.config());
-    assert_eq!(killed(async || spend(&Replica::start(&config).await, b, 3).await), Ok((true, 7)));
-    sleep(STRUCK_OFF_AFTER.to_duration()).await;
+    assert_eq!(spend_and_die(config.clone(), b, 3).await, Ok((true, 7)));
     let admin = redis.admin().await;
     until("the roll is empty", || async {
         command::<Vec<String>>(&admin, "KEYS", &["*writers"]).await.is_empty()
@@ -227,7 +237,7 @@ async fn nobody_waits_for_a_replica_that_has_stopped_or_was_struck_off() {
     .await;
     let stopped = Replica::start(&config).await;
     assert_eq!(spend(&stopped, b, 3).await, Ok((true, 4)));
-    stopped.control.close().await;
+    close(&stopped.control).await;
     save(&redis).await;
     assert_eq!(crash(&mut redis, &store).await, first);
     assert_eq!(level(&store, b).await, 4);
@@ -248,7 +258,7 @@ async fn start_in(folder: &Path, redis: &Redis) -> (RedisStore, Session) {
     (store, session)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_member_that_restarts_with_redis_keeps_only_data_that_has_its_last_write() {
     for is_saved_last in [true, false] {
         let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
@@ -256,7 +266,7 @@ async fn a_member_that_restarts_with_redis_keeps_only_data_that_has_its_last_wri
         store.mark_full(first).await.unwrap();
         save(&redis).await;
         assert_eq!(spend(&store, b, 4).await, Ok((true, 6)));
-        store.close().await;
+        close(&store).await;
         if is_saved_last {
             save(&redis).await;
         }
@@ -267,7 +277,7 @@ async fn a_member_that_restarts_with_redis_keeps_only_data_that_has_its_last_wri
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_server_from_before_a_roll_call_is_data_loss() {
     let (mut redis, b) = (Redis::start(&[]).await, bucket(1, 0, 10));
     let (store, first) = full_store(&redis.config()).await;
@@ -283,69 +293,81 @@ async fn crash_beside_standby(redis: &mut Redis, member: &RedisStore, folder: Op
     let looks = tokio::spawn(async move {
         loop {
             let _ = standby.look().await;
-            sleep(Duration::from_millis(100)).await;
+            pass(Micros::millis(100)).await;
         }
     });
     redis.kill();
-    sleep(TAKEOVER_AFTER.to_duration()).await;
+    pass(TAKEOVER_AFTER).await;
     redis.run().await;
     let session = session(member, None).await;
     looks.abort();
     session
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beside_a_standby_the_data_goes_on_only_on_its_word() {
-    let trial = async |has_disk: bool, has_contested: bool| {
-        let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
-        let store = RedisStore::connect_as(&redis.config(), 1, Company::Standby).unwrap();
-        let (first, folder) = (session(&store, None).await, Some(folder.path()).filter(|_| has_disk));
-        if has_contested {
-            let mut standby = RedisStore::watch_owner(&redis.config(), folder).unwrap();
-            let seen = standby.look().await.unwrap();
-            assert!(standby.contest(&seen).await);
-        }
-        save(&redis).await;
-        crash_beside_standby(&mut redis, &store, folder).await == first
-    };
-    assert_eq!(
-        tokio::join!(trial(true, false), trial(true, true), trial(false, false)),
-        (true, false, false)
-    );
+async fn goes_on_beside_a_standby(has_disk: bool, has_contested: bool) -> bool {
+    let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
+    let store = RedisStore::connect_as(&redis.config(), 1, Company::Standby).unwrap();
+    let (first, folder) = (session(&store, None).await, Some(folder.path()).filter(|_| has_disk));
+    if has_contested {
+        let mut standby = RedisStore::watch_owner(&redis.config(), folder).unwrap();
+        let seen = untimed(standby.look()).await.unwrap();
+        assert!(untimed(standby.contest(&seen)).await);
+    }
+    save(&redis).await;
+    crash_beside_standby(&mut redis, &store, folder).await == first
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
+async fn beside_a_standby_the_data_goes_on_on_its_word() {
+    assert!(goes_on_beside_a_standby(true, false).await);
+}
+
+#[tokio::test]
+async fn beside_a_standby_that_has_contested_a_restart_is_data_loss() {
+    assert!(!goes_on_beside_a_standby(true, true).await);
+}
+
+#[tokio::test]
+async fn beside_a_standby_without_a_disk_a_restart_is_data_loss() {
+    assert!(!goes_on_beside_a_standby(false, false).await);
+}
+
+#[tokio::test]
 async fn a_standby_that_has_given_its_word_refuses_the_former_server() {
     let (mut redis, folder) = (Redis::start(&[]).await, tempfile::tempdir().unwrap());
     let store = RedisStore::connect_as(&redis.config(), 1, Company::Standby).unwrap();
     let first = session(&store, None).await;
     save(&redis).await;
     assert_eq!(crash_beside_standby(&mut redis, &store, Some(folder.path())).await, first);
-    store.close().await;
+    close(&store).await;
     redis.kill();
     redis.run().await;
-    let look = async |folder| RedisStore::watch_owner(&redis.config(), folder).unwrap().look().await;
+    let look = async |folder| untimed(RedisStore::watch_owner(&redis.config(), folder).unwrap().look()).await;
     assert!(look(None).await.is_ok());
     assert!(look(Some(folder.path())).await.unwrap_err().contains("has gone on with another server"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn store_time_goes_on_without_a_jump_on_a_server_with_another_clock() {
     for (ahead_ms, goes_on) in [(2_500, true), (-2_500, true), (20_000, false)] {
         let mut redis = Redis::start_with_movable_clock().await;
         let (store, first) = member(&redis.config()).await;
         let (replica, b) = (Replica::start(&redis.config()).await, bucket(1, 100, 100_000));
-        let began = tokio::time::Instant::now();
+        let before = quorate_clock::now();
         assert!(spend(&store, b, 100_000).await.unwrap().0);
+        let after = quorate_clock::now();
         save(&redis).await;
         redis.kill();
         detached(&store).await;
-        redis.spawn_with_clock(&[], ahead_ms);
+        redis.clock().shift(ahead_ms);
+        redis.spawn(&[]);
         assert_eq!(session(&store, None).await == first, goes_on, "{ahead_ms}");
         if goes_on {
-            let least = i64::try_from(began.elapsed().as_millis() / 10).unwrap() - 100;
+            // A jump would be 250 tokens. The unit tests of `clock` have the exact times.
+            let refill = |since| b.shape.rate().during(quorate_clock::now() - since).floor();
+            let least = refill(after) - 100;
             for level in [level(&replica, b).await, level(&store, b).await] {
-                let most = i64::try_from(began.elapsed().as_millis() / 10).unwrap() + 10;
+                let most = refill(before) + 100;
                 assert!((least..=most).contains(&level), "{level} at {ahead_ms}");
             }
         }

@@ -35,7 +35,7 @@ async fn expect_refusal(config: &RedisConfig, hint: &str) {
 
 #[tokio::test]
 async fn a_cluster_of_one_node_needs_the_cluster_scheme() {
-    let redis = Redis::start(&["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()]).await;
+    let redis = Redis::start(&["--cluster-enabled", "yes"]).await;
     let _: () = command(&redis.admin().await, "CLUSTER", &["ADDSLOTSRANGE", "0", "16383"]).await;
     expect_refusal(&redis.config(), "redis-cluster://").await;
     let (store, _) = full_store(&as_cluster(redis.config())).await;
@@ -79,7 +79,7 @@ async fn an_old_snapshot_is_completed_whichever_id_is_hidden() {
         redis.run().await;
         assert_eq!(spend_retrying(&worker, b, 1).await, (false, 0), "{hidden:?}");
         assert_eq!(session(&store, None).await, first);
-        store.close().await;
+        close(&store).await;
         let next = RedisStore::connect(&config).unwrap();
         assert_eq!(session(&next, None).await.kept, daemon_restart_keeps, "{hidden:?}");
     }
@@ -92,8 +92,9 @@ async fn a_closed_connection_is_no_loss_where_failovers_are_hidden() {
     let (worker, b) = (worker(&store).await, bucket(1, 0, 10));
     for left in [8, 6, 4] {
         assert_eq!(spend_retrying(&worker, b, 2).await, (true, left));
+        let mut states = store.session();
         let _: i64 = command(&redis.admin().await, "CLIENT", &["KILL", "TYPE", "normal"]).await;
-        detached(&store).await;
+        changed(&mut states).await;
         assert_eq!(session(&store, None).await, first);
     }
 }

@@ -1,7 +1,7 @@
 //! A Redis Cluster whose data is placed by customer: its receipts, its barrier, and the switch to it.
 
 use crate::cluster::Cluster;
-use crate::receipts::{reported, send, step, take};
+use crate::suite::receipts::{reported, send, step, take};
 use crate::support::*;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -46,7 +46,7 @@ async fn a_busy_customer_gets_the_room_that_others_leave_and_no_more() {
         if issue(9, number).await == Some(NoRoom) {
             return;
         }
-        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        pass(Micros::millis(200)).await;
     }
     panic!("each shard has all the room");
 }
@@ -70,7 +70,7 @@ async fn a_settlement_that_broke_off_is_completed_by_a_part_of_it() {
     assert_eq!(send(&store, on(Settle), &[reported(quota, 5)]).await, (Some(Applied), vec![985]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn data_keeps_its_placement_until_it_is_lost_or_a_safe_switch_replaces_it() {
     let cluster = Cluster::start(0).await;
     let (old, _) = full_store(&cluster.config()).await;
@@ -85,7 +85,7 @@ async fn data_keeps_its_placement_until_it_is_lost_or_a_safe_switch_replaces_it(
         label,
     };
     old.take(Take { usage: vec![usage].into(), ..spent.take(7) }).await.unwrap();
-    old.close().await;
+    close(&old).await;
     let start = async |chosen| {
         let store = RedisStore::connect(&of_member(&cluster, chosen)).unwrap();
         let session = session(&store, None).await;
@@ -100,7 +100,7 @@ async fn data_keeps_its_placement_until_it_is_lost_or_a_safe_switch_replaces_it(
             let counts = store.unreported(99, Listing::Oldest).await.unwrap().counts;
             store.mark_counts(counts, Mark::Reported { ago: Micros::ZERO }).await.unwrap();
         }
-        store.close().await;
+        close(&store).await;
     }
     let (placement, first, store) = start(Some(Placement::ByCustomer)).await;
     assert_eq!((placement, first.kept), (Placement::ByCustomer, false));
@@ -111,12 +111,12 @@ async fn data_keeps_its_placement_until_it_is_lost_or_a_safe_switch_replaces_it(
     assert_eq!(command::<String>(&admin, "TYPE", &[barrier]).await, "zset");
     let _: () = command(&admin, "DEL", &[barrier]).await;
     assert!(!session(&store, Some(first)).await.kept);
-    store.close().await;
+    close(&store).await;
     for (chosen, expected) in
         [(None, (Placement::ByCustomer, true)), (Some(Placement::ByBucket), (Placement::ByBucket, false))]
     {
         let (placement, session, store) = start(chosen).await;
         assert_eq!((placement, session.kept), expected);
-        store.close().await;
+        close(&store).await;
     }
 }

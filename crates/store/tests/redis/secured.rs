@@ -1,6 +1,6 @@
 //! TLS, and a Redis user with minimal rights.
 
-use crate::cluster::{Cluster, on_shard};
+use crate::cluster::Cluster;
 use crate::sentinel::Sentinel;
 use crate::suite::suite;
 use crate::support::*;
@@ -70,7 +70,7 @@ async fn tls_to_redis_and_to_sentinels() {
     let (store, _) = full_store(&config).await;
     let worker = worker(&store).await;
     assert_eq!(spend(&worker, bucket(1, 0, 10), 4).await, Ok((true, 6)));
-    store.close().await;
+    close(&store).await;
 
     // A Sentinel uses TLS both on its own port and towards the servers that it monitors.
     let sentinel_port = free_port();
@@ -85,7 +85,7 @@ async fn tls_to_redis_and_to_sentinels() {
     let store = RedisStore::connect(&RedisConfig { url: behind, ..config.clone() }).unwrap();
     assert!(session(&store, None).await.kept);
     assert_eq!(spend_retrying(&store, bucket(1, 0, 10), 1).await, (true, 5));
-    store.close().await;
+    close(&store).await;
 
     // The wrong authority, no client certificate, no TLS, and a missing file.
     let other = Authority::new();
@@ -158,7 +158,7 @@ async fn without_setrange_all_works_and_each_connection_tries_it_once() {
     let store = RedisStore::connect(&RedisConfig { url, ..redis.config() }).unwrap();
     session(&store, None).await;
     suite(&AnyStore::Redis(store.clone())).await;
-    assert_eq!(store.health().down, None);
+    healthy(&store).await;
     let stats: String = command(&admin, "INFO", &["commandstats"]).await;
     let line = stats.lines().find(|line| line.starts_with("cmdstat_setrange:calls=0,")).expect("it is tried");
     let refused = line.split(',').find_map(|field| field.strip_prefix("rejected_calls="));
@@ -243,7 +243,7 @@ async fn documented_rights_are_sufficient_and_minimal() {
     store.set_metrics(metrics.store.clone());
     session(&store, None).await;
     suite(&AnyStore::Redis(store.clone())).await;
-    assert_eq!(store.health().down, None);
+    healthy(&store).await;
     until("keys are sampled", || async { metrics.encode_plain().unwrap().contains("\nquorate_redis_keys{") })
         .await;
     let log: Vec<fred::types::Value> = command(&admin, "ACL", &["LOG"]).await;

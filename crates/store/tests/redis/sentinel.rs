@@ -6,30 +6,35 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use fred::prelude::*;
 use quorate_store::redis::{RedisConfig, RedisStore};
-use quorate_store::{AnyStore, Session};
-use std::process::{Child, Command, Stdio};
+use quorate_store::{AnyStore, StoreError};
+use quorate_testing::HANG;
+use quorate_testing::process::Process;
+use std::collections::HashMap;
+use std::process::Command;
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 /// A Sentinel on a free port; stopped when dropped.
 pub struct Sentinel {
-    child: Child,
+    _process: Process,
     pub port: u16,
     _dir: TempDir,
 }
 
 impl Sentinel {
     /// Starts a Sentinel that monitors the primary at `port` as `main`. `more` extends its configuration.
+    /// It never suspects a server within a test, so a stall starts no failover.
     pub fn watch(port: u16, quorum: u8, more: &str) -> Self {
         let (dir, own) = (tempfile::tempdir().unwrap(), free_port());
         let config = format!(
             "port {own}\nbind 127.0.0.1\nsentinel monitor main 127.0.0.1 {port} {quorum}\n\
-             sentinel down-after-milliseconds main 2000\nsentinel failover-timeout main 3000\n{more}\n"
+             sentinel down-after-milliseconds main 600000\nsentinel failover-timeout main 30000\n{more}\n"
         );
         let file = dir.path().join("sentinel.conf");
         std::fs::write(&file, config).unwrap();
         let mut command = Command::new("redis-server");
-        command.arg(&file).arg("--sentinel").current_dir(dir.path()).stdout(Stdio::null());
-        Self { child: command.spawn().expect("redis-server is needed for these tests"), port: own, _dir: dir }
+        command.arg(&file).arg("--sentinel").current_dir(dir.path());
+        Self { _process: Process::start("sentinel", dir.path(), &mut command), port: own, _dir: dir }
     }
 
     /// Sends a `SENTINEL` command. Returns `None` on any error.
@@ -46,37 +51,38 @@ impl Sentinel {
         let (_, port): (String, u16) = self.command(&["GET-MASTER-ADDR-BY-NAME", "main"]).await?;
         Some(port)
     }
-}
 
-impl Drop for Sentinel {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+    /// Replaces the primary at this port. An attempt fails if the replicas have been silent for some seconds.
+    async fn fail_over(&self, from: u16) {
+        until("Sentinel names another primary", || async {
+            let Some(primary) = self.command::<HashMap<String, String>>(&["MASTER", "main"]).await else {
+                return false;
+            };
+            if primary["port"] == from.to_string() && !primary["flags"].contains("failover_in_progress") {
+                self.command::<String>(&["FAILOVER", "main"]).await;
+            }
+            self.primary().await.is_some_and(|port| port != from)
+        })
+        .await;
     }
 }
 
 fn config(sentinels: &[Sentinel], login: &str) -> RedisConfig {
     let hosts: Vec<String> = sentinels.iter().map(|s| format!("127.0.0.1:{}", s.port)).collect();
     let url = format!("redis-sentinel://{login}{}?sentinelServiceName=main", hosts.join(","));
-    RedisConfig { url, timeout: FAILURE_TIMEOUT, ..Redis::absent().config() }
+    RedisConfig { url, ..Redis::absent().config() }
 }
 
-/// Waits until the store uses another server than this one, in the `same` session.
-async fn expect_move(store: &RedisStore, from: &Redis, same: Session) {
-    let former = Some(format!("127.0.0.1:{}", from.port));
-    until("the store has moved", || async {
-        store.health().down.is_none() && store.health().address != former
-    })
-    .await;
-    assert_eq!(session(store, None).await, same);
+fn has_left(store: &RedisStore, server: &Redis) -> bool {
+    let health = store.health();
+    health.down.is_none() && health.address != Some(format!("127.0.0.1:{}", server.port))
 }
 
 #[tokio::test]
 async fn passes_the_suite() {
     let redis = Redis::start(&[]).await;
     let sentinels = [Sentinel::watch(redis.port, 1, "")];
-    let store =
-        RedisStore::connect(&RedisConfig { url: config(&sentinels, "").url, ..redis.config() }).unwrap();
+    let store = RedisStore::connect(&config(&sentinels, "")).unwrap();
     session(&store, None).await;
     suite(&AnyStore::Redis(store)).await;
 }
@@ -88,6 +94,8 @@ async fn buckets_survive_a_planned_failover_and_one_to_a_replica_that_lags() {
     let port = first.port.to_string();
     let follower = [&auth[..], &["--replicaof", "127.0.0.1", &port]].concat();
     let mut servers = [first, Redis::start(&follower).await, Redis::start(&follower).await];
+    // Otherwise Sentinel would hear of them only ten seconds later.
+    replicate(&servers, 0).await;
     let watch = |_| Sentinel::watch(servers[0].port, 2, "sentinel auth-pass main right-one");
     let sentinels: Vec<Sentinel> = (0..3).map(watch).collect();
     until("Sentinels know each other and the replicas", || async {
@@ -104,46 +112,45 @@ async fn buckets_survive_a_planned_failover_and_one_to_a_replica_that_lags() {
     .await;
 
     // The Sentinels have no password, the servers have one.
-    let (store, session) = full_store(&config(&sentinels, ":right-one@")).await;
+    let (store, first) = full_store(&config(&sentinels, ":right-one@")).await;
     let worker = worker(&store).await;
     let b = bucket(9, 0, 1_000_000);
     assert!(spend(&worker, b, 1_000).await.unwrap().0);
-    until("the replicas hold the bucket", || async {
-        replicated(&servers[1]).await && replicated(&servers[2]).await
-    })
-    .await;
+    replicate(&servers, 0).await;
 
-    // A manual failover. The old primary goes on answering.
-    until("a failover begins", || async {
-        sentinels[0].command::<String>(&["FAILOVER", "main"]).await.is_some()
-    })
-    .await;
-    let mut left = 999_000;
-    let spending = async {
-        loop {
-            left -= i64::from(spend(&worker, b, 1).await.is_ok());
-        }
-    };
-    tokio::select! {
-        () = expect_move(&store, &servers[0], session) => {}
-        () = spending => {}
-    }
-    // The last request may have been cancelled.
-    assert!((left - 1..=left).contains(&spend_retrying(&worker, b, 0).await.1));
-    let now = sentinels[0].primary().await.unwrap();
-    assert_ne!(now, servers[0].port);
-    let at = servers.iter().position(|server| server.port == now).unwrap();
-
-    // The replicas fall behind, and then the primary dies.
-    until("the other servers replicate the new primary", || async {
-        for other in servers.iter().filter(|server| server.port != now) {
-            if !follows(other, now).await {
-                return false;
+    // The old primary goes on answering.
+    let (mut left, mut unknown) = (999_000, 0);
+    let spending = timeout(HANG, async {
+        while !has_left(&store, &servers[0]) {
+            match spend(&worker, b, 1).await {
+                Ok((is_allowed, _)) => left -= i64::from(is_allowed),
+                Err(error) => {
+                    unknown += i64::from(error == StoreError::Unknown);
+                    spend_retrying(&worker, b, 0).await;
+                }
             }
         }
-        true
+    });
+    tokio::join!(spending, sentinels[0].fail_over(servers[0].port)).0.expect("the store moves");
+    assert_eq!(session(&store, None).await, first);
+    let level = spend_retrying(&worker, b, 0).await.1;
+    assert!((left - unknown..=left).contains(&level), "{level} for {left}, and {unknown} without an answer");
+    let now = sentinels[0].primary().await.unwrap();
+    let at = servers.iter().position(|server| server.port == now).unwrap();
+
+    // Sentinel would demote the old primary too, but only after many seconds.
+    until("the old primary is demoted", || async {
+        command_once::<()>(&servers[0], "REPLICAOF", &["127.0.0.1", &now.to_string()]).await.is_some()
     })
     .await;
+    replicate(&servers, at).await;
+    until("the failover has ended", || async {
+        let primary = sentinels[0].command::<HashMap<String, String>>(&["MASTER", "main"]).await;
+        primary.is_some_and(|primary| primary["port"] == now.to_string())
+    })
+    .await;
+
+    // The replicas fall behind, and then the primary dies.
     for other in servers.iter().filter(|server| server.port != now) {
         until("the replica has a wrong password", || async {
             command_once::<()>(other, "CONFIG", &["SET", "masterauth", "wrong-one"]).await.is_some()
@@ -162,7 +169,9 @@ async fn buckets_survive_a_planned_failover_and_one_to_a_replica_that_lags() {
     }
     assert!(holds(&servers[at], late).await);
     servers[at].kill();
-    expect_move(&store, &servers[at], session).await;
+    sentinels[0].fail_over(now).await;
+    until("the store moves", || async { has_left(&store, &servers[at]) }).await;
+    assert_eq!(session(&store, None).await, first);
     assert_eq!(spend_retrying(&worker, late, 0).await, (true, 995));
 }
 
@@ -174,9 +183,20 @@ async fn follows(server: &Redis, primary: u16) -> bool {
     })
 }
 
-/// Whether this replica holds a bucket.
-async fn replicated(server: &Redis) -> bool {
-    command_once::<i64>(server, "DBSIZE", &[]).await.is_some_and(|keys| keys >= 2)
+/// Waits until the other servers have all that the `primary` has written so far.
+async fn replicate(servers: &[Redis], primary: usize) {
+    let (primary, mark) = (&servers[primary], quorate_clock::now().0.to_string());
+    until("the primary writes", || async {
+        command_once::<()>(primary, "SET", &["mark", &mark]).await.is_some()
+    })
+    .await;
+    for other in servers.iter().filter(|server| server.port != primary.port) {
+        until("the replica catches up", || async {
+            follows(other, primary.port).await
+                && command_once::<String>(other, "GET", &["mark"]).await.as_ref() == Some(&mark)
+        })
+        .await;
+    }
 }
 
 async fn holds(server: &Redis, b: TestBucket) -> bool {

@@ -1,16 +1,24 @@
-//! A single Redis server: crashes, freezes, takeovers, expiry and configuration.
+//! A single Redis server: crashes, takeovers, expiry and configuration.
 
+use crate::suite::suite;
 use crate::support::*;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Initial, Lease, LeaseEnd};
 use quorate_store::redis::{RedisConfig, RedisConfigError, RedisStore};
 use quorate_store::{AnyStore, Install, Store, StoreError};
-use quorate_telemetry::Metrics;
+use std::io::{Read, Write};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
-use tokio::time::Instant;
+
+#[tokio::test]
+async fn passes_the_suite() {
+    let redis = Redis::start(&[]).await;
+    let store = redis.store();
+    session(&store, None).await;
+    suite(&AnyStore::Redis(store)).await;
+}
 
 #[tokio::test]
 async fn flushall_starts_an_empty_session() {
@@ -21,7 +29,8 @@ async fn flushall_starts_an_empty_session() {
     assert_eq!(spend(&worker, b, 4).await, Ok((true, 6)));
     let _: () = redis.admin().await.flushall(false).await.unwrap();
     let answer = spend(&worker, b, 1).await;
-    assert!(matches!(answer, Err(StoreError::Fenced | StoreError::Unavailable)), "{answer:?}");
+    // A heartbeat may find the loss first, and even begin the next session.
+    assert!(matches!(answer, Err(_) | Ok((false, 0))), "{answer:?}");
     let second = session(&store, Some(first)).await;
     assert!(!second.kept);
     assert_eq!(spend_retrying(&worker, b, 1).await, (false, 0), "lost buckets start empty");
@@ -51,7 +60,7 @@ async fn crash_without_a_dump_starts_an_empty_session() {
     redis.run().await;
     assert!(!session(&store, Some(first)).await.kept);
     assert_eq!(spend_retrying(&worker, b, 1).await, (false, 0));
-    assert_eq!(store.health().down, None);
+    healthy(&store).await;
 }
 
 #[tokio::test]
@@ -70,99 +79,24 @@ async fn starts_without_a_redis_and_finds_it_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn frozen_redis_times_out_and_ignores_late_calls() {
-    let redis = Redis::start(&[]).await;
-    let (store, first) = full_store(&RedisConfig { timeout: FAILURE_TIMEOUT, ..redis.config() }).await;
-    let metrics = Metrics::new("us-east").store;
-    store.set_metrics(metrics.clone());
-    let worker = worker(&store).await;
-    let b = bucket(1, 0, 1_000);
-    assert_eq!(spend(&worker, b, 1).await, Ok((true, 999)));
-    let opened = metrics.breaker_opened.get();
-    redis.signal("STOP");
-    let began = Instant::now();
-    // 50 callers send requests in a loop for two seconds.
-    let callers = (0..50).map(|_| {
-        let worker = worker.clone();
-        tokio::spawn(async move {
-            let mut unknown = 0;
-            while began.elapsed() < Duration::from_secs(2) {
-                let sent = Instant::now();
-                let answer = spend(&worker, b, 1).await;
-                assert!(sent.elapsed() < FAILURE_TIMEOUT * 5, "{:?}", sent.elapsed());
-                assert!(answer.is_err());
-                unknown += u32::from(answer == Err(StoreError::Unknown));
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-            unknown
-        })
-    });
-    let mut unknown = 0;
-    for caller in callers.collect::<Vec<_>>() {
-        unknown += caller.await.unwrap();
-    }
-    assert!((1..=100).contains(&unknown), "each caller waits once, or twice if it was quick: {unknown}");
-    until("health reports the freeze", || async { store.health().down.is_some() }).await;
-    assert_eq!(metrics.breakers.get(), 1);
-    assert!(metrics.breaker_opened.get() > opened);
-    redis.signal("CONT");
-    assert_eq!(spend_retrying(&worker, b, 0).await, (true, 999), "late calls take nothing");
-    assert_eq!(session(&store, None).await, first, "no loss: the answers were late, the clock was right");
-    until("healthy again", || async { store.health().down.is_none() && metrics.breakers.get() == 0 }).await;
-}
-
-/// 500 requests arrive at once, while other tasks block the thread for many times the timeout.
-#[tokio::test]
-async fn busy_daemon_does_not_open_the_breaker() {
-    let redis = Redis::start(&[]).await;
-    let (store, first) =
-        full_store(&RedisConfig { timeout: Duration::from_millis(10), ..redis.config() }).await;
-    let metrics = Metrics::new("us-east").store;
-    store.set_metrics(metrics.clone());
-    let worker = worker(&store).await;
-    let opened = metrics.breaker_opened.get();
-    let busy = (0..5).map(|_| {
-        tokio::spawn(async {
-            for _ in 0..6 {
-                std::thread::sleep(Duration::from_millis(10));
-                tokio::task::yield_now().await;
-            }
-        })
-    });
-    let busy: Vec<_> = busy.collect();
-    let requests = (0..500).map(|_| {
-        let worker = worker.clone();
-        tokio::spawn(async move { spend(&worker, bucket(1, 0, 400), 1).await })
-    });
-    let answers = futures::future::join_all(requests.collect::<Vec<_>>()).await;
-    let answers: Vec<_> = answers.into_iter().map(Result::unwrap).collect();
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
-    assert_eq!(answers.iter().filter(|answer| matches!(answer, Ok((true, _)))).count(), 400);
-    assert_eq!(metrics.breaker_opened.get(), opened);
-    assert_eq!(session(&store, None).await, first);
-    futures::future::join_all(busy).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_succeed_during_constant_script_flushes() {
     let redis = Redis::start(&[]).await;
     let (store, first) = full_store(&redis.config()).await;
     let worker = worker(&store).await;
     let admin = redis.admin().await;
-    let done = Arc::new(AtomicBool::new(false));
-    let flushing = done.clone();
-    let flushes = tokio::spawn(async move {
-        let mut flushes = 0;
-        while !flushing.load(Ordering::Relaxed) {
+    let flushes = Arc::new(AtomicU32::new(0));
+    let counted = flushes.clone();
+    let flushing = tokio::spawn(async move {
+        loop {
             let _: () = command(&admin, "SCRIPT", &["FLUSH"]).await;
-            flushes += 1;
+            counted.fetch_add(1, Ordering::Relaxed);
         }
-        flushes
     });
     let b = bucket(1, 0, 500);
     let callers = (0..8).map(|_| async {
         let mut allowed = 0;
-        for _ in 0..100 {
+        for _ in (0..).take_while(|sent| *sent < 100 || flushes.load(Ordering::Relaxed) <= 10) {
+            assert!(!flushing.is_finished());
             match spend(&worker, b, 1).await {
                 Ok((true, _)) => allowed += 1,
                 Ok((false, _)) => {}
@@ -173,32 +107,37 @@ async fn requests_succeed_during_constant_script_flushes() {
         allowed
     });
     let allowed: i64 = futures::future::join_all(callers).await.into_iter().sum();
-    done.store(true, Ordering::Relaxed);
+    flushing.abort();
     assert!(allowed > 400 && allowed <= 500, "{allowed}");
-    assert!(flushes.await.unwrap() > 10);
     assert_eq!(session(&store, None).await, first);
 }
 
 #[tokio::test]
 async fn waits_for_a_loading_redis() {
-    let args = ["--loading-process-events-interval-bytes", "1024"];
+    let args = ["--loading-process-events-interval-bytes", "1024", "--rdbcompression", "no"];
     let mut redis = Redis::start(&args).await;
     let (store, first) = full_store(&redis.config()).await;
     let worker = worker(&store).await;
     let b = bucket(1, 0, 10);
     assert_eq!(spend(&worker, b, 1).await, Ok((true, 9)));
     let admin = redis.admin().await;
-    let many = "for i = 1, 1500 do redis.call('SET', 'x' .. i, i) end";
+    // Each of these takes 20 ms to load, after which Redis answers its clients.
+    let many = "for i = 1, 9000 do redis.call('SET', 'x' .. i, string.rep('x', 1024)) end";
     let _: () = command(&admin, "EVAL", &[many, "0"]).await;
     let _: () = command(&admin, "SAVE", &[]).await;
     redis.kill();
     detached(&store).await;
-    redis.spawn(&["--key-load-delay", "1000"]);
+    redis.spawn(&["--key-load-delay", "20000"]);
     until("health reports loading", || async {
         store.health().down.is_some_and(|why| why.to_lowercase().contains("loading"))
     })
     .await;
     assert_eq!(spend(&worker, b, 1).await, Err(StoreError::Unavailable));
+    // fred does not connect to a server that is loading.
+    let mut plain = std::net::TcpStream::connect(("127.0.0.1", redis.port)).unwrap();
+    let mut answer = [0; 3];
+    plain.write_all(b"CONFIG SET key-load-delay 0\r\n").and_then(|()| plain.read_exact(&mut answer)).unwrap();
+    assert_eq!(&answer, b"+OK");
     assert_eq!(session(&store, None).await, first);
     assert_eq!(spend_retrying(&worker, b, 1).await, (true, 8));
 }
@@ -235,7 +174,7 @@ async fn daemon_restart_keeps_levels_but_drops_leases() {
     };
     let install = Install { bucket: b.id, shape: b.shape, initial: Initial::Full, lease, permits: None };
     assert_eq!(store.install(vec![install]).await.unwrap(), [Tokens::whole(26)]);
-    store.close().await;
+    close(&store).await;
     assert_eq!(spend(&store, b, 1).await, Err(StoreError::Unavailable));
 
     let store = redis.store();
@@ -259,17 +198,18 @@ async fn a_second_daemon_takes_over_and_the_first_yields() {
     let new = redis.store();
     let second = session(&new, None).await;
     assert!(second.kept);
-    let answer = spend(&old_worker, b, 1).await;
-    assert!(matches!(answer, Err(StoreError::Fenced | StoreError::Unavailable)), "{answer:?}");
+    // Which error it is depends on whether a heartbeat has found out first.
+    spend(&old_worker, b, 1).await.unwrap_err();
     detached(&old).await;
     // Longer than the 5 s after which a silent daemon counts as gone.
-    let end = Instant::now() + Duration::from_secs(6);
-    while Instant::now() < end {
+    let end = new.now() + Micros::seconds(6);
+    until("the time passes", || async {
         assert_eq!(spend(&new, b, 0).await, Ok((true, 9)), "the second daemon keeps the session");
         assert!(old.session().borrow().session().is_none());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    new.close().await;
+        new.now() > end
+    })
+    .await;
+    close(&new).await;
     let third = session(&old, Some(first)).await;
     assert!(third.kept);
     assert_eq!(spend_retrying(&old_worker, b, 1).await, (true, 8));
@@ -318,8 +258,8 @@ async fn every_key_expires() {
     let redis = Redis::start(&[]).await;
     let (store, _) = full_store(&redis.config()).await;
     for id in 0..20 {
-        let b = bucket(id, i64::from(id % 3), 10);
-        assert!(spend(&store, b, 4).await.unwrap().0);
+        let b = bucket(id, i64::from(id % 3), 10_000);
+        assert!(spend(&store, b, 4_000).await.unwrap().0);
     }
     let admin = redis.admin().await;
     let keys: Vec<String> = command(&admin, "KEYS", &["*"]).await;
@@ -343,9 +283,7 @@ async fn requests_share_calls() {
     let answers = futures::future::join_all(requests).await;
     let allowed = answers.iter().filter(|answer| matches!(answer, Ok((true, _)))).count();
     assert_eq!(allowed, 1_000, "exactly the capacity is admitted");
-    let stats: String = command(&admin, "INFO", &["commandstats"]).await;
-    let calls = stats.lines().find_map(|line| line.strip_prefix("cmdstat_evalsha:calls=")).unwrap();
-    let calls: u64 = calls.split(',').next().unwrap().parse().unwrap();
+    let calls = script_calls(&admin).await;
     assert!(calls < 100, "{calls} calls for 2000 requests");
 }
 
@@ -387,15 +325,16 @@ async fn health_reports_eviction_and_out_of_memory() {
     assert_eq!(spend(&store, b, 1).await, Err(StoreError::Unavailable));
     let reports_oom = || store.health().down.is_some_and(|why| why.contains("OOM"));
     until("health reports the cause", || async { reports_oom() }).await;
-    // Successful reads must not clear the report.
-    for _ in 0..40 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-        assert!(reports_oom());
-    }
+    let calls = script_calls(&admin).await;
+    until("ten more heartbeats have run", || async {
+        assert!(store.health().down.is_some(), "successful reads must not clear the report");
+        script_calls(&admin).await >= calls + 10 && reports_oom()
+    })
+    .await;
     let _: () = command(&admin, "CONFIG", &["SET", "maxmemory", "0"]).await;
     assert_eq!(spend_retrying(&store, b, 1).await, (true, 9));
     assert_eq!(session(&store, None).await, first);
-    until("health recovers", || async { store.health().down.is_none() }).await;
+    healthy(&store).await;
 }
 
 #[tokio::test]

@@ -39,7 +39,7 @@ async fn check(program: &str, version: &str) {
     a_full_server_refuses_counted_limits(&redis, &store).await;
     crate::full::releases_pass_between_refused_requests(&redis, &store).await;
     a_brief_demotion_loses_nothing(&redis, &store).await;
-    store.close().await;
+    close(&store).await;
     let _: () = command(&redis.admin().await, "FLUSHALL", &[]).await;
     crate::maintenance::sends_again_exactly_once(redis).await;
 }

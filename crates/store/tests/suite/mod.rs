@@ -1,75 +1,31 @@
-//! The behaviour that every store must have.
+//! The behaviour that every store must have. `memory.rs` runs it on the embedded store in simulated time, and
+//! `redis/` on real servers.
 
-use crate::support::*;
-use crate::{counted, liveness, receipts};
-use quorate_quota::amount::{Micros, Rate, Tokens};
+pub mod counted;
+pub mod liveness;
+pub mod receipts;
+pub mod support;
+pub mod usage;
+
+use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{
-    BucketId, History, Hold, Initial, InitialLevel, KEEP_MARGIN, Lease, LeaseEnd, ReserveShape, Slowdowns,
-    StoreWindow,
+    BucketId, History, Hold, Initial, InitialLevel, Lease, LeaseEnd, ReserveShape, Slowdowns, StoreWindow,
 };
 use quorate_quota::calendar::Window;
-use quorate_store::memory::MemoryStore;
-use quorate_store::redis::RedisStore;
 use quorate_store::{
     AnyStore, Charge, Install, Keep, KeyCursor, Prepare, RegionStore, Session, Store, StoreError, Take,
 };
-
-#[tokio::test]
-async fn memory() {
-    let store = AnyStore::Memory(MemoryStore::monotonic(Micros::seconds(1_700_000_000)));
-    suite(&store).await;
-}
-
-#[tokio::test]
-async fn redis() {
-    let redis = Redis::start(&[]).await;
-    let store = redis.store();
-    session(&store, None).await;
-    suite(&AnyStore::Redis(store)).await;
-}
-
-#[tokio::test]
-async fn buckets_of_a_lowered_rate_outlast_their_former_lifetime() {
-    let (redis, shards) = (Redis::start(&[]).await, crate::cluster::Cluster::start(0).await);
-    let memory = AnyStore::Memory(MemoryStore::monotonic(Micros::seconds(1_700_000_000)));
-    let stores = [
-        memory,
-        AnyStore::Redis(redis.store()),
-        AnyStore::Redis(RedisStore::connect(&shards.config()).unwrap()),
-    ];
-    let (slowed, other) = (Vec::from_iter((0..50).map(|id| bucket(id, 100, 10))), bucket(50, 100, 11));
-    let mut slowdowns = Slowdowns::default();
-    slowdowns.add(slowed[0].shape, (Rate::per_second(1).mul_div(1, 3_600), Tokens::whole(5)));
-    for store in &stores {
-        if let AnyStore::Redis(store) = store {
-            session(store, None).await;
-        }
-        let session = store.session().borrow().session().unwrap();
-        store.mark_full(session).await.unwrap();
-        for one in slowed.iter().chain([&other]) {
-            assert!(spend_retrying(store, *one, 10).await.0);
-        }
-        let mut place = Some(KeyCursor::default());
-        while let Some(from) = place {
-            place = store.prolong(&slowdowns, from).await.unwrap();
-        }
-    }
-    tokio::time::sleep((KEEP_MARGIN + Micros::seconds(1)).to_duration()).await;
-    for store in &stores {
-        if let AnyStore::Memory(store) = store {
-            store.expire();
-        }
-        let (_, held) =
-            store.contains(slowed.iter().chain([&other]).map(|one| one.id).collect()).await.unwrap();
-        assert_eq!(held, [vec![true; 50], vec![false]].concat());
-    }
-}
+use quorate_testing::HANG;
+use std::cell::Cell;
+use support::*;
 
 pub async fn suite(store: &AnyStore) {
     let session = store.session().borrow().session().unwrap();
     assert!(!session.kept && session.nonce > 0 && session.nonce < 1 << 52);
     counted::unmarked_store_counts_everything_as_used(store).await;
     buckets_are_empty_until_marked_full(store, session).await;
+    // It counts all keys, so it comes before any that could expire meanwhile.
+    contains_reports_stored_buckets(store).await;
     takes_all_or_nothing(store).await;
     charges_reads_and_refunds(store).await;
     shadow_charges_never_deny(store).await;
@@ -81,11 +37,10 @@ pub async fn suite(store: &AnyStore) {
     superseded_lease_is_ignored(store).await;
     absent_bucket_starts_at_its_initial_level(store).await;
     large_calls_are_limited_or_split(store).await;
-    contains_reports_stored_buckets(store).await;
     a_lowered_quota_counts_what_was_spent(store).await;
     counted::suite(store).await;
     receipts::suite(store).await;
-    crate::usage::suite(store).await;
+    usage::suite(store).await;
 }
 
 async fn buckets_are_empty_until_marked_full(store: &AnyStore, session: Session) {
@@ -102,7 +57,7 @@ async fn buckets_are_empty_until_marked_full(store: &AnyStore, session: Session)
 }
 
 async fn contains_reports_stored_buckets(store: &AnyStore) {
-    let (held, refused, never) = (bucket(240, 1, 10), bucket(241, 1, 10), bucket(242, 1, 10));
+    let (held, refused, never) = (bucket(240, 0, 10), bucket(241, 1, 10), bucket(242, 1, 10));
     let (before, contained) = store.contains(vec![held.id, never.id]).await.unwrap();
     assert_eq!(contained, [false, false]);
     assert_eq!(spend(store, held, 5).await, Ok((true, 5)));
@@ -154,26 +109,20 @@ async fn shadow_charges_never_deny(store: &AnyStore) {
 }
 
 async fn refills_with_time(store: &AnyStore) {
-    let b = bucket(8, 1_000, 50);
+    let b = bucket(8, 100, 50);
     let first = store.take(b.take(50)).await.unwrap();
     assert!(first.allowed);
-    let mut last = first.now;
-    loop {
+    let last = Cell::new(first.now);
+    until("the bucket refills", || async {
         let taken = store.take(b.take(20)).await.unwrap();
-        assert!(taken.now >= last, "time does not run backwards");
-        last = taken.now;
+        assert!(taken.now >= last.replace(taken.now), "time does not run backwards");
         let flowed = b.shape.rate().during(taken.now - first.now);
-        assert!(taken.outcomes[0].level() <= flowed);
-        if taken.allowed {
-            assert!(flowed >= Tokens::whole(20));
-            assert_eq!(
-                (taken.outcomes[0].as_bucket().unwrap().rate, taken.outcomes[0].as_bucket().unwrap().cap),
-                (b.shape.rate(), b.shape.cap)
-            );
-            return;
-        }
-        tokio::task::yield_now().await;
-    }
+        let outcome = taken.outcomes[0].as_bucket().unwrap();
+        assert!(outcome.level <= flowed && (!taken.allowed || flowed >= Tokens::whole(20)));
+        assert_eq!((outcome.rate, outcome.cap), (b.shape.rate(), b.shape.cap));
+        taken.allowed
+    })
+    .await;
 }
 
 async fn policy_change_creates_no_tokens(store: &AnyStore) {
@@ -233,11 +182,13 @@ async fn leases_install_shrink_and_expire(store: &AnyStore) {
             unchanged => assert_eq!(unchanged, 2),
         }
         length = length + length;
-        assert!(length.to_duration() < WAIT_MAX, "the lease is never installed");
+        assert!(length.to_duration() < HANG, "the lease is never installed");
     };
     until("the lease ends", || async { spend(store, b, 0).await == Ok((true, 10)) }).await;
-    // In a Redis Cluster, converting between clocks moves the deadline slightly earlier.
-    assert!(store.take(b.take(0)).await.unwrap().now >= soon - Micros::millis(20));
+    // In a Redis Cluster, converting between clocks moves the deadline earlier, by as much as they may drift.
+    let drift = (soon - store.dataset_origin().start).mul_div(DRIFT_PPM, 1_000_000);
+    let early = if store.health().placement.is_some() { Micros::millis(20) + drift } else { Micros::ZERO };
+    assert!(store.take(b.take(0)).await.unwrap().now >= soon - early);
     let (_, prepared) = store.prepare(vec![prepare(b, 99, 0)]).await.unwrap();
     assert_eq!(prepared[0].burst, Tokens::ZERO, "no lease is left to keep");
     assert!(store.prepare(Vec::new()).await.unwrap().1.is_empty());
@@ -266,7 +217,7 @@ async fn idle_buckets_are_refilled_through_their_history(store: &AnyStore) {
     assert_eq!(spend_all(store, vec![a.charge(100), b.charge(100)]).await, (true, vec![true; 2], vec![0, 0]));
     let (began, faster) = (quorate_clock::now(), bucket(217, 100, 100).shape);
     let changes = [(began + Micros::millis(300), faster), (began + Micros::millis(500), a.shape)];
-    tokio::time::sleep(Micros::millis(800).to_duration()).await;
+    pass(Micros::millis(800)).await;
     let histories = [a.id, b.id].map(|id| (id, History::new(&changes))).into();
     let take = Take { histories, ..Take::of([a.charge(1), b.charge(0)].map(Charge::Bucket)) };
     let taken = store.take(take).await.unwrap();
@@ -275,7 +226,7 @@ async fn idle_buckets_are_refilled_through_their_history(store: &AnyStore) {
 }
 
 async fn absent_bucket_starts_at_its_initial_level(store: &AnyStore) {
-    let now = store.take(bucket(11, 0, 1).take(0)).await.unwrap().now;
+    let now = store.now();
     let mut b = bucket(12, 1, 1_000);
     b.initial = Initial::Level(InitialLevel { level: Tokens::whole(7), at: now - Micros::seconds(100) });
     let (_, level) = spend(store, b, 0).await.unwrap();
@@ -314,4 +265,24 @@ async fn a_lowered_quota_counts_what_was_spent(store: &AnyStore) {
     let long_ago = Window { start: Micros::seconds(-4_000_000_000), ..window };
     assert_eq!(spend(store, of(2, 80, long_ago), -5).await, Ok((true, 5)));
     assert_eq!(spend(store, of(2, 10, long_ago), 0).await, Ok((true, 5)));
+}
+
+/// Drains buckets that refill in 1,000 s, and lowers the rate of the first 50 so that they need five hours.
+/// Returns those, and then one that keeps its rate.
+pub async fn lower_a_rate(store: &AnyStore) -> Vec<BucketId> {
+    let of = |id: i64| {
+        let shape = ReserveShape::refilling(Rate::per_second(1).mul_div(1, 100), Tokens::whole(10 + id / 50));
+        TestBucket { shape, ..bucket(u8::try_from(id).unwrap(), 0, 0) }
+    };
+    let all = Vec::from_iter((0..=50).map(of));
+    for one in &all {
+        assert!(spend(store, *one, 10).await.unwrap().0);
+    }
+    let mut slowdowns = Slowdowns::default();
+    slowdowns.add(all[0].shape, (Rate::per_second(1).mul_div(1, 3_600), Tokens::whole(5)));
+    let mut place = Some(KeyCursor::default());
+    while let Some(from) = place {
+        place = store.prolong(&slowdowns, from).await.unwrap();
+    }
+    all.iter().map(|one| one.id).collect()
 }

@@ -1,7 +1,6 @@
-//! Receipts: their part of the suite for every store, and what a Redis Cluster adds.
+//! Receipts: their part of the suite for every store.
 
-use crate::cluster::on_shard;
-use crate::support::*;
+use super::support::*;
 use futures::future::join_all;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::DebtRule;
@@ -13,7 +12,7 @@ use quorate_store::{
 };
 use std::num::NonZeroU32;
 
-const LIMITS: ReceiptLimits =
+pub const LIMITS: ReceiptLimits =
     ReceiptLimits { lifetime: Micros::seconds(900), max: 1_000_000, pages: NonZeroU32::MIN };
 const WINDOWS_AT: Micros = Micros::seconds(1_800_000_000);
 
@@ -137,44 +136,4 @@ async fn a_receipt_expires(store: &AnyStore) {
         send(store, brief(Issue), &[bucket.charge(0)]).await.0 == Some(Applied)
     })
     .await;
-}
-
-/// One tenant with three limits uses most of the room. Each check and each settlement is sent twice at once.
-pub async fn a_busy_tenant_gets_all_the_room_and_pays_once(store: &impl Store) {
-    let limits = ReceiptLimits::new(LIMITS.lifetime, 1);
-    let limits = ReceiptLimits { max: limits.max / 16, ..limits };
-    let buckets = [170, 171, 175].map(|shard| on_shard(shard, 1_000_000));
-    let (keys, _) = store.contains(Vec::new()).await.unwrap();
-    let request = async |n: u64| {
-        let id = ReceiptId(std::array::from_fn(|at| n.to_le_bytes()[at % 4]));
-        let estimates = (Issue, buckets.map(|bucket| bucket.charge(10)));
-        for (action, charges) in [estimates, (Settle, buckets.map(|bucket| reported(bucket, -3)))] {
-            let step = ReceiptStep { id, limits, ..step(0, action) };
-            let twins = join_all([(); 2].map(|()| send(store, step, &charges))).await;
-            let outcomes = [twins[0].0.unwrap(), twins[1].0.unwrap()];
-            assert!(matches!(outcomes, [Applied, Found(_)] | [Found(_), Applied]), "{n}: {outcomes:?}");
-        }
-    };
-    let rounds = limits.max * 8 / 10 / 12;
-    for round in 0..rounds {
-        join_all((0..12).map(|n| request(round * 12 + n))).await;
-    }
-    for bucket in buckets {
-        assert_eq!(spend(store, bucket, 0).await, Ok((true, 1_000_000 - 7 * 12 * rounds.cast_signed())));
-    }
-    let has_only_buckets = || async { store.contains(Vec::new()).await.unwrap().0 == keys + 3 };
-    until("only the buckets count as keys", has_only_buckets).await;
-}
-
-/// The shard of the bucket has used up its share, but not that of the id.
-pub async fn twins_pay_once_on_a_full_shard(store: &impl Store) {
-    let small = |id, action| ReceiptStep { limits: ReceiptLimits { max: 24, ..LIMITS }, ..step(id, action) };
-    for (id, outcome) in [(0, Applied), (12, Applied), (24, NoRoom)] {
-        assert_eq!(send(store, small(id, Issue), &[]).await.0, Some(outcome));
-    }
-    let bucket = on_shard(0, 100);
-    for (action, charge, left) in [(Issue, [bucket.charge(50)], 50), (Settle, [reported(bucket, -20)], 70)] {
-        join_all([(); 2].map(|()| send(store, small(1, action), &charge))).await;
-        assert_eq!(spend(store, bucket, 0).await, Ok((true, left)));
-    }
 }
