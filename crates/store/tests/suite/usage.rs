@@ -1,18 +1,16 @@
 //! Counts of usage: their part of the suite for every store.
 
-use crate::cluster::on_shard;
-use crate::receipts::step;
-use crate::support::*;
+use super::receipts::step;
+use super::support::*;
 use bytes::Bytes;
 use quorate_quota::amount::{Micros, QUOTA_MAX, Tokens};
 use quorate_store::{
     AnyStore, Charge, CountPage, KeyCursor, Listing, Mark, ReceiptAction, RegionStore, Store, StoredCount,
-    Take, TakeCharge, UsageCharge, UsageRefund,
+    Take, TakeCharge, Unreported, UsageCharge, UsageRefund,
 };
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
-const REPORTED: Mark = Mark::Reported { ago: Micros::ZERO };
+pub const REPORTED: Mark = Mark::Reported { ago: Micros::ZERO };
 
 /// Charges the `bucket` one token, and counts `cost`.
 pub fn counting(all: &[(TestBucket, i64)]) -> Take {
@@ -30,13 +28,17 @@ pub fn counting(all: &[(TestBucket, i64)]) -> Take {
     }
 }
 
-async fn used(store: &AnyStore, take: Take) -> (bool, Vec<i64>) {
+pub async fn used(store: &AnyStore, take: Take) -> (bool, Vec<i64>) {
     let taken = store.take(take).await.unwrap();
     (taken.allowed, taken.used.to_vec())
 }
 
-async fn unreported(store: &AnyStore) -> Vec<StoredCount> {
-    let mut counts = store.unreported(1_000, Listing::Oldest).await.unwrap().counts;
+async fn list(store: &AnyStore, max: usize, listing: Listing) -> Unreported {
+    whole(store).await.unreported(max, listing).await.unwrap()
+}
+
+pub async fn unreported(store: &AnyStore) -> Vec<StoredCount> {
+    let mut counts = list(store, 1_000, Listing::Oldest).await.counts;
     counts.sort_by_key(|count| count.bucket);
     assert!(counts.iter().all(|count| count.label == count.bucket.0[..]), "{counts:?}");
     counts
@@ -104,25 +106,16 @@ async fn the_backlog_is_read_in_parts(store: &AnyStore) {
     for shard in 170..198 {
         used(store, counting(&[(on_shard(shard, 10), shard.into())])).await;
     }
-    until("the rest has waited", || async {
-        store.unreported(12, Listing::Oldest).await.unwrap().backlog > Micros::ZERO
-    })
-    .await;
+    until("the rest has waited", || async { list(store, 12, Listing::Oldest).await.backlog > Micros::ZERO })
+        .await;
     let mut totals = Vec::new();
     for page in 0..28 {
-        totals.extend(
-            store
-                .unreported(12, Listing::Uncopied { page })
-                .await
-                .unwrap()
-                .counts
-                .iter()
-                .map(|count| count.total),
-        );
+        totals
+            .extend(list(store, 12, Listing::Uncopied { page }).await.counts.iter().map(|count| count.total));
     }
     totals.sort_unstable();
     assert_eq!(std::mem::take(&mut totals), Vec::from_iter(170..198), "the pages hold each count once");
-    while let counts @ [_, ..] = &store.unreported(12, Listing::Oldest).await.unwrap().counts[..] {
+    while let counts @ [_, ..] = &list(store, 12, Listing::Oldest).await.counts[..] {
         assert!(counts.len() <= 24, "{counts:?}");
         totals.extend(counts.iter().map(|count| count.total));
         store.mark_counts(counts.to_vec(), REPORTED).await.unwrap();
@@ -133,7 +126,7 @@ async fn the_backlog_is_read_in_parts(store: &AnyStore) {
 
 async fn a_copied_count_is_copied_again_only_if_it_changes_and_is_still_reported(store: &AnyStore) {
     let totals = |counts: &[StoredCount]| BTreeSet::from_iter(counts.iter().map(|count| count.total));
-    let uncopied = async || store.unreported(1_000, Listing::Uncopied { page: 0 }).await.unwrap().counts;
+    let uncopied = async || list(store, 1_000, Listing::Uncopied { page: 0 }).await.counts;
     let [steady, early, late] = [210, 211, 212].map(|shard| on_shard(shard, 10));
     for count in [(steady, 1), (early, 20), (late, 300)] {
         used(store, counting(&[count])).await;
@@ -187,26 +180,4 @@ async fn reported_counts_are_found_again(store: &AnyStore) {
         cursor = next;
     }
     assert!((170..198).all(|total| totals.contains(&total)), "{totals:?}");
-}
-
-/// Otherwise a loss of data in the next second would take the change for reported, and mark no row.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_keeps_its_age_if_redis_stalls_before_it_marks_the_report() {
-    let redis = Redis::start(&[]).await;
-    let store = AnyStore::Redis(full_store(&redis.config()).await.0);
-    let count = [(on_shard(1, 10), 1)];
-    used(&store, counting(&count)).await;
-    let read = unreported(&store).await;
-    used(&store, counting(&count)).await;
-
-    redis.signal("STOP");
-    let began = Instant::now();
-    let stall = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        redis.signal("CONT");
-    };
-    tokio::join!(store.mark_counts(read, REPORTED), stall).0.unwrap();
-    let age = Micros::from_duration(began.elapsed());
-    let backlog = store.unreported(0, Listing::Oldest).await.unwrap().backlog;
-    assert!(backlog > age - Micros::millis(100), "{backlog:?} after {age:?}");
 }

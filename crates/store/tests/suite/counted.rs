@@ -1,21 +1,21 @@
-//! Counted limits: their part of the suite for every store, and their keys in Redis.
+//! Counted limits: their part of the suite for every store.
 
-use crate::support::*;
-use fred::interfaces::KeysInterface;
+use super::support::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::bucket::{BucketId, Initial, KEEP_MARGIN, Lease, LeaseEnd, ReserveShape};
+use quorate_quota::bucket::{BucketId, Initial, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountOutcome, LeasedPermits, PermitId};
 use quorate_store::resend::takes_again;
 use quorate_store::{
     AnyStore, Charge, ChargeOutcome, CountCharge, Install, Keep, Prepare, Store, StoreError, Take,
     TakeCharge, Taken,
 };
+use std::cell::Cell;
 
 /// A bucket of a counted limit.
 #[derive(Clone, Copy)]
 pub struct Count {
     id: BucketId,
-    kind: CountKind,
+    pub kind: CountKind,
     allowance: Allowance,
 }
 
@@ -287,34 +287,31 @@ async fn mixed_requests_are_all_or_none(store: &AnyStore) {
 async fn log_expires_on_the_store_clock(store: &AnyStore) {
     // A slow machine may miss a short span altogether: retry with a longer one.
     for (id, span_ms) in [(235, 200), (236, 2_000), (237, 20_000)] {
-        if denials_until_expiry(store, count(id, CountKind::Log, 2, span_ms)).await > 0 {
+        let c = count(id, CountKind::Log, 2, span_ms);
+        let filled = store.take(Take::of([Charge::Count(c.charge(2, CountAction::Count))])).await.unwrap();
+        if denials_for_a_span(store, c, filled.now).await > 0 {
             return;
         }
     }
     panic!("no request was denied within the span");
 }
 
-/// Fills a log and polls it until it admits again, checking each answer against the store's clock.
-async fn denials_until_expiry(store: &AnyStore, c: Count) -> u32 {
-    let first = store.take(Take::of([Charge::Count(c.charge(2, CountAction::Count))])).await.unwrap();
-    let mut denials = 0;
-    loop {
-        let take = Take::of([Charge::Count(c.charge(1, CountAction::Count))]);
-        let taken = store.take(take).await.unwrap();
-        let passed = taken.now - first.now;
-        assert_eq!(taken.allowed, passed >= c.allowance.span, "{passed:?}");
-        if taken.allowed {
-            break;
+/// Polls a log that is full `since` then until it admits again, checking each answer against the store's
+/// clock.
+pub async fn denials_for_a_span(store: &impl Store, c: Count, since: Micros) -> u32 {
+    let denials = Cell::new(0);
+    until("the log admits again", || async {
+        let taken = store.take(Take::of([Charge::Count(c.charge(1, CountAction::Count))])).await.unwrap();
+        let left = since + c.allowance.span - taken.now;
+        assert_eq!(taken.allowed, !left.is_positive(), "{left:?}");
+        if !taken.allowed {
+            assert_eq!(taken.outcomes[0].as_count().unwrap().wait, Some(left), "the wait is exact");
+            denials.set(denials.get() + 1);
         }
-        assert_eq!(
-            taken.outcomes[0].as_count().unwrap().wait,
-            Some(c.allowance.span - passed),
-            "the wait is exact"
-        );
-        denials += 1;
-        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-    }
-    denials
+        taken.allowed
+    })
+    .await;
+    denials.get()
 }
 
 async fn concurrent_requests_get_exactly_the_limit(store: &AnyStore) {
@@ -328,73 +325,6 @@ async fn concurrent_requests_get_exactly_the_limit(store: &AnyStore) {
         let all = futures::future::join_all((0..250).map(one)).await;
         assert_eq!(all.iter().filter(|fits| **fits).count(), 100, "{kind:?}");
     }
-}
-
-#[tokio::test]
-async fn in_redis_every_key_expires_and_a_loss_counts_as_used() {
-    let redis = Redis::start(&[]).await;
-    let store = redis.store();
-    let first = session(&store, None).await;
-    store.mark_full(first).await.unwrap();
-    let all = [(1, CountKind::Counters), (2, CountKind::Log), (3, CountKind::Permits)]
-        .map(|(id, kind)| count(id, kind, 9, 60_000));
-    let all_take = async |cost| {
-        let mut fits = Vec::new();
-        for c in &all {
-            let act = if c.kind == CountKind::Permits {
-                CountAction::Acquire(permit(cost))
-            } else {
-                CountAction::Count
-            };
-            fits.push(c.act(&store, cost.into(), act).await.unwrap().fits);
-        }
-        fits
-    };
-    assert_eq!(all_take(4).await, [true; 3]);
-    assert_eq!(all_take(3).await, [true; 3]);
-    // A sorted set must keep its TTL when most of its members are removed.
-    assert!(all[1].act(&store, -6, CountAction::Count).await.unwrap().fits);
-    assert!(all[2].act(&store, 4, CountAction::Release(permit(4))).await.unwrap().fits);
-    let admin = redis.admin().await;
-    let of_counts = format!("*:{}", "[^:]".repeat(28));
-    let keys: Vec<String> = command(&admin, "KEYS", &[&of_counts]).await;
-    assert_eq!(keys.len(), 3, "{keys:?}");
-    for key in &keys {
-        let left: i64 = admin.pttl(key).await.unwrap();
-        // Counters live until the end of the next window, plus the margin.
-        let longest = 2 * 60_000 + KEEP_MARGIN.0 / 1_000 + 1;
-        assert!((60_000 - 20_000..=longest).contains(&left), "{key} lives for {left} ms");
-    }
-    assert!(all[2].act(&store, 3, CountAction::Release(permit(3))).await.unwrap().fits);
-    assert!(all[1].act(&store, -9, CountAction::Count).await.unwrap().fits);
-    let keys: Vec<String> = command(&admin, "KEYS", &[&of_counts]).await;
-    assert_eq!(keys.len(), 1, "empty counts have no key: {keys:?}");
-
-    let _: () = command(&admin, "FLUSHALL", &[]).await;
-    // The first call that is fenced alerts the control task.
-    let _ = all[0].act(&store, 1, CountAction::Count).await;
-    assert!(!session(&store, Some(first)).await.kept);
-    let short = count(4, CountKind::Log, 9, 2_000);
-    until("the store answers", || async { all[0].act(&store, 0, CountAction::Count).await.is_ok() }).await;
-    assert_eq!(all_take(1).await, [false; 3], "lost buckets start empty");
-    let lost_at = store.dataset_origin().start;
-    let mut denied = 0;
-    loop {
-        let take = Take::of([Charge::Count(short.charge(1, CountAction::Count))]);
-        let taken = store.take(take).await.unwrap();
-        assert_eq!(
-            taken.allowed,
-            taken.now - lost_at >= short.allowance.span,
-            "{:?} of {lost_at:?}",
-            taken.now
-        );
-        if taken.allowed {
-            break;
-        }
-        denied += 1;
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
-    assert!(denied > 0, "requests are denied for one span after the loss");
 }
 
 async fn permits_that_are_sent_again_keep_their_lifetimes(store: &AnyStore) {
