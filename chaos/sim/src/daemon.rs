@@ -13,6 +13,7 @@ use quorate_store::accounts::AccountedStore as _;
 use quorate_store::{Install, Prepare, Prepared, Store, StoreError, Take, Taken};
 use quorate_telemetry::Metrics;
 use quorate_wiring::{PoolAccess, Wiring};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -45,6 +46,13 @@ impl Daemon {
 pub fn new_answer_log(store: &SimStore) -> Arc<AnswerLog> {
     let store = store.clone();
     Arc::new(AnswerLog::new(move || store.dataset()))
+}
+
+/// Gives a daemon that starts now ids that no other has. `number` tells those of a region apart. It draws
+/// nothing from the run's random numbers.
+pub fn seed_ids(core: &Core, machine: &Machine, region: &RegionName, number: u64) {
+    let daemon = (region, number, machine.incarnation(), quorate_clock::now().0);
+    core.ids().simulate(BuildHasherDefault::<DefaultHasher>::default().hash_one(daemon));
 }
 
 /// A core without policies. A replica has no `log`.

@@ -1,7 +1,7 @@
 //! A region: a store, a member made of the real limiter and lease loop, and maybe further daemons.
 
 use super::consensus::{AnyLog, Consensus};
-use super::daemon::{Daemon, new_answer_log, new_core, new_lease_loop};
+use super::daemon::{Daemon, new_answer_log, new_core, new_lease_loop, seed_ids};
 use super::lock::lock;
 use super::machine::Machine;
 use super::policies::base::DOMAIN;
@@ -128,6 +128,7 @@ impl Region {
     fn build(&self, log: AnyLog) -> (Daemon, watch::Sender<bool>) {
         let store = SimStore::new(Arc::clone(&self.route), Some(self.store.disk.read()));
         let core = new_core(&self.machine, &self.name, Some(&log));
+        seed_ids(&core, &self.machine, &self.name, 0);
         self.store.disk.open_backlog(&core);
         let answers = self.has_accidents.then(|| new_answer_log(&store));
         let daemon = Daemon::new(&self.machine, &core, &store, None, answers.clone());

@@ -1,6 +1,6 @@
 //! A replica: the real [`Follower`] and limiter on a machine of their own.
 
-use super::daemon::{Daemon, new_answer_log, new_core};
+use super::daemon::{Daemon, new_answer_log, new_core, seed_ids};
 use super::lock::lock;
 use super::machine::Machine;
 use super::store::client::SimStore;
@@ -36,6 +36,7 @@ impl Replica {
     fn build(&self, region: &RegionName) -> (Daemon, Arc<Follower<SimStore>>) {
         let store = SimStore::new(Arc::clone(&self.route), None);
         let core = new_core(&self.machine, region, None);
+        seed_ids(&core, &self.machine, region, self.number + 1);
         let id = self.number << 32 | self.machine.incarnation();
         let mut follower =
             Follower::new(store.clone(), Arc::clone(&core), Identity { id, name: id.to_string() });

@@ -11,7 +11,7 @@ use super::order::Order;
 use super::policy::active::ActivePolicies;
 use super::relief::lost_receipts::{self, Sender};
 use super::state::Core;
-use super::state::backlog::{Report, new_receipt};
+use super::state::backlog::Report;
 use super::state::deferred_cost::DeferredCost;
 use super::steps::{matching, usage};
 use super::{attempt, settle_lost};
@@ -107,7 +107,7 @@ async fn step(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delive
 
 /// Saves the backlog under a new witness, so that it can be sent while it is on disk.
 async fn begin_sending(core: &Core, store: &impl Store, file: &mut BacklogFile) {
-    let witness = new_receipt(core.receipt_limits());
+    let witness = core.new_receipt();
     match send(core, store, &[], witness).await {
         Ok(Some(ReceiptOutcome::Applied)) => file.begin_sending(core, witness.id).await,
         Ok(_) => file.empty().await,
@@ -123,8 +123,7 @@ async fn doubts<'a>(
 ) -> Result<impl Fn(&Report) -> bool + Sync + 'a, StoreError> {
     let mut sent_within = None;
     if let Some(Inherited { witness, .. }) = inherited {
-        let read =
-            ReceiptStep { id: *witness, action: ReceiptAction::Read, ..new_receipt(core.receipt_limits()) };
+        let read = ReceiptStep { id: *witness, action: ReceiptAction::Read, ..core.new_receipt() };
         if let Some(ReceiptOutcome::Found(found)) = send(core, store, &[], read).await? {
             sent_within = Some(found.age);
         }
@@ -158,7 +157,7 @@ async fn round_without(
     may_count_twice: impl Fn(&Report) -> bool,
     lacked_room: &AtomicBool,
 ) -> Delivery {
-    let reports = core.backlog().update(|backlog| backlog.lend(ROUND_MAX, core.receipt_limits()));
+    let reports = core.backlog().update(|backlog| backlog.lend(ROUND_MAX, || core.new_receipt()));
     let (dropped, reports): (Vec<_>, Vec<_>) = reports.into_iter().partition(may_count_twice);
     drop_reports(core, &dropped);
     core.recovery().note_backlog(store);

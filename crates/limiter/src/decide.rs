@@ -316,7 +316,7 @@ impl<S: Store> Decide for Limiter<S> {
         if call.id.is_some() || call.costs.is_some() {
             return boxed(|| self.decide_with_tab(request, call, deadline)).left_future();
         }
-        let intent = intent_of(call.operation, || PermitId(rand::random()));
+        let intent = intent_of(call.operation, || PermitId(self.core.ids().draw()));
         self.decide(request, intent, deadline, None).map(plain_answer).right_future()
     }
 

@@ -19,7 +19,6 @@ use super::order::{Order, Payers};
 use super::policy::active::ActivePolicies;
 use super::relief::deferred;
 use super::state::Core;
-use super::state::backlog::new_receipt;
 use super::state::link::Link;
 use super::state::plan_debts::{DebtPayer, PlanDebt};
 use super::steps::{matching, sources};
@@ -186,7 +185,7 @@ fn order_for<'a>(core: &Core, active: &'a ActivePolicies, debt: &PlanDebt) -> Op
 /// The step of a report that the daemon makes by itself, for the customer of this `credit`.
 fn own_step(core: &Core, credit: &Line<'_>) -> ReceiptStep {
     let home = ReceiptHome::Alone(CustomerId::in_bucket(credit.name));
-    ReceiptStep { home, ..new_receipt(core.receipt_limits()) }
+    ReceiptStep { home, ..core.new_receipt() }
 }
 
 /// Reports `charges` that nobody will repeat. `None` if the store fails, and they wait in the backlog.

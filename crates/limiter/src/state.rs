@@ -20,6 +20,7 @@
 //! | [`unsent_permits`] | permits that were held or released without the store | limiter |
 //! | [`plan_debts`] | quotas' debts that credit may have to take over | limiter |
 //! | [`gaps`] | usage that may be lost | both |
+//! | [`ids`] | the source of ids for permits and receipts | limiter |
 //! | [`meter`], [`denial_log`] | counts for the console and for support | limiter |
 //! | [`replica_state`] | on a member: its replicas' gate | their host |
 //! | [`remote_pool`] | on a replica: the pool's levels | its follower |
@@ -34,6 +35,7 @@ pub mod denials;
 pub mod fallback;
 pub mod faults;
 pub mod gaps;
+pub mod ids;
 pub mod last_use;
 pub mod link;
 pub mod meter;
@@ -59,6 +61,7 @@ use self::denials::DenialCache;
 use self::fallback::Fallback;
 use self::faults::Faults;
 use self::gaps::FoundGaps;
+use self::ids::Ids;
 use self::link::Link;
 use self::meter::Meter;
 use self::new_buckets::{NewBucketConfig, NewBucketLimit};
@@ -84,7 +87,9 @@ use quorate_quota::calendar::Window;
 use quorate_quota::policy::RegionName;
 use quorate_quota::redaction::Redaction;
 use quorate_store::memory::MemoryStore;
-use quorate_store::{ReceiptLimits, ReceiptStep, Store, StoreError, TakenCharge};
+use quorate_store::{
+    ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store, StoreError, TakenCharge,
+};
 use quorate_telemetry::Metrics;
 use std::sync::Arc;
 
@@ -116,6 +121,7 @@ pub struct Core {
     unsent_permits: UnsentPermits,
     plan_debts: PlanDebts,
     gaps: FoundGaps,
+    ids: Ids,
     replicas: ReplicaState,
     metrics: Arc<Metrics>,
     meter: Meter,
@@ -157,6 +163,7 @@ impl Core {
             unsent_permits: UnsentPermits::default(),
             plan_debts: PlanDebts::default(),
             gaps: FoundGaps::default(),
+            ids: Ids::default(),
             replicas: ReplicaState::default(),
             metrics,
             meter: Meter::default(),
@@ -403,6 +410,24 @@ impl Core {
 
     pub fn receipt_limits(&self) -> ReceiptLimits {
         self.receipt_limits
+    }
+
+    pub fn ids(&self) -> &Ids {
+        &self.ids
+    }
+
+    /// Issues a receipt that no caller knows.
+    pub(super) fn new_receipt(&self) -> ReceiptStep {
+        let id = ReceiptId(self.ids.draw());
+        ReceiptStep {
+            id,
+            home: ReceiptHome::None,
+            action: ReceiptAction::Issue,
+            digest: id.0,
+            windows_at: Micros::ZERO,
+            is_brief: false,
+            limits: self.receipt_limits,
+        }
     }
 
     pub(super) fn backlog(&self) -> &SharedBacklog {

@@ -39,7 +39,7 @@ impl<'a> Tab<'a> {
             Operation::Acquire => "acquire",
         };
         let named = call.id.map(|id| bucket_id(kind, [(request.domain, id)]).0);
-        let id = named.or_else(|| (call.operation != Operation::Report).then(rand::random));
+        let id = named.or_else(|| (call.operation != Operation::Report).then(|| core.ids().draw()));
         let step = id.map(|id| ReceiptStep {
             id: ReceiptId(id),
             home: ReceiptHome::None,

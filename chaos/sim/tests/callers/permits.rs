@@ -4,6 +4,7 @@ use crate::support::*;
 use quorate_quota::limit::{Concurrent, Limit};
 use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, Plans};
 use quorate_quota::verdict::Reason;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 const TTL: Micros = s(60);
@@ -109,6 +110,19 @@ fn what_holders_do_without_the_store_counts_when_it_is_back() {
         held.extend(hold_all(&sim, 1));
         assert_eq!((held.len(), renewed(&sim, 1, &held)), (3, 3));
     }
+}
+
+/// Permits that wait for the store reach it in the order of their ids, so a seed repeats only if they do.
+#[test]
+fn a_seed_gives_its_permits_the_same_ids_each_time() {
+    let handles = || {
+        let sim = Script::with_replicas(served(3), &apart(2, 80), 1).expect("the simulation starts");
+        sim.stop_store(1, s(5));
+        Vec::from_iter((0..15).filter_map(|_| sim.hold(1)))
+    };
+    let first = handles();
+    assert_eq!(first, handles());
+    assert_eq!(BTreeSet::from_iter(&first).len(), 15, "three daemons share no id");
 }
 
 #[test]

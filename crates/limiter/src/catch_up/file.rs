@@ -126,7 +126,7 @@ impl BacklogFile {
     pub(super) async fn begin_sending(&mut self, core: &Core, witness: ReceiptId) {
         let witness = self.inherited.as_ref().map_or(witness, |inherited| inherited.witness);
         let (saved, requests) = core.backlog().update(|backlog| {
-            backlog.seal(core.receipt_limits());
+            backlog.seal(|| core.new_receipt());
             (backlog.save(false).with_witness(Some(witness)), backlog.requests())
         });
         let sending = OnDisk::Sending { witness, requests, has_open_sums: saved.has_open_sums() };

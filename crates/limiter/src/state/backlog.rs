@@ -12,9 +12,7 @@ use super::deferred_cost::DeferredCost;
 use crate::lock;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_store::{
-    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep,
-};
+use quorate_store::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptOutcome, ReceiptStep};
 use quorate_telemetry::Metrics;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -205,8 +203,8 @@ impl Backlog {
     }
 
     /// Lends out up to `max` reports. Each must come back through [`Self::done`] or [`Self::again`].
-    pub fn lend(&mut self, max: usize, limits: ReceiptLimits) -> Vec<Report> {
-        self.seal(limits);
+    pub fn lend(&mut self, max: usize, new_receipt: impl Fn() -> ReceiptStep) -> Vec<Report> {
+        self.seal(new_receipt);
         let mut lent = Vec::from_iter(self.reports.drain(..max.min(self.reports.len())));
         // A bucket drops a refund that comes before its charge.
         let is_early = |report: &mut Report| report.refunds().any(|key| self.charged.contains_key(&key));
@@ -221,11 +219,11 @@ impl Backlog {
     }
 
     /// Makes a report with a receipt of each sum.
-    pub fn seal(&mut self, limits: ReceiptLimits) {
+    pub fn seal(&mut self, new_receipt: impl Fn() -> ReceiptStep) {
         if self.would_seal() {
             self.sealed = self.sums.len();
             for sum in std::mem::take(&mut self.sums).into_values() {
-                self.queue(new_receipt(limits), [sum].into());
+                self.queue(new_receipt(), [sum].into());
             }
         }
     }
@@ -251,20 +249,6 @@ impl Backlog {
             // Frees the tables.
             *self = Self::of_size(self.bytes_max);
         }
-    }
-}
-
-/// Issues a receipt that no caller knows.
-pub fn new_receipt(limits: ReceiptLimits) -> ReceiptStep {
-    let (id, action) = (ReceiptId(rand::random()), ReceiptAction::Issue);
-    ReceiptStep {
-        id,
-        home: ReceiptHome::None,
-        action,
-        digest: id.0,
-        windows_at: Micros::ZERO,
-        is_brief: false,
-        limits,
     }
 }
 

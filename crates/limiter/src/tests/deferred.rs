@@ -96,7 +96,7 @@ async fn a_refund_does_not_overtake_its_charge() {
     region.limiter.call(&request, Call { id: Some("a"), ..Call::CHECK }).await.unwrap();
     region.check("q", -60).await;
     region.core.backlog().update(|backlog| {
-        let charge = backlog.lend(1, region.core.receipt_limits()).remove(0);
+        let charge = backlog.lend(1, || region.core.new_receipt()).remove(0);
         backlog.again(charge);
     });
     recover(&region).await;
