@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
 /// Older reports are dropped, and requests count as waiting for this long after a report.
@@ -46,6 +46,9 @@ struct Inbox<'a, S> {
     roster: &'a Roster,
     accounts: Option<&'a Accounts>,
     progress: &'a watch::Receiver<Progress>,
+    /// Queues those that wait for the join. `progress` would wake them in random order, and a simulation's
+    /// seed would not repeat.
+    join_queue: &'a Mutex<()>,
     /// Counts each replica's waiting requests in the member's demand, until the given time.
     waiting: BTreeMap<Waiter, (WaitGuard, Micros)>,
     /// The waiters that have a future in `outcomes`.
@@ -73,8 +76,20 @@ pub(super) async fn run<S: ReplicaLink>(
     progress: &watch::Receiver<Progress>,
 ) -> Infallible {
     let (waiting, watched, outcomes, unsent, writes) = Default::default();
-    let mut inbox =
-        Inbox { store, core, roster, accounts, progress, waiting, watched, outcomes, unsent, writes };
+    let join_queue = &Mutex::new(());
+    let mut inbox = Inbox {
+        store,
+        core,
+        roster,
+        accounts,
+        progress,
+        join_queue,
+        waiting,
+        watched,
+        outcomes,
+        unsent,
+        writes,
+    };
     let mut next = receive(store, Mailbox::Member).boxed();
     let mut sweeps = tokio::time::interval(RETRY);
     sweeps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -270,12 +285,13 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         if reported.awaits_outcome && has_missed_lease {
             self.reply(waiter, policy.id, Some(LeaseOutcome::Installed));
         } else if reported.awaits_outcome && self.watched.insert(waiter) {
-            let mut progress = self.progress.clone();
+            let (mut progress, join_queue) = (self.progress.clone(), self.join_queue);
             self.outcomes.push(Box::pin(async move {
                 let outcome = async {
                     // Before its join the lease loop gives up in every round, and each such answer would
                     // make all waiting requests retry.
                     if progress.borrow().epoch.is_none() {
+                        let _first = join_queue.lock().await;
                         let _ = progress.wait_for(|progress| progress.epoch.is_some()).await;
                         core.demand().flag(&demand);
                     }

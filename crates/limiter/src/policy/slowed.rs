@@ -41,7 +41,7 @@ impl ActivePolicies {
         let changes =
             new.changes_since(old.revision()).filter(|changes| !changes.is_empty() && before.is_known());
         let Some(changes) = changes else { return all };
-        for policy in self.policies().filter(|policy| follows_customers(policy)) {
+        for policy in self.in_order().filter(|policy| follows_customers(policy)) {
             let ([only], Some(former)) = (&policy.policy.matches[..], before.policy(policy.id)) else {
                 continue;
             };
