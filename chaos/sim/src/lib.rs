@@ -11,7 +11,7 @@
 //! | shared state | `world`, `setup`, `options` |
 //! | observers | `checks`, `outcome`, `violation` |
 //! | cluster | `region`, `replica`, `standby`, `daemon`, `store`, `consensus`, `raft`, `openraft` |
-//! | foundations | `policies`, `profile`, `phase`, `network`, `machine`, `lock` |
+//! | foundations | `policies`, `profile`, `phase`, `network`, `machine`, `planting`, `lock` |
 
 mod accidents;
 mod answers;
@@ -37,6 +37,7 @@ mod openraft;
 mod options;
 mod outcome;
 mod phase;
+mod planting;
 mod policies;
 mod profile;
 mod raft;
@@ -60,6 +61,7 @@ pub use openraft::checker::RaftCounts;
 pub use openraft::proposals::ProposalCounts;
 pub use options::Options;
 pub use outcome::{Counts, Outcome};
+pub use planting::with_bug;
 pub use profile::FaultProfile;
 pub use replay::script::{Call, Script, Sender};
 pub use rng::SimRng;

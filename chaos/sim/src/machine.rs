@@ -8,7 +8,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use tokio::time::Instant;
 
 /// The simulation's reference time, which no daemon can read.
@@ -157,7 +157,8 @@ impl Machine {
 
     /// Runs `future` under this machine's clocks and pauses. It yields `None` if the machine crashes.
     pub fn run<F: Future>(self: &Arc<Self>, future: F) -> OnMachine<F> {
-        OnMachine { incarnation: self.incarnation(), machine: Arc::clone(self), future: Box::pin(future) }
+        let future = Some(Box::pin(future));
+        OnMachine { incarnation: self.incarnation(), machine: Arc::clone(self), future }
     }
 
     /// Calls `act` under this machine's clocks, even during a pause.
@@ -165,10 +166,8 @@ impl Machine {
         let real = self.time.now();
         let clocks = *lock(&self.clocks);
         let reading = ClockReading { monotonic: clocks.monotonic.at(real), wall: clocks.wall.at(real) };
-        let before = simulate(Some(reading));
-        let done = act();
-        simulate(before);
-        done
+        let _former = FormerClocks(simulate(Some(reading)));
+        act()
     }
 
     fn wake(&self) {
@@ -177,12 +176,31 @@ impl Machine {
     }
 }
 
+/// Gives the thread its clocks back, also after a panic.
+struct FormerClocks(Option<ClockReading>);
+
+impl Drop for FormerClocks {
+    fn drop(&mut self) {
+        simulate(self.0);
+    }
+}
+
 /// See [`Machine::run`].
 #[derive(Debug)]
 pub struct OnMachine<F> {
     incarnation: u64,
     machine: Arc<Machine>,
-    future: Pin<Box<F>>,
+    /// `None` once it has ended.
+    future: Option<Pin<Box<F>>>,
+}
+
+/// What a future does when it is cancelled must not read the real clocks either.
+impl<F> Drop for OnMachine<F> {
+    fn drop(&mut self) {
+        if let Some(future) = self.future.take() {
+            self.machine.with_clocks(|| drop(future));
+        }
+    }
 }
 
 impl<F: Future> Future for OnMachine<F> {
@@ -200,6 +218,49 @@ impl<F: Future> Future for OnMachine<F> {
                 return Poll::Pending;
             }
         }
-        this.machine.with_clocks(|| this.future.as_mut().poll(context)).map(Some)
+        this.machine.with_clocks(|| {
+            let future = this.future.as_mut().expect("no poll after the end");
+            let output = ready!(future.as_mut().poll(context));
+            this.future = None;
+            Poll::Ready(Some(output))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+    use std::cell::Cell;
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+
+    const UPTIME: Micros = Micros::seconds(7);
+
+    fn machine() -> Arc<Machine> {
+        let clock = Clock::reading(UPTIME);
+        Machine::new(TrueTime::begin(), Clocks { monotonic: clock, wall: clock })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_future_that_is_cancelled_reads_its_machine_s_clock() {
+        struct ReadsClock<'a>(&'a Cell<Micros>);
+        impl Drop for ReadsClock<'_> {
+            fn drop(&mut self) {
+                self.0.set(quorate_clock::now());
+            }
+        }
+        let read = Cell::new(Micros::ZERO);
+        let endless = async {
+            let _reads = ReadsClock(&read);
+            std::future::pending::<()>().await;
+        };
+        assert_eq!(machine().run(endless).now_or_never(), None);
+        assert_eq!(read.get(), UPTIME);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_panic_leaves_no_simulated_clock_on_the_thread() {
+        assert!(catch_unwind(AssertUnwindSafe(|| machine().with_clocks(|| panic!("as intended")))).is_err());
+        assert!(!quorate_clock::is_simulated());
     }
 }

@@ -23,6 +23,7 @@ use super::machine::sleep;
 use super::options::Options;
 use super::outcome::{Counts, Outcome};
 use super::phase::{FAULTS_END, Phase};
+use super::planting::with_bug;
 use super::policies::base::Target;
 use super::policies::{permits, quotas};
 use super::profile::FaultProfile;
@@ -31,7 +32,7 @@ use super::sliding;
 use super::steady::run_steady;
 use super::violation::Violation;
 use super::world::{World, spendable};
-use quorate_bugs::{self as bugs, Bug};
+use quorate_bugs::Bug;
 use quorate_checks::invariants::{ApproximateBound, Invariant, SplitBound, StrictBound, Verdict};
 use quorate_checks::oracle;
 use quorate_checks::oracle::WatchedLimit;
@@ -50,8 +51,7 @@ pub const CLIENT_INVARIANTS: [&dyn Invariant; 3] = [&StrictBound, &ApproximateBo
 /// If the simulation cannot be set up.
 pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    bugs::plant(options.bug).map_err(anyhow::Error::msg)?;
-    let outcome = runtime.block_on(async {
+    let run = async {
         if options.answers {
             let (world, history) = super::answers::run(seed, options).await?;
             return Ok(Outcome { answers: Some(history), ..collect_outcome(&world, world.violation()) });
@@ -67,8 +67,8 @@ pub fn run(seed: u64, options: Options) -> anyhow::Result<Outcome> {
         let world = World::new(seed, options.for_seed(seed))?;
         let violation = drive(Arc::clone(&world)).await;
         Ok(collect_outcome(&world, violation))
-    });
-    bugs::plant(None).map_err(anyhow::Error::msg)?;
+    };
+    let outcome = with_bug(options.bug, || runtime.block_on(run))?;
     runtime.shutdown_background();
     outcome
 }

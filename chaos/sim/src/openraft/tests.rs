@@ -4,8 +4,9 @@ use super::checker::{LogChecker, RaftCounts};
 use super::cluster::{OpenraftCluster, OpenraftConfig};
 use crate::machine::{Clock, Clocks, Machine, TrueTime, sleep};
 use crate::network::{Link, SimNetwork};
+use crate::planting::with_bug;
 use crate::rng::SimRng;
-use quorate_bugs::{self as bugs, Bug};
+use quorate_bugs::Bug;
 use quorate_pool::{Entry, Pool, Stamp};
 use quorate_quota::amount::Micros;
 use quorate_raft::LogLimits;
@@ -234,8 +235,7 @@ fn a_node_that_lost_its_disk_refuses_to_start() {
 #[test]
 fn a_fast_raft_clock_is_detected() {
     for bug in [Bug::NoDriftDiscount, Bug::LeaderWallClock] {
-        bugs::plant(Some(bug)).unwrap();
-        let (violation, _) = simulate(6, 3, |fixture| async move {
+        let skew = |fixture: Arc<Fixture>| async move {
             fixture.start_all().await;
             let now = fixture.time.now();
             for machine in &fixture.machines {
@@ -247,8 +247,8 @@ fn a_fast_raft_clock_is_detected() {
             }
             sleep(Micros::seconds(5)).await;
             fixture.cluster.violation()
-        });
-        bugs::plant(None).unwrap();
+        };
+        let (violation, _) = with_bug(Some(bug), || simulate(6, 3, skew)).unwrap();
         assert!(
             violation.as_ref().is_some_and(|violation| violation.starts_with("R2")),
             "{bug}: {violation:?}"

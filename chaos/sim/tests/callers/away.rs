@@ -1,10 +1,11 @@
 //! With `on_partition: local`, a region that is away takes nothing from the callers of the others.
 
 use crate::support::*;
-use quorate_bugs::{Bug, plant};
+use quorate_bugs::Bug;
 use quorate_quota::limit::{Algorithm, Concurrent, Limit, Period, Quota};
 use quorate_quota::policy::{Mode, OnPartition, Plans};
 use quorate_quota::verdict::Reason;
+use quorate_sim::with_bug;
 
 const QUOTA: usize = 1_000;
 /// Its overshoot of 1%.
@@ -182,9 +183,8 @@ fn the_checks_of_the_bound_catch_their_bugs() {
         [(Bug::AwayTokensAllottedTwice, twice, "Q1"), (Bug::AwayBeforeDue, early, "S")]
     {
         history();
-        plant(Some(bug)).expect("a build with hooks");
-        let panic = std::panic::catch_unwind(history).expect_err(bug.name());
-        plant(None).expect("a build with hooks");
+        let outcome = with_bug(Some(bug), || std::panic::catch_unwind(history)).expect("a build with hooks");
+        let panic = outcome.expect_err(bug.name());
         assert!(panic.downcast_ref::<String>().is_some_and(|text| text.starts_with(check)), "{bug}");
     }
 }

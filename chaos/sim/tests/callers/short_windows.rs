@@ -1,11 +1,12 @@
 //! Standing allotments of customers, and with `on_partition: keep`.
 
 use crate::support::*;
-use quorate_bugs::{Bug, plant};
+use quorate_bugs::Bug;
 use quorate_quota::customers::Terms;
 use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
 use quorate_quota::policy::{Mode, OnPartition, Plans};
 use quorate_quota::verdict::Reason;
+use quorate_sim::with_bug;
 use std::sync::Arc;
 
 const WINDOW: Micros = s(5);
@@ -155,10 +156,7 @@ fn replicas_get_the_kept_part_even_after_their_member_restarts() {
 #[track_caller]
 fn assert_caught(bug: Bug, limit: usize, history: fn() -> usize) {
     assert_eq!(history(), limit);
-    plant(Some(bug)).unwrap();
-    let outcome = std::panic::catch_unwind(history);
-    plant(None).unwrap();
-    match outcome {
+    match with_bug(Some(bug), || std::panic::catch_unwind(history)).expect("a build with hooks") {
         Ok(admitted) => assert!(admitted > limit, "{bug}: {admitted}"),
         Err(panic) => assert!(panic.downcast_ref::<String>().is_some_and(|text| text.starts_with("Q1"))),
     }
