@@ -43,14 +43,13 @@ impl WakeupMonitor {
 mod tests {
     use super::*;
 
-    #[tokio::test(flavor = "current_thread")]
-    #[expect(clippy::disallowed_methods, reason = "to block the runtime is the point")]
+    #[tokio::test(start_paused = true)]
     async fn a_blocked_thread_counts_as_a_late_wakeup() {
         let mut tasks = JoinSet::new();
         let wakeups = WakeupMonitor::spawn(&mut tasks);
         tokio::time::sleep(SLEEP).await;
-        // Blocks the runtime's only thread.
-        std::thread::sleep(LateWakeups::LATE.to_duration() * 2);
+        // The time passes at once, as it does for a thread that is blocked.
+        tokio::time::advance(LateWakeups::LATE.to_duration() * 2).await;
         tokio::time::sleep(SLEEP).await;
         let late_wakeups = wakeups.late_wakeups();
         assert!(
