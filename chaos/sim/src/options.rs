@@ -70,7 +70,7 @@ pub struct Options {
 
 impl Options {
     /// The bugs that seeds must catch. Scripts in `tests/callers/short_windows.rs` catch some others, and an
-    /// application in `tests/application.rs` and the judge of answers the rest.
+    /// application in `tests/sim/application.rs` and the judge of answers the rest.
     #[must_use]
     pub fn seeded_bugs() -> Vec<Bug> {
         let scripted = Bug::StandingAboveLimit..=Bug::KeptStandingFreedMidWindow;

@@ -1,6 +1,6 @@
 //! An application on a simulated cluster: no false alarm for any kind of limit, and a bug for each check.
 
-use quorate_bugs::{Bug, plant};
+use quorate_bugs::Bug;
 use quorate_checks::application::Offer;
 use quorate_checks::audit::{Audit, Blame, Finding, Harm, Topic};
 use quorate_checks::ledger::{Customer, Ledger, Purchase};
@@ -9,8 +9,9 @@ use quorate_quota::verdict::Reason;
 use quorate_sim::rehearsal::fault::Fault;
 use quorate_sim::rehearsal::findings::Plan;
 use quorate_sim::rehearsal::together::Business;
+use quorate_sim::with_bug;
 
-const EXAMPLE: &str = include_str!("../../../clients/python/example/policies.yaml");
+const EXAMPLE: &str = include_str!("../../../../clients/python/example/policies.yaml");
 const MODES: [&str; 4] =
     ["mode: strict", "mode: approximate", "mode: approximate, on_fault: serve", "mode: split"];
 const STRICT: &str = "mode: strict, usage: { keep: 40d }";
@@ -40,7 +41,7 @@ fn play(yaml: &str, regions: usize, fault: Fault, seed: u64) -> Ledger {
 
 /// The policies of *Sell plans*.
 fn guide() -> &'static str {
-    let (_, rest) = include_str!("../../../docs/plans.md").split_once("```yaml").expect("a block");
+    let (_, rest) = include_str!("../../../../docs/plans.md").split_once("```yaml").expect("a block");
     rest.split_once("```").expect("its end").0
 }
 
@@ -146,19 +147,15 @@ fn the_advice_ends_the_denials_of_a_partition() {
 
 #[test]
 fn each_check_catches_its_bug() {
-    for (bug, harm) in [
-        (Bug::CreditNotAsked, Harm::Denied(Reason::OverLimit)),
-        (Bug::CreditNotRepaid, Harm::CreditMisspent),
-        (Bug::TopUpRepeated, Harm::BalanceOver),
-        (Bug::TopUpRepeated, Harm::AbovePlan),
-        (Bug::UsageOfOneRegion, Harm::RowShort),
-        (Bug::RetryCountedAgain, Harm::RowOver),
-        (Bug::EveryRowMarked, Harm::RowMarked),
+    for (bug, harms) in [
+        (Bug::CreditNotAsked, &[Harm::Denied(Reason::OverLimit)][..]),
+        (Bug::CreditNotRepaid, &[Harm::CreditMisspent]),
+        (Bug::TopUpRepeated, &[Harm::BalanceOver, Harm::AbovePlan]),
+        (Bug::UsageOfOneRegion, &[Harm::RowShort]),
+        (Bug::RetryCountedAgain, &[Harm::RowOver]),
+        (Bug::EveryRowMarked, &[Harm::RowMarked]),
     ] {
-        plant(Some(bug)).expect("a build with hooks");
-        let audit = Audit::of(&play(guide(), 3, Fault::None, 1));
-        let is_caught = audit.findings.iter().any(|found| (found.harm, found.blame) == (harm, Blame::Broken));
-        assert!(is_caught, "{bug}: {:#?}", audit.findings);
+        assert_caught(bug, harms, guide(), Fault::None);
     }
 }
 
@@ -228,42 +225,58 @@ fn quotas_with_one_credit_and_a_window_that_ends_break_no_promise_in_any_fault()
     assert_no_alarm_in_any_fault(&yaml);
 }
 
-fn assert_caught(bug: Bug, harms: &[Harm], settings: [&str; 3]) {
-    plant(Some(bug)).expect("a build with hooks");
-    let findings = Audit::of(&play(&two_quotas("5h", settings), 3, Fault::None, 1)).findings;
+fn assert_caught(bug: Bug, harms: &[Harm], yaml: &str, fault: Fault) {
+    let ledger = with_bug(Some(bug), || play(yaml, 3, fault, 1)).expect("a build with hooks");
+    let findings = Audit::of(&ledger).findings;
     let is_caught = |harm: &Harm| findings.iter().any(|of| (of.harm, of.blame) == (*harm, Blame::Broken));
-    assert!(harms.iter().all(is_caught), "{bug} under {settings:?}: {findings:#?}");
+    assert!(harms.iter().all(is_caught), "{bug}: {findings:#?}\n{yaml}");
 }
 
 #[test]
 fn credit_that_counts_against_a_plan_is_caught() {
     // With this bug, a check that can be tried again never ends once the month is used up.
     let settings = format!("{STRICT}, charge: always");
-    assert_caught(Bug::CreditCountsAgainstPlan, &[Harm::RowOver], [&settings; 3]);
+    assert_caught(
+        Bug::CreditCountsAgainstPlan,
+        &[Harm::RowOver],
+        &two_quotas("5h", [&settings; 3]),
+        Fault::None,
+    );
 }
 
 #[test]
 fn a_repayment_by_one_quota_is_caught_also_if_credit_has_no_rows() {
-    assert_caught(Bug::OneQuotaRepays, &[Harm::RowShort], [STRICT; 3]);
-    assert_caught(Bug::OneQuotaRepays, &[Harm::RowShort], [STRICT, STRICT, "mode: strict"]);
+    assert_caught(Bug::OneQuotaRepays, &[Harm::RowShort], &two_quotas("5h", [STRICT; 3]), Fault::None);
+    assert_caught(
+        Bug::OneQuotaRepays,
+        &[Harm::RowShort],
+        &two_quotas("5h", [STRICT, STRICT, "mode: strict"]),
+        Fault::None,
+    );
 }
 
 #[test]
 fn credit_that_outlives_its_date_is_caught() {
-    assert_caught(Bug::CreditOutlivesDate, &[Harm::ExpiredSpent], [SERVED, SERVED, STRICT]);
+    assert_caught(
+        Bug::CreditOutlivesDate,
+        &[Harm::ExpiredSpent],
+        &two_quotas("5h", [SERVED, SERVED, STRICT]),
+        Fault::None,
+    );
 }
 
 #[test]
 fn spent_credit_that_expires_is_caught() {
-    assert_caught(Bug::SpentCreditExpires, &[Harm::BoughtExpired, Harm::DebtFromExpiry], [STRICT; 3]);
+    assert_caught(
+        Bug::SpentCreditExpires,
+        &[Harm::BoughtExpired, Harm::DebtFromExpiry],
+        &two_quotas("5h", [STRICT; 3]),
+        Fault::None,
+    );
 }
 
 #[test]
 fn a_promotion_must_pay_for_what_a_region_reports_late() {
-    plant(Some(Bug::LateUsageMissesPromotion)).expect("a build with hooks");
-    let findings = Audit::of(&play(&two_quotas("5h", [SERVED; 3]), 3, Fault::Partition, 1)).findings;
-    assert!(
-        findings.iter().any(|of| (of.harm, of.blame) == (Harm::BoughtExpired, Blame::Broken)),
-        "{findings:#?}"
-    );
+    let yaml = two_quotas("5h", [SERVED; 3]);
+    assert_caught(Bug::LateUsageMissesPromotion, &[Harm::BoughtExpired], &yaml, Fault::Partition);
 }

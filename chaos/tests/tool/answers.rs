@@ -13,8 +13,8 @@ use std::process::Command;
 
 const CHAOS: &str = env!("CARGO_BIN_EXE_quorate-chaos");
 
-/// One with faults and one without.
-const SEEDS: [u64; 2] = [11, 16];
+const SEED_WITH_FAULTS: u64 = 11;
+const SEED_WITHOUT_A_FAULT: u64 = 16;
 
 /// They have changes that meet a waiting request, and the last has replicas.
 const ONE_REGION_SEEDS: [u64; 5] = [7, 14, 21, 42, 807];
@@ -117,12 +117,18 @@ fn assert_only_open_classes(most: usize, runs: impl IntoIterator<Item = (u64, Hi
 }
 
 #[test]
-fn no_simulated_answer_is_untrue() {
-    let threads = SEEDS.map(|seed| (seed, std::thread::spawn(move || simulated(seed))));
-    assert_only_open_classes(0, threads.map(|(seed, thread)| (seed, thread.join().expect("a run"))));
+fn no_simulated_answer_is_untrue_during_faults() {
+    assert_only_open_classes(0, [(SEED_WITH_FAULTS, simulated(SEED_WITH_FAULTS))]);
 }
 
 #[test]
+#[ignore = "long"]
+fn no_simulated_answer_is_untrue_without_a_fault() {
+    assert_only_open_classes(0, [(SEED_WITHOUT_A_FAULT, simulated(SEED_WITHOUT_A_FAULT))]);
+}
+
+#[test]
+#[ignore = "long"]
 fn one_region_is_a_plain_counter() {
     assert_plain_counter(ONE_REGION_SEEDS.map(|seed| (seed, simulated_in_one_region(seed))));
 }

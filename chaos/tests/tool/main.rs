@@ -1,0 +1,5 @@
+//! The chaos tool's commands. Only long tests start real daemons here.
+
+mod answers;
+mod rehearsal;
+mod replay;
