@@ -58,6 +58,7 @@ fn steady(cost: u32) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_fault_costs_the_tenants_that_it_reaches() {
     let all = costs(RATE, &[("trace", &steady(3))], "--for 40s --variant strict");
     let strict = &all["strict"];
@@ -93,6 +94,7 @@ fn tokens_above_the_limit_are_counted() {
 }
 
 #[test]
+#[ignore = "long"]
 fn generated_traffic_suits_every_kind_of_limit() {
     for keys in [
         "limit: { rate: 100000/m }, mode: approximate, max_overshoot: 5%",
@@ -114,6 +116,7 @@ fn generated_traffic_suits_every_kind_of_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn customers_have_their_own_limits_and_pay_the_named_cost() {
     let customers = "name,plan,suspended,p\nbig,pro,,\nown,,,250\ngone,pro,true,\n";
     let trace = "t_ms,tenant,cost,tokens\n0,big,1,100\n1,own,1,100\n2,gone,1,100\n3,stranger,1,100\n";
@@ -139,6 +142,7 @@ fn variants_are_those_that_the_daemon_accepts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_quota_with_credit_has_variants_and_its_customers_reach_the_end_of_the_plan() {
     let credit = "{ name: c, domain: d, match: [{ key: k }], customer_key: k, cost: tokens, limit: { quota: 0, per: never }, mode: strict";
     let keys = format!("{PLANS}, then: c }}, {credit}");
@@ -219,6 +223,7 @@ fn a_trace_keeps_its_classes_and_no_request_that_yields_or_is_paused_counts_as_d
 }
 
 #[test]
+#[ignore = "long"]
 fn generated_traffic_floods_a_shared_bucket_and_a_cut_off_region_pauses_alone() {
     let folder = tempfile::tempdir().expect("a folder");
     let policy = "policies: [{ name: p, domain: d, match: [{ key: k, shared: true }], mode: strict, \

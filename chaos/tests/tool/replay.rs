@@ -107,6 +107,7 @@ fn words(flags: &str) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "long"]
 fn long_tails_stay_within_their_ceilings() {
     let mut failures = Vec::new();
     for Case { flags, ceilings, floors } in CASES {

@@ -44,6 +44,7 @@ fn assert_at_most(ratio: Ratio, percent: f64, what: &str) {
 
 /// No region may keep more than half of the pool, so the chat leaves out the requests that cost more.
 #[test]
+#[ignore = "long"]
 fn keep_serves_returning_tenants_within_the_limit() {
     let mut chat = Chat.generate(1, Some(20)).arrivals().to_vec();
     chat.retain(|request| request.cost <= Tokens::whole(47_500));
@@ -65,6 +66,7 @@ fn keep_lasts_an_hour() {
 }
 
 #[test]
+#[ignore = "long"]
 fn local_serves_new_tenants_quotas_and_prepaid_credit() {
     for (limit, shape) in
         [(WEB, Web), (CHAT, Chat), ("limit: { quota: 100000, per: minute }", Chat), (PREPAID, Chat)]

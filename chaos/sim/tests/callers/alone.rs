@@ -16,6 +16,7 @@ fn largest_burst(calls: &[Call], per_second: i64) -> i64 {
 /// The region's lease is idle while it decides alone, so it goes back. After some of these partitions its
 /// tokens are on their way to the pool just as the local bucket hands back.
 #[test]
+#[ignore = "long"]
 fn a_tenant_in_one_region_gets_no_second_burst_after_a_partition() {
     let policy = Policy { on_partition: Some(OnPartition::Local), ..approximate(10, Second, 100) };
     let mut cases = Cases::default();

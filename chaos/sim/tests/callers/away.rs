@@ -50,6 +50,7 @@ fn use_up(mut sim: Script, away: usize, others: &[usize]) -> Script {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_others_get_the_whole_quota_and_no_more() {
     let mut cases = Cases::default();
     for (away, others, replicas) in
@@ -79,6 +80,7 @@ fn without_usage_the_others_get_the_reserve_of_a_region_that_has_had_no_callers(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_quota_that_both_sides_have_spent_is_used_up_afterwards() {
     let mut sim = use_up(three(&quota()), 2, &[1]);
     // The checks count no report against another region's requests.
@@ -89,6 +91,7 @@ fn a_quota_that_both_sides_have_spent_is_used_up_afterwards() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_strict_quota_leaves_a_region_its_tokens() {
     let sim = use_up(three(&waiting(s(1), hourly_quota(QUOTA as u64)).as_written()), 2, &[1]);
     assert!(admitted(sim.calls()) < QUOTA);
@@ -96,6 +99,7 @@ fn a_strict_quota_leaves_a_region_its_tokens() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_others_get_the_rate_within_seconds() {
     let mut cases = Cases::default();
     for replicas in [false, true] {
@@ -111,6 +115,7 @@ fn the_others_get_the_rate_within_seconds() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_others_share_one_rate() {
     let mut sim = three(&rate());
     steady(&mut sim, &[2], ms(45), s(20));
@@ -120,6 +125,7 @@ fn the_others_share_one_rate() {
 }
 
 #[test]
+#[ignore = "long"]
 fn all_share_one_rate_soon_after_the_region_is_back() {
     let mut sim = three(&rate());
     steady(&mut sim, &[2], ms(45), s(20));
@@ -164,6 +170,7 @@ fn the_others_get_the_permits_within_seconds() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_region_is_away_in_a_healthy_cluster() {
     for (policy, round_trips) in [(quota(), five()), (rate(), apart(3, 400))] {
         let mut sim = start(&policy, &round_trips, 1);

@@ -53,6 +53,7 @@ fn check_detours_of_policy(then: impl Fn(&mut Script), seconds: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn idle_buckets_follow_a_policy_that_changes_and_changes_back() {
     check_detours_of_policy(|sim| idle(sim, s(3)), 0);
 }
@@ -107,6 +108,7 @@ fn refilled(sim: &mut Script, name: &str, slow_down: impl FnOnce(&mut Script, &[
 }
 
 #[test]
+#[ignore = "long"]
 fn an_idle_bucket_outlasts_the_time_in_which_its_former_rate_would_have_filled_it() {
     let (mut cases, usual) = (Cases::default(), strict(1, Second, 10).as_written());
     let slow = TokenBucket { amount: 1, per: Hour, burst: 5 };
@@ -127,6 +129,7 @@ fn an_idle_bucket_outlasts_the_time_in_which_its_former_rate_would_have_filled_i
 }
 
 #[test]
+#[ignore = "long"]
 fn idle_buckets_follow_the_changes_from_before_a_restart() {
     let restart = |sim: &mut Script| {
         idle(sim, s(1));

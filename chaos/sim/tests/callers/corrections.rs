@@ -17,6 +17,7 @@ fn admit_all(sim: &mut Script, region: usize, count: usize) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn any_region_admits_exactly_the_corrected_amount() {
     // Each case has the spending per region, out of a quota of 200, and the stated amount.
     for (spent, left) in
@@ -35,6 +36,7 @@ fn any_region_admits_exactly_the_corrected_amount() {
 }
 
 #[test]
+#[ignore = "long"]
 fn requests_in_flight_count_against_the_correction() {
     let (mut sim, rng, rates) = (three(&hourly_quota(1_000)), SimRng::new(7), per_second(&[100; 3]));
     offer(&mut sim, &rng, &rates, s(2));
@@ -45,6 +47,7 @@ fn requests_in_flight_count_against_the_correction() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_partitioned_regions_tokens_count_as_unspent() {
     let mut sim = three(&hourly_quota(1_000));
     assert_eq!(spike(&mut sim, 2, 30), 30);

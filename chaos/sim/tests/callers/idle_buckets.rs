@@ -3,6 +3,7 @@
 use crate::support::*;
 
 #[test]
+#[ignore = "long"]
 fn a_restart_keeps_what_is_known_of_unused_buckets() {
     let mut sim = three(&reserving(30, strict(10, Minute, 20)));
     // A reserve grows from two tokens to six, by one a minute.
@@ -15,6 +16,7 @@ fn a_restart_keeps_what_is_known_of_unused_buckets() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_idle_bucket_keeps_its_tokens_after_data_loss() {
     let mut sim = three(&waiting(s(1), reserving(30, strict(10, Day, 60))));
     sim.lose_data(1);

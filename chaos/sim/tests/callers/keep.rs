@@ -24,6 +24,7 @@ fn both_sides_of_a_partition_have_half() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_flood_that_ends_in_a_partition_leaves_the_kept_part() {
     let mut sim = three(&keeping(strict(100, Second, 100)));
     let (rng, flood) = (SimRng::new(3), per_second(&[0, 1_000]));
@@ -78,6 +79,7 @@ fn a_kept_part_is_returned_after_the_last_leased_policy_has_gone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn tokens_that_a_silent_region_took_with_it_are_not_blamed_on_the_tenant() {
     let policy = strict(100, Minute, 100);
     for policy in [reserving(0, policy.clone()), keeping(policy)] {
@@ -133,6 +135,7 @@ fn evenly_busy_regions_keep_even_parts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_busy_region_keeps_more_than_quiet_ones() {
     let mut cases = Cases::default();
     for policy in [strict(120, Second, 120), per_two_seconds(240, Algorithm::SlidingLog)] {

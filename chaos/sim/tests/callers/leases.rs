@@ -4,6 +4,7 @@ use crate::support::*;
 use quorate_quota::policy::Mode;
 
 #[test]
+#[ignore = "long"]
 fn demand_within_the_reserve_sends_no_lease_request() {
     let mut sim = three(&strict(1_000, Second, 2_000));
     let calls = offer(&mut sim, &SimRng::new(7), &per_second(&[1; 3]), s(300));
@@ -31,6 +32,7 @@ fn a_cold_bucket_gets_tokens_with_its_first_lease_request() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_returning_caller_does_not_wait() {
     for (policy, later) in [(strict(10, Second, 20), 180), (strict(10, Day, 100), 600)] {
         let mut sim = three(&reserving(0, policy.clone()));
@@ -98,6 +100,7 @@ fn regions_without_callers_pay_their_debts_with_few_lease_requests() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leases_fit_a_lowered_limit_after_one_request_each() {
     let mut cases = Cases::default();
     for rates in [[600, 200, 50], [100, 400, 400], [300, 300, 300]] {

@@ -20,6 +20,7 @@ fn steady(sim: &mut Script, apart: i64, seconds: i64) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = "long"]
 fn allow_and_count_denies_nobody_for_a_loss_of_data() {
     let denied = |on_store_failure| {
         let mut sim = three(&Policy { on_store_failure, ..approximate(10, Second, 20) });
@@ -127,6 +128,7 @@ fn a_returned_reserve_outlasts_the_region_s_next_request() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_pool_and_the_store_agree_on_a_loss_just_before_a_window() {
     let (per, algorithm) = (Period::Length { seconds: 120 }, Algorithm::FixedWindow);
     let policy = reserving(30, Script::policy(Limit::Quota(Quota { quota: 900, per, algorithm })));

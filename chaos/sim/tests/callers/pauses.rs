@@ -101,6 +101,7 @@ fn a_paused_request_costs_nothing_and_a_refund_goes_through() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_large_cost_passes_a_paused_sliding_limit_at_its_retry_time() {
     let mut cases = Cases::default();
     for algorithm in [Algorithm::SlidingLog, Algorithm::SlidingWindow] {

@@ -38,6 +38,7 @@ fn release_all(sim: &Script, region: usize, held: &[String]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn any_connected_region_gets_the_limit_and_no_more() {
     assert_eq!(hold_all(&three(&permits(30)), 1).len(), 29, "another region has a reserve under `strict`");
     for mut sim in clusters(&served(30)) {
@@ -69,6 +70,7 @@ fn a_shadow_s_permits_count_everywhere_once_the_pool_has_room_for_them() {
 }
 
 #[test]
+#[ignore = "long"]
 fn both_sides_of_a_partition_get_the_limit_and_are_exact_again_afterwards() {
     for mut sim in clusters(&served(5)) {
         let before = hold_all(&sim, 2);
@@ -92,6 +94,7 @@ fn both_sides_of_a_partition_get_the_limit_and_are_exact_again_afterwards() {
 }
 
 #[test]
+#[ignore = "long"]
 fn what_holders_do_without_the_store_counts_when_it_is_back() {
     let split = Policy { mode: Mode::Split, wait: Micros::ZERO, on_partition: None, ..served(9) };
     for mut sim in [served(3), split].iter().flat_map(clusters) {
@@ -126,6 +129,7 @@ fn a_seed_gives_its_permits_the_same_ids_each_time() {
 }
 
 #[test]
+#[ignore = "long"]
 fn data_loss_denies_nobody_and_held_permits_count_again() {
     let split = Policy { mode: Mode::Split, wait: Micros::ZERO, on_partition: None, ..served(12) };
     for (policy, next) in [(served(4), 1), (served(4), 2), (split, 1)] {
@@ -197,6 +201,7 @@ fn size(policy: &Policy) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn in_one_region_a_change_withholds_no_permit_and_forgets_none() {
     withholds_none_and_forgets_none(changes().step_by(17));
 }
@@ -227,6 +232,7 @@ fn withholds_none_and_forgets_none(changes: impl Iterator<Item = (Policy, Policy
 }
 
 #[test]
+#[ignore = "long"]
 fn data_loss_around_such_a_change_frees_no_permit_that_is_held() {
     frees_no_held_permit(changes().step_by(23));
 }

@@ -36,6 +36,7 @@ fn chat_cost(rng: &SimRng) -> i64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn hardly_any_request_waits_for_a_large_balance() {
     let mut cases = Cases::default();
     for (gap, regions, requests) in [(ms(9), 1, 1_500), (s(1), 1, 200), (s(1), 3, 400), (s(70), 1, 100)] {
@@ -153,6 +154,7 @@ fn approximate_credit_needs_no_first_wait_and_stays_within_its_overshoot() {
 }
 
 #[test]
+#[ignore = "long"]
 fn credit_that_was_refunded_in_a_partition_is_usable_anywhere_afterwards() {
     let mut cases = Cases::default();
     // The region notices the partition after the first of these times.

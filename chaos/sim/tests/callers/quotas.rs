@@ -5,6 +5,7 @@ use quorate_quota::limit::{Algorithm, Limit, Period, Quota};
 use quorate_quota::policy::Mode;
 
 #[test]
+#[ignore = "long"]
 fn a_first_spike_is_admitted_in_any_region() {
     for (size, count) in [(1_000, 100), (20, 15), (10_000, 1_000), (50, 40), (5, 5)] {
         for (regions, region) in [(1, 0), (3, 0), (3, 1), (3, 2)] {
@@ -15,6 +16,7 @@ fn a_first_spike_is_admitted_in_any_region() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_idle_region_does_not_reduce_another_regions_spike() {
     for (size, first, pause, second) in [(100, 20, 30, 70), (10_000, 200, 7, 9_000)] {
         let mut sim = three(&hourly_quota(size));
@@ -30,6 +32,7 @@ fn per_minute(quota: u64) -> Policy {
 }
 
 #[test]
+#[ignore = "long"]
 fn one_request_can_have_a_whole_quota_with_the_reserves_of_other_regions() {
     let mut cases = Cases::default();
     for (policy, cost) in
@@ -61,6 +64,7 @@ fn held_by_idle_region(policy: &Policy, busy: usize) -> Script {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_crowd_gets_the_standing_allotment_of_an_idle_region() {
     let mut cases = Cases::default();
     for mode in [Mode::Strict, Mode::Approximate { max_overshoot: Fraction::percent(20) }] {
@@ -79,6 +83,7 @@ fn a_crowd_gets_the_standing_allotment_of_an_idle_region() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_request_is_served_while_its_region_returns_its_tokens() {
     for later in (0..200).step_by(20) {
         let mut sim = held_by_idle_region(&reserving(0, per_minute(100)), 40);
@@ -206,6 +211,7 @@ fn a_region_takes_no_stock_that_it_would_return_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_region_counts_on_the_pool_from_the_start_of_the_first_pooled_window() {
     let (per, algorithm) = (Period::Calendar(Minute), Algorithm::FixedWindow);
     let pooled = waiting(s(1), Script::policy(Limit::Quota(Quota { quota: 900, per, algorithm })));

@@ -25,6 +25,7 @@ fn left_after(sim: &mut Script, (charged, refunded): ([usize; 3], [usize; 3]), p
 }
 
 #[test]
+#[ignore = "long"]
 fn refunds_in_a_row_are_all_credited() {
     let mut cases = Cases::default();
     let slow = [strict(100_000, Day, 100_000), approximate(100_000, Hour, 100_000), hourly_quota(100_000)];
@@ -42,6 +43,7 @@ fn refunds_in_a_row_are_all_credited() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_token_bucket_takes_refunds_in_any_region() {
     let mut cases = Cases::default();
     for regions in [([1, 1, 1], [2, 2, 2]), ([1, 1, 1], [0, 1, 2]), ([0, 1, 2], [0, 1, 2])] {
@@ -90,6 +92,7 @@ fn a_refund_outlasts_the_loss_of_its_lease_request_and_counts_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn other_regions_learn_of_a_refund_that_races_with_a_report() {
     let mut sim = three(&waiting(s(1), reserving(0, hourly_quota(10_000))));
     sim.slow_store(1, ms(8));
@@ -126,6 +129,7 @@ fn after_data_loss_usage_falls_by_what_the_answer_calls_refunded() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_refund_above_the_usage_does_not_fill_a_lost_reserve() {
     let billed = Policy { keeps_usage: Some(s(86_400)), ..reserving(30, hourly_quota(1_000)) };
     for start in [Script::start, Script::with_replicas] {

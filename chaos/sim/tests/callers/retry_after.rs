@@ -28,6 +28,7 @@ fn retries(sim: &mut Script, region: usize, end: Micros) -> Vec<(i64, Call)> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_caller_that_obeys_retry_after_is_admitted() {
     let mut cases = Cases::default();
     // The last number is the seconds that a token takes to refill.

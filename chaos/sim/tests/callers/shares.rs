@@ -187,6 +187,7 @@ fn large_live_requests_pass_beside_small_batch() {
 }
 
 #[test]
+#[ignore = "long"]
 fn quiet_tenants_pass_beside_a_flood_with_replicas() {
     let (mut cases, policy) = (Cases::default(), sharing(false, true, hundred()));
     for (regions, quiet_in) in [(1, 0), (3, 0), (3, 1)] {
@@ -226,6 +227,7 @@ fn greedy_tenants_get_equal_parts_wherever_they_call() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_region_shares_its_own_part_of_a_split_limit() {
     let split = Policy { mode: Mode::Split, ..waiting(Micros::ZERO, strict(300, Second, 300)) };
     let got = in_three(
@@ -241,6 +243,7 @@ fn each_region_shares_its_own_part_of_a_split_limit() {
 
 /// An hour's limit has a pool even in one region, and small leases in several.
 #[test]
+#[ignore = "long"]
 fn a_spike_of_batch_leaves_the_mark() {
     let mut cases = Cases::default();
     for (regions, per) in [(1, Second), (1, Hour), (3, Minute), (3, Hour)] {

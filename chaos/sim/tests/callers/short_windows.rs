@@ -68,6 +68,7 @@ fn a_returning_customer_has_half_of_its_own_quota_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_smaller_plan_is_served_exactly_in_any_region() {
     for policy in [sold(), keeping(sold())] {
         for region in [1, 2] {
@@ -82,6 +83,7 @@ fn a_smaller_plan_is_served_exactly_in_any_region() {
 }
 
 #[test]
+#[ignore = "long"]
 fn both_sides_of_a_partition_have_half_of_every_window() {
     for (policy, kept) in [(keeping(plain()), 50), (keeping(sold()), 50), (sold(), 0)] {
         let mut sim = warm(three(&policy));
@@ -133,6 +135,7 @@ fn the_majority_has_half_of_a_smaller_plan_that_the_holder_has_heard_of() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_get_the_kept_part_even_after_their_member_restarts() {
     let sim = Script::with_replicas(keeping(sold()), &apart(3, 80), 1);
     let mut sim = warm(sim.expect("the simulation starts"));

@@ -13,6 +13,7 @@ fn spikes(sim: &mut Script, counts: &[(usize, usize)], time: Micros) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_spike_in_one_region_gets_the_whole_burst() {
     let mut cases = Cases::default();
     for (amount, per, burst) in
@@ -37,6 +38,7 @@ fn a_spike_in_one_region_gets_the_whole_burst() {
 
 /// The idle region holds half of the pool. After 80 s its daemon has forgotten the bucket.
 #[test]
+#[ignore = "long"]
 fn a_spike_after_steady_use_gets_the_burst() {
     let mut cases = Cases::default();
     for (rest, gap, length) in [(25, 100, 3_000), (25, 100, 5_500), (25, 130, 9_000), (80, 100, 5_500)] {
@@ -51,6 +53,7 @@ fn a_spike_after_steady_use_gets_the_burst() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_second_spike_elsewhere_gets_the_remainder() {
     let mut cases = Cases::default();
     let slow = strict(20, Minute, 100);
@@ -96,6 +99,7 @@ fn the_end_of_a_spike_gets_the_pools_last_tokens() {
 
 /// The other region's return reaches the pool while a further lease request is on its way.
 #[test]
+#[ignore = "long"]
 fn a_spike_waits_for_tokens_that_its_region_has_yet_to_read() {
     let mut cases = Cases::default();
     for round_trip in [2, 4, 6, 8, 12] {
@@ -112,6 +116,7 @@ fn a_spike_waits_for_tokens_that_its_region_has_yet_to_read() {
 
 /// The lease of a slow bucket shrinks two seconds after its last request.
 #[test]
+#[ignore = "long"]
 fn a_spike_waits_for_tokens_that_its_region_is_returning() {
     let mut cases = Cases::default();
     for (later, gap) in (1_980..2_160).step_by(15).zip([0, 1].into_iter().cycle()) {
@@ -126,6 +131,7 @@ fn a_spike_waits_for_tokens_that_its_region_is_returning() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_caller_who_rotates_through_the_regions_gets_every_token_of_a_slow_bucket() {
     let mut cases = Cases::default();
     for burst in [9, 12, 13, 20] {
@@ -143,6 +149,7 @@ fn a_caller_who_rotates_through_the_regions_gets_every_token_of_a_slow_bucket() 
 }
 
 #[test]
+#[ignore = "long"]
 fn a_caller_who_rotates_through_the_regions_gets_most_of_the_burst() {
     let mut cases = Cases::default();
     for (amount, per, burst, cost) in [

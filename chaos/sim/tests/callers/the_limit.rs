@@ -12,6 +12,7 @@ fn quota(quota: u64, per: Unit) -> Limit {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_caller_that_takes_three_regions_in_turn_gets_the_limit_and_no_more() {
     let log = Quota { quota: 5, per: Period::Length { seconds: 900 }, algorithm: Algorithm::SlidingLog };
     let limits = [

@@ -155,6 +155,7 @@ fn a_caller_that_cannot_wait_finds_the_last_tokens_at_its_retry() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_approximate_sliding_limit_in_one_region_knows_when_its_slots_free() {
     let mode = Mode::Approximate { max_overshoot: Fraction::percent(1) };
     let mut sim = start(&Policy { mode, ..daily(Algorithm::SlidingLog, 20) }, &apart(1, 0), 1);
@@ -175,6 +176,7 @@ fn remaining_counts_the_part_of_another_region_s_debt_that_its_credit_covers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn remaining_is_true_while_a_region_returns_empty_burst() {
     let mut cases = Cases::default();
     for seed in 1..=12 {

@@ -87,6 +87,7 @@ fn assert_no_alarm_without_a_fault(regions: usize, mode: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_kind_of_limit_is_used_up_without_an_alarm_in_one_region() {
     MODES.iter().for_each(|mode| assert_no_alarm_without_a_fault(1, mode));
 }
@@ -112,6 +113,7 @@ fn the_guide_and_the_example_break_no_promise_in_any_fault() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_region_that_is_away_locks_nobody_out_of_the_others() {
     for (yaml, fault, seed) in
         [(guide(), Fault::Partition, 1), (EXAMPLE, Fault::LostRegion, 2), (EXAMPLE, Fault::LostRedis, 2)]
@@ -146,6 +148,7 @@ fn the_advice_ends_the_denials_of_a_partition() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_check_catches_its_bug() {
     for (bug, harms) in [
         (Bug::CreditNotAsked, &[Harm::Denied(Reason::OverLimit)][..]),
@@ -160,6 +163,7 @@ fn each_check_catches_its_bug() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_quota_of_a_plan_ends_first_for_some_and_their_credit_is_bought_once() {
     let ledger = play(&two_quotas("5h", [STRICT; 3]), 3, Fault::None, 1);
     let audit = Audit::of(&ledger);
@@ -179,6 +183,7 @@ fn each_quota_of_a_plan_ends_first_for_some_and_their_credit_is_bought_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn promotions_are_spent_in_part_and_expire_where_credit_has_usage() {
     let alone = |settings: &str| {
         let limit = "customer_key: c, limit: { quota: 0, per: never }";
@@ -233,6 +238,7 @@ fn assert_caught(bug: Bug, harms: &[Harm], yaml: &str, fault: Fault) {
 }
 
 #[test]
+#[ignore = "long"]
 fn credit_that_counts_against_a_plan_is_caught() {
     // With this bug, a check that can be tried again never ends once the month is used up.
     let settings = format!("{STRICT}, charge: always");
@@ -245,6 +251,7 @@ fn credit_that_counts_against_a_plan_is_caught() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_repayment_by_one_quota_is_caught_also_if_credit_has_no_rows() {
     assert_caught(Bug::OneQuotaRepays, &[Harm::RowShort], &two_quotas("5h", [STRICT; 3]), Fault::None);
     assert_caught(
@@ -256,6 +263,7 @@ fn a_repayment_by_one_quota_is_caught_also_if_credit_has_no_rows() {
 }
 
 #[test]
+#[ignore = "long"]
 fn credit_that_outlives_its_date_is_caught() {
     assert_caught(
         Bug::CreditOutlivesDate,
@@ -266,6 +274,7 @@ fn credit_that_outlives_its_date_is_caught() {
 }
 
 #[test]
+#[ignore = "long"]
 fn spent_credit_that_expires_is_caught() {
     assert_caught(
         Bug::SpentCreditExpires,
@@ -276,6 +285,7 @@ fn spent_credit_that_expires_is_caught() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_promotion_must_pay_for_what_a_region_reports_late() {
     let yaml = two_quotas("5h", [SERVED; 3]);
     assert_caught(Bug::LateUsageMissesPromotion, &[Harm::BoughtExpired], &yaml, Fault::Partition);

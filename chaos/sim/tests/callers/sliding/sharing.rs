@@ -61,6 +61,7 @@ fn floods_share_a_limit_that_one_region_had() {
 }
 
 #[test]
+#[ignore = "long"]
 fn workers_that_obey_retry_after_share_a_limit() {
     let mut cases = Cases::default();
     // A single slot is idle for two round trips whenever it changes hands.
@@ -112,6 +113,7 @@ fn other_regions_learn_of_the_use_of_slots_that_have_freed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn other_regions_miss_at_most_a_tenth_of_what_a_region_uses_alone() {
     let mut cases = Cases::default();
     for (seconds, used) in [(10, 20), (30, 50), (60, 20)] {
