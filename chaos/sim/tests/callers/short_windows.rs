@@ -1,11 +1,12 @@
 //! Standing allotments of customers, and with `on_partition: keep`.
 
 use crate::support::*;
-use quorate_bugs::{Bug, plant};
+use quorate_bugs::Bug;
 use quorate_quota::customers::Terms;
 use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
 use quorate_quota::policy::{Mode, OnPartition, Plans};
 use quorate_quota::verdict::Reason;
+use quorate_sim::with_bug;
 use std::sync::Arc;
 
 const WINDOW: Micros = s(5);
@@ -67,6 +68,7 @@ fn a_returning_customer_has_half_of_its_own_quota_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_smaller_plan_is_served_exactly_in_any_region() {
     for policy in [sold(), keeping(sold())] {
         for region in [1, 2] {
@@ -81,6 +83,7 @@ fn a_smaller_plan_is_served_exactly_in_any_region() {
 }
 
 #[test]
+#[ignore = "long"]
 fn both_sides_of_a_partition_have_half_of_every_window() {
     for (policy, kept) in [(keeping(plain()), 50), (keeping(sold()), 50), (sold(), 0)] {
         let mut sim = warm(three(&policy));
@@ -132,6 +135,7 @@ fn the_majority_has_half_of_a_smaller_plan_that_the_holder_has_heard_of() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_get_the_kept_part_even_after_their_member_restarts() {
     let sim = Script::with_replicas(keeping(sold()), &apart(3, 80), 1);
     let mut sim = warm(sim.expect("the simulation starts"));
@@ -155,10 +159,7 @@ fn replicas_get_the_kept_part_even_after_their_member_restarts() {
 #[track_caller]
 fn assert_caught(bug: Bug, limit: usize, history: fn() -> usize) {
     assert_eq!(history(), limit);
-    plant(Some(bug)).unwrap();
-    let outcome = std::panic::catch_unwind(history);
-    plant(None).unwrap();
-    match outcome {
+    match with_bug(Some(bug), || std::panic::catch_unwind(history)).expect("a build with hooks") {
         Ok(admitted) => assert!(admitted > limit, "{bug}: {admitted}"),
         Err(panic) => assert!(panic.downcast_ref::<String>().is_some_and(|text| text.starts_with("Q1"))),
     }
