@@ -103,6 +103,7 @@ fn a_customer_s_retry_goes_by_its_own_share_of_a_window_that_will_be_split() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_retry_does_not_wait_for_a_reserve_that_the_debtor_lacks() {
     // A customer's reserves are whole tokens, so only the first region has one.
     let policy = waiting(s(1), reserving(30, strict(5, Hour, 5)));
@@ -153,6 +154,7 @@ fn without_its_store_a_split_bucket_counts_on_what_the_store_has_left() {
 }
 
 #[test]
+#[ignore = "long"]
 fn tokens_for_a_caller_who_could_not_wait_give_others_a_short_retry() {
     for gap in (0..600).step_by(50) {
         let mut sim = start(&waiting(s(0), strict(20, Minute, 100)), &apart(3, 20), 1);

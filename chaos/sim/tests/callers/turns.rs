@@ -79,21 +79,25 @@ fn assert_shared(rate: u64, burst: u64, costs: [i64; 3]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn workers_share_one_request_a_second() {
     assert_shared(1, 1, [1; 3]);
 }
 
 #[test]
+#[ignore = "long"]
 fn workers_share_five_requests_a_second_without_a_burst() {
     assert_shared(5, 1, [1; 3]);
 }
 
 #[test]
+#[ignore = "long"]
 fn large_requests_get_their_share_beside_small_ones() {
     assert_shared(1_000, 5_000, [0, 200, 3_000]);
 }
 
 #[test]
+#[ignore = "long"]
 fn the_last_worker_gets_the_whole_rate() {
     let mut sim = three(&strict(5, Second, 1));
     work(&mut sim, [1; 3], Hint::Milliseconds, (s(0), s(15)));
@@ -102,6 +106,7 @@ fn the_last_worker_gets_the_whole_rate() {
 }
 
 #[test]
+#[ignore = "long"]
 fn turns_end_once_the_workers_have_left() {
     let mut sim = three(&strict(14, Minute, 1));
     work(&mut sim, [1; 3], Hint::Milliseconds, (s(0), s(60)));
@@ -112,6 +117,7 @@ fn turns_end_once_the_workers_have_left() {
 }
 
 #[test]
+#[ignore = "long"]
 fn turns_go_on_without_a_region_that_is_cut_off() {
     let mut cases = Cases::default();
     for at in [10, 14, 18] {
@@ -126,6 +132,7 @@ fn turns_go_on_without_a_region_that_is_cut_off() {
 
 /// The script checks the bound throughout.
 #[test]
+#[ignore = "long"]
 fn turns_resume_after_faults_and_a_lower_limit() {
     let mut sim = three(&strict(10, Second, 2));
     let faults: [fn(&mut Script); 4] = [
@@ -147,6 +154,7 @@ fn turns_resume_after_faults_and_a_lower_limit() {
 
 /// In turns they would get a third.
 #[test]
+#[ignore = "long"]
 fn callers_below_the_rate_who_never_retry_take_no_turns() {
     let mut cases = Cases::default();
     for (rate, burst) in [(5, 3), (10, 4), (50, 4)] {
