@@ -39,7 +39,8 @@ pub fn hold(it_holds: bool, why: impl FnOnce() -> String) -> Result<(), String> 
 }
 
 /// Runs `work` with real sockets or files while Tokio's time stands still, so that no timeout ends it however
-/// slow the machine is. Only `tokio::time::advance` moves the time. It needs a runtime with one thread.
+/// slow the machine is. Only `tokio::time::advance` moves the time, so `work` must not sleep. It needs a
+/// runtime with one thread.
 pub async fn untimed<T>(work: impl Future<Output = T>) -> T {
     // Paused time leaps to the next timer whenever the runtime is idle, unless a blocking task is running.
     let (_working, ended) = std::sync::mpsc::channel::<()>();

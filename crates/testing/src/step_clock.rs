@@ -17,7 +17,7 @@ impl StepClock {
     pub fn new(folder: &Path) -> Self {
         let (library, settings) = (folder.join("step_clock.so"), folder.join("clock"));
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src/step_clock.c");
-        run(Command::new("cc").args(["-shared", "-fPIC", "-O1", source, "-o"]).arg(&library));
+        run(Command::new("cc").args(["-shared", "-fPIC", "-O1", source, "-ldl", "-o"]).arg(&library));
         std::fs::write(&settings, [0; 16]).expect("a file for the clock");
         Self { library, settings }
     }

@@ -5,7 +5,7 @@ use crate::support::*;
 use fred::prelude::*;
 use quorate_store::link::{Mailbox, ReplicaLink};
 use quorate_store::redis::{RedisConfig, RedisStore};
-use quorate_testing::untimed;
+use quorate_testing::{HANG, eventually};
 use std::sync::{Arc, Mutex};
 
 /// Returns the configuration, and what stands for its file.
@@ -33,7 +33,7 @@ async fn move_to(admin: &Client, user: &str, ids: &[String]) {
         .await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_open_connection_takes_a_new_login() {
     let redis = Redis::start(&[]).await;
     let sentinel = Sentinel::watch(redis.port, 1, "");
@@ -55,8 +55,8 @@ async fn every_open_connection_takes_a_new_login() {
     let (store, first) = full_store(&config).await;
     let (worker, mail) = (worker(&store).await, store.clone());
     let mailbox = tokio::spawn(async move { while mail.receive(Mailbox::Member).await.is_ok() {} });
-    let mut standby = RedisStore::watch_owner(&config, None).unwrap();
-    untimed(standby.look()).await.unwrap();
+    let standby = tokio::sync::Mutex::new(RedisStore::watch_owner(&config, None).unwrap());
+    eventually("the standby connects", HANG, || async { standby.lock().await.look().await }).await;
     // Those of the control task, the worker, the mailbox and the standby; and the control task's Sentinel.
     until("all are connected", || async {
         (connections(&admins[0], "old").await.len(), connections(&admins[1], "old").await.len()) == (4, 1)
@@ -71,7 +71,7 @@ async fn every_open_connection_takes_a_new_login() {
         let _: i64 = command(admin, "ACL", &["DELUSER", "old"]).await;
     }
     assert_eq!(spend(&worker, bucket(1, 0, 10), 4).await, Ok((true, 6)));
-    assert!(untimed(standby.look()).await.unwrap().owner.is_some() && !mailbox.is_finished());
+    assert!(standby.lock().await.look().await.unwrap().owner.is_some() && !mailbox.is_finished());
     assert_eq!(store.session().borrow().session(), Some(first));
 }
 
