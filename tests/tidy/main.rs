@@ -112,7 +112,7 @@ fn log_lines_keep_their_targets() {
     let macros = ["error", "warn", "info", "debug", "trace"].map(|level| format!("tracing::{level}"));
     let mut wrong = Vec::new();
     // `telemetry` repeats lines under a target that it names.
-    for (name, graph) in workspace::graphs().filter(|(name, _)| name != "quorate-telemetry") {
+    for (name, graph) in workspace::GRAPHS.iter().filter(|(name, _)| name != "quorate-telemetry") {
         for (module, used) in graph {
             let used = used.iter().filter(|path| macros.contains(path));
             wrong.extend(used.map(|path| format!("{name}: {module} uses {path}")));

@@ -6,6 +6,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
 /// Cargo's standard output.
 fn cargo(arguments: &str) -> String {
@@ -37,15 +38,16 @@ fn built_from(package: &str) -> Vec<String> {
 }
 
 /// The name and the imports of each of our libraries in the daemon.
-pub fn graphs() -> impl Iterator<Item = (String, imports::Graph)> {
+pub static GRAPHS: LazyLock<Vec<(String, imports::Graph)>> = LazyLock::new(|| {
     let daemon = built_from("quorate");
     assert!(daemon.iter().any(|name| name == "quorate-raft"), "{daemon:?}");
-    packages().into_iter().filter_map(move |package| {
+    let graph = |package: &Value| {
         let name = daemon.iter().find(|name| package["name"] == **name)?;
-        let library = path(&target(&package, "lib")["src_path"]);
+        let library = path(&target(package, "lib")["src_path"]);
         Some((name.clone(), imports::graph(library.parent().expect("a folder"))))
-    })
-}
+    };
+    packages().iter().filter_map(graph).collect()
+});
 
 #[test]
 fn each_library_has_its_own_source_and_begins_with_its_job() {
@@ -69,12 +71,15 @@ fn the_simulation_builds_no_server_and_no_command() {
     assert_none("quorate-sim depends on these", &packages);
 }
 
-/// Whether a bug can be planted in a build of these packages. Compiles the source of `quorate-bugs` with the
-/// features that Cargo resolves for them, and tries it.
-fn can_plant(packages: &str, edges: &str, debug_assertions: bool) -> bool {
-    let tree = cargo(&format!("tree --frozen {packages} --edges {edges} --prefix none --format {{p}}|{{f}}"));
-    let line = tree.lines().find(|line| line.starts_with("quorate-bugs ")).expect("the crate of bugs");
-    let features = line.split_once('|').expect("features").1.trim_end_matches(" (*)").split(',');
+/// The features that Cargo resolves for `quorate-bugs` in a build of these packages.
+fn features_of_bugs(packages: &str, edges: &str) -> String {
+    let crates = crates_with_features(packages, edges);
+    let line = crates.iter().find(|line| line.starts_with("quorate-bugs ")).expect("the crate of bugs");
+    line.split_once('|').expect("features").1.to_owned()
+}
+
+/// Compiles the source of `quorate-bugs` with these features, and tries to plant a bug.
+fn can_plant(features: &str, debug_assertions: bool) -> bool {
     let folder = tempfile::tempdir().expect("a folder");
     let (source, program) = (folder.path().join("probe.rs"), folder.path().join("probe"));
     let main = r#"fn main() {
@@ -85,7 +90,9 @@ fn can_plant(packages: &str, edges: &str, debug_assertions: bool) -> bool {
     run(Command::new(Path::new(env!("CARGO")).with_file_name("rustc"))
         .args(["--edition", "2024", &format!("-Cdebug-assertions={debug_assertions}"), "-o"])
         .args([&program, &source])
-        .args(features.flat_map(|feature| ["--cfg".to_owned(), format!("feature=\"{feature}\"")])));
+        .args(
+            features.split(',').flat_map(|feature| ["--cfg".to_owned(), format!("feature=\"{feature}\"")]),
+        ));
     run(&mut Command::new(program)).parse().expect("true or false")
 }
 
@@ -94,10 +101,11 @@ fn an_optimised_build_has_no_deliberate_bugs_unless_it_asks_for_them() {
     for packages in ["-p quorate", "-p quorate --all-features", "-p quorate-chaos", "--workspace"] {
         // With `--all-targets` and `cargo test`, the dev-dependencies add their features.
         for edges in ["no-dev", "normal,build,dev"] {
-            assert!(!can_plant(packages, edges, false), "{packages}, with the edges {edges}");
+            assert_eq!(features_of_bugs(packages, edges), "", "{packages}, with the edges {edges}");
         }
     }
-    assert!(can_plant("-p quorate-chaos --features planting", "no-dev", false));
+    assert!(!can_plant("", false));
+    assert!(can_plant(&features_of_bugs("-p quorate-chaos --features planting", "no-dev"), false));
 }
 
 /// Each crate that a build compiles, with its features.
@@ -122,9 +130,9 @@ fn the_tests_and_the_chaos_tool_share_the_daemon_s_crates() {
 /// A debug build has the hooks.
 #[test]
 fn the_daemon_has_no_code_that_plants_a_bug() {
-    assert!(can_plant("--workspace", "no-dev", true));
+    assert!(can_plant("", true));
     let (mut wrong, mut has_hooks) = (Vec::new(), false);
-    for (name, graph) in graphs() {
+    for (name, graph) in GRAPHS.iter() {
         for (module, used) in graph {
             has_hooks |= used.contains("quorate_bugs::planted");
             let plants =

@@ -58,7 +58,8 @@ pub async fn healthy(daemon: &Daemon) {
     .await;
 }
 
-/// Waits until `quorate status` with these `flags` exits with 0, which a slow log prevents. Returns its output.
+/// Waits until `quorate status` with these `flags` exits with 0, which a slow log prevents.
+/// Returns its output.
 pub async fn healthy_status(daemon: &Daemon, flags: &[&str]) -> String {
     eventually("the status is good", hang_or(SOON), || async {
         let (code, status) = command(daemon, &[&["status"], flags].concat()).await;

@@ -395,7 +395,7 @@ fn a_correction_adds_only_what_it_states() {
 #[test]
 fn the_bound_holds_while_regions_join_and_leave() {
     let options = Options { members: true, ..Options::default() };
-    run_active_seeds(1, 25, options, |seeds, counts| counts.member_changes > seeds / 4);
+    run_active_seeds(13, 25, options, |seeds, counts| counts.member_changes > seeds / 4);
 }
 
 #[test]

@@ -281,8 +281,8 @@ fn file(magic: &[u8], meta: &SnapshotMeta, pool: &[u8]) -> Vec<u8> {
     [&body, &crc32fast::hash(&body).to_be_bytes()[..]].concat()
 }
 
-/// Asserts that the sample of an older `format` has this pool at this log `index`, and that today's format loses
-/// nothing of it. Returns the pool as it was read.
+/// Asserts that the sample of an older `format` has this pool at this log `index`, and that today's format
+/// loses nothing of it. Returns the pool as it was read.
 fn assert_is_sample(pool: &Pool, name: &str, format: u8, index: u64) -> Pool {
     let read = decode(&older_sample(name, format)).unwrap();
     assert_eq!((&read.0, &read.1), (&meta(index), pool), "{name}");

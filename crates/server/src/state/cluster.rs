@@ -332,7 +332,8 @@ pub enum StatusQuery {
     },
     /// Requests a customer's denials in a range of minutes since the Unix epoch, without the minute `to`.
     DenialsWithin { customer: u64, from: i64, to: i64, detailed: bool },
-    /// Requests the customers with the most denied requests in the last 24 hours, with the names of free users.
+    /// Requests the customers with the most denied requests in the last 24 hours, with the names of free
+    /// users.
     MostDeniedRequests,
     /// Requests how far buckets have drifted from their counts of usage in the region's store.
     Books {

@@ -1,8 +1,8 @@
 -- Finds a shard's meta key, whose name tells the placement of its dataset (see placement.rs).
 --
--- Under placement by bucket the meta key has the first name. Under placement by customer it has the second, and
--- the first holds a *barrier*: a sorted set, on which a GET fails. Without its barrier a dataset counts as lost.
--- Daemons of 0.7.0 go by that rule too, so the barrier must be written for as long as they share the data.
+-- Under placement by bucket the meta key has the first name. Under placement by customer it has the second,
+-- and the first holds a *barrier*: a sorted set, on which a GET fails. Without its barrier a dataset counts
+-- as lost. Daemons of 0.7.0 go by that rule too, so the barrier is written for as long as they share the data.
 
 -- Returns the meta key's value, and whether the dataset is placed by customer.
 ---@param first string
