@@ -17,7 +17,7 @@ const SEED_WITH_FAULTS: u64 = 11;
 const SEED_WITHOUT_A_FAULT: u64 = 16;
 
 /// They have changes that meet a waiting request, and the last has replicas.
-const ONE_REGION_SEEDS: [u64; 5] = [7, 14, 21, 42, 807];
+const ONE_REGION_SEEDS: [u64; 4] = [14, 21, 42, 807];
 /// Each has found a fault. Changes meet a waiting request, a replica's call or news, a correction, an idle
 /// bucket, a standing allotment or each other. One limit ends the wait for another, and a request meets the
 /// return of a surplus, a replica's old report, empty burst on its way, or a plan that is held back.
@@ -128,8 +128,13 @@ fn no_simulated_answer_is_untrue_without_a_fault() {
 }
 
 #[test]
-#[ignore = "long"]
 fn one_region_is_a_plain_counter() {
+    assert_plain_counter([(7, simulated_in_one_region(7))]);
+}
+
+#[test]
+#[ignore = "long"]
+fn one_region_is_a_plain_counter_when_changes_meet_a_waiting_request() {
     assert_plain_counter(ONE_REGION_SEEDS.map(|seed| (seed, simulated_in_one_region(seed))));
 }
 
