@@ -2,7 +2,7 @@
 --
 -- Under placement by bucket the meta key has the first name. Under placement by customer it has the second,
 -- and the first holds a *barrier*: a sorted set, on which a GET fails. Without its barrier a dataset counts
--- as lost. Daemons of 0.7.0 go by that rule too, so the barrier is written for as long as they share the data.
+-- as lost. Daemons of 0.7.0 go by that rule too, so the barrier is written while they share the data.
 
 -- Returns the meta key's value, and whether the dataset is placed by customer.
 ---@param first string
