@@ -100,6 +100,8 @@ async fn a_member_that_is_killed_during_an_outage_bills_what_it_saved_and_says_s
         hold(String::from_utf8_lossy(&saved).contains("the-last"), || format!("{} bytes", saved.len()))
     })
     .await;
+    // Redis may run the first call for half a second after its timeout. Only a daemon that lives refunds it.
+    sleep(Duration::from_secs(2)).await;
     member.kill();
     member.spawn();
     redis.thaw();

@@ -1,5 +1,6 @@
 //! Third-party tools that check the shipped files. `./tests/run` installs missing ones.
 
+#[allow(unused_imports, reason = "not all are for the benches")]
 pub use quorate_testing::repository::{file, files, root, run, try_to_run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
