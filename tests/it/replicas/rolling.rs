@@ -28,9 +28,15 @@ fn factor(variable: &str) -> u32 {
     std::env::var(variable).map_or(1, |text| text.parse().expect(variable))
 }
 
+/// Multiplies the limit and the load. The load does not wait for answers, so in a short test it stays within
+/// what a debug build can answer on a slow machine.
+fn scale() -> u32 {
+    patient_or(1, 5) * factor("ROLLING_SCALE")
+}
+
 /// The limit, in requests per second. The burst is twice that.
 fn limit() -> u32 {
-    90 * factor("ROLLING_SCALE")
+    18 * scale()
 }
 
 /// The reserves are 2% of the rate, so nearly every admitted request needs a lease.
@@ -69,6 +75,9 @@ fn for_replicas(config: &str, addresses: [Value; 3]) -> String {
     let manager = &mut config["static_resources"]["listeners"][0]["filter_chains"][0]["filters"][0];
     let filter = &mut manager["typed_config"]["http_filters"][0]["typed_config"];
     (filter["failure_mode_deny"], filter["timeout"]) = (true.into(), patient_or("25s", "8s").into());
+    for cluster in config["static_resources"]["clusters"].as_array_mut().expect("a list") {
+        cluster["connect_timeout"] = patient_or("25s", "1s").into();
+    }
     let cluster = &mut config["static_resources"]["clusters"][1];
     let endpoints = addresses.map(|address| json!({ "endpoint": { "address": address } }));
     cluster["load_assignment"]["endpoints"][0]["lb_endpoints"] = json!(endpoints);
@@ -80,9 +89,8 @@ fn for_replicas(config: &str, addresses: [Value; 3]) -> String {
 async fn replace_every_daemon(regions: &mut [Region], shares: &[u64]) -> (History, Range<Instant>) {
     let apis: Vec<_> = regions.iter().map(|region| region.envoy.api()).collect();
     let history = History::default();
-    let loads = [("within", 10), ("above", 25)].map(|(name, rate)| {
-        let rates: Vec<u64> =
-            shares.iter().map(|share| share * rate * u64::from(factor("ROLLING_SCALE"))).collect();
+    let loads = [("within", 2), ("above", 5)].map(|(name, rate)| {
+        let rates: Vec<u64> = shares.iter().map(|share| share * rate * u64::from(scale())).collect();
         Steady::start(&LoadSpec::new(name, "api", &[]), &apis, &rates, &history)
     });
     admits(&history, "above", 0, (60.., Duration::from_secs(5)), hang_or(DEADLINE)).await;

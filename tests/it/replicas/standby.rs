@@ -75,7 +75,12 @@ impl Scene {
 
     async fn needs_the_command_after_data_loss(&self, key: &str) {
         not_ready(&self.standby, "lacks the member's last data").await;
-        assert_eq!(region(&self.standby, &TAKE_OVER).await, 0);
+        // A standby that stalls between two looks at Redis drops the operator's promise, and refuses.
+        eventually("the standby takes over", hang_or(Duration::ZERO), || async {
+            let code = region(&self.standby, &TAKE_OVER).await;
+            hold(code == 0, || format!("exit code {code}"))
+        })
+        .await;
         self.leases_for(key).await;
     }
 
