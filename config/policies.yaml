@@ -4,12 +4,12 @@
 
 policies:
   # strict: all regions together never admit more than the limit, whatever fails.
+  # A cut-off region keeps its lease, up to half of the pool.
   - name: tenant-requests
     domain: api                  # the namespace that requests name
     match: [{ key: tenant }]     # a bucket for each tenant
     limit: { rate: 10/s, burst: 100 }
     mode: strict
-    on_partition: keep           # a cut-off region keeps its lease, up to half of the pool
 
   # approximate: may exceed the limit by `max_overshoot`, so fewer requests wait for another region.
   - name: search
@@ -37,7 +37,6 @@ policies:
     match: [{ key: tenant }, { key: op, value: "pay*" }]
     limit: { rate: 60/m, burst: 30 }
     mode: strict
-    on_partition: keep
     reserve: 30%
     wait: 100ms                  # how long a request may wait for a lease
     on_store_failure: deny
@@ -63,7 +62,6 @@ policies:
       per: month
       algorithm: fixed_window
     mode: strict
-    on_partition: reserve
     reserve: 5%                  # of the quota
     limit_override: regional     # global makes a limit that Envoy sends hold over all regions
 
@@ -77,7 +75,7 @@ policies:
       # sliding_log is more precise. sliding_window is cheaper for busy buckets.
       algorithm: sliding_log
     mode: strict
-    on_partition: reserve
+    on_partition: reserve        # a cut-off region has only its reserve, and the others get its lease
 
   # Usage that is known afterwards: check with an estimate and settle it with POST /v1/settle.
   # Or check with a cost of 0, then report the usage with POST /v1/report.
@@ -117,7 +115,6 @@ policies:
     # strict leases permits to the regions that need them. split gives each region a fixed share.
     # approximate is as exact as strict, and can have `on_fault: serve`.
     mode: strict
-    on_partition: reserve
     reserve: 0%                  # of the permits
 
   # One limit that all customers share, such as a provider's.
@@ -126,7 +123,6 @@ policies:
     match: [{ key: provider }]
     limit: { rate: 100/s, burst: 500 }
     mode: strict
-    on_partition: reserve
     # These requests pass only if they leave 30% of the burst to the others.
     yield: [{ key: class, value: batch, leave: 30% }]
     fair_by: customer            # customers that want more than there is get equal parts

@@ -15,10 +15,10 @@ role: member
 # admin_url: https://quorate.example:8083       # where replicas send operators
 
 listen:                      # IP address and port; port 0 lets the system choose
-  # Decisions over HTTP.
-  http: 0.0.0.0:8080
-  # Envoy's rate limit service.
-  grpc: 0.0.0.0:8081
+  # Decisions over HTTP. Whoever reaches it can change counts: off loopback, see `caller_tokens_file`.
+  http: 127.0.0.1:8080
+  # Envoy's rate limit service. The same holds for it.
+  grpc: 127.0.0.1:8081
   # Other regions. Off loopback it needs `peer_tls`.
   peer: 0.0.0.0:8082
   # Health, metrics, state, console, policies. Off loopback it needs `admin_token_file`.
@@ -63,7 +63,7 @@ cluster:
   # The longest round trip between two regions.
   rtt_max: 250ms
 
-# The initial policies. `quorate policies apply` makes later changes.
+# A change is applied at a start, at SIGHUP, or by `quorate policies apply`.
 policies: policies.yaml
 # Or follow a gateway: see docs/reference/ratelimit.md.
 # policies: { xds: { url: "http://gateway:18001", node: envoy-ratelimit }, defaults: defaults.yaml }
@@ -77,15 +77,15 @@ peer_tls:
   key: tls/region.key
   ca: tls/ca.crt
 
-# The bearer token for changes through `listen.admin`.
+# The bearer token for changes through `listen.admin`, and for reading what names a tenant.
 # admin_token_file: /run/secrets/quorate-admin-token
 # admin_token: …
-# A token for customers, top-ups and usage, and nothing else.
+# A token that reads, and changes only customers and top-ups.
 # back_office_token_file: /run/secrets/quorate-back-office-token
-# Whether reading the state, policies, buckets and metrics needs one of these tokens too.
+# Whether the metrics need one of these tokens too.
 admin_reads_need_token: false
 
-# The public names under which `listen.admin` may be read without the token, such as [quorate.example.com].
+# The public names under which `listen.admin` answers without the token, such as [quorate.example.com].
 admin_hosts: []
 
 # TLS on `listen.admin`.

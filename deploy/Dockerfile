@@ -4,6 +4,9 @@
 #   docker run --read-only -v ./region:/etc/quorate:ro -v quorate:/var/lib/quorate quorate
 #   docker run -p 127.0.0.1:8000-8023:8000-8023 -e QUORATE_ADMIN=8003 quorate dev --expose   # the README's tour
 #
+# Callers in other containers need `listen: { http: 0.0.0.0:8080, grpc: 0.0.0.0:8081 }` in the region file.
+# Whoever reaches those ports can change counts: see docs/operating/security.md.
+#
 # /bin/ratelimit runs it in the place of envoyproxy/ratelimit: see docs/reference/ratelimit.md.
 #
 # The daemon needs no init. It handles SIGTERM (drain, then exit 0) and SIGHUP, and starts no other process.

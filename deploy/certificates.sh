@@ -31,6 +31,7 @@ main() {
         esac
     done
     authority "$dir/authority"
+    keep_out_of_git "$dir/authority"
     for region in "$@"; do
         certificate "$dir/authority" "$dir/${region%%:*}" "${region%%:*}" "$(alt_names "${region#*:}")"
     done
@@ -73,6 +74,7 @@ authority() {
 # certificate AUTHORITY FOLDER REGION NAMES
 certificate() {
     mkdir -p "$2"
+    keep_out_of_git "$2"
     cp "$1/ca.crt" "$2/ca.crt"
     [ -f "$2/admin-token" ] || openssl rand -hex 32 > "$2/admin-token"
     [ -f "$2/region.key" ] || new_key "$2/region.key"
@@ -118,6 +120,11 @@ sign() {
         -extfile "$2/extensions" -out "$2/new.crt"
     mv "$2/new.crt" "$2/region.crt"
     rm "$2/request" "$2/extensions"
+}
+
+# The folder is often made in a clone, beside the values that are committed.
+keep_out_of_git() {
+    echo '*' > "$1/.gitignore"
 }
 
 new_key() {

@@ -7,6 +7,11 @@
 #   eu-west     8010   8013             10010         Grafana    3000
 #   ap-south    8020   8023             10020
 #
+# The console asks for the region's token, and commands have it inside the container:
+#
+#   docker exec quorate-us-east cat /run/quorate/admin-token
+#   docker exec quorate-us-east quorate status
+#
 # Partition a region from the others, then heal it. Its Redis, Envoy and callers stay connected.
 #
 #   docker network disconnect quorate_wan quorate-us-east

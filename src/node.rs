@@ -13,6 +13,7 @@ mod clocks;
 mod credentials;
 mod denials;
 mod error;
+mod eviction;
 mod expiries;
 mod fail_open;
 mod follow;
@@ -23,10 +24,13 @@ mod hot;
 mod installation;
 mod member;
 mod membership;
+mod missing_regions;
 mod open_files;
 mod overview;
 mod parts;
+mod policy_file;
 mod readiness;
+mod redacted_names;
 mod replica;
 mod role;
 mod slow_leader;
@@ -34,10 +38,11 @@ mod standalone;
 mod standby;
 mod status;
 mod tasks;
-mod unused_files;
+mod upgrading;
 
 pub use error::NodeError;
 pub use membership::raft_config;
+pub use upgrading::is_upgrading;
 
 use credentials::Credentials;
 use installation::InstallationGuard;
@@ -45,6 +50,7 @@ use member::MemberDaemon;
 use parts::{Kind, Parts};
 use quorate_config::Config;
 use quorate_quota::policy::Policy;
+use quorate_raft::Raft;
 use quorate_server::admin::HealthSource as _;
 use quorate_server::listen::{bind, bind_for_callers};
 use quorate_server::{self as server, Listeners, Server};
@@ -105,6 +111,7 @@ impl Node {
             Some(admitted) => Some(membership::start_raft(admitted, listen.peer, first_policies).await?),
             None => None,
         };
+        raft.iter().try_for_each(|raft| redacted_names::check(&config, raft))?;
         let guard = raft.as_ref().map(|raft| InstallationGuard::open(&config, raft, empty_folder));
         let guard = guard.transpose()?.flatten();
         let parts = Arc::new(Parts::new(config, kind, credentials, raft.as_ref(), guard)?);
@@ -137,16 +144,19 @@ impl Node {
     /// The policies in force in a member's cluster.
     #[must_use]
     pub fn policies(&self) -> Vec<Policy> {
-        self.role.member().map(|member| unused_files::policies_in_force(member)).unwrap_or_default()
+        let in_force =
+            |raft: &Raft| raft.pool().read().policies().map(|view| view.policy.as_written()).collect();
+        self.role.raft().map(in_force).unwrap_or_default()
     }
 
-    /// Reloads certificates and tokens.
+    /// Reloads certificates and tokens, and has a member read its policy file again.
     ///
     /// # Errors
     /// One of them could not be loaded. Its previous value stays in use.
     pub fn reload(&self) -> Result<(), NodeError> {
         if let Some(member) = self.role.member() {
-            unused_files::check(member);
+            member.policy_file().reload();
+            tokio::spawn(missing_regions::warn(Arc::clone(member)));
         }
         Ok(self.role.parts().credentials().reload(self.role.raft())?)
     }

@@ -105,10 +105,8 @@ impl RehearseArgs {
         let (chosen, skipped) = self.chosen(&file)?;
         let regions = self.region_names(&chosen)?;
         let plan = self.plan(regions.len())?;
-        let variants = chosen
-            .iter()
-            .map(|policy| self.variants(policy, &file, plan.regions))
-            .collect::<Result<Vec<_>, _>>()?;
+        let variants =
+            chosen.iter().map(|policy| self.variants(policy, &file)).collect::<Result<Vec<_>, _>>()?;
         if self.yaml {
             self.say(&Vec::from_iter(variants.iter().flatten().map(yaml)).join("---\n"));
             return Ok(ExitCode::SUCCESS);
@@ -229,8 +227,8 @@ impl RehearseArgs {
         })
     }
 
-    fn variants(&self, policy: &Policy, file: &[Policy], regions: usize) -> anyhow::Result<Vec<Variant>> {
-        let mut all = variants::of(policy, file, regions);
+    fn variants(&self, policy: &Policy, file: &[Policy]) -> anyhow::Result<Vec<Variant>> {
+        let mut all = variants::of(policy, file);
         let possible = Vec::from_iter(all.iter().map(|variant| variant.name)).join(", ");
         let is_named = |name: &str| self.variant.is_empty() || self.variant.iter().any(|named| named == name);
         all.retain(|variant| !self.variant.is_empty() || variant.is_usual(policy));

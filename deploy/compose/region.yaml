@@ -1,10 +1,11 @@
 # Shared by the three regions of deploy/compose.yaml. QUORATE_REGION gives each its name.
 region: us-east
+# Only the region's own network reaches these, and the host on loopback.
 listen:
   http: 0.0.0.0:8080
   grpc: 0.0.0.0:8081
   peer: 0.0.0.0:8082
-  # For Prometheus and the host. Changes need the token, which only members get (QUORATE_ADMIN_TOKEN_FILE).
+  # For Prometheus and the host. All but probes and metrics needs the token, which only members get.
   admin: 0.0.0.0:8083
 store:
   redis:

@@ -7,6 +7,7 @@ pub mod offline;
 
 use super::client::{self, Admin};
 use super::table::{escaped, table};
+use encoding_rs::Encoding;
 use quorate_server::state::{
     CustomerActivity, CustomerPage, CustomerState, CustomersChanged, UnitState, amount_text,
 };
@@ -89,6 +90,9 @@ pub enum Action {
     Import {
         /// The file, or - for standard input
         file: PathBuf,
+        /// The file's encoding, such as windows-1252 or shift_jis. A byte order mark wins over it
+        #[arg(long, value_name = "NAME", default_value = "utf-8", value_parser = encoding)]
+        encoding: &'static Encoding,
         /// The columns to read.
         #[command(flatten)]
         columns: file::Choice,
@@ -167,13 +171,23 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 admin.send::<CustomersChanged>(admin.request(Method::DELETE, &path(name), &query)).await?;
                 outln!("{} is removed", escaped(name));
             }
-            Action::Import { file, columns, dry_run, reason } => {
-                return import::run(&admin, (file, columns), *dry_run, reason.as_deref().unwrap_or_default())
-                    .await;
+            Action::Import { file, encoding, columns, dry_run, reason } => {
+                return import::run(
+                    &admin,
+                    (file, *encoding, columns),
+                    *dry_run,
+                    reason.as_deref().unwrap_or_default(),
+                )
+                .await;
             }
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+fn encoding(name: &str) -> Result<&'static Encoding, &'static str> {
+    let known = Encoding::for_label_no_replacement(name.as_bytes());
+    known.ok_or("write a name such as utf-8, windows-1252, iso-8859-2 or shift_jis")
 }
 
 fn path(name: &str) -> String {
@@ -302,7 +316,7 @@ fn limit_text(amount: &Value, unit: Option<&UnitState>) -> String {
 /// The JSON that an import would send for each row of this file.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn read_any(bytes: &[u8]) -> Vec<Box<str>> {
-    file::parse(&file::decode(bytes.to_vec()).0, &["tokens-month"], &file::Choice::default())
+    file::parse(&String::from_utf8_lossy(bytes), &["tokens-month"], &file::Choice::default())
         .0
         .into_iter()
         .map(|row| row.json)

@@ -3,13 +3,11 @@
 use super::client;
 use super::out::EXIT_NO;
 use anyhow::{Context as _, bail};
-use quorate_config as config;
 use quorate_quota::policy::STANDBY_SUFFIX;
 use quorate_raft::VOTERS_MAX;
 use quorate_server::state::{RegionState, RegionStep, RegionsState, State};
 use serde_json::{Value, json};
 use std::cell::Cell;
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -183,11 +181,6 @@ async fn add(
         body.insert("witness".into(), true.into());
     }
     let step = admin.finish(name, |a| a.http.post(&a.url).json_body(&body)).await?;
-    if let Err(error) = warn_of_partitions(admin).await {
-        errln!(
-            "warning: cannot check what a partition does to the policies: {error:#}; run `quorate validate`"
-        );
-    }
     admin.say(format_args!(
         "{name} follows the log as node {}; start its daemon, if it does not run yet",
         step.node
@@ -209,17 +202,6 @@ async fn add(
     admin.settled(name).await?;
     admin.say(format_args!("{name} is in: it has its part of every limit"));
     admin.say(format_args!("its share of a `split` quota begins with that quota's next window"));
-    Ok(())
-}
-
-/// With a second region that serves, a policy's default changes from `keep` to `reserve`.
-async fn warn_of_partitions(admin: &RegionsClient) -> anyhow::Result<()> {
-    if admin.list().await?.0.regions.iter().filter(|region| !region.witness).count() > 1 {
-        let url = format!("{}/v1/policies", admin.access.endpoint.base()?);
-        let (_, text) = super::policies::show(&admin.access, &url).await?;
-        let policies = config::policies::parse(Path::new("the policies in force"), &text, None)?;
-        config::unchosen::of_policies(&policies).iter().for_each(|warning| errln!("warning: {warning}"));
-    }
     Ok(())
 }
 

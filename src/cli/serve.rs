@@ -2,7 +2,7 @@
 
 use super::notify::ServiceManager;
 use super::out::{EXIT_ERROR, EXIT_NO};
-use crate::node::Node;
+use crate::node::{self, Node};
 use anyhow::Context as _;
 use quorate_config::{self as config, Config, ConfigError, LogFormat, Role};
 use quorate_quota::policy::STANDBY_SUFFIX;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Run one region's daemon until SIGTERM or SIGINT, then drain; a second signal stops it at once. SIGHUP
-/// reloads the log filter, certificates and tokens.
+/// reloads the log filter, certificates and tokens, and applies a changed policy file.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The region's configuration
@@ -59,6 +59,10 @@ pub(super) fn start(
     let telemetry = telemetry::init(&telemetry_options(&config))?;
     for file in config.policies.iter().chain(&file) {
         config::warnings::of_file(file).to_string().lines().for_each(|line| quorate_logging::warn!("{line}"));
+    }
+    if let Some(file) = &file {
+        let warnings = config::former_defaults::of_file(file, &config, node::is_upgrading(&config.data_dir));
+        warnings.to_string().lines().for_each(|line| quorate_logging::warn!("{line}"));
     }
     if let Some(Err(why)) = config.telemetry.log_filter.as_deref().map(quorate_logging::filter::normalize) {
         quorate_logging::warn!(why, "`telemetry.log_filter` is ignored");

@@ -123,6 +123,14 @@ async fn save(target: &Target<'_>, admin: &client::AdminArgs, json: bool) -> any
         return if status.is_client_error() { Ok(refuse(&why)) } else { Err(anyhow::anyhow!(why)) };
     }
     let header = SavedPool::verify(&content).context("the answer is not a snapshot")?;
+    if let Target::File(file) = target
+        && folder::knows_more(file, &header)
+    {
+        return Ok(refuse(&format!(
+            "{} knows more than the new snapshot, whose cluster was founded anew: was a data_dir lost? Restore that file, or move it away",
+            file.display()
+        )));
+    }
     deliver(target, &content, &header, json)
 }
 

@@ -23,14 +23,15 @@ pub struct Args {
     /// Only this customer
     #[arg(long, value_name = "NAME")]
     pub customer: Option<String>,
-    /// Only windows that end after this time, such as 2026-03-01
+    /// Only windows that end after this time, such as 2026-03-01. A date is in each policy's time zone
     #[arg(long, value_name = "TIME")]
     pub from: Option<String>,
-    /// Only windows that begin before this time
+    /// Only windows that end by this time
     #[arg(long, value_name = "TIME")]
     pub to: Option<String>,
-    /// With `start`, --from and --to select the windows that begin between them, so that days add up
-    #[arg(long, value_name = "RULE", value_parser = ["overlap", "start"])]
+    /// Select the windows that start between --from and --to instead, or all that overlap them. With
+    /// `overlap`, adjacent ranges do not add up [default: end]
+    #[arg(long, value_name = "RULE", value_parser = ["end", "start", "overlap"])]
     pub select_by: Option<String>,
     /// Only those that have used at least this share of their limit, such as 80%. Without --from and --to,
     /// only running windows

@@ -15,10 +15,12 @@ mod topology;
 mod waits;
 
 use super::out::Stdout;
+use crate::node;
 use partition::Partition;
 use quorate_config::yaml::{self, Value, YamlNode};
 use quorate_config::{
-    Config, ConfigError, Diagnostic, Diagnostics, Mark, env, policies, read, region, unchosen, warnings,
+    Config, ConfigError, Diagnostic, Diagnostics, Mark, env, former_defaults, policies, read, region,
+    warnings,
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::guarantee::counted::CountedGuarantee;
@@ -137,12 +139,9 @@ impl<'a> Source<'a> {
                 }
                 Kind::Neither => Err(neither(&file, &root)),
             };
-            match &content {
-                Ok(Content::Region(config)) => warnings::warn_of_missing_files(&root, config, &mut warnings),
-                // Where one region serves, the default is `keep`.
-                Ok(Content::Policies(_)) if topology.regions.len() == 1 => {}
-                Ok(Content::Policies(policies)) => unchosen::warn(&root, policies, &mut warnings),
-                Err(_) => {}
+            if let Ok(Content::Region(config)) = &content {
+                warnings::warn_of_missing_files(&root, config, &mut warnings);
+                former_defaults::warn(&root, config, node::is_upgrading(&config.data_dir), &mut warnings);
             }
             content.map_err(ConfigError::Invalid)
         });

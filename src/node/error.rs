@@ -20,6 +20,13 @@ pub enum NodeError {
     /// The data folder is not the one that the region's Redis belongs to.
     #[error("{0}")]
     Installation(String),
+    /// Customers would no longer be found under their names.
+    #[error(
+        "`redact` or `redact_key` has changed for `{key}`, which names customers, so all would lose their plans, \
+         credit and suspensions; restore the settings, or to register them anew, delete {}",
+        file.display()
+    )]
+    Redaction { key: String, file: std::path::PathBuf },
     /// A certificate or token could not be loaded.
     #[error(transparent)]
     Credentials(#[from] CredentialError),

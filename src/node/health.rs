@@ -37,7 +37,7 @@ struct Check {
 }
 
 /// The gravest cause comes first.
-const CHECKS: [Check; 12] = [
+const CHECKS: [Check; 13] = [
     Check { cause: "disk", after: Duration::ZERO, find: disk },
     Check { cause: "upgrade", after: Duration::from_secs(2), find: upgrade },
     Check { cause: Degradation::QUORUM, after: QUORUM_AFTER, find: quorum },
@@ -47,6 +47,7 @@ const CHECKS: [Check; 12] = [
     Check { cause: ENFORCEMENT, after: ENFORCEMENT_AFTER, find: enforcement },
     Check { cause: "capacity", after: Duration::from_secs(3), find: capacity },
     Check { cause: "slow", after: SLOW_AFTER, find: slow },
+    Check { cause: "policy_file", after: Duration::ZERO, find: |daemon, _| daemon.policy_file().problem() },
     Check { cause: "standby", after: Duration::ZERO, find: standby },
     Check { cause: "peer", after: Duration::from_secs(2), find: peers },
     Check { cause: "change", after: Duration::from_secs(15), find: change },

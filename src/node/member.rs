@@ -6,9 +6,10 @@ use super::fail_open::{self, Orders};
 use super::hot::HotBuckets;
 use super::overview::Overview;
 use super::parts::{Parts, count_keys, watch_partition};
+use super::policy_file::{self, PolicyFile};
 use super::standby::Standby;
 use super::tasks::Tasks;
-use super::{follow, gauges, health, slow_leader, status, unused_files};
+use super::{follow, gauges, health, missing_regions, slow_leader, status, upgrading};
 use arc_swap::ArcSwap;
 use quorate_config::Config;
 use quorate_leases::Progress;
@@ -22,12 +23,15 @@ use quorate_store::redis::OwnerWatch;
 use quorate_wiring::Wiring;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::sync::watch;
 
 /// A member with more committed entries than this to apply is not ready.
 const LAG_MAX: u64 = 1_000;
 /// A member that has a quorum joins sooner, even with an election.
 const JOIN_WITHIN_MS: u64 = 5_000;
+/// Without a quorum, a member goes by its own copy of the pool after this long.
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
 /// Shared by a member's background tasks and its admin listener.
 pub struct MemberDaemon {
@@ -38,6 +42,7 @@ pub struct MemberDaemon {
     denials: Denials,
     hot: HotBuckets,
     orders: Orders,
+    policy_file: PolicyFile,
     gateways: ArcSwap<Vec<GatewayState>>,
     replicas: Arc<Roster>,
     /// Set on a standby. The other fields are then those of its witness.
@@ -80,6 +85,7 @@ impl MemberDaemon {
             denials: Denials::open(&config.data_dir),
             hot: HotBuckets::default(),
             orders: Orders::open(&config.data_dir),
+            policy_file: PolicyFile::open(config),
             gateways: ArcSwap::default(),
             replicas,
             standby: standby.as_ref().map(|(standby, _)| Arc::clone(standby)),
@@ -106,7 +112,9 @@ impl MemberDaemon {
         tasks.spawn(gauges::run(Arc::clone(&daemon)));
         tasks.spawn_graceful(|stopping| status::refresh::run(Arc::clone(&daemon), stopping));
         tasks.spawn_graceful(|stopping| denials::keep(Arc::clone(&daemon), stopping));
-        unused_files::check(&daemon);
+        tasks.spawn(policy_file::follow(Arc::clone(&daemon)));
+        tasks.spawn(missing_regions::warn(Arc::clone(&daemon)));
+        tasks.spawn(upgrading::note_end(Arc::clone(&daemon)));
         daemon
     }
 
@@ -137,6 +145,21 @@ impl MemberDaemon {
     /// The lease loop's progress.
     pub fn progress(&self) -> &watch::Receiver<Progress> {
         &self.progress
+    }
+
+    /// Waits until the cluster is founded, and this member's copy of the pool is up to date if it can be.
+    pub async fn catch_up(&self) {
+        let mut progress = self.progress.clone();
+        if progress.wait_for(|progress| progress.policies > 0).await.is_err() {
+            // The lease loop has ended, so the daemon is stopping.
+            return std::future::pending().await;
+        }
+        let _ = tokio::time::timeout(CATCH_UP_WITHIN, progress.wait_for(|progress| progress.epoch.is_some()))
+            .await;
+    }
+
+    pub fn policy_file(&self) -> &PolicyFile {
+        &self.policy_file
     }
 
     pub fn overview(&self) -> &Overview {
@@ -226,6 +249,9 @@ impl MemberDaemon {
             self.joined.store(true, Ordering::Relaxed);
         } else if !self.joined.load(Ordering::Relaxed) && !status.suspended && self.parts.is_attached() {
             why.push("raft: the region has not joined the cluster yet; is there a leader?".into());
+        }
+        if self.policy_file.is_pending() && !status.is_partitioned() {
+            why.push("policies: the changed file is being applied".into());
         }
         let lag = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
         if lag > LAG_MAX {

@@ -3,15 +3,14 @@
 use super::credentials::Credentials;
 use super::error::NodeError;
 use super::installation::InstallationGuard;
-use super::open_files;
 use super::readiness::Readiness;
+use super::{eviction, open_files};
 use quorate_clock as clock;
 use quorate_config::{self as config, Config, RedisTls, RedisUrl, StoreConfig};
 use quorate_leases::{AnswerLog, LoggedStore};
 use quorate_limiter::{BacklogFile, Core, Limiter};
 use quorate_os::tls::ClientFiles;
 use quorate_quota::amount::Micros;
-use quorate_quota::policy::Mode;
 use quorate_raft::Raft;
 use quorate_replicas::{HistoryFile as _, HistoryOnDisk, Pulse};
 use quorate_server::listen::Listener;
@@ -68,6 +67,7 @@ pub struct Parts {
     core: Arc<Core>,
     started_at: Instant,
     readiness: Readiness,
+    eviction: eviction::Guard,
     is_draining: AtomicBool,
     degraded: watch::Sender<Vec<Degradation>>,
     failure: SetOnce<String>,
@@ -105,6 +105,7 @@ impl Parts {
             installation,
             started_at: Instant::now(),
             readiness: Readiness::default(),
+            eviction: eviction::Guard::default(),
             is_draining: AtomicBool::new(false),
             degraded: watch::Sender::default(),
             failure: SetOnce::new(),
@@ -179,10 +180,7 @@ impl Parts {
     /// Adds the reasons that keep any daemon from being ready to those of its role.
     pub fn not_ready(&self, of_role: impl IntoIterator<Item = String>) -> Vec<String> {
         let drains = self.is_draining().then(|| "the daemon is shutting down".to_owned());
-        let is_strict = || self.core.active().policies().any(|p| p.policy.written_mode() == Mode::Strict);
-        let evicts = self.store.health().evicts.filter(|_| is_strict());
-        let evicts =
-            evicts.map(|why| format!("store: {why}; strict policies need a Redis that never evicts"));
+        let evicts = eviction::not_ready(&self.core, &self.store.health());
         drains.into_iter().chain(of_role).chain(evicts).collect()
     }
 
@@ -202,6 +200,13 @@ impl Parts {
 
     pub async fn failed(&self) -> String {
         self.failure.wait().await.clone()
+    }
+
+    /// See [`eviction::Guard`].
+    pub fn check_eviction(&self) {
+        if self.is_attached() {
+            self.eviction.update(&self.core, || self.store.health());
+        }
     }
 
     pub fn update_gauges(&self) {

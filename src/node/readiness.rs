@@ -63,7 +63,10 @@ impl Readiness {
                 self.has_started.store(true, Ordering::Relaxed);
             }
             self.is_ready.send_if_modified(|was| std::mem::replace(was, is_ready) != is_ready);
-            if !*self.can_decide.borrow() && role.can_decide() {
+            let can_decide = !*self.can_decide.borrow() && role.can_decide();
+            // After that look, so that callers who wait for it find the store checked.
+            parts.check_eviction();
+            if can_decide {
                 self.can_decide.send_replace(true);
             }
             if let Some(error) = role.raft().and_then(|raft| raft.status().fatal_error) {

@@ -170,6 +170,7 @@ fn the_environment_overrides_every_scalar() {
         ("QUORATE_TELEMETRY__LOG", "json"),
         ("QUORATE_FORWARD_AUTH__DOMAIN", "web"),
         ("QUORATE_FORWARD_AUTH__ATTRIBUTES__IP", "client-ip"),
+        ("QUORATE_FORWARD_AUTH__TRUSTED_PROXIES", "1"),
         ("QUORATE_LOG", "debug"),
         ("PATH", "/bin"),
     ]);

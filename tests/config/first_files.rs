@@ -69,31 +69,10 @@ fn on_fault_is_only_a_spelling_for_every_kind_that_it_suits() {
 }
 
 #[test]
-fn a_pooled_policy_that_has_not_chosen_what_a_partition_does_gets_a_warning() {
-    for (settings, advice) in [
-        ("limit: { quota: 9, per: month }, mode: approximate", "write `on_fault: serve`"),
-        ("limit: { rate: 9/s }, mode: strict", "write `on_partition: keep`"),
-        ("limit: { quota: 9, per: month }, mode: strict", "write `mode: approximate` and `on_fault: serve`"),
-        ("limit: { quota: 0, per: never }, customer_key: k, mode: strict", "write `mode: approximate` and"),
-        ("limit: { concurrent: 9 }, mode: strict", "write `mode: approximate` and `on_fault: serve`"),
-    ] {
-        let said = warnings("", &[settings]);
-        assert!(
-            said.starts_with("p.yaml:2:5: warning: `p0` has not chosen") && said.contains(advice),
-            "{said}"
-        );
-        assert_eq!(warnings("", &[&format!("{settings}, on_partition: reserve")]), "");
-        assert_eq!(warnings(ALONE, &[settings]), "", "one region");
-    }
-    let unaffected = [
-        "limit: { rate: 9/s }, mode: approximate, on_fault: serve",
-        "limit: { rate: 9/s }, mode: split",
-        "limit: { rate: 9/s }, mode: strict, shadow: true",
-        "limit: { rate: 9/s }, mode: strict, reserve: 100%",
-        "limit: { rate: 0/s }, mode: strict",
-        "unlimited: true",
-    ];
-    assert_eq!(warnings("", &unaffected), "");
+fn a_policy_need_not_say_what_a_partition_does() {
+    let policies =
+        ["limit: { rate: 9/s }, mode: strict", "limit: { quota: 9, per: month }, mode: approximate"];
+    assert_eq!(warnings("", &policies), "");
 }
 
 #[test]
@@ -108,7 +87,9 @@ fn customers_under_two_keys_get_one_warning() {
 #[test]
 fn a_missing_certificate_gets_a_warning_at_its_line() {
     let said = warnings(
-        &format!("{ALONE}caller_tls:\n  cert: gone.crt\n  key: p.yaml\n  client_ca: .\n"),
+        &format!(
+            "{ALONE}caller_tls:\n  cert: gone.crt\n  key: p.yaml\n  client_ca: .\nlisten: {{ grpc: 0.0.0.0:1 }}\n"
+        ),
         &["exempt: true"],
     );
     let [cert, ca] = said.lines().collect::<Vec<_>>()[..] else { panic!("{said}") };
@@ -117,7 +98,36 @@ fn a_missing_certificate_gets_a_warning_at_its_line() {
 }
 
 #[test]
-fn the_example_policies_have_all_chosen() {
-    let example = policies::parse(Path::new("p"), include_str!("../../config/policies.yaml"), None).unwrap();
-    assert_eq!(quorate_config::unchosen::of_policies(&example), [""; 0]);
+fn a_file_that_names_no_address_listens_on_loopback() {
+    let listen = region::parse(Path::new("r"), ALONE, &[]).unwrap().listen;
+    let addresses =
+        [listen.http.to_string(), listen.grpc.to_string(), listen.peer.to_string(), listen.admin.to_string()];
+    assert_eq!(addresses, [8080, 8081, 8082, 8083].map(|port| format!("127.0.0.1:{port}")));
+}
+
+#[test]
+fn a_file_that_expects_other_hosts_is_told_to_name_its_address() {
+    let policy = ["limit: { rate: 1/s }, mode: split"];
+    let said = warnings(&format!("{ALONE}drain_wait: 5s\n"), &policy);
+    assert!(said.contains("`listen: { http: 0.0.0.0:8080, grpc: 0.0.0.0:8081 }`"), "{said}");
+    assert_eq!(warnings(&format!("{ALONE}drain_wait: 5s\nlisten: {{ grpc: 10.0.0.1:8081 }}\n"), &policy), "");
+}
+
+#[test]
+fn a_clients_address_needs_the_number_of_proxies() {
+    let parse = |more| {
+        let file = format!("{ALONE}forward_auth: {{ domain: d, attributes: {{ ip: client-ip }}{more} }}");
+        region::parse(Path::new("r"), &file, &[]).map(drop).map_err(|errors| errors.to_string())
+    };
+    assert!(parse("").unwrap_err().contains("trusted_proxies"));
+    assert_eq!(parse(", trusted_proxies: 0"), Ok(()));
+}
+
+#[test]
+fn a_plan_has_one_spelling_in_all_policies() {
+    let sold = |plan| {
+        format!("customer_key: k, limit: {{ rate: 1/s }}, plans: {{ {plan}: {{ rate: 9/s }} }}, mode: split")
+    };
+    let said = policies::parse(Path::new("p"), &file_of(&[&sold("pro"), &sold("Pro")]), None).unwrap_err();
+    assert!(["`pro`", "`Pro`"].iter().all(|plan| said.to_string().contains(plan)), "{said}");
 }

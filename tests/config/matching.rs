@@ -103,7 +103,7 @@ fn all_policies_with_the_same_match_apply() {
     assert_eq!(charge(&matcher, "d", &[overridden]).unwrap().charges.len(), 1, "an override replaces both");
     let shadow = Policy { shadow: true, ..policies[0].clone() };
     let beside = self::matcher(&[shadow, policies[2].clone()]);
-    assert_eq!(ids(&charge(&beside, "d", &[overridden]).unwrap()), [1], "the enforced policy is preferred");
+    assert_eq!(ids(&charge(&beside, "d", &[overridden]).unwrap()), [1, 0], "a shadow goes on counting");
     // `CHARGES_MAX` applies to descriptors as well as attributes.
     let many: Vec<_> = (0..33).map(|n| policy(&n.to_string(), "d", keys(&[("a", "*")]))).collect();
     let matcher = Matcher::new((0..).zip(&many));

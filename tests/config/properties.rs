@@ -146,7 +146,7 @@ fn policy() -> impl Strategy<Value = Policy> {
                 plans: None,
                 keeps_usage: None,
                 scale: Default::default(),
-                takes_overrides: false,
+                limit_override: None,
                 counted_as: None,
                 moves: 0,
                 then: None,

@@ -90,7 +90,7 @@ fn a_plain_policy_takes_three_lines() {
 p (strict): 10/s, burst 20; matches k=* in domain d
   bound:     at most 20 + 10·T in any T seconds
   waits:     where a bucket is new to a region, a request beyond the first token may wait a round trip, at most 1000 ms; the largest cost is 18, or 20 with `reserve: 0%`
-  partition: after 12 s a cut-off region denies above 0.066/s, burst 1; `on_partition: keep` serves returning tenants within the same bound";
+  partition: returning tenants keep up to half of the pool for an hour, and new ones get only 0.066/s, burst 1; `on_partition: local` in `approximate` mode serves all";
     assert_eq!(summary("limit: { rate: 10/s, burst: 20 }, mode: strict", "a,b,c").0, expected);
 }
 
@@ -102,8 +102,13 @@ fn it_says_what_a_partition_costs_and_what_prevents_that() {
         ("rate: 9/s", "strict, on_partition: reserve", "a", "after 12 s"),
         ("rate: 9/s", "strict, reserve: 100%", "a,b,c", "costs nothing"),
         ("rate: 9/s", "split", "a,b,c", "costs nothing"),
-        ("quota: 600, per: minute", "strict", "a,b,c", "above 10 a window; `on_partition: keep` serves"),
-        ("quota: 600, per: minute", "strict, on_partition: keep", "a,b,c", "in every window for an hour"),
+        (
+            "quota: 600, per: minute",
+            "strict, on_partition: reserve",
+            "a,b,c",
+            "above 10 a window; `on_partition: keep`",
+        ),
+        ("quota: 600, per: minute", "strict", "a,b,c", "in every window for an hour"),
         ("quota: 600, per: minute", "strict", "a", "in every window for an hour"),
         ("quota: 600, per: minute", "strict, on_partition: reserve", "a", "above 30 a window"),
         ("quota: 600, per: day", "strict", "a,b,c", "reserve of 10 and its allotment"),
@@ -218,7 +223,7 @@ fn weights_are_checked_against_the_region_file() {
     );
     let (outcome, out, _) = validate(std::slice::from_ref(&file), &[], false);
     assert_eq!(outcome, Outcome::Valid);
-    assert!(out.contains("eu-wets: 0.99/s, burst 1"), "{out}");
+    assert!(out.contains("eu-wets: 1/s, burst 1"), "{out}");
     let (outcome, _, err) = validate(std::slice::from_ref(&file), &["us-east", "eu-west"], false);
     assert_eq!(outcome, Outcome::Invalid);
     assert!(err.contains(

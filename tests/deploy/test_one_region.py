@@ -121,18 +121,25 @@ def test_a_new_redis_is_found_at_once_despite_a_dns_cache(upgraded: Region) -> N
     assert max(late) - min(late) < 10, requests.describe()
 
 
-def test_policies_in_the_values_take_effect_only_if_asked_to(upgraded: Region) -> None:
+def test_policies_in_the_values_take_effect(upgraded: Region) -> None:
     region, machine, target = upgraded, upgraded.machine, upgraded.target()
 
     def has_burst(burst: int) -> bool:
         return json.loads(region.quorate("policies show --json"))["policies"][0]["limit"]["burst"] == burst
 
+    def upgrade_with_restart(values: dict[str, object]) -> None:
+        update_values(machine, values)
+        region.run(UPGRADE)
+        region.kubectl("rollout status statefulset/quorate")
+
+    with trickle(machine, "one region: policies by a restart", target):
+        upgrade_with_restart({"policies": [policy(2500)]})
+        assert has_burst(2500)
+        upgrade_with_restart(yaml.safe_load(section("Change the policies").blocks("yaml")[0]))
+
     pods = region.pods()
     with trickle(machine, "one region: policies", target):
         update_values(machine, {"policies": [policy(3000)]})
-        region.run(UPGRADE)
-        assert has_burst(2000)
-        update_values(machine, yaml.safe_load(section("Change the policies").blocks("yaml")[0]))
         region.run(UPGRADE)
         assert has_burst(3000)
         await_status(machine, target, "large", 2500)
@@ -149,7 +156,7 @@ def test_policies_in_the_values_take_effect_only_if_asked_to(upgraded: Region) -
         assert "strikt" in region.run(section("Change the policies").code("kubectl -n quorate logs") + " 2>&1")
         assert has_burst(3000) and region.get("configmap/quorate")["data"] == file
 
-        update_values(machine, {"policies": [policy(5000)], "applyPolicies": False})
+        update_values(machine, {"policies": [policy(5000)]})
         machine.write("policies.yaml", yaml.safe_dump({"policies": [policy(5000)]}))
         region.run(section("Change the policies").script(1))
         assert has_burst(5000)

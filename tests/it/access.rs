@@ -81,15 +81,14 @@ async fn redacted_lookups_and_unlisted_hosts_need_the_token() {
     for query in ["api_key=guess", "x=1&api%5Fkey=guess"] {
         assert_eq!(status(&admin, &format!("/v1/buckets/keys?{query}"), &[]).await, 401);
     }
-    assert_eq!(status(&admin, "/v1/buckets/tenants?tenant=7", &[]).await, 200);
     let file = daemon.config_file().with_file_name("token");
     std::fs::write(&file, format!("\u{feff}{TOKEN}\r\n")).expect("the token is written");
     let flags = [format!("--admin={}", admin.url()), format!("--token-file={}", file.display())];
     let shown = quorate(&["bucket", "show", "--policy=keys", "api_key=k", &flags[0], &flags[1]]).await;
     assert!(shown.status.success(), "{shown:?}");
 
-    assert_eq!(status(&admin, "/v1/state", &[("host", "ops.example:443")]).await, 200);
-    assert_eq!(status(&admin, "/v1/state", &[("host", "other.example")]).await, 403);
+    assert_eq!(status(&admin, "/metrics", &[("host", "ops.example:443")]).await, 200);
+    assert_eq!(status(&admin, "/metrics", &[("host", "other.example")]).await, 403);
     assert_eq!(
         status(&admin, "/v1/state", &[("host", "other.example"), ("authorization", &bearer)]).await,
         200

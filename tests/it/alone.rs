@@ -2,14 +2,14 @@
 
 use crate::members::try_region;
 use crate::support::client::Api;
-use crate::support::daemon::{Daemon, READY_WITHIN, Settings, binary, quorate};
+use crate::support::daemon::{Daemon, READY_WITHIN, Settings, binary};
 use crate::support::process::Process;
 use crate::support::redis::Redis;
 use crate::support::{HANG, eventually, free_address, free_ports, hold};
 use std::net::Ipv4Addr;
 use std::process::Command;
 
-const UNCHOSEN: &str = "policies:
+const POLICIES: &str = "policies:
   - { name: p, domain: d, match: [{ key: k }], limit: { rate: 1/h, burst: 9 }, mode: strict }
 ";
 
@@ -25,42 +25,18 @@ fn without(settings: Settings, beginnings: &[&str]) -> Daemon {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_without_a_cluster_serves_and_is_warned_once_it_has_company() {
+async fn a_region_without_a_cluster_serves_and_says_how_to_grow() {
     let redis = Redis::start().await;
     let lines = ["region:", "cluster:", "  name:", "  regions:", "    solo:", "  witnesses:", "  rtt_max:"];
-    let mut member = without(Settings::alone(&redis.url(), UNCHOSEN), &lines);
+    let mut member = without(Settings::alone(&redis.url(), POLICIES), &lines);
     member.ready().await;
     let mut replica = without(member.replica_settings(), &lines);
     replica.ready().await;
     assert_eq!(member.api().check("d", &[("k", "1")], 5).await.status, 200);
     assert_eq!(replica.api().check("d", &[("k", "1")], 5).await.status, 429);
 
-    let (admin, file) = (member.admin(), member.config_file().with_file_name("policies.yaml"));
-    let apply = async || {
-        let args =
-            ["policies", "apply", file.to_str().expect("a path"), "--dry-run", "--admin", &admin.url()];
-        let output = quorate(&args).await;
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stderr).expect("text")
-    };
-    assert_eq!(apply().await, "");
-    let (code, _, err) = try_region(&admin, &["add", "b", "--url", "https://b.example:8082"]).await;
+    let (code, _, err) = try_region(&member.admin(), &["add", "b", "--url", "https://b.example:8082"]).await;
     assert!(code == Some(1) && err.contains("restart this region"), "{err}");
-    // The warning comes before the new region has to answer.
-    let url = format!("http://{}", free_address());
-    let (folder, mut add) = (tempfile::tempdir().expect("a temporary folder"), Command::new(binary()));
-    add.args(["region", "add", "b", "--url", &url, "--admin", &admin.url()]);
-    let adding = Process::start("region-add", folder.path(), &mut add);
-    eventually("the command warns", HANG, || async {
-        hold(adding.log().contains("`on_partition: keep`"), || adding.log())
-    })
-    .await;
-    for told in [adding.log(), apply().await] {
-        assert!(
-            told.contains("warning: `p` has not chosen") && told.contains("`on_partition: keep`"),
-            "{told}"
-        );
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,7 +47,7 @@ async fn regions_that_grow_a_cluster_wait_for_it_although_they_are_a_majority() 
     let newcomers = [peers[1], peers[2]].map(|(region, peer)| {
         let (region, regions) = (region.to_owned(), regions.clone());
         without(
-            Settings { region, regions, peer, redis: None, ..Settings::alone("", UNCHOSEN) },
+            Settings { region, regions, peer, redis: None, ..Settings::alone("", POLICIES) },
             &["  name:"],
         )
     });

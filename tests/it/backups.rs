@@ -110,6 +110,12 @@ async fn a_folder_keeps_the_last_snapshots_and_those_that_know_more() {
     assert_eq!(snapshot(here, &["copy", ".", "-"], b"").await.stdout, newest);
     let listed = snapshot(here, &["show", "."], b"").await;
     kept.iter().for_each(|name| assert_ends(&listed, 0, name));
+    let nightly = tempfile::tempdir().expect("a folder");
+    let save_nightly =
+        async || snapshot(nightly.path(), &["save", "pool.save", "--admin", &admin], b"").await;
+    for _ in 0..2 {
+        assert_ends(&save_nightly().await, 0, "pool.save");
+    }
 
     daemon.kill();
     assert_ends(&snapshot(here, &["save", ".", "--keep", "1", "--admin", &admin], b"").await, 2, "no answer");
@@ -122,6 +128,7 @@ async fn a_folder_keeps_the_last_snapshots_and_those_that_know_more() {
     daemon.ready().await;
     save_another(&daemon, here).await;
     assert_ends(&save_another(&daemon, here).await, 0, "knows more than the new snapshot");
+    assert_ends(&save_nightly().await, 1, "knows more than the new snapshot");
     assert!(names(here).starts_with(&kept), "an empty cluster displaces no backup: {:?}", names(here));
 
     // Its log outgrows the former one.

@@ -17,6 +17,7 @@ mod costs;
 mod counts;
 mod crowds;
 mod customers;
+mod defaults;
 mod denials;
 mod deploy;
 mod dev;

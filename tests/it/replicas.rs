@@ -4,7 +4,7 @@ mod customers;
 mod cut_off;
 mod faults;
 pub mod fixture;
-mod keep;
+pub mod keep;
 mod limits;
 mod probes;
 mod restart;

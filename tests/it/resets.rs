@@ -175,7 +175,8 @@ async fn a_bucket_is_shown_and_invalid_resets_are_explained() {
     let daemon = Daemon::start(settings).await;
     daemon.api().check("api", &TENANT, 3).await;
     let admin = daemon.admin().url();
-    let show = quorate(&["bucket", "show", "--admin", &admin, "--policy", "plan", "tenant=7"]).await;
+    let token = daemon.token_flag().expect("a token");
+    let show = quorate(&["bucket", "show", "--admin", &admin, &token, "--policy", "plan", "tenant=7"]).await;
     let text = String::from_utf8_lossy(&show.stdout).into_owned();
     assert_eq!(show.status.code(), Some(0), "{text}");
     assert!(text.contains("of plan") && text.contains("solo: keeps"), "{text}");
@@ -183,11 +184,8 @@ async fn a_bucket_is_shown_and_invalid_resets_are_explained() {
     let (code, _, err) = reset(&daemon, "no token").await;
     assert_eq!(code, Some(2));
     assert!(err.contains("401") && err.contains("Bearer"), "{err}");
-    let file = daemon.config_file().with_file_name("token");
-    std::fs::write(&file, token).expect("the token is written");
-    let file = file.display().to_string();
     let with = |args: &'static [&'static str]| {
-        let mut all = vec!["bucket", "reset", "--admin", admin.as_str(), "--token-file", file.as_str()];
+        let mut all = vec!["bucket", "reset", "--admin", admin.as_str(), token.as_str()];
         all.extend(args);
         async move { quorate(&all).await }
     };

@@ -365,7 +365,7 @@ async fn the_admin_listener_speaks_tls() {
         let said = [&output.stdout[..], &output.stderr].concat();
         (output.status.code(), String::from_utf8_lossy(&said).into_owned())
     };
-    let status = ["status", "--admin", &url, "--ca"];
+    let status = ["status", "--token-file", &token, "--admin", &url, "--ca"];
     eventually("it is ready", HANG, || async {
         let (code, said) = run(&[&status[..], &[&ca]].concat()).await;
         hold(code == Some(0), || said)
@@ -376,9 +376,9 @@ async fn the_admin_listener_speaks_tls() {
     let (code, said) = run(&["status", "--admin", &url]).await;
     assert!(code == Some(2) && said.contains("give --ca"), "nobody it knows vouches for it: {said}");
     let by_address = plain.replace("http://", "https://");
-    let (code, said) = run(&["status", "--admin", &by_address, "--ca", &ca]).await;
+    let (code, said) = run(&["status", "--ready", "--admin", &by_address, "--ca", &ca]).await;
     assert_eq!(code, Some(0), "its own certificate vouches for it under any name: {said}");
-    let show = ["policies", "show", "--admin", &url, "--ca", &ca];
+    let show = ["policies", "show", "--token-file", &token, "--admin", &url, "--ca", &ca];
     assert_eq!(run(&show).await.0, Some(0));
     let apply = ["policies", "apply", &policies, "--admin", &url, "--ca", &ca];
     let (code, said) = run(&apply).await;

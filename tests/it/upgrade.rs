@@ -1,6 +1,7 @@
 //! A cluster of the last release, with replicas and customers, is upgraded region by region and under load,
 //! as docs/operating/upgrade.md says.
 
+mod defaults;
 mod sales;
 
 use crate::customers::overrides::passes;

@@ -164,6 +164,7 @@ def test_the_daemon_accepts_the_files_of_each_option(
         ({"backup": {"schedule": "@daily", "claim": "data-quorate-0"}}, "a daemon's own volume"),
         ({"backup": {"keep": 0}}, "/backup/keep"),
         ({"applyPolicies": True, "gateway": {"type": "files"}}, "keep one"),
+        ({"maxAtStake": 5}, "set that too"),
         ({"config": {"admin_tls": {"cert": "a"}}}, "needs `cert` and `key`"),
         ({"config": {"admin_tls": ADMIN_TLS}, "monitoring": {"serviceMonitor": True}}, "monitoring.tlsConfig"),
     ],
@@ -224,6 +225,30 @@ def test_jobs_reach_only_the_member_and_get_no_private_key() -> None:
         items = [item["key"] for volume in pod["spec"]["volumes"] for item in volume.get("secret", {}).get("items", [])]
         assert items == ["admin-token", "tls.crt"]
     assert not [name for name in render({}) if "Job/" in name], "both are off by default"
+
+
+def test_the_job_accepts_only_the_money_that_the_values_name() -> None:
+    def args(values: Json) -> list[str]:
+        job = render(values | {"applyPolicies": True})["Job/quorate-apply-policies"]
+        return job["spec"]["template"]["spec"]["containers"][0]["args"]
+
+    assert not {"--yes", "--max-at-stake"} & set(args({}))
+    assert args({"maxAtStake": 50_000_000})[-2:] == ["--max-at-stake", "50000000"]
+
+
+def test_other_policies_restart_the_member_unless_a_job_applies_them() -> None:
+    def restarted(values: Json) -> list[str]:
+        before, after = render(values), render(values | {"policies": []})
+        pods = (MEMBER, REPLICA)
+        return [name for name in pods if before[name]["spec"]["template"] != after[name]["spec"]["template"]]
+
+    assert restarted({}) == [MEMBER]
+    assert restarted({"applyPolicies": True}) == []
+
+
+def test_callers_in_other_pods_can_connect() -> None:
+    listen = yaml.safe_load(render({})["ConfigMap/quorate"]["data"]["region.yaml"])["listen"]
+    assert (listen["http"], listen["grpc"]) == ("0.0.0.0:8080", "0.0.0.0:8081")
 
 
 def test_prometheus_scrapes_an_admin_listener_with_tls() -> None:

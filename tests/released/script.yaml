@@ -498,10 +498,10 @@ steps:
   - { name: apply-dry-run, run: quorate policies apply smaller.yaml --dry-run --json, status: 0 }
   - { name: put-wrong, admin: PUT /v1/policies, body: "policies: 1", headers: { content-type: application/yaml }, status: 400 }
   - { name: put-stale, admin: PUT /v1/policies, body: "policies: []", headers: { content-type: application/yaml, if-match: '"9"' }, status: 412 }
-  - { name: apply, run: quorate policies apply smaller.yaml --reason smaller --if-version 1 --json, status: 0 }
+  - { name: apply, run: quorate policies apply smaller.yaml --reason smaller --if-version 1 --yes --json, status: 0 }
   - { name: after-apply, region: 2, http: POST /v1/check, body: { domain: added, attributes: { k: a } }, status: 200, until: { body.limits.0.policy: added } }
   - { name: quota-kept, http: POST /v1/check, body: { domain: quota, attributes: { k: g }, cost: 0 }, status: 200 }
-  - { name: rollback, run: quorate policies rollback 1 --reason back, status: 0 }
+  - { name: rollback, run: quorate policies rollback 1 --reason back --yes, status: 0 }
   - { name: rollback-unknown, admin: POST /v1/policies/rollback/99, status: 404 }
   - { name: history, admin: GET /v1/policies/history, status: 200, leeway: *dated }
   - { name: history-version, run: quorate policies history 2 --json, status: 0, leeway: *dated }

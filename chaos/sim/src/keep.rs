@@ -57,7 +57,7 @@ pub async fn check_kept_parts(world: &World) -> Option<Violation> {
 }
 
 fn is_miskept(pool: &Pool, target: &Target) -> bool {
-    let Some(ledger) = pool.bucket(target.bucket).filter(|ledger| pool.chooses_keep(ledger.policy)) else {
+    let Some(ledger) = pool.bucket(target.bucket).filter(|ledger| pool.plans_to_keep(ledger.policy)) else {
         return false;
     };
     let whole = pool.division(ledger.policy).map_or(Tokens::ZERO, |division| division.pool().1);

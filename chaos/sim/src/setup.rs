@@ -132,7 +132,7 @@ impl Setup {
             log_max: rng.pick(&[20_usize, 100, 1_000]),
             replay_percent: profile.replay_percent(),
             stale_stamp_percent: profile.stale_stamp_percent(),
-            // Regions get no leases until then, so most of the faults come later.
+            // The default of `on_partition` changes then.
             upgraded_at: (options.upgrade && log == LogKind::Small)
                 .then(|| rng.time(FAULTS_END.percent(2), FAULTS_END.percent(30))),
         };

@@ -81,7 +81,10 @@ impl Admin {
 
     /// Replaces the policies. After a timeout the change may still have been committed.
     pub async fn apply(&self, region: usize, yaml: &str) -> anyhow::Result<AppliedPolicies> {
-        let mut request = self.http.put(format!("{}/v1/policies", self.url(region))).timeout(APPLY_TIMEOUT);
+        let mut request = self
+            .http
+            .put(format!("{}/v1/policies?max_at_stake=any", self.url(region)))
+            .timeout(APPLY_TIMEOUT);
         if let Some(token) = &self.token {
             request = request.bearer_auth(token);
         }

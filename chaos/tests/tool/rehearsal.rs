@@ -166,11 +166,12 @@ fn a_meter_has_no_table_of_its_own() {
 
 #[test]
 fn the_table_repeats_and_marks_the_policy_as_written() {
-    let table =
-        || printed(rehearse(RATE, &[("trace", &steady(8))], "--for 1s --fault none --variant strict,split"));
+    let table = || {
+        printed(rehearse(RATE, &[("trace", &steady(8))], "--for 1s --fault none --variant strict+keep,split"))
+    };
     let first = table();
     let words = Vec::from_iter(first.split_whitespace()).join(" ");
-    assert!(words.contains("new tenants * strict 0 split 100% / 100%"), "{first}");
+    assert!(words.contains("new tenants * strict+keep 0 split 100% / 100%"), "{first}");
     assert_eq!(first, table());
 }
 

@@ -62,7 +62,7 @@ fn of_quota(quota: &Policy) -> Option<Fault> {
             "`then` would spend a customer's money, and a shadow policy must change nothing",
             "remove one of them",
         )
-    } else if quota.takes_overrides {
+    } else if quota.takes_overrides() {
         (
             "`then` cannot be used with `limit_override: global`, whose requests match no credit",
             "remove one of them",

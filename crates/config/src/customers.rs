@@ -42,7 +42,7 @@ impl JsonSchema for Fields {
             "plan": { "type": ["string", "null"], "description": "A name in some policy's `plans`. Otherwise `free` means none." },
             "anchor": {
                 "type": ["string", "null"],
-                "description": "When its periods begin: a date, or a time in RFC 3339.",
+                "description": "When its periods begin: a date in the policies' time zone, or a time in RFC 3339.",
             },
             "suspended": { "type": ["boolean", "null"] },
             "limits": {
@@ -92,7 +92,9 @@ pub fn patched(
             ("plan", Value::Null) => base.plan = None,
             ("plan", Value::String(plan)) => base.plan = catalogue.plan_named(plan),
             ("anchor", Value::Null) => base.anchor = None,
-            ("anchor", Value::String(text)) => base.anchor = Some(time(text).map_err(at(&[key]))?),
+            ("anchor", Value::String(text)) => {
+                base.anchor = Some(anchor(text, before, catalogue).map_err(at(&[key]))?)
+            }
             ("plan" | "anchor", _) => {
                 return Err(fault(&[key], "is no text", "put it in quotes, or send null"));
             }
@@ -113,6 +115,14 @@ pub fn patched(
     }
     catalogue.check(name, &base, before).map_err(|error| explain(&error, &base, catalogue))?;
     Ok(base)
+}
+
+/// A time without an offset is in the policies' zone. One that the customer had `before` in UTC stays, so
+/// that an import which is repeated moves no period.
+fn anchor(text: &str, before: Option<&Terms>, catalogue: &Catalogue) -> Result<Micros, ValueError> {
+    let in_utc = time(text)?;
+    let is_kept = before.is_some_and(|terms| terms.anchor == Some(in_utc));
+    Ok(if has_offset(text) || is_kept { in_utc } else { catalogue.zone.first_shows(in_utc).or_zero() })
 }
 
 /// A customer's own limits, by policy.
@@ -258,6 +268,12 @@ pub fn time(text: &str) -> Result<Micros, ValueError> {
             "write one such as 2026-03-17 or 2026-03-17T09:00:00+01:00",
         )
     })
+}
+
+/// Whether a [`time`] names its offset from UTC.
+#[must_use]
+pub fn has_offset(text: &str) -> bool {
+    text.parse::<jiff::Timestamp>().is_ok()
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ pub(super) fn read(
 ) -> Option<(Option<OnPartition>, OnStoreFailure)> {
     let defaults = fields.read_or("on_fault", (None, OnStoreFailure::Deny), errors, |text| {
         choice(text, &[("serve", ())])?;
-        check_serve(fields, limit, mode)?;
+        check_serve(fields, mode)?;
         Ok((Some(OnPartition::Local), OnStoreFailure::AllowAndCount))
     });
     let (partition, store) = defaults.unwrap_or_default();
@@ -31,16 +31,12 @@ pub(super) fn read(
     defaults.and(partition.zip(store))
 }
 
-fn check_serve(fields: &Mapping<'_>, limit: Option<&Limit>, mode: Option<Mode>) -> Result<(), ValueError> {
-    let (problem, hint) = match (limit, mode) {
-        (Some(Limit::Concurrent(_)), Some(Mode::Strict)) => {
-            ("in `mode: strict`: it would not be strict", "write `mode: approximate`")
+fn check_serve(fields: &Mapping<'_>, mode: Option<Mode>) -> Result<(), ValueError> {
+    let (problem, hint) = match mode {
+        Some(Mode::Strict) => {
+            ("in `mode: strict`: it would not be strict", "write `mode: approximate`, or remove it")
         }
-        (_, Some(Mode::Strict)) => (
-            "in `mode: strict`: it would not be strict",
-            "write `mode: approximate`, or instead `on_partition: keep` for a rate, a sliding limit or a short window",
-        ),
-        (_, Some(Mode::Split)) => (
+        Some(Mode::Split) => (
             "in `mode: split`, where a partition takes nothing from a region",
             "write `on_store_failure: allow_and_count` instead, or `mode: approximate`",
         ),
@@ -107,10 +103,9 @@ pub(super) fn check_partition(value: OnPartition, limit: &Limit, mode: Mode) -> 
                 "remove it, or write `on_partition: local` in `mode: approximate` to serve more",
             )
         }
-        (OnPartition::Local, _, Mode::Strict) => (
-            "in `mode: strict`: it would not be strict",
-            "write `mode: approximate`, or for a rate or a short window `on_partition: keep`",
-        ),
+        (OnPartition::Local, _, Mode::Strict) => {
+            ("in `mode: strict`: it would not be strict", "write `mode: approximate`, or remove it")
+        }
         _ => return Ok(()),
     };
     Err(ValueError::new(format!("is `{}` {problem}", value.name()), hint))

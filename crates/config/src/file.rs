@@ -2,6 +2,7 @@
 
 use super::error::{ConfigError, Diagnostics, Mark};
 use super::yaml;
+use encoding_rs::{Encoding, UTF_8};
 use std::io::Read;
 use std::path::Path;
 
@@ -20,35 +21,40 @@ pub fn read(file: &Path) -> Result<String, ConfigError> {
         // Truncation may have split the last character.
         return Ok(String::from_utf8_lossy(&bytes).into_owned());
     }
-    to_text(bytes).map_err(|error| ConfigError::Invalid(invalid_utf8(file, error.as_bytes())))
+    to_text(&bytes).map_err(|NotText { line, column }| {
+        let mut errors = Diagnostics::new(file);
+        errors.push(&Mark::At { line, column }, "this is not UTF-8 text", "save the file as UTF-8");
+        ConfigError::Invalid(errors)
+    })
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark, as PowerShell's `>` writes it. Drops the mark.
+/// The place of the first bytes that are no text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NotText {
+    pub line: u64,
+    pub column: u64,
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, as PowerShell's `>` writes it.
 ///
 /// # Errors
 /// The bytes are neither.
-pub fn to_text(bytes: Vec<u8>) -> Result<String, std::string::FromUtf8Error> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| match rest.as_chunks() {
-        (pairs, []) => char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::ok).collect(),
-        _ => None,
-    };
-    let marked: Option<String> = match &bytes[..] {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => std::str::from_utf8(rest).ok().map(str::to_owned),
-        _ => None,
-    };
-    marked.map_or_else(|| String::from_utf8(bytes), Ok)
+pub fn to_text(bytes: &[u8]) -> Result<String, NotText> {
+    decode_text(bytes, UTF_8)
 }
 
-/// Reports the position of the first invalid UTF-8 sequence.
-fn invalid_utf8(file: &Path, bytes: &[u8]) -> Diagnostics {
-    let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+/// Decodes text by its byte order mark, which is dropped, or else by this `encoding`.
+///
+/// # Errors
+/// Some bytes are no text in that encoding.
+pub fn decode_text(bytes: &[u8], encoding: &'static Encoding) -> Result<String, NotText> {
+    let (text, _, is_malformed) = encoding.decode(bytes);
+    if !is_malformed {
+        return Ok(text.into_owned());
+    }
+    let valid = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
     let line = valid.split('\n').count();
     let column = valid.rsplit('\n').next().map_or(0, |last| last.chars().count()).saturating_add(1);
     let position = |n: usize| u64::try_from(n).unwrap_or(u64::MAX);
-    let mut errors = Diagnostics::new(file);
-    let mark = Mark::At { line: position(line), column: position(column) };
-    errors.push(&mark, "this is not UTF-8 text", "save the file as UTF-8");
-    errors
+    Err(NotText { line: position(line), column: position(column) })
 }

@@ -3,14 +3,14 @@
 use super::decode::{self, Mapping, ValueError};
 use super::error::{Diagnostics, did_you_mean, excerpt};
 use super::policies::policy_name;
-use super::yaml::YamlNode;
+use super::yaml::{Key, Value, YamlNode};
 use super::{limits, zones};
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::{Amount, Limit, Period};
 use quorate_quota::policy::{Mode, Plans, Policy, Reserve};
 use quorate_quota::usage::WINDOW_MIN;
 use quorate_quota::zone::Calendar;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The most plans of one policy.
@@ -25,7 +25,7 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostic
     let keeps_usage = fields.get("usage").map_or(Some(None), |node| keep(node, &policy, errors).map(Some));
     let reserve = if policy.is_prepaid() { prepaid(fields, &policy, errors) } else { Some(policy.reserve) };
     if let Some(mark) =
-        fields.key_mark("limit_override").filter(|_| policy.takes_overrides && policy.period().is_none())
+        fields.key_mark("limit_override").filter(|_| policy.takes_overrides() && policy.period().is_none())
     {
         errors.push(
             mark,
@@ -35,7 +35,34 @@ pub(super) fn read(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostic
     }
     let amounts = amounts?;
     let plans = key?.map(|customer_key| Arc::new(Plans { customer_key, amounts }));
-    Some(Policy { plans, keeps_usage: keeps_usage?, reserve: reserve?, ..policy }.as_written())
+    // Without customers, `regional` is the default.
+    let limit_override = policy.limit_override.filter(|_| plans.is_some() || policy.takes_overrides());
+    Some(
+        Policy { plans, keeps_usage: keeps_usage?, reserve: reserve?, limit_override, ..policy }.as_written(),
+    )
+}
+
+/// Reports plans of different policies whose names differ only in case, `-` and `_`. A customer has one plan
+/// under all policies, so one of them would give it the free limit.
+pub(super) fn check_spelling(policies: &[YamlNode], errors: &mut Diagnostics) {
+    let mut spellings = BTreeMap::<String, &Key>::new();
+    for plans in policies.iter().filter_map(|policy| policy.get("plans")) {
+        let Value::Map(plans) = &plans.value else { continue };
+        let own: BTreeSet<&str> = plans.iter().map(|(key, _)| key.name.as_str()).collect();
+        for (key, _) in plans {
+            let first = *spellings.entry(letters(&key.name)).or_insert(key);
+            if !own.contains(first.name.as_str()) {
+                let (name, other, place) = (excerpt(&key.name), excerpt(&first.name), &first.mark);
+                let problem = format!("the plan {name} is spelt {other} on {place}");
+                errors.push(&key.mark, problem, "spell it the same in every policy");
+            }
+        }
+    }
+}
+
+/// A plan's name without what people spell in different ways.
+pub(super) fn letters(name: &str) -> String {
+    name.to_lowercase().replace(['-', '_', ' '], "")
 }
 
 /// Adds to a meter its `customer_key`, and the windows of its `usage`.

@@ -9,8 +9,8 @@ use quorate_quota::amount::Micros;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
 use quorate_quota::policy::{
-    Charging, Fraction, KeyMatch, Mode, NetworkError, OVERSHOOT_MAX, OnStoreFailure, Policy, RegionName,
-    Reserve, ValueMatch,
+    Charging, Fraction, KeyMatch, LimitOverride, Mode, NetworkError, OVERSHOOT_MAX, OnStoreFailure, Policy,
+    RegionName, Reserve, ValueMatch,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -150,6 +150,7 @@ impl PolicyReader<'_> {
         self.check_unique_names(items, &policies);
         super::policy_set::check(items, &policies, self.errors);
         super::credit::check(items, &policies, self.errors);
+        plans::check_spelling(items, self.errors);
         policies.into_iter().collect()
     }
 
@@ -240,8 +241,8 @@ impl PolicyReader<'_> {
         let wait = self.wait(fields, mode);
         let faults = faults::read(fields, limit.as_ref(), mode, self.errors);
         let shadow = fields.read_or("shadow", false, self.errors, decode::boolean);
-        let takes_overrides = fields.read_or("limit_override", false, self.errors, |text| {
-            choice(text, &[("regional", false), ("global", true)])
+        let limit_override = fields.read_or("limit_override", None, self.errors, |text| {
+            choice(text, &LimitOverride::ALL.map(|value| (value.name(), value))).map(Some)
         });
         let (on_partition, on_store_failure) = faults?;
         Some(Policy {
@@ -252,7 +253,7 @@ impl PolicyReader<'_> {
             on_partition,
             on_store_failure,
             shadow: shadow?,
-            takes_overrides: takes_overrides?,
+            limit_override: limit_override?,
             ..default_policy(limit?, mode?)
         })
     }
@@ -473,7 +474,7 @@ pub(super) fn default_policy(limit: Limit, mode: Mode) -> Policy {
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,

@@ -181,9 +181,7 @@ fn push_limit_fields(policy: &Policy, limit: String, fields: &mut Vec<(&'static 
     if policy.shadow {
         fields.push(("shadow", "true".to_owned()));
     }
-    if policy.takes_overrides {
-        fields.push(("limit_override", "global".to_owned()));
-    }
+    fields.extend(policy.limit_override.map(|value| ("limit_override", value.name().to_owned())));
 }
 
 fn push_meter_fields(policy: &Policy, per: Period, fields: &mut Vec<(&'static str, String)>) {

@@ -133,7 +133,7 @@ fn secret_text(file: &Path, bytes_max: u64) -> Result<String, ValueError> {
         let problem = format!("names a file that is too large for a secret: {}", file.display());
         return Err(ValueError::new(problem, format!("at most {bytes_max} bytes are possible")));
     }
-    super::file::to_text(bytes).map_err(|_| {
+    super::file::to_text(&bytes).map_err(|_| {
         ValueError::new(format!("names a file that is not text: {}", file.display()), "save it as UTF-8")
     })
 }

@@ -49,7 +49,7 @@ pub struct Config {
     pub clock_hold: Duration,
     /// The regions that share the limits.
     pub cluster: Cluster,
-    /// The policy file that is committed once, when the cluster has no policies.
+    /// The policy file. It founds a cluster, and its changes apply at a start or at SIGHUP.
     pub policies: Option<PathBuf>,
     /// Set instead of `policies` if the region follows a gateway.
     pub gateway: Option<Gateway>,
@@ -59,8 +59,8 @@ pub struct Config {
     /// Mutual TLS between regions. Without it all of [`Cluster::regions`] and [`Listen::peer`] are on
     /// loopback.
     pub peer_tls: Option<PeerTls>,
-    /// The bearer token for admin requests that change state. Required unless the admin listener is on
-    /// loopback.
+    /// The bearer token for admin requests that change state or may name a tenant. Required unless the admin
+    /// listener is on loopback.
     pub admin_token: Option<Secret>,
     /// The file that `admin_token` came from, if any. The daemon reloads it when it changes.
     pub admin_token_file: Option<PathBuf>,
@@ -69,7 +69,7 @@ pub struct Config {
     pub admin_tls: Option<AdminTls>,
     /// The public names under which the admin listener may be read, in lower case.
     pub admin_hosts: BTreeSet<Arc<str>>,
-    /// If set, there is an admin token.
+    /// Metrics need the token too. If set, there is an admin token.
     pub admin_reads_need_token: bool,
     pub caller_tls: Option<CallerTls>,
     /// If set, every request needs a bearer token from this file. See

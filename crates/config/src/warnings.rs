@@ -35,7 +35,6 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
     for policy in items(root, "policies") {
         check(policy.get("domain"), pasted);
         if policy.get("limit").and_then(|limit| limit.get("per")?.text()) == Some("never") {
-            // Not an error, because files that 0.3.0 accepts must stay valid.
             check(policy.get("limit_override"), |text| {
                 (text == "global")
                     .then_some(("does nothing for prepaid credit", "remove it, and use top-ups"))
@@ -162,11 +161,9 @@ fn similar_plans<'a, P: Copy>(policies: impl Iterator<Item = Vec<(&'a str, P)>>)
             if earlier.contains_key(name) || earlier.len() >= COMPARED_MAX {
                 continue;
             }
-            let letters = name.to_lowercase().replace(['-', '_', ' '], "");
+            let letters = super::plans::letters(name);
             let is_here = |other: &str| plans.iter().any(|(name, _)| *name == other);
-            let similar = earlier
-                .iter()
-                .find(|(other, its)| **its == letters || is_slip(its, &letters) && !is_here(other));
+            let similar = earlier.iter().find(|(other, its)| is_slip(its, &letters) && !is_here(other));
             if let Some((other, _)) = similar {
                 found.push((format!("{} and {} are two plans", excerpt(name), excerpt(other)), place));
             }
@@ -247,10 +244,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_in_two_spellings_gets_a_warning() {
+    fn a_plan_that_looks_misspelt_gets_a_warning() {
         for (first, second, warns) in [
-            ("pro", "Pro", true),
-            ("pro-plus", "pro_plus", true),
             ("enterprise", "enterpirse", true),
             ("business", "busines", true),
             ("pro", "pro", false),

@@ -2,7 +2,7 @@
 
 use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
-use quorate_pool::{FEATURE_LEVEL, Op, PEER_LEVEL_MIN};
+use quorate_pool::{FEATURE_LEVEL, Op};
 use quorate_quota::amount::Micros;
 use quorate_raft::Log;
 use quorate_store::RegionStore;
@@ -26,8 +26,8 @@ impl Leader {
             && self.ticked.retry(now)
     }
 
-    /// Brings the log of an older release to the level that leases need, once every member supports this
-    /// release's level and the loans in the log have ended.
+    /// Finishes the upgrade of a log that is too old for leases, once every member supports this release's
+    /// level and the loans in the log have ended.
     pub(super) fn raise_level(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -41,6 +41,6 @@ impl Leader {
         };
         let is_due =
             is_below && region.raft().is_leader() && region.raft().all_members_support(FEATURE_LEVEL);
-        (is_due && self.raised_level.retry(now)).then_some(Op::RaiseFeatureLevel(PEER_LEVEL_MIN))
+        (is_due && self.raised_level.retry(now)).then_some(Op::RaiseFeatureLevel(FEATURE_LEVEL))
     }
 }

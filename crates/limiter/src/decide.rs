@@ -25,7 +25,7 @@ use quorate_quota::boxed;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::counted::PermitId;
 use quorate_quota::matching::{Request, RequestError};
-use quorate_quota::verdict::Verdict;
+use quorate_quota::verdict::{LimitVerdict, Reason, Verdict};
 use quorate_store::{Store, StoreError};
 use std::future::Future;
 use std::sync::Arc;
@@ -141,6 +141,23 @@ impl<S: Store> Limiter<S> {
             })?;
         }
         Ok(answer)
+    }
+
+    /// Decides a request whose descriptors bring their own limits, and then reports its cost to the policies
+    /// that those have replaced. A request whose usage is neither counted nor deferred does not pass.
+    async fn decide_with_overrides(
+        &self,
+        request: &Request<'_>,
+        intent: Intent,
+        deadline: Option<Instant>,
+    ) -> Result<Answer, CallError> {
+        let (verdict, handle) = self.decide(request, intent, deadline, None).await?;
+        let is_admitted = verdict.allowed || matches!(intent, Intent::Report);
+        let (counted, _) =
+            self.decide(request, Intent::CountReplaced { is_admitted }, deadline, None).await?;
+        let has_failed = |limit: &LimitVerdict| !limit.allowed && limit.reason == Reason::StoreUnavailable;
+        let is_unbilled = verdict.allowed && (counted.undecided || counted.limits.iter().any(has_failed));
+        Ok(if is_unbilled { counted.into() } else { (verdict, handle).into() })
     }
 
     /// Decides one request. It starts again if a window ends or a limit changes meanwhile, or if its
@@ -314,9 +331,14 @@ impl<S: Store> Decide for Limiter<S> {
     ) -> impl Future<Output = Result<Answer, CallError>> + Send {
         let deadline = call.deadline.map(|within| Instant::now() + within);
         if call.id.is_some() || call.costs.is_some() {
-            return boxed(|| self.decide_with_tab(request, call, deadline)).left_future();
+            return boxed(|| self.decide_with_tab(request, call, deadline)).left_future().left_future();
         }
         let intent = intent_of(call.operation, || PermitId(self.core.ids().draw()));
+        if request.has_overrides() && self.core.active().keeps_usage {
+            return boxed(|| self.decide_with_overrides(request, intent, deadline))
+                .right_future()
+                .left_future();
+        }
         self.decide(request, intent, deadline, None).map(plain_answer).right_future()
     }
 

@@ -11,13 +11,14 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::matching::{CHARGES_MAX, Subject};
-use quorate_quota::policy::RegionName;
+use quorate_quota::matching::{CHARGES_MAX, RequestError, Subject, UnknownCost};
+use quorate_quota::policy::{Policy, RegionName};
 use quorate_quota::verdict::Verdict;
 use quorate_store::{ReceiptHome, ReceiptId};
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 use std::iter::once;
+use std::sync::Arc;
 
 /// The first byte of an encoded receipt.
 const VERSION: u8 = 1;
@@ -115,6 +116,10 @@ pub struct Settlement {
 pub enum SettleError {
     #[error("is no receipt; send it as the check's answer had it")]
     Malformed,
+    #[error(transparent)]
+    Costs(#[from] RequestError),
+    #[error("replaces nothing, since all estimates were named; send the true amounts in `costs`")]
+    Unnamed,
     #[error("the receipt is one of region `{region}`; send it there")]
     OtherRegion { region: RegionName },
     #[error("the receipt is settled already, with other costs; send the difference to /v1/report")]
@@ -195,6 +200,18 @@ impl Receipt {
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
     }
 
+    /// Refuses `actual` costs that would leave an estimate as the bill by mistake. A receipt is settled only
+    /// once.
+    pub(super) fn check(&self, active: &ActivePolicies, actual: ActualCosts<'_>) -> Result<(), SettleError> {
+        if actual.cost.is_some() && actual.costs.is_empty() && self.estimates.iter().all(|of| of.is_named) {
+            return Err(SettleError::Unnamed);
+        }
+        let open = self.estimates.iter().filter(|estimate| estimate.is_named || actual.cost.is_none());
+        let mut policies = open.filter_map(|of| Some(&*active.policy(of.policy)?.policy)).peekable();
+        let Some(domain) = policies.peek().copied().map(|policy| &policy.domain) else { return Ok(()) };
+        Ok(check_names(active, domain, policies, actual.costs)?)
+    }
+
     pub(super) fn unknown_costs(&self, active: &ActivePolicies, costs: Costs<'_>) -> Vec<String> {
         let known = || {
             self.estimates
@@ -204,6 +221,25 @@ impl Receipt {
         let unknown = costs.iter().filter(|(name, _)| known().all(|known| known != *name));
         unknown.map(|(name, _)| (*name).to_owned()).collect()
     }
+}
+
+/// Refuses `costs` that lack the name of one of these `policies`, and have one that no policy of their
+/// `domain` knows. That is a misspelling, which would make the request free. A shadow refuses nothing.
+pub(super) fn check_names<'p>(
+    active: &ActivePolicies,
+    domain: &str,
+    policies: impl Iterator<Item = &'p Policy>,
+    costs: Costs<'_>,
+) -> Result<(), RequestError> {
+    let named =
+        policies.filter(|policy| !policy.shadow).filter_map(|policy| Some((policy, policy.cost.as_ref()?)));
+    let mut lacking = named.filter(|(_, name)| cost_of(costs, name).is_none());
+    let Some((policy, name)) = lacking.next() else { return Ok(()) };
+    let Some((unknown, _)) = costs.iter().find(|(name, _)| !active.matcher.has_cost(domain, name)) else {
+        return Ok(());
+    };
+    let (unknown, policy, name) = ((*unknown).into(), Arc::clone(&policy.name), Arc::clone(name));
+    Err(RequestError::UnknownCost(Box::new(UnknownCost { unknown, policy, name })))
 }
 
 pub(super) fn cost_of(costs: Costs<'_>, name: &str) -> Option<i64> {

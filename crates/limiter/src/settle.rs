@@ -44,6 +44,7 @@ pub async fn settle<S: Store>(
         });
     }
     let active = core.active();
+    receipt.check(&active, actual)?;
     let charges = differences(core, &active, &receipt, actual).filter(|_| active.is_known());
     let step = ReceiptStep {
         id: receipt.id,

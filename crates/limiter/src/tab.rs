@@ -7,13 +7,13 @@ use super::line::Line;
 use super::order::Order;
 use super::policy::active::ActivePolicies;
 use super::policy::cluster_time::ClusterTime;
-use super::receipt::{Estimate, Receipt, Role, cost_of, digest, mend_roles, shares_cost};
+use super::receipt::{Estimate, Receipt, Role, check_names, cost_of, digest, mend_roles, shares_cost};
 use super::state::Core;
 use quorate_quota::amount::Micros;
 use quorate_quota::counted::PermitId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::limit::Limit;
-use quorate_quota::matching::{CHARGES_MAX, Matched, Request, bucket_id};
+use quorate_quota::matching::{CHARGES_MAX, Matched, Request, RequestError, bucket_id};
 use quorate_store::{FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptOutcome, ReceiptStep};
 use std::sync::Arc;
 
@@ -67,8 +67,16 @@ impl<'a> Tab<'a> {
     }
 
     /// Gives each policy that names a cost that one, or none if the request leaves it out.
-    pub fn price(&mut self, active: &ActivePolicies, matched: &mut Matched) {
-        let Some(costs) = self.call.costs else { return };
+    ///
+    /// # Errors
+    /// It is left out, and another name seems to be a misspelling of it.
+    pub fn price(
+        &mut self,
+        active: &ActivePolicies,
+        domain: &str,
+        matched: &mut Matched,
+    ) -> Result<(), RequestError> {
+        let Some(costs) = self.call.costs else { return Ok(()) };
         let mut unknown: Vec<&str> = costs.iter().map(|(name, _)| *name).collect();
         for charge in &mut matched.charges {
             let Some(policy) = charge.policy().and_then(|id| active.policy(id)) else { continue };
@@ -79,7 +87,12 @@ impl<'a> Tab<'a> {
                 unknown.clear();
             }
         }
+        if !unknown.is_empty() {
+            let policies = matched.charges.iter().filter_map(|charge| active.policy(charge.policy()?));
+            check_names(active, domain, policies.map(|policy| &*policy.policy), costs)?;
+        }
         self.unknown_costs = unknown.into_iter().map(str::to_owned).collect();
+        Ok(())
     }
 
     /// The step that makes the store take these charges only once.

@@ -203,7 +203,7 @@ pub fn policy(name: &str, mode: Mode, wait: Micros) -> Policy {
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,

@@ -232,7 +232,7 @@ impl Op {
 /// support its feature level.
 ///
 /// When you extend [`Op`] or a type inside it, including policies, raise this and update `levels.rs`.
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
 
 /// The feature level of the previous release. A node takes no calls or answers from a peer below it, and a
 /// region leases only once the log has reached it. It equals [`FEATURE_LEVEL`] until a release adds an
@@ -318,6 +318,10 @@ pub const KEEPS_BOOKS: u32 = 10;
 
 /// From this feature level on, policies have `yield`, `fair_by`, `pause_max`, `unit` and `explain`.
 pub(super) const SHARES_LIMITS: u32 = 10;
+
+/// From this feature level on, `on_partition: keep` is the default with several regions too, a policy can say
+/// `limit_override: regional`, and the first rows of a policy that gets `usage` are marked.
+pub const SAFE_DEFAULTS: u32 = 11;
 
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,10 +3,10 @@
 use super::compression::expand;
 use super::entry::{
     COUNTS_EXACTLY, KEEPS_BOOKS, LEASES_SLOTS, NAMES_INCARNATIONS, OVERSHOOTS_BY_DEFAULT, Op, REPORTS_GAPS,
-    SERVES_THROUGH_FAULTS, SHARES_LIMITS, SUBSCRIPTIONS, TAKES_TURNS,
+    SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SHARES_LIMITS, SUBSCRIPTIONS, TAKES_TURNS,
 };
 use super::legacy::declared::released_level_of;
-use quorate_quota::policy::{Mode, OnStoreFailure, Policy};
+use quorate_quota::policy::{LimitOverride, Mode, OnStoreFailure, Policy};
 use std::collections::BTreeSet;
 
 impl Op {
@@ -52,6 +52,9 @@ pub(super) fn level_of_all(policies: &[Policy]) -> u32 {
 
 /// The feature level that a member needs to enforce this policy.
 fn feature_level_of(policy: &Policy) -> u32 {
+    if policy.limit_override == Some(LimitOverride::Regional) {
+        return SAFE_DEFAULTS;
+    }
     if policy.sharing.is_some() || policy.wording.is_some() {
         return SHARES_LIMITS;
     }

@@ -86,9 +86,9 @@ pub use entry::{
     KEEPS_BOOKS, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS,
     NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome,
     RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId, RemoveRegion,
-    RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize, Restart, SERVES_THROUGH_FAULTS,
-    SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset,
-    TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize, Restart, SAFE_DEFAULTS,
+    SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk,
+    TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use former_terms::FormerTerms;
 pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};

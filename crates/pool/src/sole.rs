@@ -116,7 +116,7 @@ impl Pool {
     ) -> Option<Stock> {
         self.cluster.has_one_holder().then_some(())?;
         let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time).filter(|(of, _)| of.is_sole())?;
-        Some(capacity.stock(&ledger, largest_cost, self.chooses_keep(policy)))
+        Some(capacity.stock(&ledger, largest_cost, self.plans_to_keep(policy)))
     }
 
     /// Whether the sole region's idle lease needs a request: a change has left the pool rate or empty burst,
@@ -125,7 +125,7 @@ impl Pool {
         let now = self.cluster.raft_time;
         let found = self.cluster.has_one_holder().then(|| self.ledger_at(policy, bucket, now)).flatten();
         let Some((capacity, ledger)) = found.filter(|(capacity, _)| capacity.is_sole()) else { return false };
-        let stock = capacity.stock(&ledger, record.largest_cost, self.chooses_keep(policy));
+        let stock = capacity.stock(&ledger, record.largest_cost, self.plans_to_keep(policy));
         let has_surplus =
             views::spare(&ledger, record) > stock.most && record.requested_at + SURPLUS_AFTER < now;
         record.burst.is_positive() && (stock.is_incomplete || has_surplus)

@@ -159,6 +159,11 @@ impl Usage {
         self.numbers.into_iter().map(|((.., name), _)| room::split(name).0).collect()
     }
 
+    /// The windows that have rows, each with its policy.
+    pub fn periods(&self) -> impl Iterator<Item = &UsagePeriod> {
+        self.periods.into_iter().map(|(_, period)| &period.of)
+    }
+
     /// The names of the policies for whose rows the table has lacked room.
     pub(super) fn incomplete_policies(&self) -> BTreeSet<&str> {
         let incomplete = self.periods.into_iter().filter(|(_, period)| period.is_incomplete);

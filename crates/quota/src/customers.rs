@@ -249,7 +249,7 @@ impl Book {
         if let Limit::Quota(own) = &mut limit
             && !is_unpaid(terms, policy)
         {
-            let quota = overridden.filter(|_| policy.takes_overrides).unwrap_or(own.quota);
+            let quota = overridden.filter(|_| policy.takes_overrides()).unwrap_or(own.quota);
             own.quota = quota.saturating_add(self.adjustment(bucket).added).min(most);
         }
         Some(limit)

@@ -151,6 +151,12 @@ impl Guarantee {
     }
 }
 
+/// How far below its written rate a token bucket refills if so many `regions` share it.
+#[must_use]
+pub const fn drift_ppm(regions: usize) -> i64 {
+    if regions > 1 { DRIFT_PPM } else { 0 }
+}
+
 impl PoolThroughput {
     fn of(division: &Division, rtt: Micros) -> Self {
         let reserved: Rate = division.shares.iter().map(|share| share.rate).sum();
@@ -164,13 +170,14 @@ impl PoolThroughput {
             (rate, held) = Default::default();
         }
         let by_tokens = Rate(held.mul_div(MICROS_PER_SECOND, move_time.0).0);
+        let drift = drift_ppm(division.shares.len());
         Self {
             rate,
             burst,
             lease: LIVENESS_DEFAULT,
             move_time,
-            alone_max: (rate + smallest_reserve).discount(DRIFT_PPM),
-            moving_max: by_tokens.min(division.rate).max(reserved).discount(DRIFT_PPM),
+            alone_max: (rate + smallest_reserve).discount(drift),
+            moving_max: by_tokens.min(division.rate).max(reserved).discount(drift),
             burst_needed: division.rate.during(move_time),
         }
     }
@@ -207,7 +214,7 @@ mod tests {
             plans: None,
             keeps_usage: None,
             scale: Default::default(),
-            takes_overrides: false,
+            limit_override: None,
             counted_as: None,
             moves: 0,
             then: None,

@@ -1,6 +1,6 @@
 //! The kinds of limit: a token bucket, a quota per window, or concurrent permits.
 
-use super::amount::{DRIFT_PPM, Micros, QUOTA_MAX, Rate, Scale, TOKENS_MAX, Tokens};
+use super::amount::{Micros, QUOTA_MAX, Rate, Scale, TOKENS_MAX, Tokens};
 use crate::policy::Mode;
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Display, Formatter};
@@ -197,18 +197,6 @@ impl TokenBucket {
     #[must_use]
     pub fn rate(&self) -> Rate {
         Rate(whole(self.amount).mul_div(1, self.per.seconds()).0)
-    }
-
-    /// The rate less [`DRIFT_PPM`]. It rounds down only once, because a few tokens per month are just a few
-    /// micro-tokens per second.
-    #[must_use]
-    pub fn discounted_rate(&self) -> Rate {
-        let million = 1_000_000_i64;
-        Rate(
-            whole(self.amount)
-                .mul_div(million.saturating_sub(DRIFT_PPM), self.per.seconds().saturating_mul(million))
-                .0,
-        )
     }
 
     #[must_use]

@@ -7,6 +7,8 @@
 //!   the same order. The most specific `match` wins, position by position: an exact value, then the smallest
 //!   network, then the longest prefix, then any value. All policies with that `match` apply, such as a rate
 //!   and a quota on one key. A descriptor may end with further entries that tell its class and tenant.
+//! - A more specific policy **displaces** only those of its own `Role`: a shadow none, a meter only meters,
+//!   and a limit one that counts money only if it does so itself.
 //! - **Attributes** are a flat map. They match every policy whose keys are all present with matching values.
 //!   A policy that repeats a key matches only descriptors.
 //! - A **gateway's** policies match descriptors by their own rules, and apply beside the others.
@@ -16,6 +18,7 @@ mod gateway;
 mod ids;
 mod index;
 mod request;
+mod role;
 mod validate;
 
 pub use gateway::wildcard_matches;
@@ -24,7 +27,7 @@ pub use request::{
     ATTRIBUTES_MAX, CHARGES_MAX, COST_MAX, ChargeLimit, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor,
     ENTRIES_MAX, Matched, MatchedCharge, Request, Subject,
 };
-pub use validate::{RequestError, RequestPart};
+pub use validate::{RequestError, RequestPart, UnknownCost};
 
 use super::policy::Policy;
 use super::redaction::Redaction;
@@ -68,6 +71,12 @@ impl Matcher {
         self.domains.get(domain).is_some_and(DomainIndex::has_gateway)
     }
 
+    /// Whether any policy of `domain` charges the cost with this `name`.
+    #[must_use]
+    pub fn has_cost(&self, domain: &str, name: &str) -> bool {
+        self.domains.get(domain).is_some_and(|domain| domain.has_cost(name))
+    }
+
     /// Finds the buckets that `request` is charged to.
     ///
     /// # Errors
@@ -86,13 +95,7 @@ impl Matcher {
                 for (index, descriptor) in descriptors.iter().enumerate() {
                     let before = matched.charges.len();
                     if let Some(domain) = domain {
-                        let charges = domain.charge(request, index, descriptor, &self.redaction);
-                        matched.charges.extend(charges);
-                        if let Some(charge) =
-                            domain.charge_gateway(request.cost, index, descriptor, &self.redaction)
-                        {
-                            matched.charges.push(charge);
-                        }
+                        domain.charge(request, (index, descriptor), &self.redaction, &mut matched);
                     }
                     if matched.charges.len() == before {
                         matched.unmatched.push(index);

@@ -96,12 +96,12 @@ pub struct Policy {
     pub keeps_usage: Option<Micros>,
     /// Follows from the other fields, except that a running quota [keeps](Self::continuing) its own.
     pub scale: Scale,
-    /// A descriptor's limit override in this quota's unit becomes its bucket's quota, in all regions.
-    pub takes_overrides: bool,
+    /// What a limit that comes with a descriptor does to this one. See [`Self::gives_way`] for `None`.
+    pub limit_override: Option<LimitOverride>,
     /// The name that its buckets have in place of its own: that of [another policy](share_counts), or a new
     /// one for a sliding limit that has started new counts.
     pub counted_as: Option<Arc<str>>,
-    /// `None` means `reserve`, or `keep` where only one region serves.
+    /// As written. [`Self::in_partition`] fills in the default.
     pub on_partition: Option<OnPartition>,
     /// How often the capacity of a token bucket or sliding limit has moved between reserve and pool while one
     /// region served. The pool counts that, and stored buckets [follow](super::bucket::Moves).
@@ -127,6 +127,28 @@ pub enum Pooling {
     Unneeded(Mode),
     /// It ran so until a second region was added, at this Raft time. Its pool began empty then.
     Since(Micros),
+}
+
+/// How a descriptor's own limit replaces that of a policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LimitOverride {
+    /// Each region counts it separately. Only a policy with customers needs to say so.
+    Regional,
+    /// In the unit of this quota, it becomes the bucket's quota in all regions. Otherwise it is regional.
+    Global,
+}
+
+impl LimitOverride {
+    pub const ALL: [Self; 2] = [Self::Regional, Self::Global];
+
+    /// The name in YAML.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Regional => "regional",
+            Self::Global => "global",
+        }
+    }
 }
 
 /// What a policy offers its customers.
@@ -459,6 +481,32 @@ impl Policy {
     #[must_use]
     pub fn leases_permits(&self) -> bool {
         self.permits().is_some() && self.mode != Mode::Split
+    }
+
+    /// What a region that is cut off has of this limit. The default is `keep` wherever that is valid.
+    #[must_use]
+    pub fn in_partition(&self) -> OnPartition {
+        let default = || if self.needs_liveness() { OnPartition::Keep } else { OnPartition::Reserve };
+        self.on_partition.unwrap_or_else(default)
+    }
+
+    /// Whether it says `limit_override: global`.
+    #[must_use]
+    pub fn takes_overrides(&self) -> bool {
+        self.limit_override == Some(LimitOverride::Global)
+    }
+
+    /// Whether a descriptor's own limit replaces this one. A customer's limit gives way only if its policy
+    /// says so.
+    #[must_use]
+    pub fn gives_way(&self) -> bool {
+        self.plans.is_none() || self.limit_override.is_some()
+    }
+
+    /// Whether its counts are money: it has usage, is prepaid credit, or decides when credit pays.
+    #[must_use]
+    pub fn counts_money(&self) -> bool {
+        self.keeps_usage.is_some() || self.is_prepaid() || self.then.is_some()
     }
 
     /// Whether the policy has what `on_fault: serve` stands for: it prefers a token that passes twice to a

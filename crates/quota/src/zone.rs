@@ -117,6 +117,21 @@ impl Zone {
         (last.map_or(self.offset_s, |shift| shift.offset_s), next_s)
     }
 
+    /// What local clocks show at the Unix time `wall`, in microseconds since they showed the start of 1970.
+    #[must_use]
+    pub fn local(&self, wall: Micros) -> Micros {
+        wall + Micros::seconds(self.offset_at(wall.0.div_euclid(MICROS_PER_SECOND)).0)
+    }
+
+    /// The Unix time at which local clocks first show `local`, or pass over it.
+    #[must_use]
+    pub fn first_shows(&self, local: Micros) -> Micros {
+        first_shows(local, |at| {
+            let (offset_s, next_s) = self.offset_at(at.0.div_euclid(MICROS_PER_SECOND));
+            (Micros::seconds(offset_s), Micros(next_s.saturating_mul(MICROS_PER_SECOND)))
+        })
+    }
+
     /// The window that contains `wall`. A day begins when local clocks first show its date, so days have 23
     /// or 25 hours when daylight saving time starts or ends. A repeated hour is a window of its own.
     #[must_use]
@@ -127,7 +142,7 @@ impl Zone {
     /// Like [`Period::window_from`], by local days and hours.
     #[must_use]
     pub fn window_from(&self, period: Period, anchor: Micros, wall: Micros) -> Window {
-        let anchor = anchor + Micros::seconds(self.offset_at(anchor.0.div_euclid(MICROS_PER_SECOND)).0);
+        let anchor = self.local(anchor);
         self.local_window(period, wall, |local| period.window_from(anchor, local))
     }
 
@@ -140,22 +155,25 @@ impl Zone {
             let offset_s = if length_s < DAY_S { offset_s.rem_euclid(length_s) } else { offset_s };
             (Micros::seconds(offset_s), Micros(next_s.saturating_mul(MICROS_PER_SECOND)))
         };
-        let first_shows = |local: Micros| {
-            let mut from = local - Micros::seconds(OFFSET_MAX_S);
-            loop {
-                let (offset, next) = offset_at(from);
-                if local - offset < next || next <= from {
-                    return from.max(local - offset);
-                }
-                from = next;
-            }
-        };
+        let first_shows = |local| first_shows(local, offset_at);
         let local = window_at(wall + offset_at(wall).0);
         match first_shows(local.end) {
             end if wall < end => Window { start: first_shows(local.start), end },
             // Clocks were set back across a boundary.
             start => Window { start, end: first_shows(window_at(local.end).end) },
         }
+    }
+}
+
+/// When clocks first show `local`. `offset_at` gives their offset at a Unix time, and when it next changes.
+fn first_shows(local: Micros, offset_at: impl Fn(Micros) -> (Micros, Micros)) -> Micros {
+    let mut from = local - Micros::seconds(OFFSET_MAX_S);
+    loop {
+        let (offset, next) = offset_at(from);
+        if local - offset < next || next <= from {
+            return from.max(local - offset);
+        }
+        from = next;
     }
 }
 

@@ -252,7 +252,7 @@ pub struct PolicyState {
     pub overshoot: i64,
     /// Each region's reserve.
     pub parts: Vec<ShareState>,
-    /// `reserve`, `keep` or `local`; empty if the policy does not say.
+    /// `reserve`, `keep` or `local`, also by default; empty if a partition changes nothing.
     pub on_partition: String,
     /// `allow`, `allow_and_count`, `deny` or `local`.
     pub on_store_failure: String,

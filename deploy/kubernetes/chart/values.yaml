@@ -17,19 +17,19 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The policies of a new cluster. Later changes need `applyPolicies`, or `quorate policies apply`.
+# A change restarts the member, which applies it unless money is at stake or the policies were changed elsewhere.
 policies:
   - name: tenant-requests
     domain: api
     match: [{ key: tenant }]
     limit: { rate: 1000/s, burst: 2000 }
     mode: strict
-    # A region without a majority goes on with its leases, within the bound.
-    on_partition: keep
 
-# Every upgrade, rollback or sync then makes `policies` the cluster's, and undoes changes from elsewhere. Set it
-# in one region.
+# Every upgrade, rollback or sync then makes `policies` the cluster's without a restart, and undoes changes from
+# elsewhere. Set it in one region.
 applyPolicies: false
+# How many tokens of customers such a change may void, give away or charge twice. Give it for one upgrade, by --set.
+maxAtStake: 0
 
 # Further keys of the region file, which win over the chart's: see docs/reference/region-file.md.
 config: {}
@@ -116,7 +116,8 @@ gateway:
 
 networkPolicy:
   enabled: true
-  # Who may call: this namespace, and those with the label.
+  # Who may call, and so change counts: this namespace, and those with the label. Where no network plugin enforces
+  # that, any pod can, unless `config.caller_tokens_file` is set.
   callers:
     - podSelector: {}
     - namespaceSelector: { matchLabels: { quorate-callers: allowed } }

@@ -4,14 +4,17 @@
 
 mod cells;
 mod columns;
+mod dates;
+mod header;
 mod size;
 
 pub use columns::Choice;
 pub(super) use size::check_size;
 
 use columns::Column;
+use encoding_rs::Encoding;
 use quorate_config::error::excerpt;
-use quorate_config::to_text;
+use quorate_config::{NotText, decode_text};
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 
@@ -40,16 +43,14 @@ pub(super) struct Fault {
 
 type Fields = Map<String, Value>;
 
-/// The file's text, and a note if its encoding had to be guessed.
-pub(super) fn decode(bytes: Vec<u8>) -> (String, Option<&'static str>) {
-    to_text(bytes).map(|text| (text, None)).unwrap_or_else(|error| {
-        let (text, ..) = encoding_rs::WINDOWS_1252.decode(error.as_bytes());
-        (
-            text.into_owned(),
-            Some(
-                "is not UTF-8, so it is read as Windows-1252; for other alphabets, save it as \"CSV UTF-8\"",
-            ),
-        )
+/// The file's text, by its byte order mark or else in this `encoding`.
+pub(super) fn decode(bytes: &[u8], encoding: &'static Encoding) -> Result<String, Fault> {
+    decode_text(bytes, encoding).map_err(|NotText { line, .. }| {
+        let name = encoding.name();
+        let text = format!(
+            "this is not {name} text; save the file as \"CSV UTF-8\", or name its encoding, such as --encoding windows-1252"
+        );
+        Fault { line, text }
     })
 }
 
@@ -108,11 +109,7 @@ fn read_csv(
     // Old spreadsheets for the Mac end lines with a carriage return alone.
     let is_ended = text.ends_with(['\r', '\n']);
     let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n" + END;
-    let first = text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
-    let declared = first.trim_matches('"').strip_prefix("sep=").and_then(|rest| rest.bytes().next());
-    let most_used =
-        [b'\t', b';', b','].into_iter().max_by_key(|mark| first.bytes().filter(|byte| byte == mark).count());
-    let delimiter = declared.or(most_used).unwrap_or(b',');
+    let (text, delimiter) = header::from_here(&text, |title| choice.column_of(title, policies));
     let text = match without_spaces_before_quotes(&text, delimiter) {
         Ok(text) => text,
         Err(Fault { line, text }) => return add(line, Err(text)),
@@ -132,7 +129,7 @@ fn read_csv(
         })
     };
     // Text in memory cannot fail to be read.
-    let records = reader.records().filter_map(Result::ok).skip(declared.is_some().into());
+    let records = reader.records().filter_map(Result::ok);
     let mut records = records.filter(|record| record.iter().any(|cell| !cell.is_empty())).peekable();
     let is_end = |record: &csv::StringRecord| record.get(0) == Some(END);
     let Some(head) = records.next().filter(|head| !is_end(head)) else {
@@ -225,7 +222,7 @@ fn fields(columns: &[Column], record: &csv::StringRecord, delimiter: u8) -> Resu
         match column {
             Column::Name => fields.insert("name".into(), cells::name(cell)?.into()),
             Column::Plan => fields.insert("plan".into(), value(cell.into())),
-            Column::Anchor => fields.insert("anchor".into(), value(cells::date(cell)?)),
+            Column::Anchor => fields.insert("anchor".into(), value(dates::read(cell)?)),
             Column::Suspended => fields.insert("suspended".into(), cells::flag(cell)?.into()),
             Column::Limit(policy) => {
                 let amount = cells::number(cell, delimiter)

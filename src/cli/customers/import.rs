@@ -6,6 +6,7 @@ use crate::cli::EXIT_NO;
 use crate::cli::client::{self, Admin};
 use crate::cli::table::escaped;
 use anyhow::{Context as _, bail, ensure};
+use encoding_rs::Encoding;
 use futures::{StreamExt as _, stream};
 use quorate_server::admin::BATCH_MAX;
 use quorate_server::state::{CustomersChanged, State};
@@ -27,12 +28,14 @@ pub(super) const FAULTS_MAX: usize = 20;
 
 pub(super) async fn run(
     admin: &Admin,
-    (path, choice): (&Path, &file::Choice),
+    (path, encoding, choice): (&Path, &'static Encoding, &file::Choice),
     dry_run: bool,
     reason: &str,
 ) -> anyhow::Result<ExitCode> {
-    let (text, note) = file::decode(read(path)?);
-    note.inspect(|note| errln!("{}: {note}", path.display()));
+    let text = match file::decode(&read(path)?, encoding) {
+        Ok(text) => text,
+        Err(fault) => return Ok(refuse(path, vec![fault])),
+    };
     let (_, State { policies, .. }) = admin.send(admin.request(Method::GET, "state", &[])).await?;
     let sold = policies.iter().filter(|policy| policy.customer_key.is_some());
     let (rows, mut faults) = file::parse(&text, &Vec::from_iter(sold.map(|policy| &*policy.name)), choice);
@@ -50,16 +53,7 @@ pub(super) async fn run(
         }
     }
     if !faults.is_empty() {
-        faults.sort_by_key(|fault| fault.line);
-        for Fault { line, text } in faults.iter().take(FAULTS_MAX) {
-            errln!("{}:{line}: {}", path.display(), escaped(text));
-        }
-        errln!(
-            "{}: nothing was changed{}",
-            path.display(),
-            if faults.len() >= FAULTS_MAX { ", and there may be more faults" } else { "" }
-        );
-        return Ok(ExitCode::from(EXIT_NO));
+        return Ok(refuse(path, faults));
     }
     if total.added > total.room {
         bail!(
@@ -77,6 +71,16 @@ pub(super) async fn run(
         if dry_run { " (a dry run)" } else { "" }
     );
     Ok(ExitCode::SUCCESS)
+}
+
+fn refuse(path: &Path, mut faults: Vec<Fault>) -> ExitCode {
+    faults.sort_by_key(|fault| fault.line);
+    for Fault { line, text } in faults.iter().take(FAULTS_MAX) {
+        errln!("{}:{line}: {}", path.display(), escaped(text));
+    }
+    let more = if faults.len() >= FAULTS_MAX { ", and there may be more faults" } else { "" };
+    errln!("{}: nothing was changed{more}", path.display());
+    ExitCode::from(EXIT_NO)
 }
 
 async fn apply(admin: &Admin, batches: &[&[Row]], reason: &str) -> anyhow::Result<CustomersChanged> {

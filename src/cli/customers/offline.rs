@@ -3,7 +3,9 @@
 use super::file::{self, Fault};
 use super::import::{self, FAULTS_MAX};
 use crate::cli::table::escaped;
+use anyhow::anyhow;
 use quorate_config::customers::{FieldError, patched};
+use quorate_config::{NotText, to_text};
 use quorate_quota::customers::{Catalogue, Terms};
 use quorate_quota::policy::Policy;
 use serde_json::Value;
@@ -15,8 +17,9 @@ use std::path::Path;
 /// # Errors
 /// The file is unreadable, or a cluster with these `policies` would refuse some of its rows.
 pub fn read(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String, Terms>> {
-    let (text, note) = file::decode(import::read(path)?);
-    note.inspect(|note| errln!("{}: {note}", path.display()));
+    let unreadable =
+        |NotText { line, .. }| anyhow!("{}:{line}: this is not UTF-8 text; save it so", path.display());
+    let text = to_text(&import::read(path)?).map_err(unreadable)?;
     let catalogue = Catalogue::of(policies);
     let (rows, mut faults) = file::parse(
         &text,

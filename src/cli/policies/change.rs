@@ -28,11 +28,11 @@ pub struct ChangeArgs {
     /// Refuse to remove more than this many policies
     #[arg(long, value_name = "COUNT")]
     max_removals: Option<usize>,
-    /// Refuse to void, give away or double more than this many tokens of customers. 0 refuses every such
-    /// change, and any lower limit of a registered customer
+    /// Accept that up to this many tokens of customers are voided, given away or charged twice. 0 refuses
+    /// every such change, and any lower limit of a registered customer, even with --yes
     #[arg(long, value_name = "TOKENS")]
     max_at_stake: Option<u64>,
-    /// Do not ask before removing many policies, or putting money at stake. Only a terminal is ever asked
+    /// Accept any money at stake, and do not ask a terminal before removing many policies
     #[arg(long)]
     yes: bool,
     /// Check and print the changes without applying them
@@ -55,10 +55,10 @@ pub async fn run(
     target: &Target<'_>,
     args: &ChangeArgs,
 ) -> anyhow::Result<ExitCode> {
-    let mut args = args.clone();
+    let (mut args, mut accepted) = (args.clone(), None);
     let asks = !(args.yes || args.dry_run) && is_interactive();
-    if asks || args.max_removals.is_some() || args.max_at_stake.is_some() {
-        let plan = match send(admin, target, &ChangeArgs { dry_run: true, ..args.clone() }).await? {
+    if asks || args.yes || args.max_removals.is_some() || args.max_at_stake.is_some() {
+        let plan = match send(admin, target, &ChangeArgs { dry_run: true, ..args.clone() }, None).await? {
             Ok(plan) => plan,
             Err(code) => return Ok(code),
         };
@@ -67,7 +67,7 @@ pub async fn run(
             errln!("quorate: --max-removals {most}: this removes {removed}; it {}", summary(&plan));
             return Ok(ExitCode::from(EXIT_NO));
         }
-        if let Some(most) = args.max_at_stake.filter(|most| exceeds(&plan.money, *most)) {
+        if let Some(most) = args.max_at_stake.filter(|most| MoneyState::exceed(&plan.money, *most)) {
             plan.money.iter().for_each(|stake| errln!("quorate: --max-at-stake {most}: {}", stake.text));
             return Ok(ExitCode::from(EXIT_NO));
         }
@@ -77,20 +77,16 @@ pub async fn run(
         }
         // The approval covers only the change from the version that was compared.
         args.if_version = Some(plan.version.saturating_sub(1));
+        let any = (asks || args.yes).then(|| "any".to_owned());
+        accepted = args.max_at_stake.map(|most| most.to_string()).or(any).filter(|_| !plan.money.is_empty());
     }
-    let done = match send(admin, target, &args).await? {
+    let done = match send(admin, target, &args, accepted.as_deref()).await? {
         Ok(done) => done,
         Err(code) => return Ok(code),
     };
     outln!("{}", if args.json { serde_json::to_string(&done)? } else { summary(&done) });
     warn(&done);
     Ok(ExitCode::SUCCESS)
-}
-
-/// Some changes have no sum, such as a lower rate. Only 0 refuses those.
-fn exceeds(money: &[MoneyState], most: u64) -> bool {
-    let sum = money.iter().map(|stake| stake.amount).fold(0, u64::saturating_add);
-    sum > most || most == 0 && !money.is_empty()
 }
 
 /// Asks by a dry run what a policy file would do.
@@ -125,7 +121,10 @@ fn confirm(plan: &AppliedPolicies) -> anyhow::Result<bool> {
 
 fn warn(change: &AppliedPolicies) {
     let undo = format!("; to undo it: quorate policies rollback {}", change.version.saturating_sub(1));
-    let money = (!change.money.is_empty()).then_some("this changes what customers have paid for");
+    let money = (!change.money.is_empty()).then_some(match change.dry_run {
+        true => "this changes what customers pay for, so a script needs --yes or --max-at-stake",
+        false => "this changes what customers pay for",
+    });
     for grave in change.large_removal.as_deref().into_iter().chain(money) {
         errln!("warning: {grave}{}", if change.dry_run { "" } else { &undo });
     }
@@ -135,15 +134,18 @@ fn warn(change: &AppliedPolicies) {
     untold.for_each(|warning| errln!("warning: {warning}"));
 }
 
-/// Sends the change. If the daemon refuses it, prints why and returns the exit code.
+/// Sends the change, with the money at stake that is `accepted`. If the daemon refuses it, prints why and
+/// returns the exit code.
 async fn send(
     admin: &client::AdminArgs,
     target: &Target<'_>,
     args: &ChangeArgs,
+    accepted: Option<&str>,
 ) -> anyhow::Result<Result<AppliedPolicies, ExitCode>> {
     let (http, url) = (admin.endpoint.http()?, format!("{}/v1/policies", admin.endpoint.base()?));
     let mut query = format!("dry_run={}", args.dry_run);
     query.extend(args.reason.iter().map(|reason| format!("&reason={}", client::segment(reason))));
+    query.extend(accepted.map(|most| format!("&max_at_stake={most}")));
     let (name, mut request) = match target {
         Target::File(name, text) => {
             let request = http.put(format!("{url}?{query}")).header("content-type", "application/yaml");

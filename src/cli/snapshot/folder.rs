@@ -74,6 +74,15 @@ fn refounding_of(folder: &Path, owner: &str) -> anyhow::Result<Option<Refounding
     }))
 }
 
+/// Whether this `file` is a snapshot from before a [`Refounding`] that has led to the `new` one.
+pub fn knows_more(file: &Path, new: &SavedHeader) -> bool {
+    let content = file.is_file().then(|| fs::read(file).ok()).flatten();
+    let before = content.and_then(|content| SavedPool::verify(&content).ok());
+    before.is_some_and(|old| {
+        owner(&old) == owner(new) && new.applied < old.applied && !new.is_restored_since(&old)
+    })
+}
+
 fn owner_of(file: &Path) -> Option<&str> {
     Some(parse(file.file_name()?.to_str()?)?.0)
 }

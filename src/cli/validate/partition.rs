@@ -2,7 +2,7 @@
 
 use super::numbers::{per_second, tokens};
 use super::topology::Topology;
-use quorate_quota::amount::DRIFT_PPM;
+use quorate_quota::guarantee::drift_ppm;
 use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::{Division, Mode, OnPartition, Policy, Share};
 use serde_json::{Value as Json, json};
@@ -21,8 +21,8 @@ impl<'a> Partition<'a> {
 
     pub(super) fn to_json(&self) -> Json {
         json!({
-            "on_partition": self.division.pooled.then(|| self.setting().name()),
-            "bound_holds": self.setting() != OnPartition::Local && !self.policy.shadow,
+            "on_partition": self.division.pooled.then(|| self.policy.in_partition().name()),
+            "bound_holds": self.policy.in_partition() != OnPartition::Local && !self.policy.shadow,
         })
     }
 
@@ -31,7 +31,7 @@ impl<'a> Partition<'a> {
         if !self.has_pool() {
             return "costs nothing, since each region's share is fixed".into();
         }
-        match self.setting() {
+        match self.policy.in_partition() {
             OnPartition::Local if self.policy.leases_permits() => {
                 "a cut-off region serves the whole limit".into()
             }
@@ -48,14 +48,6 @@ impl<'a> Partition<'a> {
         self.division.shares.len() == 1
     }
 
-    fn setting(&self) -> OnPartition {
-        match self.policy.on_partition {
-            Some(written) => written,
-            None if self.is_only_region() && self.policy.needs_liveness() => OnPartition::Keep,
-            None => OnPartition::Reserve,
-        }
-    }
-
     /// Whether a tenant can have more than the reserves. A customer's limit may exceed the policy's.
     fn has_pool(&self) -> bool {
         self.division.pooled && (self.division.pool().1.is_positive() || self.policy.is_sized())
@@ -69,7 +61,8 @@ impl<'a> Partition<'a> {
     fn reserve(&self) -> String {
         let share = self.least();
         if self.policy.leases_rate() {
-            return format!("{}, burst {}", per_second(share.rate.discount(DRIFT_PPM)), tokens(share.cap()));
+            let rate = share.rate.discount(drift_ppm(self.division.shares.len()));
+            return format!("{}, burst {}", per_second(rate), tokens(share.cap()));
         }
         self.policy.scale.count(share.cap()).to_string()
     }

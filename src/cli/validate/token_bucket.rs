@@ -4,8 +4,8 @@ use super::caveats::{charge_name, describe_overshoot, holds_without_store, witho
 use super::numbers::{number, per_second, tokens};
 use super::topology::Topology;
 use super::waits;
-use quorate_quota::amount::{DRIFT_PPM, Tokens};
-use quorate_quota::guarantee::{Guarantee, PoolThroughput};
+use quorate_quota::amount::Tokens;
+use quorate_quota::guarantee::{Guarantee, PoolThroughput, drift_ppm};
 use quorate_quota::policy::{Policy, Share};
 use serde_json::{Value as Json, json};
 use std::fmt::Write as _;
@@ -17,7 +17,7 @@ pub fn to_json(policy: &Policy, guarantee: &Guarantee) -> Json {
         .map(|(region, share)| {
             json!({
                 "region": &**region,
-                "rate_micro_per_s": share.rate.discount(DRIFT_PPM).0,
+                "rate_micro_per_s": share.rate.discount(drift_ppm(guarantee.shares.len())).0,
                 "burst_micro": share.burst.0,
                 "overdraft_micro": share.overdraft.0,
             })
@@ -67,9 +67,10 @@ pub fn describe(
         )?;
     }
     let note = topology.assumption_note(policy, parts.len());
-    writeln!(text, "  each region always has, less 1% for clocks{note}:")?;
+    let drift = drift_ppm(parts.len());
+    writeln!(text, "  each region always has{}{note}:", if drift > 0 { ", less 1% for clocks" } else { "" })?;
     for (region, share) in parts {
-        writeln!(text, "    {region}: {}", share_text(share))?;
+        writeln!(text, "    {region}: {}", share_text(share, drift))?;
     }
     if let Some(throughput) = pool {
         describe_pool(text, guarantee, throughput)?;
@@ -113,8 +114,8 @@ fn describe_pool(text: &mut String, guarantee: &Guarantee, throughput: &PoolThro
     Ok(())
 }
 
-fn share_text(share: &Share) -> String {
-    let mut text = format!("{}, burst {}", per_second(share.rate.discount(DRIFT_PPM)), tokens(share.burst));
+fn share_text(share: &Share, drift_ppm: i64) -> String {
+    let mut text = format!("{}, burst {}", per_second(share.rate.discount(drift_ppm)), tokens(share.burst));
     if share.overdraft.is_positive() {
         let _ = write!(text, ", and {} above the limit", tokens(share.overdraft));
     }

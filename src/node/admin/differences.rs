@@ -122,18 +122,12 @@ impl<'a> Differences<'a> {
     }
 }
 
-/// What a change of a policy's `usage` takes from invoices.
+/// What the first rows of a policy lack that gets `usage`. `money` tells of one that loses it.
 fn usage_warning(old: &Policy, new: &Policy) -> Option<String> {
-    let effect = match (old.keeps_usage, new.keeps_usage) {
-        (Some(_), None) => "no longer counts usage: its rows will lack all later charges",
-        (None, Some(_)) if old.period().is_some() => {
-            "begins to count usage: the rows of its running windows lack all earlier charges, and have no mark \
-             unless it has counted usage before"
-        }
-        (Some(before), Some(after)) if after < before => "keeps usage for less time: export older rows first",
-        _ => return None,
-    };
-    Some(format!("`{}` {effect}", new.name))
+    let begins = old.keeps_usage.is_none() && new.keeps_usage.is_some() && old.period().is_some();
+    let effect =
+        "begins to count usage: the rows of its running windows lack all earlier charges, and are marked";
+    begins.then(|| format!("`{}` {effect}", new.name))
 }
 
 /// Whether customers may pay for the policy's limit or its usage.

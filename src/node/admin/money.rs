@@ -11,7 +11,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{Book, CustomerId, Plan, starting_credit};
 use quorate_quota::limit::{Amount, Limit};
-use quorate_quota::policy::Policy;
+use quorate_quota::policy::{KeyMatch, Policy, ValueMatch};
 use quorate_quota::redaction::Redaction;
 use quorate_server::state::MoneyState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,16 +52,18 @@ struct Balances {
 pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<Policy>]) -> Vec<MoneyState> {
     let known: BTreeSet<&str> = before.iter().map(|old| &*old.name).collect();
     let by_name: BTreeMap<&str, &Policy> = next.iter().map(|new| (&*new.name, &**new)).collect();
-    let added = Vec::from_iter(next.iter().filter(|new| is_sold(new) && !known.contains(&*new.name)));
+    let added_any = Vec::from_iter(next.iter().filter(|new| !known.contains(&*new.name)).map(|new| &**new));
+    let added = Vec::from_iter(added_any.iter().copied().filter(|new| is_sold(new)));
     let mut stakes = Vec::new();
     for old in before.iter().filter(|old| is_billed(old)) {
         let kept = by_name.get(&*old.name).copied();
         stakes.extend(kept.and_then(|new| other_cost(old, new)));
         stakes.extend(kept.and_then(|new| lowered_limit(accounts, old, new)));
+        stakes.extend(unbilled(accounts, old, kept, &added_any));
         if !is_sold(old) {
             continue;
         }
-        let renamed = || added.iter().find(|new| takes_the_place(old, new)).map(|new| &***new);
+        let renamed = || added.iter().copied().find(|new| takes_the_place(old, new));
         match kept.or_else(renamed) {
             Some(new) if new.name == old.name && counts_alike(old, new) => {
                 stakes.extend(raised_start(accounts, old, new));
@@ -71,10 +73,71 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
                 stakes.extend(new_credit(accounts, old, new.filter(|new| is_sold(new))))
             }
             Some(new) if is_sold(new) => stakes.extend(new_quota(accounts, old, new)),
-            _ => {}
+            _ => stakes.extend(lost_top_ups(&accounts.balances(old), old, None)),
         }
     }
+    stakes.extend(added.iter().filter_map(|new| credit_beside_quota(accounts, new, next)));
     stakes
+}
+
+/// A policy that has rows of usage stops billing some requests, or drops rows. `kept` is its next
+/// version, and an `added` policy may take its place.
+fn unbilled(
+    accounts: &Accounts,
+    old: &Policy,
+    kept: Option<&Policy>,
+    added: &[&Policy],
+) -> Option<MoneyState> {
+    let keep = old.keeps_usage?;
+    let counts_the_same = |new: &&Policy| new.keeps_usage.is_some() && takes_the_place(old, new);
+    let effect = match kept {
+        // `new_credit` tells of removed credit, and `new_quota` of a renamed quota.
+        None if old.is_prepaid() || added.iter().any(counts_the_same) => return None,
+        None => "is removed, so its requests are no longer billed",
+        Some(new) if new.keeps_usage.is_none() => {
+            "no longer counts usage, so its requests are no longer billed"
+        }
+        Some(new) if new.domain != old.domain => {
+            "has another domain, so today's requests are no longer billed"
+        }
+        Some(new) if narrows(old, new) => "matches fewer values, whose requests are no longer billed",
+        Some(new) if new.shadow && !old.is_prepaid() => {
+            "becomes a shadow, which lets customers exceed their plans"
+        }
+        Some(new) if new.keeps_usage < Some(keep) => "keeps usage for less time; export older rows first",
+        Some(_) => return None,
+    };
+    let has_rows = accounts.usage.periods().any(|period| period.policy == old.name);
+    has_rows.then(|| without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
+}
+
+/// Whether the `new` version lacks requests of the `old`: it needs a further key, or other values.
+fn narrows(old: &Policy, new: &Policy) -> bool {
+    let is_any = |value: &ValueMatch| *value == ValueMatch::Any || value.shared_as() == Some("");
+    let covers = |new: &KeyMatch, old: &KeyMatch| match (&new.value, &old.value) {
+        _ if new.key != old.key => false,
+        (ValueMatch::Prefix(_), ValueMatch::Exact(text) | ValueMatch::Prefix(text)) => {
+            new.value.accepts(text)
+        }
+        (wide, narrow) => is_any(wide) || wide == narrow,
+    };
+    new.matches.iter().any(|new| !old.matches.iter().any(|old| covers(new, old)))
+}
+
+/// New credit that no quota names in `then` is charged on top of a quota with the same requests.
+fn credit_beside_quota(accounts: &Accounts, credit: &Policy, next: &[Arc<Policy>]) -> Option<MoneyState> {
+    let is_followed = next.iter().any(|quota| quota.then.as_ref() == Some(&credit.name));
+    (credit.is_prepaid() && !is_followed && accounts.book.size() > 0).then_some(())?;
+    let charges_alike = |quota: &&Arc<Policy>| {
+        (&quota.domain, &quota.matches, &quota.cost) == (&credit.domain, &credit.matches, &credit.cost)
+    };
+    let quota = next.iter().filter(charges_alike).find(|quota| is_sold(quota) && !quota.is_prepaid())?;
+    let (credit_name, quota) = (&credit.name, &quota.name);
+    let text = format!(
+        "`{credit_name}` is charged for every request, also for those within `{quota}`, and denies all who have \
+         no credit; add `then: {credit_name}` to `{quota}`"
+    );
+    Some(without_sum(credit, MoneyState::DOUBLED, 0, text))
 }
 
 fn is_sold(policy: &Policy) -> bool {
@@ -110,19 +173,24 @@ fn new_quota(accounts: &Accounts, old: &Policy, new: &Policy) -> Vec<MoneyState>
         Some(balance) => balance.left,
         None => size(&accounts.book.base_limit(new, *id)),
     };
-    let kept = |id| after.of.get(id).map_or(0, |balance| balance.bought);
-    let voided = before.of.iter().map(|(id, was)| was.bought.saturating_sub(kept(id)));
     let again = before.of.iter().map(|(id, was)| was.used.min(left(id)));
-    let voided = before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
-        format!("loses its top-ups: this voids {sum} of {customers}; add them again afterwards")
-    });
+    let voided = lost_top_ups(&before, old, Some(&after));
     let again = before.stake(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
         format!("forgets what was used: this gives away {sum} to {customers}, who can spend it again")
     });
     voided.into_iter().chain(again).collect()
 }
 
-/// A misspelt cost makes every request free, so there is no sum to name.
+/// The top-ups of the balances `before` that those `after` lack.
+fn lost_top_ups(before: &Balances, old: &Policy, after: Option<&Balances>) -> Option<MoneyState> {
+    let kept = |id| after.and_then(|after| after.of.get(id)).map_or(0, |balance| balance.bought);
+    let voided = before.of.iter().map(|(id, was)| was.bought.saturating_sub(kept(id)));
+    before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
+        format!("loses its top-ups: this voids {sum} of {customers}; add them again afterwards")
+    })
+}
+
+/// Nothing tells what requests will cost instead, so there is no sum to name.
 fn other_cost(old: &Policy, new: &Policy) -> Option<MoneyState> {
     Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, cost_warning(old, new)?))
 }

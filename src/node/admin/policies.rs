@@ -5,7 +5,9 @@ use super::history::InForce;
 use super::money::{self, Accounts};
 use super::own_limits;
 use super::proposal::{apply_error, catch_up, check_level, note};
+use crate::node::eviction;
 use crate::node::member::MemberDaemon;
+use crate::node::overview::STALE_AFTER;
 use quorate_clock as clock;
 use quorate_config as config;
 use quorate_gateway::blocking;
@@ -26,6 +28,8 @@ use tokio::time::Instant;
 
 /// How long a change of policies may take to be committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most stakes that a refusal names. A dry run has all.
+const STAKES_NAMED_MAX: usize = 5;
 const REFUSED: &str = "the cluster refused the policies: earlier changes wait for regions to acknowledge \
                        them, or it has not been founded; `quorate status` shows which regions are missing";
 
@@ -48,6 +52,7 @@ pub async fn apply_policies(
         return Err(ApplyError::Refused(needed.to_string()));
     }
     let differences = Differences::between(&in_force.policies, &policies);
+    check_stores(daemon, &differences).map_err(ApplyError::Refused)?;
     let total = in_force.policies.iter().filter(|policy| !in_force.is_followed(policy)).count();
     let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();
     let (withheld, layouts) = preview(daemon, written.clone()).await?;
@@ -57,10 +62,8 @@ pub async fn apply_policies(
     warnings.extend(differences.warnings(&withheld, &layout_changes));
     warnings.extend(lost_limits);
     warnings.extend(quorate_config::warnings::of_plans(&written));
-    if regions.len() > 1 {
-        warnings.extend(config::unchosen::of_policies(
-            written.iter().filter(|policy| !in_force.is_followed(policy)),
-        ));
+    if !change.dry_run && MoneyState::exceed(&money, change.max_at_stake) {
+        return Err(ApplyError::Refused(refusal_of(&money)));
     }
     let answer = AppliedPolicies {
         version: in_force.version.saturating_add(1),
@@ -92,6 +95,31 @@ pub async fn apply_policies(
         Some(PolicyOutcome::Conflict(version)) => Err(ApplyError::Conflict(version)),
         _ => Err(ApplyError::Refused(REFUSED.into())),
     }
+}
+
+fn refusal_of(money: &[MoneyState]) -> String {
+    let stakes = Vec::from_iter(money.iter().take(STAKES_NAMED_MAX).map(|stake| &*stake.text)).join(". ");
+    format!(
+        "this changes what customers pay for. {stakes}. To accept that, add --yes or --max-at-stake to \
+         the command, or `max_at_stake=any` to the request"
+    )
+}
+
+/// Refuses a policy that would keep a region from being ready, because its Redis evicts keys.
+fn check_stores(daemon: &MemberDaemon, differences: &Differences<'_>) -> Result<(), String> {
+    let newly = |&(old, new): &(Option<&Policy>, Option<&Policy>)| {
+        new.filter(|new| eviction::is_refused_by(new) && !old.is_some_and(eviction::is_refused_by))
+            .map(|new| Arc::clone(&new.name))
+    };
+    let Some(policy) = differences.0.iter().find_map(newly) else { return Ok(()) };
+    let elsewhere = || {
+        let overview = daemon.overview().data();
+        let mut reports = overview.peer_reports.iter().filter(|(_, (at, _))| at.elapsed() < STALE_AFTER);
+        let (region, _) = reports.find(|(_, (_, report))| report.region.store.evicts)?;
+        Some(format!("the Redis of {region} evicts keys; set maxmemory-policy noeviction"))
+    };
+    let why = daemon.store().health().evicts.or_else(elsewhere);
+    why.map_or(Ok(()), |why| Err(eviction::refusal(&policy, &why)))
 }
 
 /// What the pool would withhold of these policies' limits, and which layouts would begin later.

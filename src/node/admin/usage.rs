@@ -1,6 +1,7 @@
 //! Selects rows from a copy of the pool's usage.
 
 mod gaps;
+mod range;
 mod sums;
 
 use super::customers::time_text;
@@ -15,9 +16,10 @@ use quorate_quota::customers::{Book, CustomerId};
 use quorate_quota::limit::{Amount, Period};
 use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
-use quorate_quota::usage::Values;
-use quorate_server::admin::{ApplyError, UsageQuery, UsageScan};
+use quorate_quota::usage::{UsagePeriod, Values};
+use quorate_server::admin::{ApplyError, TimeRange, UsageQuery, UsageScan};
 use quorate_server::state::{UnitState, UsageGap, UsagePage, UsageState};
+use range::Rule;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use sums::{BY_WINDOW, Grouping};
@@ -48,7 +50,7 @@ impl Threshold {
 pub(super) struct Selection {
     usage: Usage,
     gaps: UsageGaps,
-    /// The gaps in the times of the query.
+    /// The gaps in the times of the query, and in the windows that it selects.
     listed_gaps: Vec<UsageGap>,
     former_terms: FormerTerms,
     set_backs: SetBacks,
@@ -59,8 +61,7 @@ pub(super) struct Selection {
     above: Option<Threshold>,
     left_below: Option<i64>,
     grouping: Option<Grouping>,
-    /// The query's times select a window only by its start.
-    is_by_start: bool,
+    rule: Rule,
     redaction: Redaction,
     /// The customer that all rows belong to, if that is known.
     owner: Option<CustomerId>,
@@ -98,8 +99,8 @@ impl Selection {
         }
         let now = daemon.core().time().now().unwrap_or_default();
         let in_force = policies.values().filter(|policy| policy.keeps_usage.is_some());
-        let names = in_force.map(|policy| &*policy.name).chain(counted.iter().copied()).collect();
-        let listed_gaps = gaps::list((&usage, &gaps), &names, &query, now);
+        let names = in_force.map(|policy| &*policy.name).chain(counted.iter().copied());
+        let names: BTreeSet<String> = names.map(str::to_owned).collect();
         let is_selected = |name: &str| query.policy.as_deref().is_none_or(|policy| policy == name);
         policies.retain(|name, policy| {
             is_selected(name) && (policy.keeps_usage.is_some() || counted.contains(&**name))
@@ -111,7 +112,7 @@ impl Selection {
         let mut selection = Self {
             usage,
             gaps,
-            listed_gaps,
+            listed_gaps: Vec::new(),
             former_terms,
             set_backs,
             book,
@@ -120,13 +121,15 @@ impl Selection {
             above,
             left_below,
             grouping,
-            is_by_start: false,
+            rule: Rule::default(),
             redaction,
             owner,
             now,
             stale: super::staleness::reasons(daemon),
         };
         selection.take_options(has_removed)?;
+        selection.listed_gaps =
+            gaps::list((&selection.usage, &selection.gaps), &names, selection.span(), now);
         if !has_removed {
             selection.check_keys()?;
             selection.owner = selection.only_owner();
@@ -146,13 +149,10 @@ impl Selection {
             let amount = text.parse().ok().filter(|amount| *amount >= 0);
             self.left_below = Some(amount.ok_or_else(|| invalid(problem()))?);
         }
-        self.is_by_start = match self.take(UsageQuery::SELECT_BY, has_removed).as_deref() {
-            None | Some("overlap") => false,
-            Some("start") => true,
-            Some(other) => {
-                return Err(invalid(format!("select_by: is {}; write `start` or `overlap`", excerpt(other))));
-            }
-        };
+        if let Some(text) = self.take(UsageQuery::SELECT_BY, has_removed) {
+            let problem = || format!("select_by: is {}; write `end`, `start` or `overlap`", excerpt(&text));
+            self.rule = Rule::named(&text).ok_or_else(|| invalid(problem()))?;
+        }
         self.grouping = self.take(UsageQuery::SUM_BY, has_removed).as_deref().map(Grouping::parse);
         let mut keys = self.grouping.iter().flat_map(Grouping::keys);
         // An old row may have a key that its policy has lost.
@@ -183,6 +183,28 @@ impl Selection {
 
     fn is_of_policy(&self, row: &UsageRow<'_>) -> bool {
         self.query.policy.as_ref().is_none_or(|policy| *row.period.policy == **policy)
+    }
+
+    fn is_in_range(&self, period: &UsagePeriod) -> bool {
+        let zone = || self.policies.get(&period.policy).and_then(|policy| policy.zone());
+        self.query.from.or(self.query.to).is_none() || self.rule.selects(&self.query, period.window, zone())
+    }
+
+    /// The times of the query, widened to the windows that it selects. Credit's endless one is left out.
+    fn span(&self) -> TimeRange {
+        let (mut from, mut to) = (self.query.from, self.query.to);
+        let is_asked = |period: &&UsagePeriod| {
+            self.query.policy.as_ref().is_none_or(|policy| *period.policy == **policy)
+                && period.window != Period::Never.window_at(period.window.start)
+                && self.is_in_range(period)
+        };
+        for period in
+            self.usage.periods().take_while(|_| self.query.from.or(self.query.to).is_some()).filter(is_asked)
+        {
+            from = from.map(|from| from.min(period.window.start));
+            to = to.map(|to| to.max(period.window.end));
+        }
+        TimeRange { from, to }
     }
 
     /// Nobody is near the limit of an ended window, so those count only if the query has times.
@@ -274,8 +296,7 @@ impl Selection {
     }
 
     fn selects(&self, row: &UsageRow<'_>) -> bool {
-        let UsageQuery { customer, values, from, to, .. } = &self.query;
-        let (name, window) = (&row.period.policy, row.period.window);
+        let (UsageQuery { customer, values, .. }, name) = (&self.query, &row.period.policy);
         let has = |key: &str, value: &str| {
             let value = self.redaction.display_once(key, value);
             row.values.entries().any(|entry| entry == (key, Values::shortened(&value)))
@@ -290,8 +311,7 @@ impl Selection {
                 && row.values.entries().any(|(key, _)| has(key, customer) && marks(key))
         };
         self.is_of_policy(row)
-            && from.is_none_or(|from| if self.is_by_start { from <= window.start } else { from < window.end })
-            && to.is_none_or(|to| window.start < to)
+            && self.is_in_range(row.period)
             && customer
                 .as_ref()
                 .is_none_or(|customer| has(self.customer_key(name), customer) || is_marked(customer))

@@ -135,7 +135,7 @@ fn whole(policy: Policy) -> Policy {
         wait: Micros::ZERO,
         on_partition: None,
         on_store_failure,
-        takes_overrides: false,
+        limit_override: None,
         ..policy
     }
     .as_written()
@@ -153,6 +153,7 @@ fn activate(config: &Config, core: &Core, (policies, upgraded_at): &(Vec<Policy>
         let share =
             division.as_ref().and_then(|division| division.shares.first()).copied().unwrap_or_default();
         ActivePolicy::new(id, Arc::new(policy.clone()), division.as_ref(), share, None, core.metrics())
+            .with_whole_rate()
     };
     let (version, compiled) = (before.version + 1, policies.iter().map(compile).collect());
     let mut next =

@@ -21,11 +21,16 @@ const OTHERS: &str = "(others)";
 /// This region's tenants of one bucket.
 pub fn tenants_here(daemon: &MemberDaemon, policy: u32, bucket: BucketId) -> Option<Vec<TenantState>> {
     let (active, shared) = (daemon.core().active(), daemon.core().shares().get(policy, &bucket)?);
-    Some(busiest(daemon, active.policy(policy)?.policy.marks()?, shared.rates()))
+    Some(busiest(daemon, active.policy(policy)?.policy.marks()?, shared.rates(), NAMED_MAX))
 }
 
-/// Adds up the `rates` of equal tenants, which different buckets may have.
-fn busiest(daemon: &MemberDaemon, sharing: &Sharing, rates: Vec<TenantRates>) -> Vec<TenantState> {
+/// Adds up the `rates` of equal tenants, which different buckets may have, and names the first few.
+fn busiest(
+    daemon: &MemberDaemon,
+    sharing: &Sharing,
+    rates: Vec<TenantRates>,
+    named_max: usize,
+) -> Vec<TenantState> {
     let add =
         |sum: &mut [i64; 3], more: [i64; 3]| *sum = [0, 1, 2].map(|at| sum[at].saturating_add(more[at]));
     let mut sums = BTreeMap::<(Class, Arc<str>), [i64; 3]>::new();
@@ -35,7 +40,7 @@ fn busiest(daemon: &MemberDaemon, sharing: &Sharing, rates: Vec<TenantRates>) ->
     let mut ranked = Vec::from_iter(sums.into_iter().filter(|(_, [asked, ..])| *asked > 0));
     ranked.sort_by_key(|(_, [asked, ..])| Reverse(*asked));
     let mut others = BTreeMap::<Class, [i64; 3]>::new();
-    for ((class, _), rates) in ranked.split_off(ranked.len().min(NAMED_MAX)) {
+    for ((class, _), rates) in ranked.split_off(ranked.len().min(named_max)) {
         add(others.entry(class).or_default(), rates);
     }
     let state = |class, tenant, [asked, admitted, yielded]: [i64; 3]| {
@@ -80,10 +85,13 @@ pub fn update_metrics(daemon: &MemberDaemon) {
     for shared in core.shares().all() {
         rates.entry(shared.policy).or_default().extend(shared.rates());
     }
-    let mut series = Vec::new();
+    // Metrics that are open beside a token must name no tenant.
+    let are_open = daemon.config().admin_token.is_some() && !daemon.config().admin_reads_need_token;
+    let (mut series, named_max) = (Vec::new(), if are_open { 0 } else { NAMED_MAX });
     for (id, rates) in rates.into_iter().take(POLICIES_MAX) {
         let Some(policy) = active.policy(id).map(|active| &active.policy) else { continue };
-        for of in policy.marks().map(|sharing| busiest(daemon, sharing, rates)).unwrap_or_default() {
+        for of in policy.marks().map(|sharing| busiest(daemon, sharing, rates, named_max)).unwrap_or_default()
+        {
             for (result, rate) in [("asked", of.asked), ("admitted", of.admitted), ("yielded", of.yielded)] {
                 let tenant = of.tenant.clone().unwrap_or_else(|| OTHERS.into());
                 let labels =

@@ -160,7 +160,11 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
                     .filter(|_| !policy.is_prepaid())
                     .and_then(|window| u64::try_from(window.end.ceil_millis()).ok()),
                 slides_over_ms: policy.slides_over().map(|window| window.ceil_millis()),
-                on_partition: policy.on_partition.map(|value| value.name().into()).unwrap_or_default(),
+                on_partition: view
+                    .division
+                    .filter(|division| division.pooled)
+                    .map_or("", |_| policy.in_partition().name())
+                    .into(),
                 on_store_failure: on_store_failure(policy.on_store_failure).into(),
                 wait_ms: u64::try_from(policy.wait.ceil_millis()).unwrap_or(0),
             }

@@ -78,9 +78,9 @@ async fn the_back_office_s_token_is_good_for_customers_and_usage_alone() {
 }
 
 #[tokio::test]
-async fn a_plan_that_is_spelt_in_two_ways_gets_a_warning() {
+async fn a_plan_that_is_spelt_in_two_ways_is_refused() {
     let (_redis, daemon) = alone().await;
     let misspelt = POLICIES.replace("pro: { concurrent", "Pro: { concurrent");
     let answer = daemon.admin().put_yaml("/v1/policies?dry_run=1", &misspelt).await.unwrap();
-    assert!(answer.json()["warnings"].to_string().contains("are two plans"), "{answer:?}");
+    assert!(answer.status == 400 && answer.text.contains("spell it the same"), "{answer:?}");
 }

@@ -20,7 +20,7 @@ async fn a_bad_row_changes_nothing_and_a_good_file_is_safe_to_repeat() {
     let mut good = String::from("\u{feff}Name;Plan;strict;rate\r\n");
     (0..4_500).for_each(|n| write!(good, "c{n};pro;1.500.000;\"2/s, burst 9\"\r\n").unwrap());
 
-    let (code, said) = import(&format!("{good}late;Pro;;\r\nlast;;many;\r\n")).await;
+    let (code, said) = import(&format!("{good}late;prro;;\r\nlast;;many;\r\n")).await;
     assert_eq!(code, Some(1), "{said}");
     for part in ["customers.csv:4502: `plan`", "`pro`", ":4503: `limits.strict`", "nothing was changed"] {
         assert!(said.contains(part), "{part} in {said}");

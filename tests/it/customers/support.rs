@@ -219,7 +219,7 @@ async fn rows_are_summed_by_keys_and_over_a_range() {
             ]),
         ),
         (
-            "sum_by=customer&from=2041-03-02&to=2041-03-03T01:00:00Z",
+            "sum_by=customer&from=2041-03-02&to=2041-03-03T01:00:00Z&select_by=overlap",
             json!([
                 [{"customer": "acme"}, 550, time(2), time(4), "pro"],
                 [{"customer": "free"}, 5, time(2), time(4), null],

@@ -168,7 +168,7 @@ async fn a_subscriber_s_month_turns_on_its_day_and_then_becomes_final() {
     answers(&apis, bucket, "used", 40).await;
     assert_eq!(exhaust(&apis, bucket, &[10]).await, 860);
     usage(&admin.fresh(), bucket, &[900, 900]).await;
-    let past = admin.fresh().get("/v1/usage?customer=acme&to=2041-02-28").await.unwrap().json();
+    let past = admin.fresh().get("/v1/usage?customer=acme&to=2041-03-01").await.unwrap().json();
     assert_eq!(past["usage"].as_array().map(Vec::len), Some(1), "{past}");
 }
 

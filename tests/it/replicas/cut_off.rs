@@ -141,9 +141,7 @@ async fn without_a_majority_regions_on_sentinel_and_on_a_cluster_serve_too() {
 }
 
 async fn fail_open(daemon: &Daemon, args: &[&str]) -> (Option<i32>, String) {
-    let file = daemon.config_file().with_file_name("token");
-    std::fs::write(&file, TOKEN).expect("the token is written");
-    command(daemon, &[&["fail-open", "--token-file", &file.to_string_lossy()], args].concat()).await
+    command(daemon, &[&["fail-open", &daemon.token_flag().expect("a token")], args].concat()).await
 }
 
 /// Waits until a new tenant is denied for want of a lease.

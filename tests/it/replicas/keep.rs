@@ -1,4 +1,4 @@
-//! `on_partition: keep`, on members and replicas.
+//! `on_partition: keep`, which is the default, on members and replicas.
 
 use super::fixture::{answers, check, replica_of};
 use crate::stores::Shards;
@@ -10,19 +10,14 @@ use std::time::Duration;
 const POLICIES: &str = "
 policies:
   - { name: kept, domain: kept, match: [{ key: k }], limit: { rate: 100/s, burst: 100 }, mode: strict, on_partition: keep }
-  - name: sold
-    domain: sold
-    match: [{ key: k }]
-    customer_key: k
-    limit: { rate: 100/s, burst: 100 }
-    mode: strict
-    on_partition: keep
+  - { name: sold, domain: sold, match: [{ key: k }], customer_key: k, limit: { rate: 100/s, burst: 100 }, mode: strict }
   - { name: usual, domain: usual, match: [{ key: k }], limit: { rate: 100/s, burst: 100 }, mode: strict }
+  - { name: bare, domain: bare, match: [{ key: k }], limit: { rate: 100/s, burst: 100 }, mode: strict, on_partition: reserve }
 ";
 pub const BEYOND_LIVENESS: Duration = Duration::from_secs(14);
 
 async fn visit(daemon: &Daemon) {
-    for domain in ["kept", "sold", "usual"] {
+    for domain in ["kept", "sold", "usual", "bare"] {
         answers(daemon, (domain, "a", 10), 200).await;
     }
 }
@@ -36,9 +31,9 @@ async fn a_region_that_is_cut_off_keeps_half_and_the_others_get_the_rest() {
     visit(&replica).await;
     cluster.cut_off(0);
     tokio::time::sleep(BEYOND_LIVENESS).await;
-    assert_eq!(check(member, "usual", "a", 20).await.status, 429);
-    answers(other, ("usual", "a", 80), 200).await;
-    for domain in ["kept", "sold"] {
+    assert_eq!(check(member, "bare", "a", 20).await.status, 429);
+    answers(other, ("bare", "a", 80), 200).await;
+    for domain in ["kept", "sold", "usual"] {
         for daemon in [member, &replica, other] {
             let refused = check(daemon, domain, "a", 60).await;
             assert_eq!(refused.reason(), "no_lease", "{domain}: {}", refused.text);
@@ -78,7 +73,7 @@ async fn without_a_majority_regions_on_sentinel_and_on_a_cluster_keep_their_leas
     let plan = Plan { policies: POLICIES.into(), stores, env: Plan::patient(), ..Plan::default() };
     let cluster = Cluster::start(plan).await;
     let homes = [(replica_of(&cluster.daemons[0]).await, "a"), (replica_of(&cluster.daemons[1]).await, "b")];
-    let domains = [("kept", 200), ("sold", 200), ("usual", 429)];
+    let domains = [("kept", 200), ("sold", 200), ("usual", 200), ("bare", 429)];
     for (replica, tenant) in &homes {
         for (domain, _) in domains {
             answers(replica, (domain, tenant, 10), 200).await;

@@ -218,9 +218,24 @@ impl Daemon {
         self.grpc
     }
 
+    /// The `admin_token` of its file.
+    fn token(&self) -> Option<&str> {
+        self.settings.more.lines().find_map(|line| line.strip_prefix("admin_token: "))
+    }
+
+    /// The flag by which a command sends its `admin_token`.
+    #[allow(dead_code, reason = "not for the benches")]
+    pub fn token_flag(&self) -> Option<String> {
+        let file = self.folder.path().join("token");
+        std::fs::write(&file, self.token()?).expect("the token is written");
+        Some(format!("--token-file={}", file.display()))
+    }
+
     /// `/v1/state`
     pub async fn state(&self) -> Result<Value, String> {
-        let answer = self.admin().get("/v1/state").await?;
+        let bearer = self.token().map(|token| format!("Bearer {token}"));
+        let headers = Vec::from_iter(bearer.as_deref().map(|bearer| ("authorization", bearer)));
+        let answer = self.admin().get_with("/v1/state", &headers).await?;
         hold(answer.status == 200, || format!("/v1/state: {} {}", answer.status, answer.text))?;
         Ok(answer.json())
     }

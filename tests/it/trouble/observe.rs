@@ -36,7 +36,9 @@ pub async fn degraded(daemon: &Daemon, cause: &str, text: &str) -> String {
         hold(is_logged, || "not in the log".into())?;
         let (metrics, label) = (daemon.admin().get("/metrics").await?.text, format!("cause=\"{cause}\"}} 1"));
         hold(metrics.contains(&label), || "not in the metrics".into())?;
-        let (code, status) = command(daemon, &["status"]).await;
+        let token = daemon.token_flag();
+        let (code, status) =
+            command(daemon, &Vec::from_iter(["status"].into_iter().chain(token.as_deref()))).await;
         let first = status.lines().next().unwrap_or_default().to_owned();
         hold(code == Some(1) && first.contains("DEGRADED") && status.contains(text), || status)?;
         Ok(first)

@@ -164,7 +164,7 @@ impl Books<'_> {
     /// has enough, at half of the rate.
     pub fn kept_part_fills(&self, cost: Tokens) -> Micros {
         let (size, rate) = self.share_at(self.call.span.to);
-        let is_kept = self.bucket.policy.on_partition == Some(OnPartition::Keep) && !self.is_split;
+        let is_kept = self.bucket.plans_to_keep() && !self.is_split;
         let kept = size.percent(KEPT_PERCENT);
         let of_kept = (cost + self.reserves.burst - size + kept).min(kept);
         let fills = rate.percent(KEPT_PERCENT).time_for(of_kept).filter(|_| is_kept && of_kept.is_positive());

@@ -127,6 +127,12 @@ impl<'a> Bucket<'a> {
         last.is_some_and(|action| matches!(action.change, Change::Suspend(true)))
     }
 
+    /// Whether its regions hold a kept part for `on_partition: keep`. A sole region needs none by default.
+    pub fn plans_to_keep(&self) -> bool {
+        self.policy.in_partition() == OnPartition::Keep
+            && (self.policy.on_partition.is_some() || self.history.regions.len() > 1)
+    }
+
     /// Whether it has `on_fault: serve`.
     pub fn serves(&self) -> bool {
         self.policy.on_partition == Some(OnPartition::Local)

@@ -75,18 +75,14 @@ pub fn time(time: Option<Micros>) -> String {
 }
 
 fn policy_text(policy: &Policy) -> String {
-    let Policy { name, limit, mode, reserve, wait, on_partition, on_store_failure, .. } = policy;
+    let Policy { name, limit, mode, reserve, wait, on_store_failure, .. } = policy;
     let mut text = format!("{name}: {limit}, {}, on_store_failure {on_store_failure:?}", mode.name());
     if matches!(mode, Mode::Approximate { .. }) && *mode != Mode::APPROXIMATE {
         let _ = write!(text, ", overshoot {}%", mode.overshoot().0 / 10_000);
     }
     if *mode != Mode::Split {
         let (reserve, wait) = (reserve.burst.0 / 10_000, wait.ceil_millis());
-        let _ = write!(
-            text,
-            ", reserve {reserve}%, wait {wait} ms, {}",
-            on_partition.map_or("reserve", |on| on.name())
-        );
+        let _ = write!(text, ", reserve {reserve}%, wait {wait} ms, {}", policy.in_partition().name());
     }
     if let Some(sharing) = &policy.sharing {
         for Yield { when, leave } in &sharing.yields {

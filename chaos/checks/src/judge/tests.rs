@@ -13,7 +13,7 @@ use quorate_quota::verdict::Reason::{self, NoLease, OverLimit, Withheld};
 use std::path::Path;
 
 const DAILY: &str = "limit: { quota: 100, per: day }, usage: { keep: 1d }, mode: strict";
-const SLOW: &str = "limit: { rate: 1/m, burst: 100 }, reserve: 0%, mode: strict";
+const SLOW: &str = "limit: { rate: 1/m, burst: 100 }, reserve: 0%, mode: strict, on_partition: reserve";
 const LOG: &str = "limit: { quota: 100, per: 15m, algorithm: sliding_log }, reserve: 30%, mode: strict";
 const PERMITS: &str = "limit: { concurrent: 4 }, mode: strict";
 /// The run begins this many seconds before midnight.

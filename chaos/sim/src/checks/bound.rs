@@ -21,7 +21,7 @@ use crate::outcome::Counts;
 use crate::violation::Violation;
 use quorate_checks::oracle::LimitVersion;
 use quorate_pool::{Entry, LeaseRecord, Op, Pool, Stamp};
-use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
+use quorate_quota::amount::{DRIFT_PPM, MICROS_PER_SECOND, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Share;
 use std::collections::BTreeMap;
@@ -45,13 +45,17 @@ struct PolicyBound {
     settled_since: Option<Micros>,
     /// The further limits for regions that are away.
     extra: i64,
+    /// One region serves, or may not know yet that others do. Its clock measures the rate, and may be fast.
+    is_sole: bool,
     /// Every version so far, for the oracle.
     history: Vec<LimitVersion>,
 }
 
 impl PolicyBound {
     fn rate(&self) -> Rate {
-        self.limits.iter().map(|(rate, _)| *rate).max().unwrap_or_default().mul_div(1 + self.extra, 1)
+        let rate = self.limits.iter().map(|(rate, _)| *rate).max().unwrap_or_default();
+        let fastest_clock = 1_000_000 + if self.is_sole { DRIFT_PPM } else { 0 };
+        rate.mul_div((1 + self.extra) * fastest_clock, 1_000_000)
     }
 
     fn burst(&self) -> Tokens {
@@ -306,6 +310,7 @@ impl Inner {
         self.absences = self.absences.at(&self.pool, raft_time);
         for view in self.pool.policies() {
             let Some(bound) = self.by_policy.get_mut(&*view.policy.name) else { continue };
+            bound.is_sole = self.pool.cluster().has_one_holder() || bound.is_sole && !self.pool.is_settled();
             let is_widened = view.policy.spares_away_regions() || bound.extra > 0;
             let extra = if is_widened { self.absences.count } else { 0 };
             if extra == bound.extra {

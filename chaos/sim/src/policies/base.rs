@@ -35,7 +35,8 @@ impl Target {
     }
 }
 
-/// A policy that applies `limit` to each value of the key `name`, without waiting or weights.
+/// A policy that applies `limit` to each value of the key `name`, without waiting or weights. A cut-off
+/// region has only its reserve: `--keep` covers the default.
 pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
     Policy {
         name: name.into(),
@@ -55,7 +56,7 @@ pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,
@@ -63,7 +64,7 @@ pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
         pooling: Default::default(),
         sharing: None,
         wording: None,
-        on_partition: None,
+        on_partition: Some(OnPartition::Reserve),
     }
 }
 

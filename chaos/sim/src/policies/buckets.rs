@@ -76,10 +76,15 @@ pub fn changed(
     policies
 }
 
-/// Gives most pooled token buckets and short quotas `on_partition: keep`, and takes it from the others.
+/// Gives most pooled token buckets and short quotas `on_partition: keep`, half of them by default, and the
+/// others `reserve`.
 pub fn vary_keeping(rng: &SimRng, policies: &mut [Policy]) {
     for policy in policies.iter_mut().filter(|policy| policy.on_partition != Some(OnPartition::Local)) {
-        policy.on_partition = (policy.needs_liveness() && rng.percent(85)).then_some(OnPartition::Keep);
+        policy.on_partition = match policy.needs_liveness().then(|| rng.int(0, 99)) {
+            Some(..43) => None,
+            Some(..85) => Some(OnPartition::Keep),
+            _ => Some(OnPartition::Reserve),
+        };
     }
 }
 

@@ -64,7 +64,8 @@ fn divide_anew(rng: &SimRng, policy: &mut Policy, names: &[RegionName]) {
         1 => policy.weights = names.iter().map(|name| (name.clone(), rng.pick(&[1, 1, 5]))).collect(),
         _ => {
             (policy.mode, policy.on_store_failure) = (mode(rng), OnStoreFailure::Deny);
-            policy.on_partition = rng.percent(40).then_some(OnPartition::Keep);
+            policy.on_partition =
+                Some(if rng.percent(40) { OnPartition::Keep } else { OnPartition::Reserve });
             if policy.mode != Mode::Strict && rng.percent(20) {
                 policy.on_partition = Some(OnPartition::Local);
                 policy.on_store_failure = OnStoreFailure::AllowAndCount;

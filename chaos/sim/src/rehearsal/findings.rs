@@ -6,7 +6,7 @@ use super::run::Run;
 use super::traffic::Traffic;
 use super::variants::Variant;
 use anyhow::{Context as _, anyhow};
-use quorate_quota::policy::{OnStoreFailure, Policy};
+use quorate_quota::policy::{OnPartition, OnStoreFailure, Policy};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -93,7 +93,7 @@ impl Plan {
             policy.on_store_failure = OnStoreFailure::Deny;
         }
         if fault == Fault::None && self.regions > 1 {
-            policy.on_partition = None;
+            policy.on_partition = Some(OnPartition::Reserve);
         }
         policy
     }

@@ -141,7 +141,8 @@ pub fn legend(all: &[Findings], skipped: &[String]) -> String {
         "The greedy tenant asks every region for 1.5 times its limit, for up to a minute of the fault."
             .into(),
     );
-    lines.push("`--policy NAME --variant NAME --yaml` prints a variant. Its name stands for:".into());
+    lines.push("`--policy NAME --variant NAME --yaml` prints a variant. Its name stands for these,".into());
+    lines.push("and for `on_partition: reserve` if it has none of keep, local and split:".into());
     let used =
         || all.iter().flat_map(|findings| &findings.variants).flat_map(|variant| variant.name.split('+'));
     for (part, yaml) in PARTS.into_iter().filter(|(part, _)| used().any(|used| used == *part)) {

@@ -56,8 +56,7 @@ impl Plan {
         let mut files = Vec::<(&str, Vec<Policy>)>::new();
         for name in names {
             let varied = |policy: &Policy| {
-                let own =
-                    variants::of(policy, written, self.regions).into_iter().find(|own| own.name == *name);
+                let own = variants::of(policy, written).into_iter().find(|own| own.name == *name);
                 own.map_or_else(|| policy.clone(), |variant| variant.policy)
             };
             let policies = Vec::from_iter(written.iter().map(varied));

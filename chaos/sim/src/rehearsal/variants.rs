@@ -1,7 +1,7 @@
 //! A policy in other modes and with other settings, as far as the daemon's reader accepts them.
 
 use quorate_config::{policies, print};
-use quorate_quota::policy::{Mode, OnPartition, Policy};
+use quorate_quota::policy::{Mode, Policy};
 use std::path::Path;
 
 /// Names the policy of the file.
@@ -43,19 +43,16 @@ impl Variant {
     }
 }
 
-/// The variants of one of a `file`'s policies, in a cluster of so many `regions`. Exactly one is the policy
-/// as written.
-pub fn of(written: &Policy, file: &[Policy], regions: usize) -> Vec<Variant> {
+/// The variants of one of a `file`'s policies. Exactly one is the policy as written.
+pub fn of(written: &Policy, file: &[Policy]) -> Vec<Variant> {
     let credit = file.iter().find(|credit| Some(&credit.name) == written.then.as_ref());
     let named = |name, is_as_written, policy: Policy| {
         let yaml = print::policies(&Vec::from_iter([&policy].into_iter().chain(credit).cloned()));
         Variant { name, is_as_written, policy, yaml }
     };
-    let default = if regions == 1 { OnPartition::Keep } else { OnPartition::Reserve };
-    let explicit =
-        |policy: &Policy| Policy { on_partition: policy.on_partition.or(Some(default)), ..policy.clone() };
+    let explicit = |policy: &Policy| Policy { on_partition: Some(policy.in_partition()), ..policy.clone() };
     let variant = |name| {
-        let policy = rewritten((written, credit), name, default)?;
+        let policy = rewritten((written, credit), name)?;
         let is_as_written = explicit(&policy) == explicit(written);
         Some(named(name, is_as_written, if is_as_written { written.clone() } else { policy }))
     };
@@ -67,18 +64,14 @@ pub fn of(written: &Policy, file: &[Policy], regions: usize) -> Vec<Variant> {
 }
 
 /// `None` if the daemon would refuse it.
-fn rewritten(
-    (written, credit): (&Policy, Option<&Policy>),
-    name: &str,
-    default: OnPartition,
-) -> Option<Policy> {
+fn rewritten((written, credit): (&Policy, Option<&Policy>), name: &str) -> Option<Policy> {
     let has = |part: &str| name.split('+').any(|own| own == part);
     let mut replaced = vec!["mode:", "max_overshoot:", "on_partition:", "on_store_failure:"];
     let mut added: Vec<&str> =
         PARTS.iter().filter(|(part, _)| has(part)).flat_map(|(_, lines)| *lines).copied().collect();
     if has("split") {
         replaced.extend(["reserve:", "wait:"]);
-    } else if default != OnPartition::Reserve && !has("keep") && !has("local") {
+    } else if !has("keep") && !has("local") {
         added.push("on_partition: reserve");
     }
     let text = print::policies(std::slice::from_ref(written));

@@ -82,8 +82,7 @@ impl Trace {
         named_cost: Option<&str>,
         marks: Option<&Sharing>,
     ) -> anyhow::Result<Self> {
-        let text = quorate_config::to_text(text.to_vec())
-            .map_or_else(|other| other.into_bytes(), String::into_bytes);
+        let text = quorate_config::to_text(text).map_or_else(|_| text.to_vec(), String::into_bytes);
         let (header, records) = header::find(&text, named_cost)?;
         let mut rows = Rows::new(header, marks);
         for record in records {

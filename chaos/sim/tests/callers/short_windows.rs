@@ -4,7 +4,7 @@ use crate::support::*;
 use quorate_bugs::Bug;
 use quorate_quota::customers::Terms;
 use quorate_quota::limit::{Algorithm, Amount, Limit, Period, Quota};
-use quorate_quota::policy::{Mode, OnPartition, Plans};
+use quorate_quota::policy::{LimitOverride, Mode, OnPartition, Plans};
 use quorate_quota::verdict::Reason;
 use quorate_sim::with_bug;
 use std::sync::Arc;
@@ -169,7 +169,7 @@ fn assert_caught(bug: Bug, limit: usize, history: fn() -> usize) {
 fn a_smaller_plan_holds_before_the_pool_has_fitted_the_allotment() {
     assert_caught(Bug::StandingAboveLimit, 20, || {
         // The pool fits a bucket that takes overrides only when a region runs low.
-        let mut sim = warm(three(&Policy { takes_overrides: true, ..sold() }));
+        let mut sim = warm(three(&Policy { limit_override: Some(LimitOverride::Global), ..sold() }));
         sim.set_terms(small());
         turn(&mut sim, 1);
         spike(&mut sim, 1, 30)

@@ -138,7 +138,7 @@ fn the_advice_ends_the_denials_of_a_partition() {
             .max_by_key(|finding| finding.count)
             .map(|worst| (worst.count, worst.advice))
     };
-    let (before, advice) = denied("mode: strict").expect("denials");
+    let (before, advice) = denied("mode: strict, on_partition: reserve").expect("denials");
     assert!(
         before > 50 && advice.contains("`mode: approximate` with `on_fault: serve`"),
         "{before}: {advice}"

@@ -61,7 +61,7 @@ fn a_fault_names_its_field_and_the_mend() {
     for (body, path, mend) in [
         (json!([]), "", "send one such as"),
         (json!({"plann": "pro"}), "plann", "`plan`"),
-        (json!({"plan": "Pro"}), "plan", "`pro`"),
+        (json!({"plan": "prro"}), "plan", "`pro`"),
         (json!({"plan": 1}), "plan", "quotes"),
         (json!({"anchor": "17.03.2026"}), "anchor", "2026-03-17"),
         (json!({"anchor": "1969-12-31"}), "anchor", "2026-03-17"),

@@ -95,8 +95,9 @@ impl Defaults {
             .on_partition
             .filter(|value| faults::check_partition(*value, &policy.limit, mode).is_ok());
         let shadow = shadow || policy.shadow;
-        let takes_overrides = is_quota && entry.settings.takes_overrides;
-        Policy { mode, reserve, weights, charge, wait, on_store_failure, shadow, takes_overrides, ..policy }
+        let limit_override =
+            entry.settings.limit_override.filter(|_| is_quota && entry.settings.takes_overrides());
+        Policy { mode, reserve, weights, charge, wait, on_store_failure, shadow, limit_override, ..policy }
             .as_written()
     }
 }

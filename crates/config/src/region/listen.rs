@@ -20,8 +20,9 @@ pub(super) fn read(
     let fields = Mapping::of(top.get("listen").unwrap_or(&empty), "listen", LISTEN, errors)?;
     let all = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
     let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let http = fields.read_or("http", all(8080).into(), errors, caller_address);
-    let grpc = fields.read_or("grpc", all(8081).into(), errors, caller_address);
+    let http = fields.read_or("http", loopback(8080).into(), errors, caller_address);
+    let grpc = fields.read_or("grpc", loopback(8081).into(), errors, caller_address);
+    // With `peer_tls`, only other regions get in.
     let peer = fields.read_or("peer", if tls { all(8082) } else { loopback(8082) }, errors, |text| {
         let address = address(text)?;
         if tls || is_replica || address.ip().is_loopback() {

@@ -163,7 +163,7 @@ impl<'a> Planner<'a> {
         let is_scattered = is_coarse && view(Rate::ZERO)?.is_shared;
         let fills_slowly = division.rate.during(FILL_MAX).percent(101) < division.burst;
         // A slow bucket's small leases would leave nothing to keep.
-        let is_slow = is_scattered || fills_slowly && !s.pool.chooses_keep(s.policy);
+        let is_slow = is_scattered || fills_slowly && !s.pool.plans_to_keep(s.policy);
         // Nearly any demand exceeds a slow rate, but it needs that rate only once the tokens are gone.
         let has_tokens = || s.pool.free(s.policy, s.bucket, s.raft_time()) >= o.largest_cost;
         let demand = if is_scattered || is_slow && has_tokens() { Rate::ZERO } else { o.demand };
@@ -239,7 +239,7 @@ impl<'a> Planner<'a> {
     /// The burst that only a claim or a chore takes from the region, since a partition may just have begun.
     fn floor(&self) -> Tokens {
         let s = self.o.s;
-        if s.pool.chooses_keep(s.policy) {
+        if s.pool.plans_to_keep(s.policy) {
             self.kept().min(self.view.whole.1.percent(50))
         } else {
             Tokens::ZERO
@@ -627,7 +627,7 @@ impl<'a> Planner<'a> {
             && view.held_elsewhere.1.is_positive()
             && self.burst.is_positive()
             && !s.is_cut_off
-            && s.pool.chooses_keep(s.policy)
+            && s.pool.plans_to_keep(s.policy)
             && self.demand > (s.share.rate + kept_rate()).percent(KEPT_BUSY_PERCENT)
     }
 

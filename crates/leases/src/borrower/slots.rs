@@ -90,7 +90,7 @@ impl<'a> Planner<'a> {
         let view = s.pool.slots(s.policy, s.bucket, s.raft_time(), s.region)?;
         let half = view.whole.percent(50);
         // Data loss and partitions strand a lease for a whole window.
-        let stock = match view.window <= SHORT_WINDOW_MAX || s.pool.chooses_keep(s.policy) {
+        let stock = match view.window <= SHORT_WINDOW_MAX || s.pool.plans_to_keep(s.policy) {
             true => half,
             false => o
                 .demand
@@ -391,7 +391,7 @@ impl<'a> Planner<'a> {
     fn leave_at(&self) -> Option<Micros> {
         let (o, s, view) = (self.o, self.o.s, &self.view);
         let is_leased = view.leased.is_positive() && view.window <= SHORT_WINDOW_MAX;
-        (o.is_passing && is_leased && !s.queued.is_positive() && !s.pool.chooses_keep(s.policy))
+        (o.is_passing && is_leased && !s.queued.is_positive() && !s.pool.plans_to_keep(s.policy))
             .then(|| o.last_demand + view.window + IDLE_AFTER)
     }
 

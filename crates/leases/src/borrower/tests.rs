@@ -9,7 +9,7 @@ use quorate_pool::{FEATURE_LEVEL, Keeping, LeaseRequest, Op, Pool, ResetBucket, 
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Hold, Part};
 use quorate_quota::limit::{Algorithm, Limit, Period, Quota, TokenBucket, Unit};
-use quorate_quota::policy::{Policy, Share};
+use quorate_quota::policy::{OnPartition, Policy, Share};
 
 struct Region {
     pool: Pool,
@@ -54,7 +54,8 @@ fn situation(pool: &Pool, level: Tokens) -> Situation<'_> {
 impl Region {
     fn refilling_per(per: Unit) -> Self {
         let limit_per = Limit::TokenBucket(TokenBucket { amount: 100, per, burst: 100 });
-        let policy = Policy { limit: limit_per, ..limit(100, 100, 0) };
+        let policy =
+            Policy { limit: limit_per, on_partition: Some(OnPartition::Reserve), ..limit(100, 100, 0) };
         let pool = live_cluster_of(vec![policy], FEATURE_LEVEL, Micros::seconds(1_800_000_000));
         let (borrower, store) = (Borrower::new(pool.raft_time()), PreparedBucket::default());
         Self { borrower, pool, store, kept: Part::NONE, is_cut_off: false }

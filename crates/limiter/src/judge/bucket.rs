@@ -7,7 +7,7 @@ use crate::line::{Line, Stored};
 use quorate_pool::{News, Reach, Turn, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
-use quorate_quota::policy::{KEPT_PERCENT, OnPartition};
+use quorate_quota::policy::KEPT_PERCENT;
 
 pub(super) fn funds(line: &Line<'_>, stored: &Stored, sight: &Sight) -> Funds {
     let policy = &*line.policy;
@@ -128,7 +128,7 @@ fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     let empty = kept - (own.level - policy.share.burst).or_zero();
     let rate = policy.pool_rate().mul_div(kept.0, policy.pool_capacity.0);
     let level = policy.share.burst + policy.pool_capacity - empty;
-    let is_kept = policy.policy.on_partition == Some(OnPartition::Keep) && empty.is_positive();
+    let is_kept = policy.plans_to_keep() && empty.is_positive();
     (is_kept && rate.is_positive()).then_some(IdleBucket { level, rate, cap: Tokens::MAX })
 }
 

@@ -16,7 +16,7 @@ use quorate_store::maps::PolicyMap;
 use quorate_telemetry::Metrics;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The most keys in which a denied request is searched for a customer's name.
 const CUSTOMER_KEYS_MAX: usize = 16;
@@ -70,6 +70,8 @@ pub struct ActivePolicies {
     pub awaits_store: bool,
     pub customers: ActiveCustomers,
     pub(crate) revision: Revision,
+    /// The log has told of a descriptor's limit that one of these policies has not given way to.
+    pub(crate) has_ignored_limit: Arc<AtomicBool>,
     policies: Arc<PolicyMap<ActivePolicy>>,
     /// The ids in the order of the policy file.
     order: Arc<[u32]>,
@@ -117,7 +119,7 @@ impl ActivePolicies {
         metrics: &Metrics,
     ) -> Self {
         let matcher = Arc::new(Matcher::new(policies.iter().map(|p| (p.id, &*p.policy))));
-        let takes_overrides = policies.iter().any(|p| p.policy.takes_overrides);
+        let takes_overrides = policies.iter().any(|p| p.policy.takes_overrides());
         let has_windows = policies.iter().any(|p| p.policy.window_period().is_some());
         let has_sharing = policies.iter().any(|p| p.policy.sharing.is_some());
         let keeps_usage = policies.iter().any(|p| p.policy.keeps_usage.is_some());
@@ -144,6 +146,7 @@ impl ActivePolicies {
             awaits_store: false,
             customers: ActiveCustomers::default(),
             revision: Revision::default(),
+            has_ignored_limit: Arc::default(),
             policies,
             order,
             credits,
@@ -269,7 +272,7 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,

@@ -6,7 +6,7 @@
 use super::former::{Changes, Former, Version};
 use super::one::{ActivePolicy, pool_rate_of};
 use quorate_clock as clock;
-use quorate_quota::amount::{DRIFT_PPM, Micros};
+use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{History, KEEP_MAX, Moves, ReserveShape, Slowdowns};
 use quorate_quota::customers::{Book, Change, CustomerId, SharedMap, Terms, limit_of};
 use quorate_quota::limit::Limit;
@@ -151,7 +151,7 @@ impl<'a> BucketPast<'a> {
     pub(super) fn add_slowdowns(&self, to: &mut Slowdowns, layouts: Option<&Layouts>, region: usize) {
         let Limit::TokenBucket(limit) = self.present else { return };
         for former in self.periods.iter().filter_map(|period| period.shape(layouts, region)) {
-            to.add(former, (limit.rate().discount(DRIFT_PPM), limit.burst() + former.overdraft));
+            to.add(former, (limit.rate(), limit.burst() + former.overdraft));
         }
     }
 
@@ -199,7 +199,7 @@ impl Period<'_> {
         let holdings = layouts?.holdings(&self.limit, self.policy.scale, None)?;
         let (share, rate) = (holdings.share(region), pool_rate_of(&holdings.division));
         let moves = Moves { count: self.policy.moves, pool: holdings.pool.1, rate };
-        Some(share.shape().with_overdraft(share.overdraft).after(moves))
+        Some(share.sole_shape(&holdings.division).with_overdraft(share.overdraft).after(moves))
     }
 }
 

@@ -12,7 +12,7 @@ use quorate_quota::calendar::Window;
 use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use quorate_quota::limit::{Limit, Period};
-use quorate_quota::policy::{Division, Policy, Share, unleased_lack_max};
+use quorate_quota::policy::{Division, OnPartition, Policy, Share, unleased_lack_max};
 use quorate_store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowPast};
 use quorate_telemetry::{Metrics, PolicyMetrics};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub struct ActivePolicy {
     pub share: Share,
     /// The reserve once pending policy changes have settled.
     pub settled_share: Share,
-    /// [`Self::share`] as a bucket, with the rate discounted for clock drift.
+    /// [`Self::share`] as a bucket. If several regions serve, its rate is discounted for clock drift.
     pub shape: ReserveShape,
     /// The kind and span of a counted limit.
     pub count: Option<(CountKind, Micros)>,
@@ -164,7 +164,17 @@ impl ActivePolicy {
     pub fn where_sole(self, is_sole: bool) -> Self {
         let moves = Moves { count: self.policy.moves, pool: self.pool_capacity, rate: self.pool_rate() };
         let moves = if is_sole || moves.count > 0 { moves } else { Moves::default() };
-        Self { is_sole, shape: self.shape.after(moves), ..self }
+        let policy = if is_sole { self.with_whole_rate() } else { self };
+        Self { is_sole, shape: policy.shape.after(moves), ..policy }
+    }
+
+    /// This policy where one store has all of it, so that a token bucket is not discounted for clock drift.
+    #[must_use]
+    pub fn with_whole_rate(self) -> Self {
+        let Some(division) = self.division.as_ref().filter(|_| self.policy.is_token_bucket()) else {
+            return self;
+        };
+        Self { shape: self.share.sole_shape(division).with_overdraft(self.share.overdraft), ..self }
     }
 
     fn counting_in(
@@ -246,6 +256,12 @@ impl ActivePolicy {
         self.settled_share.cap() + self.settled_pool
     }
 
+    /// See [`Pool::plans_to_keep`](quorate_pool::Pool::plans_to_keep).
+    pub(crate) fn plans_to_keep(&self) -> bool {
+        self.policy.in_partition() == OnPartition::Keep
+            && (self.policy.on_partition.is_some() || !self.is_sole)
+    }
+
     /// See [`pool_rate_of`].
     pub(crate) fn pool_rate(&self) -> Rate {
         self.division.as_ref().map_or(Rate::ZERO, pool_rate_of)
@@ -263,10 +279,12 @@ impl ActivePolicy {
         self.is_sole && lacks > unleased_lack_max(self.whole_shape().cap) && rate < self.pool_rate()
     }
 
-    /// One token bucket for the whole limit. It refills slower than written, in case a clock is fast.
+    /// One token bucket for the whole limit. Among several regions it refills slower than written, in case a
+    /// clock is fast.
     pub(crate) fn whole_shape(&self) -> ReserveShape {
         let Limit::TokenBucket(limit) = self.policy.limit else { return ReserveShape::default() };
-        ReserveShape::refilling(limit.rate().discount(DRIFT_PPM), limit.burst())
+        let rate = if self.is_sole { limit.rate() } else { limit.rate().discount(DRIFT_PPM) };
+        ReserveShape::refilling(rate, limit.burst())
     }
 
     /// The time in which the whole limit fills, if the pool can make up for most of an outage soon after it.

@@ -2,6 +2,7 @@
 //!
 //! Such an override is a `split` limit that this region has whole, unless its policy
 //! [takes it](Policy::takes_overrides). Then it becomes the bucket's quota, which the pool must learn first.
+//! Either way a suspended customer is denied, and the policies that it replaces count their usage.
 
 use super::active::{ActivePolicies, ActivePolicy};
 use super::cluster_time::ClusterTime;
@@ -10,9 +11,11 @@ use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Scale};
 use quorate_quota::bucket::{BucketId, ReserveShape};
 use quorate_quota::limit::{Limit, TokenBucket};
+use quorate_quota::matching::MatchedCharge;
 use quorate_quota::policy::{Mode, Policy, Pooling};
 use quorate_store::RegionStore;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Younger data comes from a daemon that started together with this one.
 const TOGETHER: Micros = Micros::seconds(2);
@@ -55,9 +58,28 @@ pub(crate) fn regional<'a>(
     let own = policy.divide(std::slice::from_ref(&policy.name)).map(|division| {
         let mut own = shared.resized(policy, &division, division.shares.first().copied().unwrap_or_default());
         if own.period.is_none() {
-            own.shape = ReserveShape::refilling(limit.discounted_rate(), limit.burst());
+            own.shape = ReserveShape::refilling(limit.rate(), limit.burst());
         }
         Arc::new(own)
     });
     (PolicyRef { shared, own }, bucket)
+}
+
+/// Whether a charge that an override has `replaced` is that of a suspended customer.
+pub(crate) fn is_suspended(active: &ActivePolicies, replaced: &MatchedCharge) -> bool {
+    let policy = replaced.policy().and_then(|id| active.policy(id));
+    policy.is_some_and(|policy| active.customers.book.is_suspended(&policy.policy, replaced.bucket))
+}
+
+/// Says once for each set of policies that the one with this `id` has not given way to an override.
+#[cold]
+pub(crate) fn note_ignored(active: &ActivePolicies, id: u32) {
+    if let Some(policy) =
+        active.policy(id).filter(|_| !active.has_ignored_limit.swap(true, Ordering::Relaxed))
+    {
+        quorate_logging::warn!(
+            policy = &*policy.policy.name,
+            "a descriptor brings its own limit, which does not replace a customer's; to let it, write `limit_override: regional` or `global` in the policy"
+        );
+    }
 }

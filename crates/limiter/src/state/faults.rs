@@ -72,6 +72,7 @@ pub struct Faults {
     /// Until then some buckets may get no lease for want of memory.
     lacks_memory_until: AtomicI64,
     is_unconfirmed: AtomicBool,
+    refuses_store: AtomicBool,
     losses: ArcSwap<Losses>,
     /// Set if the store's dataset began with a loss.
     origin: ArcSwapOption<DatasetOrigin>,
@@ -87,6 +88,15 @@ impl Faults {
     /// See [`Link::is_pool_stale`].
     pub fn set_pool_stale(&self, is_stale: bool) {
         self.is_pool_stale.store(is_stale, Ordering::Relaxed);
+    }
+
+    /// While the store is refused, because it would evict them, requests that count money get no decision.
+    pub fn refuse_store(&self, is_refused: bool) {
+        self.refuses_store.store(is_refused, Ordering::Relaxed);
+    }
+
+    pub(crate) fn refuses_store(&self) -> bool {
+        self.refuses_store.load(Ordering::Relaxed)
     }
 
     /// For how long the region has been cut off. Zero if it is not.

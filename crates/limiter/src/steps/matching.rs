@@ -31,9 +31,19 @@ pub enum Intent {
     Report,
     /// Like `Check`, and hold the permits of `concurrent` limits under this id.
     Acquire(PermitId),
+    /// Report it as usage of the policies that its descriptors' own limits have replaced. If those have
+    /// denied it, that concerns only policies with `charge: always`.
+    CountReplaced { is_admitted: bool },
 }
 
-/// The request's order. Returns `None` while the policies, or the window of a matching quota, are unknown.
+impl Intent {
+    fn is_report(self) -> bool {
+        matches!(self, Self::Report | Self::CountReplaced { .. })
+    }
+}
+
+/// The request's order. Returns `None` while the policies, or the window of a matching quota, are unknown,
+/// and for money in a store that is [refused](crate::faults::Faults::refuse_store).
 pub fn order<'a>(
     core: &Core,
     active: &'a ActivePolicies,
@@ -45,17 +55,26 @@ pub fn order<'a>(
     if !active.is_known() {
         return Ok(None);
     }
+    if let Intent::CountReplaced { is_admitted } = intent {
+        matched = replaced_usage(active, matched, is_admitted);
+    }
     if let Some(tab) = &mut tab {
-        tab.price(active, &mut matched);
+        tab.price(active, request.domain, &mut matched)?;
     }
     let mut charges = SmallVec::<[LineCharge<'a>; 2]>::new();
     for matched in &matched.charges {
         let Some(charge) = resolve(core, active, *matched) else { return Ok(None) };
         charges.push(charge);
     }
+    if core.faults().refuses_store() && counts_money(active, &matched) {
+        return Ok(None);
+    }
+    if !matched.replaced.is_empty() || matched.unreplaced.is_some() {
+        follow_customers(active, &matched, &mut charges);
+    }
     // A request that is denied regardless of its limits costs nothing. Past usage counts all the same.
     let paused = active.has_sharing.then(|| sharing::paused(core, &charges));
-    let is_void = !matches!(intent, Intent::Report)
+    let is_void = !intent.is_report()
         && (is_denied(active, &matched, &charges)
             || paused.as_ref().is_some_and(|of| is_stopped(&charges, of)));
     for charge in charges.iter_mut().filter(|charge| is_void && charge.rule == ChargeRule::Fitting) {
@@ -66,7 +85,7 @@ pub fn order<'a>(
     if charges.iter().any(|charge| charge.gateway_rule().is_some() || follows_gateway(charge)) {
         apply_gateway_rules(request, &mut charges);
     }
-    if matches!(intent, Intent::Report) {
+    if intent.is_report() {
         for (charge, matched) in charges.iter_mut().zip(&matched.charges) {
             (charge.rule, charge.matched.cost) = (ChargeRule::Reported, matched.cost);
         }
@@ -96,6 +115,37 @@ pub fn order<'a>(
         sharing::place(core, request, &mut order, (&paused, is_void));
     }
     Ok(Some(order))
+}
+
+/// The usage of the policies that overrides have replaced, in place of all that a request has `matched`.
+#[cold]
+fn replaced_usage(active: &ActivePolicies, matched: Matched, is_admitted: bool) -> Matched {
+    let counts = |policy: &ActivePolicy| {
+        policy.policy.keeps_usage.is_some() && (is_admitted || policy.policy.charge == Charging::Always)
+    };
+    let mut charges = matched.replaced;
+    charges.retain(|charge| {
+        charge.cost != Tokens::ZERO && charge.policy().and_then(|id| active.policy(id)).is_some_and(counts)
+    });
+    Matched { charges, ..Matched::default() }
+}
+
+/// Gives each override the suspension of the customer whose policy it has replaced.
+#[cold]
+fn follow_customers(active: &ActivePolicies, matched: &Matched, charges: &mut [LineCharge<'_>]) {
+    matched.unreplaced.into_iter().for_each(|id| overrides::note_ignored(active, id));
+    for replaced in matched.replaced.iter().filter(|replaced| overrides::is_suspended(active, replaced)) {
+        // An override is the first charge of its descriptor.
+        if let Some(charge) = charges.iter_mut().find(|of| of.matched.descriptor == replaced.descriptor) {
+            charge.is_suspended = true;
+        }
+    }
+}
+
+#[cold]
+fn counts_money(active: &ActivePolicies, matched: &Matched) -> bool {
+    let mut policies = matched.charges.iter().filter_map(|charge| active.policy(charge.policy()?));
+    policies.any(|policy| policy.policy.counts_money() && !policy.policy.shadow)
 }
 
 /// Finds the policy and window of a charge. Returns `None` for a quota while cluster time is unknown, and if

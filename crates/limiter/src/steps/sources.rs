@@ -44,7 +44,7 @@ pub fn link<'a>(
     for mut credit in credits {
         let is_of_plan = |quota: &LineCharge<'_>| {
             let wanted = (Some(credit.policy.id), credit.matched.descriptor);
-            (active.credit_of(quota.policy.id), quota.matched.descriptor) == wanted
+            (active.credit_of(quota.policy.id), quota.matched.descriptor) == wanted && !quota.is_override()
         };
         let Some(first) = linked.iter().position(is_of_plan) else { continue };
         if !credit.size().is_positive() && linked[first].cost() >= Tokens::ZERO {

@@ -316,11 +316,7 @@ fn lacks_standing(core: &Core, line: &Line<'_>) -> bool {
 
 /// Whether a replica's member may have a standing allotment for the line even in a partition.
 fn lacks_kept_part(core: &Core, line: &Line<'_>) -> bool {
-    let policy = &*line.policy;
-    // `keep` is the default where only one region serves, and then no other has a reserve.
-    let may_be_alone = policy.share.burst + policy.pool_capacity == line.size();
-    lacks_standing(core, line)
-        && policy.policy.on_partition.map_or(may_be_alone, |chosen| chosen == OnPartition::Keep)
+    lacks_standing(core, line) && line.policy.policy.in_partition() == OnPartition::Keep
 }
 
 /// The tokens that a waiting line needs. If it has no cost to take, any lease that pays the debt is enough,

@@ -31,7 +31,7 @@ fn policy(name: &str, bucket: TokenBucket) -> Policy {
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,

@@ -163,7 +163,7 @@ impl Pool {
     pub(super) fn resize(&mut self, &Resize { policy, bucket, start, quota }: &Resize) -> Option<()> {
         let slot = self.limits.policies.slot(policy)?;
         let (book, policy) =
-            (self.limits.customers.book(), slot.policy().filter(|policy| policy.takes_overrides)?);
+            (self.limits.customers.book(), slot.policy().filter(|policy| policy.takes_overrides())?);
         let (window, before) = (
             self.limits.open_window(&self.cluster, slot.id, bucket, Some(start)).ok()??,
             book.adjustment(bucket),

@@ -1,7 +1,7 @@
 //! Notes which usage regions may have lost, and what they learn about it later.
 
 use crate::Pool;
-use crate::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, UsageReport};
+use crate::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, SAFE_DEFAULTS, UsageReport};
 use crate::gaps::{End, GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, Place};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::WALL_MAX;
@@ -79,14 +79,15 @@ impl Pool {
         }
     }
 
-    /// Marks the running windows of a policy whose `next` version stops counting usage, or counts it again.
+    /// Marks the running windows of a policy whose `next` version stops or begins counting usage.
     fn note_uncounted(&mut self, next: &Policy) {
         let noted_at = self.cluster.now().unwrap_or_default();
         let start = match next.keeps_usage {
             None => Some(noted_at),
             Some(_) => self.gaps.counted_until(&next.name).map(|until| until.min(noted_at)),
         };
-        let Some(start) = start else { return };
+        let is_first_marked = self.cluster.feature_level() >= SAFE_DEFAULTS && next.period().is_some();
+        let Some(start) = start.or(is_first_marked.then_some(noted_at)) else { return };
         for member in self.cluster.holders() {
             self.gaps.add(Gap {
                 region: Arc::clone(&member.name),

@@ -109,7 +109,7 @@ impl Pool {
         };
         Some(Sizing {
             revision: (id, slot.divided_since()),
-            pool: (asked_in.is_some() || !policy.takes_overrides).then_some(pool),
+            pool: (asked_in.is_some() || !policy.takes_overrides()).then_some(pool),
             scale: policy.scale,
             // What a failover undoes or strands ends with its window.
             kept_percent: self.kept_percent(policy, Failovers::Harmless).unwrap_or(0),

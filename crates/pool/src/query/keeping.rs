@@ -3,7 +3,7 @@
 mod shares;
 
 use crate::Pool;
-use crate::entry::{Keeping, RegionId};
+use crate::entry::{Keeping, RegionId, SAFE_DEFAULTS};
 use crate::members::MemberPhase;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, Part};
@@ -71,11 +71,17 @@ impl Pool {
         all().any(|(region, share)| region != me && share.is_short()).then_some(own.due)
     }
 
-    /// Whether the policy itself says `on_partition: keep`.
+    /// Whether regions plan their leases for `on_partition: keep`. A sole region keeps its lease by default
+    /// too, but plans for data loss unless the policy says `keep`.
     #[must_use]
-    pub fn chooses_keep(&self, policy: u32) -> bool {
-        let policy = self.limits.policies.policy(policy);
-        policy.is_some_and(|policy| policy.on_partition == Some(OnPartition::Keep))
+    pub fn plans_to_keep(&self, policy: u32) -> bool {
+        self.limits.policies.policy(policy).is_some_and(|policy| self.keeps_among_regions(policy))
+    }
+
+    fn keeps_among_regions(&self, policy: &Policy) -> bool {
+        let has_default =
+            || self.cluster.feature_level() >= SAFE_DEFAULTS && self.cluster.members.serving() > 1;
+        policy.in_partition() == OnPartition::Keep && (policy.on_partition.is_some() || has_default())
     }
 
     fn kept_by_all(&self, policy: u32, bucket: BucketId, me: RegionId, failovers: Failovers) -> Option<Part> {
@@ -96,7 +102,7 @@ impl Pool {
             // By default, a failover must not leave a busy tenant with nothing.
             (None, Failovers::Strand) if is_alone => 50,
             (None | Some(OnPartition::Keep), _) if is_alone => 100,
-            (Some(OnPartition::Keep), _) => KEPT_PERCENT,
+            _ if self.keeps_among_regions(policy) => KEPT_PERCENT,
             _ => return None,
         })
     }

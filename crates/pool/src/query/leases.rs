@@ -14,7 +14,7 @@ pub struct RateLease {
     pub policy: u32,
     /// The Raft time of its region's last request.
     pub requested_at: Micros,
-    /// The window of a sliding limit, unless its policy says `on_partition: keep`.
+    /// The window of a sliding limit, unless its policy [plans to keep](Pool::plans_to_keep) it.
     pub unkept_window: Option<Micros>,
     /// The bucket's leases exceed its pool under the newest policies.
     pub is_oversized: bool,
@@ -57,7 +57,7 @@ impl Pool {
                     .extra
                     .slots()
                     .map(|slots| slots.window)
-                    .filter(|_| !self.chooses_keep(ledger.policy)),
+                    .filter(|_| !self.plans_to_keep(ledger.policy)),
                 is_oversized: self.is_oversized(*bucket, ledger),
                 is_misstocked: self.is_misstocked(ledger.policy, *bucket, record),
                 is_miskept: record.kept.burst != due().at_most(self.cluster.held(record)).burst,

@@ -95,12 +95,13 @@ fn what_is_kept_follows_the_policy_the_regions_and_the_store() {
         [Failovers::Harmless, Failovers::Strand, Failovers::Hidden]
             .map(|failovers| pool.keeping(0, BUCKET, A, failovers).all.burst.floor())
     };
-    for (on_partition, of_two, alone) in [
-        (None, [0, 0, 0], [100, 50, 0]),
-        (Some(OnPartition::Keep), [50, 50, 0], [100, 100, 0]),
-        (Some(OnPartition::Reserve), [0, 0, 0], [0, 0, 0]),
+    for (level, on_partition, of_two, alone) in [
+        (SAFE_DEFAULTS - 1, None, [0, 0, 0], [100, 50, 0]),
+        (SAFE_DEFAULTS, None, [50, 50, 0], [100, 50, 0]),
+        (SAFE_DEFAULTS, Some(OnPartition::Keep), [50, 50, 0], [100, 100, 0]),
+        (SAFE_DEFAULTS, Some(OnPartition::Reserve), [0, 0, 0], [0, 0, 0]),
     ] {
-        let mut pool = cluster_at(FEATURE_LEVEL, Policy { on_partition, ..keeps(100) });
+        let mut pool = cluster_at(level, Policy { on_partition, ..keeps(100) });
         assert_eq!(kept(&pool), of_two);
         let node = pool.members().last().unwrap().node;
         apply(&mut pool, 1, vec![Op::RemoveRegion(RemoveRegion { region: B, node, presume_dead: true })]);

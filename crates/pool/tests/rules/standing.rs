@@ -138,7 +138,7 @@ fn idle_ones_end_after_hours_or_when_memory_is_short() {
 
 /// A quota of 100 whole tokens, unless a request brings its own.
 fn overridable() -> Policy {
-    Policy { takes_overrides: true, scale: Scale::Whole, ..quota(100, Mode::Strict) }
+    Policy { limit_override: Some(LimitOverride::Global), scale: Scale::Whole, ..quota(100, Mode::Strict) }
 }
 
 /// What `A` and `B` may take of the next window of [`overridable`], if its quota is `size`.

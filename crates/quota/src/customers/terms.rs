@@ -2,8 +2,9 @@
 
 use crate::amount::Micros;
 use crate::calendar::WALL_MAX;
-use crate::limit::{Amount, Limit};
+use crate::limit::{Amount, Limit, Period};
 use crate::policy::{Mode, Policy};
+use crate::zone::Zone;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,23 +42,36 @@ pub struct Catalogue {
     pub plans: BTreeSet<Arc<str>>,
     /// The limits of the policies with a `customer_key`.
     pub limits: BTreeMap<Arc<str>, (Limit, Mode)>,
+    /// The zone of the windows that follow anchors, if they all have the same. Otherwise UTC.
+    pub zone: Zone,
 }
 
 impl Catalogue {
     #[must_use]
     pub fn of<'a>(policies: impl IntoIterator<Item = &'a Policy>) -> Self {
-        let mut all = Self::default();
+        let (mut all, mut zones) = (Self::default(), Vec::new());
         for policy in policies.into_iter().filter(|policy| policy.plans.is_some() && policy.meter.is_none()) {
             all.limits.insert(Arc::clone(&policy.name), (policy.limit.clone(), policy.mode));
             all.plans.extend(policy.plans.iter().flat_map(|plans| plans.amounts.keys()).cloned());
+            zones.extend(policy.period().is_some_and(Period::follows_anchors).then(|| policy.zone()));
+        }
+        zones.dedup();
+        if let [Some(zone)] = zones[..] {
+            all.zone = zone.clone();
         }
         all
     }
 
-    /// The plan that an operator means by this name. `free` is the lack of one, unless a plan has that name.
+    /// The plan that an operator means by this name, in any case if that leaves no doubt. `free` is the lack
+    /// of one, unless a plan has that name.
     #[must_use]
     pub fn plan_named(&self, name: &str) -> Option<Arc<str>> {
-        self.plans.get(name).cloned().or_else(|| (name != "free").then(|| name.into()))
+        let mut alike = self.plans.iter().filter(|plan| plan.eq_ignore_ascii_case(name));
+        match self.plans.get(name).map_or_else(|| (alike.next(), alike.next()), |exact| (Some(exact), None)) {
+            (Some(plan), None) => Some(Arc::clone(plan)),
+            (None, _) if name.eq_ignore_ascii_case("free") => None,
+            _ => Some(name.into()),
+        }
     }
 
     /// Checks a customer's new `terms`. A limit that it had `before` may outlive its policy.

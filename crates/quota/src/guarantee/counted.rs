@@ -79,7 +79,7 @@ mod tests {
             plans: None,
             keeps_usage: None,
             scale: Default::default(),
-            takes_overrides: false,
+            limit_override: None,
             counted_as: None,
             moves: 0,
             then: None,

@@ -2,15 +2,18 @@
 
 use super::gateway::GatewayTree;
 use super::ids::{LastCustomer, policy_bucket_id};
-use super::request::{CHARGES_MAX, ChargeLimit, Descriptor, MatchedCharge, Request, Subject};
+use super::request::{CHARGES_MAX, ChargeLimit, Descriptor, Matched, MatchedCharge, Request, Subject};
+use super::role::{Role, Roles};
 use super::validate::RequestError;
 use crate::amount::Scale;
 use crate::limit::{Limit, Period, TokenBucket};
 use crate::policy::{KeyMatch, Network, Policy, ValueMatch};
 use crate::redaction::Redaction;
 use ipnet::IpNet;
+use smallvec::SmallVec;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// The policies of one domain.
@@ -28,6 +31,10 @@ pub(super) struct DomainIndex {
     exempt_anchors: Anchors,
     /// True if any policy exempts requests.
     exempts: bool,
+    /// The roles of the policies in the trie.
+    roles: Roles,
+    /// The names of the costs that its policies charge.
+    costs: HashSet<Arc<str>>,
 }
 
 type Anchors = HashMap<Arc<str>, ValueIndex<Vec<usize>>>;
@@ -43,9 +50,9 @@ struct Rule {
     overridable: Option<Period>,
     customer_key: Option<Box<str>>,
     matches: Vec<KeyMatch>,
-    shadow: bool,
+    role: Role,
     exempts: bool,
-    is_meter: bool,
+    gives_way: bool,
 }
 
 /// The state after matching a prefix of a descriptor's entries.
@@ -73,11 +80,13 @@ struct ValueIndex<T> {
 impl DomainIndex {
     pub(super) fn add(&mut self, id: u32, policy: &Policy) {
         let rule = self.rules.len();
-        let exempts = policy.limit == Limit::Exempt;
+        let (exempts, role) = (policy.limit == Limit::Exempt, Role::of(policy));
         self.exempts |= exempts;
+        self.costs.extend(policy.cost.clone());
         if let Some(gateway) = &policy.gateway {
             self.gateway.get_or_insert_default().add(&gateway.path, rule);
         } else {
+            self.roles = self.roles.with(role);
             let mut node = &mut self.root;
             for KeyMatch { key, value } in &policy.matches {
                 node = node.next.entry(Arc::clone(key)).or_default().slot(value);
@@ -94,7 +103,7 @@ impl DomainIndex {
             anchors.entry(Arc::clone(key)).or_default().slot(value).push(rule);
         }
         let (name, matches) = (policy.bucket_name(), policy.matches.clone());
-        let (scale, overridable) = (policy.scale, policy.period().filter(|_| policy.takes_overrides));
+        let (scale, overridable) = (policy.scale, policy.period().filter(|_| policy.takes_overrides()));
         let customer_key = policy.customer_key().map(Box::from);
         self.rules.push(Rule {
             id,
@@ -103,9 +112,9 @@ impl DomainIndex {
             overridable,
             customer_key,
             matches,
-            shadow: policy.shadow,
+            role,
             exempts,
-            is_meter: policy.meter.is_some(),
+            gives_way: role.is_enforced() && policy.gives_way(),
         });
     }
 
@@ -118,9 +127,7 @@ impl DomainIndex {
         match request.subject {
             Subject::Descriptors(descriptors) => {
                 descriptors.iter().enumerate().find_map(|(index, descriptor)| {
-                    let rules = self.root.find(descriptor.entries)?;
-                    let mut rules = rules.iter().filter_map(|&rule| self.rules.get(rule));
-                    let rule = rules.find(|rule| rule.exempts)?;
+                    let rule = self.applying(descriptor.entries).into_iter().find(|rule| rule.exempts)?;
                     let cost = descriptor.cost.unwrap_or(request.cost);
                     Some(rule.charge(descriptor.entries.iter().copied(), cost, index, redaction))
                 })
@@ -137,67 +144,55 @@ impl DomainIndex {
         }
     }
 
-    /// The charges for one descriptor: one for its limit override, or else one per matching policy. Meters
-    /// count either way.
-    pub(super) fn charge<'s>(
-        &'s self,
-        request: &'s Request<'_>,
-        index: usize,
-        descriptor: &Descriptor<'s>,
-        redaction: &'s Redaction,
-    ) -> impl Iterator<Item = MatchedCharge> + use<'s> {
-        let Descriptor { entries, cost, limit } = *descriptor;
-        let rules = self.root.find(entries).unwrap_or_default();
-        let rules = rules.iter().filter_map(|&rule| self.rules.get(rule));
-        let cost = cost.unwrap_or(request.cost);
-        let overridden = limit.map(|limit| {
-            let of_gateway = self.gateway.as_ref().and_then(|tree| self.rules.get(tree.find(entries)?));
-            if let Some(rule) = rules.clone().chain(of_gateway).find(|rule| rule.takes(limit)) {
-                let limit = ChargeLimit::Resized { policy: rule.id, quota: limit.amount };
-                return MatchedCharge {
-                    limit,
-                    ..rule.charge(entries.iter().copied(), cost, index, redaction)
-                };
+    /// The rules of the trie that match `entries` and are not displaced, the most specific first.
+    #[inline]
+    fn applying(&self, entries: &[(&str, &str)]) -> SmallVec<[&Rule; 4]> {
+        let (mut found, mut open) = (SmallVec::new(), self.roles);
+        let _ = self.root.visit(entries, &mut |rules| {
+            let wanted = open;
+            for rule in rules.iter().filter_map(|&rule| self.rules.get(rule)) {
+                if wanted.has(rule.role) {
+                    found.push(rule);
+                    open = open.without(rule.role.displaces());
+                }
             }
+            if open == Roles::NONE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        found
+    }
+
+    /// Adds the charges for one descriptor.
+    #[inline]
+    pub(super) fn charge(
+        &self,
+        request: &Request<'_>,
+        (index, descriptor): (usize, &Descriptor<'_>),
+        redaction: &Redaction,
+        matched: &mut Matched,
+    ) {
+        let Descriptor { entries, cost, limit } = *descriptor;
+        let cost = cost.unwrap_or(request.cost);
+        let charge = |rule: &Rule| rule.charge(entries.iter().copied(), cost, index, redaction);
+        let rules = self.applying(entries);
+        let of_gateway = self.gateway.as_ref().and_then(|tree| self.rules.get(tree.find(entries)?));
+        let Some(limit) = limit else {
+            return matched.charges.extend(rules.into_iter().chain(of_gateway).map(charge));
+        };
+        let regional = |policy| {
             let bucket = redaction.override_bucket_id(request.domain, entries, limit.per);
             let former = redaction.former_override_bucket_id(request.domain, entries, &limit);
-            // Prefer an enforced policy, so that a shadow policy beside it does not make the override a
-            // shadow.
-            let policy = rules
-                .clone()
-                .filter(|rule| !rule.is_meter)
-                .min_by_key(|rule| rule.shadow)
-                .map(|rule| rule.id);
             let limit = ChargeLimit::Override { limit, policy, former };
             MatchedCharge { limit, bucket, cost: Scale::Micro.tokens(cost), descriptor: index }
-        });
-        let per_policy = rules
-            .filter(move |rule| overridden.is_none() || rule.is_meter)
-            .map(move |rule| rule.charge(entries.iter().copied(), cost, index, redaction));
-        overridden.into_iter().chain(per_policy)
+        };
+        charge_override(limit, (&rules, of_gateway), (charge, regional), matched);
     }
 
     pub(super) fn has_gateway(&self) -> bool {
         self.gateway.is_some()
     }
 
-    /// The charge of a gateway's policy for one descriptor. A limit override replaces it.
-    #[inline]
-    pub(super) fn charge_gateway(
-        &self,
-        cost: i64,
-        index: usize,
-        descriptor: &Descriptor<'_>,
-        redaction: &Redaction,
-    ) -> Option<MatchedCharge> {
-        let tree = self.gateway.as_ref().filter(|_| descriptor.limit.is_none())?;
-        let rule = self.rules.get(tree.find(descriptor.entries)?)?;
-        Some(rule.charge(
-            descriptor.entries.iter().copied(),
-            descriptor.cost.unwrap_or(cost),
-            index,
-            redaction,
-        ))
+    pub(super) fn has_cost(&self, name: &str) -> bool {
+        self.costs.contains(name)
     }
 
     /// One charge per matching policy, in policy order.
@@ -251,6 +246,38 @@ impl DomainIndex {
     }
 }
 
+/// Adds the charges for a descriptor with its own `limit`, which replaces the `rules` that give way, and a
+/// gateway's. If only others limit the descriptor, it is ignored.
+#[cold]
+fn charge_override(
+    limit: TokenBucket,
+    (rules, of_gateway): (&[&Rule], Option<&Rule>),
+    (charge, regional): (impl Fn(&Rule) -> MatchedCharge, impl Fn(Option<u32>) -> MatchedCharge),
+    matched: &mut Matched,
+) {
+    let resized = |rule: &Rule| MatchedCharge {
+        limit: ChargeLimit::Resized { policy: rule.id, quota: limit.amount },
+        ..charge(rule)
+    };
+    let (replaced, staying): (Vec<&Rule>, Vec<&Rule>) =
+        rules.iter().copied().partition(|rule| rule.gives_way);
+    let unreplaced = staying.iter().find(|rule| rule.role.is_enforced()).map(|rule| rule.id);
+    let taker = replaced.iter().copied().chain(of_gateway).find(|rule| rule.takes(limit));
+    if let Some(rule) = taker {
+        matched.charges.push(resized(rule));
+    } else if unreplaced.is_none() || !replaced.is_empty() || of_gateway.is_some() {
+        matched.charges.push(regional(replaced.first().map(|rule| rule.id)));
+    }
+    let own = |rule: &Rule| if rule.takes(limit) { resized(rule) } else { charge(rule) };
+    matched.charges.extend(staying.into_iter().map(own));
+    let still_counts = |rule: &&Rule| {
+        (rule.role == Role::Billing || rule.customer_key.is_some())
+            && taker.is_none_or(|taker| taker.id != rule.id)
+    };
+    matched.replaced.extend(replaced.into_iter().filter(still_counts).map(&charge));
+    matched.unreplaced = matched.unreplaced.or(unreplaced);
+}
+
 impl Rule {
     fn takes(&self, limit: TokenBucket) -> bool {
         self.overridable.is_some_and(|period| period.seconds() == limit.per.seconds())
@@ -296,17 +323,19 @@ impl Rule {
 }
 
 impl TrieNode {
-    /// The most specific rules for exactly `entries`, position by position. The search visits each node at
-    /// most once, and the policies bound its depth.
-    fn find<'s>(&'s self, entries: &[(&str, &str)]) -> Option<&'s [usize]> {
-        match entries.split_first() {
-            None => (!self.rules.is_empty()).then_some(&self.rules),
-            Some(((key, value), rest)) => self
-                .next
-                .get(*key)
-                .and_then(|children| children.matching(value).find_map(|node| node.find(rest)))
-                .or_else(|| self.may_end_with(entries).then_some(&self.rules)),
+    /// Calls `each` with the rules of every node that matches exactly `entries`, the most specific first,
+    /// position by position. The search visits each node at most once, and the policies bound its depth.
+    fn visit(
+        &self,
+        entries: &[(&str, &str)],
+        each: &mut impl FnMut(&[usize]) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        if let Some(((key, value), rest)) = entries.split_first()
+            && let Some(children) = self.next.get(*key)
+        {
+            children.matching(value).try_for_each(|node| node.visit(rest, each))?;
         }
+        if self.may_end_with(entries) { each(&self.rules) } else { ControlFlow::Continue(()) }
     }
 
     fn may_end_with(&self, entries: &[(&str, &str)]) -> bool {

@@ -45,6 +45,12 @@ impl<'a> Request<'a> {
         own.iter().chain(others).filter(move |entry| entry.0 == key).map(|entry| entry.1)
     }
 
+    /// Whether any descriptor brings its own limit.
+    #[must_use]
+    pub fn has_overrides(&self) -> bool {
+        matches!(self.subject, Subject::Descriptors(all) if all.iter().any(|one| one.limit.is_some()))
+    }
+
     /// The number of descriptors. Attributes count as one.
     #[must_use]
     pub fn descriptors(&self) -> usize {
@@ -87,6 +93,11 @@ pub struct Matched {
     pub unmatched: Vec<usize>,
     /// True if any policy belongs to the request's domain.
     pub domain_known: bool,
+    /// The charges that descriptors' own limits have replaced, for policies with usage or customers. They
+    /// limit nothing, but their usage counts, and their customer may be suspended.
+    pub replaced: Vec<MatchedCharge>,
+    /// A policy that has not [given way](crate::policy::Policy::gives_way) to a descriptor's own limit.
+    pub unreplaced: Option<u32>,
 }
 
 /// One charge against one bucket. A member may keep it on disk, so its layout is a stored format.

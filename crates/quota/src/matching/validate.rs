@@ -6,6 +6,7 @@ use super::request::{
 };
 
 use std::fmt;
+use std::sync::Arc;
 
 pub(super) fn check(request: &Request<'_>) -> Result<(), RequestError> {
     check_domain(request.domain)?;
@@ -103,8 +104,8 @@ impl fmt::Display for RequestPart {
 }
 
 /// A caller's mistake that prevents a decision. Messages give the location and a hint, and never echo the
-/// caller's data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+/// caller's values.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     #[error("domain is empty; name the domain of the policies to check")]
     EmptyDomain,
@@ -130,4 +131,18 @@ pub enum RequestError {
     CostTooLarge { place: RequestPart },
     #[error("the request matches more than {CHARGES_MAX} policies; send fewer attributes or merge policies")]
     TooManyCharges,
+    #[error(transparent)]
+    UnknownCost(Box<UnknownCost>),
+}
+
+/// A named cost that seems misspelt: no policy charges it, and a matching one lacks its own.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "no policy of the domain charges the cost {unknown:?}, and `{policy}` charges `{name}`, which is missing; \
+     correct the name, or send `{name}` too, which may be 0"
+)]
+pub struct UnknownCost {
+    pub unknown: Box<str>,
+    pub policy: Arc<str>,
+    pub name: Arc<str>,
 }

@@ -103,6 +103,14 @@ impl Share {
     pub fn shape(&self) -> ReserveShape {
         ReserveShape::refilling(self.rate.discount(DRIFT_PPM), self.cap())
     }
+
+    /// The same for the only region that serves. Its store's clock is the only one that measures the limit,
+    /// so nothing is discounted. A lease of the pool's rate is, and the reserve makes up for that.
+    #[must_use]
+    pub fn sole_shape(&self, division: &Division) -> ReserveShape {
+        let (in_pool, _) = division.pool();
+        ReserveShape::refilling(self.rate + in_pool - in_pool.discount(DRIFT_PPM), self.cap())
+    }
 }
 
 /// How a limit is divided among the regions of a cluster.

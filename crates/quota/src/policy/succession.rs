@@ -12,7 +12,7 @@ impl Policy {
     #[must_use]
     pub fn needs_whole_scale(&self) -> bool {
         let is_large = matches!(self.limit, Limit::Quota(quota) if quota.quota > TOKENS_MAX.unsigned_abs());
-        self.period().is_some() && (is_large || self.plans.is_some() || self.takes_overrides)
+        self.period().is_some() && (is_large || self.plans.is_some() || self.takes_overrides())
             || self.slides_over().is_some()
             || self.meter.is_some()
     }

@@ -23,7 +23,7 @@ fn policy(mode: Mode) -> Policy {
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,
@@ -37,9 +37,9 @@ fn policy(mode: Mode) -> Policy {
 
 #[test]
 fn very_slow_rates_do_not_round_to_zero() {
-    let rate = |amount, per| TokenBucket { amount, per, burst: amount }.discounted_rate();
+    let rate = |amount, per| TokenBucket { amount, per, burst: amount }.rate();
     assert_eq!((rate(3, Unit::Month), rate(32, Unit::Year)), (Rate(1), Rate(1)));
-    assert_eq!(rate(100, Unit::Second), Rate::per_second(99));
+    assert_eq!(rate(100, Unit::Second), Rate::per_second(100));
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn policy_with_flags(shadow: bool, charge: Charging) -> Policy {
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,

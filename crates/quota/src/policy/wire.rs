@@ -1,8 +1,8 @@
 //! How a [`Policy`] is stored and sent. Each has the oldest encoding that can express it.
 
 use super::{
-    Charging, GatewayRule, KeyMatch, Mode, OnPartition, OnStoreFailure, Plans, Policy, Pooling, RegionName,
-    Reserve, Sharing, Wording,
+    Charging, GatewayRule, KeyMatch, LimitOverride, Mode, OnPartition, OnStoreFailure, Plans, Policy,
+    Pooling, RegionName, Reserve, Sharing, Wording,
 };
 use crate::amount::{Micros, Scale};
 use crate::limit::{Limit, Period};
@@ -38,7 +38,11 @@ enum Tail {
     Sold(bool, Extension, Metering, Option<OnPartition>, u32, Selling),
     Shared(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Arc<Sharing>),
     Worded(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Option<Arc<Sharing>>, Arc<Wording>),
+    /// A policy that says `limit_override: regional`.
+    Regional(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Extras),
 }
+
+type Extras = (Option<Arc<Sharing>>, Option<Arc<Wording>>);
 
 /// The fields of feature level 5.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,14 +73,18 @@ struct Selling {
 
 impl From<Policy> for WirePolicy {
     fn from(policy: Policy) -> Self {
+        let takes_overrides = policy.takes_overrides();
         let Policy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, .. } =
             policy;
         let Policy { shadow, charge, calendar, gateway, .. } = policy;
-        let Policy { cost, plans, keeps_usage, scale, takes_overrides, counted_as, .. } = policy;
+        let Policy { cost, plans, keeps_usage, scale, counted_as, .. } = policy;
         let extension = Extension { charge, calendar, gateway };
         let metering = Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as };
         let selling = Selling { then: policy.then, meter: policy.meter, pooling: policy.pooling };
         let tail = match (policy.on_partition, (policy.sharing, policy.wording)) {
+            (chosen, extras) if policy.limit_override == Some(LimitOverride::Regional) => {
+                Tail::Regional(shadow, extension, metering, chosen, policy.moves, selling, extras)
+            }
             (chosen, (sharing, Some(wording))) => {
                 Tail::Worded(shadow, extension, metering, chosen, policy.moves, selling, sharing, wording)
             }
@@ -102,6 +110,7 @@ impl From<WirePolicy> for Policy {
         let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
             wire;
         let (mut moves, mut selling, mut sharing, mut wording) = Default::default();
+        let regional = matches!(tail, Tail::Regional(..)).then_some(LimitOverride::Regional);
         let (shadow, extension, metering, on_partition) = match tail {
             Tail::Enforced => (false, Extension::default(), Metering::default(), None),
             Tail::Shadow => (true, Extension::default(), Metering::default(), None),
@@ -126,6 +135,10 @@ impl From<WirePolicy> for Policy {
                 (moves, selling, sharing, wording) = (count, sold, shared, Some(worded));
                 (shadow, extension, metering, chosen)
             }
+            Tail::Regional(shadow, extension, metering, chosen, count, sold, extras) => {
+                (moves, selling, (sharing, wording)) = (count, sold, extras);
+                (shadow, extension, metering, chosen)
+            }
         };
         let Selling { then, meter, pooling } = selling;
         let Extension { charge, calendar, gateway } = extension;
@@ -148,7 +161,7 @@ impl From<WirePolicy> for Policy {
             plans,
             keeps_usage,
             scale,
-            takes_overrides,
+            limit_override: takes_overrides.then_some(LimitOverride::Global).or(regional),
             counted_as,
             on_partition,
             moves,

@@ -468,7 +468,7 @@ fn policies() -> Vec<Policy> {
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,

@@ -1,9 +1,9 @@
-//! Authorizes requests to the admin listener: changes by bearer token or else by a local origin, and reads by
-//! the host that they name, or by token too.
+//! Authorizes requests to the admin listener. If there is a token, changes need it, and so do reads that may
+//! name a tenant. Without one, changes need a local origin. Reads must name a known host.
 
-use crate::browser;
 use crate::callers::bearer;
 use crate::problem::Problem;
+use crate::{browser, openapi};
 use arc_swap::ArcSwapOption;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -95,11 +95,6 @@ impl Access {
         if self.is_back_office(headers) { Ok(()) } else { self.check(peer, headers) }
     }
 
-    /// Checks that the client may read customers and usage.
-    pub(super) fn check_reader(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
-        if self.requires_token() { self.check_back_office(peer, headers) } else { Ok(()) }
-    }
-
     pub(super) fn requires_token(&self) -> bool {
         self.token.load().is_some()
     }
@@ -157,7 +152,10 @@ pub(super) async fn check_host(
     Err(Problem::new(StatusCode::FORBIDDEN, detail))
 }
 
-/// With `admin_reads_need_token`, only probes and the console's own files are served without a token.
+/// The paths that name no tenant. Only `admin_reads_need_token` closes them.
+const ANONYMOUS: [&str; 5] = ["/metrics", openapi::PATH, "/v1/regions", "/v1/fail-open", "/v1/log-filter"];
+
+/// If there is a token, all else needs it, apart from probes and the console's own files.
 pub(super) async fn check_reading(
     State(access): State<Access>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -165,9 +163,10 @@ pub(super) async fn check_reading(
     next: Next,
 ) -> Result<Response, Problem> {
     let path = request.uri().path();
-    let is_public =
-        matches!(path, "/healthz" | "/readyz" | "/" | "/console") || path.starts_with("/console/");
-    if access.reads_need_token && !is_public {
+    let is_open = matches!(path, "/healthz" | "/readyz" | "/" | "/console")
+        || path.starts_with("/console/")
+        || ANONYMOUS.contains(&path) && !access.reads_need_token;
+    if access.requires_token() && !is_open {
         access.check_back_office(peer.ip(), request.headers())?;
     }
     Ok(next.run(request).await)

@@ -4,9 +4,7 @@ use super::customers::{BackOffice, Parameters, only, page_size, parameter, query
 use crate::problem::Problem;
 use crate::state::AuditPage;
 use axum::Json;
-use axum::extract::{ConnectInfo, Query, State};
-use axum::http::HeaderMap;
-use std::net::SocketAddr;
+use axum::extract::{Query, State};
 
 /// Asks for one page of the audit.
 #[derive(Clone, Debug)]
@@ -21,11 +19,8 @@ pub struct AuditQuery {
 
 pub(super) async fn list(
     State(office): State<BackOffice>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Query(query): Parameters,
-    headers: HeaderMap,
 ) -> Result<Json<AuditPage>, Problem> {
-    office.access.check_reader(peer.ip(), &headers)?;
     only(&query, &["policy", "customer", "after", "limit"])?;
     let [policy, customer, after] =
         ["policy", "customer", "after"].map(|name| parameter(&query, name).map(str::to_owned));

@@ -259,11 +259,8 @@ pub(super) fn query_problem(error: &ApplyError) -> Problem {
 
 async fn list(
     State(office): State<BackOffice>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Query(query): Parameters,
-    headers: HeaderMap,
 ) -> Result<Json<CustomerPage>, Problem> {
-    office.access.check_reader(peer.ip(), &headers)?;
     only(&query, &["plan", "after", "limit"])?;
     let (limit, source) = (page_size(&query)?, Arc::clone(&office.source));
     let page =
@@ -273,12 +270,9 @@ async fn list(
 
 async fn show(
     State(office): State<BackOffice>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path(name): Path<String>,
     Query(query): Parameters,
-    headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    office.access.check_reader(peer.ip(), &headers)?;
     let customer = office.source.customer(&name).map_err(|error| refusal(&error))?;
     let CustomerActivity { balances, denials, incomplete, .. } =
         office.source.activity(&name, TimeRange::of(&query)?).await.map_err(|error| refusal(&error))?;
@@ -288,12 +282,9 @@ async fn show(
 
 async fn activity(
     State(office): State<BackOffice>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Path(name): Path<String>,
     Query(query): Parameters,
-    headers: HeaderMap,
 ) -> Result<Json<CustomerActivity>, Problem> {
-    office.access.check_reader(peer.ip(), &headers)?;
     if name.len() > NAME_BYTES_MAX {
         let problem = format!("name: has {} bytes; a customer's has at most {NAME_BYTES_MAX}", name.len());
         return Err(Problem::new(StatusCode::BAD_REQUEST, problem));

@@ -22,8 +22,12 @@ use std::sync::LazyLock;
 const ABOUT: &str = "Shows and changes a cluster through any member's `listen.admin`. Ignore fields that you do \
                      not know: answers may gain some. `listen.http` has a document of its own.";
 const TOKENS: [(&str, &str); 2] = [
-    ("admin", "The admin token. Where there is none, only clients on the daemon's machine may make changes."),
-    ("backOffice", "Good only for customers, top-ups and usage."),
+    (
+        "admin",
+        "The admin token, for changes and for all that may name a tenant. Where there is none, anyone may read, and \
+         clients on the daemon's machine may make changes.",
+    ),
+    ("backOffice", "Good for reading, and for changing customers and their top-ups."),
 ];
 const ABOVE: &str = "Only rows that have used at least this share of their limit, such as `80%`. Without `from` \
                      and `to`, only running windows.";
@@ -31,8 +35,12 @@ const LEFT_BELOW: &str = "Only rows whose `limit` less `used` is below this amou
                           running windows and prepaid credit.";
 const SUM_BY: &str = "Adds up each policy's rows that agree in these keys, such as `customer,model`. `start` keeps \
                       windows apart. Empty gives one sum for each policy.";
-const SELECT_BY: &str = "With `start`, `from` and `to` select the windows that begin between them, so that the sums \
-                         of adjacent times add up. The default is `overlap`.";
+const SELECT_BY: &str = "Which windows `from` and `to` select: those that `end` after the one and by the other, which \
+                         is the default, those that `start` between them, or all that `overlap` them. Only with \
+                         the first two do adjacent ranges add up.";
+const RANGE: &str = "See `select_by`. A date or time without an offset is in each policy's time zone.";
+const MAX_AT_STAKE: &str = "Accepts that the change puts this many tokens of customers at stake, or `any`. With 0, \
+                            the default, a change whose dry run has `money` gets 409.";
 const TEXT: &str = "text/plain";
 const YAML: &str = "application/yaml";
 const INVALID: (u16, &str) = (400, "The request is invalid. `detail` says how to fix it.");
@@ -163,7 +171,7 @@ fn of_version(operation: Operation<'_>) -> Operation<'_> {
 }
 
 fn applies(operation: Operation<'_>) {
-    if_match(with_reason(operation))
+    if_match(with_stake(operation))
         .answers::<AppliedPolicies>(200, "Applied, or only checked in a dry run.")
         .sends(200, ("ETag", "string"), "The new version.");
 }
@@ -266,12 +274,12 @@ fn customers(api: &mut Section<'_>) {
     .sends(200, ("ETag", "string"), "Its revision.");
     let format = json!({ "type": "string", "enum": ["json", "csv"] });
     let amount = json!({ "type": "integer", "format": "int64", "minimum": 0 });
-    let rule = json!({ "type": "string", "enum": ["overlap", "start"] });
+    let rule = json!({ "type": "string", "enum": ["end", "start", "overlap"] });
     paged(api.read("GET /v1/usage", "listUsage", "List what buckets have used in each window"))
         .parameter(("query", "policy"), text(), "Only this policy's rows.")
         .parameter(("query", "customer"), text(), "Only this customer's rows.")
-        .parameter(("query", "from"), text(), "Only windows that end after this date or time.")
-        .parameter(("query", "to"), text(), "Only windows that begin before this date or time.")
+        .parameter(("query", "from"), text(), RANGE)
+        .parameter(("query", "to"), text(), RANGE)
         .parameter(("query", "above"), text(), ABOVE)
         .parameter(("query", "used.above"), text(), "As `above`, also where a policy has a key of that name.")
         .parameter(("query", "left_below"), amount.clone(), LEFT_BELOW)
@@ -389,6 +397,11 @@ fn dry_run(operation: Operation<'_>) -> Operation<'_> {
 /// With a dry run, too.
 fn with_reason(operation: Operation<'_>) -> Operation<'_> {
     dry_run(operation).parameter(("query", "reason"), text(), "Why, for the audit trail.")
+}
+
+fn with_stake(operation: Operation<'_>) -> Operation<'_> {
+    let most = json!({ "type": "string", "pattern": "^(any|[0-9]{1,18})$" });
+    with_reason(operation).parameter(("query", "max_at_stake"), most, MAX_AT_STAKE)
 }
 
 fn if_match(operation: Operation<'_>) -> Operation<'_> {

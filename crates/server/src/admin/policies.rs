@@ -1,6 +1,6 @@
 //! `/v1/policies`: reads, replaces or rolls back the policies. The ETag is their version.
 
-use super::handler::{AdminState, checked_reason, expected_version, flag, refusal, requester};
+use super::handler::{AdminState, bad_request, checked_reason, expected_version, flag, refusal, requester};
 use super::source::PolicyChange;
 use crate::problem::Problem;
 use crate::state::{PolicyHistory, PolicyVersion};
@@ -69,14 +69,24 @@ fn read_change(
     headers: &HeaderMap,
 ) -> Result<PolicyChange, Problem> {
     admin.access.check(peer.ip(), headers)?;
-    let (reasons, flags): (Vec<_>, Vec<_>) = query.into_iter().partition(|(key, _)| key == "reason");
-    if let Some((key, _)) = flags.iter().find(|(key, _)| key != "dry_run") {
-        let detail = format!("`{key}` is no parameter; there are only dry_run and reason");
-        return Err(Problem::new(StatusCode::BAD_REQUEST, detail));
+    let (flags, others): (Vec<_>, Vec<_>) = query.into_iter().partition(|(key, _)| key == "dry_run");
+    if let Some((key, _)) = others.iter().find(|(key, _)| key != "reason" && key != "max_at_stake") {
+        return Err(bad_request(format!(
+            "`{key}` is no parameter; there are dry_run, max_at_stake and reason"
+        )));
     }
-    let reason = reasons.last().map(|(_, reason)| reason.trim()).filter(|reason| !reason.is_empty());
+    let last = |name: &str| others.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.trim());
+    let reason = last("reason").filter(|reason| !reason.is_empty());
+    let max_at_stake = match last("max_at_stake") {
+        None => Ok(0),
+        Some("any") => Ok(u64::MAX),
+        Some(text) => {
+            text.parse().map_err(|_| bad_request("max_at_stake: write a number of tokens, or any".into()))
+        }
+    };
     Ok(PolicyChange {
         dry_run: flag(&flags, "dry_run")?,
+        max_at_stake: max_at_stake?,
         expected: expected_version(headers, "/v1/policies")?,
         by: requester(&admin.access, peer, headers),
         reason: reason.map(checked_reason).transpose()?.unwrap_or_default(),

@@ -6,9 +6,7 @@ use super::source::ApplyError;
 use crate::problem::Problem;
 use crate::state::CustomerMatches;
 use axum::Json;
-use axum::extract::{ConnectInfo, Query, State};
-use axum::http::HeaderMap;
-use std::net::SocketAddr;
+use axum::extract::{Query, State};
 
 #[derive(Clone, Debug)]
 pub struct CustomerSearch {
@@ -41,11 +39,8 @@ pub type SearchWalk = Box<dyn FnOnce() -> Result<CustomerMatches, ApplyError> + 
 
 pub(super) async fn find(
     State(office): State<BackOffice>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Query(query): Parameters,
-    headers: HeaderMap,
 ) -> Result<Json<CustomerMatches>, Problem> {
-    office.access.check_reader(peer.ip(), &headers)?;
     only(&query, &["name", "plan", "sort", "after", "limit"])?;
     let order = match parameter(&query, "sort") {
         None | Some("name") => SearchOrder::Name,

@@ -170,6 +170,8 @@ pub struct PolicyChange {
     pub expected: Option<u64>,
     /// Checks the change without applying it.
     pub dry_run: bool,
+    /// The most tokens of customers that the change may [put at stake](crate::state::MoneyState::exceed).
+    pub max_at_stake: u64,
 }
 
 /// A membership change for one region.

@@ -6,15 +6,15 @@ use crate::problem::Problem;
 use crate::state::{UsagePage, UsageState};
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Query, State};
+use axum::extract::{Query, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use futures::stream;
+use quorate_config::customers::has_offset;
 use quorate_config::spreadsheet::to_cell;
 use quorate_quota::amount::Micros;
 use std::borrow::Cow;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// The parameters that are no key of a policy.
@@ -36,9 +36,11 @@ pub struct UsageQuery {
     pub customer: Option<String>,
     /// Other keys and their values.
     pub values: Vec<(String, String)>,
-    /// Only windows that overlap the time between these.
+    /// They select windows, as [`Self::SELECT_BY`] says.
     pub from: Option<Micros>,
     pub to: Option<Micros>,
+    /// Whether each of the two was written without an offset from UTC.
+    pub are_local: [bool; 2],
 }
 
 impl UsageQuery {
@@ -49,7 +51,7 @@ impl UsageQuery {
     pub const LEFT_BELOW: [&str; 2] = ["left_below", "used.left_below"];
     /// Adds up the rows that agree in some keys.
     pub const SUM_BY: [&str; 2] = ["sum_by", "used.sum_by"];
-    /// With `start`, `from` and `to` select the windows that begin between them.
+    /// Whether `from` and `to` select windows by their `end` or `start`, or all that `overlap` them.
     pub const SELECT_BY: [&str; 2] = ["select_by", "used.select_by"];
 }
 
@@ -67,11 +69,9 @@ pub trait UsageScan: Send + Sync {
 
 pub(super) async fn list(
     State(office): State<BackOffice>,
-    ConnectInfo(peer): ConnectInfo<SocketAddr>,
     Query(query): Parameters,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    office.access.check_reader(peer.ip(), &headers)?;
     let accepts_csv =
         headers.get(header::ACCEPT).is_some_and(|kinds| kinds.as_bytes().starts_with(b"text/csv"));
     let is_csv = match parameter(&query, "format") {
@@ -130,7 +130,8 @@ fn selection(query: &[(String, String)]) -> Result<UsageQuery, Problem> {
     let text = |name| parameter(query, name).map(str::to_owned);
     let values = query.iter().filter(|(key, _)| !OWN.contains(&key.as_str())).cloned().collect();
     let TimeRange { from, to } = TimeRange::of(query)?;
-    Ok(UsageQuery { policy: text("policy"), customer: text("customer"), values, from, to })
+    let are_local = ["from", "to"].map(|name| parameter(query, name).is_some_and(|time| !has_offset(time)));
+    Ok(UsageQuery { policy: text("policy"), customer: text("customer"), values, from, to, are_local })
 }
 
 async fn page(

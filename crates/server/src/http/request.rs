@@ -266,6 +266,8 @@ impl SettleBody<'_> {
         decide.settle(self.receipt.as_str(), ActualCosts { cost, costs: &costs }).await.map_err(|error| {
             let status = match error {
                 SettleError::Malformed => return Problem::at("#/receipt", error.to_string()),
+                SettleError::Costs(invalid) => return invalid_request(&invalid),
+                SettleError::Unnamed => return Problem::at("#/cost", error.to_string()),
                 SettleError::OtherRegion { .. } => StatusCode::MISDIRECTED_REQUEST,
                 SettleError::OtherCosts => StatusCode::CONFLICT,
                 SettleError::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
@@ -343,6 +345,7 @@ fn error_pointer(error: &RequestError) -> String {
             }
         }
         RequestError::TooManyCharges => "#".into(),
+        RequestError::UnknownCost(_) => "#/costs".into(),
     }
 }
 

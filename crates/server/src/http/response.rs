@@ -140,7 +140,7 @@ pub fn permit_problem(error: &PermitError) -> Problem {
 }
 
 pub fn undecided() -> Problem {
-    let why = "the policies are not known yet; /readyz on the admin listener says what the region waits for";
+    let why = "the region cannot decide this yet; /readyz on the admin listener says what it waits for";
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
 }
 

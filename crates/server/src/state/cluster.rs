@@ -125,7 +125,7 @@ pub struct StoreState {
     pub version: Option<String>,
     /// Round trip, in microseconds.
     pub rtt_us: Option<u64>,
-    /// True if the store may evict keys, which makes strict policies unsafe.
+    /// True if the store may evict keys, which strict policies, usage and credit refuse.
     pub evicts: bool,
     /// What the store hides or refuses while it works, and what that costs.
     pub limitations: Vec<String>,

@@ -27,4 +27,11 @@ impl MoneyState {
     pub const GIVEN_AWAY: &str = "given_away";
     pub const DOUBLED: &str = "doubled";
     pub const LOWERED: &str = "lowered";
+
+    /// Whether these `stakes` come to more than `most` tokens. Only 0 refuses those without a sum.
+    #[must_use]
+    pub fn exceed(stakes: &[Self], most: u64) -> bool {
+        let sum = stakes.iter().map(|stake| stake.amount).fold(0, u64::saturating_add);
+        sum > most || most == 0 && !stakes.is_empty()
+    }
 }

@@ -299,7 +299,7 @@ async fn changes_need_the_token() {
         assert_eq!((answer.status, answer.header("content-type")), (401, Some("application/problem+json")));
     }
     assert_eq!(admin.put("", yaml, &[("authorization", "bearer s3cret")]).await.status, 200);
-    assert_eq!(admin.get("/v1/policies").await.status, 200, "reading needs no token");
+    assert_eq!(admin.get("/v1/policies").await.status, 401, "policies may name tenants");
     let shown = format!("{:?}", Access::new(Some(quorate_config::Secret::new("s3cret"))));
     assert!(!shown.contains("s3cret"), "{shown}");
 }

@@ -184,7 +184,7 @@ pub fn policy(name: &str, keys: &[&str], amount: u64, per: Unit, burst: u64) -> 
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,

@@ -60,7 +60,9 @@ async fn each_limit_gets_its_own_cost_or_none_gets_any() {
         );
     }
     let misspelt = region.post("check", &request(json!({"costs": {"tokns": 1, "usd": 1}}))).await;
-    assert_eq!((misspelt.status, &misspelt.body["unknown_costs"]), (200, &json!(["tokns"])));
+    assert_problem(&misspelt, 400, "tokns");
+    let further = region.post("check", &request(json!({"costs": {"gpu": 1, "tokens": 0, "usd": 1}}))).await;
+    assert_eq!((further.status, &further.body["unknown_costs"]), (200, &json!(["gpu"])));
 }
 
 #[tokio::test]
@@ -119,7 +121,8 @@ async fn a_receipt_replaces_its_estimate_once() {
     let check = request(json!({"id": "a", "costs": {"tokens": 4_000, "usd": 100}}));
     let admitted = region.post("check", &check).await;
     for _ in 0..3 {
-        let settled = settle(&region, &admitted, json!({"costs": {"tokens": 2_650, "gpu": 1}})).await;
+        let settled =
+            settle(&region, &admitted, json!({"costs": {"tokens": 2_650, "usd": 100, "gpu": 1}})).await;
         assert_eq!((settled.status, &settled.body["settled"]), (200, &json!(true)));
         assert_eq!(settled.body["unknown_costs"], json!(["gpu"]));
         assert_eq!(left(&region).await, [9, 7_350, 400]);

@@ -80,7 +80,7 @@ fn decisions_are_counted_by_reason() {
         plans: None,
         keeps_usage: None,
         scale: Default::default(),
-        takes_overrides: false,
+        limit_override: None,
         counted_as: None,
         moves: 0,
         then: None,

@@ -59,6 +59,8 @@ all:
 {{- $v := .Values }}
 {{- $hasPeers := include "quorate.hasPeers" . }}
 {{- $listen := dict "peer" (ternary "0.0.0.0:8082" "127.0.0.1:8082" (eq $hasPeers "true")) "admin" "0.0.0.0:8083" }}
+{{- /* The network policy says who may reach them. */}}
+{{- if include "quorate.serves" . }}{{ $listen = merge $listen (dict "http" "0.0.0.0:8080" "grpc" "0.0.0.0:8081") }}{{ end }}
 {{- $regions := $v.cluster.regions | default (dict $v.region "http://127.0.0.1:8082") }}
 {{- $cluster := dict "name" $v.cluster.name "regions" $regions "witnesses" $v.cluster.witnesses }}
 {{- $file := dict "region" $v.region "listen" $listen "cluster" $cluster "policies" "policies.yaml" }}
@@ -206,6 +208,10 @@ metadata:
   annotations:
     # A daemon rereads its certificates and tokens, but not this file.
     quorate/region-file: {{ include "quorate.regionFile" $root | sha256sum | quote }}
+    {{- if and $isMember (not $v.applyPolicies) (not $v.gateway.type) }}
+    # A member applies a changed policy file when it starts.
+    quorate/policy-file: {{ toJson $v.policies | sha256sum | quote }}
+    {{- end }}
     prometheus.io/scrape: "true"
     prometheus.io/port: {{ quote $ports.admin }}
     {{- if $v.config.admin_tls }}

@@ -1,7 +1,10 @@
 {{- if and .Values.applyPolicies .Values.gateway.type }}
 {{- fail "`applyPolicies` and `gateway.type` are both set, but a gateway's limits replace `policies`; keep one" }}
 {{- end }}
-{{- if and .Values.applyPolicies (not .Values.maintenance) }}
+{{- if and .Values.maxAtStake (not .Values.applyPolicies) }}
+{{- fail "`maxAtStake` is for the Job of `applyPolicies`; set that too" }}
+{{- end }}
+{{- if and (or .Values.applyPolicies .Release.IsUpgrade) (not .Values.gateway.type) (not .Values.maintenance) }}
 {{- /*
 A daemon does not start with an invalid policy file, so the check comes before anything has changed. Each Job gets
 a new ConfigMap, because one that a pod has mounted lags. Argo CD runs them as PreSync and PostSync hooks.
@@ -10,8 +13,10 @@ a new ConfigMap, because one that a pod has mounted lags. Argo CD runs them as P
 {{- $reason := printf "values of the release %s/%s" .Release.Namespace .Release.Name }}
 {{- $check := dict "name" "check" "hooks" "pre-upgrade" "args" (list "validate" $file) }}
 {{- $apply := dict "name" "apply" "hooks" "post-upgrade,post-rollback" "callsMember" true }}
-{{- $_ := set $apply "args" (list "policies" "apply" $file "--by" "helm" "--reason" $reason) }}
-{{- range list $check $apply }}
+{{- $args := list "policies" "apply" $file "--by" "helm" "--reason" $reason }}
+{{- with .Values.maxAtStake }}{{ $args = concat $args (list "--max-at-stake" (int64 . | toString)) }}{{ end }}
+{{- $_ := set $apply "args" $args }}
+{{- range ternary (list $check $apply) (list $check) .Values.applyPolicies }}
 {{- $name := print "quorate-" .name "-policies" }}
 {{- $volume := dict "name" "policies" "path" "/etc/quorate" "configMap" $name }}
 ---

@@ -56,43 +56,6 @@ pub(super) fn flag(cell: &str) -> Result<bool, String> {
     }
 }
 
-/// Turns `17.03.2026`, `2026/03/17` and `3/17/2026`, with or without a time, and Unix times into ISO 8601.
-pub(super) fn date(cell: &str) -> Result<String, String> {
-    if let Some(time) = unix_time(cell) {
-        return Ok(time.to_string());
-    }
-    let cell = ["UTC", "GMT"]
-        .iter()
-        .find_map(|zone| cell.strip_suffix(zone))
-        .map(str::trim_end)
-        .filter(|rest| !rest.is_empty())
-        .unwrap_or(cell);
-    let (day, time) = cell.split_once(' ').map_or((cell, None), |(day, time)| (day, Some(time.trim())));
-    let parts: Option<Vec<u32>> = day.split(['.', '/', '-']).map(|part| part.parse().ok()).collect();
-    let (year, month, day) = match parts.as_deref() {
-        Some(&[year @ 1_000..=9_999, month, day]) => (year, month, day),
-        Some(&[first, second, year @ 1_000..=9_999])
-            if day.contains('.') || first > 12 || first == second =>
-        {
-            (year, second, first)
-        }
-        Some(&[month, day @ 13..=31, year @ 1_000..=9_999]) => (year, month, day),
-        Some(&[_, _, _]) => {
-            return Err(format!(
-                "`anchor` could be more than one day: {}; format the column as 2026-03-17",
-                excerpt(cell)
-            ));
-        }
-        _ => return Ok(cell.to_owned()),
-    };
-    if month > 12 || time.is_some_and(|time| time.ends_with(['M', 'm'])) {
-        return Err(format!("`anchor` is no time: {}; format the column as 2026-03-17 21:00", excerpt(cell)));
-    }
-    let time = time.map(|time| time.replace(" +", "+").replace(" -", "-"));
-    let time = time.map(|time| format!("T{}{time}", if time.find(':') == Some(1) { "0" } else { "" }));
-    Ok(format!("{year}-{month:02}-{day:02}{}", time.unwrap_or_default()))
-}
-
 /// Removes a whole number's formatting. Anything else, such as a rate, stays as it is.
 pub(super) fn number(cell: &str, delimiter: u8) -> Result<String, String> {
     if !cell.starts_with(|first: char| first.is_ascii_digit()) {
@@ -131,14 +94,4 @@ pub(super) fn number(cell: &str, delimiter: u8) -> Result<String, String> {
         ));
     }
     Ok(if is_grouped { groups.concat() } else { cell.to_owned() })
-}
-
-/// Seconds or milliseconds since 1970. A shorter number may be a date, or a spreadsheet's count of days.
-fn unix_time(cell: &str) -> Option<jiff::Timestamp> {
-    let number = cell.parse::<u64>().ok()?.try_into().ok()?;
-    match cell.len() {
-        9 | 10 => jiff::Timestamp::from_second(number).ok(),
-        13 => jiff::Timestamp::from_millisecond(number).ok(),
-        _ => None,
-    }
 }

@@ -59,6 +59,12 @@ impl Choice {
         self.column.is_empty() && self.skip.is_empty() && !self.skip_unknown
     }
 
+    /// What the column with this `title` holds, by a flag or by itself.
+    pub(super) fn column_of(&self, title: &str, policies: &[&str]) -> Option<Column> {
+        let field = self.column.iter().find(|(_, wanted)| is_same(wanted, title)).map(|(field, _)| &**field);
+        Column::titled(field.unwrap_or(title), policies)
+    }
+
     /// The columns with these `titles`, unless it is unclear which has the names. Adds all their `faults`.
     pub(super) fn columns(
         &self,

@@ -8,7 +8,8 @@ fn read(bytes: impl Into<Vec<u8>>) -> Result<Vec<Value>, Vec<(u64, String)>> {
 }
 
 fn read_with(bytes: impl Into<Vec<u8>>, choice: &Choice) -> Result<Vec<Value>, Vec<(u64, String)>> {
-    let (rows, faults) = parse(&decode(bytes.into()).0, &["tokens"], choice);
+    let text = decode(&bytes.into(), encoding_rs::UTF_8).map_err(|fault| vec![(fault.line, fault.text)])?;
+    let (rows, faults) = parse(&text, &["tokens"], choice);
     if !faults.is_empty() {
         return Err(faults.into_iter().map(|fault| (fault.line, fault.text)).collect());
     }
@@ -23,11 +24,13 @@ fn every_way_to_save_a_sheet_gives_the_same_customers() {
         json!({"name": "b", "plan": null, "anchor": null, "suspended": false, "limits": {"tokens": null}}),
     ];
     let tabs = format!("\u{feff}{}", plain.replace(',', "\t").replace('\n', "\r\n"));
-    let files: [Vec<u8>; 9] = [
+    let files: [Vec<u8>; 11] = [
         plain.into(),
         format!("\u{feff}{}", plain.replace('\n', "\r\n")).into(),
         plain.replace('\n', "\r").into(),
-        encoding_rs::WINDOWS_1252.encode(plain).0.into(),
+        format!("Customers, March 2026\n\n{plain}").into(),
+        format!("Export;;;;\n;;;;\n{}", plain.replace(',', ";")).into(),
+        plain.replace("2026-03-17", "17 Mar 2026").into(),
         tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         "sep=;\nName;Plan;Anchor;Suspended;Tokens;;\nMüller;pro;17.03.2026;WAHR;1.500.000,00;;\nb\n;;;;;;\n".into(),
         "\nCustomer, plan, anchor, suspended, limits.tokens\n\"Müller\",pro,3/17/2026,TRUE,\"1,500,000\"\n\nb\n".into(),
@@ -37,6 +40,17 @@ fn every_way_to_save_a_sheet_gives_the_same_customers() {
     for file in files {
         assert_eq!(read(&*file).as_ref(), Ok(&expected), "{}", String::from_utf8_lossy(&file));
     }
+}
+
+#[test]
+fn a_stray_byte_is_named_by_its_line_and_changes_no_other_name() {
+    let file = [b"name\n", "Müller\n".as_bytes(), b"Gr\xf6\xdfe\n"].concat();
+    let faults = read(file).unwrap_err();
+    assert!(matches!(&faults[..], [(3, text)] if text.contains("--encoding")), "{faults:?}");
+
+    let western = encoding_rs::WINDOWS_1252;
+    assert_eq!(decode(&western.encode("Müller").0, western).unwrap(), "Müller");
+    assert_eq!(decode("\u{feff}Müller".as_bytes(), western).unwrap(), "Müller", "a byte order mark wins");
 }
 
 #[test]
@@ -77,12 +91,14 @@ fn what_could_be_misread_is_refused_with_its_line() {
         ("name\na\u{a0}b\n", 2, "no-break"),
         ("name\n“acme”\n", 2, "curly"),
         ("name\nacme\nacme\u{200b}\n", 3, "line 2 too"),
-        ("name,anchor,suspended\na,03/04/2026,maybe\n", 2, "2026-03-17; also `suspended`"),
+        ("name,anchor,suspended\na,03/04/2026,maybe\n", 2, "21:00; also `suspended`"),
         ("name\n1E+12\n", 2, "as text"),
         ("name,plan,tokens\na,pro,700\nb", 3, "ends within this row"),
         ("name,plan\na,pro\n\"b,pro\nc,pro\n", 3, "not closed"),
         ("name,anchor\na,3.17.2026\n", 2, "3.17.2026"),
-        ("name,anchor\na,3/17/2026 9:00 PM\n", 2, "3/17/2026 9:00 PM"),
+        ("name,anchor\na,3/17/2026 19:00 PM\n", 2, "3/17/2026 19:00 PM"),
+        ("name,anchor\na,17 Mar 26\n", 2, "17 Mar 26"),
+        ("Customers\n\nname,suspended\na,maybe\n", 4, "true or false"),
         ("name,anchor\na,03/04/2026\n", 2, "2026-03-17"),
         ("name,suspended\na,maybe\n", 2, "true or false"),
         ("[{\"name\": \"a\"}]", 1, "one object on each line"),
@@ -122,8 +138,11 @@ fn a_billing_system_s_times_are_read() {
         "2026-03-17 10:41:00 +0100",
         "2026-03-17 09:41:00.123+00",
         "2026-03-17 09:41:00 +0000 UTC",
+        "3/17/2026 9:41 AM",
+        "March 17, 2026 9:41 am",
+        "17-Mar-2026 09:41",
     ] {
-        let rows = read(format!("name,anchor\na,{cell}\n")).unwrap();
+        let rows = read(format!("name,anchor\na,\"{cell}\"\n")).unwrap();
         assert_eq!(time(rows[0]["anchor"].as_str().unwrap()), time("2026-03-17T09:41:00Z"), "{cell}");
     }
 }

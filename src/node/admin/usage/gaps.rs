@@ -6,7 +6,7 @@ use crate::node::member::MemberDaemon;
 use quorate_config::error::excerpt;
 use quorate_pool::{GapPolicies, Op, ResetNote, Usage, UsageGaps};
 use quorate_quota::amount::Micros;
-use quorate_server::admin::{ApplyError, EndGapsRequest, UsageQuery};
+use quorate_server::admin::{ApplyError, EndGapsRequest, TimeRange};
 use quorate_server::state::{GapsEnded, UsageGap};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
@@ -23,17 +23,17 @@ struct Listed {
     end: Micros,
 }
 
-/// The gaps in the times of the `query`, by their start. Those that overlap and say the same are joined.
+/// The gaps in this `span` of time, by their start. Those that overlap and say the same are joined.
 /// `names` are those of all policies with usage.
 pub(super) fn list(
     (usage, gaps): (&Usage, &UsageGaps),
-    names: &BTreeSet<&str>,
-    query: &UsageQuery,
+    names: &BTreeSet<String>,
+    span: TimeRange,
     now: Micros,
 ) -> Vec<UsageGap> {
     let named = |policies: &GapPolicies| match policies {
         GapPolicies::Only(only) => only.iter().map(ToString::to_string).collect(),
-        all_but => names.iter().filter(|name| all_but.contains(name)).map(ToString::to_string).collect(),
+        all_but => names.iter().filter(|name| all_but.contains(name)).cloned().collect(),
     };
     let mut all = Vec::from_iter(gaps.all().map(|gap| Listed {
         region: gap.region.to_string(),
@@ -57,8 +57,8 @@ pub(super) fn list(
         gap.end = if overlaps { gap.end.max(later.end) } else { gap.end };
         overlaps
     });
-    let from = query.from.unwrap_or(now - GAPS_WITHIN);
-    all.retain(|gap| (gap.is_open || from <= gap.end) && query.to.is_none_or(|to| gap.start < to));
+    let from = span.from.unwrap_or(now - GAPS_WITHIN);
+    all.retain(|gap| (gap.is_open || from <= gap.end) && span.to.is_none_or(|to| gap.start < to));
     all.sort_by_key(|gap| gap.start);
     let state = |Listed { region, policies, is_open, start, end }| UsageGap {
         region,

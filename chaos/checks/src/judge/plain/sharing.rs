@@ -8,7 +8,7 @@ use crate::judge::rules::Rule;
 use crate::judge::story::time;
 use crate::marks;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::policy::{KEPT_PERCENT, OnPartition};
+use quorate_quota::policy::KEPT_PERCENT;
 use quorate_quota::verdict::Reason;
 
 /// A retry time may be off by this, since it counts from the answer and may include a lease.
@@ -27,7 +27,7 @@ pub struct Share<'a> {
 impl<'a> Share<'a> {
     pub fn new(bucket: &Bucket<'_>, call: &Call, outcomes: &'a [Outcome]) -> Self {
         let (reserved, rate) = (bucket.reserves(call.span.to, false).rate, bucket.rate_at(call.span.to));
-        let percent = if bucket.policy.on_partition == Some(OnPartition::Keep) { KEPT_PERCENT } else { 100 };
+        let percent = if bucket.plans_to_keep() { KEPT_PERCENT } else { 100 };
         let slowest = (rate - reserved).percent(percent).0 as f64 / rate.0.max(1) as f64;
         Self { mark: bucket.mark(call), slowest, cost: call.asked().unwrap_or(0), outcomes }
     }

@@ -1,0 +1,66 @@
+//! Which policies a more specific one displaces, among those that match a descriptor.
+
+use crate::policy::Policy;
+
+/// What a policy does for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// It enforces a limit, or lifts one.
+    Limit,
+    /// It enforces a limit that [counts money](Policy::counts_money).
+    Billing,
+    Meter,
+    Shadow,
+}
+
+impl Role {
+    pub(super) fn of(policy: &Policy) -> Self {
+        match policy {
+            Policy { shadow: true, .. } => Self::Shadow,
+            Policy { meter: Some(_), .. } => Self::Meter,
+            _ if policy.counts_money() => Self::Billing,
+            _ => Self::Limit,
+        }
+    }
+
+    pub(super) fn is_enforced(self) -> bool {
+        matches!(self, Self::Limit | Self::Billing)
+    }
+
+    /// The roles of the less specific policies that do not apply beside this one. A shadow is displaced where
+    /// it would be if it were enforced.
+    pub(super) fn displaces(self) -> Roles {
+        match self {
+            Self::Limit => Roles::NONE.with(Self::Limit).with(Self::Shadow),
+            Self::Billing => Self::Limit.displaces().with(Self::Billing),
+            Self::Meter => Roles::NONE.with(Self::Meter),
+            Self::Shadow => Roles::NONE,
+        }
+    }
+}
+
+/// A set of roles.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Roles(u8);
+
+impl Roles {
+    pub(super) const NONE: Self = Self(0);
+
+    pub(super) const fn with(self, role: Role) -> Self {
+        let bit = match role {
+            Role::Limit => 1,
+            Role::Billing => 2,
+            Role::Meter => 4,
+            Role::Shadow => 8,
+        };
+        Self(self.0 | bit)
+    }
+
+    pub(super) const fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    pub(super) fn has(self, role: Role) -> bool {
+        self.with(role) == self
+    }
+}

@@ -1,0 +1,41 @@
+//! Refuses a Redis that evicts keys. An evicted bucket counts as full, and an evicted count is never billed.
+
+use quorate_limiter::Core;
+use quorate_quota::policy::{Mode, Policy};
+use quorate_store::StoreHealth;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Whether the policy needs a Redis that never evicts.
+pub fn is_refused_by(policy: &Policy) -> bool {
+    policy.counts_money() || policy.written_mode() == Mode::Strict
+}
+
+/// The words for a `policy` whose Redis evicts, and `why`.
+pub fn refusal(policy: &str, why: &str) -> String {
+    format!("{why}; `{policy}` is strict, or has usage or credit, and so needs a Redis that never evicts")
+}
+
+/// Why a daemon with this store is not ready.
+pub fn not_ready(core: &Core, store: &StoreHealth) -> Option<String> {
+    let (why, active) = (store.evicts.as_ref()?, core.active());
+    let policy = active.in_order().find(|active| is_refused_by(&active.policy))?;
+    Some(format!("store: {}", refusal(&policy.policy.name, why)))
+}
+
+/// Keeps money out of a Redis that has been set to evict ever since the daemon started. One that is set so
+/// later goes on serving: it may never fill up, and an eviction counts as data loss.
+#[derive(Debug, Default)]
+pub struct Guard {
+    has_been_safe: AtomicBool,
+}
+
+impl Guard {
+    /// Call this while the store is attached.
+    pub fn update(&self, core: &Core, store: impl FnOnce() -> StoreHealth) {
+        if !self.has_been_safe.load(Ordering::Relaxed) {
+            let evicts = store().evicts.is_some();
+            self.has_been_safe.store(!evicts, Ordering::Relaxed);
+            core.faults().refuse_store(evicts);
+        }
+    }
+}

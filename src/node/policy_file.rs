@@ -1,0 +1,217 @@
+//! Applies the region's policy file if it has changed, at a start and at SIGHUP.
+//!
+//! Policies also change through the admin API and in other regions. So the member keeps a copy of the file as
+//! it last read it, and a changed file replaces only what that copy says:
+//!
+//! | the file is | and the policies in force are | so the member |
+//! | --- | --- | --- |
+//! | what is in force | | takes a new copy |
+//! | like the copy | others | leaves them |
+//! | changed | like the copy | applies it, unless money is at stake |
+//! | changed | others | is degraded until both agree |
+//!
+//! A member without a copy takes one, and applies nothing.
+
+use super::member::MemberDaemon;
+use quorate_config::{self as config, Config};
+use quorate_os::durable;
+use quorate_quota::policy::Policy;
+use quorate_server::admin::{AdminSource as _, ApplyError, PolicyChange};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// The copy's name in the data folder.
+const COPY: &str = "policies-last-read.yaml";
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the rest of the member knows of its policy file.
+#[derive(Debug, Default)]
+pub struct PolicyFile {
+    hung_up: Notify,
+    /// The file has changed while the daemon was stopped, and the first attempt to apply it is under way.
+    is_pending: AtomicBool,
+    problem: watch::Sender<Option<String>>,
+}
+
+impl PolicyFile {
+    pub fn open(config: &Config) -> Self {
+        let [file, copy] = [config.policies.clone(), Some(config.data_dir.join(COPY))]
+            .map(|path| std::fs::read(path.filter(|path| path.is_file())?).ok());
+        let is_changed = file.zip(copy).is_some_and(|(file, copy)| file != copy);
+        Self { is_pending: is_changed.into(), ..Self::default() }
+    }
+
+    /// Has the file read again.
+    pub fn reload(&self) {
+        self.hung_up.notify_one();
+    }
+
+    /// Whether a changed file is about to be applied, for which readiness waits.
+    pub fn is_pending(&self) -> bool {
+        self.is_pending.load(Ordering::Relaxed)
+    }
+
+    /// Why a changed file is not in force.
+    pub fn problem(&self) -> Option<String> {
+        self.problem.borrow().clone()
+    }
+}
+
+/// A policy file's content.
+struct Content {
+    text: String,
+    /// By name, since their order in a file changes no limit.
+    policies: Vec<Policy>,
+}
+
+impl Content {
+    async fn read(path: PathBuf) -> Result<Self, String> {
+        quorate_gateway::blocking(move || {
+            let text = config::read(&path).map_err(|error| error.to_string())?;
+            let policies =
+                config::policies::parse(&path, &text, None).map_err(|errors| first_line(&errors))?;
+            Ok(Self { text, policies: by_name(policies) })
+        })
+        .await
+    }
+}
+
+struct Follower<'a> {
+    daemon: &'a MemberDaemon,
+    path: &'a Path,
+    last_read: Option<Vec<Policy>>,
+}
+
+/// Runs until the daemon stops.
+pub async fn follow(daemon: Arc<MemberDaemon>) {
+    // A pipe cannot be read again.
+    let Some(path) = daemon.config().policies.as_deref().filter(|path| path.is_file()) else { return };
+    let copy = Content::read(daemon.config().data_dir.join(COPY)).await;
+    let mut follower = Follower { daemon: &daemon, path, last_read: copy.ok().map(|copy| copy.policies) };
+    if follower.last_read.is_none() {
+        follower.begin().await;
+    }
+    daemon.catch_up().await;
+    loop {
+        tokio::select! {
+            never = follower.pursue() => match never {},
+            () = daemon.policy_file().hung_up.notified() => {}
+        }
+    }
+}
+
+impl Follower<'_> {
+    /// Takes the first copy. Nothing tells whether the file is newer than the policies in force.
+    async fn begin(&mut self) {
+        let Ok(file) = Content::read(self.path.to_owned()).await else { return };
+        self.remember(&file).await;
+        self.daemon.catch_up().await;
+        if file.policies != self.in_force().1 {
+            let file = self.path.display();
+            quorate_logging::warn!(
+                "{file} differs from the policies in force, and is not applied, since this member has not read it before; compare with `quorate policies diff {file}`, and use it with `quorate policies apply {file}`"
+            );
+        }
+    }
+
+    /// Applies the file if it has changed, and then watches for it to come into force in another way.
+    async fn pursue(&mut self) -> std::convert::Infallible {
+        let (state, mut progress) = (self.daemon.policy_file(), self.daemon.progress().clone());
+        let file = Content::read(self.path.to_owned()).await;
+        loop {
+            let outcome = match &file {
+                Ok(file) => self.apply(file).await,
+                Err(why) => Err(ApplyError::Refused(why.clone())),
+            };
+            state.problem.send_replace(outcome.as_ref().err().map(|error| self.describe(error)));
+            state.is_pending.store(false, Ordering::Relaxed);
+            if !matches!(
+                outcome,
+                Err(ApplyError::Conflict(_) | ApplyError::Unavailable(_) | ApplyError::Unknown(_))
+            ) {
+                break;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        loop {
+            let (version, in_force) = self.in_force();
+            if let Ok(file) = Content::read(self.path.to_owned()).await
+                && file.policies == in_force
+            {
+                self.remember(&file).await;
+                state.problem.send_replace(None);
+            }
+            if progress.wait_for(|progress| progress.policies > version).await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    async fn apply(&mut self, file: &Content) -> Result<(), ApplyError> {
+        let (version, in_force) = self.in_force();
+        if file.policies != in_force && self.last_read.as_ref() != Some(&file.policies) {
+            if self.last_read.as_ref() != Some(&in_force) {
+                let why = "the policies in force have changed too since this member last read it";
+                return Err(ApplyError::Refused(why.into()));
+            }
+            let change = PolicyChange {
+                yaml: file.text.clone(),
+                by: format!("the member of {}", self.daemon.config().region),
+                reason: "its policy file has changed".into(),
+                expected: Some(version),
+                ..PolicyChange::default()
+            };
+            for warning in self.daemon.apply(change).await?.warnings {
+                quorate_logging::warn!("{}: {warning}", self.path.display());
+            }
+        }
+        self.remember(file).await;
+        Ok(())
+    }
+
+    /// The version in force, and the operators' own policies in it.
+    fn in_force(&self) -> (u64, Vec<Policy>) {
+        let pool = self.daemon.raft().pool();
+        let pool = pool.read();
+        let own = pool.policies().filter(|view| view.policy.gateway.is_none());
+        (pool.version(), by_name(own.map(|view| view.policy.as_written()).collect()))
+    }
+
+    async fn remember(&mut self, file: &Content) {
+        self.last_read = Some(file.policies.clone());
+        let (path, text) = (self.daemon.config().data_dir.join(COPY), file.text.clone());
+        let save = move || match std::fs::read(&path).is_ok_and(|saved| saved == text.as_bytes()) {
+            true => Ok(()),
+            false => durable::replace(&path, text.as_bytes()).map_err(|error| error.to_string()),
+        };
+        if let Err(why) = quorate_gateway::blocking(save).await {
+            quorate_logging::warn!(
+                why,
+                "cannot keep a copy of the policy file; its next change may not be applied"
+            );
+        }
+    }
+
+    fn describe(&self, error: &ApplyError) -> String {
+        let file = self.path.display();
+        let why = match error {
+            ApplyError::Invalid(faults) => faults.first().cloned().unwrap_or_default(),
+            other => other.to_string(),
+        };
+        format!(
+            "{file} has changed, and is not in force: {why}; compare with `quorate policies diff {file}`, and use it with `quorate policies apply {file}`"
+        )
+    }
+}
+
+fn by_name(mut policies: Vec<Policy>) -> Vec<Policy> {
+    policies.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    policies
+}
+
+fn first_line(text: &impl ToString) -> String {
+    text.to_string().lines().next().unwrap_or_default().to_owned()
+}

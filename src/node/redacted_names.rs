@@ -1,0 +1,36 @@
+//! Refuses a change of `redact` or its key that would part customers from their plans and credit.
+//!
+//! A customer is stored under the hash of a redacted name. With another hash, or none, its requests would be
+//! those of a stranger.
+
+use super::error::NodeError;
+use quorate_config::Config;
+use quorate_os::durable;
+use quorate_raft::Raft;
+use std::collections::BTreeMap;
+
+/// In the data folder: how each redacted key showed the empty value at the last start.
+const FILE: &str = "redaction.json";
+
+/// Compares the settings with those of the last start, and notes them for the next.
+pub fn check(config: &Config, raft: &Raft) -> Result<(), NodeError> {
+    let (path, redaction) = (config.data_dir.join(FILE), quorate_wiring::redaction(config));
+    let now: BTreeMap<String, String> =
+        config.redact.iter().map(|key| (key.to_string(), redaction.display(key, "").into_owned())).collect();
+    let before: Option<BTreeMap<String, String>> =
+        std::fs::read(&path).ok().and_then(|saved| serde_json::from_slice(&saved).ok());
+    if before.as_ref() == Some(&now) {
+        return Ok(());
+    }
+    let pool = raft.pool();
+    let pool = pool.read();
+    let mut keys = pool.policies().filter_map(|view| view.policy.customer_key());
+    let changed = before.and_then(|before| keys.find(|key| before.get(*key) != now.get(*key)));
+    if let Some(key) = changed.filter(|_| pool.customers().size() > 0) {
+        return Err(NodeError::Redaction { key: key.to_owned(), file: path });
+    }
+    if let Err(error) = durable::replace(&path, &serde_json::to_vec(&now).unwrap_or_default()) {
+        quorate_logging::warn!(%error, "cannot note the settings of `redact`");
+    }
+    Ok(())
+}

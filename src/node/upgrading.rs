@@ -1,0 +1,32 @@
+//! Tells a data folder of an earlier release from one that has this release's defaults, without its log.
+
+use super::member::MemberDaemon;
+use quorate_os::durable;
+use quorate_pool::SAFE_DEFAULTS;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// It holds the log's feature level.
+const FILE: &str = "feature-level";
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Whether an earlier release has used this folder, and its upgrade is not finished.
+#[must_use]
+pub fn is_upgrading(data_dir: &Path) -> bool {
+    quorate_raft::is_data_dir(data_dir) && !data_dir.join(FILE).exists()
+}
+
+/// Marks the folder once its log has this release's level.
+pub async fn note_end(daemon: Arc<MemberDaemon>) {
+    let data_dir = &daemon.config().data_dir;
+    while is_upgrading(data_dir) {
+        let level = daemon.raft().pool().read().cluster().feature_level();
+        // A full disk is reported elsewhere, and this tries again.
+        if level < SAFE_DEFAULTS
+            || durable::replace(&data_dir.join(FILE), format!("{level}\n").as_bytes()).is_err()
+        {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
