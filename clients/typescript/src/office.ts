@@ -106,8 +106,7 @@ export class BackOffice {
    */
   async balances(customer: Name): Promise<Balance[]> {
     const path = `/v1/customers/${segment("customer", customer)}/activity`;
-    const read = ({ balances }: { balances?: Balance[] }): Balance[] | undefined => balances;
-    return this.#listener.ask({ call: "balances", path, read });
+    return this.#listener.ask({ call: "balances", path, read: (body: { balances?: Balance[] }) => body.balances });
   }
 
   /**
