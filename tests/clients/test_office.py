@@ -255,10 +255,12 @@ def test_usage_is_selected_and_summed(office: Any, region: str, customer: str) -
     assert used(office, **ours, above="80%") == used(office, **ours, left_below=11) == [90]
     assert used(office, **ours, left_below=0) == []
     assert used(office, **ours, sum_by=[]) == used(office, **ours, sum_by=["team", "start"]) == [120]
-    assert used(office, **ours, since=datetime.now(UTC).date(), until=year["end"]) == [30, 90]
     assert used(office, **ours, since=year["end"]) == used(office, **ours, until=year["start"].date()) == []
     later = year["start"] + timedelta(seconds=1)
-    assert [used(office, **ours, since=at, select_by="start") for at in (year["start"], later)] == [[30, 90], []]
+    halves = [{"since": year["start"], "until": later}, {"since": later, "until": year["end"]}]
+    assert [used(office, **ours, **half) for half in halves] == [[30, 90], []]
+    assert [used(office, **ours, **half, select_by="start") for half in halves] == [[30, 90], []]
+    assert [used(office, **ours, **half, select_by="overlap") for half in halves] == [[30, 90], [30, 90]]
     assert row in office.usage()
 
 

@@ -24,7 +24,7 @@ export interface UsageQuery {
   customer?: Name;
   /** Those of the policy's other keys, such as `{ model: "large" }`. */
   values?: Record<string, Name>;
-  /** Only windows that overlap the time from here to `to`. They count whole. Text is a date, or a time in RFC 3339. */
+  /** Only windows that begin from here to before `to`, so adjacent ranges add up. Text is a date, or RFC 3339. */
   from?: Date | string;
   to?: Date | string;
   /** Only rows that have used such a share of their limit. Without `from` and `to`, only running windows and credit. */
@@ -36,7 +36,7 @@ export interface UsageQuery {
    * each policy. Each page of sums reads the whole table, which may need a longer `timeoutMs`.
    */
   sumBy?: readonly string[];
-  /** With `"start"`, `from` and `to` select the windows that begin between them, so that adjacent times add up. */
+  /** `"overlap"` also selects the windows that began before `from` and still ran then, and prepaid credit. */
   selectBy?: "overlap" | "start";
   /** Up to 10,000. The default is 1,000. */
   pageSize?: number;
@@ -224,7 +224,7 @@ function usageParameters(query: UsageQuery): [string, string][] {
     "used.above": above,
     "used.left_below": leftBelow,
     "used.sum_by": sumBy,
-    "used.select_by": selectBy,
+    "used.select_by": selectBy ?? "start",
     limit: pageSize,
   };
   const given = Object.entries(parameters).filter(([, value]) => value !== undefined && value !== null);

@@ -88,8 +88,8 @@ class BackOffice:
 
         - `customer`: leave it out for all customers. `None` is refused, lest a missing name select them all.
         - `values`: those of the policy's other keys, such as `{"model": "large"}`.
-        - `since`, `until`: only windows that overlap this time. They count whole.
-        - `select_by`: with `"start"`, only windows that begin within that time, so that adjacent times add up.
+        - `since`, `until`: only windows that begin in this range, so adjacent ranges add up. They count whole.
+        - `select_by`: `"overlap"` also selects the windows that began before `since` and still ran then, and credit.
         - `above`, `left_below`: only rows that have used a share such as `"80%"`, or have less than an amount left.
           Without `since` and `until`, they select only running windows and prepaid credit.
         - `sum_by`: adds up each policy's rows that agree in these keys. `"start"` keeps windows apart, and `[]`
