@@ -232,7 +232,6 @@ CASES |= {
     "alias": Case(CHAT, "nickname"),
     "wildcard": Case(CHAT, "any/gpt-4o"),
     "wildcard-broken": Case(CHAT, "any/gpt-4o", "Break", stream=True, tolerance=0.05),
-    "made-up-model": Case(CHAT, "made-up", status=400),
     "failure": Case(CHAT, "broken", status=500),
     "two-models": Case(CHAT, "cheap,dear", answered=("cheap", "dear")),
     "two-models-one-fails": Case(CHAT, "broken,dear", answered=("dear",)),

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from hashlib import sha256
 from pathlib import Path
 
 import httpx
@@ -137,7 +138,7 @@ def test_the_provider_sees_nothing_of_the_hook(outcomes: object, proxy: Proxy) -
 
 def test_billed_calls_leave_no_complaint_in_the_log(outcomes: object, proxies: list[Proxy]) -> None:
     lines = [line for proxy in proxies for line in proxy.log.read_text().splitlines()]
-    assert not [line for line in lines if "never retrieved" in line or "asks no hook" in line]
+    assert not [line for line in lines if "never retrieved" in line or "cannot bill" in line]
 
 
 def test_a_budget_holds_against_many_callers_at_once(proxies: list[Proxy], regions: Regions, customer: str) -> None:
@@ -225,42 +226,79 @@ def test_a_budget_that_is_used_up_denies_a_call_of_unknown_cost(proxy: Proxy, cu
 UNPRICED = [Case(CHAT, "unpriced"), Case(CHAT, "unpriced", stream=True), Case(OWN_OPENAI, "homemade")]
 
 
-def test_a_model_without_a_price_is_warned_of_once(proxy: Proxy, customer: str) -> None:
-    for case in [*UNPRICED, Case(CHAT, "gift"), Case(CHAT, "made-up")]:
-        proxy.call(case, customer)
-    eventually(lambda: proxy.rows("by-model", customer) == {"unpriced": 7224, "homemade": 3612, "gift": 3612})
-    counts = [proxy.warnings(f"the model '{name}'") for name in ("unpriced", "homemade", "gift", "made-up")]
-    assert (counts, proxy.micros(customer)) == ([1, 1, 0, 0], 0)
+def test_a_model_without_a_price_is_refused_under_a_budget(proxy: Proxy, customer: str) -> None:
+    cases = [*UNPRICED, Case(CHAT, "broken,cheap", fields={"fallbacks": ["unpriced"]}), Case(CHAT, "made-up")]
+    answers = [proxy.send(case.path, case.body(customer) | case.fields, customer) for case in cases]
+    assert [answer.status_code for answer in answers] == [403] * 5 and "'unpriced' has no price" in answers[0].text
+    assert customer not in proxy.provider.begun and proxy.call(Case(CHAT, "gift"), customer) == 200
+    eventually(lambda: proxy.rows("by-model", customer) == {"gift": 3612})
+    assert proxy.rows("asked", customer) == {"gift": 1}
+    assert [proxy.warnings(f"the model '{name}'") for name in ("unpriced", "homemade", "gift")] == [1, 1, 0]
+
+
+def test_an_uncounted_model_cannot_fall_back_on_one_without_a_price(proxy: Proxy, customer: str) -> None:
+    assert proxy.call(Case(CHAT, "broken", fields={"fallbacks": ["unpriced"]}), f"strict-apart-{customer}") == 403
+
+
+def test_a_limit_of_tokens_alone_needs_no_price(proxy: Proxy, customer: str) -> None:
+    account = f"tokens-apart-{customer}"
+    assert [proxy.call(case, account) for case in [*UNPRICED, Case(CHAT, "cheap")]] == [200] * 4
+    eventually(lambda: proxy.regions.used("metered", account) == 4 * 3612)
+
+
+@pytest.mark.parametrize("hook", ["gratis", "staff"])
+def test_a_price_of_0_or_an_exemption_admits_any_model(proxy: Proxy, customer: str, hook: str) -> None:
+    assert [proxy.call(case, f"{hook}-apart-{customer}") for case in UNPRICED] == [200] * 3
 
 
 def test_a_model_without_a_price_gets_the_hooks_own(proxy: Proxy, customer: str) -> None:
-    assert [proxy.call(case, f"house-{customer}") for case in UNPRICED] == [200] * 3
-    proxy.bills_what_was_served(f"house-{customer}", 3, "second")
+    assert [proxy.call(case, f"house-apart-{customer}") for case in UNPRICED] == [200] * 3
+    proxy.bills_what_was_served(f"house-apart-{customer}", 3, "second")
+
+
+@pytest.mark.parametrize("model", ["cheap", "unpriced"])
+def test_a_policy_with_another_cost_never_fails_open(proxy: Proxy, customer: str, model: str) -> None:
+    account = f"misnamed-apart-{customer}"
+    answer = proxy.send(CHAT, Case(CHAT, model).body(account), account)
+    assert answer.status_code == 500 and "words" not in answer.text and account not in proxy.provider.begun
+    assert "The hook sends only the costs" in proxy.log.read_text()
 
 
 BATCH = {"input_file_id": "file-1", "endpoint": CHAT, "completion_window": "24h"}
 
 
-def test_what_has_no_price_is_refused_on_request(proxy: Proxy, customer: str) -> None:
-    account, cases = f"strict-{customer}", [*UNPRICED, Case(CHAT, "broken,cheap", fields={"fallbacks": ["unpriced"]})]
-    answers = [proxy.send(case.path, case.body(account) | case.fields, account) for case in cases]
-    assert [answer.status_code for answer in answers] == [403] * 4 and "'unpriced' has no price" in answers[0].text
+@pytest.mark.parametrize("start", ["", "tokens-apart-"])
+def test_a_batch_is_refused_where_a_cost_is_counted(proxy: Proxy, customer: str, start: str) -> None:
+    account = start + customer
     assert "batches cannot be billed" in proxy.send(f"{OWN_ANTHROPIC}/batches", BATCH, account).text
     for path in "/v1/batches", f"{OWN_ANTHROPIC}/batches":
         assert not proxy.send(path, BATCH, account).is_success and proxy.send(path, None, account).is_success
-    assert account not in proxy.provider.begun
+    assert "cannot bill batches" in proxy.log.read_text()
+
+
+def test_batches_can_be_allowed_but_not_models_without_a_price(proxy: Proxy, customer: str) -> None:
+    account = f"lenient-apart-{customer}"
+    assert proxy.send("/v1/batches", BATCH, account).is_success and proxy.call(UNPRICED[0], account) == 403
 
 
 @pytest.mark.parametrize("path", ["/threads/a/runs", "/rag/ingest", "/usage/ai/chat", "/policy/templates/suggest"])
-def test_a_route_without_hooks_is_refused_on_request(proxy: Proxy, customer: str, path: str) -> None:
-    """LiteLLM does not tell who calls there, so the hook `strict` refuses everyone."""
+def test_a_route_without_hooks_is_refused(proxy: Proxy, customer: str, path: str) -> None:
     answer = proxy.send(path, {"assistant_id": "a", "custom_llm_provider": "openai"}, customer)
     assert answer.status_code == 403 and "cannot be billed" in answer.text
 
 
-def test_a_batch_is_warned_of(proxy: Proxy, customer: str) -> None:
-    assert proxy.send("/v1/batches", BATCH, customer).is_success
-    assert proxy.warnings("batches") == 1
+def test_the_hook_names_no_raw_key_and_refuses_an_old_litellm(proxy: Proxy) -> None:
+    code = f"""
+from litellm.proxy._types import UserAPIKeyAuth
+from quorate import AsyncClient, litellm
+print(*(litellm.by_owner(UserAPIKeyAuth(api_key=key), {{}})["customer"] for key in ("secret", "sk-secret")))
+litellm.version = lambda _: "1.107.3"
+litellm.QuorateHook(AsyncClient({DEAD_URL!r}, on_failure="closed"), domain="llm")
+"""
+    environment = proxy.provider.environment()
+    run = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
+    assert run.stdout.split() == [sha256(key).hexdigest() for key in (b"secret", b"sk-secret")]
+    assert "LiteLLM 1.107.3 miscounts some streams" in run.stderr
 
 
 def test_what_uses_no_model_costs_nothing(proxy: Proxy, customer: str) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from litellm_cases import CHAT, MESSAGES, Case
+from litellm_cases import CHAT, MESSAGES, OWN_OPENAI, Case
 from pages import example
 from processes import HTTP, eventually, free_ports, running
 from provider import PATIENCE, Provider
@@ -70,12 +70,9 @@ def test_the_budget_has_the_prices_and_the_meter_has_the_models(shop: Shop) -> N
     assert budget["limit"] - budget["remaining"] == 10 * (round(small) + round(large))
 
 
-def test_a_route_that_asks_no_hook_is_warned_of_once_in_each_worker(shop: Shop) -> None:
+def test_the_defaults_refuse_what_cannot_be_billed(shop: Shop) -> None:
     run = {"assistant_id": "a", "custom_llm_provider": "openai"}
-    for _ in range(3):
-        assert HTTP.post(f"{shop.url}/v1/threads/thread_1/runs", json=run, headers=KEY, timeout=PATIENCE).is_success
-        assert HTTP.get(f"{shop.url}/health", headers=KEY, timeout=PATIENCE).is_success
-        assert HTTP.get(f"{shop.url}/v1/models", headers=KEY).is_success
-    lines = [line for line in shop.log.read_text().splitlines() if "LiteLLM asks no hook about" in line]
-    counts = [sum(work in line for line in lines) for work in ("runs of assistants", "models on /health")]
-    assert set(counts) <= {1, 2} and sum(counts) == len(lines)
+    assert HTTP.post(f"{shop.url}/v1/threads/thread_1/runs", json=run, headers=KEY).status_code == 403
+    assert "refuse_unpriced=False" in shop.log.read_text()
+    assert Case(OWN_OPENAI, "homemade").call(shop.url, shop.provider, ACCOUNT) == 403
+    assert HTTP.get(f"{shop.url}/health", headers=KEY, timeout=PATIENCE).is_success

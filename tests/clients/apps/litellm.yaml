@@ -33,7 +33,7 @@ files_settings:
 litellm_settings:
   cache: true
   cache_params: { type: local, mode: default_off }
-  callbacks: [litellm_hook.plain, litellm_hook.linked, litellm_hook.house, litellm_hook.strict, litellm_hook.patient, litellm_hook.pausing, litellm_hook.astray, litellm_hook.keyless, litellm_hook.busy]
+  callbacks: [litellm_hook.plain, litellm_hook.linked, litellm_hook.house, litellm_hook.gratis, litellm_hook.strict, litellm_hook.lenient, litellm_hook.tokens, litellm_hook.staff, litellm_hook.misnamed, litellm_hook.patient, litellm_hook.pausing, litellm_hook.astray, litellm_hook.keyless, litellm_hook.busy]
 router_settings:
   fallbacks: [{ busy: [gpt] }, { flaky: [dear] }]
   model_group_alias: { nickname: dear }

@@ -1,10 +1,11 @@
 """The proxy has no database here, so an API key is its user's name.
 
-`plain` has no options, and bills every call. Each of the others also bills the users whose names begin with its own.
+`plain` bills every user that has no "apart" in its name. Each of the others bills the users whose names begin with its
+own. `plain` and `linked` let a stream stop with its caller.
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from fastapi import Request
@@ -12,7 +13,7 @@ from litellm.integrations.custom_logger import CustomLogger
 from litellm.proxy._types import UserAPIKeyAuth
 from litellm.proxy.common_utils.proxy_rate_limit_error import ProxyRateLimitError
 from quorate import AsyncClient
-from quorate.litellm import QuorateHook
+from quorate.litellm import QuorateHook, by_owner_and_model
 
 
 async def authenticate(request: Request, api_key: str) -> UserAPIKeyAuth:
@@ -25,6 +26,10 @@ def only(start: str) -> Callable[..., Any]:
         return {"customer": key.user_id, "model": request.get("model")} if is_counted else None
 
     return attributes
+
+
+def unless_apart(key: Any, request: dict[str, Any]) -> Mapping[str, str] | None:
+    return None if "apart" in (key.user_id or "") else by_owner_and_model(key, request)
 
 
 def with_deployment(key: Any, request: dict[str, Any]) -> dict[str, Any] | None:
@@ -48,11 +53,17 @@ class Busy(CustomLogger):
 busy = Busy()
 direct = AsyncClient([os.environ["DEAD_URL"], os.environ["REGION_URL"]], on_failure="closed", timeout=60)
 over_link = AsyncClient(os.environ["QUORATE_URL"], on_failure="closed", timeout=20)
-plain = QuorateHook(direct, domain="money")
-linked = QuorateHook(over_link, domain="second", attributes=only("linked"))
+plain = QuorateHook(direct, domain="money", attributes=unless_apart, finish_streams=False)
+linked = QuorateHook(over_link, domain="second", attributes=only("linked"), finish_streams=False)
 house = Heir(direct, domain="second", attributes=only("house"), usd_per_million=2)
-strict = QuorateHook(direct, domain="second", attributes=only("strict"), refuse_unpriced=True)
-patient = QuorateHook(direct, domain="second", attributes=only("patient"), finish_streams=True)
+gratis = QuorateHook(direct, domain="second", attributes=only("gratis"), usd_per_million=0)
+strict = QuorateHook(direct, domain="second", attributes=only("strict"))
+lenient = QuorateHook(direct, domain="second", attributes=only("lenient"), refuse_unpriced=False)
+tokens = QuorateHook(direct, domain="metered", attributes=only("tokens"))
+staff = QuorateHook(direct, domain="staff", attributes=only("staff"))
+failing_open = AsyncClient(os.environ["REGION_URL"], on_failure="open", timeout=60)
+misnamed = QuorateHook(failing_open, domain="sold", attributes=only("misnamed"))
+patient = QuorateHook(direct, domain="second", attributes=only("patient"))
 pausing = QuorateHook(direct, domain="upstream", attributes=with_deployment, pause_by="deployment", pause_seconds=900)
 astray = QuorateHook(direct, domain="second", attributes=only("astray"), pause_by="model")
 keyless = QuorateHook(direct, domain="second", attributes=only("keyless"), pause_by=["model", "provider"])

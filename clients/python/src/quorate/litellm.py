@@ -1,11 +1,14 @@
 """A hook for LiteLLM's proxy: it charges an estimate before each call, and settles it afterwards."""
 
 import asyncio
+import hashlib
 import inspect
+import re
 import uuid
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
+from importlib.metadata import version
 from typing import Any
 
 import litellm
@@ -18,11 +21,12 @@ from .litellm_bill import NOTHING, Bill
 from .litellm_call import Call
 from .litellm_disclosure import expose_usage
 from .litellm_evidence import Evidence, count
+from .litellm_models import Model
 from .litellm_pauses import Pauses
-from .litellm_prices import Prices
+from .litellm_prices import NAME_MAX, Prices
 from .litellm_requests import places
 from .litellm_streams import Stream
-from .protocol import Attributes, Json, why_denied
+from .protocol import LOG, Attributes, Decision, Json, QuorateError, why_denied
 from .tasks import in_background
 from .usage import field
 
@@ -39,11 +43,15 @@ NOT_INHERITED = (
     "async_post_call_streaming_iterator_hook",
 )
 CALLER_HAS_LEFT = 499
+#: Older ones miscount some streams.
+OLDEST_LITELLM = (1, 108)
+#: LiteLLM hashes its own keys and JWTs, but not the others that a `custom_auth` accepts.
+HASHED_KEY = re.compile(r"(hashed-jwt-)?[0-9a-f]{64}")
 
 
 def by_owner(key: Any, _request: Json) -> Mapping[str, str]:
     """The team, else the user, else the hash of the API key."""
-    return {"customer": key.team_id or key.user_id or key.api_key or "anonymous"}
+    return {"customer": key.team_id or key.user_id or _hashed(key.api_key) or "anonymous"}
 
 
 def by_owner_and_model(key: Any, request: Json) -> Mapping[str, str]:
@@ -56,12 +64,20 @@ class QuorateHook(CustomLogger):
     """Charges one request and the costs `tokens` and `usd_micros`, and holds permits while the request lasts.
 
     The estimate is the prompt plus the request's limit on its output, or else `output_tokens`, at LiteLLM's prices
-    for the dearest model that could answer. A model that LiteLLM has no price for costs `usd_per_million`. Without
-    that it is free and warned of, or refused with `refuse_unpriced`. `finish_streams` reads a stream to its end after
-    its caller has left, to learn its exact usage.
+    for the dearest model that could answer. A model that LiteLLM has no price for costs `usd_per_million`, which may
+    be 0. Without that, a call that it could answer gets 403 if a matching policy has the cost `usd_micros`.
 
-    `attributes` gets LiteLLM's key and the request. It may be async, and `None` lets a call pass uncounted. If another
-    model answers than the request names, it is asked again with that one as the request's `model`.
+    Work whose usage LiteLLM never sees gets 403 too, unless you set `refuse_unpriced=False` and `report` it yourself:
+
+    - Batches, fine-tuning and realtime sessions that go straight to the provider, if a matching policy has either cost.
+    - Runs of assistants, `/rag/ingest`, `/usage/ai/chat` and drafts on `/policy/templates`. LiteLLM asks no hook there,
+      so every caller is refused.
+
+    Providers tell of hidden reasoning only at a stream's end. So the hook reads on after a caller has left, and bills
+    the whole answer. With `finish_streams=False` the model stops, and the stream is billed as one that is cut short.
+
+    `attributes` gets LiteLLM's key and the request. It may be async, and `None` lets a call pass uncounted. For another
+    model than the request names, such as a fallback, it is asked again with that one as the request's `model`.
 
     `pause_by` names the attributes of a provider's limit, such as `"model"`. When a provider answers 429, the hook then
     pauses with only those, as `attributes` gives them for the model that refused. The policy needs `pause_max`. The
@@ -78,9 +94,8 @@ class QuorateHook(CustomLogger):
 
     Some usage reaches neither LiteLLM nor the hook:
 
-    - A stream that is cut short is billed without its hidden reasoning. Its whole prompt counts as uncached, unless the
-      provider is Anthropic and the API is not Gemini's. `finish_streams` helps if the caller left, but not if the
-      provider broke off.
+    - A stream that the provider cuts short is billed without its hidden reasoning. Its whole prompt counts as uncached,
+      unless the provider is Anthropic and the API is not Gemini's.
     - If the provider has not told such a stream's tokens, the bill has LiteLLM's count of the text, and 800 tokens for
       each picture, sound or file.
     - The estimate stays for a call with `background`, a stream from several models at once, and a stream on `/vllm` or
@@ -88,10 +103,6 @@ class QuorateHook(CustomLogger):
     - A call that LiteLLM gives up on, as after a timeout or with `fastest_response`, is not billed.
     - A call can exceed its estimate, and so the budget, if it has no `max_tokens`, or if its cost depends on a sound's
       length, a document's pages, a fallback's own fields or the provider's tools.
-    - Batches, fine-tuning, and realtime sessions that go straight to the provider pass for free, with a warning.
-      `report` their costs yourself, or refuse them with `refuse_unpriced`.
-    - So do runs of assistants, `/rag/ingest`, `/usage/ai/chat` and drafts on `/policy/templates`. LiteLLM asks no hook
-      there, so `refuse_unpriced` refuses every caller.
     - The few tokens with which `/health` tests the models are not billed.
     """
 
@@ -107,15 +118,18 @@ class QuorateHook(CustomLogger):
         domain: str,
         attributes: Callable[[Any, Json], Attributes | None | Awaitable[Attributes | None]] = by_owner_and_model,
         output_tokens: int = 4096,
-        usd_per_million: float = 0,
-        refuse_unpriced: bool = False,
-        finish_streams: bool = False,
+        usd_per_million: float | None = None,
+        refuse_unpriced: bool = True,
+        finish_streams: bool = True,
         pause_by: str | Sequence[str] = (),
         pause_seconds: float = 5,
     ) -> None:
         super().__init__()
+        if tuple(map(int, (found := version("litellm")).split(".")[:2])) < OLDEST_LITELLM:
+            raise RuntimeError(f"LiteLLM {found} miscounts some streams; install 1.108 or newer")
         self._client, self._domain, self._attributes = client, domain, attributes
-        self._prices, self._finishes_streams = Prices(output_tokens, usd_per_million, refuse_unpriced), finish_streams
+        self._prices, self._finishes_streams = Prices(output_tokens, usd_per_million), finish_streams
+        self._refuses_unseen_work = refuse_unpriced
         self._pauses = Pauses(client, domain, pause_by, pause_seconds)
         # A proxy may have several hooks. LiteLLM tells them apart by their public fields.
         self.call_key = f"{KEY}_{uuid.uuid4().hex}"
@@ -124,7 +138,7 @@ class QuorateHook(CustomLogger):
         self._ended: dict[str, Call] = {}
         #: By the task of each running request. One that is passed through loses its records before its answer.
         self._latest: dict[object, Call] = {}
-        litellm_routes.watch(_prices_in_use)
+        litellm_routes.watch(_refuses_unseen_work)
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str) -> Json:
         await self._begin(user_api_key_dict, data, call_type)
@@ -208,12 +222,16 @@ class QuorateHook(CustomLogger):
             await earlier.bill.withdraw()
         name, bill = str(uuid.uuid4()), Bill(self._client, self._domain)
         call = Call(request, call_type, attributes, partial(self._ask, key), self._prices, bill)
-        if not litellm_requests.is_free(call_type, route):
-            await asyncio.to_thread(self._prepare, call, data, request, route, field(key, "team_id"))
-        if attributes is not None:
-            decision = (await bill.begin(attributes, call.estimate or NOTHING)).decision
-            if not decision.allowed:
-                raise HTTPException(decision.status, why_denied(decision), dict(decision.headers))
+        try:
+            if not litellm_requests.is_free(call_type, route):
+                models = await asyncio.to_thread(self._prepare, call, data, request, route, field(key, "team_id"))
+                await self._refuse_unbillable(call, models, litellm_requests.job_of(request, call_type, route))
+            if attributes is not None:
+                _raise_if_denied((await bill.begin(attributes, call.estimate or NOTHING)).decision)
+        except QuorateError as refusal:
+            # Its text may name policies, so the caller does not get it.
+            LOG.error("%s. The hook sends only the costs `tokens` and `usd_micros` to %r", refusal, self._domain)
+            raise HTTPException(500, "the limits cannot be checked") from None
         for place in places(data):
             place[self.call_key] = name
         self._running[name] = self._latest[task] = call
@@ -221,20 +239,31 @@ class QuorateHook(CustomLogger):
         assert task is not None
         task.add_done_callback(lambda task: in_background(self._end(name, task)))
 
-    def _prepare(self, call: Call, data: Json, request: Json, route: str, team: str | None) -> None:
-        """Estimates a call, or refuses it. It counts tokens, which takes time."""
+    async def _refuse_unbillable(self, call: Call, models: list[Model], job: str | None) -> None:
+        """Only where a policy would miss the cost. A `job` goes on at the provider, unseen by LiteLLM."""
+        if job and self._refuses_unseen_work and await _counted_costs(call, call.attributes):
+            self._prices.warn(litellm_routes.REFUSED % job)
+            raise HTTPException(403, litellm_routes.UNBILLABLE % job)
+        for model in {model.name: model for model in models if self._prices.lacks(model)}.values():
+            if "usd_micros" in await _counted_costs(call, await call.attributes_of(model)):
+                name = repr(model.name[:NAME_MAX])
+                fix = "Give it a price in LiteLLM, which may be 0, or set usd_per_million"
+                self._prices.warn(f"LiteLLM has no price for the model {name}, so it is refused. {fix}")
+                raise HTTPException(403, f"the model {name} has no price, so it cannot be used")
+
+    def _prepare(self, call: Call, data: Json, request: Json, route: str, team: str | None) -> list[Model]:
+        """Estimates a call, and returns the models that could answer it. It counts tokens, which takes time."""
         models = litellm_requests.models_of(request, call.call_type, route, team)
-        if call.attributes is not None:
-            self._prices.admit(models, litellm_requests.job_of(request, call.call_type, route))
-        elif all(model.name == call.model for model in models):
+        if call.attributes is None and all(model.name == call.model for model in models):
             # It cannot fall back on a model that is counted.
-            return
+            return []
         most = estimate.of(request, call.call_type, self._prices.output_tokens, count)
         answers = estimate.model_count(request, call.call_type)
         call.estimate = self._prices.estimate(models, most, answers, request.get("service_tier"))
         call.evidence = Evidence(request, call.call_type, models, most)
         hides_usage = expose_usage(data, call.call_type, route, models)
         call.stream = Stream(is_finished_alone=self._finishes_streams, hides_usage=hides_usage)
+        return models
 
     async def _end(self, name: str, task: asyncio.Task[Any]) -> None:
         self._latest.pop(task, None)
@@ -253,6 +282,25 @@ class QuorateHook(CustomLogger):
         return next(filter(None, named), self._latest.get(asyncio.current_task()))
 
 
-def _prices_in_use() -> list[Prices]:
+def _refuses_unseen_work() -> bool:
     """A module may make hooks that the proxy's configuration does not list."""
-    return [hook._prices for hook in litellm.callbacks if isinstance(hook, QuorateHook)]
+    return any(hook._refuses_unseen_work for hook in litellm.callbacks if isinstance(hook, QuorateHook))
+
+
+async def _counted_costs(call: Call, attributes: Attributes | None) -> set[str]:
+    if attributes is None:
+        return set()
+    decision, costs = await call.bill.counted_costs(attributes)
+    # A fallback whose own limit is used up does not stop the call.
+    if attributes == call.attributes or not decision.decided:
+        _raise_if_denied(decision)
+    return costs
+
+
+def _raise_if_denied(decision: Decision) -> None:
+    if not decision.allowed:
+        raise HTTPException(decision.status, why_denied(decision), dict(decision.headers))
+
+
+def _hashed(api_key: str | None) -> str | None:
+    return hashlib.sha256(api_key.encode()).hexdigest() if api_key and not HASHED_KEY.fullmatch(api_key) else api_key

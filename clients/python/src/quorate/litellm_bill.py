@@ -6,7 +6,7 @@ from typing import Any
 
 from .aio import AsyncClient
 from .metering import AsyncMeteredCall
-from .protocol import Attributes, Costs, QuorateError
+from .protocol import Attributes, Costs, Decision, QuorateError
 from .tally import COST_MAX
 
 NOTHING: Costs = {"tokens": 0, "usd_micros": 0}
@@ -32,6 +32,13 @@ class Bill:
             call.set(estimate)
             self.metered, self._account = call, frozenset(attributes.items())
         return call
+
+    async def counted_costs(self, attributes: Attributes) -> tuple[Decision, set[str]]:
+        """Asks which of the hook's costs some policy charges for `attributes`. It spends nothing."""
+        decision = await self._client.check(self._domain, attributes, cost=0, costs=NOTHING)
+        if not decision.decided or any(limit["mode"] == "exempt" for limit in decision.limits):
+            return decision, set()
+        return decision, set(NOTHING).difference(decision.answer.get("unknown_costs", ()))
 
     async def report(self, items: Items) -> None:
         """Bills what a call has used so far, and leaves it open."""

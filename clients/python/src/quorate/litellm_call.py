@@ -46,11 +46,11 @@ class Call:
 
     async def is_counted(self) -> bool:
         """By the model that was asked last."""
-        return await self._attributes_of(self.evidence.model() if self.evidence else None) is not None
+        return await self.attributes_of(self.evidence.model() if self.evidence else None) is not None
 
     async def known_attributes_of(self, model: Model) -> Attributes | None:
         """Never another model's, which a bill falls back on."""
-        await self._attributes_of(model)
+        await self.attributes_of(model)
         return self._attributes_by_model.get(model.name)
 
     def note_answer(self, response: Any) -> None:
@@ -94,7 +94,7 @@ class Call:
         async with self._billing:
             has_ended, items = self._has_ended, []
             for model, costs in await asyncio.to_thread(self._costs):
-                if (attributes := await self._attributes_of(model)) is not None:
+                if (attributes := await self.attributes_of(model)) is not None:
                     items.append((attributes, costs))
             await (self.bill.settle if has_ended else self.bill.report)(items)
 
@@ -107,7 +107,7 @@ class Call:
             return [(self.evidence.model(), self.estimate)]
         return [(answer.model, self._prices.costs(*answer, self._service_tier)) for answer in answers]
 
-    async def _attributes_of(self, model: Model | None) -> Attributes | None:
+    async def attributes_of(self, model: Model | None) -> Attributes | None:
         """Those that the request would have had, if it had named this model."""
         if not model or not self.model:
             return self.attributes
