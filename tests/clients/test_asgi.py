@@ -40,10 +40,10 @@ def test_every_loop_gets_connections_and_closes_them(
     assert "Unclosed" not in caplog.text
 
 
-def test_websockets_count_on_request(regions: Regions, customer: str) -> None:
-    with caller(regions.urls[0], customer).websocket_connect("/"):
+def test_websockets_count_by_default(regions: Regions, customer: str) -> None:
+    with caller(regions.urls[0], customer, websockets=False).websocket_connect("/"):
         assert regions.has_permit(customer)
-    app = caller(regions.urls[0], customer, websockets=True)
+    app = caller(regions.urls[0], customer)
     with app.websocket_connect("/") as first:
         assert b"ratelimit" in dict(first.extra_headers)
         with pytest.raises(WebSocketDenialResponse) as denial, app.websocket_connect("/"):

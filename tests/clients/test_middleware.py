@@ -222,6 +222,9 @@ def test_a_worker_releases_its_permits(regions: Regions, customer: str) -> None:
     with running([workerd, "serve", "worker.capnp", f"--socket-addr=http={address}"], cwd=NODE_APPS):
         eventually(lambda: HTTP.get(f"http://{address}/", params=query).text == "hello")
         eventually(lambda: regions.seats_taken(customer) == 0)
+        forged = {"cf-connecting-ip": "2001:db8::1", "x-forwarded-for": "9.9.9.9"}
+        assert HTTP.get(f"http://{address}/ip", params=query, headers=forged).text == "2001:db8::/64"
+        eventually(lambda: regions.seats_taken(customer) == 0)
         with HTTP.stream("GET", f"http://{address}/stream", params=query) as stream:
             lines = stream.iter_lines()
             assert next(lines) == "more" and regions.seats_taken(customer) == 1
@@ -242,7 +245,7 @@ def test_an_unreleased_permit_lets_node_exit(regions: Regions, domain: str) -> N
     assert output == b"true string\n"
 
 
-@pytest.mark.parametrize("tests", ["client.test.js", "metering.test.js", "ending.test.js", "sharing.test.js"])
+@pytest.mark.parametrize("tests", ["client", "metering", "ending", "sharing", "websockets"])
 def test_the_typescript_client(regions: Regions, tests: str) -> None:
     environment = os.environ | {"QUORATE_URL": regions.urls[0], "SECOND_URL": regions.urls[1], "DEAD_URL": DEAD_URL}
-    subprocess.run(["node", "--test", NODE_APPS / tests], env=environment, check=True, timeout=120)
+    subprocess.run(["node", "--test", NODE_APPS / f"{tests}.test.js"], env=environment, check=True, timeout=120)

@@ -1,10 +1,18 @@
 /** Middleware for Express. */
 
-import type { Request, RequestHandler, Response } from "express";
+import { ServerResponse, type IncomingMessage, type Server } from "node:http";
+import type { Socket } from "node:net";
+import type { Express, Request, RequestHandler, Response } from "express";
+import { addressOf, type AddressOptions } from "./address.js";
 import { denied, problem, PROBLEM_TYPE, tightestHeaders } from "./answers.js";
 import type { Decision, Quorate, Values, ValuesOf } from "./client.js";
 import { beforeFreezing, hasEnded, hasSucceeded, watchForFailure, whenAnswered, whenEnded } from "./ending.js";
 import { begin, hold, type EstimateOf, type Pass } from "./passes.js";
+
+export type { AddressOptions };
+
+/** The servers whose upgrades are limited, or have been warned of. */
+const knownServers = new WeakSet<Server>();
 
 export interface LimitOptions {
   /** Answers a denial, and may be async. The response already has the status and the limit headers. */
@@ -47,12 +55,58 @@ export function metered(
   return guard(attributes, async (request, values) => begin(quorate, domain, values, await estimate(request)), options);
 }
 
+/** The caller's IPv4 address, or the /64 of its IPv6 address. Express' own setting `trust proxy` plays no part. */
+export function clientIp(request: Request, options: AddressOptions = {}): string {
+  return addressOf(request.socket.remoteAddress, (name) => request.get(name), options);
+}
+
+/**
+ * Node.js gives upgrades to the server's listeners, such as `ws` or Socket.IO, and not to Express. This sends them
+ * through the middleware of `limits` first. A WebSocket then counts as one request, and holds permits until it closes.
+ *
+ * @example
+ * limitUpgrades(server, express().use(authenticate, limiter));
+ */
+export function limitUpgrades(server: Server, limits: Express): void {
+  knownServers.add(server);
+  const { emit } = server;
+  server.emit = (...parts: unknown[]): boolean => {
+    if (parts[0] !== "upgrade") return Reflect.apply(emit, server, parts);
+    const [, request, socket] = parts as [string, IncomingMessage, Socket];
+    const response = new ServerResponse(request);
+    // Node.js no longer listens for this socket's errors.
+    socket.on("error", () => socket.destroy());
+    response.shouldKeepAlive = false;
+    response.assignSocket(socket);
+    response.once("finish", () => socket.destroySoon());
+    limits(request as Request, response as Response, (error?: unknown) => {
+      if (error) {
+        console.error(error);
+        response.statusCode = 500;
+        response.end();
+      } else {
+        response.detachSocket(socket);
+        Reflect.apply(emit, server, parts);
+      }
+    });
+    return true;
+  };
+}
+
+function warnOfUpgrades(request: Request): void {
+  const server: Server | undefined = Object(request.socket).server;
+  if (!server?.listenerCount?.("upgrade") || knownServers.has(server)) return;
+  knownServers.add(server);
+  console.warn("Quorate: This server takes WebSockets, which Express does not see. Count them with limitUpgrades");
+}
+
 function guard(
   attributes: ValuesOf<Request>,
   ask: (request: Request, values: Values) => Promise<Pass>,
   { onDenied = deny, refundFailures }: LimitOptions,
 ): RequestHandler {
   const admits = async (request: Request, response: Response): Promise<boolean> => {
+    warnOfUpgrades(request);
     const values = await attributes(request);
     if (!values) return true;
     const pass = await ask(request, values);

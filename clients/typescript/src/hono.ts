@@ -1,10 +1,13 @@
 /** Middleware for Hono. */
 
 import type { Context, MiddlewareHandler } from "hono";
+import { addressOf, type AddressOptions } from "./address.js";
 import { denied, problem, PROBLEM_TYPE, tightestHeaders } from "./answers.js";
 import type { Decision, MeteredCall, Permit, Quorate, Values, ValuesOf } from "./client.js";
 import { whenEnded } from "./ending.js";
 import { begin, hold, type EstimateOf, type Pass } from "./passes.js";
+
+export type { AddressOptions };
 
 /** A short body ends even if nobody reads it, as when an outer middleware replaces the answer. */
 const CHUNKS_AHEAD = 16;
@@ -26,6 +29,8 @@ export interface LimitOptions {
  *
  * `attributes` gives a request's values, or `undefined` to let it pass uncounted. Permits are held until the
  * answer's body ends or its connection closes. Handlers find the `Permit` in `c.get("quorate")`.
+ *
+ * A WebSocket counts as one request. On Node.js it holds its permits until it closes, and elsewhere until it opens.
  */
 export function limit(
   quorate: Quorate,
@@ -48,6 +53,18 @@ export function metered(
   options: LimitOptions = {},
 ): MiddlewareHandler<{ Variables: { quorateCall: MeteredCall } }> {
   return guard(attributes, async (context, values) => begin(quorate, domain, values, await estimate(context)), options);
+}
+
+/** The caller's IPv4 address, or the /64 of its IPv6 address: on Node.js, Bun, Deno and Cloudflare Workers. */
+export function clientIp(context: Context, options: AddressOptions = {}): string {
+  const { env, req } = context;
+  const header = (name: string): string | undefined => req.header(name);
+  // There Cloudflare writes this header. Elsewhere the caller could.
+  if (globalThis.navigator?.userAgent === "Cloudflare-Workers") {
+    return addressOf(header("cf-connecting-ip"), header, { trustedProxies: options.trustedProxies ?? 0 });
+  }
+  const ofNode = env?.incoming?.socket?.remoteAddress;
+  return addressOf(ofNode ?? env?.remoteAddr?.hostname ?? env?.requestIP?.(req.raw)?.address, header, options);
 }
 
 function guard(
@@ -87,7 +104,7 @@ function guard(
         if (refundFailures && (denied.has(context) || (hasFailed && !hasLeft))) await pass.refund();
       }
       if (!context.finalized) return;
-      isStreaming = pass.isOpen && followBody(context, signal, end, mayFreeze);
+      isStreaming = pass.isOpen && (followUpgrade(context, end) || followBody(context, signal, end, mayFreeze));
       isComplete = !context.res.body && context.res.status < 400;
       addHeaders(context, pass.decision);
     } finally {
@@ -129,6 +146,14 @@ function whenOver(context: Context, signal: AbortSignal, then: () => unknown): v
   if (signal.aborted) then();
   signal.addEventListener("abort", then);
   if (isOnNode(context)) whenEnded(context.env.outgoing, then);
+}
+
+/** Calls `end` when an upgraded connection of Node.js closes. Returns false for any other request. */
+function followUpgrade({ env }: Context, end: End): boolean {
+  const socket = env?.incoming?.upgrade && !env.outgoing && env.incoming.socket;
+  if (!socket || socket.destroyed) return false;
+  socket.once("close", () => end(false));
+  return true;
 }
 
 /** Calls `end` when the body ends, which then waits for it if `mayFreeze`. Returns false if there is no body. */

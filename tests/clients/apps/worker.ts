@@ -3,7 +3,7 @@
 import { Hono } from "hono";
 import { stream } from "hono/streaming";
 import { Quorate, type Permit } from "quorate";
-import { limit } from "quorate/hono";
+import { clientIp, limit } from "quorate/hono";
 
 const app = new Hono<{ Variables: { quorate: Permit } }>();
 app.use((c, next) => {
@@ -15,5 +15,6 @@ app.get("/stream", (c) =>
     while (!body.aborted) await (await body.write("more\n")).sleep(100);
   }),
 );
+app.get("/ip", (c) => c.text(clientIp(c)));
 app.get("*", (c) => c.text("hello"));
 export default app;

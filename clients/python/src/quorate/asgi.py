@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from .aio import AsyncClient
+from .asgi_address import client_ip
 from .asgi_answers import problem, with_limits
 from .asgi_caller import Caller, watch_from_outside
 from .asgi_request import Request
@@ -26,6 +27,7 @@ __all__ = [
     "Scope",
     "Send",
     "begin",
+    "client_ip",
 ]
 
 OnDenied = Callable[[Scope, Decision], App | Awaitable[App]]
@@ -40,8 +42,8 @@ class QuorateMiddleware:
     """Answers 429 or 503 in the application's place, and adds the limit headers to every answer.
 
     `attributes` gives a request's values, or `None` to let it pass uncounted, and may be async. Permits are held
-    until the application returns. It finds the `Permit` in `request.state.quorate`. With `websockets`, each such
-    connection counts as one request.
+    until the application returns. It finds the `Permit` in `request.state.quorate`. A WebSocket counts as one
+    request, unless `websockets` is false.
 
     `on_denied` gives the answer to a denial, such as a Starlette `Response`, and may be async. `refund_failures`
     refunds a request whose caller gets a status of 500 or more, or the denial of a later limit.
@@ -58,7 +60,7 @@ class QuorateMiddleware:
         client: AsyncClient,
         domain: str,
         attributes: Callable[[Scope], Attributes | None | Awaitable[Attributes | None]],
-        websockets: bool = False,
+        websockets: bool = True,
         on_denied: OnDenied | None = None,
         refund_failures: bool = False,
     ) -> None:
