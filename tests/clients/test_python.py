@@ -1,14 +1,18 @@
 """The Python clients against three regions."""
 
 import asyncio
+import inspect
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
 from processes import HTTP, eventually, free_ports
 from quorate import AsyncClient, Client, Decision, QuorateError
 from support import DEAD_URL, Regions
+
+CHARGES = ("check", "begin", "report")
 
 
 def test_a_lost_answer_is_charged_once_and_settled_once(regions: Regions, customer: str) -> None:
@@ -52,6 +56,38 @@ def test_a_refusal_never_fails_open(regions: Regions, domain: str, length: int, 
     with pytest.raises(QuorateError) as async_refusal:
         asyncio.run(AsyncClient(regions.urls[0], on_failure="open").check(domain, values))
     assert refusal.value.status == async_refusal.value.status == status
+
+
+def test_a_misspelt_cost_is_refused_once_and_never_fails_open(regions: Regions, customer: str) -> None:
+    link, values, costs = regions.links[0], {"customer": customer}, {"token": 900}
+    options: dict[str, Any] = {"url": [link.url, regions.urls[1]], "on_failure": "open", "timeout": 30}
+    client, other = Client(**options), AsyncClient(**options)
+    decision = client.check("metered", values, costs={"tokens": 600})
+    attempts = [
+        *(partial(getattr(one, name), "metered", values, costs=costs) for one in (client, other) for name in CHARGES),
+        *(partial(one.wait, "metered", values, costs=costs, within=60) for one in (client, other)),
+        *(partial(one.settle, decision, costs) for one in (client, other)),
+        lambda: client.hold("metered", values, costs=costs).__enter__(),
+        lambda: other.hold("metered", values, costs=costs).__aenter__(),
+    ]
+    for attempt in attempts:
+        with pytest.raises(QuorateError, match="400"):
+            if inspect.iscoroutine(result := attempt()):
+                asyncio.run(result)
+    assert link.calls == 1 + len(attempts) and client.settle(decision, {"tokens": 250})
+    eventually(lambda: regions.used("metered", customer) == 250)
+
+
+def test_a_misspelt_cost_that_passed_in_an_outage_is_logged(
+    regions: Regions, customer: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    regions.links[0].is_down = True
+    with Client(regions.links[0].url, on_failure="open") as client:
+        call = client.begin("metered", {"customer": customer}, costs={"token": 900})
+        regions.links[0].is_down = False
+        call.add({"token": 70})
+        assert not call.end()
+    assert 'Quorate has not confirmed the report {"cost": 0, "costs": {"token": 70}}' in caplog.text
 
 
 @pytest.mark.parametrize("url", ["", "localhost:8000", "http://"])

@@ -1,6 +1,6 @@
 /** What a call sends, and how Quorate refuses it. */
 
-import type { Attributes, Charge, Decision, Values } from "./client.js";
+import type { Attributes, Charge, Costs, Decision, Values } from "./client.js";
 
 export type Request = Decision["request"];
 /** What picks a call's buckets. */
@@ -25,7 +25,19 @@ const PAUSE_MAX_MS = 24 * 60 * 60 * 1000;
 
 export function requestFor(domain: string, values: Values, { cost, costs, id }: Charge): Request {
   const attributes = attributesOf(values);
-  return { id: id ?? crypto.randomUUID(), domain, attributes, cost, costs: costs && { ...costs } };
+  if (cost !== undefined) checkCost("cost", cost);
+  return { id: id ?? crypto.randomUUID(), domain, attributes, cost, costs: costs && checkedCosts(costs) };
+}
+
+/** Gives a copy. */
+export function checkedCosts(costs: Costs): Costs {
+  for (const name in costs) checkCost(`the cost "${name}"`, costs[name]);
+  return { ...costs };
+}
+
+/** In JSON, `undefined` and `NaN` would read as a cost that is left out, and so give a wrong bill. */
+function checkCost(place: string, cost: number): void {
+  if (!Number.isFinite(cost)) throw new TypeError(`${place} is ${cost}; give a whole number`);
 }
 
 export function pauseFor(domain: string, values: Values, forMs: number): Subject & { for_ms: number } {

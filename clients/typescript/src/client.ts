@@ -38,7 +38,7 @@ export interface Options<Url = string> {
   fetch?: typeof fetch;
   /** Which admissions get one. Those without take less of the region's memory. The default is `always`. */
   receipt?: "always" | "named_costs" | "never";
-  /** Is told of calls without a policy, and of failed settlements, releases and pauses. By default `console.warn`. */
+  /** Is told of outages, calls without a policy, and failed settlements, releases and pauses. Default: `console.warn`. */
   warn?: (message: string) => void;
 }
 
@@ -185,6 +185,8 @@ export class Quorate {
   readonly #unmatched = new Set<string>();
   readonly #warn: (message: string) => void;
   readonly #means: Means;
+  /** Whether the last call got no decision. */
+  #isFailing = false;
 
   constructor(options: Options<string | readonly string[]>) {
     this.#regions = new Regions(options);
@@ -343,6 +345,7 @@ export class Quorate {
   #decision(request: Decision["request"], answer: Answer): Decision {
     if (answer.status === 429 || answer.body.allowed !== undefined) {
       const { status, body, url } = answer;
+      this.#isFailing = false;
       const headers = Object.fromEntries([...answer.headers].filter(([name]) => LIMIT_HEADER.test(name)));
       const allowed = status === 200 && body.allowed === true;
       if (allowed && !body.limits?.length) this.#noteUnmatched(request);
@@ -352,6 +355,9 @@ export class Quorate {
     }
     if (answer.status < 500) throw new QuorateError(answer.status, answer.text);
     const [allowed, cause, url] = [this.#failsOpen && !answer.isOurFault, answer.cause ?? answer.text, answer.url];
+    const sequel = `so requests ${allowed ? "pass uncounted" : "are denied"} until it answers`;
+    if (!this.#isFailing) this.#warn(`Quorate gave no decision, ${sequel}: ${whyNot(answer)}`);
+    this.#isFailing = true;
     return { allowed, status: allowed ? 200 : 503, decided: false, cause, headers: {}, limits: [], request, url };
   }
 

@@ -1,6 +1,6 @@
 /** Settlements, refunds and reports: what they send, that they count once, and the warning if they fail. */
 
-import { encode, QuorateError, type Request } from "./bodies.js";
+import { checkedCosts, encode, QuorateError, type Request } from "./bodies.js";
 import type { Charge, Costs, Decision } from "./client.js";
 import { lacksStore, type Answer, type Regions } from "./regions.js";
 
@@ -26,6 +26,7 @@ const unremembered = new WeakMap<object, { body: string; isConfirmed: boolean }>
 export function settlementOf(decision: Decision, costs: Costs): Correction {
   const { allowed, receipt, request } = decision;
   if (!allowed) throw new TypeError("a denied request has charged nothing; settle only allowed ones");
+  costs = checkedCosts(costs);
   if (receipt) return { path: "settle", body: { receipt, costs } };
   const charged = (isCharged(decision) && request.costs) || {};
   const rest = mapCosts(costs, (cost, name) => cost - (charged[name] ?? 0));
@@ -88,5 +89,5 @@ export function unconfirmed({ id, domain }: Request, what: string, why: string):
 }
 
 export function whyNot({ cause, text }: Answer): string {
-  return JSON.stringify(String(cause ?? text).slice(0, 500));
+  return JSON.stringify(String(Object(cause).cause ?? cause ?? text).slice(0, 500));
 }

@@ -29,7 +29,9 @@ export interface Answer {
 }
 
 interface Region {
+  /** Without a login. */
   url: string;
+  headers: Record<string, string>;
   /** `WORKS`, or when it began to fail. */
   workedUntil: number;
   probedAt: number;
@@ -61,18 +63,14 @@ export class Regions {
   readonly #all: Region[];
   readonly #timeoutMs: number;
   readonly #crowd: Crowd;
-  readonly #token?: string;
   readonly #fetch?: typeof fetch;
 
   constructor({ url, timeoutMs, token, fetch }: Options<string | readonly string[]>) {
-    const urls = [url].flat().map((one) => new URL(one).href.replace(/\/$/, ""));
-    this.#all = urls.map((url) => ({ url, workedUntil: WORKS, probedAt: 0, answeredAt: -1, failedAt: -1 }));
+    this.#all = [url].flat().map((one) => regionAt(one, token));
     this.#timeoutMs = timeoutMs ?? 3000;
     this.#crowd = new Crowd(this.#timeoutMs * LOSS_MAX);
-    this.#token = token;
     this.#fetch = fetch;
-    if (urls.length === 0) throw new TypeError("url is an empty list; give at least one");
-    if (!urls.every((url) => /^https?:/.test(url))) throw new TypeError("url must begin with http:// or https://");
+    if (this.#all.length === 0) throw new TypeError("url is an empty list; give at least one");
     if (!(this.#timeoutMs > 0)) throw new TypeError("timeoutMs must be a positive number");
   }
 
@@ -141,8 +139,7 @@ export class Regions {
 
   /** A timeout says nothing about the region if the attempt `wasHeldUp` by a crowd. */
   async #send(region: Region, path: string, body: string, timeoutMs: number, wasHeldUp = () => false): Promise<Answer> {
-    const headers = new Headers({ "content-type": "application/json" });
-    if (this.#token) headers.set("authorization", `Bearer ${this.#token}`);
+    const headers = new Headers(region.headers);
     const [send, signal] = [this.#fetch ?? fetch, AbortSignal.timeout(Math.ceil(timeoutMs))];
     const answer = await send(`${region.url}/v1/${path}`, { method: "POST", headers, body, signal, redirect: "manual" })
       .then((response) => read(region.url, response))
@@ -151,6 +148,19 @@ export class Regions {
     if (this.#all.length > 1 && !answer.isOurFault) note(region, answer);
     return answer;
   }
+}
+
+/** `fetch` refuses a URL with a login, which would look like an outage. */
+function regionAt(address: string, token?: string): Region {
+  const { protocol, username, password, origin, pathname } = new URL(address);
+  if (!/^https?:/.test(protocol)) throw new TypeError("url must begin with http:// or https://");
+  const headers: Region["headers"] = { "content-type": "application/json" };
+  if (username || password) {
+    const login = `${username}:${password}`.replace(/%([\da-f]{2})/gi, (_, hex) => String.fromCharCode(parseInt(hex, 16)));
+    headers.authorization = `Basic ${btoa(login)}`;
+  } else if (token) headers.authorization = `Bearer ${token.trim()}`;
+  const url = origin + pathname.replace(/\/$/, "");
+  return { url, headers, workedUntil: WORKS, probedAt: 0, answeredAt: -1, failedAt: -1 };
 }
 
 export function lacksStore(limits: Limit[] = []): boolean {

@@ -2,12 +2,13 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import http from "node:http";
 import { createServer, type AddressInfo } from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Hono } from "hono";
 import { Quorate, QuorateError, type Decision, type Values, type Wait } from "quorate";
-import { limit } from "quorate/hono";
+import { limit, metered } from "quorate/hono";
 
 const url = process.env.QUORATE_URL ?? "";
 const quorate = new Quorate({ url, onFailure: "closed" });
@@ -278,7 +279,8 @@ test("a request without a policy is said once", async (context) => {
   await (await client.hold("crowd", { tenant: "secret" })).release();
   await new Quorate({ url: process.env.DEAD_URL ?? "", onFailure: "open" }).check("crowd", { customer: "secret" });
   const lines = mock.calls.map((call) => call.arguments.join());
-  assert.equal(lines.length, 2);
+  assert.equal(lines.length, 3);
+  assert.match(lines[2], /no decision, so requests pass uncounted.*ECONNREFUSED/);
   assert.match(lines[0], /"crwod" with the keys \["customer","op"\]/);
   assert.match(lines[1], /"crowd" with the keys \["tenant"\]/);
   assert.doesNotMatch(lines.join(), /secret/);
@@ -292,4 +294,60 @@ test("endless keys without a policy do not fill the log", async () => {
     await client.check("crowd", Object.fromEntries(keys.map((key) => [key, "a"])));
   }
   assert.ok(lines.length === 100 && lines.every(({ length }) => length < 600), `${lines.length} lines`);
+});
+
+test("each outage is said once", async () => {
+  let [isCut, warnings] = [false, 0];
+  const cuttable: typeof fetch = (...call) => (isCut ? Promise.reject(new Error("cut")) : fetch(...call));
+  const client = new Quorate({ url, onFailure: "open", fetch: cuttable, warn: () => warnings++ });
+  for (isCut of [true, true, false, true]) await client.check("crowd", { customer: "a" }, { cost: 0 });
+  assert.equal(warnings, 2);
+});
+
+test("a cost that is no number is refused", async () => {
+  const values = { customer: crypto.randomUUID() };
+  const decision = await quorate.check("llm", values, { costs: { tokens: 600 } });
+  for (const tokens of [undefined, NaN, Infinity] as number[]) {
+    await assert.rejects(quorate.check("llm", values, { costs: { tokens } }), TypeError);
+    await assert.rejects(quorate.report("llm", values, { costs: { tokens } }), TypeError);
+    await assert.rejects(quorate.settle(decision, { tokens }), TypeError);
+  }
+  await assert.rejects(quorate.report("crowd", values, { cost: NaN }), TypeError);
+  assert.ok(await quorate.settle(decision, { tokens: 250 }));
+});
+
+test("a token, a login and a path reach a proxy", async (context) => {
+  const proxy = http.createServer(({ url, headers }, response) => {
+    response.setHeader("RateLimit", [String(url), String(headers.authorization)]).end('{"allowed":true}');
+  });
+  context.after(() => void proxy.close());
+  await once(proxy.listen(0, "127.0.0.1"), "listening");
+  const host = `127.0.0.1:${(proxy.address() as AddressInfo).port}`;
+  for (const options of [{}, { fetch }]) {
+    const check = (url: string): Promise<Decision> =>
+      new Quorate({ url, onFailure: "closed", token: "t\n", warn: () => {}, ...options }).check("app", { customer: "a" });
+    assert.deepEqual((await check(`http://${host}/q/`)).headers, { ratelimit: "/q/v1/check, Bearer t" });
+    const { headers, url } = await check(`http://a:%C3%A9@${host}`);
+    assert.deepEqual([headers, url], [{ ratelimit: "/v1/check, Basic YTrDqQ==" }, `http://${host}`]);
+  }
+});
+
+test("a misspelt cost is refused once, and never fails open", async () => {
+  let calls = 0;
+  const counted: typeof fetch = (...call) => (calls++, fetch(...call));
+  const client = new Quorate({ url: [url, second], onFailure: "open", fetch: counted, warn: () => {} });
+  const [values, costs] = [{ customer: crypto.randomUUID() }, { token: 900 }];
+  const decision = await client.check("metered", values, { costs: { tokens: 600 } });
+  const attempts = [
+    ...(["check", "hold", "begin", "report"] as const).map((method) => () => client[method]("metered", values, { costs })),
+    () => client.wait("metered", values, { costs, withinMs }),
+    () => client.settle(decision, costs),
+  ];
+  for (const attempt of attempts) await assert.rejects(attempt, { name: "QuorateError", quorateStatus: 400 });
+  assert.equal(calls, 1 + attempts.length);
+  assert.ok(await client.settle(decision, { tokens: 250 }));
+  const meter = metered(client, "metered", () => values, () => ({ costs }));
+  const app = new Hono().get("/", meter, (c) => c.text("hello")).onError((error, c) => c.text(error.name, 500));
+  assert.equal(await (await app.request("/")).text(), "QuorateError");
+  assert.equal((await client.check("metered", values, { cost: 0 })).limits[0].used, 250);
 });
