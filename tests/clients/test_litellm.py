@@ -488,8 +488,9 @@ NO_PAUSE = {
 
 @pytest.mark.parametrize("name", NO_PAUSE)
 def test_another_429_pauses_nothing(proxy: Proxy, pausing: str, name: str) -> None:
-    assert proxy.call(NO_PAUSE[name], pausing) == 429
-    has_not_paused(proxy, pausing, NO_PAUSE[name].model)
+    # `busy` has no price, so a budget would refuse it first.
+    assert proxy.call(NO_PAUSE[name], f"{pausing}-apart") == 429
+    has_not_paused(proxy, f"{pausing}-apart", NO_PAUSE[name].model)
 
 
 @pytest.mark.parametrize("case", [Case(CHAT, "dear"), APIS["own-vllm"]])
