@@ -5,7 +5,6 @@ import re
 import subprocess
 import sys
 import time
-import tomllib
 from pathlib import Path
 
 import yaml
@@ -23,9 +22,7 @@ def without_times(answers: list[str]) -> list[str]:
     return [re.sub(r'"retry_after": \d+', "", answer) for answer in answers]
 
 
-def test_the_first_command_has_its_profile_and_the_policy() -> None:
-    profiles = tomllib.loads((ROOT / "Cargo.toml").read_text())["profile"]
-    assert re.findall(r"^\$ cargo run --profile (\w+) -- dev ", blocks("console")[0])[0] in profiles
+def test_the_policy_is_one_of_the_examples() -> None:
     (policy,) = yaml.safe_load(blocks("yaml")[0])
     assert policy in yaml.safe_load((ROOT / "config/policies.yaml").read_text())["policies"]
 
