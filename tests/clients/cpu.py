@@ -2,12 +2,11 @@
 
     python3 tests/clients/cpu.py http://127.0.0.1:8000      # with the wheel installed, beside `quorate dev`
 
-Threads pass the interpreter's lock on at each system call, which costs most when another core is idle. The row for
-urllib3 alone shows that cost without the client, and a run under `taskset -c 0` shows the client without it.
+Threads pass the interpreter's lock on at each system call, which costs most when another core is idle. A run under
+`taskset -c 0` shows the client without that cost.
 """
 
 import asyncio
-import json
 import resource
 import sys
 import uuid
@@ -17,7 +16,6 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from statistics import median
 
-import urllib3
 from quorate import AsyncClient, Client
 
 CALLERS, CALLS, ROUNDS = (1, 64), 1280, 5
@@ -63,13 +61,10 @@ def compare(cases: dict[str, Case]) -> None:
 
 def main(url: str) -> None:
     client, async_client = Client(url, on_failure="closed"), AsyncClient(url, on_failure="closed")
-    pool = urllib3.connection_from_url(url, maxsize=max(CALLERS), timeout=3)
-    body = json.dumps({"domain": DOMAIN, "attributes": ATTRIBUTES})
     with asyncio.Runner() as loop, ThreadPoolExecutor(max(CALLERS)) as threads:
         cases: dict[str, Case] = {
             "AsyncClient": lambda callers: loop.run(in_tasks(async_client, callers)),
             "Client": partial(in_threads, threads, lambda: client.check(DOMAIN, ATTRIBUTES).allowed),
-            "urllib3": partial(in_threads, threads, lambda: pool.urlopen("POST", "/v1/check", body).status == 200),
         }
         compare(cases)
 

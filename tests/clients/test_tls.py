@@ -37,7 +37,6 @@ def port(keys: Path) -> Iterator[int]:
         server.shutdown()
 
 
-@pytest.mark.filterwarnings("error::urllib3.exceptions.InsecureRequestWarning")
 @pytest.mark.parametrize(
     ("host", "knows_authority", "checks_name", "mode", "is_trusted"),
     [

@@ -3,8 +3,6 @@
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 #: More attempts than this begin in batches, between which the loop reads answers. At once, all would time out.
 FEW = 100
@@ -39,22 +37,34 @@ class Crowd:
     def places_wanted(self) -> int:
         return min(self._attempts, self._places_max)
 
-    @asynccontextmanager
-    async def enter(self, place: Place) -> AsyncIterator[None]:
+    async def enter(self, place: Place, deadline: float) -> None:
+        """Call `leave` however it ends."""
         self._attempts += 1
-        try:
-            async with self._places:
-                if self._attempts > FEW:
-                    await self._let_the_loop_turn(place)
-                place.taken_at = time.monotonic()
-                yield
-        finally:
-            self._attempts -= 1
+        if self._attempts <= FEW and not self._places.locked():
+            await self._places.acquire()
+        else:
+            async with asyncio.timeout(deadline - time.monotonic()):
+                await self._queue(place)
+        place.taken_at = time.monotonic()
+
+    def leave(self, place: Place) -> None:
+        self._attempts -= 1
+        if place.is_taken:
+            self._places.release()
 
     def has_held_up(self, place: Place, *, is_whole: bool) -> bool:
         """If so, an attempt's timeout says nothing about its region. It is not whole if the call's end cut it short."""
         has_queued = place.taken_at - place.asked_at > place.loss_max
         return self._stalled_at > place.taken_at or (has_queued and not is_whole)
+
+    async def _queue(self, place: Place) -> None:
+        await self._places.acquire()
+        try:
+            if self._attempts > FEW:
+                await self._let_the_loop_turn(place)
+        except BaseException:
+            self._places.release()
+            raise
 
     async def _let_the_loop_turn(self, place: Place) -> None:
         async with self._batch:

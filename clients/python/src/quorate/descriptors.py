@@ -17,17 +17,10 @@ def busy_max() -> int:
     return limit // 2 if limit > 0 else sys.maxsize
 
 
-def are_lacking(failure: BaseException | None) -> bool:
+def are_lacking(failure: OSError) -> bool:
     """Whether a failure to connect comes from a lack of them."""
-    while failure:
-        if isinstance(failure, OSError) and failure.errno in LACKS:
-            return True
-        if isinstance(failure, socket.gaierror):
-            # A resolver that cannot open its files says that the name is unknown.
-            return _are_used_up()
-        # urllib3 1 names no cause. The context beyond that may be an error that the caller is handling.
-        failure = failure.__cause__ or (None if isinstance(failure, OSError) else failure.__context__)
-    return False
+    # A resolver that cannot open its files says that the name is unknown.
+    return _are_used_up() if isinstance(failure, socket.gaierror) else failure.errno in LACKS
 
 
 def _are_used_up() -> bool:

@@ -68,8 +68,6 @@ class Listener:
             raise ValueError("url must be one admin listener's address, such as http://localhost:8083")
         if not 0 < timeout < math.inf:
             raise ValueError(f"timeout is {timeout!r}; give the seconds that a call may take")
-        if token and not (token.isascii() and token.strip().isprintable()):
-            raise ValueError("token has a line break or is not ASCII; give one token")
         self._region, self._timeout = Region(url, token, tls), timeout
 
     def attempts(self) -> Iterator[Attempt]:

@@ -18,7 +18,7 @@ OnFailure = Literal["open", "closed"]
 Receipt = Literal["always", "named_costs", "never"]
 
 LOG = logging.getLogger("quorate")
-HEADER_STARTS = ("ratelimit", "x-ratelimit-", "retry-after")
+ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 #: The most that Quorate reads.
 BODY_MAX = 64 * 1024
 #: How a daemon says that it has not looked at a request.
@@ -47,7 +47,7 @@ class QuorateError(Exception):
         self.status = status
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Reply:
     """An answer, or a 503 that stands for a missing one."""
 
@@ -63,15 +63,11 @@ class Reply:
     @classmethod
     def read(cls, url: str, status: int, headers: Mapping[str, str], content: bytes) -> Self:
         text = content.decode(errors="replace")
-        kept: dict[str, str] = {}
-        for name, value in headers.items():
-            if (name := name.lower()).startswith(HEADER_STARTS):
-                kept[name] = f"{kept[name]}, {value}" if name in kept else value
         try:
             body = json.loads(text)
         except ValueError:
             body = None
-        return cls(url, status, text[:500], kept, body if isinstance(body, dict) else {})
+        return cls(url, status, text[:500], headers, body if isinstance(body, dict) else {})
 
     @classmethod
     def missing(cls, url: str, cause: Exception, *, was_sent: bool, is_our_fault: bool = False) -> Self:
@@ -230,7 +226,7 @@ class Settings:
 
 def encode(body: Json) -> bytes:
     """Refuses a huge body, on which Quorate would close the connection. That could fail open."""
-    content = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode(errors="replace")
+    content = ENCODER.encode(body).encode(errors="replace")
     if len(content) > BODY_MAX:
         raise QuorateError(413, f"the body is larger than {BODY_MAX} bytes")
     return content
@@ -272,6 +268,8 @@ def _values(attributes: Attributes) -> Json:
 
 def spelt(value: object) -> object:
     """As the TypeScript client spells it. What has no such spelling stays, and is refused."""
+    if isinstance(value, str):
+        return value
     if isinstance(value, int | float):
         return json.dumps(value).removesuffix(".0")
     return str(value) if isinstance(value, uuid.UUID) else value

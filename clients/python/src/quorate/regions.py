@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 import certifi
 
@@ -30,17 +30,23 @@ class Region:
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname or "," in parts.hostname or parts.port == 0:
             raise ValueError("url must begin with http:// or https:// and a host; give several as a list")
-        self.path = parts.path.rstrip("/")
-        self.url = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{self.path}"
+        if token and not (token.isascii() and token.strip().isprintable()):
+            raise ValueError("token has a line break or is not ASCII; give one token")
+        self.url = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
+        self.host = parts.hostname.encode("idna").decode()
+        self.port = parts.port or (443 if parts.scheme == "https" else 80)
+        self.path = quote(parts.path.rstrip("/"), safe="/%!$&'()*+,:;=@")
         self.tls = (tls or ssl.create_default_context(cafile=certifi.where())) if parts.scheme == "https" else None
         if self.tls:
             self.tls.set_alpn_protocols(ALPN)
-        self.headers = {"content-type": "application/json"}
+        authority = (f"[{self.host}]" if ":" in self.host else self.host) + (f":{parts.port}" if parts.port else "")
+        headers = {"host": authority, "user-agent": "quorate-python", "content-type": "application/json"}
         if parts.username or parts.password:
             login = unquote(f"{parts.username}:{parts.password or ''}")
-            self.headers["authorization"] = f"Basic {base64.b64encode(login.encode()).decode()}"
+            headers["authorization"] = f"Basic {base64.b64encode(login.encode()).decode()}"
         elif token:
-            self.headers["authorization"] = f"Bearer {token.strip()}"
+            headers["authorization"] = f"Bearer {token.strip()}"
+        self.header_lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         #: Infinite while it works, and otherwise when it began to fail.
         self.worked_until = math.inf
         self.probed_at = -math.inf
@@ -94,6 +100,8 @@ class Call:
                     connect_timeout = timeout * 2 / 3 if len(self._choices) > 1 else timeout
                     self._asked = region
                     yield Attempt(region, pause, timeout, connect_timeout, self._deadline)
+                    if self.reply.is_final:
+                        return
                     pause = 0
 
     def note(self, region: Region, reply: Reply) -> None:
@@ -134,7 +142,8 @@ class Regions:
             raise ValueError("url is an empty list; give at least one that begins with http:// or https://")
 
     def anywhere(self, *, charges: bool = True) -> Call:
-        return Call(sorted(self._all, key=lambda region: -region.worked_until), self._timeout, charges=charges)
+        choices = sorted(self._all, key=lambda region: -region.worked_until) if len(self._all) > 1 else self._all
+        return Call(choices, self._timeout, charges=charges)
 
     def only(self, url: str, *, may_repeat: bool = True) -> Call:
         """A decision of a client with other URLs goes to the first."""

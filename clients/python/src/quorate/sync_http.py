@@ -1,61 +1,98 @@
-"""Blocking HTTP, with urllib3."""
+"""Blocking HTTP."""
 
 import os
-import ssl
+import select
+import socket
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 
-import urllib3
-from urllib3.connection import HTTPConnection, HTTPSConnection
-from urllib3.exceptions import ConnectTimeoutError, HTTPError, NewConnectionError
-
-from . import descriptors
+from . import descriptors, wire
 from .protocol import Reply
 from .regions import ALPN, Attempt, Region
-
-NO_RETRIES = urllib3.Retry(False)
 
 
 class Connections:
     """Each thread that calls gets one. Few are kept."""
 
     def __init__(self) -> None:
-        #: By process too: a forked worker would read its siblings' answers.
-        self._pools: dict[tuple[int, Region], urllib3.HTTPConnectionPool] = {}
+        #: By process too: a forked worker would read its siblings' answers. The last was used last.
+        self._idle: dict[tuple[int, Region], deque[_Connection]] = {}
 
     def send(self, attempt: Attempt, method: str, path: str, content: bytes | None) -> Reply:
-        # No `total`: each address of a name gets the time to connect, so a silent one would use it up.
-        region, timeout = attempt.region, urllib3.Timeout(connect=attempt.connect_timeout, read=attempt.timeout)
+        region = attempt.region
+        if (idle := self._idle.get(key := (os.getpid(), region))) is None:
+            idle = self._idle.setdefault(key, deque(maxlen=descriptors.IDLE_MAX))
         try:
-            answer = self._pool(region).urlopen(
-                method, region.path + path, content, region.headers, NO_RETRIES, redirect=False, timeout=timeout
-            )
-        except HTTPError as error:
-            is_untrusted = any(isinstance(cause, ssl.SSLCertVerificationError) for cause in error.args)
-            is_unreached = isinstance(error, ConnectTimeoutError | NewConnectionError)
-            lacks = is_unreached and descriptors.are_lacking(error)
-            return Reply.missing(region.url, error, was_sent=not (is_untrusted or is_unreached), is_our_fault=lacks)
-        return Reply.read(region.url, answer.status, answer.headers, answer.data)
+            connection = _take(idle) or _Connection(_connect(region, attempt.connect_timeout))
+        except OSError as error:
+            return Reply.missing(region.url, error, was_sent=False, is_our_fault=descriptors.are_lacking(error))
+        try:
+            reply = connection.exchange(region.url, wire.request(region, method, path, content), attempt.timeout)
+        except OSError as error:
+            connection.close()
+            return Reply.missing(region.url, error, was_sent=True)
+        if connection.reader.is_reusable:
+            idle.append(connection)
+        return reply
 
     def close(self) -> None:
-        while self._pools:
-            self._pools.popitem()[1].close()
-
-    def _pool(self, region: Region) -> urllib3.HTTPConnectionPool:
-        key = (os.getpid(), region)
-        if pool := self._pools.get(key):
-            return pool
-        tls = {"ssl_context": region.tls} if region.tls else {}
-        pool = urllib3.connection_from_url(region.url, maxsize=descriptors.IDLE_MAX, **tls)
-        if region.tls:
-            pool.ConnectionCls = _TlsConnection
-        return self._pools.setdefault(key, pool)
+        self._idle.clear()
 
 
-class _TlsConnection(HTTPSConnection):
-    """Leaves all checks to the context. urllib3 would add a check of the name, or a warning to each call."""
+class _Connection:
+    """It closes when it is dropped."""
 
-    def connect(self) -> None:
-        assert self.ssl_context
-        HTTPConnection.connect(self)
-        self.ssl_context.set_alpn_protocols(ALPN)
-        self.sock = self.ssl_context.wrap_socket(self.sock, server_hostname=self.host)
-        self.is_verified = True
+    def __init__(self, connected: socket.socket) -> None:
+        self._socket, self.reader, self._used_at = connected, wire.Reader(), time.monotonic()
+        self._has_input: Callable[[], object]
+        # `select` cannot take a high descriptor, and Windows has no `poll`.
+        if hasattr(select, "poll"):
+            (poll := select.poll()).register(connected, select.POLLIN)
+            self._has_input = partial(poll.poll, 0)
+        else:
+            self._has_input = partial(_is_readable, connected)
+
+    @property
+    def is_stale(self) -> bool:
+        """An unused connection has input only if its server has closed it."""
+        return time.monotonic() > self._used_at + wire.IDLE_SECONDS or bool(self._has_input())
+
+    def exchange(self, url: str, request: bytes, timeout: float) -> Reply:
+        if timeout != self._socket.gettimeout():
+            self._socket.settimeout(timeout)
+        self._socket.sendall(request)
+        while not (reply := self.reader.read(url, self._socket.recv(wire.READ_MAX))):
+            pass
+        self._used_at = time.monotonic()
+        return reply
+
+    def close(self) -> None:
+        self._socket.close()
+
+    __del__ = close
+
+
+def _take(idle: deque[_Connection]) -> _Connection | None:
+    # Another thread may take the last one.
+    with suppress(IndexError):
+        while (connection := idle.pop()).is_stale:
+            connection.close()
+        return connection
+    return None
+
+
+def _connect(region: Region, timeout: float) -> socket.socket:
+    """Each address of a name gets the whole `timeout`, or a silent one would use it up."""
+    plain = socket.create_connection((region.host, region.port), timeout)
+    plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+    if not region.tls:
+        return plain
+    region.tls.set_alpn_protocols(ALPN)
+    return region.tls.wrap_socket(plain, server_hostname=region.host.rstrip("."))
+
+
+def _is_readable(connected: socket.socket) -> bool:
+    return bool(select.select([connected], [], [], 0)[0])
