@@ -51,7 +51,8 @@ function bucketOf(entry = ""): string | undefined {
   if (!shortest) return undefined;
   const [head, tail = []] = shortest.split("::").map((part) => (part ? part.split(":") : []));
   const groups = [...head, ...Array<string>(8 - head.length - tail.length).fill("0"), ...tail];
-  if (!HOLD_IPV4.includes(groups.slice(0, 6).join(":"))) return `${shortestIpv6(`${groups.slice(0, 4).join(":")}::`)}/64`;
+  const first = (count: number): string => groups.slice(0, count).join(":");
+  if (!HOLD_IPV4.includes(first(6))) return `${shortestIpv6(`${first(4)}::`)}/64`;
   const [high, low] = groups.slice(6).map((group) => parseInt(group, 16));
   return [high >> 8, high & 255, low >> 8, low & 255].join(".");
 }

@@ -70,3 +70,9 @@ export function encode(request: object): string {
   }
   return body;
 }
+
+/** A token that no header can hold would look like an outage. */
+export function bearer(token: string): string {
+  if (/[^ -~]/.test(token.trim())) throw new TypeError("token has a line break or is not ASCII; give one token");
+  return `Bearer ${token.trim()}`;
+}

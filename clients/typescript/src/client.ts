@@ -38,7 +38,7 @@ export interface Options<Url = string> {
   fetch?: typeof fetch;
   /** Which admissions get one. Those without take less of the region's memory. The default is `always`. */
   receipt?: "always" | "named_costs" | "never";
-  /** Is told of outages, calls without a policy, and failed settlements, releases and pauses. Default: `console.warn`. */
+  /** Is told of outages, calls without a policy, and whatever Quorate has not confirmed. By default `console.warn`. */
   warn?: (message: string) => void;
 }
 
@@ -167,7 +167,6 @@ export interface MeteredCall {
   refund(): Promise<boolean>;
 }
 
-const LIMIT_HEADER = /^(ratelimit|x-ratelimit-|retry-after)/;
 /** How many kinds of requests without a policy a client tells of, and how much of each. Users may choose the keys. */
 const UNMATCHED_MAX = 100;
 const UNMATCHED_TEXT_MAX = 400;
@@ -287,7 +286,7 @@ export class Quorate {
   async pause(domain: string, attributes: Values, { forMs }: Pause): Promise<boolean> {
     const request = pauseFor(domain, attributes, forMs);
     const body = encode(request);
-    this.#regions.probe(probeFor(request));
+    this.#regions.probe(request);
     const answer = await this.#regions.postAnywhere("pause", body, { charges: false });
     const isPaused = answer.status === 200 ? answer.body.paused : undefined;
     if (isPaused === false) this.#noteUnmatched(request, unpaused);
@@ -344,14 +343,13 @@ export class Quorate {
 
   #decision(request: Decision["request"], answer: Answer): Decision {
     if (answer.status === 429 || answer.body.allowed !== undefined) {
-      const { status, body, url } = answer;
+      const { status, headers, body, url } = answer;
       this.#isFailing = false;
-      const headers = Object.fromEntries([...answer.headers].filter(([name]) => LIMIT_HEADER.test(name)));
       const allowed = status === 200 && body.allowed === true;
       if (allowed && !body.limits?.length) this.#noteUnmatched(request);
       const { limits = [], explanation, receipt, remembered } = body;
-      const explained = explanation && { explanation };
-      return { allowed, status, decided: true, headers, limits, ...explained, request, receipt, remembered, url };
+      const decision = { allowed, status, decided: true, headers, limits, request, receipt, remembered, url };
+      return explanation ? { ...decision, explanation } : decision;
     }
     if (answer.status < 500) throw new QuorateError(answer.status, answer.text);
     const [allowed, cause, url] = [this.#failsOpen && !answer.isOurFault, answer.cause ?? answer.text, answer.url];
@@ -372,7 +370,7 @@ export class Quorate {
 
   #charge(path: string, request: Decision["request"], query = this.#query): Promise<Answer> {
     const body = encode(request);
-    this.#regions.probe(probeFor(request));
+    this.#regions.probe(request);
     return this.#regions.postAnywhere(path + query, body);
   }
 

@@ -1,6 +1,6 @@
 /** How the back office's calls reach the admin listener, how often, and how they fail. */
 
-import { QuorateError } from "./bodies.js";
+import { bearer, QuorateError } from "./bodies.js";
 import type { BackOfficeOptions } from "./office.js";
 import { sleep } from "./turns.js";
 
@@ -59,10 +59,7 @@ export class Listener {
     if (!(timeoutMs > 0 && timeoutMs <= TIMEOUT_MAX_MS)) {
       throw new TypeError(`timeoutMs is ${timeoutMs}; give the milliseconds that a call may take`);
     }
-    if (token && /[^ -~]/.test(token.trim())) {
-      throw new TypeError("token has a line break or is not ASCII; give one token");
-    }
-    if (token) this.#headers.authorization = `Bearer ${token.trim()}`;
+    if (token) this.#headers.authorization = bearer(token);
     [this.#url, this.#timeoutMs, this.#fetch] = [new URL(url).href.replace(/\/+$/, ""), timeoutMs, fetch];
   }
 

@@ -1,13 +1,12 @@
 /** Which region a call goes to, how often, and for how long. */
 
+import { bearer, probeFor, type Subject } from "./bodies.js";
 import type { Explanation, Limit, Options } from "./client.js";
 import { Crowd } from "./crowd.js";
+import { isTimeout, post, type Reply, type Target } from "./transport.js";
 
-export interface Answer {
+export interface Answer extends Reply {
   url: string;
-  status: number;
-  headers: Headers;
-  text: string;
   /** Why none came. The status is then 503. */
   cause?: unknown;
   /** None came because this process had no connection to spare. That says nothing about Quorate. */
@@ -28,10 +27,9 @@ export interface Answer {
   };
 }
 
-interface Region {
+interface Region extends Target {
   /** Without a login. */
   url: string;
-  headers: Record<string, string>;
   /** `WORKS`, or when it began to fail. */
   workedUntil: number;
   probedAt: number;
@@ -75,7 +73,7 @@ export class Regions {
   }
 
   postAnywhere(path: string, body: string, { charges = true } = {}): Promise<Answer> {
-    const choices = [...this.#all].sort((a, b) => b.workedUntil - a.workedUntil);
+    const choices = this.#all.length === 1 ? this.#all : [...this.#all].sort((a, b) => b.workedUntil - a.workedUntil);
     return this.#post(choices, path, body, { charges });
   }
 
@@ -85,12 +83,12 @@ export class Regions {
   }
 
   /** Sends a check that spends nothing to the regions that have failed. Nobody waits for it. */
-  probe(check: object): void {
+  probe(subject: Subject): void {
     const now = performance.now();
     for (const region of this.#all) {
       if (now < Math.max(region.workedUntil, region.probedAt) + PROBE_INTERVAL_MS) continue;
       region.probedAt = now;
-      void this.#send(region, "check", JSON.stringify(check), this.#timeoutMs / 2);
+      void this.#send(region, "check", JSON.stringify(probeFor(subject)), this.#timeoutMs / 2);
     }
   }
 
@@ -113,7 +111,8 @@ export class Regions {
         const now = performance.now();
         if (answer.status < 500) {
           region.answeredAt = now;
-          return { ...answer, maybeChargedIn };
+          answer.maybeChargedIn = maybeChargedIn;
+          return answer;
         }
         lackedConnection ||= answer.isOurFault === true;
         const wasTooLate = lackedConnection && now > deadline - TIMER_SLACK_MS;
@@ -139,28 +138,29 @@ export class Regions {
 
   /** A timeout says nothing about the region if the attempt `wasHeldUp` by a crowd. */
   async #send(region: Region, path: string, body: string, timeoutMs: number, wasHeldUp = () => false): Promise<Answer> {
-    const headers = new Headers(region.headers);
-    const [send, signal] = [this.#fetch ?? fetch, AbortSignal.timeout(Math.ceil(timeoutMs))];
-    const answer = await send(`${region.url}/v1/${path}`, { method: "POST", headers, body, signal, redirect: "manual" })
-      .then((response) => read(region.url, response))
-      .catch((cause: unknown) => missing(region.url, cause));
-    if (signal.aborted && answer.cause && wasHeldUp()) answer.isOurFault = true;
+    let answer: Answer;
+    try {
+      answer = read(region.url, await post(region, `/v1/${path}`, body, Math.ceil(timeoutMs), this.#fetch));
+    } catch (cause) {
+      answer = missing(region.url, cause);
+      if (isTimeout(cause) && wasHeldUp()) answer.isOurFault = true;
+    }
     if (this.#all.length > 1 && !answer.isOurFault) note(region, answer);
     return answer;
   }
 }
 
-/** `fetch` refuses a URL with a login, which would look like an outage. */
+/** A login becomes a header: `fetch` refuses one in a URL, which would look like an outage. */
 function regionAt(address: string, token?: string): Region {
   const { protocol, username, password, origin, pathname } = new URL(address);
   if (!/^https?:/.test(protocol)) throw new TypeError("url must begin with http:// or https://");
   const headers: Region["headers"] = { "content-type": "application/json" };
   if (username || password) {
-    const login = `${username}:${password}`.replace(/%([\da-f]{2})/gi, (_, hex) => String.fromCharCode(parseInt(hex, 16)));
-    headers.authorization = `Basic ${btoa(login)}`;
-  } else if (token) headers.authorization = `Bearer ${token.trim()}`;
-  const url = origin + pathname.replace(/\/$/, "");
-  return { url, headers, workedUntil: WORKS, probedAt: 0, answeredAt: -1, failedAt: -1 };
+    const byteOf = (_: string, hex: string): string => String.fromCharCode(parseInt(hex, 16));
+    headers.authorization = `Basic ${btoa(`${username}:${password}`.replace(/%([\da-f]{2})/gi, byteOf))}`;
+  } else if (token) headers.authorization = bearer(token);
+  const prefix = pathname.replace(/\/$/, "");
+  return { url: origin + prefix, origin, prefix, headers, workedUntil: WORKS, probedAt: 0, answeredAt: -1, failedAt: -1 };
 }
 
 export function lacksStore(limits: Limit[] = []): boolean {
@@ -211,13 +211,10 @@ function areDescriptorsUsedUp(): boolean {
 
 function missing(url: string, cause: unknown): Answer {
   const isOurFault = isLack(Object(cause).cause ?? cause);
-  return { url, status: 503, headers: new Headers(), text: "", cause, isOurFault, body: {} };
+  return { url, status: 503, headers: {}, text: "", cause, isOurFault, body: {} };
 }
 
-async function read(url: string, response: Response): Promise<Answer> {
-  const { status, headers } = response;
-  // A refusal counts even if its body is cut off.
-  const text = await (status >= 400 ? response.text().catch(() => "") : response.text());
+function read(url: string, { status, headers, text }: Reply): Answer {
   try {
     return { url, status, headers, text, body: JSON.parse(text) ?? {} };
   } catch {

@@ -1,0 +1,108 @@
+/** One POST: through `fetch`, or on Node.js straight through the dispatcher behind it, for a fraction of the CPU. */
+
+export interface Target {
+  origin: string;
+  /** What comes before the API's own paths. */
+  prefix: string;
+  headers: Record<string, string>;
+}
+
+export interface Reply {
+  status: number;
+  /** Only the limit headers. */
+  headers: Record<string, string>;
+  text: string;
+}
+
+/** The interface that undici has for `DISPATCHER`. */
+interface Dispatcher {
+  dispatch(
+    request: { origin: string; path: string; method: "POST"; headers: Target["headers"]; body: string },
+    handler: {
+      onConnect(abort: (reason: unknown) => void): void;
+      onHeaders(status: number, namesAndValues: Buffer[]): boolean;
+      onData(part: Buffer): boolean;
+      onComplete(): void;
+      onError(error: unknown): void;
+    },
+  ): unknown;
+}
+
+/** Where all copies of undici keep the dispatcher, which `setGlobalDispatcher` replaces. The first `fetch` makes it. */
+const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
+const LIMIT_HEADER = /^(ratelimit|x-ratelimit-|retry-after)/;
+
+/** Rejects if no answer comes within `ms`. A refusal counts even if its body is cut off. */
+export function post(target: Target, path: string, body: string, ms: number, own?: typeof fetch): Promise<Reply> {
+  const dispatcher: Dispatcher | undefined = own ? undefined : Reflect.get(globalThis, DISPATCHER);
+  if (dispatcher) return dispatch(dispatcher, target, path, body, ms);
+  return viaFetch(own ?? fetch, target, path, body, ms);
+}
+
+async function viaFetch(send: typeof fetch, target: Target, path: string, body: string, ms: number): Promise<Reply> {
+  const signal = AbortSignal.timeout(ms);
+  const request = { method: "POST", headers: new Headers(target.headers), body, signal, redirect: "manual" } as const;
+  try {
+    const response = await send(target.origin + target.prefix + path, request);
+    const { status } = response;
+    const text = await (status >= 400 ? response.text().catch(() => "") : response.text());
+    const headers = Object.fromEntries([...response.headers].filter(([name]) => LIMIT_HEADER.test(name)));
+    return { status, headers, text };
+  } catch (error) {
+    // A `fetch` of the user's may have an error of its own for this.
+    throw signal.aborted ? signal.reason : error;
+  }
+}
+
+function dispatch(dispatcher: Dispatcher, target: Target, path: string, body: string, ms: number): Promise<Reply> {
+  return new Promise((resolve, reject) => {
+    const [reply, parts]: [Reply, Buffer[]] = [{ status: 0, headers: {}, text: "" }, []];
+    let abort: ((reason: unknown) => void) | undefined;
+    let timeout: DOMException | undefined;
+    const onError = (error: unknown): void => {
+      clearTimeout(timer);
+      if (reply.status >= 400) resolve(reply);
+      else reject(error);
+    };
+    const timer = setTimeout(() => {
+      onError((timeout = new DOMException("no answer has come in time", "TimeoutError")));
+      abort?.(timeout);
+    }, ms);
+    dispatcher.dispatch(
+      { origin: target.origin, path: target.prefix + path, method: "POST", headers: target.headers, body },
+      {
+        onConnect(stop) {
+          // A request that has timed out while connecting is not sent.
+          if (timeout) stop(timeout);
+          abort = stop;
+        },
+        onHeaders(status, namesAndValues) {
+          [reply.status, reply.headers] = [status, limitHeaders(namesAndValues)];
+          return true;
+        },
+        onData: (part) => parts.push(part) > 0,
+        onComplete() {
+          clearTimeout(timer);
+          reply.text = (parts.length === 1 ? parts[0] : Buffer.concat(parts)).toString();
+          resolve(reply);
+        },
+        onError,
+      },
+    );
+  });
+}
+
+function limitHeaders(namesAndValues: Buffer[]): Reply["headers"] {
+  const headers: Reply["headers"] = {};
+  for (let at = 0; at < namesAndValues.length; at += 2) {
+    const name = namesAndValues[at].toString("latin1").toLowerCase();
+    if (!LIMIT_HEADER.test(name)) continue;
+    const value = namesAndValues[at + 1].toString("latin1");
+    headers[name] = name in headers ? `${headers[name]}, ${value}` : value;
+  }
+  return headers;
+}
+
+export function isTimeout(error: unknown): boolean {
+  return Object(error).name === "TimeoutError";
+}
