@@ -258,7 +258,7 @@ def test_usage_is_selected_and_summed(office: Any, region: str, customer: str) -
     assert used(office, **ours, since=year["end"]) == used(office, **ours, until=year["start"].date()) == []
     later = year["start"] + timedelta(seconds=1)
     halves = [{"since": year["start"], "until": later}, {"since": later, "until": year["end"]}]
-    assert [used(office, **ours, **half) for half in halves] == [[30, 90], []]
+    assert [used(office, **ours, **half) for half in halves] == [[], [30, 90]]
     assert [used(office, **ours, **half, select_by="start") for half in halves] == [[30, 90], []]
     assert [used(office, **ours, **half, select_by="overlap") for half in halves] == [[30, 90], [30, 90]]
     assert row in office.usage()

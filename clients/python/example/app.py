@@ -125,7 +125,7 @@ async def usage(key: Key) -> dict[str, Any]:
     if not decision.allowed:
         raise HTTPException(decision.status, headers=decision.headers)
     since = datetime.now(UTC).date() - timedelta(days=29)
-    meter = office.usage(policy="by-model", customer=name, since=since)
+    meter = office.usage(policy="by-model", customer=name, since=since, select_by="start")
     rows = [row async for row in meter]
     customer = await office.customer(name)
     return {

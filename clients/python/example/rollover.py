@@ -10,8 +10,7 @@ from quorate import BackOffice, QuorateError
 LASTS = timedelta(days=31)
 
 office = BackOffice(os.environ["QUORATE_ADMIN_URL"], token=os.getenv("QUORATE_BACK_OFFICE_TOKEN"))
-# A month that has ended within that time began before it.
-for row in office.usage(policy="month", since=datetime.now(UTC) - LASTS, select_by="overlap"):
+for row in office.usage(policy="month", since=datetime.now(UTC) - LASTS):
     if row.final and row.plan and row.limit and row.end and (left := row.limit - row.used) > 0:
         try:
             office.top_up("credit", row.values, amount=left, id=f"rollover {row.start}", expires=row.end + LASTS)

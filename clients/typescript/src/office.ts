@@ -24,7 +24,7 @@ export interface UsageQuery {
   customer?: Name;
   /** Those of the policy's other keys, such as `{ model: "large" }`. */
   values?: Record<string, Name>;
-  /** Only windows that begin from here to before `to`, so adjacent ranges add up. Text is a date, or RFC 3339. */
+  /** Only windows that end after this and by `to`, so adjacent ranges add up. Text is a date, or RFC 3339. */
   from?: Date | string;
   to?: Date | string;
   /** Only rows that have used such a share of their limit. Without `from` and `to`, only running windows and credit. */
@@ -36,8 +36,8 @@ export interface UsageQuery {
    * each policy. Each page of sums reads the whole table, which may need a longer `timeoutMs`.
    */
   sumBy?: readonly string[];
-  /** `"overlap"` also selects the windows that began before `from` and still ran then, and prepaid credit. */
-  selectBy?: "overlap" | "start";
+  /** `"start"` selects the windows that begin in the range, and `"overlap"` all that touch it. */
+  selectBy?: "end" | "overlap" | "start";
   /** Up to 10,000. The default is 1,000. */
   pageSize?: number;
 }
@@ -224,7 +224,7 @@ function usageParameters(query: UsageQuery): [string, string][] {
     "used.above": above,
     "used.left_below": leftBelow,
     "used.sum_by": sumBy,
-    "used.select_by": selectBy ?? "start",
+    "used.select_by": selectBy,
     limit: pageSize,
   };
   const given = Object.entries(parameters).filter(([, value]) => value !== undefined && value !== null);

@@ -88,8 +88,8 @@ class BackOffice:
 
         - `customer`: leave it out for all customers. `None` is refused, lest a missing name select them all.
         - `values`: those of the policy's other keys, such as `{"model": "large"}`.
-        - `since`, `until`: only windows that begin in this range, so adjacent ranges add up. They count whole.
-        - `select_by`: `"overlap"` also selects the windows that began before `since` and still ran then, and credit.
+        - `since`, `until`: only windows that end after the one and by the other, so adjacent ranges add up.
+        - `select_by`: `"start"` selects the windows that begin in the range, and `"overlap"` all that touch it.
         - `above`, `left_below`: only rows that have used a share such as `"80%"`, or have less than an amount left.
           Without `since` and `until`, they select only running windows and prepaid credit.
         - `sum_by`: adds up each policy's rows that agree in these keys. `"start"` keeps windows apart, and `[]`

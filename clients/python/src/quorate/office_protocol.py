@@ -213,7 +213,7 @@ def usage(
         "from": None if since is None else _time("since", since),
         "to": None if until is None else _time("until", until),
         # With `used.`, these cannot be taken for a policy's keys.
-        "used.select_by": select_by or "start",
+        "used.select_by": select_by,
         "used.above": above,
         "used.left_below": left_below,
         "used.sum_by": sum_by if sum_by is None or isinstance(sum_by, str) else ",".join(sum_by),
