@@ -24,7 +24,7 @@ export interface UsageQuery {
   customer?: Name;
   /** Those of the policy's other keys, such as `{ model: "large" }`. */
   values?: Record<string, Name>;
-  /** Only windows that overlap the time from here to `to`. They count whole. Text is a date, or a time in RFC 3339. */
+  /** Only windows that end after this and by `to`, so adjacent ranges add up. Text is a date, or RFC 3339. */
   from?: Date | string;
   to?: Date | string;
   /** Only rows that have used such a share of their limit. Without `from` and `to`, only running windows and credit. */
@@ -36,8 +36,8 @@ export interface UsageQuery {
    * each policy. Each page of sums reads the whole table, which may need a longer `timeoutMs`.
    */
   sumBy?: readonly string[];
-  /** With `"start"`, `from` and `to` select the windows that begin between them, so that adjacent times add up. */
-  selectBy?: "overlap" | "start";
+  /** `"start"` selects the windows that begin in the range, and `"overlap"` all that touch it. */
+  selectBy?: "end" | "overlap" | "start";
   /** Up to 10,000. The default is 1,000. */
   pageSize?: number;
 }
@@ -106,8 +106,7 @@ export class BackOffice {
    */
   async balances(customer: Name): Promise<Balance[]> {
     const path = `/v1/customers/${segment("customer", customer)}/activity`;
-    const read = ({ balances }: { balances?: Balance[] }): Balance[] | undefined => balances;
-    return this.#listener.ask({ call: "balances", path, read });
+    return this.#listener.ask({ call: "balances", path, read: (body: { balances?: Balance[] }) => body.balances });
   }
 
   /**
