@@ -1,13 +1,13 @@
 //! Looking up buckets and making changes in the console.
 
-use super::fixture::{Fixture, SOON, TOKEN};
+use super::fixture::{Fixture, SOON};
 use crate::support::cluster::REGIONS;
 use crate::support::{eventually, hold};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
-async fn looks_up_buckets_and_requires_the_token_for_changes() {
+async fn looks_up_buckets_and_changes_nothing_until_that_is_allowed() {
     let fixture = Fixture::start().await;
     let browser = &fixture.browser;
     browser.resize(1280, 800).await;
@@ -31,16 +31,10 @@ async fn looks_up_buckets_and_requires_the_token_for_changes() {
     fixture.go("#/change").await;
     browser.shows("h1", "Change policies", SOON).await;
     let disabled = "return document.querySelector('.buttons .primary').disabled";
-    assert_eq!(browser.run(disabled, json!([])).await, json!(true), "read-only without a token");
+    assert_eq!(browser.run(disabled, json!([])).await, json!(true), "read-only at first");
     fixture.no_complaints().await;
     browser.click(".tools button", "Allow changes").await;
-    browser.type_into("dialog input", "wrong", false).await;
-    browser.press("\u{e007}").await;
-    browser.shows("dialog .problem", "not the right one", SOON).await;
-    let refused = browser.complaints().await;
-    assert!(refused.iter().all(|c| c.contains("401")), "{refused:?}");
-    browser.type_into("dialog input", TOKEN, true).await;
-    browser.press("\u{e007}").await;
+    browser.click("dialog button", "Allow changes").await;
     browser.shows(".tools button", "Changes allowed", SOON).await;
 
     let text = || async {

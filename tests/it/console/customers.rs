@@ -1,8 +1,7 @@
 //! The pages of customers and usage.
 
-use super::fixture::{HOSTILE, SOON, TOKEN};
+use super::fixture::{HOSTILE, SOON};
 use crate::customers::fixture::{POLICIES, check, put, spend};
-use crate::customers::reading;
 use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
@@ -12,16 +11,23 @@ use serde_json::json;
 use std::time::Duration;
 
 const ENTER: &str = "\u{e007}";
+const TOKEN: &str = "correct-horse-battery-staple";
+const ADMIN_TOKEN: &str = "another-long-secret";
+
+/// Types wherever the focus is.
+async fn sign_in(browser: &Browser, token: &str) {
+    browser.shows("h1", "Sign in", SOON).await;
+    browser.run("document.activeElement.select()", json!([])).await;
+    browser.press(&format!("{token}{ENTER}")).await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     let (redis, folder) = (Redis::start().await, tempfile::tempdir().unwrap());
     std::fs::write(folder.path().join("token"), TOKEN).unwrap();
-    let more = format!(
-        "admin_token: another-long-secret\nback_office_token_file: {}/token\n",
-        folder.path().display()
-    );
+    let more =
+        format!("admin_token: {ADMIN_TOKEN}\nback_office_token_file: {}/token\n", folder.path().display());
     let settings = Settings { more, ..Settings::alone(&redis.url(), POLICIES) };
     let (daemon, browser) = tokio::join!(Daemon::start(settings), Browser::start());
     let (api, bucket) = (daemon.api(), ("strict", HOSTILE));
@@ -35,7 +41,15 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     };
     browser.resize(1280, 800).await;
     browser.open(&format!("{}/console#/customers", daemon.admin().url())).await;
-    fill("Enter the token", &[("token", TOKEN)]).await;
+    sign_in(&browser, "wrong").await;
+    browser.shows(".problem", "not the right token", SOON).await;
+    sign_in(&browser, TOKEN).await;
+    browser.shows("main", "No customers to show", SOON).await;
+    assert_eq!(browser.texts("main button").await, ["Find"], "a token alone allows no changes");
+    let refused = browser.complaints().await;
+    assert!(refused.iter().all(|complaint| complaint.contains("401")), "{refused:?}");
+    browser.click(".tools button", "Allow changes").await;
+    browser.click("dialog button", "Allow changes").await;
     fill(
         "New customer",
         &[("name", HOSTILE), ("plan", "pro"), ("limit strict", "5000"), ("reason", "order 7")],
@@ -102,22 +116,11 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     browser.shows(".balance", "1,179", SOON).await;
     fill("Restart", &[("id", "sub-81")]).await;
     browser.shows("td", "restarted, with the id sub-81", SOON).await;
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn a_daemon_that_protects_reading_shows_its_pages_once_it_has_the_token() {
-    let ((_redis, daemon), browser) = tokio::join!(reading::closed(), Browser::start());
-    browser.open(&format!("{}/console", daemon.admin().url())).await;
-    browser.shows("main button", "Enter the token", SOON).await;
-    browser.click("main button", "Enter the token").await;
-    browser.type_into("dialog [name='token']", reading::TOKEN, false).await;
-    browser.press(ENTER).await;
-    browser.shows("h2", "Region", SOON).await;
-    spend(&daemon.api(), ("strict", "acme"), 1).await;
-    browser.shows("th", "customer=acme", SOON).await;
-    browser.click("button", "lock").await;
-    browser.shows("main", "nothing without a token", SOON).await;
+    browser.click(".tools button", "Sign out").await;
+    sign_in(&browser, ADMIN_TOKEN).await;
+    browser.shows("h1", HOSTILE, SOON).await;
+    browser.shows(".tools", "Allow changes", SOON).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,11 +6,9 @@ use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::{eventually, hold};
 use serde_json::json;
 use std::time::Duration;
-use tempfile::TempDir;
 
 /// The deadline for a page update on a busy machine.
 pub const SOON: Duration = Duration::from_secs(20);
-pub const TOKEN: &str = "correct-horse-battery-staple";
 /// Markup that a caller could send as a value.
 pub const HOSTILE: &str = r#"<img src=x onerror="document.title='owned'">"#;
 pub const POLICIES: &str = "
@@ -28,17 +26,12 @@ pub struct Fixture {
     pub cluster: Cluster,
     pub browser: Browser,
     _load: Vec<Steady>,
-    _token: TempDir,
 }
 
 impl Fixture {
     pub async fn start() -> Self {
-        let token = tempfile::tempdir().expect("a temporary folder");
-        let file = token.path().join("token");
-        std::fs::write(&file, TOKEN).expect("the token is written");
         let plan = Plan { policies: POLICIES.to_owned(), rtt: Duration::from_millis(80), ..Plan::default() };
-        let more = format!("admin_token_file: {}\n", file.display());
-        let (cluster, browser) = tokio::join!(Cluster::start_with(plan, &more), Browser::start());
+        let (cluster, browser) = tokio::join!(Cluster::start(plan), Browser::start());
         let (apis, history) = (cluster.apis(), History::default());
         let load = [
             (LoadSpec::new("requests", "api", &[("tenant", "42")]), [25, 15, 10]),
@@ -47,7 +40,7 @@ impl Fixture {
             (LoadSpec::new("logins", "auth", &[("account", HOSTILE)]), [2, 4, 2]),
         ];
         let load = load.map(|(ask, rates)| Steady::start(&ask, &apis, &rates, &history)).into();
-        Self { cluster, browser, _load: load, _token: token }
+        Self { cluster, browser, _load: load }
     }
 
     pub fn console(&self, region: usize) -> String {

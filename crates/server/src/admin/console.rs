@@ -46,6 +46,9 @@ const FILES: &[File] = files! {
     "/console/timeline.js", "text/javascript; charset=utf-8", "timeline.js";
     "/console/terms.js", "text/javascript; charset=utf-8", "terms.js";
     "/console/usage.js", "text/javascript; charset=utf-8", "usage.js";
+    "/console/access.js", "text/javascript; charset=utf-8", "access.js";
+    "/console/dialog.js", "text/javascript; charset=utf-8", "dialog.js";
+    "/console/stream.js", "text/javascript; charset=utf-8", "stream.js";
 };
 
 /// Allows only same-origin resources, and forbids turning strings into markup or script.

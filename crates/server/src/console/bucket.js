@@ -123,7 +123,7 @@ function result(policyName, id) {
       policy && h("span", { class: `badge mode ${policy.mode}` }, policy.mode),
       view.paused_for_ms && badge("warn", `paused for ${f.duration(view.paused_for_ms)}`),
       h("code", { class: "muted small" }, view.bucket),
-      model.token !== undefined && !noReset && h("button", { class: "danger", onclick: () => doReset(policyName, id) }, "Reset…"),
+      model.mayChange && !noReset && h("button", { class: "danger", onclick: () => doReset(policyName, id) }, "Reset…"),
     ),
     h(
       "p",

@@ -1,99 +1,11 @@
 // Actions that change the cluster. Each needs "Allow changes" and a confirmation.
 
-import { ask, h, say } from "./dom.js";
-import { api, changed, model, reason } from "./model.js";
+import { h, say } from "./dom.js";
+import { api, model, reason } from "./model.js";
+import { unlock } from "./access.js";
+import { confirm } from "./dialog.js";
 import { Mistyped, money, tokensOf, unitName } from "./money.js";
 import { badge, bound, regionName } from "./parts.js";
-
-/** Prompts for the admin token, if the daemon has one. */
-export async function unlock() {
-  const needsToken = model.line === "locked" || model.state?.changes === "token";
-  const token = await ask("Allow changes", (done) =>
-    h(
-      "form",
-      {
-        method: "dialog",
-        onsubmit: async (event) => {
-          event.preventDefault();
-          const given = needsToken ? event.target.elements.token.value.trim() : "";
-          const wrong = await refused(given);
-          if (!wrong) return done(given);
-          const problem = event.target.querySelector(".problem");
-          problem.textContent = wrong;
-        },
-      },
-      h(
-        "p",
-        {},
-        needsToken
-          ? "Changes need the admin token (admin_token_file in region.yaml); for customers and usage, the back office's is enough. It is kept until this page is closed or reloaded."
-          : "This daemon has no admin token: whoever is on its machine may make changes.",
-      ),
-      needsToken && h("label", {}, "Admin token", h("input", { name: "token", type: "password", required: true, autocomplete: "off" })),
-      h("p", { class: "problem", role: "alert" }),
-      buttons(done, "Allow changes"),
-    ),
-  );
-  if (token === undefined) return;
-  model.token = token;
-  say("Changes are allowed on this page.");
-  changed();
-}
-
-export function lock() {
-  model.token = undefined;
-  say("This page is read-only again.");
-  changed();
-}
-
-/** Returns why the daemon refuses this token, tested with a dry run. The back office's token passes too. */
-async function refused(token) {
-  const before = model.token;
-  try {
-    model.token = token;
-    const answer = await api("v1/customers?dry_run=1", { method: "POST", body: '{"customers": []}' });
-    return answer.ok ? undefined : reason(answer);
-  } catch {
-    return "the daemon gives no answer";
-  } finally {
-    model.token = before;
-  }
-}
-
-function buttons(done, text, kind = "primary") {
-  return h(
-    "div",
-    { class: "buttons" },
-    h("button", { type: "button", class: "quiet", onclick: () => done(undefined) }, "Cancel"),
-    h("button", { type: "submit", class: kind }, text),
-  );
-}
-
-/** Asks for confirmation, makes the change and shows the result. */
-export async function confirm(title, text, button, act, fields = [], kind = "primary") {
-  return ask(title, (done) =>
-    h(
-      "form",
-      {
-        method: "dialog",
-        onsubmit: async (event) => {
-          event.preventDefault();
-          const submit = event.target.querySelector("button[type=submit]");
-          const problem = event.target.querySelector(".problem");
-          submit.disabled = true;
-          problem.textContent = "";
-          const wrong = await act(event.target.elements, done).catch((error) => (error instanceof Mistyped ? error.message : "no answer: look whether it has happened before you try again"));
-          submit.disabled = false;
-          if (wrong) problem.textContent = wrong;
-        },
-      },
-      h("p", {}, text),
-      fields,
-      h("p", { class: "problem", role: "alert" }),
-      buttons(done, button, kind),
-    ),
-  );
-}
 
 /** Transfers leadership to a region. */
 export function lead(region) {
@@ -164,14 +76,14 @@ export function changeView(again) {
       draft.version && h("span", { class: "muted" }, `from version ${draft.version}`),
       draft.version && draft.version < model.state.policies_version && badge("warn", `version ${model.state.policies_version} is in force now`),
     ),
-    model.token === undefined &&
+    !model.mayChange &&
       h("p", { class: "note" }, "Read-only: allow changes to check and apply. ", h("button", { class: "quiet", onclick: unlock }, "Allow changes…")),
-    h("label", { class: "editor" }, h("span", {}, "Policy file (YAML)"), h("textarea", { id: "yaml", spellcheck: "false", rows: "22", readonly: model.token === undefined, oninput: edited })),
+    h("label", { class: "editor" }, h("span", {}, "Policy file (YAML)"), h("textarea", { id: "yaml", spellcheck: "false", rows: "22", readonly: !model.mayChange, oninput: edited })),
     h(
       "div",
       { class: "buttons" },
       h("button", { class: "quiet", onclick: loadPolicies }, "Start over from what is in force"),
-      h("button", { class: "primary", disabled: model.token === undefined || draft.busy, onclick: check }, "Check and show what changes"),
+      h("button", { class: "primary", disabled: !model.mayChange || draft.busy, onclick: check }, "Check and show what changes"),
     ),
     h("div", { id: "outcome", tabindex: "-1" }, outcome()),
   ];

@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { changed, model } from "./model.js";
 import * as f from "./format.js";
 import { badge, empty, policyLink } from "./parts.js";
-import { Listing, Reading, choice, customerLink, exact, field, locked, policies, query, shortTime, submitted, table } from "./office.js";
+import { Listing, Reading, choice, customerLink, exact, field, policies, query, shortTime, submitted, table } from "./office.js";
 import { amountText, customerPath, edit, plans, remove, restart, suspend, topUp } from "./terms.js";
 import { balanceCards, denialList, lastDenial } from "./activity.js";
 import { SEARCH, matchTable, standing } from "./matches.js";
@@ -49,8 +49,6 @@ let caller = "";
  * @returns {Drawing}
  */
 export function customersView(name) {
-  const lock = locked();
-  if (lock) return [h("h1", {}, "Customers"), lock];
   return name ? customerPage(name) : list();
 }
 
@@ -67,7 +65,7 @@ function action(text, dialog, kind = "quiet") {
     for (const reading of [listing, activity, terms, usage]) reading.expire();
     changed();
   };
-  return model.token !== undefined && h("button", { type: "button", class: kind, key: text, onclick }, text);
+  return model.mayChange && h("button", { type: "button", class: kind, key: text, onclick }, text);
 }
 
 /** @returns {Drawing} */
@@ -106,7 +104,7 @@ function list() {
 /** @returns {Drawing} A search for other pages, which leads to the list. */
 export function finder() {
   const button = h("button", { type: "submit", class: "primary" }, "Find");
-  return !locked() && h("form", { class: "lookup finder", key: "finder", role: "search", "aria-label": "Find customers", onsubmit: find }, nameField(""), button);
+  return h("form", { class: "lookup finder", key: "finder", role: "search", "aria-label": "Find customers", onsubmit: find }, nameField(""), button);
 }
 
 /**

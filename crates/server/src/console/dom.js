@@ -121,6 +121,11 @@ export function announce(text) {
   else document.getElementById("announcement").textContent = text;
 }
 
+/** Cancels the dialogs that are open. */
+export function closeDialogs() {
+  for (const dialog of document.querySelectorAll("dialog")) dialog.dispatchEvent(new Event("cancel"));
+}
+
 /** Opens a dialog. Resolves to the value that `body` passes to `done`, or `undefined`. */
 export function ask(title, body) {
   return new Promise((resolve) => {

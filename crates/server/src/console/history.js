@@ -4,7 +4,8 @@ import { h, say } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
 import * as f from "./format.js";
 import { badge, empty } from "./parts.js";
-import { changeCard, confirm, reasonField, warningList } from "./change.js";
+import { confirm } from "./dialog.js";
+import { changeCard, reasonField, warningList } from "./change.js";
 
 const SHOWN_MAX = 10;
 const RETRY_MS = 2_000;
@@ -56,7 +57,7 @@ function entryCard(entry, index) {
       "div",
       { class: "buttons" },
       kinds.length > 0 && h("button", { class: "quiet", "aria-expanded": String(isOpen), onclick: () => toggle(version) }, `Differences of version ${version}`),
-      index > 0 && model.token !== undefined && h("button", { class: "quiet", onclick: () => rollBack(version) }, `Roll back to version ${version}…`),
+      index > 0 && model.mayChange && h("button", { class: "quiet", onclick: () => rollBack(version) }, `Roll back to version ${version}…`),
     ),
     isOpen && h("div", { class: "changes" }, opened.changes.map(changeCard)),
   );

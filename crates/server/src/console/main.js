@@ -1,6 +1,6 @@
 // The page shell: header, routing, and the banner for a lost connection.
 
-import { announce, draw, h } from "./dom.js";
+import { announce, closeDialogs, draw, h } from "./dom.js";
 import { model, start, watch, watchEvents } from "./model.js";
 import * as f from "./format.js";
 import { badge, isAlone, layoutWords, sentence, withholds } from "./parts.js";
@@ -8,7 +8,8 @@ import { overview } from "./overview.js";
 import { policyView } from "./policy.js";
 import { bucketView, leaveBucket } from "./bucket.js";
 import { eventsView } from "./events.js";
-import { changeView, fillEditor, lock, unlock } from "./change.js";
+import { accessButtons, signInForm } from "./access.js";
+import { changeView, fillEditor } from "./change.js";
 import { historyView } from "./history.js";
 import { customersView } from "./customers.js";
 import { usageView } from "./usage.js";
@@ -44,11 +45,14 @@ function page() {
   draw(document.getElementById("top"), head());
   const main = document.getElementById("main");
   if (model.line === "locked") {
-    draw(main, h("div", { class: "empty", key: "locked" }, h("p", {}, "This daemon shows nothing without a token."), h("button", { class: "primary", onclick: unlock }, "Enter the token…")));
+    const isNew = !main.querySelector(".sign-in");
+    closeDialogs();
+    draw(main, signInForm());
+    if (isNew) main.querySelector("input").focus();
     return;
   }
   if (!model.state) {
-    draw(main, h("div", { class: "empty" }, h("p", {}, model.line === "lost" ? "The daemon gives no answer. Trying again…" : "Connecting…")));
+    draw(main, h("div", { class: "empty" }, h("p", {}, model.line === "lost" ? `No connection: ${model.why || "the daemon gives no answer"}. Trying again…` : "Connecting…")));
     return;
   }
   draw(main, banners(), body());
@@ -92,20 +96,13 @@ function head() {
       { "aria-label": "Views" },
       VIEWS.map(([id, title]) => h("a", { href: `#/${id === "overview" ? "" : id}`, key: id, "aria-current": id === current ? "page" : undefined }, title)),
     ),
-    h("div", { class: "tools" }, lineBadge(), theme(), lockButton()),
+    h("div", { class: "tools" }, lineBadge(), theme(), accessButtons()),
   ];
 }
 
 function lineBadge() {
   if (model.line === "live") return h("span", { class: "line ok", title: "Updates arrive every second" }, h("span", { class: "pulse", "aria-hidden": "true" }), "Live");
-  return h("span", { class: "line bad" }, { lost: "Line lost", locked: "Locked" }[model.line] ?? "Connecting");
-}
-
-function lockButton() {
-  if (!model.state) return "";
-  return model.token === undefined
-    ? h("button", { class: "quiet", onclick: unlock }, "Allow changes…")
-    : h("button", { class: "quiet allowed", onclick: lock, title: "This page may change things" }, "Changes allowed · lock");
+  return h("span", { class: "line bad" }, { lost: "Line lost", locked: "Signed out" }[model.line] ?? "Connecting");
 }
 
 function theme() {

@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { unitOf } from "./model.js";
 import * as f from "./format.js";
 import { badge, empty } from "./parts.js";
-import { Reading, customerLink, exact, gauge, locked, query, table } from "./office.js";
+import { Reading, customerLink, exact, gauge, query, table } from "./office.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
@@ -55,8 +55,6 @@ export function matchTable(label, matches) {
 
 /** @returns {Drawing} The customers that may soon write to support. */
 export function rankings() {
-  const lock = locked();
-  if (lock) return h("section", { key: "locked" }, lock);
   fullest.follow(`${SEARCH}?${query({ sort: "used", limit: RANKED })}`, REFRESH_MS);
   denied.follow(`${SEARCH}?${query({ sort: "denied", limit: RANKED })}`, REFRESH_MS);
   /** @type {(title: string, reading: Reading<Matches>, counts: (match: Match) => unknown, none: string) => Drawing} */

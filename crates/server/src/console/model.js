@@ -1,14 +1,17 @@
 // The console's state: one document that /v1/events keeps up to date, and each policy's recent traffic.
 
+import { serverEvents } from "./stream.js";
+
 /** The admin listener's base path, which may have a prefix behind a proxy. */
 const BASE = location.pathname.replace(/console\/?$/, "");
 /** The connection counts as lost after this much silence, since the daemon sends every second. */
 const SILENCE_MS = 4_000;
-/** The delay before reconnecting after the daemon refuses the stream. */
-const RETRY_MS = 3_000;
+/** A stream that is silent for this long is opened again. */
+const DEAD_MS = 20_000;
+/** The delay before reconnecting. */
+const RETRY_MS = 2_000;
 /** A page that is hidden for this long closes its stream, to free the slot. */
 const HIDDEN_MS = 30_000;
-const POLL_MS = 1_000;
 const FRAMES_MAX = 100;
 const EVENTS_MAX = 256;
 /** An older report shows as a gap in the charts. */
@@ -20,21 +23,25 @@ export const model = {
   line: "connecting",
   /** When the last message came, by this machine's clock. */
   heard: 0,
+  /** Why the daemon refuses the stream or the token. */
   why: "",
   events: [],
   /** `{ t, policies: { policy: { region: [admitted, denied] or null } } }`, the oldest first. */
   frames: [],
   step: 3_000,
-  /** The admin token, for as long as this page is open; `""` where none is needed. */
-  token: /** @type {string | undefined} */ (undefined),
+  /** The admin's or the back office's token, for as long as this page is open. */
+  token: "",
+  /** The user has allowed changes. */
+  mayChange: false,
 };
 
 const listeners = new Set();
 const eventListeners = new Set();
-let source;
+/** Ends the stream, and the attempts to open it. */
+let connection;
+let connectedAt = 0;
 let hidden;
 let forming;
-let isPolling = false;
 
 /** Calls back whenever something has changed. */
 export function watch(listener) {
@@ -61,15 +68,39 @@ export function start() {
   document.addEventListener("visibilitychange", () => {
     clearTimeout(hidden);
     if (document.hidden) hidden = setTimeout(disconnect, HIDDEN_MS);
-    else if (!source && !isPolling) connect();
+    else if (!connection && model.line !== "locked") connect();
   });
+}
+
+/** Opens the stream with this token. If the daemon refuses it, the page stays locked. */
+export function signIn(token) {
+  // A header cannot hold anything else.
+  if (!/^[ -~]+$/.test(token)) return signOut("This is not the right token.");
+  model.token = token;
+  connect();
+}
+
+/** Forgets the token, and what was read with it. */
+export function signOut(why) {
+  disconnect();
+  Object.assign(model, { line: "locked", why, token: "", mayChange: false, state: undefined, events: [] });
+  changed();
+}
+
+/** Any refusal of the token locks the page. */
+async function request(path, options) {
+  const { token } = model;
+  const headers = { ...options.headers, ...(token && { authorization: `Bearer ${token}` }) };
+  const answer = await fetch(BASE + path, { cache: "no-store", ...options, headers });
+  if (answer.status === 401 && token === model.token) {
+    signOut(!token ? model.why : model.state ? "The daemon no longer accepts your token." : "This is not the right token.");
+  }
+  return answer;
 }
 
 /** Calls the admin API and reads the body, parsing it if it is JSON. */
 export async function api(path, options = {}) {
-  const headers = { ...options.headers };
-  if (model.token) headers.authorization = `Bearer ${model.token}`;
-  const answer = await fetch(BASE + path, { cache: "no-store", ...options, headers });
+  const answer = await request(path, options);
   const text = await answer.text();
   let json;
   try {
@@ -87,59 +118,50 @@ export function reason(answer) {
 
 function connect() {
   disconnect();
-  source = new EventSource(`${BASE}v1/events`);
-  source.addEventListener("state", (message) => {
-    heard(JSON.parse(message.data));
-    past();
-  });
-  source.addEventListener("patch", (message) => {
-    if (model.state) heard(merged(model.state, JSON.parse(message.data)));
-  });
-  source.addEventListener("event", (message) => {
-    alive();
-    happened([JSON.parse(message.data)], true);
-    changed();
-  });
-  source.onerror = () => {
-    // The browser reconnects after a broken connection, but not after an error response.
-    if (source?.readyState !== EventSource.CLOSED) return;
-    disconnect();
-    void refused();
-  };
+  [connection, connectedAt] = [new AbortController(), Date.now()];
+  void follow(connection.signal);
 }
 
-/** A stream cannot send a token. If that is what the daemon wants, the page polls from now on. */
-async function refused() {
-  const answer = await fetch(`${BASE}v1/regions`, { cache: "no-store" }).catch(() => undefined);
-  if (answer?.status !== 401) {
-    setTimeout(() => source || document.hidden || connect(), RETRY_MS);
-  } else if (!isPolling) {
-    isPolling = true;
-    void poll();
+async function follow(signal) {
+  while (!signal.aborted) {
+    const why = await readStream(signal).catch(() => "");
+    if (signal.aborted) return;
+    model.why = why;
+    if (model.line === "locked") model.line = "lost";
+    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }
 
-async function poll() {
-  const answer = model.token && !document.hidden ? await api("v1/state", { signal: AbortSignal.timeout(SILENCE_MS) }).catch(() => undefined) : undefined;
-  if (!model.token || answer?.status === 401) {
-    Object.assign(model, { line: "locked", state: undefined });
-    changed();
-  } else if (answer?.ok) {
-    if (!model.state) fillFrames(answer.json);
-    happened(answer.json.events ?? [], Boolean(model.state));
-    heard(answer.json);
+/** Resolves once the stream has ended, to the reason if the daemon has refused it. */
+async function readStream(signal) {
+  const answer = await request("v1/events", { signal });
+  if (!answer.ok) return reason({ status: answer.status, json: await answer.json() });
+  model.why = "";
+  for await (const { name, data } of serverEvents(answer.body)) {
+    if (signal.aborted) break;
+    if (name === "state") {
+      heard(data);
+      void past();
+    } else if (name === "patch" && model.state) {
+      heard(merged(model.state, data));
+    } else if (name === "event") {
+      alive();
+      happened([data], true);
+      changed();
+    }
   }
-  setTimeout(poll, POLL_MS);
+  return "";
 }
 
 function disconnect() {
-  source?.close();
-  source = undefined;
+  connection?.abort();
+  connection = undefined;
 }
 
 function check() {
   if (model.heard && Date.now() - model.heard > SILENCE_MS && model.line === "live") model.line = "lost";
   if (model.line === "connecting" && performance.now() > SILENCE_MS) model.line = "lost";
+  if (connection && Date.now() - Math.max(model.heard, connectedAt) > DEAD_MS) connect();
   changed();
 }
 
@@ -158,8 +180,8 @@ function heard(state) {
 /** Fetches earlier events and the traffic history, which the stream omits. */
 async function past() {
   try {
-    const { json } = await api("v1/state");
-    if (!json) return;
+    const { ok, json } = await api("v1/state");
+    if (!ok) return;
     happened(json.events ?? [], false);
     fillFrames(json);
     changed();

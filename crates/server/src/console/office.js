@@ -4,7 +4,6 @@
 import { h } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
 import { money } from "./money.js";
-import { unlock } from "./change.js";
 
 /**
  * @typedef {Node | string | false | null | undefined | unknown[]} Drawing
@@ -21,15 +20,6 @@ const REST_FACTOR = 10;
 /** @returns {Policy[]} */
 export function policies() {
   return model.state.policies;
-}
-
-/**
- * Asks for the token, if the daemon shows customers only with one.
- * @returns {Drawing}
- */
-export function locked() {
-  const button = h("button", { class: "quiet", onclick: unlock }, "Enter the token…");
-  return model.state.changes === "token" && model.token === undefined && h("p", { class: "note" }, "Customers and usage are shown only with a token. ", button);
 }
 
 /**

@@ -72,7 +72,7 @@ function regionCard(name, region) {
     ),
     [...(store.away ?? []), ...(store.limitations ?? [])].map((limitation) => h("p", { class: "muted small limitation" }, badge("warn", "Redis"), ` ${limitation}`)),
     !silent && daemons(name, said, region.witness),
-    model.token !== undefined &&
+    model.mayChange &&
       region.role === "voter" &&
       region.reachable &&
       h("button", { class: "quiet", onclick: () => lead(name) }, "Make it the leader…"),

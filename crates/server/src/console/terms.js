@@ -3,7 +3,8 @@
 
 import { say } from "./dom.js";
 import { api, reason } from "./model.js";
-import { confirm, reasonField } from "./change.js";
+import { confirm } from "./dialog.js";
+import { reasonField } from "./change.js";
 import { decimal, tokensOf, unitName } from "./money.js";
 import { choice, customerLink, exact, field, policies, query } from "./office.js";
 

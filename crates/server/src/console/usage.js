@@ -6,7 +6,7 @@ import { api, changed, reason } from "./model.js";
 import * as f from "./format.js";
 import { Mistyped, tokensOf, unitName } from "./money.js";
 import { badge, empty } from "./parts.js";
-import { Listing, choice, customerLink, exact, field, locked, policies, query, shortTime, submitted, table } from "./office.js";
+import { Listing, choice, customerLink, exact, field, policies, query, shortTime, submitted, table } from "./office.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
@@ -27,8 +27,6 @@ let formProblem = "";
 
 /** @returns {Drawing} */
 export function usageView() {
-  const [title, lock] = [h("h1", {}, "Usage"), locked()];
-  if (lock) return [title, lock];
   listing.select("v1/usage", filter);
   const rows = listing.value?.usage;
   const counted = policies().filter((policy) => policy.keeps_usage).map((policy) => policy.name);
@@ -48,7 +46,7 @@ export function usageView() {
   );
   const none = empty(filter[ABOVE] ? `Nobody has used ${filter[ABOVE]} of a limit.` : "No usage to show.", counted.length === 0 && "A policy with `usage` counts it.");
   const problem = h("p", { class: "problem", role: "alert" }, formProblem);
-  return [title, form, problem, h("section", {}, listing.notice(), rows && (rows.length > 0 ? usageTable(rows) : none), listing.pager())];
+  return [h("h1", {}, "Usage"), form, problem, h("section", {}, listing.notice(), rows && (rows.length > 0 ? usageTable(rows) : none), listing.pager())];
 }
 
 /** @returns {import("./office.js").Policy | undefined} One of the form's policies, if they all count the same. */
