@@ -107,18 +107,27 @@ async function loadPolicies() {
   redraw();
 }
 
-async function put(dry) {
-  const yaml = document.getElementById("yaml").value;
+function put(yaml, parameters) {
   const headers = { "content-type": "application/yaml", "if-match": `"${draft.version}"` };
-  const query = new URLSearchParams(dry ? { dry_run: 1 } : { reason: draft.reason });
-  return [yaml, await api(`v1/policies?${query}`, { method: "PUT", headers, body: yaml })];
+  return api(`v1/policies?${new URLSearchParams(parameters)}`, { method: "PUT", headers, body: yaml });
+}
+
+/** Whether a dry run has named money that the change puts at stake. */
+export function risksMoney(plan) {
+  return plan.money?.length > 0;
+}
+
+/** The query of a change whose dry run the user has confirmed. It accepts no money at stake that the user has not seen. */
+export function confirmed(plan, why) {
+  return { reason: why, ...(risksMoney(plan) && { max_at_stake: "any" }) };
 }
 
 async function check() {
   draft = { ...draft, busy: true, plan: undefined, faults: undefined, done: undefined };
   redraw();
   try {
-    const [yaml, answer] = await put(true);
+    const yaml = document.getElementById("yaml").value;
+    const answer = await put(yaml, { dry_run: 1 });
     if (answer.ok) draft = { ...draft, plan: { yaml, changes: [], ...answer.json } };
     else draft = { ...draft, faults: faults(answer) };
   } catch {
@@ -135,16 +144,15 @@ function faults(answer) {
 }
 
 async function apply() {
-  const why = document.querySelector("#outcome input").value;
-  const ask = (title, question, action) => confirm(title, question, action, async (_, done) => done(true), warningList(draft.plan), "danger");
-  if (draft.plan.money) {
+  const [checked, why] = [draft.plan, document.querySelector("#outcome input").value];
+  const ask = (title, question, action) => confirm(title, question, action, async (_, done) => done(true), warningList(checked), "danger");
+  if (risksMoney(checked)) {
     if (!(await ask("Money is at stake", "This changes what customers have paid for. Apply it in every region?", "Apply"))) return;
-  } else if (draft.plan.large_removal && !(await ask("Remove policies", "Their limits will no longer apply in any region. Remove them?", "Remove"))) return;
-  draft = { ...draft, busy: true, reason: why };
+  } else if (checked.large_removal && !(await ask("Remove policies", "Their limits will no longer apply in any region. Remove them?", "Remove"))) return;
+  draft = { ...draft, busy: true };
   redraw();
   try {
-    const [yaml, answer] = await put(false);
-    if (yaml !== draft.plan?.yaml) draft = { ...draft, plan: undefined };
+    const answer = await put(checked.yaml, confirmed(checked, why));
     if (answer.ok) draft = { ...draft, plan: undefined, version: answer.json.version, done: answer.json.version };
     else draft = { ...draft, plan: undefined, faults: faults(answer) };
   } catch {
@@ -195,8 +203,8 @@ function plan({ version, changes, ...effects }) {
   ];
 }
 
-export function warningList({ large_removal, warnings = [] }) {
-  return [large_removal, ...warnings].filter(Boolean).map((text) => h("p", { class: "warning" }, badge("warn", "Warning"), " ", text));
+export function warningList({ large_removal, money: stakes = [], warnings = [] }) {
+  return [...new Set([large_removal, ...stakes.map(({ text }) => text), ...warnings])].filter(Boolean).map((text) => h("p", { class: "warning" }, badge("warn", "Warning"), " ", text));
 }
 
 export function reasonField() {

@@ -5,7 +5,7 @@ import { api, changed, model, reason } from "./model.js";
 import * as f from "./format.js";
 import { badge, empty } from "./parts.js";
 import { confirm } from "./dialog.js";
-import { changeCard, reasonField, warningList } from "./change.js";
+import { changeCard, confirmed, reasonField, risksMoney, warningList } from "./change.js";
 
 const SHOWN_MAX = 10;
 const RETRY_MS = 2_000;
@@ -78,11 +78,11 @@ async function rollBack(version) {
   if (!plan) return;
   const effects = (plan.changes ?? []).map((change) => `${!change.before ? "adds" : !change.after ? "removes" : "changes"} ${change.name}`);
   const submit = async (elements, done) => {
-    const query = new URLSearchParams({ reason: elements.reason.value });
+    const query = new URLSearchParams(confirmed(plan, elements.reason.value));
     const answer = await api(`v1/policies/rollback/${version}?${query}`, { method: "POST", headers: { "if-match": `"${plan.version - 1}"` } });
     if (!answer.ok) return reason(answer);
     say(`Policies version ${answer.json.version} is in force.`);
     return done(true);
   };
-  await confirm(`Roll back to version ${version}`, `In every region, this ${names(effects) || "changes nothing"}.`, "Roll back", submit, [warningList(plan), reasonField()], "danger");
+  await confirm(`Roll back to version ${version}`, `In every region, this ${names(effects) || "changes nothing"}.${risksMoney(plan) ? " That changes what customers have paid for." : ""}`, "Roll back", submit, [warningList(plan), reasonField()], "danger");
 }
