@@ -57,7 +57,8 @@ export function timeAxis(customer) {
  */
 export function timeline(customer, { denials, from: denialsFrom }) {
   const axis = timeAxis(customer);
-  const [path, since] = [`v1/usage?${query({ customer, limit: ROWS_MAX })}`, query({ from: new Date(axis.from).toISOString() })];
+  // A month that began before the axis has a bar too.
+  const [path, since] = [`v1/usage?${query({ customer, "used.select_by": "overlap", limit: ROWS_MAX })}`, query({ from: new Date(axis.from).toISOString() })];
   windows.follow(`${path}&used.sum_by=start`, REFRESH_MS, since);
   const all = sources(windows.value);
   const source = all.find(({ policy }) => policy === chosen.policy) ?? all.at(0);

@@ -27,7 +27,7 @@ let formProblem = "";
 
 /** @returns {Drawing} */
 export function usageView() {
-  listing.select("v1/usage", filter);
+  listing.select("v1/usage", selection());
   const rows = listing.value?.usage;
   const counted = policies().filter((policy) => policy.keeps_usage).map((policy) => policy.name);
   const form = h(
@@ -40,13 +40,26 @@ export function usageView() {
     field("Sum by", SUM_BY, filter[SUM_BY] ?? "", { placeholder: "Keys, such as customer,model", autocapitalize: "none" }),
     field("From", "from", filter.from ?? "", { type: "date" }),
     field("Before", "to", filter.to ?? "", { type: "date" }),
-    choice("Select windows by", SELECT_BY, filter[SELECT_BY] ?? "", ["start"], "overlap"),
+    choice("Select windows by", SELECT_BY, filter[SELECT_BY] ?? "", ["overlap"], "start"),
     h("button", { type: "submit", class: "primary" }, "Show"),
     h("button", { type: "button", class: "quiet", onclick: download }, "Download CSV"),
   );
   const none = empty(filter[ABOVE] ? `Nobody has used ${filter[ABOVE]} of a limit.` : "No usage to show.", counted.length === 0 && "A policy with `usage` counts it.");
-  const problem = h("p", { class: "problem", role: "alert" }, formProblem);
+  const problem = [h("p", { class: "problem", role: "alert" }, formProblem), h("p", { class: "muted range" }, rangeWords())];
   return [h("h1", {}, "Usage"), form, problem, h("section", {}, listing.notice(), rows && (rows.length > 0 ? usageTable(rows) : none), listing.pager())];
+}
+
+/** @returns {Record<string, string>} */
+function selection() {
+  return { ...filter, [SELECT_BY]: filter[SELECT_BY] || "start" };
+}
+
+/** @returns {string} Which rows the chosen dates select. */
+function rangeWords() {
+  if (!filter.from && !filter.to) return "";
+  if (filter[SELECT_BY]) return "Each window that overlaps these dates counts whole, so adjacent ranges may have the same row. Do not add them up.";
+  const hasCredit = filter.from && policies().some(({ prepaid }) => prepaid);
+  return `These windows begin within the dates, in UTC, so adjacent ranges add up.${hasCredit ? " Prepaid credit has one row for all time: clear the dates to see it." : ""}`;
 }
 
 /** @returns {import("./office.js").Policy | undefined} One of the form's policies, if they all count the same. */
@@ -82,7 +95,7 @@ function select(event) {
 async function download(event) {
   /** @type {HTMLButtonElement} */ (event.currentTarget).form?.requestSubmit();
   if (formProblem) return;
-  const answer = await api(`v1/usage?${query({ ...filter, format: "csv" })}`).catch(() => undefined);
+  const answer = await api(`v1/usage?${query({ ...selection(), format: "csv" })}`).catch(() => undefined);
   formProblem = answer?.ok ? "" : answer ? reason(answer) : "The export broke off.";
   changed();
   if (!answer?.ok) return;
