@@ -11,7 +11,8 @@ use serde_json::json;
 
 const POLICIES: &str = "
 policies:
-  - { name: api, domain: api, match: [{ key: customer }], limit: { rate: 100/s }, mode: strict, reserve: 3% }
+  - { name: api, domain: api, match: [{ key: customer }], limit: { rate: 100/s }, mode: strict, reserve: 3%,
+      on_partition: reserve }
   - { name: logins, domain: auth, match: [{ key: account }], limit: { rate: 3/s }, mode: split }
 ";
 

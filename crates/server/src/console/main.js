@@ -23,6 +23,8 @@ const VIEWS = [
   ["history", "History"],
   ["change", "Change"],
 ];
+/** The severity and title of the causes that are not just a warning of degradation. */
+const DEGRADATIONS = { disk: ["bad", "Degraded"], enforcement: ["bad", "Degraded"], clock: ["bad", "Wrong time"], fail_open: ["warn", "Fails open"], policy_file: ["warn", "Policy file"] };
 const THEMES = ["auto", "light", "dark"];
 
 let view = "";
@@ -137,11 +139,11 @@ function banners() {
     banner(`store-${name}`, "bad", "Store away", `${name}: ${region.said.store.why ?? "not attached"}. Requests there go by each policy's on_store_failure.`);
   }
   for (const [name, region] of regions.filter(([, region]) => region.reachable)) {
-    const order = region.said?.degraded?.find(({ cause }) => cause === "fail_open");
-    if (order) banner(`fail-open-${name}`, "warn", "Fails open", `${name}: ${order.detail}`);
+    const told = ["quorum", "peer", region.said?.store?.attached === false && "enforcement"];
+    for (const { cause, detail } of (region.said?.degraded ?? []).filter(({ cause }) => !told.includes(cause))) {
+      banner(`${cause}-${name}`, ...(DEGRADATIONS[cause] ?? ["warn", "Degraded"]), sentence(`${name}: ${detail}`));
+    }
   }
-  const clock = state.degraded?.find(({ cause }) => cause === "clock");
-  if (clock) banner("clock", "bad", "Wrong time", sentence(clock.detail));
   if (state.withheld?.length > 0) {
     const shown = state.withheld.slice(0, 3);
     const more = state.withheld_count > shown.length ? ` ${f.count(state.withheld_count - shown.length)} more quotas do too.` : "";

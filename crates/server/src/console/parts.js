@@ -74,6 +74,7 @@ export function health(name, region) {
   const own = region.said?.degraded?.find(({ cause }) => cause === "disk" || cause === "enforcement");
   if (own) return { kind: "bad", text: "Degraded", detail: own.detail };
   if (region.said && region.said.quorum === false) return { kind: "bad", text: "No quorum", detail: "goes on with what it holds" };
+  if (region.said?.degraded?.some(({ cause }) => cause === "policy_file")) return { kind: "warn", text: "Degraded", detail: "its policy file is not in force" };
   return { kind: "ok", text: "Healthy", detail: "" };
 }
 
@@ -207,7 +208,7 @@ export function withoutWaiting({ decisions = 0, waited = 0, lawful_denied: denie
 /** What a cut-off region does under the policy. `undefined` if a partition changes nothing. */
 export function onPartition(policy) {
   if (policy.rate === undefined || policy.rate === null || runningMode(policy) === "split") return undefined;
-  return policy.on_partition || (regionNames().length > 1 ? "reserve" : undefined);
+  return policy.on_partition || undefined;
 }
 
 /**
