@@ -38,15 +38,15 @@ export function accessButtons() {
 /** @returns {Promise<unknown>} */
 export function unlock() {
   const text = model.state.changes === "token" ? "This page will make changes with your token, until you lock it." : "This daemon has no admin token: whoever is on its machine may make changes.";
-  return confirm("Allow changes", text, "Allow changes", async (_, done) => {
+  const act = async () => {
     // Both tokens pass this dry run.
     const answer = await api("v1/customers?dry_run=1", { method: "POST", body: '{"customers": []}' });
     if (!answer.ok) return reason(answer);
     model.mayChange = true;
     say("Changes are allowed on this page.");
-    changed();
-    return done(true);
-  });
+    return changed();
+  };
+  return confirm({ title: "Allow changes", text, button: "Allow changes", act });
 }
 
 function lock() {

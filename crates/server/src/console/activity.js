@@ -4,7 +4,7 @@
 import { h } from "./dom.js";
 import * as f from "./format.js";
 import { badge, empty, isOneRegion, regionName } from "./parts.js";
-import { exact, gauge, policies, shortTime, table, utc } from "./office.js";
+import { exact, gauge, policies, shortTime, table, utc, valuesText } from "./office.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
@@ -38,11 +38,12 @@ const MEANINGS = {
 const SHARED_MEANINGS = { over_limit: "the cost did not fit a limit that it shares", paused: "a caller had paused a limit that it shares", suspended: "another customer in its request was suspended" };
 
 /**
- * @param {Balance[]} balances
+ * @param {Activity} activity
  * @returns {Drawing}
  */
-export function balanceCards(balances) {
-  return h("div", { class: balances.some(({ unit }) => unit) ? "balances money" : "balances" }, [...balances].sort(byValues).map(balanceCard));
+export function balanceCards({ balances, registered }) {
+  const cards = [...balances].sort(byValues).map((balance) => balanceCard(balance, registered));
+  return h("div", { class: balances.some(({ unit }) => unit) ? "balances money" : "balances" }, cards);
 }
 
 /**
@@ -58,21 +59,26 @@ function byValues(a, b) {
 
 /**
  * @param {Balance} balance
+ * @param {boolean} isRegistered
  * @returns {Drawing}
  */
-function balanceCard({ policy, values, limit, top_ups: added, used, remaining, debt, withheld, end, unit, expiring = [], expired = 0 }) {
-  const name = [policy, ...Object.entries(values).map(([key, value]) => `${key}=${value}`)].join(" ");
-  const { holds, cost } = policies().find((known) => known.name === policy) ?? {};
+function balanceCard({ policy, values, limit, top_ups: added, used, remaining, debt, withheld, end, unit, expiring = [], expired = 0 }, isRegistered) {
+  const name = [policy, valuesText(Object.entries(values))].join(" ").trim();
+  const { holds, cost, prepaid } = policies().find((known) => known.name === policy) ?? {};
+  /** @type {(...content: unknown[]) => Drawing} */
+  const card = (...content) => h("article", { class: "card balance", key: name, "aria-label": `Balance of ${name}` }, h("h3", { class: "bucket" }, name), content);
+  // A removed customer's limit is 0, so what it had paid for and spent would read as a debt.
+  if (prepaid && !isRegistered) {
+    const past = added > 0 && `It was topped up by ${exact(added, unit)}${used === null ? "" : `, and has used ${exact(used, unit)}`}. The rest works again once it is registered.`;
+    return card(h("p", {}, "Only registered customers have credit."), h("p", { class: "muted small" }, past || (Boolean(used) && `It has used ${exact(used ?? 0, unit)}.`)));
+  }
   const taken = remaining === null ? null : limit - remaining;
   const spent = used ?? taken;
   const size = h("b", {}, f.count(limit, unit));
   const verb = holds === "permits" ? " in use" : " used";
   const notes = [!unit && cost, holds === "burst" && "a burst, which refills", end && `until ${shortTime(end)} UTC`, added > 0 && `${exact(added, unit)} of it from top-ups`, expired > 0 && `${exact(expired, unit)} has expired`];
   const left = debt ? badge("bad", `owes ${exact(debt, unit)}`) : remaining === null ? "What is left is not known" : [h("b", {}, exact(remaining, unit)), ` of ${exact(limit, unit)} left`];
-  return h(
-    "article",
-    { class: "card balance", key: name, "aria-label": `Balance of ${name}` },
-    h("h3", { class: "bucket" }, name),
+  return card(
     h("p", { class: "size" }, spent === null ? ["A limit of ", size] : [h("b", {}, f.count(spent, unit)), " of ", size, h("span", { class: "muted" }, verb)]),
     gauge(debt ? 1 : (taken ?? 0), debt ? 1 : limit),
     h("p", {}, left, withheld ? [" ", badge("warn", `${exact(withheld, unit)} withheld`)] : null),

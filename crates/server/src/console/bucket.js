@@ -6,27 +6,34 @@ import * as f from "./format.js";
 import { badge, bar, bucketLink, empty, holds, ledgerShares, regionName, silence } from "./parts.js";
 import { hotTable } from "./overview.js";
 import { tenantTable } from "./tenants.js";
-import { reset } from "./change.js";
+import { valuesText } from "./office.js";
+import { reset } from "./reset.js";
 
 const REFRESH_MS = 2_000;
 const MICRO = 1_000_000;
 let redraw = () => {};
 let chosen = "";
-/** `{ path, view, error, at }` of the bucket that is shown. */
+/** `{ path, policy, view, what, values, error }` of the bucket that is shown. */
 let shown = {};
 let timer;
-/** Set once the daemon has reported that it does not support resets. */
-let noReset = false;
+/** The keys and values of the buckets that were looked up, by path. */
+const lookedUp = new Map();
 
 export function bucketView(again, policy, id) {
   redraw = again;
-  const path = id && `v1/buckets/${encodeURIComponent(policy)}/${encodeURIComponent(id)}`;
-  if (path !== shown.path) {
-    shown = { path };
-    if (path) load(path);
+  const path = id && bucketPath(policy, id);
+  if (path !== shown.path || policy !== shown.policy) {
+    shown = { path, policy };
+    chosen = policy ?? chosen;
+    if (path) load(shown);
   }
-  if (policy) chosen ||= policy;
+  shown.values = lookedUp.get(path);
+  shown.what = shown.values ? valuesText(shown.values) : shown.what || (model.state.hottest ?? []).find((hot) => hot.policy === policy && hot.bucket === id)?.what;
   return [h("h1", {}, "Buckets"), form(policy), result(policy, id), !id && hot()];
+}
+
+function bucketPath(policy, id) {
+  return `v1/buckets/${encodeURIComponent(policy)}/${encodeURIComponent(id)}`;
 }
 
 /** Stops polling while the view is hidden. */
@@ -77,41 +84,31 @@ async function submit(event) {
   const pairs = (policy?.keys ?? []).map((key, i) => [key, event.target.elements[`key ${i}`]?.value ?? ""]);
   const query = new URLSearchParams(pairs);
   const answer = await api(`v1/buckets/${encodeURIComponent(name)}?${query}`).catch(() => undefined);
-  if (answer?.ok) location.hash = bucketLink(name, answer.json.bucket);
-  else shown = { ...shown, view: undefined, error: answer ? reason(answer) : "the daemon gives no answer" };
-  if (answer?.ok) lookedUp.set(answer.json.bucket, pairs);
+  if (answer?.ok) {
+    lookedUp.set(bucketPath(name, answer.json.bucket), pairs);
+    location.hash = bucketLink(name, answer.json.bucket);
+  }
+  shown.error = answer?.ok ? undefined : answer ? reason(answer) : "the daemon gives no answer";
   redraw();
 }
 
-/** Keys and values of the buckets that were looked up, by id. */
-const lookedUp = new Map();
-
-function whatOf(id) {
-  const pairs = (lookedUp.get(id) ?? []).map(([key, value]) => `${key}=${value}`);
-  return pairs.join(", ") || (model.state.hottest ?? []).find((bucket) => bucket.bucket === id)?.what || "";
-}
-
-async function load(path) {
+async function load(bucket) {
   clearTimeout(timer);
-  const answer = await api(path).catch(() => undefined);
-  if (shown.path !== path) return;
-  if (answer?.ok) shown = { path, view: answer.json, at: Date.now() };
-  else shown = { ...shown, error: answer ? reason(answer) : "the daemon gives no answer" };
-  redraw();
-  timer = setTimeout(() => (document.hidden ? later(path) : load(path)), REFRESH_MS);
-}
-
-function later(path) {
-  timer = setTimeout(() => (document.hidden ? later(path) : load(path)), REFRESH_MS);
+  if (!document.hidden && model.state) {
+    const answer = await api(bucket.path).catch(() => undefined);
+    if (bucket !== shown) return;
+    Object.assign(bucket, answer?.ok ? { view: answer.json, error: undefined } : { error: answer ? reason(answer) : "the daemon gives no answer" });
+    redraw();
+  }
+  timer = setTimeout(() => bucket === shown && load(bucket), REFRESH_MS);
 }
 
 function result(policyName, id) {
-  const { view, error } = shown;
+  const { view, what, error } = shown;
   if (error) return h("p", { class: "problem", role: "alert" }, error);
   if (!id) return "";
   if (!view) return h("p", { class: "muted" }, "Asking every region…");
   const policy = model.state.policies.find((p) => p.name === policyName);
-  const what = whatOf(id);
   return h(
     "section",
     { "aria-labelledby": "bucket", class: "bucket-result" },
@@ -123,7 +120,7 @@ function result(policyName, id) {
       policy && h("span", { class: `badge mode ${policy.mode}` }, policy.mode),
       view.paused_for_ms && badge("warn", `paused for ${f.duration(view.paused_for_ms)}`),
       h("code", { class: "muted small" }, view.bucket),
-      model.mayChange && !noReset && h("button", { class: "danger", onclick: () => doReset(policyName, id) }, "Reset…"),
+      model.mayChange && policy && typeof view.limit === "number" && h("button", { class: "danger", onclick: () => reset(policy, shown) }, "Reset…"),
     ),
     h(
       "p",
@@ -196,15 +193,6 @@ function table(view) {
       ),
     ),
   );
-}
-
-/** Resets the displayed bucket, regardless of the form's content. */
-async function doReset(policy, id) {
-  const known = model.state.policies.find((p) => p.name === policy);
-  const values = (lookedUp.get(id) ?? []).map(([, value]) => value);
-  const answer = await reset(policy, known?.keys ?? [], whatOf(id), values);
-  if (answer === "unknown") noReset = true;
-  redraw();
 }
 
 function hot() {

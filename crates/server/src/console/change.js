@@ -1,65 +1,11 @@
 // Actions that change the cluster. Each needs "Allow changes" and a confirmation.
 
-import { h, say } from "./dom.js";
+import { h } from "./dom.js";
 import { api, model, reason } from "./model.js";
 import { unlock } from "./access.js";
-import { confirm } from "./dialog.js";
-import { Mistyped, money, tokensOf, unitName } from "./money.js";
-import { badge, bound, regionName } from "./parts.js";
-
-/** Transfers leadership to a region. */
-export function lead(region) {
-  return confirm(
-    "Hand leadership over",
-    [regionName(region), " is to lead. Leases go on; new ones wait for the moment that it takes."],
-    "Hand over",
-    async (_, done) => {
-      const answer = await api(`v1/regions/${encodeURIComponent(region)}/lead`, { method: "POST" });
-      if (!answer.ok) return reason(answer);
-      if (answer.json?.done === false) return `waiting: ${answer.json.waits_for ?? "ask again"}`;
-      say(`${region} leads.`);
-      return done(true);
-    },
-  );
-}
-
-/** Resets or sets a bucket in every region. Resolves to `unknown` if the daemon is too old for that. */
-export function reset(policy, keys, what, known) {
-  const counted = model.state.policies.find(({ name }) => name === policy);
-  const field = (key, i) => h("label", {}, key, h("input", { name: `key ${i}`, required: true, autocomplete: "off", value: known[i] ?? valueIn(what, key) }));
-  return confirm(
-    "Reset a bucket",
-    ["Every region's part of this bucket of ", h("b", {}, policy), " becomes full again: its limit is handed out once more, on purpose. Or say what is to be left, in all regions together. The reason goes into every region's log."],
-    "Reset",
-    async (elements, done) => {
-      const which = new URLSearchParams(keys.map((key, i) => [key, elements[`key ${i}`].value]));
-      const isSet = elements.left.value.trim() !== "";
-      const left = isSet ? tokensOf("Left", elements.left.value, counted?.unit) : undefined;
-      if (left < 0) return "Left: is negative; write 0 or more";
-      const body = JSON.stringify({ left, reason: elements.reason.value });
-      const headers = { "content-type": "application/json" };
-      const path = `v1/buckets/${encodeURIComponent(policy)}/${isSet ? "set" : "reset"}?${which}`;
-      const answer = await api(path, { method: "POST", headers, body });
-      if (answer.status === 404 || answer.status === 405) {
-        say("This daemon cannot reset buckets.");
-        return done("unknown");
-      }
-      if (!answer.ok) return reason(answer);
-      const late = answer.json?.waits_for ?? [];
-      const what = isSet ? `set to ${counted?.unit ? money(left, counted.unit) : left}` : "reset";
-      say(late.length ? `The bucket was ${what}; not yet applied in: ${late.join(", ")}.` : `The bucket was ${what} in every region.`);
-      return done(true);
-    },
-    [keys.map(field), h("label", {}, `Left, in ${unitName(counted)} (empty: all)`, h("input", { name: "left", inputmode: "decimal", autocomplete: "off" })), h("label", {}, "Reason", h("input", { name: "reason", required: true, autocomplete: "off", maxlength: "200" }))],
-    "danger",
-  );
-}
-
-function valueIn(what, key) {
-  const part = (what ?? "").split(", ").find((text) => text.startsWith(`${key}=`));
-  const value = part?.slice(key.length + 1) ?? "";
-  return /[…#]/.test(value) ? "" : value;
-}
+import { confirm, reasonField } from "./dialog.js";
+import { report } from "./notice.js";
+import { badge, bound } from "./parts.js";
 
 let draft = { loaded: false };
 let redraw = () => {};
@@ -145,7 +91,7 @@ function faults(answer) {
 
 async function apply() {
   const [checked, why] = [draft.plan, document.querySelector("#outcome input").value];
-  const ask = (title, question, action) => confirm(title, question, action, async (_, done) => done(true), warningList(checked), "danger");
+  const ask = (title, question, action) => confirm({ title, text: question, button: action, kind: "danger", fields: warningList(checked) });
   if (risksMoney(checked)) {
     if (!(await ask("Money is at stake", "This changes what customers have paid for. Apply it in every region?", "Apply"))) return;
   } else if (checked.large_removal && !(await ask("Remove policies", "Their limits will no longer apply in any region. Remove them?", "Remove"))) return;
@@ -159,7 +105,7 @@ async function apply() {
     draft = { ...draft, plan: undefined, faults: ["no answer: look at the version that is in force before you try again"] };
   }
   draft.busy = false;
-  if (draft.done) say(`Policies version ${draft.done} is in force.`);
+  if (draft.done) report(`Policies version ${draft.done} is in force.`);
   redraw();
   document.getElementById("outcome")?.focus();
 }
@@ -205,10 +151,6 @@ function plan({ version, changes, ...effects }) {
 
 export function warningList({ large_removal, money: stakes = [], warnings = [] }) {
   return [...new Set([large_removal, ...stakes.map(({ text }) => text), ...warnings])].filter(Boolean).map((text) => h("p", { class: "warning" }, badge("warn", "Warning"), " ", text));
-}
-
-export function reasonField() {
-  return h("label", { key: "reason" }, "Reason, for the history", h("input", { name: "reason", autocomplete: "off", maxlength: "200" }));
 }
 
 export function changeCard(change) {

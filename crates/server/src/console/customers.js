@@ -139,12 +139,13 @@ function customerPage(name) {
   const hasCalled = known.denials.length > 0 || known.balances.some(({ limit, remaining }) => remaining !== null && remaining < limit) || Boolean(rows?.length);
   if (hasCalled) caller = name;
   const isUnknown = !known.registered && caller !== name;
+  const balances = () => (activity.value ?? known).balances;
   const actions = customer
     ? [
         action("Edit…", () => edit(customer, name)),
         action(customer.suspended ? "Resume…" : "Suspend…", () => suspend(customer)),
-        action("Restart…", () => restart(customer)),
-        action("Remove…", () => remove(customer), "danger"),
+        action("Restart…", () => restart(customer, balances)),
+        action("Remove…", () => remove(customer, balances), "danger"),
       ]
     : !known.registered && action("Register…", () => edit(undefined, name));
   const head = [
@@ -155,7 +156,7 @@ function customerPage(name) {
   if (isUnknown && (rows || !usage.problem)) return [head, rows ? unknownName(name) : usage.notice()];
   return [
     head,
-    known.balances.length > 0 && h("section", { key: "balances" }, h("h2", {}, "Balances"), balanceCards(known.balances)),
+    known.balances.length > 0 && h("section", { key: "balances" }, h("h2", {}, "Balances"), balanceCards(known)),
     h("section", { key: "timeline" }, timeline(name, known)),
     h("section", { key: "denials" }, h("h2", {}, "When and why it was denied"), denialList(known)),
     customer && h("section", { key: "limits" }, h("h2", {}, "Limits"), limitTable(customer)),

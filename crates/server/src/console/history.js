@@ -1,11 +1,12 @@
 // The policy history: who changed what and why, and rollbacks.
 
-import { h, say } from "./dom.js";
+import { h } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
 import * as f from "./format.js";
 import { badge, empty } from "./parts.js";
-import { confirm } from "./dialog.js";
-import { changeCard, confirmed, reasonField, risksMoney, warningList } from "./change.js";
+import { confirm, reasonField } from "./dialog.js";
+import { report } from "./notice.js";
+import { changeCard, confirmed, risksMoney, warningList } from "./change.js";
 
 const SHOWN_MAX = 10;
 const RETRY_MS = 2_000;
@@ -77,12 +78,12 @@ async function rollBack(version) {
   changed();
   if (!plan) return;
   const effects = (plan.changes ?? []).map((change) => `${!change.before ? "adds" : !change.after ? "removes" : "changes"} ${change.name}`);
-  const submit = async (elements, done) => {
-    const query = new URLSearchParams(confirmed(plan, elements.reason.value));
+  const act = async (typed) => {
+    const query = new URLSearchParams(confirmed(plan, typed("reason")));
     const answer = await api(`v1/policies/rollback/${version}?${query}`, { method: "POST", headers: { "if-match": `"${plan.version - 1}"` } });
     if (!answer.ok) return reason(answer);
-    say(`Policies version ${answer.json.version} is in force.`);
-    return done(true);
+    return report(`Policies version ${answer.json.version} is in force.`);
   };
-  await confirm(`Roll back to version ${version}`, `In every region, this ${names(effects) || "changes nothing"}.${risksMoney(plan) ? " That changes what customers have paid for." : ""}`, "Roll back", submit, [warningList(plan), reasonField()], "danger");
+  const text = `In every region, this ${names(effects) || "changes nothing"}.${risksMoney(plan) ? " That changes what customers have paid for." : ""}`;
+  await confirm({ title: `Roll back to version ${version}`, text, button: "Roll back", kind: "danger", fields: [warningList(plan), reasonField()], act });
 }

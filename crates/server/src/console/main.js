@@ -4,6 +4,7 @@ import { announce, closeDialogs, draw, h } from "./dom.js";
 import { model, start, watch, watchEvents } from "./model.js";
 import * as f from "./format.js";
 import { badge, isAlone, layoutWords, sentence, withholds } from "./parts.js";
+import { notice } from "./notice.js";
 import { overview } from "./overview.js";
 import { policyView } from "./policy.js";
 import { bucketView, leaveBucket } from "./bucket.js";
@@ -45,6 +46,7 @@ function decode(text) {
 function page() {
   document.body.classList.toggle("lost", model.line === "lost");
   draw(document.getElementById("top"), head());
+  draw(document.getElementById("notice"), notice());
   const main = document.getElementById("main");
   if (model.line === "locked") {
     const isNew = !main.querySelector(".sign-in");
@@ -181,6 +183,8 @@ function contactBanners(banner, regions) {
 }
 
 function moved() {
+  // A dialog acts on the page behind it.
+  closeDialogs();
   const next = route()[0];
   if (next !== "buckets") leaveBucket();
   const other = next !== view;

@@ -43,9 +43,10 @@ let connectedAt = 0;
 let hidden;
 let forming;
 
-/** Calls back whenever something has changed. */
+/** Calls back whenever something has changed. Returns a function that ends this. */
 export function watch(listener) {
   listeners.add(listener);
+  return () => listeners.delete(listener);
 }
 
 /** Calls back for every new event. */

@@ -3,12 +3,12 @@
 
 import { h } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
-import { money } from "./money.js";
+import { money, unitName } from "./money.js";
 
 /**
  * @typedef {Node | string | false | null | undefined | unknown[]} Drawing
  * @typedef {import("./money.js").Unit} Unit
- * @typedef {{ name: string, mode: string, customer_key?: string | null, plans?: string[], keeps_usage?: boolean, holds?: string, cost?: string | null, unit?: Unit, prepaid?: boolean, keys: string[] }} Policy
+ * @typedef {{ name: string, mode: string, customer_key?: string | null, plans?: string[], keeps_usage?: boolean, holds?: string, limit: string, plan_limits?: Record<string, string>, shadow?: boolean, cost?: string | null, unit?: Unit, prepaid?: boolean, keys: string[] }} Policy
  */
 
 /** The rows of one page. */
@@ -210,6 +210,23 @@ export function customerLink(name) {
  */
 export function exact(n, unit) {
   return unit ? money(n, unit) : n.toLocaleString("en");
+}
+
+/**
+ * @param {number} tokens
+ * @param {Policy} policy
+ * @returns {string} With what it counts, such as `$2.50` or `900 words`.
+ */
+export function sumText(tokens, policy) {
+  return policy.unit ? money(tokens, policy.unit) : `${exact(tokens)} ${unitName(policy)}`;
+}
+
+/**
+ * @param {[string, string][]} values A bucket's keys and values.
+ * @returns {string} A value that could be misread is in quotes.
+ */
+export function valuesText(values) {
+  return values.map(([key, value]) => `${key}=${/[,="]|^\s|\s$|^$/.test(value) ? JSON.stringify(value) : value}`).join(", ");
 }
 
 /**

@@ -2,11 +2,12 @@
 // and customers come first.
 
 import { h } from "./dom.js";
-import { model, unitOf } from "./model.js";
+import { api, model, reason, unitOf } from "./model.js";
 import * as f from "./format.js";
 import { badge, bar, bucketLink, busiest, empty, health, isOneRegion, limitRate, limitWords, offeredWords, onPartition, policyLink, regionName, regionNames, runningMode, shares, stale, sums, total, withoutWaiting } from "./parts.js";
 import { sparkline } from "./chart.js";
-import { lead } from "./change.js";
+import { confirm } from "./dialog.js";
+import { report } from "./notice.js";
 import { finder } from "./customers.js";
 import { rankings } from "./matches.js";
 
@@ -77,6 +78,15 @@ function regionCard(name, region) {
       region.reachable &&
       h("button", { class: "quiet", onclick: () => lead(name) }, "Make it the leader…"),
   );
+}
+
+function lead(region) {
+  const act = async () => {
+    const answer = await api(`v1/regions/${encodeURIComponent(region)}/lead`, { method: "POST" });
+    if (!answer.ok) return reason(answer);
+    return answer.json.done ? report(`${region} leads.`) : `waiting: ${answer.json.waits_for ?? "ask again"}`;
+  };
+  return confirm({ title: "Hand leadership over", text: [regionName(region), " is to lead. Leases go on; new ones wait for the moment that it takes."], button: "Hand over", act });
 }
 
 /** The member and its replicas. The card's rates are their sum. A standby lists them while it is in charge. */

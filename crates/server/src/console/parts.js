@@ -57,6 +57,10 @@ export function sentence(text) {
   return text.split("`").map((part, at) => (at % 2 === 1 ? h("code", {}, part) : part));
 }
 
+export function warningList(texts) {
+  return texts.map((text) => h("p", { class: "warning" }, badge("warn", "Warning"), " ", sentence(text)));
+}
+
 /** A region's health: a label, a severity and the age of its last report. */
 export function health(name, region) {
   if (!region.reachable) {

@@ -1,19 +1,30 @@
 // @ts-check
 // The dialogs that change a customer.
 
-import { say } from "./dom.js";
 import { api, reason } from "./model.js";
-import { confirm } from "./dialog.js";
-import { reasonField } from "./change.js";
-import { decimal, tokensOf, unitName } from "./money.js";
-import { choice, customerLink, exact, field, policies, query } from "./office.js";
+import { confirm, reasonField } from "./dialog.js";
+import { Mistyped, decimal, tokensOf, unitName } from "./money.js";
+import { report } from "./notice.js";
+import { choice, customerLink, exact, field, policies, query, sumText, valuesText } from "./office.js";
 
 /**
  * @typedef {import("./money.js").Unit} Unit
  * @typedef {{ quota?: number, concurrent?: number, rate?: string, burst?: number }} Amount
  * @typedef {{ at: string | null, by: string, reason: string, change: string }} Change
  * @typedef {{ name: string, plan: string | null, anchor: string | null, suspended: boolean, limits: Record<string, Amount>, revision: number, in_force?: Record<string, Amount>, history?: Change[] }} Customer
- * @typedef {{ path: string, method: string, body?: object, headers?: Record<string, string>, done: string, next?: string }} Request
+ * @typedef {import("./office.js").Policy} Policy
+ * @typedef {import("./activity.js").Balance} Balance
+ * @typedef {() => Balance[]} Balances As the page shows them now.
+ * @typedef {import("./dialog.js").Question} Question
+ * @typedef {object} Request
+ * @property {string} path
+ * @property {string} method
+ * @property {object} [body]
+ * @property {Record<string, string>} [headers]
+ * @property {(answer: any) => string} done What has happened.
+ * @property {string} [next] The page that follows.
+ * @property {string} [conflict] What a failed precondition means.
+ * @property {{ name: string, id: string }} [once] The customer, and the id that makes a repeat do nothing.
  */
 
 /** @returns {string[]} */
@@ -43,7 +54,7 @@ export function amountText({ quota, concurrent, rate, burst = 0 }, unit, number 
 
 /**
  * @param {string} text An own limit as it was typed, such as `2.50` or `0.10/s, burst 5`.
- * @param {import("./office.js").Policy} policy
+ * @param {Policy} policy
  * @returns {string | null} The same in tokens.
  */
 function ownLimit(text, { name, unit }) {
@@ -55,52 +66,110 @@ function ownLimit(text, { name, unit }) {
 
 /**
  * Shows a dialog, and sends the request that its fields ask for.
- * @param {[string, string, string, string?]} words The title, the text, the button and its kind.
- * @param {import("./office.js").Drawing[]} fields
- * @param {(value: (name: string) => string) => Request} request
- * @returns {Promise<unknown>}
+ * @param {Question} question
+ * @param {(typed: import("./dialog.js").Typed) => Request | Promise<Request>} request
+ * @returns {Promise<boolean>}
  */
-function dialog([title, text, button, kind], fields, request) {
-  /** @type {(elements: HTMLFormControlsCollection, close: (done: boolean) => void) => Promise<string | void>} */
-  const act = async (elements, close) => {
-    const { path, method, body, headers, done, next } = request((name) => /** @type {HTMLInputElement} */ (elements.namedItem(name)).value.trim());
-    const answer = await api(path, { method, body: JSON.stringify(body), headers: { "content-type": "application/json", ...headers } });
-    if (!answer.ok) return reason(answer).replace(/^#\//, "");
-    say(done);
-    if (next) location.hash = next;
-    return close(true);
-  };
-  return confirm(title, text, button, act, [...fields, reasonField()], kind);
+function dialog(question, request) {
+  return confirm({ ...question, fields: [question.fields, reasonField()], act: async (typed) => send(await request(typed)) });
+}
+
+/**
+ * The daemon answers a repeated id like a new one. Only the customer's history tells them apart.
+ * @param {Request} request
+ * @returns {Promise<string | void>} Why nothing was changed.
+ */
+async function send({ path, method, body, headers, done, next, conflict, once }) {
+  const before = once && (await entriesWith(once));
+  const answer = await api(path, { method, body: JSON.stringify(body), headers: { "content-type": "application/json", ...headers } });
+  if (!answer.ok) return (answer.status === 412 && conflict) || reason(answer).replace(/^#\//, "");
+  const after = once && (await entriesWith(once));
+  if (once && before && after?.every((entry) => before.includes(entry))) return `Nothing was changed: the id ${once.id} was used before. To do this again, give another id.`;
+  const doubt = once && !(before && after) ? [`If the id ${once.id} was used before, nothing has changed: see the history.`] : [];
+  if (next) location.hash = next;
+  return report(done(answer.json), [...(answer.json.warnings ?? []), ...doubt]);
+}
+
+/**
+ * @param {{ name: string, id: string }} once
+ * @returns {Promise<string[] | undefined>} The entries of the customer's history that name this id.
+ */
+async function entriesWith({ name, id }) {
+  /** @type {Change[] | undefined} */
+  const history = (await api(customerPath(name)).catch(() => undefined))?.json?.history;
+  return history?.filter(({ change }) => change.includes(id)).map((entry) => JSON.stringify(entry));
+}
+
+/**
+ * @param {Balances} balances
+ * @returns {(Balance & { of: Policy, title: string, sum: (tokens: number) => string })[]}
+ */
+function withPolicies(balances) {
+  return balances().flatMap((balance) => {
+    const of = policies().find(({ name }) => name === balance.policy);
+    const title = [balance.policy, valuesText(Object.entries(balance.values))].join(" ").trim();
+    return of ? [{ ...balance, of, title, sum: (/** @type {number} */ tokens) => sumText(tokens, of) }] : [];
+  });
+}
+
+/**
+ * @param {Customer | undefined} customer
+ * @param {Policy} policy
+ * @param {string} plan
+ * @param {string} own As it was typed.
+ * @returns {string | false} How its limit changes, if it does.
+ */
+function limitChange(customer, policy, plan, own) {
+  const [had, was] = [customer?.limits[policy.name], customer?.in_force?.[policy.name]];
+  const [formerPlan, nextPlan] = [customer?.plan ?? "", plan].map((name) => (policy.plans?.includes(name) ? name : ""));
+  if (own ? had && own === amountText(had, policy.unit, decimal) : !had && formerPlan === nextPlan) return false;
+  const typed = ownLimit(own, policy)?.replace(/(?<=^|burst )\d+/g, (tokens) => exact(Number(tokens), policy.unit));
+  const next = typed ?? (nextPlan ? (policy.plan_limits?.[nextPlan] ?? `that of ${nextPlan}`) : policy.limit);
+  return `Its limit under ${policy.name} ${was ? `goes from ${amountText(was, policy.unit)} to` : "becomes"} ${next}.`;
+}
+
+/** @returns {Policy[]} */
+function sold() {
+  return policies().filter((policy) => policy.customer_key && policy.mode !== "unlimited");
 }
 
 /**
  * Changes a customer unless somebody else has done so meanwhile, or registers one.
  * @param {Customer | undefined} customer
- * @param {string} name
- * @returns {Promise<unknown>}
+ * @param {string} name If it is empty, the dialog asks for it.
+ * @returns {Promise<boolean>}
  */
 export function edit(customer, name) {
-  const sold = policies().filter((policy) => policy.customer_key && policy.mode !== "unlimited");
-  const own = sold.map((policy) => {
+  const limited = sold();
+  const own = limited.map((policy) => {
     const amount = customer?.limits[policy.name];
     return field(`Own limit under ${policy.name}, in ${unitName(policy)} (empty: its plan's)`, `limit ${policy.name}`, amount ? amountText(amount, policy.unit, decimal) : "");
   });
   const fields = [
-    !customer && field("Name", "name", name, { required: true }),
-    choice("Plan", "plan", customer?.plan ?? "", plans(), "none"),
+    !name && field("Name", "name", "", { required: true }),
+    // A plan that the policies have lost stays, unless the user chooses another.
+    choice("Plan", "plan", customer?.plan ?? "", [...new Set([...plans(), ...(customer?.plan ? [customer.plan] : [])])], "none"),
     field("Anchor, such as 2026-03-17 (empty: the calendar's windows)", "anchor", customer?.anchor ?? ""),
     own,
   ];
-  const title = customer ? "Edit the customer" : "New customer";
-  return dialog([title, "What it has used stays counted. The change is in force within seconds.", "Save"], fields, (value) => {
-    const given = customer?.name ?? value("name");
-    const limits = Object.fromEntries(sold.map((policy) => [policy.name, ownLimit(value(`limit ${policy.name}`), policy)]));
+  /** @type {Question} */
+  const question = {
+    title: customer ? "Edit the customer" : "New customer",
+    text: `What ${name || "it"} has used stays counted. The change is in force within seconds.`,
+    button: "Save",
+    fields,
+    stakes: (typed) => limited.map((policy) => limitChange(customer, policy, typed("plan"), typed(`limit ${policy.name}`).trim())),
+  };
+  return dialog(question, (typed) => {
+    const given = name || typed("name").trim();
+    const limits = Object.fromEntries(limited.map((policy) => [policy.name, ownLimit(typed(`limit ${policy.name}`).trim(), policy)]));
     return {
-      path: `${customerPath(given)}?${query({ reason: value("reason") })}`,
+      path: `${customerPath(given)}?${query({ reason: typed("reason") })}`,
       method: customer ? "PATCH" : "PUT",
       headers: { [customer ? "if-match" : "if-none-match"]: customer ? `"${customer.revision}"` : "*" },
-      body: { plan: value("plan") || null, anchor: value("anchor") || null, limits },
-      done: `${given} was saved.`,
+      body: { plan: typed("plan") || null, anchor: typed("anchor").trim() || null, limits },
+      conflict: customer ? `Nothing was saved: somebody has changed ${given} meanwhile. Cancel, and edit it again.` : `Nothing was saved: ${given} is registered already. Edit it on its page, or give another name.`,
+      done: () => `${given} was saved.`,
       next: customerLink(given),
     };
   });
@@ -109,69 +178,102 @@ export function edit(customer, name) {
 /**
  * Suspends a customer, or ends its suspension.
  * @param {Customer} customer
- * @returns {Promise<unknown>}
+ * @returns {Promise<boolean>}
  */
 export function suspend({ name, suspended }) {
   const [verb, effect] = suspended ? ["Resume", "decided by its limits again"] : ["Suspend", "denied in every region"];
-  return dialog([`${verb} the customer`, `The checks of ${name} will be ${effect}.`, verb], [], (value) => ({
-    path: `${customerPath(name)}?${query({ reason: value("reason") })}`,
+  return dialog({ title: `${verb} the customer`, text: `The checks of ${name} will be ${effect}.`, button: verb }, (typed) => ({
+    path: `${customerPath(name)}?${query({ reason: typed("reason") })}`,
     method: "PATCH",
     body: { suspended: !suspended },
-    done: `${name} is ${suspended ? "active" : "suspended"}.`,
+    done: () => `${name} is ${suspended ? "active" : "suspended"}.`,
   }));
 }
 
 /**
  * @param {Customer} customer
- * @returns {Promise<unknown>}
+ * @param {Balances} balances
+ * @returns {Promise<boolean>}
  */
-export function restart({ name }) {
+export function restart({ name }, balances) {
   const text = `The running days, weeks, months, quarters and years of ${name} end, with their top-ups, and full ones begin now. The same id restarts only once.`;
-  return dialog(["Restart the customer", text, "Restart"], [field("Id, such as the subscription's number", "id", "", { required: true })], (value) => ({
+  const stakes = () =>
+    withPolicies(balances)
+      .filter(({ of, end }) => end && /\bper (day|week|month|quarter|year)\b/.test(of.limit))
+      .map(({ title, sum, limit, top_ups: added, remaining, debt }) => {
+        const ended = [added > 0 && ` Its top-ups of ${sum(added)} end.`, debt && ` Its debt of ${sum(debt)} ends.`].filter(Boolean).join("");
+        return `${title}: what is left goes${remaining === null ? "" : ` from ${sum(remaining)}`} to ${sum(limit - added)}.${ended}`;
+      });
+  const fields = field("Id, such as the subscription's number", "id", "", { required: true });
+  return dialog({ title: "Restart the customer", text, button: "Restart", fields, stakes }, (typed) => ({
     path: `${customerPath(name)}/restart`,
     method: "POST",
-    body: { id: value("id"), reason: value("reason") },
-    done: `${name} was restarted.`,
+    body: { id: typed("id").trim(), reason: typed("reason") },
+    once: { name, id: typed("id").trim() },
+    done: () => `${name} was restarted.`,
   }));
 }
 
 /**
  * @param {Customer} customer
- * @returns {Promise<unknown>}
+ * @param {Balances} balances
+ * @returns {Promise<boolean>}
  */
-export function remove({ name }) {
-  return dialog(["Remove the customer", `${name} keeps its counts, and gets the policies' own limits.`, "Remove", "danger"], [], (value) => ({
-    path: `${customerPath(name)}?${query({ reason: value("reason") })}`,
+export function remove(customer, balances) {
+  const { name } = customer;
+  const credit = () =>
+    withPolicies(balances)
+      .filter(({ of, limit, remaining }) => of.prepaid && (remaining ?? limit) > 0)
+      .map(({ title, sum, limit, remaining }) => `${title}: ${remaining === null ? `up to ${sum(limit)}` : sum(remaining)} of prepaid credit stops working, until the name is registered again.`);
+  const stakes = () => [...credit(), ...sold().map((policy) => !policy.prepaid && limitChange(customer, policy, "", ""))];
+  const text = `${name} keeps its counts, and becomes a free user with the policies' own limits.${customer.suspended ? " Its suspension ends." : ""}`;
+  return dialog({ title: "Remove the customer", text, button: "Remove", kind: "danger", stakes }, (typed) => ({
+    path: `${customerPath(name)}?${query({ reason: typed("reason") })}`,
     method: "DELETE",
-    done: `${name} was removed.`,
+    done: () => `${name} was removed.`,
     next: "#/customers",
   }));
 }
 
 /**
  * @param {Customer} customer
- * @param {import("./office.js").Policy} policy
- * @returns {Promise<unknown>}
+ * @param {Policy} policy
+ * @returns {Promise<boolean>}
  */
 export function topUp({ name }, policy) {
   // The page knows a redacted name only by its hash, which names no bucket.
-  const asked = policy.keys.filter((key) => key !== policy.customer_key || name.startsWith("#"));
-  const fields = [
-    asked.map((key) => field(key, `key ${key}`, "", { required: true })),
-    field(`Amount, in ${unitName(policy)} (negative: take a top-up back)`, "amount", "", { required: true }),
-    policy.prepaid && field("Expires, in UTC (empty: never)", "expires", "", { type: "datetime-local" }),
-    field("Id, such as the invoice's number", "id", "", { required: true }),
-  ];
-  return dialog([`Top up ${policy.name}`, `${name} gets this much more ${policy.prepaid ? "credit" : "in the running window"}. The same id adds only once.`, "Top up"], fields, (value) => {
-    const values = Object.fromEntries(policy.keys.map((key) => [key, asked.includes(key) ? value(`key ${key}`) : name]));
-    const amount = tokensOf("Amount", value("amount"), policy.unit);
-    const expires = policy.prepaid && value("expires") ? `${value("expires")}:00Z` : undefined;
-    const shown = policy.unit ? exact(Math.abs(amount), policy.unit) : `${exact(Math.abs(amount))} ${unitName(policy)}`;
+  const isRedacted = /^#[0-9a-f]{32}$/.test(name);
+  const asked = policy.keys.filter((key) => key !== policy.customer_key || isRedacted);
+  /** @type {Question} */
+  const question = {
+    title: `Top up ${policy.name}`,
+    text: `${name} gets this much more ${policy.prepaid ? "credit" : "in the running window"}. The same id adds only once.`,
+    button: "Top up",
+    fields: [
+      asked.map((key) => field(key, `key ${key}`, "", { required: true })),
+      field(`Amount, in ${unitName(policy)} (negative: take a top-up back)`, "amount", "", { required: true }),
+      policy.prepaid && field("Expires, in UTC (empty: never)", "expires", "", { type: "datetime-local" }),
+      field("Id, such as the invoice's number", "id", "", { required: true }),
+    ],
+    stakes: (typed) => {
+      const amount = tokensOf("Amount", typed("amount"), policy.unit);
+      return [amount < 0 ? `This takes back ${sumText(-amount, policy)}. What is spent of that becomes a debt.` : `This adds ${sumText(amount, policy)}.`];
+    },
+  };
+  return dialog(question, async (typed) => {
+    const values = Object.fromEntries(policy.keys.map((key) => [key, asked.includes(key) ? typed(`key ${key}`) : name]));
+    if (isRedacted && (await api(customerPath(values[policy.customer_key ?? ""]))).json?.name !== name) {
+      throw new Mistyped(`${policy.customer_key}: is not that of the customer on this page`);
+    }
+    const [amount, id] = [tokensOf("Amount", typed("amount"), policy.unit), typed("id").trim()];
+    const expires = policy.prepaid && typed("expires") ? `${typed("expires")}:00Z` : undefined;
+    const moved = amount < 0 ? `${sumText(-amount, policy)} was taken back from ${name}` : `${name} was topped up by ${sumText(amount, policy)}`;
     return {
       path: `v1/buckets/${encodeURIComponent(policy.name)}/add?${query(values)}`,
       method: "POST",
-      body: { amount, expires, id: value("id"), reason: value("reason") },
-      done: amount < 0 ? `${shown} was taken back from ${name}.` : `${name} was topped up by ${shown}.`,
+      body: { amount, expires, id, reason: typed("reason") },
+      once: { name, id },
+      done: ({ limit }) => `${moved}. Its limit under ${policy.name} is now ${sumText(limit, policy)}.`,
     };
   });
 }

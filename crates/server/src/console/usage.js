@@ -6,7 +6,7 @@ import { api, changed, reason } from "./model.js";
 import * as f from "./format.js";
 import { Mistyped, tokensOf, unitName } from "./money.js";
 import { badge, empty } from "./parts.js";
-import { Listing, choice, customerLink, exact, field, policies, query, shortTime, submitted, table } from "./office.js";
+import { Listing, choice, customerLink, exact, field, policies, query, shortTime, submitted, table, valuesText } from "./office.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
@@ -119,7 +119,7 @@ export function usageTable(rows) {
       h("td", {}, row.policy),
       h("td", {}, row.plan ?? "–"),
       h("td", { class: "window long" }, row.start && row.end ? `${shortTime(row.start)} to ${shortTime(row.end)}` : "prepaid"),
-      h("td", { class: row.limit !== null && row.used > row.limit ? "n denies" : "n" }, exact(row.used, row.unit)),
+      h("td", { class: row.limit && row.used > row.limit ? "n denies" : "n" }, exact(row.used, row.unit)),
       h("td", { class: "n" }, row.limit === null ? "–" : exact(row.limit, row.unit)),
       h("td", { class: "n" }, row.limit === null ? "–" : f.percent(row.used, row.limit)),
       h(
@@ -139,7 +139,7 @@ export function usageTable(rows) {
  * @returns {Drawing}
  */
 function bucket({ policy, values }) {
-  const text = Object.entries(values).map(([key, value]) => `${key}=${value}`).join(", ") || "all";
+  const text = valuesText(Object.entries(values)) || "all";
   const customer = values[policies().find(({ name }) => name === policy)?.customer_key ?? ""];
   return customer ? h("a", { href: customerLink(customer) }, text) : text;
 }
