@@ -46,6 +46,7 @@ const FILES: &[File] = files! {
     "/console/timeline.js", "text/javascript; charset=utf-8", "timeline.js";
     "/console/terms.js", "text/javascript; charset=utf-8", "terms.js";
     "/console/usage.js", "text/javascript; charset=utf-8", "usage.js";
+    "/console/differences.js", "text/javascript; charset=utf-8", "differences.js";
     "/console/notice.js", "text/javascript; charset=utf-8", "notice.js";
     "/console/reset.js", "text/javascript; charset=utf-8", "reset.js";
     "/console/access.js", "text/javascript; charset=utf-8", "access.js";

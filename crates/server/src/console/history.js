@@ -3,10 +3,10 @@
 import { h } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
 import * as f from "./format.js";
-import { badge, empty } from "./parts.js";
+import { badge, empty, warningList } from "./parts.js";
 import { confirm, reasonField } from "./dialog.js";
 import { report } from "./notice.js";
-import { changeCard, confirmed, risksMoney, warningList } from "./change.js";
+import { changeCard, confirmed, stakesOf, warningsOf } from "./differences.js";
 
 const SHOWN_MAX = 10;
 const RETRY_MS = 2_000;
@@ -79,11 +79,11 @@ async function rollBack(version) {
   if (!plan) return;
   const effects = (plan.changes ?? []).map((change) => `${!change.before ? "adds" : !change.after ? "removes" : "changes"} ${change.name}`);
   const act = async (typed) => {
-    const query = new URLSearchParams(confirmed(plan, typed("reason")));
-    const answer = await api(`v1/policies/rollback/${version}?${query}`, { method: "POST", headers: { "if-match": `"${plan.version - 1}"` } });
-    if (!answer.ok) return reason(answer);
-    return report(`Policies version ${answer.json.version} is in force.`);
+    const { query, headers } = confirmed(plan, typed("reason"));
+    const answer = await api(`v1/policies/rollback/${version}?${query}`, { method: "POST", headers });
+    if (!answer.ok) return `${reason(answer)}${[409, 412].includes(answer.status) ? ". Cancel, and begin again to see what it would change now." : ""}`;
+    return report(`Policies version ${answer.json.version} is in force.`, warningsOf(answer.json));
   };
-  const text = `In every region, this ${names(effects) || "changes nothing"}.${risksMoney(plan) ? " That changes what customers have paid for." : ""}`;
-  await confirm({ title: `Roll back to version ${version}`, text, button: "Roll back", kind: "danger", fields: [warningList(plan), reasonField()], act });
+  const text = `In every region, this ${names(effects) || "changes nothing"}.${stakesOf(plan).length > 0 ? " That changes what customers pay or have paid for." : ""}`;
+  await confirm({ title: `Roll back to version ${version}`, text, button: "Roll back", kind: "danger", fields: [warningList(warningsOf(plan)), reasonField()], act });
 }

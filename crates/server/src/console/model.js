@@ -109,7 +109,7 @@ export async function api(path, options = {}) {
   } catch {
     json = undefined;
   }
-  return { ok: answer.ok, status: answer.status, etag: answer.headers.get("etag"), text, json };
+  return { ok: answer.ok, status: answer.status, headers: answer.headers, text, json };
 }
 
 /** The error message of a failed response. */
