@@ -7,9 +7,12 @@ import { badge, bar, bucketLink, empty, holds, ledgerShares, regionName, silence
 import { hotTable } from "./overview.js";
 import { tenantTable } from "./tenants.js";
 import { valuesText } from "./office.js";
+import { pauseSection } from "./pauses.js";
+import { hottest } from "./traffic.js";
 import { reset } from "./reset.js";
 
 const REFRESH_MS = 2_000;
+const PAUSES_SHOWN = 100;
 const MICRO = 1_000_000;
 let redraw = () => {};
 let chosen = "";
@@ -29,7 +32,7 @@ export function bucketView(again, policy, id) {
   }
   shown.values = lookedUp.get(path);
   shown.what = shown.values ? valuesText(shown.values) : shown.what || (model.state.hottest ?? []).find((hot) => hot.policy === policy && hot.bucket === id)?.what;
-  return [h("h1", {}, "Buckets"), form(policy), result(policy, id), !id && hot()];
+  return [h("h1", {}, "Buckets"), form(policy), result(policy, id), !id && [pauseSection(PAUSES_SHOWN), hot()]];
 }
 
 function bucketPath(policy, id) {
@@ -196,7 +199,7 @@ function table(view) {
 }
 
 function hot() {
-  const all = model.state.hottest ?? [];
+  const all = hottest();
   return h(
     "section",
     { "aria-labelledby": "hottest" },

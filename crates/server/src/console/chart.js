@@ -134,7 +134,7 @@ export function chart(policy, limit, words) {
     "figure",
     { class: unitOf(policy) ? "chart money" : "chart" },
     panel("Admitted", 0, { regions, from, now, points, limit, words, unit: unitOf(policy), height: 200 }),
-    panel("Denied", 1, { regions, from, now, points, unit: unitOf(policy), height: 90 }),
+    panel(model.state.policies.find(({ name }) => name === policy)?.shadow ? "Would deny" : "Denied", 1, { regions, from, now, points, unit: unitOf(policy), height: 90 }),
     h(
       "details",
       { class: "numbers" },

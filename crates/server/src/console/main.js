@@ -6,6 +6,8 @@ import * as f from "./format.js";
 import { badge, isAlone, layoutWords, sentence, withholds } from "./parts.js";
 import { notice } from "./notice.js";
 import { overview } from "./overview.js";
+import { followPauses } from "./pauses.js";
+import { isHealing } from "./traffic.js";
 import { policyView } from "./policy.js";
 import { bucketView, leaveBucket } from "./bucket.js";
 import { eventsView } from "./events.js";
@@ -59,6 +61,7 @@ function page() {
     draw(main, h("div", { class: "empty" }, h("p", {}, model.line === "lost" ? `No connection: ${model.why || "the daemon gives no answer"}. Trying again…` : "Connecting…")));
     return;
   }
+  followPauses();
   draw(main, banners(), body());
   fillEditor();
 }
@@ -135,7 +138,10 @@ function banners() {
     banner("line", "bad", "Connection lost", `No word from the daemon in ${state.region} for ${f.duration(Date.now() - model.heard)}. What you see is as of ${f.clock(model.heard)}. Trying again…`);
   }
   const regions = Object.entries(state.regions ?? {});
-  for (const { region, reason, detail } of state.lawful_denials ?? []) banner(`denials-${region}-${reason}`, "bad", "Denied within the limit", sentence(detail));
+  for (const { region, reason, detail } of state.lawful_denials ?? []) {
+    if (reason === "no_lease" && isHealing()) banner(`healing-${region}`, "warn", "Recovering", `${region} denied requests within the limit while regions were out of contact. All are in contact again.`);
+    else banner(`denials-${region}-${reason}`, "bad", "Denied within the limit", sentence(detail));
+  }
   contactBanners(banner, regions);
   for (const [name, region] of regions.filter(([, region]) => region.reachable && region.said?.store && region.said.store.kind && !region.said.store.attached)) {
     banner(`store-${name}`, "bad", "Store away", `${name}: ${region.said.store.why ?? "not attached"}. Requests there go by each policy's on_store_failure.`);
@@ -153,6 +159,9 @@ function banners() {
   }
   for (const change of (state.layout_changes ?? []).filter((change) => change.waits_for.length > 0).slice(0, 3)) {
     banner(`layout-${change.policy}`, "warn", "Next window", layoutWords(change));
+  }
+  for (const { region, source, problem } of (state.gateways ?? []).filter((gateway) => gateway.problem)) {
+    banner(`gateway-${region}-${source}`, "warn", "Gateway", sentence(`${region}: the newest configuration of ${source} is not in force: ${problem}`));
   }
   const others = regions.filter(([, region]) => region.reachable && !region.me).flatMap(([name, region]) => (region.said?.warnings ?? []).map((text) => `${name}: ${text}`));
   [...(state.warnings ?? []), ...others].forEach((text, at) => banner(`warning-${at}`, "warn", "Warning", sentence(text)));

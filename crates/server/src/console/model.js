@@ -29,6 +29,8 @@ export const model = {
   /** `{ t, policies: { policy: { region: [admitted, denied] or null } } }`, the oldest first. */
   frames: [],
   step: 3_000,
+  /** The `now_ms` of the last state in which a region was out of reach, or without a quorum. */
+  apartMs: 0,
   /** The admin's or the back office's token, for as long as this page is open. */
   token: "",
   /** The user has allowed changes. */
@@ -174,6 +176,7 @@ function alive() {
 function heard(state) {
   alive();
   model.state = state;
+  if (Object.values(state.regions ?? {}).some((region) => !region.reachable || region.said?.quorum === false)) model.apartMs = state.now_ms;
   addFrame(state);
   changed();
 }

@@ -10,9 +10,12 @@ import { confirm } from "./dialog.js";
 import { report } from "./notice.js";
 import { finder } from "./customers.js";
 import { rankings } from "./matches.js";
+import { pauseSection, pausesOf } from "./pauses.js";
+import { hottest, isUnreported, requestsHere } from "./traffic.js";
 
 /** The most policies drawn at once. */
 const SHOWN = 60;
+const BUCKETS_SHOWN = 8;
 let filter = "";
 let redraw = () => {};
 
@@ -29,9 +32,10 @@ export function overview(again) {
       h("h2", { id: "regions" }, Object.keys(regions ?? {}).length === 1 ? "Region" : "Regions"),
       h("div", { class: "regions" }, Object.entries(regions ?? {}).map(([name, region]) => regionCard(name, region))),
     ),
+    pauseSection(BUCKETS_SHOWN),
     hasCustomers && rankings(),
     h("section", { "aria-labelledby": "policies", key: "policies" }, policiesHead(policies), policyCards(policies)),
-    hottest(),
+    hotSection(),
   ];
 }
 
@@ -156,8 +160,8 @@ function policyCards(policies) {
   if (policies.length === 0) return empty("There are no policies.", "Requests match nothing, and go by `unmatched` in region.yaml.");
   const matching = policies.filter((policy) => policy.name.includes(filter) || policy.domain.includes(filter));
   const recent = new Set(model.frames.flatMap((frame) => Object.keys(frame.policies)));
-  const busy = matching.filter((policy) => recent.has(policy.name));
-  const idle = matching.filter((policy) => !recent.has(policy.name));
+  const isShown = (policy) => recent.has(policy.name) || isUnreported(policy) || pausesOf(policy.name).length > 0;
+  const [busy, idle] = [matching.filter(isShown), matching.filter((policy) => !isShown(policy))];
   const more = Math.max(0, busy.length - SHOWN) + Math.max(0, idle.length - SHOWN);
   return [
     h("div", { class: "policies" }, busy.slice(0, SHOWN).map(policyCard)),
@@ -177,6 +181,7 @@ function policyCard(policy) {
   const totals = sums(traffic);
   const limited = policy.rate !== undefined && policy.rate !== null;
   const limit = limited ? limitRate(policy, traffic) : undefined;
+  const paused = pausesOf(policy.name).length;
   return h(
     "article",
     { class: `card policy ${isOneRegion() ? "unshared" : ""}`, key: policy.name, "aria-label": `Policy ${policy.name}` },
@@ -191,6 +196,7 @@ function policyCard(policy) {
         runningMode(policy) !== policy.mode && [" ", badge("plain", `${runningMode(policy)} until the window ends`)],
         policy.shadow && [" ", badge("plain", "shadow", "It only counts")],
         partitionBadge(policy),
+        paused > 0 && [" ", badge("warn", `${f.count(paused)} paused`)],
         totals.fallbacks > 0 && [" ", badge("bad", `on_store_failure: ${policy.on_store_failure}`)],
       ),
       limited && offeredWords(policy).map((words) => h("p", { class: "limit-words" }, h("b", {}, words))),
@@ -203,20 +209,22 @@ function policyCard(policy) {
         h("h4", {}, limited ? shareTitle(policy, traffic) : "No limit", limited && runningMode(policy) !== "split" && stale() && ` (${stale()})`),
         limited && bar(shares(policy, traffic), `How ${policy.name} is shared`),
       ),
-    h(
-      "div",
-      { class: "passes" },
-      h(
-        "div",
-        { class: "now" },
-        h("span", {}, "admits ", h("b", {}, f.rate(totals.admitted, policy.unit)), !policy.unit && policy.cost && ` ${policy.cost}`, unheard()),
-        denials(policy, totals),
-      ),
-      sparkline(policy.name, limit),
-      h("p", { class: "muted small" }, "last 5 min", limited && limitWords(policy, traffic) && ` · ${limitWords(policy, traffic)}`),
-      limited && lastMinute(policy, totals),
-      limited && busiestWords(policy),
-    ),
+    isUnreported(policy)
+      ? h("div", { class: "passes" }, meterWords(policy))
+      : h(
+          "div",
+          { class: "passes" },
+          h(
+            "div",
+            { class: "now" },
+            h("span", {}, "admits ", h("b", {}, f.rate(totals.admitted, policy.unit)), !policy.unit && policy.cost && ` ${policy.cost}`, unheard()),
+            denials(policy, totals, paused),
+          ),
+          sparkline(policy.name, limit),
+          h("p", { class: "muted small" }, "last 5 min", limited && limitWords(policy, traffic) && ` · ${limitWords(policy, traffic)}`),
+          limited && lastMinute(policy, totals),
+          limited && busiestWords(policy),
+        ),
   );
 }
 
@@ -226,14 +234,26 @@ function partitionBadge(policy) {
   return chosen && !isOneRegion() && [" ", badge("plain", `on_partition: ${chosen}`, `A region that is cut off ${effects[chosen]}`)];
 }
 
+function requestRate(rate) {
+  return rate === undefined ? "…" : f.rate(rate).replace("/", " requests/");
+}
+
+export function meterWords(policy) {
+  return [
+    h("p", {}, "counts ", h("b", {}, requestRate(requestsHere(policy.name)?.admitted)), " at this daemon"),
+    h("p", { class: "muted small" }, "A meter has no chart. ", h("a", { href: "#/usage" }, "Usage"), " has what all daemons have counted."),
+  ];
+}
+
 /** Only those that a fault has caused are red. */
-function denials(policy, { denied, lawfulShare }) {
-  const lawful = denied * lawfulShare;
+function denials(policy, { denied, lawfulShare }, paused) {
+  const [lawful, verb] = [denied * lawfulShare, policy.shadow ? "would deny " : "denies "];
   return h(
     "span",
     { class: "denials" },
-    lawful > 0 && h("span", { class: "denies" }, "denies ", h("b", {}, f.rate(lawful, policy.unit)), " within the limit"),
-    h("span", { class: "muted" }, lawful > 0 ? "and " : "denies ", h("b", {}, f.rate(denied - lawful, policy.unit)), denied > 0 && " over the limit"),
+    lawful > 0 && h("span", { class: "denies" }, verb, h("b", {}, f.rate(lawful, policy.unit)), " within the limit"),
+    (denied > 0 || !paused) && h("span", { class: "muted" }, lawful > 0 ? "and " : verb, h("b", {}, f.rate(denied - lawful, policy.unit)), denied > 0 && " over the limit"),
+    paused > 0 && h("span", { class: "muted paused" }, verb, h("b", {}, requestRate(requestsHere(policy.name)?.denied)), " at this daemon, with pauses"),
   );
 }
 
@@ -283,14 +303,14 @@ function shareTitle(policy, traffic) {
   return buckets > 1 ? `${buckets} buckets with demand` : "The busiest buckets";
 }
 
-function hottest() {
-  const hot = model.state.hottest ?? [];
+function hotSection() {
+  const hot = hottest();
   if (hot.length === 0) return "";
   return h(
     "section",
     { "aria-labelledby": "hottest" },
     h("h2", { id: "hottest" }, "Hottest buckets"),
-    hotTable(hot.slice(0, 8)),
+    hotTable(hot.slice(0, BUCKETS_SHOWN)),
   );
 }
 
@@ -298,7 +318,8 @@ function hottest() {
 export function hotTable(hot, withPolicy = true) {
   const names = regionNames();
   const hasOwn = hot.some((bucket) => bucket.own);
-  const limitOf = (bucket) => (bucket.own ?? model.state.policies.find(({ name }) => name === bucket.policy))?.limit;
+  const policyOf = (bucket) => model.state.policies.find(({ name }) => name === bucket.policy);
+  const limitOf = (bucket) => (bucket.own ?? (bucket.bucket && policyOf(bucket)))?.limit;
   const column = (text, props = {}) => h("th", { scope: "col", ...props }, text);
   return h(
     "div",
@@ -327,11 +348,11 @@ export function hotTable(hot, withPolicy = true) {
           h(
             "tr",
             { key: `${bucket.policy} ${bucket.bucket}` },
-            h("th", { scope: "row" }, h("a", { href: bucketLink(bucket.policy, bucket.bucket), class: "bucket" }, bucket.what || bucket.bucket)),
+            h("th", { scope: "row" }, bucket.bucket ? h("a", { href: bucketLink(bucket.policy, bucket.bucket), class: "bucket" }, bucket.what || bucket.bucket) : h("span", { class: "muted" }, "Buckets that no region lists")),
             withPolicy && h("td", {}, bucket.policy),
             hasOwn && h("td", { class: "wide" }, f.grouped(limitOf(bucket) ?? "")),
-            h("td", { class: "n" }, f.rate(bucket.admitted, unitOf(bucket.policy))),
-            h("td", { class: "n" }, f.rate(bucket.denied, unitOf(bucket.policy))),
+            h("td", { class: "n" }, bucket.bucket ? f.rate(bucket.admitted, unitOf(bucket.policy)) : "–"),
+            h("td", { class: "n" }, bucket.denied > 0 && policyOf(bucket)?.shadow && h("span", { class: "muted" }, "would deny "), f.rate(bucket.denied, unitOf(bucket.policy))),
             names.map((name) => {
               const part = bucket.regions?.[name];
               const silent = !model.state.regions[name].reachable;

@@ -5,7 +5,11 @@ import { model } from "./model.js";
 import * as f from "./format.js";
 import { badge, bar, bound, empty, holds, isOneRegion, layoutChange, layoutWords, limitRate, limitWords, offeredWords, regionName, regionNames, runningMode, shares, silence, stale, sums, withoutWaiting } from "./parts.js";
 import { chart } from "./chart.js";
-import { hotTable } from "./overview.js";
+import { hotTable, meterWords } from "./overview.js";
+import { pauseSection } from "./pauses.js";
+import { hottest, isUnreported } from "./traffic.js";
+
+const PAUSES_SHOWN = 20;
 
 export function policyView(name) {
   const policy = model.state.policies.find((p) => p.name === name);
@@ -13,16 +17,20 @@ export function policyView(name) {
   const traffic = model.state.traffic?.[name];
   const limited = policy.rate !== undefined && policy.rate !== null;
   const hot = (model.state.hottest ?? []).filter((bucket) => bucket.policy === name);
+  const ranked = hottest(name);
+  const title = h(
+    "div",
+    { class: "section-head title" },
+    h("h1", {}, policy.name),
+    h("span", { class: `badge mode ${limited ? policy.mode : "plain"}` }, policy.mode),
+    policy.shadow && badge("plain", "shadow", "It only counts"),
+    h("span", { class: "muted" }, `${policy.domain} · ${policy.matches}`),
+  );
+  if (isUnreported(policy)) return [title, h("div", { class: "card" }, meterWords(policy))];
   return [
-    h(
-      "div",
-      { class: "section-head title" },
-      h("h1", {}, policy.name),
-      h("span", { class: `badge mode ${limited ? policy.mode : "plain"}` }, policy.mode),
-      policy.shadow && badge("plain", "shadow", "It only counts"),
-      h("span", { class: "muted" }, `${policy.domain} · ${policy.matches}`),
-    ),
+    title,
     limited && promise(policy),
+    pauseSection(PAUSES_SHOWN, name),
     h(
       "section",
       { "aria-labelledby": "passes" },
@@ -36,7 +44,7 @@ export function policyView(name) {
       "section",
       { "aria-labelledby": "hottest" },
       h("h2", { id: "hottest" }, "Hottest buckets"),
-      hot.length ? hotTable(hot, false) : empty("No bucket has had demand within the last minute."),
+      ranked.length ? hotTable(ranked, false) : empty("No region lists a bucket of this policy among its busiest."),
     ),
   ];
 }
