@@ -21,6 +21,8 @@ const EPISODES_SHOWN = 8;
 const MINUTE_MS = 60_000;
 /** A longer pause ends an episode. */
 const PAUSE_MS = 10 * MINUTE_MS;
+/** These reasons deny a request whatever it costs. */
+const STOPS = ["suspended", "paused"];
 
 /** @type {Record<string, string>} */
 const MEANINGS = {
@@ -92,11 +94,24 @@ function balanceCard({ policy, values, limit, top_ups: added, used, remaining, d
  * @returns {Drawing} The short answer, which fits the first screen of a phone.
  */
 export function lastDenial({ denials }) {
-  const latest = episodes(denials).at(0);
-  if (!latest) return undefined;
-  const { last, policy, reason, cost, remaining, unit } = latest;
-  const amounts = cost !== null && remaining !== null && [" It needed ", h("b", {}, exact(cost, unit)), ", with ", h("b", {}, exact(remaining, unit)), " left."];
-  return h("p", { class: "last-denial", key: "last" }, "Last denied on ", h("b", {}, `${utc(last)} UTC`), " by ", h("b", {}, policy), `: ${meaning(latest) ?? reason}.`, amounts);
+  const all = episodes(denials);
+  // Denials are counted by the minute, so any cause in the last one may have been the last. Those that stop every request come first.
+  const last = all.filter((episode) => episode.last === all[0].last).sort((a, b) => Number(STOPS.includes(b.reason)) - Number(STOPS.includes(a.reason)));
+  const causes = last.filter((episode, at) => at === last.findIndex(({ policy, reason }) => reason === episode.reason && (policy === episode.policy || reason === "suspended")));
+  if (causes.length === 0) return undefined;
+  const time = ["Last denied on ", h("b", {}, `${utc(all[0].last)} UTC`)];
+  if (causes.length === 1) return h("p", { class: "last-denial", key: "last" }, time, " ", causeWords(causes[0]));
+  return h("div", { class: "last-denial", key: "last" }, h("p", {}, time, `, for ${causes.length} reasons in that minute:`), h("ul", {}, causes.map((cause) => h("li", {}, causeWords(cause)))));
+}
+
+/**
+ * @param {Denial} denial
+ * @returns {Drawing}
+ */
+function causeWords(denial) {
+  const { policy, reason, cost, remaining, unit } = denial;
+  const amounts = cost !== null && remaining !== null && !STOPS.includes(reason) && [" It needed ", h("b", {}, exact(cost, unit)), ", with ", h("b", {}, exact(remaining, unit)), " left."];
+  return ["by ", h("b", {}, policy), `: ${meaning(denial) ?? reason}.`, amounts];
 }
 
 /**

@@ -4,13 +4,13 @@
 import { h } from "./dom.js";
 import { changed, model } from "./model.js";
 import * as f from "./format.js";
-import { badge, empty, policyLink } from "./parts.js";
+import { badge, empty, policyLink, warningList } from "./parts.js";
 import { Listing, Reading, choice, customerLink, exact, field, policies, query, shortTime, submitted, table } from "./office.js";
 import { amountText, customerPath, edit, plans, remove, restart, suspend, topUp } from "./terms.js";
 import { balanceCards, denialList, lastDenial } from "./activity.js";
 import { SEARCH, matchTable, standing } from "./matches.js";
 import { timeAxis, timeline } from "./timeline.js";
-import { usageTable } from "./usage.js";
+import { usageTable, usageWarnings } from "./usage.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
@@ -160,7 +160,7 @@ function customerPage(name) {
     h("section", { key: "timeline" }, timeline(name, known)),
     h("section", { key: "denials" }, h("h2", {}, "When and why it was denied"), denialList(known)),
     customer && h("section", { key: "limits" }, h("h2", {}, "Limits"), limitTable(customer)),
-    h("section", { key: "usage" }, h("h2", {}, "Usage"), usage.notice(), rows && usageRows(rows)),
+    h("section", { key: "usage" }, h("h2", {}, "Usage"), usage.notice(), warningList(usageWarnings(usage.value)), rows && usageRows(rows)),
     customer?.history && h("section", { key: "history" }, h("h2", {}, "History"), historyTable(customer)),
   ];
 }

@@ -220,5 +220,10 @@ watchEvents((event) => {
   if (event.level !== "info") announce(event.text);
 });
 addEventListener("hashchange", moved);
+// The fragment names the page, so following this link would leave it.
+document.querySelector(".skip").onclick = (event) => {
+  event.preventDefault();
+  document.getElementById("main").focus();
+};
 page();
 start();

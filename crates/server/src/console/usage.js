@@ -1,21 +1,25 @@
 // @ts-check
 // What buckets have used in running and past windows.
 
-import { h, say } from "./dom.js";
+import { h } from "./dom.js";
 import { api, changed, reason } from "./model.js";
 import * as f from "./format.js";
 import { Mistyped, tokensOf, unitName } from "./money.js";
-import { badge, empty } from "./parts.js";
+import { report } from "./notice.js";
+import { badge, empty, warningList } from "./parts.js";
 import { Listing, choice, customerLink, exact, field, policies, query, shortTime, submitted, table, valuesText } from "./office.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
  * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number | null, final: boolean, lost: string[], wrong_clock?: boolean, incomplete: boolean, plan?: string | null, unit?: import("./money.js").Unit }} Row
- * @typedef {{ usage: Row[], next: string | null }} Page
+ * @typedef {{ region: string, from: string | null, to: string, open: boolean, policies: string[] }} Gap
+ * @typedef {{ usage: Row[], next: string | null, gaps?: Gap[], stale?: string[] }} Page
  */
 
 /** A policy may have keys with the shorter names. */
 const [ABOVE, LEFT_BELOW, SUM_BY, SELECT_BY] = ["used.above", "used.left_below", "used.sum_by", "used.select_by"];
+
+const GAPS_SHOWN = 5;
 
 /** @type {Listing<Page>} */
 const listing = new Listing();
@@ -46,7 +50,7 @@ export function usageView() {
   );
   const none = empty(filter[ABOVE] ? `Nobody has used ${filter[ABOVE]} of a limit.` : "No usage to show.", counted.length === 0 && "A policy with `usage` counts it.");
   const problem = [h("p", { class: "problem", role: "alert" }, formProblem), h("p", { class: "muted range" }, rangeWords())];
-  return [h("h1", {}, "Usage"), form, problem, h("section", {}, listing.notice(), rows && (rows.length > 0 ? usageTable(rows) : none), listing.pager())];
+  return [h("h1", {}, "Usage"), form, problem, h("section", {}, listing.notice(), warningList(usageWarnings(listing.value)), rows && (rows.length > 0 ? usageTable(rows) : none), listing.pager())];
 }
 
 /** @returns {Record<string, string>} */
@@ -93,9 +97,13 @@ function select(event) {
  * @param {MouseEvent} event
  */
 async function download(event) {
-  /** @type {HTMLButtonElement} */ (event.currentTarget).form?.requestSubmit();
+  const form = /** @type {HTMLFormElement} */ (/** @type {HTMLButtonElement} */ (event.currentTarget).form);
+  // A half-typed date is not submitted, which would leave the former selection.
+  if (!form.reportValidity()) return;
+  form.requestSubmit();
   if (formProblem) return;
-  const answer = await api(`v1/usage?${query({ ...selection(), format: "csv" })}`).catch(() => undefined);
+  const path = `v1/usage?${query(selection())}`;
+  const answer = await api(`${path}&format=csv`).catch(() => undefined);
   formProblem = answer?.ok ? "" : answer ? reason(answer) : "The export broke off.";
   changed();
   if (!answer?.ok) return;
@@ -103,7 +111,23 @@ async function download(event) {
   const href = URL.createObjectURL(new Blob(["\uFEFF", answer.text], { type: "text/csv" }));
   h("a", { href, download: "usage.csv" }).click();
   URL.revokeObjectURL(href);
-  say("The usage was saved as usage.csv.");
+  const isDoubtful = Number(answer.headers.get("usage-gaps")) > 0 || answer.headers.has("usage-stale");
+  const warnings = isDoubtful ? usageWarnings((await api(`${path}&limit=1`).catch(() => undefined))?.json) : [];
+  report("The usage was saved as usage.csv.", isDoubtful && warnings.length === 0 ? ["The file may lack some usage. Export it again."] : warnings);
+}
+
+/**
+ * @param {Page | undefined} page
+ * @returns {string[]} What its rows may lack. A bucket that was used only in a gap has no row to mark.
+ */
+export function usageWarnings(page) {
+  const { gaps = [], stale = [] } = page ?? {};
+  const missing = gaps.slice(0, GAPS_SHOWN).map(({ region, from, to, open, policies: names }) => {
+    const mend = open ? ` A replica is still silent: once it has stopped, run \`quorate gaps end ${region}\`.` : "";
+    return `Some usage of ${region}${from ? ` from ${shortTime(from)}` : ""} until ${shortTime(to)} UTC may be missing${names.length > 0 ? `, in ${names.join(", ")}` : ""}.${mend}`;
+  });
+  const more = gaps.length > GAPS_SHOWN ? [`There are ${gaps.length} gaps in all: see \`quorate gaps list\`.`] : [];
+  return [...stale.map((why) => `Open rows may lack the latest requests: ${why}.`), ...missing, ...more];
 }
 
 /**
