@@ -19,6 +19,7 @@ export function signInForm() {
     { class: "card sign-in", key: "sign-in", onsubmit },
     h("h1", {}, "Sign in"),
     h("p", {}, "Enter the admin token, from the file that ", h("code", {}, "admin_token_file"), " names in region.yaml. The back office's token reads everything too, but changes only customers."),
+    h("input", { autocomplete: "username", value: "quorate", hidden: true }),
     h("label", {}, "Token", h("input", { name: "token", type: "password", required: true, autocomplete: "current-password" })),
     h("p", { class: "problem", role: "alert" }, model.why),
     h("button", { type: "submit", class: "primary" }, "Sign in"),

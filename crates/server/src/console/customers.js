@@ -61,7 +61,10 @@ export function customersView(name) {
  */
 function action(text, dialog, kind = "quiet") {
   const onclick = async () => {
+    const page = location.hash;
     await dialog();
+    // It may have been removed.
+    if (location.hash !== page) activity.forget();
     for (const reading of [listing, activity, terms, usage]) reading.expire();
     changed();
   };

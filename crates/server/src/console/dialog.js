@@ -4,6 +4,7 @@
 import { ask, draw, h } from "./dom.js";
 import { watch } from "./model.js";
 import { Mistyped } from "./money.js";
+import { dismiss } from "./notice.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
@@ -37,6 +38,7 @@ export async function confirm({ title, text, button, kind = "primary", fields, s
     }
   };
   form.oninput = form.onchange = drawSums;
+  dismiss();
   drawSums();
   const unwatch = watch(drawSums);
   const isDone = await ask(title, (/** @type {(isDone: boolean) => void} */ done) => {

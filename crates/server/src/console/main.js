@@ -54,7 +54,7 @@ function page() {
     const isNew = !main.querySelector(".sign-in");
     closeDialogs();
     draw(main, signInForm());
-    if (isNew) main.querySelector("input").focus();
+    if (isNew) main.querySelector("[name=token]").focus();
     return;
   }
   if (!model.state) {
@@ -116,7 +116,7 @@ function theme() {
   const now = document.documentElement.dataset.theme ?? "auto";
   const next = THEMES[(THEMES.indexOf(now) + 1) % THEMES.length];
   const names = { auto: "Auto", light: "Light", dark: "Dark" };
-  return h("button", { class: "quiet", "aria-label": `Theme: ${names[now]}. Switch to ${names[next]}`, onclick: () => setTheme(next) }, { auto: "◐ Auto", light: "☀ Light", dark: "☾ Dark" }[now]);
+  return h("button", { class: "quiet", title: `Theme: ${names[now]}`, "aria-label": `Theme: ${names[now]}. Switch to ${names[next]}`, onclick: () => setTheme(next) }, { auto: "◐", light: "☀", dark: "☾" }[now]);
 }
 
 function setTheme(name) {

@@ -1,5 +1,5 @@
 // @ts-check
-// What came of the user's last action. It stays on the screen until it is closed, or the page changes.
+// What came of the user's last action. It stays on the screen until it is closed, or the user moves on.
 
 import { h, say } from "./dom.js";
 import { changed, model } from "./model.js";
@@ -18,12 +18,13 @@ export function report(text, warnings = []) {
   changed();
 }
 
+export function dismiss() {
+  last = undefined;
+  changed();
+}
+
 /** @returns {import("./office.js").Drawing} */
 export function notice() {
   if (last?.page !== location.hash || !model.state) last = undefined;
-  const close = () => {
-    last = undefined;
-    changed();
-  };
-  return last && h("aside", { class: "notice", "aria-label": "Result" }, h("div", {}, h("p", {}, last.text), warningList(last.warnings)), h("button", { class: "quiet", onclick: close }, "Close"));
+  return last && h("aside", { class: "notice", "aria-label": "Result" }, h("div", {}, h("p", {}, last.text), warningList(last.warnings)), h("button", { class: "quiet", onclick: dismiss }, "Close"));
 }
