@@ -3,7 +3,7 @@
 
 import { h } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
-import { money, unitName } from "./money.js";
+import { money } from "./money.js";
 
 /**
  * @typedef {Node | string | false | null | undefined | unknown[]} Drawing
@@ -218,7 +218,7 @@ export function exact(n, unit) {
  * @returns {string} With what it counts, such as `$2.50` or `900 words`.
  */
 export function sumText(tokens, policy) {
-  return policy.unit ? money(tokens, policy.unit) : `${exact(tokens)} ${unitName(policy)}`;
+  return policy.unit ? money(tokens, policy.unit) : `${exact(tokens)} ${policy.cost ?? (policy.holds === "permits" ? "permits" : "tokens")}`;
 }
 
 /**

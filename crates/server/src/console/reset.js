@@ -68,14 +68,12 @@ export function reset(policy, bucket) {
  */
 function stakes(policy, { left, limit, paused_for_ms: pause }, wanted) {
   const [now, then] = [left === null ? null : Math.floor(left / MICRO), wanted ?? limit ?? 0];
-  const moved =
-    now === null
-      ? `This gives away up to ${sumText(then, policy)}. A region does not answer, so what is left now is not known.`
-      : `This ${then < now ? "takes away" : "gives away"} ${sumText(Math.abs(then - now), policy)}: what is left goes from ${sumText(now, policy)} to ${sumText(then, policy)}.`;
-  return [
-    moved,
+  const effects = [
     !now && policy.keeps_usage && "It also forgives any debt.",
-    Boolean(pause) && "It ends the pause.",
+    Boolean(pause) && (wanted === undefined ? "It ends the pause." : "The pause goes on: only a full reset ends it."),
     policy.prepaid && "To record a payment, a grant or a refund, use a top-up on the customer's page instead.",
   ];
+  if (now === null) return [`This gives away up to ${sumText(then, policy)}. A region does not answer, so what is left now is not known.`, ...effects];
+  const moved = `This ${then < now ? "takes away" : "gives away"} ${sumText(Math.abs(then - now), policy)}: what is left goes from ${sumText(now, policy)} to ${sumText(then, policy)}.`;
+  return [then === now ? `What is left stays ${sumText(now, policy)}.` : moved, ...effects];
 }
