@@ -86,18 +86,10 @@ async fn looks_up_buckets_and_changes_nothing_until_that_is_allowed() {
     browser.click(".bucket", "tenant=acme").await;
     browser.shows(".bucket-result button", "Reset", SOON).await;
     browser.click(".bucket-result button", "Reset").await;
-    let filled = browser.run("return document.querySelector('dialog input').value", json!([])).await;
-    assert_eq!(filled, json!("acme"), "it knows which bucket");
+    browser.type_into("dialog [name='key 0']", "acme", false).await;
     browser.type_into("dialog input[name=reason]", "their incident is over", false).await;
     browser.press("\u{e007}").await;
-    eventually("the page says that it was done", SOON, || async {
-        let notice =
-            browser.run("return document.getElementById('announcement').textContent", json!([])).await;
-        let notice = notice.as_str().unwrap_or_default().to_owned();
-        let dialog = browser.texts("dialog").await;
-        hold(notice.starts_with("The bucket was reset"), || format!("{notice}; {dialog:?}"))
-    })
-    .await;
+    browser.shows(".notice", "The bucket tenant=acme of requests was reset", SOON).await;
     fixture.go("#/events").await;
     browser.shows(".events li.warn", "their incident is over", SOON).await;
 

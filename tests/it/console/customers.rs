@@ -32,6 +32,7 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     let (daemon, browser) = tokio::join!(Daemon::start(settings), Browser::start());
     let (api, bucket) = (daemon.api(), ("strict", HOSTILE));
     let fill = async |button: &str, fields: &[(&str, &str)]| {
+        browser.shows("#dialogs:empty", "", SOON).await;
         browser.shows("main button", button, SOON).await;
         browser.click("main button", button).await;
         for (name, text) in fields {
@@ -100,6 +101,13 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     browser.run("document.querySelector(\"[name='customer']\").value = ''", json!([])).await;
     browser.click("button", "Show").await;
     browser.shows("tr", "75.8%", SOON).await;
+    browser.type_into("[name='from']", "1", false).await;
+    let exports = "const [send, sent] = [fetch, []];
+        window.fetch = (path, options) => (sent.push(path), send(path, options));
+        document.querySelector('.lookup .quiet').click();
+        window.fetch = send;
+        return sent.filter((path) => path.includes('csv'))";
+    assert_eq!(browser.run(exports, json!([])).await, json!([]), "a half-typed date exports nothing");
 
     browser.resize(375, 800).await;
     browser.click("th a", "customer=").await;
@@ -116,11 +124,16 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     browser.shows(".balance", "1,179", SOON).await;
     fill("Restart", &[("id", "sub-81")]).await;
     browser.shows("td", "restarted, with the id sub-81", SOON).await;
+    fill("Restart", &[("id", "sub-81")]).await;
+    browser.shows("dialog .problem", "the id sub-81 was used before", SOON).await;
 
-    browser.click(".tools button", "Sign out").await;
+    std::fs::write(folder.path().join("token"), "a-token-that-is-rotated").unwrap();
+    browser.shows(".sign-in", "no longer accepts your token", SOON).await;
     sign_in(&browser, ADMIN_TOKEN).await;
     browser.shows("h1", HOSTILE, SOON).await;
     browser.shows(".tools", "Allow changes", SOON).await;
+    browser.click(".tools button", "Sign out").await;
+    browser.shows("h1", "Sign in", SOON).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

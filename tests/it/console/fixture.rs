@@ -11,6 +11,8 @@ use std::time::Duration;
 pub const SOON: Duration = Duration::from_secs(20);
 /// Markup that a caller could send as a value.
 pub const HOSTILE: &str = r#"<img src=x onerror="document.title='owned'">"#;
+/// A name that no label can be split into.
+pub const AWKWARD: &str = r#"Acme, "Inc."=1"#;
 pub const POLICIES: &str = "
 policies:
   - { name: requests, domain: api, match: [ { key: tenant } ], limit: { rate: 40/s, burst: 40 }, mode: strict }
@@ -20,6 +22,15 @@ policies:
   - { name: exports, domain: exports, match: [ { key: tenant }, { key: kind, value: csv } ], limit: { rate: 30/m, burst: 10 }, mode: strict }
   - { name: health, domain: api, match: [ { key: path, value: /healthz } ], unlimited: true }
 ";
+
+/// Replaces the first `from` in the policy editor, as typing would.
+pub async fn edit_policies(browser: &Browser, from: &str, to: &str) {
+    let script = "const editor = document.querySelector('textarea'), before = editor.value;
+        editor.value = before.replace(arguments[0], () => arguments[1]);
+        editor.dispatchEvent(new Event('input'));
+        return editor.value !== before";
+    assert_eq!(browser.run(script, json!([from, to])).await, true, "the editor has {from}");
+}
 
 /// A cluster with load on it, and a browser.
 pub struct Fixture {

@@ -1,10 +1,10 @@
 //! The console shows and takes money, names the unit of each amount, and explains denials.
 
 use super::accessibility::CONTRAST;
-use super::fixture::{HOSTILE, SOON};
+use super::fixture::{AWKWARD, HOSTILE, SOON, edit_policies};
 use super::support::CUT_OFF;
 use crate::customers::explanations::{LIMITS, provider_denies, three_limits_deny};
-use crate::customers::fixture::{check, put, spend};
+use crate::customers::fixture::{check, put, spend, top_up, usage};
 use crate::customers::support::{alone_at, offset};
 use crate::customers::units::{DOLLARS, alone_with};
 use crate::support::browser::Browser;
@@ -20,6 +20,7 @@ async fn go(browser: &Browser, hash: &str) {
 }
 
 async fn open_dialog(browser: &Browser, button: &str) {
+    closes(browser).await;
     browser.shows("button", button, SOON).await;
     browser.click("button", button).await;
     browser.shows("dialog h2", "", SOON).await;
@@ -141,6 +142,95 @@ async fn support_reads_and_types_dollars_and_every_dialog_names_its_unit() {
     browser.shows("td", "of $1,234.50 in plan", SOON).await;
     browser.picture("money-first").await;
     assert_eq!(browser.complaints().await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn a_change_names_its_sum_acts_on_the_name_that_is_shown_and_says_what_happened() {
+    let ((_redis, daemon), browser) = tokio::join!(alone_with(DOLLARS, ""), Browser::start());
+    let (api, admin) = (daemon.api(), daemon.admin());
+    let credit = "[aria-label='Balance of credit']";
+    for name in [AWKWARD, "Acme"] {
+        put(&admin, name, json!({})).await;
+        assert_eq!(top_up(&admin, ("credit", name), 50_000_000, "first").await.status, 200);
+        spend(&api, ("credit", name), 45_000_000).await;
+    }
+    unlock(&browser, &daemon, "Acme").await;
+
+    go(&browser, "#/buckets").await;
+    browser.shows("a.bucket", AWKWARD, SOON).await;
+    browser.click("a.bucket", AWKWARD).await;
+    browser.shows("p", "$5.00 left in all regions", SOON).await;
+    open_dialog(&browser, "Reset").await;
+    browser.shows(".stakes", "This gives away $45.00", SOON).await;
+    submit(&browser, &[("key 0", "Acme"), ("reason", "a test")]).await;
+    browser.shows("dialog .problem", "customer=Acme is not the bucket on this page", SOON).await;
+    submit(&browser, &[("key 0", AWKWARD)]).await;
+    browser.shows(".notice", "of credit was reset to $50.00", SOON).await;
+    go(&browser, "#/customers/Acme").await;
+    browser.shows(credit, "$5.00 of $50.00 left", SOON).await;
+
+    go(&browser, &format!("#/customers/{AWKWARD}")).await;
+    browser.shows(credit, "$50.00 of $50.00 left", SOON).await;
+    open_dialog(&browser, "Top up credit").await;
+    submit(&browser, &[("amount", "50"), ("id", "first")]).await;
+    browser.shows("dialog .problem", "Nothing was changed: the id first was used before", SOON).await;
+    browser.shows(".stakes", "This adds $50.00", SOON).await;
+    submit(&browser, &[("id", "second")]).await;
+    browser.shows(".notice", &format!("{AWKWARD} was topped up by $50.00"), SOON).await;
+    let is_seen = "const { top, bottom } = document.querySelector('.notice').getBoundingClientRect();
+        return top > 0 && bottom < innerHeight";
+    assert_eq!(browser.run(is_seen, json!([])).await, true);
+    reads_well(&browser, "notice").await;
+
+    open_dialog(&browser, "Remove").await;
+    browser.shows(".stakes", "$100.00 of prepaid credit stops working", SOON).await;
+    submit(&browser, &[]).await;
+    browser.shows(".notice", "was removed", SOON).await;
+    open_dialog(&browser, "New customer").await;
+    submit(&browser, &[("name", "Acme")]).await;
+    browser.shows("dialog .problem", "Acme is registered already", SOON).await;
+    go(&browser, &format!("#/customers/{AWKWARD}")).await;
+    browser.shows(credit, "Only registered customers have credit", SOON).await;
+
+    go(&browser, "#/change").await;
+    browser.shows(".title", "from version 1", SOON).await;
+    edit_policies(&browser, "domain: plan", "domain: plna").await;
+    edit_policies(&browser, "per: 1000000 }", "per: 1000000000 }").await;
+    browser.click("button", "Check").await;
+    browser.shows(".change .come", "{ pro: { quota: $0.02 } }", SOON).await;
+    open_dialog(&browser, "Apply version 2").await;
+    for stake in ["no longer limits or bills the requests to plan", "balances and usage becomes $0.001"] {
+        browser.shows("dialog", stake, SOON).await;
+    }
+    browser.click("dialog button", "Cancel").await;
+
+    // Without the confirmation, the daemon would refuse both the change and its rollback.
+    edit_policies(&browser, "name: credit", "name: wallet").await;
+    browser.click("button", "Check").await;
+    browser.shows("#outcome", "voids $5.00", SOON).await;
+    open_dialog(&browser, "Apply version 2").await;
+    submit(&browser, &[]).await;
+    browser.shows("#outcome", "version 2 is in force", SOON).await;
+    assert_eq!(top_up(&admin, ("wallet", "Acme"), 70_000_000, "third").await.status, 200);
+    go(&browser, "#/history").await;
+    open_dialog(&browser, "Roll back to version 1").await;
+    browser.shows("dialog", "wallet loses its balances", SOON).await;
+    submit(&browser, &[]).await;
+    browser.shows(".notice", "version 3 is in force", SOON).await;
+
+    // A policy that loses its `usage` for a while has a gap.
+    spend(&api, ("plan", "Acme"), 1).await;
+    usage(&admin, ("plan", "Acme"), &[1]).await;
+    for policies in [DOLLARS.replacen(",\n      usage: { keep: 40d }", "", 1).as_str(), DOLLARS] {
+        let answer = admin.put_yaml("/v1/policies?max_at_stake=any", policies).await.unwrap();
+        assert_eq!(answer.status, 200, "{}", answer.text);
+    }
+    go(&browser, "#/usage").await;
+    browser.shows("main .warning", "UTC may be missing, in plan", SOON).await;
+    browser.run("URL.createObjectURL = () => '#/usage'", json!([])).await;
+    browser.click("button", "Download CSV").await;
+    browser.shows(".notice .warning", "UTC may be missing, in plan", SOON).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,7 +3,7 @@
 use super::accessibility::CONTRAST;
 use super::fixture::HOSTILE;
 use crate::customers::fixture::put;
-use crate::customers::support::{BY_MODEL, alone_at, ask, go_to_day};
+use crate::customers::support::{BY_MODEL, alone_at, ask, go_to, go_to_day};
 use crate::support::browser::Browser;
 use crate::support::{HANG, eventually, hold};
 use serde_json::json;
@@ -117,6 +117,20 @@ async fn support_finds_a_customer_and_sees_its_use_by_day_and_model_and_its_deni
     let bucket = daemon.admin().get("/v1/buckets/plan?customer=acme").await.unwrap().json();
     go(&format!("#/buckets/plan/{}", bucket["bucket"].as_str().unwrap())).await;
     browser.shows("h3", "Quota 5M", HANG).await;
+
+    go_to(&daemon, "2041-04-02", "12:00").await;
+    go("#/usage").await;
+    browser.shows("h1", "Usage", HANG).await;
+    for (name, value) in [("used.select_by", ""), ("from", "2041-03-01"), ("to", "2041-04-01")] {
+        browser.run(choose, json!([name, value])).await;
+    }
+    eventually("the month's row is final", HANG, || async {
+        browser.click("button", "Show").await;
+        let rows = browser.texts("tr").await;
+        let is_final = |row: &String| row.contains("2041-04-01\t2,400,000") && row.contains("final");
+        hold(rows.iter().any(is_final), || format!("{rows:?}"))
+    })
+    .await;
     assert_eq!(browser.texts("img").await, [""; 0]);
     assert_eq!(browser.complaints().await, [""; 0]);
 }

@@ -1,20 +1,26 @@
-//! Who takes a shared bucket.
+//! Who takes a shared bucket, and the traffic that amounts alone would hide: pauses, denials and meters.
 
-use super::fixture::SOON;
+use super::fixture::{AWKWARD, SOON};
 use crate::support::browser::Browser;
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::load::{History, LoadSpec, Steady};
 use crate::support::redis::Redis;
+use crate::support::{eventually, hold};
 use serde_json::json;
 
 const POLICIES: &str = "
 policies:
   - { name: provider, domain: api, match: [{ key: provider }], limit: { rate: 2000000/h }, mode: strict,
       yield: [{ key: class, value: batch }], fair_by: customer, pause_max: 1h }
+  - { name: own, domain: own, match: [{ key: customer }], customer_key: customer, limit: { rate: 1/d }, mode: strict }
+  - { name: dollars, domain: dollars, match: [{ key: customer }], limit: { rate: 9000000/s }, mode: strict,
+      unit: { symbol: $, per: 1000000 } }
+  - { name: meter, domain: meter, match: [{ key: customer }], unlimited: true, usage: { per: day, keep: 40d } }
 ";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
-async fn a_bucket_s_page_shows_its_tenants_and_its_pause() {
+async fn shows_a_bucket_s_tenants_and_lists_pauses_denied_buckets_and_meters() {
     let redis = Redis::start().await;
     let (daemon, browser) =
         tokio::join!(Daemon::start(Settings::alone(&redis.url(), POLICIES)), Browser::start());
@@ -35,5 +41,29 @@ async fn a_bucket_s_page_shows_its_tenants_and_its_pause() {
     browser.shows(".tenants tbody tr:last-child", "<b>acme</b>", SOON).await;
     browser.shows(".bucket-result .badge", "paused for", SOON).await;
     browser.picture("tenants").await;
+
+    let (apis, history) = ([daemon.api()], History::default());
+    // The policy in dollars moves the most tokens.
+    let load = [("api", AWKWARD, 3), ("own", AWKWARD, 3), ("meter", AWKWARD, 3), ("dollars", "quiet", 15)];
+    let _load = load.map(|(domain, customer, rate)| {
+        let spec = LoadSpec::new(domain, domain, &[("provider", "p"), ("customer", customer)]);
+        Steady::start(&spec, &apis, &[rate], &history)
+    });
+    browser.resize(1280, 800).await;
+    browser.click("nav a", "Overview").await;
+    browser.shows("[aria-label='Paused buckets']", "provider=p", SOON).await;
+    eventually("the cards count the requests of the pause and of the meter", SOON, || async {
+        let rates = browser.texts(".paused b, [aria-label='Policy meter'] .passes b").await;
+        let is_busy = |rate: &&String| rate.starts_with(|digit: char| ('1'..='9').contains(&digit));
+        hold(rates.iter().filter(is_busy).count() == 2, || format!("{rates:?}"))
+    })
+    .await;
+    browser.shows("[aria-label='Hottest buckets']", "customer=quiet", SOON).await;
+    browser.shows("[aria-label='Hottest buckets'] tbody tr:first-child", AWKWARD, SOON).await;
+    browser.picture("pauses").await;
+
+    browser.run("location.hash = `#/customers/${encodeURIComponent(arguments[0])}`", json!([AWKWARD])).await;
+    browser.shows(".last-denial li:first-child", "by provider: a caller had paused", SOON).await;
+    browser.shows(".last-denial li:last-child", "by own: the cost did not fit", SOON).await;
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 }
