@@ -96,13 +96,13 @@ async fn support_finds_a_customer_and_sees_its_use_by_day_and_model_and_its_deni
     browser.shows(".dates", "Mar 6", HANG).await;
     browser.shows(".legend", "plan 2,400,000", HANG).await;
 
-    // The month began before this date, so its rows are in the range before.
+    // The month ends after this date, so its rows are in the next range.
     go("#/usage").await;
     browser.shows("tr", "2041-03-01 to 2041-04-01", HANG).await;
-    browser.run(choose, json!(["from", "2041-03-12"])).await;
+    browser.run(choose, json!(["to", "2041-03-13"])).await;
     browser.shows(".range", "adjacent ranges add up", HANG).await;
     browser.shows("tr", "2041-03-12 to 2041-03-13", HANG).await;
-    assert!(!browser.texts("tr").await.concat().contains("2041-03-01"));
+    assert!(!browser.texts("tr").await.concat().contains("2041-04-01"));
     browser.run(choose, json!(["used.select_by", "overlap"])).await;
     browser.shows("tr", "2041-03-01 to 2041-04-01", HANG).await;
 

@@ -17,7 +17,7 @@ import { badge, bound } from "./parts.js";
  * @returns {string[]} What it does to money.
  */
 export function stakesOf({ money: stakes = [], changes = [] }) {
-  return [...stakes.map(({ text }) => text), ...changes.flatMap(billingStakes)];
+  return [...stakes.map(({ text }) => text), ...changes.flatMap(newUnit)];
 }
 
 /**
@@ -41,21 +41,13 @@ export function confirmed(plan, reason) {
 
 /**
  * @param {Change} change
- * @returns {string[]} What changes bills without moving a balance, so that it has no sum.
+ * @returns {string[]} What another unit does to the amounts that people read.
  */
-function billingStakes({ name, before, after }) {
+function newUnit({ name, before, after }) {
   const [old, next] = [fields(before), fields(after)];
   const [was, is] = [unitIn(old), unitIn(next)];
-  const isBilled = Boolean(after) && (old.has("customer_key") || old.has("usage"));
-  const stakes = [];
-  if (isBilled && old.get("domain") !== next.get("domain")) {
-    stakes.push(`\`${name}\` moves from the domain \`${old.get("domain")}\` to \`${next.get("domain")}\`: it no longer limits or bills the requests to \`${old.get("domain")}\``);
-  }
-  if (isBilled && !old.has("shadow") && next.has("shadow")) stakes.push(`\`${name}\` becomes a shadow: customers can spend more than they have paid for`);
-  if (was && is && old.get("unit") !== next.get("unit")) {
-    stakes.push(`\`${name}\` has another unit: every ${money(was.per, was)} of its limits, balances and usage becomes ${money(was.per, is)}`);
-  }
-  return stakes;
+  if (!was || !is || old.get("unit") === next.get("unit")) return [];
+  return [`\`${name}\` has another unit: every ${money(was.per, was)} of its limits, balances and usage becomes ${money(was.per, is)}`];
 }
 
 /**

@@ -31,7 +31,7 @@ let formProblem = "";
 
 /** @returns {Drawing} */
 export function usageView() {
-  listing.select("v1/usage", selection());
+  listing.select("v1/usage", filter);
   const rows = listing.value?.usage;
   const counted = policies().filter((policy) => policy.keeps_usage).map((policy) => policy.name);
   const form = h(
@@ -44,7 +44,7 @@ export function usageView() {
     field("Sum by", SUM_BY, filter[SUM_BY] ?? "", { placeholder: "Keys, such as customer,model", autocapitalize: "none" }),
     field("From", "from", filter.from ?? "", { type: "date" }),
     field("Before", "to", filter.to ?? "", { type: "date" }),
-    choice("Select windows by", SELECT_BY, filter[SELECT_BY] ?? "", ["overlap"], "start"),
+    choice("Select windows by", SELECT_BY, filter[SELECT_BY] ?? "", ["start", "overlap"], "end"),
     h("button", { type: "submit", class: "primary" }, "Show"),
     h("button", { type: "button", class: "quiet", onclick: download }, "Download CSV"),
   );
@@ -53,17 +53,12 @@ export function usageView() {
   return [h("h1", {}, "Usage"), form, problem, h("section", {}, listing.notice(), warningList(usageWarnings(listing.value)), rows && (rows.length > 0 ? usageTable(rows) : none), listing.pager())];
 }
 
-/** @returns {Record<string, string>} */
-function selection() {
-  return { ...filter, [SELECT_BY]: filter[SELECT_BY] || "start" };
-}
-
 /** @returns {string} Which rows the chosen dates select. */
 function rangeWords() {
   if (!filter.from && !filter.to) return "";
-  if (filter[SELECT_BY]) return "Each window that overlaps these dates counts whole, so adjacent ranges may have the same row. Do not add them up.";
-  const hasCredit = filter.from && policies().some(({ prepaid }) => prepaid);
-  return `These windows begin within the dates, in UTC, so adjacent ranges add up.${hasCredit ? " Prepaid credit has one row for all time: clear the dates to see it." : ""}`;
+  if (filter[SELECT_BY] === "overlap") return "Each window that overlaps these dates counts whole, so adjacent ranges may have the same row. Do not add them up.";
+  const hasCredit = (filter[SELECT_BY] ? filter.from : filter.to) && policies().some(({ prepaid }) => prepaid);
+  return `These windows ${filter[SELECT_BY] || "end"} within the dates, in their policy's time zone, so adjacent ranges add up.${hasCredit ? " Prepaid credit has one row for all time: clear the dates to see it." : ""}`;
 }
 
 /** @returns {import("./office.js").Policy | undefined} One of the form's policies, if they all count the same. */
@@ -102,7 +97,7 @@ async function download(event) {
   if (!form.reportValidity()) return;
   form.requestSubmit();
   if (formProblem) return;
-  const path = `v1/usage?${query(selection())}`;
+  const path = `v1/usage?${query(filter)}`;
   const answer = await api(`${path}&format=csv`).catch(() => undefined);
   formProblem = answer?.ok ? "" : answer ? reason(answer) : "The export broke off.";
   changed();
