@@ -3,7 +3,7 @@
 use super::accessibility::CONTRAST;
 use super::fixture::HOSTILE;
 use crate::customers::fixture::put;
-use crate::customers::support::{BY_MODEL, alone_at, ask, go_to_day};
+use crate::customers::support::{BY_MODEL, alone_at, ask, go_to, go_to_day};
 use crate::support::browser::Browser;
 use crate::support::{HANG, eventually, hold};
 use serde_json::json;
@@ -92,6 +92,19 @@ async fn support_finds_a_customer_and_sees_its_use_by_day_and_model_and_its_deni
     reads_well("customer").await;
     browser.run(choose, json!(["policy", "plan"])).await;
     browser.shows(".panel-head", "Use of tokens per month", HANG).await;
+    browser.run(choose, json!(["range", "7 days"])).await;
+    browser.shows(".dates", "Mar 6", HANG).await;
+    browser.shows(".legend", "plan 2,400,000", HANG).await;
+
+    // The month ends after this date, so its rows are in the next range.
+    go("#/usage").await;
+    browser.shows("tr", "2041-03-01 to 2041-04-01", HANG).await;
+    browser.run(choose, json!(["to", "2041-03-13"])).await;
+    browser.shows(".range", "adjacent ranges add up", HANG).await;
+    browser.shows("tr", "2041-03-12 to 2041-03-13", HANG).await;
+    assert!(!browser.texts("tr").await.concat().contains("2041-04-01"));
+    browser.run(choose, json!(["used.select_by", "overlap"])).await;
+    browser.shows("tr", "2041-03-01 to 2041-04-01", HANG).await;
 
     go("#/customers/zoe").await;
     browser.shows(".title", "free user", HANG).await;
@@ -104,6 +117,20 @@ async fn support_finds_a_customer_and_sees_its_use_by_day_and_model_and_its_deni
     let bucket = daemon.admin().get("/v1/buckets/plan?customer=acme").await.unwrap().json();
     go(&format!("#/buckets/plan/{}", bucket["bucket"].as_str().unwrap())).await;
     browser.shows("h3", "Quota 5M", HANG).await;
+
+    go_to(&daemon, "2041-04-02", "12:00").await;
+    go("#/usage").await;
+    browser.shows("h1", "Usage", HANG).await;
+    for (name, value) in [("used.select_by", ""), ("from", "2041-03-01"), ("to", "2041-04-01")] {
+        browser.run(choose, json!([name, value])).await;
+    }
+    eventually("the month's row is final", HANG, || async {
+        browser.click("button", "Show").await;
+        let rows = browser.texts("tr").await;
+        let is_final = |row: &String| row.contains("2041-04-01\t2,400,000") && row.contains("final");
+        hold(rows.iter().any(is_final), || format!("{rows:?}"))
+    })
+    .await;
     assert_eq!(browser.texts("img").await, [""; 0]);
     assert_eq!(browser.complaints().await, [""; 0]);
 }

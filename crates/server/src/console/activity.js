@@ -4,7 +4,7 @@
 import { h } from "./dom.js";
 import * as f from "./format.js";
 import { badge, empty, isOneRegion, regionName } from "./parts.js";
-import { exact, gauge, policies, shortTime, table, utc } from "./office.js";
+import { exact, gauge, policies, shortTime, table, utc, valuesText } from "./office.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
@@ -21,6 +21,8 @@ const EPISODES_SHOWN = 8;
 const MINUTE_MS = 60_000;
 /** A longer pause ends an episode. */
 const PAUSE_MS = 10 * MINUTE_MS;
+/** These reasons deny a request whatever it costs. */
+const STOPS = ["suspended", "paused"];
 
 /** @type {Record<string, string>} */
 const MEANINGS = {
@@ -38,11 +40,12 @@ const MEANINGS = {
 const SHARED_MEANINGS = { over_limit: "the cost did not fit a limit that it shares", paused: "a caller had paused a limit that it shares", suspended: "another customer in its request was suspended" };
 
 /**
- * @param {Balance[]} balances
+ * @param {Activity} activity
  * @returns {Drawing}
  */
-export function balanceCards(balances) {
-  return h("div", { class: balances.some(({ unit }) => unit) ? "balances money" : "balances" }, [...balances].sort(byValues).map(balanceCard));
+export function balanceCards({ balances, registered }) {
+  const cards = [...balances].sort(byValues).map((balance) => balanceCard(balance, registered));
+  return h("div", { class: balances.some(({ unit }) => unit) ? "balances money" : "balances" }, cards);
 }
 
 /**
@@ -58,21 +61,26 @@ function byValues(a, b) {
 
 /**
  * @param {Balance} balance
+ * @param {boolean} isRegistered
  * @returns {Drawing}
  */
-function balanceCard({ policy, values, limit, top_ups: added, used, remaining, debt, withheld, end, unit, expiring = [], expired = 0 }) {
-  const name = [policy, ...Object.entries(values).map(([key, value]) => `${key}=${value}`)].join(" ");
-  const { holds, cost } = policies().find((known) => known.name === policy) ?? {};
+function balanceCard({ policy, values, limit, top_ups: added, used, remaining, debt, withheld, end, unit, expiring = [], expired = 0 }, isRegistered) {
+  const name = [policy, valuesText(Object.entries(values))].join(" ").trim();
+  const { holds, cost, prepaid } = policies().find((known) => known.name === policy) ?? {};
+  /** @type {(...content: unknown[]) => Drawing} */
+  const card = (...content) => h("article", { class: "card balance", key: name, "aria-label": `Balance of ${name}` }, h("h3", { class: "bucket" }, name), content);
+  // A removed customer's limit is 0, so what it had paid for and spent would read as a debt.
+  if (prepaid && !isRegistered) {
+    const past = added > 0 && `It was topped up by ${exact(added, unit)}${used === null ? "" : `, and has used ${exact(used, unit)}`}. The rest works again once it is registered.`;
+    return card(h("p", {}, "Only registered customers have credit."), h("p", { class: "muted small" }, past || (Boolean(used) && `It has used ${exact(used ?? 0, unit)}.`)));
+  }
   const taken = remaining === null ? null : limit - remaining;
   const spent = used ?? taken;
   const size = h("b", {}, f.count(limit, unit));
   const verb = holds === "permits" ? " in use" : " used";
   const notes = [!unit && cost, holds === "burst" && "a burst, which refills", end && `until ${shortTime(end)} UTC`, added > 0 && `${exact(added, unit)} of it from top-ups`, expired > 0 && `${exact(expired, unit)} has expired`];
   const left = debt ? badge("bad", `owes ${exact(debt, unit)}`) : remaining === null ? "What is left is not known" : [h("b", {}, exact(remaining, unit)), ` of ${exact(limit, unit)} left`];
-  return h(
-    "article",
-    { class: "card balance", key: name, "aria-label": `Balance of ${name}` },
-    h("h3", { class: "bucket" }, name),
+  return card(
     h("p", { class: "size" }, spent === null ? ["A limit of ", size] : [h("b", {}, f.count(spent, unit)), " of ", size, h("span", { class: "muted" }, verb)]),
     gauge(debt ? 1 : (taken ?? 0), debt ? 1 : limit),
     h("p", {}, left, withheld ? [" ", badge("warn", `${exact(withheld, unit)} withheld`)] : null),
@@ -86,11 +94,24 @@ function balanceCard({ policy, values, limit, top_ups: added, used, remaining, d
  * @returns {Drawing} The short answer, which fits the first screen of a phone.
  */
 export function lastDenial({ denials }) {
-  const latest = episodes(denials).at(0);
-  if (!latest) return undefined;
-  const { last, policy, reason, cost, remaining, unit } = latest;
-  const amounts = cost !== null && remaining !== null && [" It needed ", h("b", {}, exact(cost, unit)), ", with ", h("b", {}, exact(remaining, unit)), " left."];
-  return h("p", { class: "last-denial", key: "last" }, "Last denied on ", h("b", {}, `${utc(last)} UTC`), " by ", h("b", {}, policy), `: ${meaning(latest) ?? reason}.`, amounts);
+  const all = episodes(denials);
+  // Denials are counted by the minute, so any cause in the last one may have been the last. Those that stop every request come first.
+  const last = all.filter((episode) => episode.last === all[0].last).sort((a, b) => Number(STOPS.includes(b.reason)) - Number(STOPS.includes(a.reason)));
+  const causes = last.filter((episode, at) => at === last.findIndex(({ policy, reason }) => reason === episode.reason && (policy === episode.policy || reason === "suspended")));
+  if (causes.length === 0) return undefined;
+  const time = ["Last denied on ", h("b", {}, `${utc(all[0].last)} UTC`)];
+  if (causes.length === 1) return h("p", { class: "last-denial", key: "last" }, time, " ", causeWords(causes[0]));
+  return h("div", { class: "last-denial", key: "last" }, h("p", {}, time, `, for ${causes.length} reasons in that minute:`), h("ul", {}, causes.map((cause) => h("li", {}, causeWords(cause)))));
+}
+
+/**
+ * @param {Denial} denial
+ * @returns {Drawing}
+ */
+function causeWords(denial) {
+  const { policy, reason, cost, remaining, unit } = denial;
+  const amounts = cost !== null && remaining !== null && !STOPS.includes(reason) && [" It needed ", h("b", {}, exact(cost, unit)), ", with ", h("b", {}, exact(remaining, unit)), " left."];
+  return ["by ", h("b", {}, policy), `: ${meaning(denial) ?? reason}.`, amounts];
 }
 
 /**

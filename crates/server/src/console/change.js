@@ -1,177 +1,40 @@
-// Actions that change the cluster. Each needs "Allow changes" and a confirmation.
+// The policy editor: edit, check, review the differences, apply.
 
-import { ask, h, say } from "./dom.js";
-import { api, changed, model, reason } from "./model.js";
-import { Mistyped, money, tokensOf, unitName } from "./money.js";
-import { badge, bound, regionName } from "./parts.js";
+import { h } from "./dom.js";
+import { api, model, reason } from "./model.js";
+import { unlock } from "./access.js";
+import { confirm, reasonField } from "./dialog.js";
+import { changeCard, confirmed, stakesOf, warningsOf } from "./differences.js";
+import { report } from "./notice.js";
+import { badge, warningList } from "./parts.js";
 
-/** Prompts for the admin token, if the daemon has one. */
-export async function unlock() {
-  const needsToken = model.line === "locked" || model.state?.changes === "token";
-  const token = await ask("Allow changes", (done) =>
-    h(
-      "form",
-      {
-        method: "dialog",
-        onsubmit: async (event) => {
-          event.preventDefault();
-          const given = needsToken ? event.target.elements.token.value.trim() : "";
-          const wrong = await refused(given);
-          if (!wrong) return done(given);
-          const problem = event.target.querySelector(".problem");
-          problem.textContent = wrong;
-        },
-      },
-      h(
-        "p",
-        {},
-        needsToken
-          ? "Changes need the admin token (admin_token_file in region.yaml); for customers and usage, the back office's is enough. It is kept until this page is closed or reloaded."
-          : "This daemon has no admin token: whoever is on its machine may make changes.",
-      ),
-      needsToken && h("label", {}, "Admin token", h("input", { name: "token", type: "password", required: true, autocomplete: "off" })),
-      h("p", { class: "problem", role: "alert" }),
-      buttons(done, "Allow changes"),
-    ),
-  );
-  if (token === undefined) return;
-  model.token = token;
-  say("Changes are allowed on this page.");
-  changed();
-}
+const RETRY_MS = 2_000;
 
-export function lock() {
-  model.token = undefined;
-  say("This page is read-only again.");
-  changed();
-}
-
-/** Returns why the daemon refuses this token, tested with a dry run. The back office's token passes too. */
-async function refused(token) {
-  const before = model.token;
-  try {
-    model.token = token;
-    const answer = await api("v1/customers?dry_run=1", { method: "POST", body: '{"customers": []}' });
-    return answer.ok ? undefined : reason(answer);
-  } catch {
-    return "the daemon gives no answer";
-  } finally {
-    model.token = before;
-  }
-}
-
-function buttons(done, text, kind = "primary") {
-  return h(
-    "div",
-    { class: "buttons" },
-    h("button", { type: "button", class: "quiet", onclick: () => done(undefined) }, "Cancel"),
-    h("button", { type: "submit", class: kind }, text),
-  );
-}
-
-/** Asks for confirmation, makes the change and shows the result. */
-export async function confirm(title, text, button, act, fields = [], kind = "primary") {
-  return ask(title, (done) =>
-    h(
-      "form",
-      {
-        method: "dialog",
-        onsubmit: async (event) => {
-          event.preventDefault();
-          const submit = event.target.querySelector("button[type=submit]");
-          const problem = event.target.querySelector(".problem");
-          submit.disabled = true;
-          problem.textContent = "";
-          const wrong = await act(event.target.elements, done).catch((error) => (error instanceof Mistyped ? error.message : "no answer: look whether it has happened before you try again"));
-          submit.disabled = false;
-          if (wrong) problem.textContent = wrong;
-        },
-      },
-      h("p", {}, text),
-      fields,
-      h("p", { class: "problem", role: "alert" }),
-      buttons(done, button, kind),
-    ),
-  );
-}
-
-/** Transfers leadership to a region. */
-export function lead(region) {
-  return confirm(
-    "Hand leadership over",
-    [regionName(region), " is to lead. Leases go on; new ones wait for the moment that it takes."],
-    "Hand over",
-    async (_, done) => {
-      const answer = await api(`v1/regions/${encodeURIComponent(region)}/lead`, { method: "POST" });
-      if (!answer.ok) return reason(answer);
-      if (answer.json?.done === false) return `waiting: ${answer.json.waits_for ?? "ask again"}`;
-      say(`${region} leads.`);
-      return done(true);
-    },
-  );
-}
-
-/** Resets or sets a bucket in every region. Resolves to `unknown` if the daemon is too old for that. */
-export function reset(policy, keys, what, known) {
-  const counted = model.state.policies.find(({ name }) => name === policy);
-  const field = (key, i) => h("label", {}, key, h("input", { name: `key ${i}`, required: true, autocomplete: "off", value: known[i] ?? valueIn(what, key) }));
-  return confirm(
-    "Reset a bucket",
-    ["Every region's part of this bucket of ", h("b", {}, policy), " becomes full again: its limit is handed out once more, on purpose. Or say what is to be left, in all regions together. The reason goes into every region's log."],
-    "Reset",
-    async (elements, done) => {
-      const which = new URLSearchParams(keys.map((key, i) => [key, elements[`key ${i}`].value]));
-      const isSet = elements.left.value.trim() !== "";
-      const left = isSet ? tokensOf("Left", elements.left.value, counted?.unit) : undefined;
-      if (left < 0) return "Left: is negative; write 0 or more";
-      const body = JSON.stringify({ left, reason: elements.reason.value });
-      const headers = { "content-type": "application/json" };
-      const path = `v1/buckets/${encodeURIComponent(policy)}/${isSet ? "set" : "reset"}?${which}`;
-      const answer = await api(path, { method: "POST", headers, body });
-      if (answer.status === 404 || answer.status === 405) {
-        say("This daemon cannot reset buckets.");
-        return done("unknown");
-      }
-      if (!answer.ok) return reason(answer);
-      const late = answer.json?.waits_for ?? [];
-      const what = isSet ? `set to ${counted?.unit ? money(left, counted.unit) : left}` : "reset";
-      say(late.length ? `The bucket was ${what}; not yet applied in: ${late.join(", ")}.` : `The bucket was ${what} in every region.`);
-      return done(true);
-    },
-    [keys.map(field), h("label", {}, `Left, in ${unitName(counted)} (empty: all)`, h("input", { name: "left", inputmode: "decimal", autocomplete: "off" })), h("label", {}, "Reason", h("input", { name: "reason", required: true, autocomplete: "off", maxlength: "200" }))],
-    "danger",
-  );
-}
-
-function valueIn(what, key) {
-  const part = (what ?? "").split(", ").find((text) => text.startsWith(`${key}=`));
-  const value = part?.slice(key.length + 1) ?? "";
-  return /[…#]/.test(value) ? "" : value;
-}
-
-let draft = { loaded: false };
+/** `base` is the text of `version`, from which the user's `text` began. */
+let draft = {};
+let loadDue = 0;
 let redraw = () => {};
 
-/** The policy editor: edit, check, review the differences, apply. */
 export function changeView(again) {
   redraw = again;
-  if (!draft.loaded && !draft.loading) loadPolicies();
+  const isBehind = !(draft.version >= model.state.policies_version);
+  if (isBehind && draft.text === draft.base && !draft.busy && Date.now() >= loadDue) void load();
   return [
     h(
       "div",
       { class: "section-head title" },
       h("h1", {}, "Change policies"),
       draft.version && h("span", { class: "muted" }, `from version ${draft.version}`),
-      draft.version && draft.version < model.state.policies_version && badge("warn", `version ${model.state.policies_version} is in force now`),
+      draft.version && isBehind && badge("warn", `version ${model.state.policies_version} is in force now`),
     ),
-    model.token === undefined &&
+    !model.mayChange &&
       h("p", { class: "note" }, "Read-only: allow changes to check and apply. ", h("button", { class: "quiet", onclick: unlock }, "Allow changes…")),
-    h("label", { class: "editor" }, h("span", {}, "Policy file (YAML)"), h("textarea", { id: "yaml", spellcheck: "false", rows: "22", readonly: model.token === undefined, oninput: edited })),
+    h("label", { class: "editor" }, h("span", {}, "Policy file (YAML)"), h("textarea", { id: "yaml", spellcheck: "false", rows: "22", readonly: !model.mayChange || !draft.version || draft.busy, oninput: edited })),
     h(
       "div",
       { class: "buttons" },
-      h("button", { class: "quiet", onclick: loadPolicies }, "Start over from what is in force"),
-      h("button", { class: "primary", disabled: model.token === undefined || draft.busy, onclick: check }, "Check and show what changes"),
+      h("button", { class: "quiet", disabled: draft.busy, onclick: startOver }, "Start over from what is in force"),
+      h("button", { class: "primary", disabled: !model.mayChange || !draft.version || draft.busy, onclick: check }, "Check and show what changes"),
     ),
     h("div", { id: "outcome", tabindex: "-1" }, outcome()),
   ];
@@ -185,28 +48,42 @@ function edited(event) {
   }
 }
 
-async function loadPolicies() {
-  draft = { loading: true };
+/** Replaces the text with what is in force, unless the user types meanwhile. */
+async function load() {
+  const { text } = draft;
+  loadDue = Infinity;
   const answer = await api("v1/policies").catch(() => undefined);
-  draft = { loaded: Boolean(answer?.ok), version: Number(answer?.etag?.replaceAll('"', "")) || undefined, faults: answer?.ok ? undefined : ["the daemon gives no answer"] };
-  draft.text = answer?.ok ? answer.text : "";
-  const editor = document.getElementById("yaml");
-  if (editor) editor.filled = false;
+  loadDue = Date.now() + RETRY_MS;
+  if (draft.text !== text) return;
+  if (answer?.ok) {
+    draft = { version: Number(/\d+/.exec(answer.headers.get("etag"))?.[0] ?? model.state?.policies_version), base: answer.text, text: answer.text };
+    const editor = document.getElementById("yaml");
+    if (editor) editor.filled = false;
+  } else {
+    draft = { ...draft, faults: [answer ? reason(answer) : "the daemon gives no answer"] };
+  }
   redraw();
 }
 
-async function put(dry) {
-  const yaml = document.getElementById("yaml").value;
-  const headers = { "content-type": "application/yaml", "if-match": `"${draft.version}"` };
-  const query = new URLSearchParams(dry ? { dry_run: 1 } : { reason: draft.reason });
-  return [yaml, await api(`v1/policies?${query}`, { method: "PUT", headers, body: yaml })];
+async function startOver() {
+  if (draft.text === draft.base || (await confirm({ title: "Start over", text: "Your edits will be lost.", button: "Discard them", kind: "danger" }))) await load();
+}
+
+function put(yaml, { query, headers }) {
+  return api(`v1/policies?${query}`, { method: "PUT", headers: { "content-type": "application/yaml", ...headers }, body: yaml });
+}
+
+/** A text that began from an earlier version undoes the later ones. */
+function overtaken({ version }) {
+  return version - 1 === draft.version ? [] : [`Your text began from version ${draft.version}, and version ${version - 1} is in force now. The differences include undoing what has changed since.`];
 }
 
 async function check() {
   draft = { ...draft, busy: true, plan: undefined, faults: undefined, done: undefined };
   redraw();
   try {
-    const [yaml, answer] = await put(true);
+    const yaml = document.getElementById("yaml").value;
+    const answer = await put(yaml, { query: "dry_run=1" });
     if (answer.ok) draft = { ...draft, plan: { yaml, changes: [], ...answer.json } };
     else draft = { ...draft, faults: faults(answer) };
   } catch {
@@ -223,30 +100,32 @@ function faults(answer) {
 }
 
 async function apply() {
-  const why = document.querySelector("#outcome input").value;
-  const ask = (title, question, action) => confirm(title, question, action, async (_, done) => done(true), warningList(draft.plan), "danger");
-  if (draft.plan.money) {
-    if (!(await ask("Money is at stake", "This changes what customers have paid for. Apply it in every region?", "Apply"))) return;
-  } else if (draft.plan.large_removal && !(await ask("Remove policies", "Their limits will no longer apply in any region. Remove them?", "Remove"))) return;
-  draft = { ...draft, busy: true, reason: why };
+  const [checked, why] = [draft.plan, document.querySelector("#outcome input").value];
+  const fields = warningList([...overtaken(checked), ...warningsOf(checked)]);
+  const [question] = [
+    stakesOf(checked).length > 0 && { title: "Money is at stake", text: "This changes what customers pay or have paid for. Apply it in every region?", button: "Apply" },
+    checked.large_removal && { title: "Remove policies", text: "Their limits will no longer apply in any region. Remove them?", button: "Remove" },
+    overtaken(checked).length > 0 && { title: "Undo later changes", text: "Apply your text in every region?", button: "Apply" },
+  ].filter(Boolean);
+  if (question && !(await confirm({ ...question, kind: "danger", fields }))) return;
+  draft = { ...draft, busy: true };
   redraw();
   try {
-    const [yaml, answer] = await put(false);
-    if (yaml !== draft.plan?.yaml) draft = { ...draft, plan: undefined };
-    if (answer.ok) draft = { ...draft, plan: undefined, version: answer.json.version, done: answer.json.version };
-    else draft = { ...draft, plan: undefined, faults: faults(answer) };
+    const answer = await put(checked.yaml, confirmed(checked, why));
+    if (answer.ok) draft = { version: answer.json.version, base: checked.yaml, text: checked.yaml, done: answer.json };
+    else draft = { ...draft, plan: undefined, faults: [409, 412].includes(answer.status) ? [`${reason(answer)}. Your text is kept: check it again to see what it would change now.`] : faults(answer) };
   } catch {
     draft = { ...draft, plan: undefined, faults: ["no answer: look at the version that is in force before you try again"] };
   }
   draft.busy = false;
-  if (draft.done) say(`Policies version ${draft.done} is in force.`);
+  if (draft.done) report(`Policies version ${draft.version} is in force.`);
   redraw();
   document.getElementById("outcome")?.focus();
 }
 
 function outcome() {
   if (draft.busy) return h("p", { class: "muted" }, "Asking…");
-  if (draft.done) return h("p", { class: "note good" }, badge("ok", "Applied"), ` Policies version ${draft.done} is in force.`);
+  if (draft.done) return [h("p", { class: "note good" }, badge("ok", "Applied"), ` Policies version ${draft.version} is in force.`), warningList(warningsOf(draft.done))];
   if (draft.faults) {
     return [
       h("h2", {}, draft.faults.length === 1 ? "One fault" : `${draft.faults.length} faults`),
@@ -272,72 +151,16 @@ function goTo(line, column) {
   editor.setSelectionRange(start, start + Math.max(1, (lines[line - 1] ?? "").length - column + 1));
 }
 
-function plan({ version, changes, ...effects }) {
+function plan(checked) {
+  const { version, changes } = checked;
   if (changes.length === 0) return h("p", { class: "note" }, "It is valid, and the same as what is in force.");
   return [
     h("h2", {}, `Version ${version} would change ${changes.length === 1 ? "one policy" : `${changes.length} policies`}`),
-    warningList(effects),
+    warningList([...overtaken(checked), ...warningsOf(checked)]),
     h("div", { class: "changes" }, changes.map(changeCard)),
     reasonField(),
     h("div", { class: "buttons" }, h("button", { class: "primary", onclick: apply }, `Apply version ${version} in every region`)),
   ];
-}
-
-export function warningList({ large_removal, warnings = [] }) {
-  return [large_removal, ...warnings].filter(Boolean).map((text) => h("p", { class: "warning" }, badge("warn", "Warning"), " ", text));
-}
-
-export function reasonField() {
-  return h("label", { key: "reason" }, "Reason, for the history", h("input", { name: "reason", autocomplete: "off", maxlength: "200" }));
-}
-
-export function changeCard(change) {
-  const before = fields(change.before);
-  const after = fields(change.after);
-  const how = !change.before ? ["ok", "new"] : !change.after ? ["bad", "removed"] : ["warn", "changed"];
-  const keys = [...new Set([...before.keys(), ...after.keys()])].filter((key) => before.get(key) !== after.get(key));
-  const rows = keys.map((key) => [key, before.get(key), after.get(key)]);
-  if (change.guaranteed_before !== change.guarantees_after) rows.push(["at most, in T seconds", change.guaranteed_before && bound(change.guaranteed_before), change.guarantees_after && bound(change.guarantees_after)]);
-  const cell = (kind, text) => h("td", { class: text === undefined || text === null ? "" : kind }, text === undefined || text === null ? "–" : [h("span", { class: "unseen" }, kind === "gone" ? "before: " : "after: "), text]);
-  return h(
-    "article",
-    { class: "card change", key: change.name, "aria-label": `${change.name}: ${how[1]}` },
-    h("h3", {}, change.name, " ", badge(how[0], how[1])),
-    h(
-      "table",
-      {},
-      h("thead", {}, h("tr", {}, ["Key", "Before", "After"].map((text) => h("th", { scope: "col" }, text)))),
-      h("tbody", {}, rows.map(([key, old, now]) => h("tr", { key }, h("th", { scope: "row" }, key), cell("gone", old), cell("come", now)))),
-    ),
-  );
-}
-
-/** `{ a: b, c: { d: e } }` as keys and values, split at the outermost commas. */
-export function fields(text) {
-  const found = new Map();
-  if (!text) return found;
-  const inner = text.replace(/^\{ ?/, "").replace(/ ?\}$/, "");
-  let depth = 0;
-  let quoted = false;
-  let start = 0;
-  const add = (end) => {
-    const field = inner.slice(start, end).trim();
-    const colon = field.indexOf(":");
-    if (colon > 0) found.set(field.slice(0, colon), field.slice(colon + 1).trim());
-    start = end + 1;
-  };
-  for (let i = 0; i < inner.length; i++) {
-    const c = inner[i];
-    if (quoted) {
-      if (c === "\\") i++;
-      else if (c === '"') quoted = false;
-    } else if (c === '"') quoted = true;
-    else if (c === "{" || c === "[") depth++;
-    else if (c === "}" || c === "]") depth--;
-    else if (c === "," && depth === 0) add(i);
-  }
-  add(inner.length);
-  return found;
 }
 
 /** Restores the editor's text, which survives a change of view. Call it after drawing the page. */
@@ -347,4 +170,3 @@ export function fillEditor() {
   editor.value = draft.text;
   editor.filled = true;
 }
-

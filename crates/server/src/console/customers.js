@@ -4,13 +4,13 @@
 import { h } from "./dom.js";
 import { changed, model } from "./model.js";
 import * as f from "./format.js";
-import { badge, empty, policyLink } from "./parts.js";
-import { Listing, Reading, choice, customerLink, exact, field, locked, policies, query, shortTime, submitted, table } from "./office.js";
+import { badge, empty, policyLink, warningList } from "./parts.js";
+import { Listing, Reading, choice, customerLink, exact, field, policies, query, shortTime, submitted, table } from "./office.js";
 import { amountText, customerPath, edit, plans, remove, restart, suspend, topUp } from "./terms.js";
 import { balanceCards, denialList, lastDenial } from "./activity.js";
 import { SEARCH, matchTable, standing } from "./matches.js";
 import { timeAxis, timeline } from "./timeline.js";
-import { usageTable } from "./usage.js";
+import { usageTable, usageWarnings } from "./usage.js";
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
@@ -49,8 +49,6 @@ let caller = "";
  * @returns {Drawing}
  */
 export function customersView(name) {
-  const lock = locked();
-  if (lock) return [h("h1", {}, "Customers"), lock];
   return name ? customerPage(name) : list();
 }
 
@@ -63,11 +61,14 @@ export function customersView(name) {
  */
 function action(text, dialog, kind = "quiet") {
   const onclick = async () => {
+    const page = location.hash;
     await dialog();
+    // It may have been removed.
+    if (location.hash !== page) activity.forget();
     for (const reading of [listing, activity, terms, usage]) reading.expire();
     changed();
   };
-  return model.token !== undefined && h("button", { type: "button", class: kind, key: text, onclick }, text);
+  return model.mayChange && h("button", { type: "button", class: kind, key: text, onclick }, text);
 }
 
 /** @returns {Drawing} */
@@ -106,7 +107,7 @@ function list() {
 /** @returns {Drawing} A search for other pages, which leads to the list. */
 export function finder() {
   const button = h("button", { type: "submit", class: "primary" }, "Find");
-  return !locked() && h("form", { class: "lookup finder", key: "finder", role: "search", "aria-label": "Find customers", onsubmit: find }, nameField(""), button);
+  return h("form", { class: "lookup finder", key: "finder", role: "search", "aria-label": "Find customers", onsubmit: find }, nameField(""), button);
 }
 
 /**
@@ -141,12 +142,13 @@ function customerPage(name) {
   const hasCalled = known.denials.length > 0 || known.balances.some(({ limit, remaining }) => remaining !== null && remaining < limit) || Boolean(rows?.length);
   if (hasCalled) caller = name;
   const isUnknown = !known.registered && caller !== name;
+  const balances = () => (activity.value ?? known).balances;
   const actions = customer
     ? [
         action("Edit…", () => edit(customer, name)),
         action(customer.suspended ? "Resume…" : "Suspend…", () => suspend(customer)),
-        action("Restart…", () => restart(customer)),
-        action("Remove…", () => remove(customer), "danger"),
+        action("Restart…", () => restart(customer, balances)),
+        action("Remove…", () => remove(customer, balances), "danger"),
       ]
     : !known.registered && action("Register…", () => edit(undefined, name));
   const head = [
@@ -157,11 +159,11 @@ function customerPage(name) {
   if (isUnknown && (rows || !usage.problem)) return [head, rows ? unknownName(name) : usage.notice()];
   return [
     head,
-    known.balances.length > 0 && h("section", { key: "balances" }, h("h2", {}, "Balances"), balanceCards(known.balances)),
+    known.balances.length > 0 && h("section", { key: "balances" }, h("h2", {}, "Balances"), balanceCards(known)),
     h("section", { key: "timeline" }, timeline(name, known)),
     h("section", { key: "denials" }, h("h2", {}, "When and why it was denied"), denialList(known)),
     customer && h("section", { key: "limits" }, h("h2", {}, "Limits"), limitTable(customer)),
-    h("section", { key: "usage" }, h("h2", {}, "Usage"), usage.notice(), rows && usageRows(rows)),
+    h("section", { key: "usage" }, h("h2", {}, "Usage"), usage.notice(), warningList(usageWarnings(usage.value)), rows && usageRows(rows)),
     customer?.history && h("section", { key: "history" }, h("h2", {}, "History"), historyTable(customer)),
   ];
 }

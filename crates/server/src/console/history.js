@@ -1,10 +1,12 @@
 // The policy history: who changed what and why, and rollbacks.
 
-import { h, say } from "./dom.js";
+import { h } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
 import * as f from "./format.js";
-import { badge, empty } from "./parts.js";
-import { changeCard, confirm, reasonField, warningList } from "./change.js";
+import { badge, empty, warningList } from "./parts.js";
+import { confirm, reasonField } from "./dialog.js";
+import { report } from "./notice.js";
+import { changeCard, confirmed, stakesOf, warningsOf } from "./differences.js";
 
 const SHOWN_MAX = 10;
 const RETRY_MS = 2_000;
@@ -56,7 +58,7 @@ function entryCard(entry, index) {
       "div",
       { class: "buttons" },
       kinds.length > 0 && h("button", { class: "quiet", "aria-expanded": String(isOpen), onclick: () => toggle(version) }, `Differences of version ${version}`),
-      index > 0 && model.token !== undefined && h("button", { class: "quiet", onclick: () => rollBack(version) }, `Roll back to version ${version}…`),
+      index > 0 && model.mayChange && h("button", { class: "quiet", onclick: () => rollBack(version) }, `Roll back to version ${version}…`),
     ),
     isOpen && h("div", { class: "changes" }, opened.changes.map(changeCard)),
   );
@@ -76,12 +78,12 @@ async function rollBack(version) {
   changed();
   if (!plan) return;
   const effects = (plan.changes ?? []).map((change) => `${!change.before ? "adds" : !change.after ? "removes" : "changes"} ${change.name}`);
-  const submit = async (elements, done) => {
-    const query = new URLSearchParams({ reason: elements.reason.value });
-    const answer = await api(`v1/policies/rollback/${version}?${query}`, { method: "POST", headers: { "if-match": `"${plan.version - 1}"` } });
-    if (!answer.ok) return reason(answer);
-    say(`Policies version ${answer.json.version} is in force.`);
-    return done(true);
+  const act = async (typed) => {
+    const { query, headers } = confirmed(plan, typed("reason"));
+    const answer = await api(`v1/policies/rollback/${version}?${query}`, { method: "POST", headers });
+    if (!answer.ok) return `${reason(answer)}${[409, 412].includes(answer.status) ? ". Cancel, and begin again to see what it would change now." : ""}`;
+    return report(`Policies version ${answer.json.version} is in force.`, warningsOf(answer.json));
   };
-  await confirm(`Roll back to version ${version}`, `In every region, this ${names(effects) || "changes nothing"}.`, "Roll back", submit, [warningList(plan), reasonField()], "danger");
+  const text = `In every region, this ${names(effects) || "changes nothing"}.${stakesOf(plan).length > 0 ? " That changes what customers pay or have paid for." : ""}`;
+  await confirm({ title: `Roll back to version ${version}`, text, button: "Roll back", kind: "danger", fields: [warningList(warningsOf(plan)), reasonField()], act });
 }

@@ -1,14 +1,18 @@
 // The page shell: header, routing, and the banner for a lost connection.
 
-import { announce, draw, h } from "./dom.js";
+import { announce, closeDialogs, draw, h } from "./dom.js";
 import { model, start, watch, watchEvents } from "./model.js";
 import * as f from "./format.js";
 import { badge, isAlone, layoutWords, sentence, withholds } from "./parts.js";
+import { notice } from "./notice.js";
 import { overview } from "./overview.js";
+import { followPauses } from "./pauses.js";
+import { isHealing } from "./traffic.js";
 import { policyView } from "./policy.js";
 import { bucketView, leaveBucket } from "./bucket.js";
 import { eventsView } from "./events.js";
-import { changeView, fillEditor, lock, unlock } from "./change.js";
+import { accessButtons, signInForm } from "./access.js";
+import { changeView, fillEditor } from "./change.js";
 import { historyView } from "./history.js";
 import { customersView } from "./customers.js";
 import { usageView } from "./usage.js";
@@ -22,6 +26,8 @@ const VIEWS = [
   ["history", "History"],
   ["change", "Change"],
 ];
+/** The severity and title of the causes that are not just a warning of degradation. */
+const DEGRADATIONS = { disk: ["bad", "Degraded"], enforcement: ["bad", "Degraded"], clock: ["bad", "Wrong time"], fail_open: ["warn", "Fails open"], policy_file: ["warn", "Policy file"] };
 const THEMES = ["auto", "light", "dark"];
 
 let view = "";
@@ -42,15 +48,20 @@ function decode(text) {
 function page() {
   document.body.classList.toggle("lost", model.line === "lost");
   draw(document.getElementById("top"), head());
+  draw(document.getElementById("notice"), notice());
   const main = document.getElementById("main");
   if (model.line === "locked") {
-    draw(main, h("div", { class: "empty", key: "locked" }, h("p", {}, "This daemon shows nothing without a token."), h("button", { class: "primary", onclick: unlock }, "Enter the token…")));
+    const isNew = !main.querySelector(".sign-in");
+    closeDialogs();
+    draw(main, signInForm());
+    if (isNew) main.querySelector("[name=token]").focus();
     return;
   }
   if (!model.state) {
-    draw(main, h("div", { class: "empty" }, h("p", {}, model.line === "lost" ? "The daemon gives no answer. Trying again…" : "Connecting…")));
+    draw(main, h("div", { class: "empty" }, h("p", {}, model.line === "lost" ? `No connection: ${model.why || "the daemon gives no answer"}. Trying again…` : "Connecting…")));
     return;
   }
+  followPauses();
   draw(main, banners(), body());
   fillEditor();
 }
@@ -92,27 +103,20 @@ function head() {
       { "aria-label": "Views" },
       VIEWS.map(([id, title]) => h("a", { href: `#/${id === "overview" ? "" : id}`, key: id, "aria-current": id === current ? "page" : undefined }, title)),
     ),
-    h("div", { class: "tools" }, lineBadge(), theme(), lockButton()),
+    h("div", { class: "tools" }, lineBadge(), theme(), accessButtons()),
   ];
 }
 
 function lineBadge() {
   if (model.line === "live") return h("span", { class: "line ok", title: "Updates arrive every second" }, h("span", { class: "pulse", "aria-hidden": "true" }), "Live");
-  return h("span", { class: "line bad" }, { lost: "Line lost", locked: "Locked" }[model.line] ?? "Connecting");
-}
-
-function lockButton() {
-  if (!model.state) return "";
-  return model.token === undefined
-    ? h("button", { class: "quiet", onclick: unlock }, "Allow changes…")
-    : h("button", { class: "quiet allowed", onclick: lock, title: "This page may change things" }, "Changes allowed · lock");
+  return h("span", { class: "line bad" }, { lost: "Line lost", locked: "Signed out" }[model.line] ?? "Connecting");
 }
 
 function theme() {
   const now = document.documentElement.dataset.theme ?? "auto";
   const next = THEMES[(THEMES.indexOf(now) + 1) % THEMES.length];
   const names = { auto: "Auto", light: "Light", dark: "Dark" };
-  return h("button", { class: "quiet", "aria-label": `Theme: ${names[now]}. Switch to ${names[next]}`, onclick: () => setTheme(next) }, { auto: "◐ Auto", light: "☀ Light", dark: "☾ Dark" }[now]);
+  return h("button", { class: "quiet", title: `Theme: ${names[now]}`, "aria-label": `Theme: ${names[now]}. Switch to ${names[next]}`, onclick: () => setTheme(next) }, { auto: "◐", light: "☀", dark: "☾" }[now]);
 }
 
 function setTheme(name) {
@@ -134,17 +138,20 @@ function banners() {
     banner("line", "bad", "Connection lost", `No word from the daemon in ${state.region} for ${f.duration(Date.now() - model.heard)}. What you see is as of ${f.clock(model.heard)}. Trying again…`);
   }
   const regions = Object.entries(state.regions ?? {});
-  for (const { region, reason, detail } of state.lawful_denials ?? []) banner(`denials-${region}-${reason}`, "bad", "Denied within the limit", sentence(detail));
+  for (const { region, reason, detail } of state.lawful_denials ?? []) {
+    if (reason === "no_lease" && isHealing()) banner(`healing-${region}`, "warn", "Recovering", `${region} denied requests within the limit while regions were out of contact. All are in contact again.`);
+    else banner(`denials-${region}-${reason}`, "bad", "Denied within the limit", sentence(detail));
+  }
   contactBanners(banner, regions);
   for (const [name, region] of regions.filter(([, region]) => region.reachable && region.said?.store && region.said.store.kind && !region.said.store.attached)) {
     banner(`store-${name}`, "bad", "Store away", `${name}: ${region.said.store.why ?? "not attached"}. Requests there go by each policy's on_store_failure.`);
   }
   for (const [name, region] of regions.filter(([, region]) => region.reachable)) {
-    const order = region.said?.degraded?.find(({ cause }) => cause === "fail_open");
-    if (order) banner(`fail-open-${name}`, "warn", "Fails open", `${name}: ${order.detail}`);
+    const told = ["quorum", "peer", region.said?.store?.attached === false && "enforcement"];
+    for (const { cause, detail } of (region.said?.degraded ?? []).filter(({ cause }) => !told.includes(cause))) {
+      banner(`${cause}-${name}`, ...(DEGRADATIONS[cause] ?? ["warn", "Degraded"]), sentence(`${name}: ${detail}`));
+    }
   }
-  const clock = state.degraded?.find(({ cause }) => cause === "clock");
-  if (clock) banner("clock", "bad", "Wrong time", sentence(clock.detail));
   if (state.withheld?.length > 0) {
     const shown = state.withheld.slice(0, 3);
     const more = state.withheld_count > shown.length ? ` ${f.count(state.withheld_count - shown.length)} more quotas do too.` : "";
@@ -152,6 +159,9 @@ function banners() {
   }
   for (const change of (state.layout_changes ?? []).filter((change) => change.waits_for.length > 0).slice(0, 3)) {
     banner(`layout-${change.policy}`, "warn", "Next window", layoutWords(change));
+  }
+  for (const { region, source, problem } of (state.gateways ?? []).filter((gateway) => gateway.problem)) {
+    banner(`gateway-${region}-${source}`, "warn", "Gateway", sentence(`${region}: the newest configuration of ${source} is not in force: ${problem}`));
   }
   const others = regions.filter(([, region]) => region.reachable && !region.me).flatMap(([name, region]) => (region.said?.warnings ?? []).map((text) => `${name}: ${text}`));
   [...(state.warnings ?? []), ...others].forEach((text, at) => banner(`warning-${at}`, "warn", "Warning", sentence(text)));
@@ -182,6 +192,8 @@ function contactBanners(banner, regions) {
 }
 
 function moved() {
+  // A dialog acts on the page behind it.
+  closeDialogs();
   const next = route()[0];
   if (next !== "buckets") leaveBucket();
   const other = next !== view;
@@ -208,5 +220,10 @@ watchEvents((event) => {
   if (event.level !== "info") announce(event.text);
 });
 addEventListener("hashchange", moved);
+// The fragment names the page, so following this link would leave it.
+document.querySelector(".skip").onclick = (event) => {
+  event.preventDefault();
+  document.getElementById("main").focus();
+};
 page();
 start();

@@ -4,12 +4,11 @@
 import { h } from "./dom.js";
 import { api, changed, model, reason } from "./model.js";
 import { money } from "./money.js";
-import { unlock } from "./change.js";
 
 /**
  * @typedef {Node | string | false | null | undefined | unknown[]} Drawing
  * @typedef {import("./money.js").Unit} Unit
- * @typedef {{ name: string, mode: string, customer_key?: string | null, plans?: string[], keeps_usage?: boolean, holds?: string, cost?: string | null, unit?: Unit, prepaid?: boolean, keys: string[] }} Policy
+ * @typedef {{ name: string, mode: string, customer_key?: string | null, plans?: string[], keeps_usage?: boolean, holds?: string, limit: string, plan_limits?: Record<string, string>, shadow?: boolean, cost?: string | null, unit?: Unit, prepaid?: boolean, keys: string[] }} Policy
  */
 
 /** The rows of one page. */
@@ -21,15 +20,6 @@ const REST_FACTOR = 10;
 /** @returns {Policy[]} */
 export function policies() {
   return model.state.policies;
-}
-
-/**
- * Asks for the token, if the daemon shows customers only with one.
- * @returns {Drawing}
- */
-export function locked() {
-  const button = h("button", { class: "quiet", onclick: unlock }, "Enter the token…");
-  return model.state.changes === "token" && model.token === undefined && h("p", { class: "note" }, "Customers and usage are shown only with a token. ", button);
 }
 
 /**
@@ -220,6 +210,23 @@ export function customerLink(name) {
  */
 export function exact(n, unit) {
   return unit ? money(n, unit) : n.toLocaleString("en");
+}
+
+/**
+ * @param {number} tokens
+ * @param {Policy} policy
+ * @returns {string} With what it counts, such as `$2.50` or `900 words`.
+ */
+export function sumText(tokens, policy) {
+  return policy.unit ? money(tokens, policy.unit) : `${exact(tokens)} ${policy.cost ?? (policy.holds === "permits" ? "permits" : "tokens")}`;
+}
+
+/**
+ * @param {[string, string][]} values A bucket's keys and values.
+ * @returns {string} A value that could be misread is in quotes.
+ */
+export function valuesText(values) {
+  return values.map(([key, value]) => `${key}=${/[,="]|^\s|\s$|^$/.test(value) ? JSON.stringify(value) : value}`).join(", ");
 }
 
 /**

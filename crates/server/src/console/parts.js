@@ -57,6 +57,10 @@ export function sentence(text) {
   return text.split("`").map((part, at) => (at % 2 === 1 ? h("code", {}, part) : part));
 }
 
+export function warningList(texts) {
+  return texts.map((text) => h("p", { class: "warning" }, badge("warn", "Warning"), " ", sentence(text)));
+}
+
 /** A region's health: a label, a severity and the age of its last report. */
 export function health(name, region) {
   if (!region.reachable) {
@@ -74,6 +78,7 @@ export function health(name, region) {
   const own = region.said?.degraded?.find(({ cause }) => cause === "disk" || cause === "enforcement");
   if (own) return { kind: "bad", text: "Degraded", detail: own.detail };
   if (region.said && region.said.quorum === false) return { kind: "bad", text: "No quorum", detail: "goes on with what it holds" };
+  if (region.said?.degraded?.some(({ cause }) => cause === "policy_file")) return { kind: "warn", text: "Degraded", detail: "its policy file is not in force" };
   return { kind: "ok", text: "Healthy", detail: "" };
 }
 
@@ -207,7 +212,7 @@ export function withoutWaiting({ decisions = 0, waited = 0, lawful_denied: denie
 /** What a cut-off region does under the policy. `undefined` if a partition changes nothing. */
 export function onPartition(policy) {
   if (policy.rate === undefined || policy.rate === null || runningMode(policy) === "split") return undefined;
-  return policy.on_partition || (regionNames().length > 1 ? "reserve" : undefined);
+  return policy.on_partition || undefined;
 }
 
 /**
