@@ -3,6 +3,7 @@
 
 # The newest that the tests are known to pass with. Each goes to target/tools and is fetched once.
 AIOHTTP_VERSION=3.14.5
+HTTPTOOLS_VERSION=0.9.0
 CADDY_VERSION=2.11.7
 CARGO_DENY_VERSION=0.20.2
 COMPOSE_VERSION=2.40.3
@@ -66,6 +67,7 @@ install_tools() {
     install_tool mypy "mypy==$MYPY_VERSION" bin/mypy
     install_tool httpx "httpx==$HTTPX_VERSION" httpx/__init__.py
     install_tool aiohttp "aiohttp==$AIOHTTP_VERSION" aiohttp/__init__.py
+    install_tool httptools "httptools==$HTTPTOOLS_VERSION" httptools/__init__.py
     install_tool urllib3 "urllib3==$URLLIB3_VERSION" urllib3/__init__.py
     install_tool fastapi "fastapi==$FASTAPI_VERSION" fastapi/__init__.py
     install_tool pytest "pytest==$PYTEST_VERSION" pytest/__init__.py

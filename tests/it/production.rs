@@ -133,7 +133,7 @@ fn follow(steps: &[&str]) -> String {
     bash.args(["--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child", "bash", "-c", &script]);
     bash.args([root().join("tests/it/production/hosts.sh"), root().join("deploy")]);
     bash.arg(join(&[root().join("target/tools/go/bin"), tool("ruff/bin")]));
-    let client = [root().join("clients/python/src"), tool("httpx"), tool("aiohttp"), tool("urllib3")];
+    let client = [root().join("clients/python/src"), tool("httpx"), tool("aiohttp"), tool("httptools")];
     bash.env("PYTHONPATH", join(&client)).env("PYTHONDONTWRITEBYTECODE", "1");
     let output = bash.current_dir(&folder).output().expect("unshare");
     let told = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

@@ -76,7 +76,13 @@ fn released_clients() -> TempDir {
 }
 
 fn python(source: &Path, program: &str) -> Command {
-    let folders = [source.join("clients/python/src"), tool("httpx"), tool("aiohttp"), tool("urllib3")];
+    let folders = [
+        source.join("clients/python/src"),
+        tool("httpx"),
+        tool("aiohttp"),
+        tool("httptools"),
+        tool("urllib3"),
+    ];
     let path = std::env::join_paths(folders).unwrap();
     let mut command = Command::new("python3");
     command.arg("-B").arg(format!("{PROGRAMS}/{program}.py")).env("PYTHONPATH", path);

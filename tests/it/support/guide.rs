@@ -38,7 +38,7 @@ pub async fn follow(page: &str) -> String {
     let script = format!("quorate() {{ \"$0\" \"$@\"; }}\n{}", words.collect::<String>());
     let mut bash = Command::new("bash");
     bash.args(["-ec", &script]).arg(binary()).current_dir(folder.path()).env("no_proxy", "*");
-    let client = [root().join("clients/python/src"), tool("httpx"), tool("aiohttp"), tool("urllib3")];
+    let client = [root().join("clients/python/src"), tool("httpx"), tool("aiohttp"), tool("httptools")];
     bash.env("PYTHONPATH", std::env::join_paths(client).expect("paths")).env("PYTHONDONTWRITEBYTECODE", "1");
     let output = bash.output().expect("bash runs");
     assert!(output.status.success(), "{output:?}");
