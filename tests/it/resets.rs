@@ -175,8 +175,8 @@ async fn a_bucket_is_shown_and_invalid_resets_are_explained() {
     let daemon = Daemon::start(settings).await;
     daemon.api().check("api", &TENANT, 3).await;
     let admin = daemon.admin().url();
-    let token = daemon.token_flag().expect("a token");
-    let show = quorate(&["bucket", "show", "--admin", &admin, &token, "--policy", "plan", "tenant=7"]).await;
+    let flag = daemon.token_flag().expect("a token");
+    let show = quorate(&["bucket", "show", "--admin", &admin, &flag, "--policy", "plan", "tenant=7"]).await;
     let text = String::from_utf8_lossy(&show.stdout).into_owned();
     assert_eq!(show.status.code(), Some(0), "{text}");
     assert!(text.contains("of plan") && text.contains("solo: keeps"), "{text}");
@@ -185,7 +185,7 @@ async fn a_bucket_is_shown_and_invalid_resets_are_explained() {
     assert_eq!(code, Some(2));
     assert!(err.contains("401") && err.contains("Bearer"), "{err}");
     let with = |args: &'static [&'static str]| {
-        let mut all = vec!["bucket", "reset", "--admin", admin.as_str(), token.as_str()];
+        let mut all = vec!["bucket", "reset", "--admin", admin.as_str(), flag.as_str()];
         all.extend(args);
         async move { quorate(&all).await }
     };

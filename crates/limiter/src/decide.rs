@@ -315,6 +315,9 @@ fn conclude(
     if !tab.is_some_and(|tab| tab.is_repeat()) {
         record::verdict(core, request, order, &verdict, waited);
         if !verdict.allowed {
+            if order.is_from_memory {
+                core.metrics().denials_from_memory.inc();
+            }
             denial::log((core, active), request, order, &verdict);
             verdict.explanation = denial::explanation(order, &verdict);
         }

@@ -25,6 +25,8 @@ pub struct Order<'a> {
     pub asking: Option<Box<Asking>>,
     /// A line has a [seat](Line::seat).
     pub is_shared: bool,
+    /// The cache of denials has answered, and the store has not been asked since.
+    pub is_from_memory: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +73,7 @@ impl<'a> Order<'a> {
             used,
             asking: None,
             is_shared: false,
+            is_from_memory: false,
         }
     }
 

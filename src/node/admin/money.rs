@@ -77,6 +77,8 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
         }
     }
     stakes.extend(added.iter().filter_map(|new| credit_beside_quota(accounts, new, next)));
+    // A refusal names only the first.
+    stakes.sort_by_key(|stake| stake.amount == 0);
     stakes
 }
 

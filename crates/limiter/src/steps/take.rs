@@ -51,14 +51,14 @@ pub async fn first<S: Store>(core: &Core, store: &S, order: &mut Order<'_>) -> R
 async fn from_cache_or_store<S: Store>(
     core: &Core,
     store: &S,
-    order: &Order<'_>,
+    order: &mut Order<'_>,
 ) -> Result<Taken, StoreError> {
     let denials = core.denials();
     let ticket = match &order.lines[..] {
         [only] if order.step.is_none() && is_cacheable(only) => {
             match denials.lookup(&store_call::bucket_charge(only), clock::now()) {
                 Lookup::Denied(taken) => {
-                    core.metrics().denials_from_memory.inc();
+                    order.is_from_memory = true;
                     return Ok(taken);
                 }
                 Lookup::Miss(ticket) => Some((only, ticket)),
@@ -136,6 +136,7 @@ pub async fn quietly<S: Store>(
         Retake::On(terms) => (terms, false, Vec::new()),
         Retake::IfAdmitted(terms, set_aside) => (terms, true, set_aside),
     };
+    order.is_from_memory = false;
     if order.is_shared {
         sharing::before_take(core, order, Some(&terms));
     }

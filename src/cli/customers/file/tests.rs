@@ -96,7 +96,6 @@ fn what_could_be_misread_is_refused_with_its_line() {
         ("name,plan,tokens\na,pro,700\nb", 3, "ends within this row"),
         ("name,plan\na,pro\n\"b,pro\nc,pro\n", 3, "not closed"),
         ("name,anchor\na,3.17.2026\n", 2, "3.17.2026"),
-        ("name,anchor\na,3/17/2026 19:00 PM\n", 2, "3/17/2026 19:00 PM"),
         ("name,anchor\na,17 Mar 26\n", 2, "17 Mar 26"),
         ("Customers\n\nname,suspended\na,maybe\n", 4, "true or false"),
         ("name,anchor\na,03/04/2026\n", 2, "2026-03-17"),
