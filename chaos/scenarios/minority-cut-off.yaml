@@ -1,7 +1,7 @@
 title: A minority is partitioned
 about: >-
-  One follower is partitioned from both other regions for longer than a lease. It serves from its lease and
-  then from its reserve, while the others share the rest.
+  One follower is partitioned from both other regions for longer than a lease. It keeps a part of its lease
+  and its reserve, while the others share the rest.
 length: 58s
 topology:
   regions: [ap-south, eu-west, us-east]

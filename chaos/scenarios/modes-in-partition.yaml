@@ -1,7 +1,7 @@
 title: The three modes side by side in a partition
 about: >-
   Three equal limits, one in each mode, while a follower is partitioned. Split mode is unaffected. In strict
-  mode the follower keeps its reserve; in approximate mode also its share of the overshoot.
+  mode the follower keeps its reserve and some of its lease; in approximate mode also its share of the overshoot.
 length: 58s
 topology:
   regions: [ap-south, eu-west, us-east]

@@ -26,6 +26,8 @@ use tokio::sync::{Notify, watch};
 /// The copy's name in the data folder.
 const COPY: &str = "policies-last-read.yaml";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a file that is not in force is read again.
+const MEND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the rest of the member knows of its policy file.
 #[derive(Debug, Default)]
@@ -139,13 +141,16 @@ impl Follower<'_> {
         loop {
             let (version, in_force) = self.in_force();
             if let Ok(file) = Content::read(self.path.to_owned()).await
-                && file.policies == in_force
+                && (file.policies == in_force || self.last_read.as_ref() == Some(&file.policies))
             {
                 self.remember(&file).await;
                 state.problem.send_replace(None);
             }
-            if progress.wait_for(|progress| progress.policies > version).await.is_err() {
-                return std::future::pending().await;
+            // An operator may also mend the file.
+            tokio::select! {
+                Ok(()) = async { progress.wait_for(|now| now.policies > version).await.map(drop) } => {}
+                () = tokio::time::sleep(MEND_INTERVAL), if state.problem().is_some() => {}
+                else => return std::future::pending().await,
             }
         }
     }

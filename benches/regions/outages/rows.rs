@@ -88,7 +88,7 @@ impl Outage {
         let steady = |limit, settings| rows(&[(Steady, limit)], Tenants::Returning, settings);
         let groups = match self {
             Self::Partition | Self::NoMajority => vec![
-                rows(&RETURNING, Tenants::Returning, &[STRICT, KEEP]),
+                rows(&RETURNING, Tenants::Returning, &[RESERVE, KEEP]),
                 rows(&NEW, Tenants::New, &[APPROXIMATE, LOCAL]),
                 rows(&[(Chat, Limit::Prepaid(1_000_000))], Tenants::New, &[STRICT, LOCAL]),
             ],

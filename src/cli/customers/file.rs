@@ -130,7 +130,9 @@ fn read_csv(
     };
     // Text in memory cannot fail to be read.
     let records = reader.records().filter_map(Result::ok);
-    let mut records = records.filter(|record| record.iter().any(|cell| !cell.is_empty())).peekable();
+    // Text that is pasted from a chat ends with a Markdown fence.
+    let is_row = |record: &csv::StringRecord| record.iter().any(|cell| !cell.is_empty() && cell != "```");
+    let mut records = records.filter(is_row).peekable();
     let is_end = |record: &csv::StringRecord| record.get(0) == Some(END);
     let Some(head) = records.next().filter(|head| !is_end(head)) else {
         return add(

@@ -68,7 +68,6 @@ async fn a_file_voids_no_credit() {
     answers(&[daemon.api()], ("credit", "acme"), "remaining", 5_000).await;
 
     write(&daemon, "policies.yaml", policies);
-    daemon.signal(Signal::HUP);
     healthy(&daemon).await;
 }
 

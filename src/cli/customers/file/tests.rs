@@ -24,12 +24,13 @@ fn every_way_to_save_a_sheet_gives_the_same_customers() {
         json!({"name": "b", "plan": null, "anchor": null, "suspended": false, "limits": {"tokens": null}}),
     ];
     let tabs = format!("\u{feff}{}", plain.replace(',', "\t").replace('\n', "\r\n"));
-    let files: [Vec<u8>; 11] = [
+    let files: [Vec<u8>; 12] = [
         plain.into(),
         format!("\u{feff}{}", plain.replace('\n', "\r\n")).into(),
         plain.replace('\n', "\r").into(),
         format!("Customers, March 2026\n\n{plain}").into(),
         format!("Export;;;;\n;;;;\n{}", plain.replace(',', ";")).into(),
+        format!("```csv\n{plain}```\n").into(),
         plain.replace("2026-03-17", "17 Mar 2026").into(),
         tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         "sep=;\nName;Plan;Anchor;Suspended;Tokens;;\nMüller;pro;17.03.2026;WAHR;1.500.000,00;;\nb\n;;;;;;\n".into(),

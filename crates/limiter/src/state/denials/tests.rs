@@ -233,7 +233,9 @@ async fn waiting_requests_bypass_the_cache() {
     let all = policy.shape.cap;
     assert!(region.check("strict", all.floor()).await.allowed);
     let mut waiting = Vec::new();
-    while region.cache_hits() == 0 {
+    // Until the cache has answered one.
+    let takes = region.takes();
+    while region.takes() - takes == u64::try_from(waiting.len()).expect("a small number") {
         let region = Arc::clone(&region);
         waiting.push(tokio::spawn(async move { region.check("strict", 1).await }));
         tokio::task::yield_now().await;
