@@ -1,7 +1,7 @@
 title: No quorum anywhere
 about: >-
   Every region is partitioned from every other, so there is no leader and the pool grants nothing. Each region
-  serves from its lease, and then from its reserve.
+  serves from what it keeps of its lease, and from its reserve.
 length: 58s
 topology:
   regions: [ap-south, eu-west, us-east]

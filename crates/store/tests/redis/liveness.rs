@@ -134,9 +134,8 @@ async fn take_as_released(admin: &Client, script: &str, b: TestBucket, at: Micro
 #[tokio::test]
 #[ignore = "long"]
 async fn a_replica_of_the_last_release_spends_a_lease_as_long_as_the_liveness() {
-    let Some(script) = released_take() else {
-        return eprintln!("skipped: this checkout lacks the commit {RELEASE}");
-    };
+    let script =
+        released_take().unwrap_or_else(|| panic!("needs the commit {RELEASE}: fetch the full history"));
     let redis = Redis::start(&[]).await;
     let (store, session) = full_store(&redis.config()).await;
     let (admin, b, deadline) = (redis.admin().await, bucket(1, 0, 10), store.now() + HOUR);
