@@ -153,7 +153,7 @@ def test_the_last_release_is_upgraded_without_a_question_and_purged(machine: Mac
 
     machine.until(BACKUPS.script(0))
     machine.run("apt-get purge --yes quorate")
-    left = machine.run("find /etc /var/lib /var/backups /usr/lib/systemd /usr/share -iname '*quorate*'")
+    left = machine.run("find /etc /var/lib /var/backups /usr/lib/systemd /usr/share -iname '*quorate*' -prune")
     assert left == "/var/backups/quorate" and machine.run("stat -c %U /var/backups/quorate/*.save") == "root"
     assert machine.run("find /var/backups/quorate/data-* -type f -size +0 -user root"), "the data folder is kept"
     assert machine.attempt("pgrep -x quorate || getent passwd quorate").returncode != 0

@@ -197,9 +197,9 @@ async fn demand_that_moves_finds_its_share_in_the_other_region() {
 /// region.
 const MODES: &str = "
 policies:
-  - { name: strict, domain: strict, match: [ { key: tenant } ], limit: { rate: 60/s, burst: 60 }, mode: strict, reserve: 10% }
+  - { name: strict, domain: strict, match: [ { key: tenant } ], limit: { rate: 60/s, burst: 60 }, mode: strict, on_partition: reserve, reserve: 10% }
   - { name: approximate, domain: approximate, match: [ { key: tenant } ], limit: { rate: 60/s, burst: 60 },
-      mode: approximate, max_overshoot: 20%, reserve: 10% }
+      mode: approximate, on_partition: reserve, max_overshoot: 20%, reserve: 10% }
   - { name: split, domain: split, match: [ { key: tenant } ], limit: { rate: 60/s, burst: 60 }, mode: split }
 ";
 /// Name, burst with the overshoot.
@@ -276,7 +276,8 @@ async fn a_partitioned_region_keeps_its_share_and_the_others_divide_the_rest() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn the_leader_is_killed_and_the_others_go_on() {
-    let mut cluster = Cluster::start(one_policy("{ rate: 60/s, burst: 60 }", "")).await;
+    let mut cluster =
+        Cluster::start(one_policy("{ rate: 60/s, burst: 60 }", ", on_partition: reserve")).await;
     let apis = cluster.apis();
     let history = History::default();
     let ask = LoadSpec::new("all", "api", &[("tenant", "7")]);

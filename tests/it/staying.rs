@@ -34,7 +34,7 @@ async fn remaining(api: &Api) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn a_returning_tenant_needs_no_other_region_until_its_regions_liveness_ends() {
-    let cluster = start("{ rate: 10/s, burst: 20 }").await;
+    let cluster = start_in("strict, on_partition: reserve", "{ rate: 10/s, burst: 20 }").await;
     let apis = cluster.apis();
     spend(&apis[0], "7", 3).await;
     // Longer than one renewal lasts.
@@ -98,7 +98,7 @@ async fn new_tenants_are_served_while_a_steep_reduction_settles() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn a_returning_tenant_of_a_short_quota_needs_no_other_region() {
-    let cluster = start("{ quota: 1000, per: 3s }").await;
+    let cluster = start_in("strict, on_partition: reserve", "{ quota: 1000, per: 3s }").await;
     let apis = cluster.apis();
     spend(&apis[0], "7", 100).await;
     // Longer than one renewal lasts.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const POLICIES: &str = "
 policies:
-  - { name: strict, domain: api, match: [ { key: tenant } ], limit: { rate: 12/s, burst: 24 }, mode: strict, reserve: 20% }
+  - { name: strict, domain: api, match: [ { key: tenant } ], limit: { rate: 12/s, burst: 24 }, mode: strict, on_partition: reserve, reserve: 20% }
 ";
 const WITNESS: usize = 2;
 /// The deadline for a lease to expire and the effect to be measured.

@@ -90,13 +90,14 @@ async fn a_dry_run_names_the_exact_sum_at_stake() {
     let (_redis, daemon) = business().await;
     let voided = json!(["credit", "voided", 5_400, 2]);
     let of_plan = [json!(["plan", "voided", 50, 1]), json!(["plan", "given_away", 1_040, 2])];
+    let unbilled = |policy| json!([policy, "given_away", 0, 0]);
     let more = |yaml: String| yaml.replace("quota: 0", "quota: 100");
     let cases = [
         (policies().replace("quota: 1000", "quota: 2000").replace("40d", "50d"), json!([])),
         (policies().replace("quota: 1000", "quota: 600"), json!([["plan", "voided", 800, 2]])),
         (policies().replace("credit", "wallet"), json!([voided])),
         (without_credit(), json!([voided])),
-        (with_another_key(), json!([of_plan[0], of_plan[1], voided])),
+        (with_another_key(), json!([of_plan[0], of_plan[1], voided, unbilled("plan"), unbilled("credit")])),
         (policies().replace("name: plan", "name: tier"), json!(of_plan)),
         (without_credit() + CREDIT, json!([["credit", "doubled", 5_400, 2]])),
         (more(policies()), json!([["credit", "given_away", 300, 3]])),
@@ -185,7 +186,7 @@ async fn a_script_can_be_refused_and_a_rollback_returns_every_balance() {
         std::fs::write(&file, &yaml).expect("a file");
         let (code, told) = apply(&["--max-at-stake", "5399"]).await;
         assert!(code == Some(1) && told.contains("5400 of credit of 2 customers"), "{told}");
-        let (code, told) = apply(&[]).await;
+        let (code, told) = apply(&["--yes"]).await;
         assert!(code == Some(0) && told.contains("to undo it: quorate policies rollback"), "{told}");
         assert!(!told.contains("`credit` has other keys") && !told.contains("`credit` is renamed"), "{told}");
         eventually("the change is complete", DEADLINE, || async {

@@ -231,7 +231,7 @@ async fn a_customer_s_rows_outlive_their_policy() {
         assert_eq!(daemon.api().check("p", &[("org", org), ("user", user)], cost).await.status, 200);
     }
     usage(&daemon.admin(), ("p", "b"), &[2]).await;
-    assert_eq!(daemon.admin().put_yaml("/v1/policies", POLICIES).await.unwrap().status, 200);
+    assert_eq!(daemon.admin().put_yaml("/v1/policies?max_at_stake=any", POLICIES).await.unwrap().status, 200);
     usage(&daemon.admin(), ("p", "b"), &[2]).await;
     assert_eq!(daemon.admin().get("/v1/usage?from=2027-03-01&to=2026-01-01").await.unwrap().status, 400);
 }
