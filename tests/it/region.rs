@@ -271,7 +271,7 @@ async fn a_region_that_knows_no_policies_yet_lets_nothing_through() {
     .await;
     let answer = daemon.api().check("api", &[("tenant", "7")], 1).await;
     assert_eq!(answer.status, 503, "{}", answer.text);
-    assert!(answer.text.contains("policies are not known yet"), "{}", answer.text);
+    assert!(answer.text.contains("cannot decide this yet"), "{}", answer.text);
     let mut grpc = Grpc::connect(&daemon.grpc_url()).await;
     let answer = grpc.ask(rls_request("api", vec![descriptor(&[("tenant", "7")])])).await.expect("an answer");
     assert_eq!((answer.overall_code(), answer.statuses.len()), (Code::OverLimit, 1));

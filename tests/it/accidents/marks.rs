@@ -151,7 +151,7 @@ async fn a_change_that_takes_usage_from_invoices_warns() {
         (", usage: { keep: 1d }", "begins to count usage"),
     ] {
         let file = POLICIES.replace(", usage: { keep: 1d }", usage);
-        let applied = shop.daemon.admin().put_yaml("/v1/policies", &file).await.unwrap();
+        let applied = shop.daemon.admin().put_yaml("/v1/policies?max_at_stake=any", &file).await.unwrap();
         assert!(applied.json()["warnings"].to_string().contains(&format!("`plan` {says}")), "{applied:?}");
     }
 }

@@ -118,21 +118,21 @@ async fn values_beyond_the_cap_on_buckets_are_counted_together() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
-async fn adjacent_times_add_up_if_they_select_windows_by_their_start() {
+async fn adjacent_times_add_up_unless_they_select_windows_that_overlap() {
     let redis = Redis::start().await;
     let member = start(&redis, "").await;
     check(&member.api(), "alone", ("acme", "large"), 1_000).await;
     let row = has_used(&member.admin(), "policy=alone", 1_000).await;
     // A year in Tokyo begins nine hours before one in UTC, and so overlaps two.
     let year: u32 = row["start"].as_str().unwrap()[..4].parse().unwrap();
-    for (rule, expected) in [("overlap", [true, true]), ("start", [true, false])] {
+    for (rule, expected) in [("overlap", [true, true]), ("start", [true, false]), ("end", [false, true])] {
         for (year, expected) in (year..).zip(expected) {
-            let [from, to] = [year, year + 1].map(|year| format!("{year}-01-01"));
+            let [from, to] = [year, year + 1].map(|year| format!("{year}-01-01T00:00:00Z"));
             let args =
                 ["usage", "--policy", "alone", "--json", "--from", &from, "--to", &to, "--select-by", rule];
             let (code, rows) = command(&member, &args).await;
             assert_eq!((code, rows.contains("\"used\":1000")), (Some(0), expected), "{args:?}: {rows}");
         }
     }
-    assert_eq!(member.admin().get("/v1/usage?select_by=end").await.unwrap().status, 400);
+    assert_eq!(member.admin().get("/v1/usage?select_by=middle").await.unwrap().status, 400);
 }

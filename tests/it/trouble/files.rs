@@ -13,7 +13,7 @@ use std::process::Command;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
-async fn a_daemon_names_itself_and_unused_edits_and_does_not_wait_for_silent_callers() {
+async fn a_daemon_names_itself_and_missing_regions_and_does_not_wait_for_silent_callers() {
     let mut daemon = Daemon::start(Settings { redis: None, ..Settings::alone("", POLICIES) }).await;
     let log = daemon.log();
     let start = log.lines().find(|line| line.contains("quorate starts")).expect("a line about the start");
@@ -32,13 +32,10 @@ async fn a_daemon_names_itself_and_unused_edits_and_does_not_wait_for_silent_cal
     assert!(daemon.ended(SOON).await.success());
     assert!(!daemon.log().contains("did not finish in time") && !daemon.log().contains("policies apply"));
 
-    std::fs::write(daemon.config_file().with_file_name("policies.yaml"), POLICIES.replace("10/m", "9/m"))
-        .expect("a file");
     let config = std::fs::read_to_string(daemon.config_file()).expect("region.yaml");
     let more = format!("  regions:\n    west: http://{}\n", crate::support::free_address());
     std::fs::write(daemon.config_file(), config.replace("  regions:\n", &more)).expect("region.yaml");
     daemon.spawn();
-    logs(&daemon, "quorate policies apply").await;
     logs(&daemon, "quorate region add west").await;
 
     std::fs::remove_dir_all(daemon.data_dir().join("log")).expect("the log");
