@@ -9,7 +9,7 @@ import { badge, bound } from "./parts.js";
  * @typedef {import("./office.js").Drawing} Drawing
  * @typedef {import("./money.js").Unit} Unit
  * @typedef {{ name: string, before: string | null, after: string | null, guaranteed_before: string | null, guarantees_after: string | null }} Change
- * @typedef {{ version: number, changes?: Change[], large_removal?: string | null, money?: { text: string }[], warnings?: string[] }} Plan The answer to a dry run.
+ * @typedef {{ version: number, changes?: Change[], large_removal?: string | null, money?: { policy: string, text: string }[], warnings?: string[] }} Plan The answer to a dry run.
  */
 
 /**
@@ -17,7 +17,7 @@ import { badge, bound } from "./parts.js";
  * @returns {string[]} What it does to money.
  */
 export function stakesOf({ money: stakes = [], changes = [] }) {
-  return [...stakes.map(({ text }) => text), ...changes.flatMap(newUnit)];
+  return [...stakes.map(({ text }) => text), ...changes.flatMap((change) => billingStakes(change, stakes.some(({ policy }) => policy === change.name)))];
 }
 
 /**
@@ -41,13 +41,22 @@ export function confirmed(plan, reason) {
 
 /**
  * @param {Change} change
- * @returns {string[]} What another unit does to the amounts that people read.
+ * @param {boolean} isTold The daemon names money at stake under this policy.
+ * @returns {string[]} What changes bills without moving a balance, so that it has no sum.
  */
-function newUnit({ name, before, after }) {
+function billingStakes({ name, before, after }, isTold) {
   const [old, next] = [fields(before), fields(after)];
   const [was, is] = [unitIn(old), unitIn(next)];
-  if (!was || !is || old.get("unit") === next.get("unit")) return [];
-  return [`\`${name}\` has another unit: every ${money(was.per, was)} of its limits, balances and usage becomes ${money(was.per, is)}`];
+  const isBilled = !isTold && Boolean(after) && (old.has("customer_key") || old.has("usage"));
+  const stakes = [];
+  if (isBilled && old.get("domain") !== next.get("domain")) {
+    stakes.push(`\`${name}\` moves from the domain \`${old.get("domain")}\` to \`${next.get("domain")}\`: it no longer limits or bills the requests to \`${old.get("domain")}\``);
+  }
+  if (isBilled && !old.has("shadow") && next.has("shadow")) stakes.push(`\`${name}\` becomes a shadow: customers can spend more than they have paid for`);
+  if (was && is && old.get("unit") !== next.get("unit")) {
+    stakes.push(`\`${name}\` has another unit: every ${money(was.per, was)} of its limits, balances and usage becomes ${money(was.per, is)}`);
+  }
+  return stakes;
 }
 
 /**
