@@ -103,7 +103,7 @@ fn unbilled(
             "has another domain, so today's requests are no longer billed"
         }
         Some(new) if narrows(old, new) => "matches fewer values, whose requests are no longer billed",
-        Some(new) if new.shadow && !old.is_prepaid() => {
+        Some(new) if new.shadow && !old.shadow && !old.is_prepaid() => {
             "becomes a shadow, which lets customers exceed their plans"
         }
         Some(new) if new.keeps_usage < Some(keep) => "keeps usage for less time; export older rows first",

@@ -61,3 +61,13 @@ async fn a_change_that_would_bill_wrongly_is_refused_too() {
         with_credit(PLAN.replace("keep: 40d", "keep: 400d").replace("quota: 1000,", "quota: 2000,"));
     assert_eq!(daemon.admin().put_yaml("/v1/policies", &harmless).await.unwrap().status, 200);
 }
+
+#[tokio::test]
+async fn a_shadow_that_stays_one_puts_nothing_at_stake() {
+    let shadow = PLAN.replace("mode:", "shadow: true, mode:");
+    let (_redis, daemon) = start(&shadow).await;
+    spend(&daemon.api(), ("plan", "acme"), 10).await;
+    usage(&daemon.admin(), ("plan", "acme"), &[10]).await;
+    let answer = daemon.admin().put_yaml("/v1/policies", &shadow.replace("40d", "50d")).await.unwrap();
+    assert_eq!(answer.status, 200, "{answer:?}");
+}
