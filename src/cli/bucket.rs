@@ -120,7 +120,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             }
             Action::Reset { bucket, reason, json } => {
                 let request = bucket.request(&admin, "/reset", Some(json!({ "reason": reason })))?;
-                print(&admin, request, *json, reset_text).await
+                correct(&admin, request, *json).await
             }
             Action::Add { bucket, amount, id, expires, reason, json } => {
                 let body = json!({ "amount": amount, "id": id, "expires": expires, "reason": reason });
@@ -129,7 +129,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             Action::Set { bucket, left, reason, json } => {
                 let request =
                     bucket.request(&admin, "/set", Some(json!({ "left": left, "reason": reason })))?;
-                print(&admin, request, *json, reset_text).await
+                correct(&admin, request, *json).await
             }
         }
     })
@@ -150,6 +150,19 @@ async fn print<T: DeserializeOwned>(
     Ok(ExitCode::SUCCESS)
 }
 
+/// A reset of an unknown name changes nothing, and fails. A correction holds from its first request on.
+async fn correct(admin: &Admin, request: RequestBuilder, json: bool) -> anyhow::Result<ExitCode> {
+    let (text, reset): (_, BucketReset) = admin.send(request).await?;
+    reset.warnings.iter().for_each(|warning| errln!("warning: {}", escaped(warning)));
+    let has_failed = reset.unknown && reset.left.is_none();
+    if json {
+        outln!("{text}");
+    } else if !has_failed {
+        out!("{}", reset_text(&reset));
+    }
+    Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
 impl BucketSelector {
     /// Reads the bucket, or posts a `body` to its `action`.
     fn request(&self, admin: &Admin, action: &str, body: Option<Value>) -> anyhow::Result<RequestBuilder> {
@@ -162,15 +175,18 @@ impl BucketSelector {
     }
 }
 
-fn added_text(ToppedUp { policy, unit, bucket, limit, end, expiring, warnings }: &ToppedUp) -> String {
+fn added_text(
+    ToppedUp { policy, unit, bucket, limit, end, expiring, repeated, warnings }: &ToppedUp,
+) -> String {
     warnings.iter().for_each(|warning| errln!("warning: {}", escaped(warning)));
     let until = end.as_ref().map(|end| format!(" until {end}")).unwrap_or_default();
     let amount = |tokens: u64| amount_text(unit.as_ref(), tokens);
     let dates = expiring
         .iter()
         .map(|of| format!("  {} of it expires at {}\n", amount(of.amount), escaped(&of.expires)));
+    let repeat = if *repeated { "nothing was added or taken back: this id was used before\n" } else { "" };
     format!(
-        "bucket {bucket} of {policy} has a quota of {}{until}\n{}",
+        "{repeat}bucket {bucket} of {policy} has a quota of {}{until}\n{}",
         amount(*limit),
         dates.collect::<String>()
     )

@@ -1,6 +1,7 @@
-//! `quorate customers`: shows, changes, restarts, removes or imports customers.
+//! `quorate customers`: shows, changes, restarts, removes, erases or imports customers.
 
 mod activity;
+mod erase;
 mod file;
 mod import;
 pub mod offline;
@@ -9,7 +10,8 @@ use super::client::{self, Admin};
 use super::table::{escaped, table};
 use encoding_rs::Encoding;
 use quorate_server::state::{
-    CustomerActivity, CustomerPage, CustomerState, CustomersChanged, UnitState, amount_text,
+    CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged, UnitState,
+    amount_text,
 };
 use reqwest::Method;
 use serde_json::{Map, Value, json};
@@ -86,6 +88,8 @@ pub enum Action {
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
     },
+    /// Remove a name, its usage and its notes from all that Quorate keeps. It cannot be undone
+    Erase(erase::Erase),
     /// Register or change the customers of a CSV or JSON Lines file. A fault in any row changes nothing
     Import {
         /// The file, or - for standard input
@@ -142,7 +146,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     client::block_on(async {
         match &args.action {
             Action::Set(set) => change(&admin, set).await?,
-            Action::Show { name, json } => show(&admin, name, *json).await?,
+            Action::Show { name, json } => show(&admin, name, *json, None).await?,
             Action::Activity { name, from, to, json } => {
                 let range = [("from", from), ("to", to)].into_iter();
                 let range: Vec<_> = range.filter_map(|(key, time)| Some((key, time.as_deref()?))).collect();
@@ -156,14 +160,24 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                         "this daemon keeps only the last hour's denials; upgrade it, or leave out --from and --to"
                     ),
                 };
-                out!("{}", if *json { text + "\n" } else { activity::describe(&answer, &when) });
+                let described = || activity::describe(&answer, &when) + &history(&answer.history);
+                out!("{}", if *json { text + "\n" } else { described() });
+                if answer.unknown {
+                    errln!(
+                        "{} is not registered, and has no usage and no denials {when}; check the spelling",
+                        escaped(name)
+                    );
+                    return Ok(ExitCode::FAILURE);
+                }
             }
             Action::Restart { name, id, reason, json } => {
                 let request = admin.request(Method::POST, &(path(name) + "/restart"), &[]);
-                admin
-                    .send::<CustomerState>(client::with_json(request, &json!({ "id": id, "reason": reason })))
-                    .await?;
-                show(&admin, name, *json).await?;
+                let request = client::with_json(request, &json!({ "id": id, "reason": reason }));
+                let (_, CustomerState { repeated, .. }) = admin.send(request).await?;
+                if repeated == Some(true) {
+                    tell(*json, &format!("nothing was restarted: the id {} was used before", escaped(id)));
+                }
+                show(&admin, name, *json, repeated).await?;
             }
             Action::List { plan, json } => list(&admin, plan.as_deref(), *json).await?,
             Action::Remove { name, reason } => {
@@ -171,6 +185,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                 admin.send::<CustomersChanged>(admin.request(Method::DELETE, &path(name), &query)).await?;
                 outln!("{} is removed", escaped(name));
             }
+            Action::Erase(args) => return erase::run(&admin, args).await,
             Action::Import { file, encoding, columns, dry_run, reason } => {
                 return import::run(
                     &admin,
@@ -213,15 +228,47 @@ async fn change(admin: &Admin, set: &Set) -> anyhow::Result<()> {
         admin.request(Method::POST, "customers", &[("reason", set.reason.as_deref().unwrap_or_default())]);
     let sent =
         admin.send::<CustomersChanged>(client::with_json(request, &json!({ "customers": [fields] }))).await;
-    sent.map_err(|error| anyhow::Error::msg(format!("{error:#}").replace("#/customers/0/", "")))?;
-    show(admin, &set.name, set.json).await
+    let (_, changed) =
+        sent.map_err(|error| anyhow::Error::msg(format!("{error:#}").replace("#/customers/0/", "")))?;
+    if changed.added > 0 {
+        errln!(
+            "{} was not registered before, and is now; `customers remove` undoes that",
+            escaped(&set.name)
+        );
+    } else if changed.unchanged > 0 {
+        tell(set.json, &format!("nothing was changed: {} has these settings already", escaped(&set.name)));
+    }
+    show(admin, &set.name, set.json, None).await
 }
 
-async fn show(admin: &Admin, name: &str, json: bool) -> anyhow::Result<()> {
+/// Prints a `line` that is no part of the JSON.
+fn tell(json: bool, line: &str) {
+    if json { errln!("{line}") } else { outln!("{line}") }
+}
+
+/// Whether nothing is known of a name.
+pub(super) async fn is_unknown(admin: &Admin, name: &str) -> anyhow::Result<bool> {
+    let request = admin.request(Method::GET, &(path(name) + "/activity"), &[]);
+    Ok(admin.send::<CustomerActivity>(request).await?.1.unknown)
+}
+
+fn history(entries: &[CustomerHistoryEntry]) -> String {
+    let line = |entry: &CustomerHistoryEntry| {
+        let reason = if entry.reason.is_empty() { String::new() } else { format!(": {}", entry.reason) };
+        let by = if entry.by.is_empty() { String::new() } else { format!(", by {}", entry.by) };
+        let at = entry.at.as_deref().unwrap_or_default();
+        format!("  {at} {}\n", escaped(&format!("{}{by}{reason}", entry.change)))
+    };
+    entries.iter().map(line).collect()
+}
+
+/// After a restart, the JSON also says whether that was `repeated`.
+async fn show(admin: &Admin, name: &str, json: bool, repeated: Option<bool>) -> anyhow::Result<()> {
     let (text, customer): (_, CustomerState) =
         admin.send(admin.request(Method::GET, &path(name), &[])).await?;
     if json {
-        outln!("{text}");
+        let restarted = repeated.map(|_| serde_json::to_string(&CustomerState { repeated, ..customer }));
+        outln!("{}", restarted.transpose()?.unwrap_or(text));
         return Ok(());
     }
     let [name, plan, anchor, state, _] = cells(&customer, &BTreeMap::new());
@@ -234,15 +281,7 @@ async fn show(admin: &Admin, name: &str, json: bool) -> anyhow::Result<()> {
             limit_text(amount, balance.and_then(|balance| balance.unit.as_ref()))
         );
     }
-    for entry in &customer.history {
-        let reason = if entry.reason.is_empty() { String::new() } else { format!(": {}", entry.reason) };
-        let by = if entry.by.is_empty() { String::new() } else { format!(", by {}", entry.by) };
-        outln!(
-            "  {} {}",
-            entry.at.as_deref().unwrap_or_default(),
-            escaped(&format!("{}{by}{reason}", entry.change))
-        );
-    }
+    out!("{}", history(&customer.history));
     if let CustomerState {
         balances: Some(balances),
         denials: Some(denials),

@@ -2,7 +2,7 @@
 
 use super::client::{self, Admin};
 use super::out::Stdout;
-use super::table::table;
+use super::table::{escaped, table};
 use anyhow::Context as _;
 use quorate_server::admin::{GAPS_HEADER, STALE_HEADER, UsageQuery};
 use quorate_server::state::{UsageGap, UsagePage, UsageState, amount_text};
@@ -78,12 +78,19 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     query.extend(named.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?))));
     let admin = args.admin.connect()?;
     client::block_on(async {
-        if args.csv { export(&admin, &query).await } else { list(&admin, &query, args.json).await }
-    })?;
-    Ok(ExitCode::SUCCESS)
+        let has_rows =
+            if args.csv { export(&admin, &query).await? } else { list(&admin, &query, args.json).await? };
+        let Some(name) = args.customer.as_deref().filter(|_| !has_rows) else { return Ok(ExitCode::SUCCESS) };
+        if !super::customers::is_unknown(&admin, name).await? {
+            return Ok(ExitCode::SUCCESS);
+        }
+        errln!("{} is not registered and has no usage; check the spelling", escaped(name));
+        Ok(ExitCode::FAILURE)
+    })
 }
 
-async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<()> {
+/// Returns whether there was a row.
+async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<bool> {
     let request =
         |more| admin.request(Method::GET, "usage", &[query, &[more]].concat()).timeout(WALK_TIMEOUT);
     let whole = request(("format", "csv"));
@@ -91,9 +98,11 @@ async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<()> {
     let has_gaps = answer.headers().get(GAPS_HEADER).is_some_and(|gaps| gaps != "0");
     let is_stale = answer.headers().contains_key(STALE_HEADER);
     let (is_terminal, mut unprinted) = (std::io::stdout().is_terminal(), Vec::new());
+    let mut lines = 0;
     while let Some(chunk) =
         answer.chunk().await.context("the export broke off, so what was written is not all")?
     {
+        lines += chunk.iter().filter(|byte| **byte == b'\n').take(2).count();
         if is_terminal {
             // A chunk may end within a character, but every row ends its line.
             unprinted.extend_from_slice(&chunk);
@@ -108,7 +117,7 @@ async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<()> {
         let (_, UsagePage { gaps, stale, .. }) = admin.send(request(("limit", "1"))).await?;
         warn_of(&gaps, &stale);
     }
-    Ok(())
+    Ok(lines > 1)
 }
 
 fn warn_of(gaps: &[UsageGap], stale: &[String]) {
@@ -116,13 +125,15 @@ fn warn_of(gaps: &[UsageGap], stale: &[String]) {
     gaps.iter().for_each(|gap| errln!("warning: {}", super::gaps::describe(gap)));
 }
 
-async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Result<()> {
-    let mut after: Option<String> = None;
+/// Returns whether there was a row.
+async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Result<bool> {
+    let (mut after, mut has_rows) = (None::<String>, false);
     loop {
         let paging = [("limit", "10000")].into_iter().chain(after.as_deref().map(|after| ("after", after)));
         let query: Vec<_> = query.iter().copied().chain(paging).collect();
         let (_, UsagePage { usage, next, gaps, stale }) =
             admin.send(admin.request(Method::GET, "usage", &query).timeout(WALK_TIMEOUT)).await?;
+        has_rows |= !usage.is_empty();
         if json {
             out!(
                 "{}",
@@ -143,7 +154,7 @@ async fn list(admin: &Admin, query: &[(&str, &str)], json: bool) -> anyhow::Resu
         after = next;
         if after.is_none() {
             warn_of(&gaps, &stale);
-            return Ok(());
+            return Ok(has_rows);
         }
     }
 }

@@ -2,11 +2,14 @@
 
 mod activity;
 mod audit;
+mod customer_history;
 mod customers;
 mod dated;
 mod differences;
+mod erasure;
 mod fail_open;
 mod history;
+mod known;
 mod money;
 mod own_limits;
 mod policies;

@@ -4,6 +4,7 @@
 //! A task moves the limiter's new counts to the [`History`] in memory, and copies its changes to `files`. So
 //! a disk that is slow, full or damaged delays no answer.
 
+mod erasure;
 mod files;
 mod history;
 mod hour;
@@ -52,7 +53,7 @@ pub async fn read<T: Send + 'static>(
 
 /// Saves new denials until `stopping`, and then once more.
 pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>) {
-    let mut is_failing = false;
+    let (mut is_failing, mut eraser) = (false, erasure::Eraser::default());
     loop {
         let pause = if is_failing { RETRY_INTERVAL } else { SAVE_INTERVAL };
         let is_last = tokio::select! {
@@ -64,7 +65,7 @@ pub async fn keep(daemon: Arc<MemberDaemon>, mut stopping: watch::Receiver<bool>
             sleep(PATIENCE).await;
         };
         let failure = tokio::select! {
-            failure = save(&daemon) => failure,
+            failure = async { save(&daemon).await.or(eraser.step(&daemon).await) } => failure,
             () = too_late => return,
         };
         if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
@@ -109,12 +110,14 @@ fn new_counts(daemon: &MemberDaemon) -> Vec<Tally> {
 async fn update<T: Send + 'static>(
     daemon: &MemberDaemon,
     mut history: OwnedMutexGuard<History>,
-    new: Vec<Tally>,
+    mut new: Vec<Tally>,
     then: impl FnOnce(&mut History) -> T + Send + 'static,
 ) -> Option<T> {
     let book = daemon.raft().pool().read().customers().clone();
     let now = minute(daemon);
+    let erasures = daemon.raft().pool().read().erasures().clone();
     let work = move || {
+        erasure::drop_late(&mut new, &erasures, now);
         history.add(new, &book, now);
         then(&mut history)
     };

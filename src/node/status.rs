@@ -4,6 +4,7 @@ pub mod books;
 pub mod bucket;
 mod cluster;
 pub mod denials;
+mod erasure;
 mod keep_events;
 mod lawful;
 pub mod layouts;

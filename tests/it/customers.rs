@@ -3,7 +3,9 @@
 mod api;
 mod books;
 mod caps;
+mod corrections;
 mod credit;
+mod erasure;
 mod expiry;
 pub mod explanations;
 pub mod fixture;

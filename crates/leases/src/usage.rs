@@ -6,6 +6,7 @@
 mod answers;
 mod copies;
 mod ended;
+mod erasure;
 mod gaps;
 mod last_totals;
 mod of_replicas;
@@ -20,6 +21,7 @@ pub use self::of_replicas::ReplicaUsage;
 
 use self::copies::Copies;
 use self::ended::{EndedKeys, Pass};
+use self::erasure::Eraser;
 use self::pace::{COUNTS_MAX, Pace, REPORT_GAP};
 use self::recount::Recount;
 use self::stop_note::StopNote;
@@ -78,6 +80,7 @@ pub(super) struct UsageReports {
     /// When to copy next, and which page.
     copy_next: (Micros, usize),
     ended: EndedKeys,
+    eraser: Eraser,
     recount: Recount,
     stop_note: StopNote,
     /// Usage of past windows may still come, so none must become final.
@@ -240,6 +243,7 @@ impl UsageReports {
             core.pool().set_usage(pool.usage(), data.map(|data| (me, data)));
             self.show(region, pool.usage());
             let is_counted = is_counting(core) || pool.usage().revision() > 0 || pool.awaits_recount(me);
+            let is_counted = is_counted || pool.erasures().awaits(me);
             let epoch = region.epoch().filter(|_| pool.cluster().knows_dataset(me));
             (pool.usage().last_report(me), epoch, is_counted)
         };
@@ -252,6 +256,7 @@ impl UsageReports {
         if let Some((data, counts)) = region.store().salvaged() {
             self.copies.add_lost(data, &counts);
         }
+        self.erase(region, me, session, now);
         // A loop that leases keep busy never gets to wait for the call.
         if let Some(Ok(called)) = self.call.try_join_next() {
             self.keep_result(called);
@@ -322,6 +327,8 @@ impl UsageReports {
             if let Some((op, counts)) = self.recount.next(region, self.seq).await {
                 self.hold(region, (op, &counts), session, now);
             }
+        } else if let Some(erased) = self.eraser.take_done(session) {
+            self.confirm_erasures(region, (me, epoch), session, erased, now);
         } else if let Some((data, mut counts)) = self.copies.of_lost_data(max) {
             self.pace.fit(&mut counts, REPORT_GAP, now);
             self.report(

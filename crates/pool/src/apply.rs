@@ -4,11 +4,13 @@ mod changes;
 mod corrections;
 mod customers;
 mod datasets;
+mod erase;
 mod expire;
 mod former_terms;
 mod gaps;
 mod gateways;
 mod give_back;
+mod histories;
 mod leases;
 mod pauses;
 mod reconcile;
@@ -64,6 +66,8 @@ impl Pool {
         let mut rows_max = USAGE_ROWS_MAX;
         let ops = entry.ops.get(..APPLIED_OPS_MAX).unwrap_or(&entry.ops);
         for op in ops {
+            let nameless = self.without_erased(op);
+            let op = nameless.as_ref().unwrap_or(op);
             self.apply_op(self.without_future(op).as_ref().unwrap_or(op), rows_max, &mut applied);
             rows_max = match op {
                 Op::LimitUsage(rows) => usize::try_from(*rows).unwrap_or(usize::MAX),
@@ -82,6 +86,7 @@ impl Pool {
         self.ledgers.evict(&mut self.limits, &self.cluster, step.max(due));
         self.sweep_standing(elapsed);
         self.sweep_pauses();
+        self.sweep_erasures();
         self.limits.loans.sweep(step, self.cluster.raft_time);
         self.limits.former_ttls.sweep(self.cluster.raft_time);
         applied
@@ -159,6 +164,7 @@ impl Pool {
             Op::NoteReset(note) => {
                 if let Some(PolicyOutcome::Reset(number)) = applied.policies {
                     self.trail.add_reset(number, note);
+                    self.record_correction(note);
                 }
             }
             Op::Ack(ack) => self.ack(ack, applied),
@@ -180,14 +186,14 @@ impl Pool {
                 }
                 applied.note_customers(outcome);
             }
-            Op::TopUp(top_up) => applied.note_customers(self.top_up(top_up, Direction::Add, None)),
-            Op::TakeBack(top_up) => applied.note_customers(self.top_up(top_up, Direction::TakeBack, None)),
+            Op::TopUp(top_up) => applied.note_once(self.top_up(top_up, Direction::Add, None)),
+            Op::TakeBack(top_up) => applied.note_once(self.top_up(top_up, Direction::TakeBack, None)),
             Op::DatedTopUp(dated) => {
                 let direction = if dated.takes_back { Direction::TakeBack } else { Direction::Add };
-                applied.note_customers(self.top_up(&dated.top_up, direction, Some(dated.expires)));
+                applied.note_once(self.top_up(&dated.top_up, direction, Some(dated.expires)));
             }
             Op::Counted(counted) => self.note_counted(counted),
-            Op::Restart(restart) => applied.note_customers(self.restart(restart)),
+            Op::Restart(restart) => applied.note_once(self.restart(restart)),
             Op::Resize(all) => {
                 all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())
             }
@@ -198,7 +204,19 @@ impl Pool {
             Op::ReportGaps(report) => self.report_gaps(report),
             Op::EndGaps(region) => self.end_gaps(region),
             Op::TakeReset(take) => self.take_reset(take, applied),
-            Op::SetBucket(set) => applied.policies = Some(reset_outcome(self.set_bucket(set, applied))),
+            Op::SetBucket(set) => {
+                let outcome = self.set_bucket(set, applied);
+                if outcome.is_ok() {
+                    self.note_split_correction(set);
+                }
+                applied.policies = Some(reset_outcome(outcome));
+            }
+            Op::Erase(erase) => {
+                let outcome = self.erase(erase, applied);
+                applied.note_customers(outcome);
+            }
+            Op::ConfirmErasures(confirm) => self.confirm_erasures(confirm),
+            Op::AddUsageRow(label) => self.add_usage_row(label, applied).unwrap_or_default(),
         }
     }
 
@@ -227,6 +245,12 @@ impl Pool {
 }
 
 impl Applied {
+    /// For a top-up or restart, which happens once for each id.
+    fn note_once(&mut self, outcome: Result<PolicyOutcome, CustomerRefusal>) {
+        self.acknowledged |= outcome.is_ok();
+        self.policies = Some(outcome.unwrap_or_else(|refusal| PolicyOutcome::Customers(Err(refusal))));
+    }
+
     fn note_customers(&mut self, outcome: Result<u64, CustomerRefusal>) {
         self.acknowledged |= outcome.is_ok();
         self.policies = Some(PolicyOutcome::Customers(outcome));

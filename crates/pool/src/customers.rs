@@ -163,6 +163,16 @@ impl Customers {
         }
     }
 
+    /// Drops the customer's entry, top-ups and events. The hashes of its ids stay, so no retry pays twice.
+    pub(super) fn erase(&mut self, id: CustomerId) {
+        if let Some(before) = self.book.get(id).cloned() {
+            self.count(&before, -1);
+        }
+        self.book.erase(id);
+        self.events.retain(|event| CustomerId::of(&event.customer) != id);
+        self.note_reduction();
+    }
+
     fn count(&mut self, customer: &Customer, more: i64) {
         if let Some(until) = customer.bridged_until().filter(|_| more < 0) {
             self.expiring.remove_cow(&(until, Expiring::Bridges(CustomerId::of(&customer.name))));

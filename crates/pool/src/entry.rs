@@ -3,6 +3,7 @@
 
 mod books;
 mod customers;
+mod erasures;
 mod gaps;
 mod recovery;
 
@@ -12,6 +13,7 @@ pub use customers::{
     Counted, CustomerChange, CustomerRefusal, DatedTopUp, Resize, Restart, SetCustomers, TopUp, UsageCount,
     UsageReport,
 };
+pub use erasures::{ConfirmErasures, Erase};
 pub use gaps::{GapReport, ReplicaFate};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
 
@@ -21,6 +23,7 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, Incarnation, Part};
 use quorate_quota::pauses::Pause;
 use quorate_quota::policy::{Policy, RegionName};
+use quorate_quota::usage::Label;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,6 +58,7 @@ impl Entry {
         use Op::{AckKept, DatedTopUp, Restart, SetCustomers, TakeBack, TopUp};
         let is_irrevocable = |op: &Op| {
             matches!(op, SetCustomers(_) | Restart(_) | TopUp(_) | DatedTopUp(_) | TakeBack(_) | AckKept(_))
+                || matches!(op, Op::Erase(_))
         };
         self.ops.iter().any(is_irrevocable) && !planted(Bug::CustomersForgotten)
     }
@@ -185,6 +189,12 @@ pub enum Op {
     DatedTopUp(Box<DatedTopUp>),
     /// A region says how recent its report of usage is, which comes just before it in the entry.
     Counted(Counted),
+    /// Drops all that the pool has of a customer.
+    Erase(Box<Erase>),
+    /// A region has erased customers from its store. Its report of usage comes just before it in the entry.
+    ConfirmErasures(ConfirmErasures),
+    /// Gives the bucket that was corrected just before it in the entry a row of usage, if it has none.
+    AddUsageRow(Box<Label>),
 }
 
 impl Op {
@@ -212,6 +222,7 @@ impl Op {
                 | Self::GiveBack(_)
                 | Self::GiveBackCounted(_)
                 | Self::SetBack(_)
+                | Self::Erase(_)
         )
     }
 
@@ -676,8 +687,8 @@ pub struct SetBucket {
     pub start: Option<Micros>,
     /// `None` means the full limit.
     pub left: Option<Tokens>,
-    /// For a pooled quota: each region, its epoch, and the spending that it reported just before this
-    /// proposal.
+    /// For a quota that is pooled or keeps usage: each region, its epoch, and the spending that it reported
+    /// just before this proposal.
     pub spent: Vec<(RegionId, u64, Tokens)>,
 }
 
@@ -751,4 +762,7 @@ pub enum PolicyOutcome {
     NotReset(ResetRefusal),
     /// The customers' new [revision](quorate_quota::customers::Book::revision), or why nothing changed.
     Customers(Result<u64, CustomerRefusal>),
+    /// A top-up or restart has come again and changed nothing, so the customers keep this revision. Below
+    /// [`SAFE_DEFAULTS`] that is told as [`Self::Customers`].
+    Repeated(u64),
 }

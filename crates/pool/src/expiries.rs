@@ -60,6 +60,12 @@ impl Expiries {
         }
     }
 
+    pub(super) fn erase(&mut self, customer: CustomerId) {
+        for bucket in Vec::from_iter(self.of_customer(customer).map(|(bucket, _)| bucket)) {
+            self.put(bucket, DatedCredit::default());
+        }
+    }
+
     /// The dates and buckets of the parts in a `stage`, from the date `from` on.
     pub(super) fn in_stage(&self, stage: Stage, from: Micros) -> impl Iterator<Item = (Micros, BucketId)> {
         let all = self.open.range((stage, from, FIRST)..).take_while(move |((of, ..), ())| *of == stage);

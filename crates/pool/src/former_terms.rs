@@ -81,6 +81,13 @@ impl FormerTerms {
         self.plans.remove_cow(&bucket);
     }
 
+    pub(super) fn erase(&mut self, customer: CustomerId) {
+        for key in Vec::from_iter(self.of(customer).map(|(key, _)| *key)) {
+            self.changes.remove_cow(&key);
+            self.customers.remove_cow(&key.1);
+        }
+    }
+
     /// Lets the rows whose windows run again at cluster time `now` follow their customers again.
     pub(super) fn set_back(&mut self, now: Micros, usage: &Usage) {
         self.since = self.since.map(|since| since.min(now));

@@ -39,6 +39,7 @@ pub(super) fn later_level(op: &Op) -> u32 {
         Op::ReportAdvances(_) | Op::Reconcile(_) | Op::GiveBackCounted(_) => KEEPS_BOOKS,
         Op::DatedTopUp(_) | Op::Counted(_) => KEEPS_BOOKS,
         Op::RequestShare(..) | Op::Pause(_) => SHARES_LIMITS,
+        Op::Erase(_) | Op::ConfirmErasures(_) | Op::AddUsageRow(_) => SAFE_DEFAULTS,
         _ => COUNTS_EXACTLY,
     }
 }

@@ -35,11 +35,13 @@ mod customers;
 mod datasets;
 mod dated;
 mod entry;
+mod erasures;
 mod expiries;
 mod former_terms;
 mod former_ttls;
 mod gaps;
 mod given_back;
+mod histories;
 mod layouts;
 mod ledger;
 mod ledger_map;
@@ -63,6 +65,7 @@ mod schedules;
 mod set_backs;
 mod sole;
 mod sole_permits;
+mod split_corrections;
 mod standing;
 mod trail;
 mod unpooled;
@@ -90,8 +93,11 @@ pub use entry::{
     SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk,
     TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
+pub use entry::{ConfirmErasures, Erase};
+pub use erasures::{ERASED_BUCKETS_MAX, ERASURES_MAX, ErasedNames, Erasure, Erasures};
 pub use former_terms::FormerTerms;
 pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
+pub use histories::{Corrected, HISTORY_MAX, HistoryChange};
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
 pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13};
@@ -130,12 +136,14 @@ use advances::Advances;
 use apply::PauseList;
 use books::Books;
 use expiries::Expiries;
+use histories::Histories;
 use lost::Noting;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::Tenant;
 use restore::Restore;
 use serde::{Deserialize, Serialize, Serializer};
+use split_corrections::SplitCorrections;
 use walks::Walks;
 
 /// One copy of the cluster's replicated state. Only [`Pool::apply`] changes that of a running cluster.
@@ -159,23 +167,41 @@ pub struct Pool {
     pauses: PauseList,
     expiries: Expiries,
     walks: Walks,
+    erasures: Erasures,
+    histories: Histories,
+    split_corrections: SplitCorrections,
 }
 
-type Stored = (PoolV13, Books, Advances, PauseList, Expiries, Option<Noting>, Walks);
+type Stored = (PoolV13, Books, Advances, PauseList, Expiries, Option<Noting>, Walks, OfCustomers);
+/// What feature level 11 keeps of what people do to customers.
+type OfCustomers = (Erasures, Histories, SplitCorrections);
 
 impl Serialize for Pool {
     fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
         let Self { limits, ledgers, advances, pauses, expiries, walks, .. } = self;
-        (self.v13_fields(), &limits.books, advances, pauses, expiries, &ledgers.noting, walks)
+        let of_customers = (&self.erasures, &self.histories, &self.split_corrections);
+        (self.v13_fields(), &limits.books, advances, pauses, expiries, &ledgers.noting, walks, of_customers)
             .serialize(output)
     }
 }
 
 impl From<Stored> for Pool {
-    fn from((v13, books, advances, pauses, expiries, noting, walks): Stored) -> Self {
+    fn from((v13, books, advances, pauses, expiries, noting, walks, of_customers): Stored) -> Self {
+        let (erasures, histories, split_corrections) = of_customers;
         let pool = Self::from(v13);
         let (limits, ledgers) = (Limits { books, ..pool.limits }, Ledgers { noting, ..pool.ledgers });
-        Self { limits, ledgers, advances, pauses, expiries, walks, ..pool }
+        Self {
+            limits,
+            ledgers,
+            advances,
+            pauses,
+            expiries,
+            walks,
+            erasures,
+            histories,
+            split_corrections,
+            ..pool
+        }
     }
 }
 

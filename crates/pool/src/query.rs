@@ -6,6 +6,7 @@ pub(super) mod balance;
 pub(super) mod customers;
 mod dated;
 pub(super) mod debts;
+mod histories;
 pub(super) mod keeping;
 pub(super) mod leases;
 mod moved;

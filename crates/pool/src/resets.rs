@@ -115,6 +115,13 @@ impl Resets {
         reset.taken.push((region, op.epoch, tokens));
     }
 
+    /// Blanks who has reset the buckets that `is_erased` selects, and why. Regions still take those resets.
+    pub(super) fn erase_notes(&mut self, is_erased: impl Fn(BucketId) -> bool) {
+        for (_, reset) in self.of.iter_mut().filter(|(bucket, _)| is_erased(**bucket)) {
+            (reset.by, reset.reason) = Default::default();
+        }
+    }
+
     pub(super) fn clear(&mut self) {
         self.of.clear();
     }

@@ -4,6 +4,7 @@
 
 use super::entry::{ChangeNote, ResetNote};
 use super::resets::RESET_TEXT_MAX;
+use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::Policy;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -106,6 +107,14 @@ impl Trail {
         }
     }
 
+    /// Drops the resets that `is_erased` selects, and returns their buckets.
+    pub(super) fn erase_resets(&mut self, is_erased: impl Fn(&ResetNote) -> bool) -> Vec<BucketId> {
+        let erased = self.resets.values().filter(|reset| is_erased(reset));
+        let buckets = erased.map(|reset| reset.bucket).collect();
+        self.resets.retain(|_, reset| !is_erased(reset));
+        buckets
+    }
+
     fn is_too_large(&self) -> bool {
         let bytes = self.changes.iter().fold(0_usize, |sum, (_, bytes)| sum.saturating_add(*bytes));
         self.changes.len() > CHANGES_KEPT || self.changes.len() > 1 && bytes > CHANGES_BYTES_MAX
@@ -150,6 +159,6 @@ pub(super) fn bounded(note: &ChangeNote) -> ChangeNote {
     ChangeNote { by: cut(&note.by), region: cut(&note.region), reason: cut(&note.reason), ..*note }
 }
 
-fn cut(text: &str) -> String {
+pub(super) fn cut(text: &str) -> String {
     (0..=text.len().min(RESET_TEXT_MAX)).rev().find_map(|end| text.get(..end)).unwrap_or_default().to_owned()
 }

@@ -3,6 +3,7 @@
 //! A row has one total for each dataset that has counted in it. A region that loses its data thus keeps what
 //! it had reported, and counts on from 0. A window is *final* once every region has reported it completely.
 
+mod erase;
 mod room;
 mod set_back;
 

@@ -167,6 +167,24 @@ impl Book {
         self.journal.remove_cow(&self.revision.saturating_sub(JOURNAL_MAX));
     }
 
+    /// Drops all that the book has of a customer. The journal may have its name, so that begins again, and
+    /// the revision leaps too far for [`Self::changes_since`]. Copies of the book thus read it anew.
+    pub fn erase(&mut self, id: CustomerId) {
+        self.customers.remove_cow(&id);
+        for bucket in Vec::from_iter(self.adjusted_buckets(id)) {
+            self.adjustments.remove_cow(&by_customer(bucket));
+        }
+        self.credits.erase(id);
+        self.journal = SharedMap::default();
+        self.revision = self.revision.saturating_add(JOURNAL_MAX).saturating_add(1);
+    }
+
+    /// The customer's buckets that have an adjustment.
+    pub fn adjusted_buckets(&self, id: CustomerId) -> impl Iterator<Item = BucketId> {
+        let buckets = (id, BucketId([0; 16]))..=(id, BucketId([u8::MAX; 16]));
+        self.adjustments.range(buckets).map(|((_, bucket), _)| *bucket)
+    }
+
     /// The changes that lead from an earlier `revision` to this one, unless they are too many.
     #[must_use]
     pub fn changes_since(&self, revision: u64) -> Option<Vec<Change>> {

@@ -16,6 +16,11 @@ pub(super) trait Environment: Send + 'static {
     /// Opens the log in `dir`. Also returns the last purged entry.
     fn open_log(&self, dir: &Path, disk: &Arc<Disk>) -> std::io::Result<(Self::Log, Option<LogId>)>;
 
+    /// A second handle of the log, if that is in real files.
+    fn files(_log: &Self::Log) -> Option<LogStore> {
+        None
+    }
+
     /// Lets the environment reroute the client's calls.
     fn client(&self, client: Client) -> Client {
         client
@@ -36,5 +41,9 @@ impl Environment for OsEnvironment {
         let log = LogStore::open_on(dir, Arc::clone(disk))?;
         let purged = log.purged();
         Ok((log, purged))
+    }
+
+    fn files(log: &LogStore) -> Option<LogStore> {
+        Some(log.clone())
     }
 }

@@ -17,6 +17,7 @@ mod config;
 mod data_dir;
 mod disk;
 mod environment;
+mod erasure;
 mod error;
 mod founding;
 pub mod fuzz;

@@ -46,6 +46,22 @@ impl LogStore {
         Ok(Self { wal: Wal::open(dir, disk)? })
     }
 
+    /// Ends the file that is being written, since a purge deletes only whole files. Returns an index that no
+    /// entry in the ended files is beyond.
+    pub(super) async fn end_file(&self) -> io::Result<u64> {
+        let file = self.wal.open_file()?;
+        while self.wal.open_file()? == file {
+            self.wal.write_synced(LogWrite::Pad).await?;
+        }
+        let positions = self.wal.positions();
+        Ok(positions.last.max(positions.purged).map_or(0, |last| last.index))
+    }
+
+    /// Returns once all earlier writes are on disk.
+    pub(super) async fn sync(&self) -> io::Result<()> {
+        self.wal.write_synced(LogWrite::Barrier).await
+    }
+
     /// The last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.wal.positions().purged

@@ -206,6 +206,13 @@ impl SnapshotDir {
         Ok(adopted)
     }
 
+    /// Deletes the snapshots that end before the entry with this `index`.
+    pub fn remove_before(&self, index: u64) -> io::Result<()> {
+        let first_kept = self.dir.join(format!("{index:020}"));
+        self.list()?.iter().filter(|path| **path < first_kept).try_for_each(fs::remove_file)?;
+        quorate_os::durable::sync_folder_of(&first_kept)
+    }
+
     fn copy(&self, file: &SnapshotFile) -> io::Result<SnapshotFile> {
         let mut incoming = self.incoming()?;
         let mut buffer = vec![0; 64 * 1_024];

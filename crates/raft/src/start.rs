@@ -15,7 +15,7 @@ use super::state_machine::{OpenRaft, StateMachine};
 use super::task::blocking;
 use super::timing::Timing;
 use super::watermarks::Watermarks;
-use super::{founding, maintenance, members, node_id};
+use super::{erasure, founding, maintenance, members, node_id};
 use arc_swap::ArcSwapOption;
 use quorate_quota::policy::{Policy, RegionName};
 use std::path::Path;
@@ -26,11 +26,11 @@ use tokio::sync::{Semaphore, watch};
 const PROPOSAL_READS_MAX: usize = 64;
 
 /// Starts a node and its background tasks. See [`super::Raft::start`].
-pub(super) async fn start(
+pub(super) async fn start<E: Environment>(
     config: RaftConfig,
     first_policies: Vec<Policy>,
     limits: LogLimits,
-    environment: impl Environment,
+    environment: E,
 ) -> Result<Arc<RaftNode>, RaftError> {
     let voters = initial_voters(&config)?;
     let assigned_id = match config.node_id {
@@ -58,7 +58,7 @@ pub(super) async fn start(
     if fresh {
         node_id::check_no_data_lost(&client, &config.data_dir).await?;
     }
-    let (local, snapshots) = (machine.local(), machine.snapshots());
+    let (local, snapshots, files) = (machine.local(), machine.snapshots(), E::files(&log));
     let settings =
         timing.config(&config.cluster, limits).validate().map_err(|e| RaftError::Config(e.to_string()))?;
     let raft = OpenRaft::new(me, Arc::new(settings), client.clone(), log, machine)
@@ -94,6 +94,9 @@ pub(super) async fn start(
     node.spawn(maintenance::ping_all(Arc::clone(&node)));
     node.spawn(members::follow_members(Arc::clone(&node)));
     node.spawn(members::finish_changes(Arc::clone(&node)));
+    if let Some(log) = files {
+        node.spawn(erasure::drop_erased_names(Arc::clone(&node), log));
+    }
     Ok(node)
 }
 

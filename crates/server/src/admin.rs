@@ -7,6 +7,7 @@ mod buckets;
 mod connections;
 mod console;
 mod customers;
+mod erasure;
 mod events;
 mod fail_open;
 mod feed;
@@ -28,6 +29,7 @@ pub use customers::{
     BATCH_MAX, CustomerEdit, CustomerError, CustomerSource, Expected, TimeRange, TopUpRequest, WriteOptions,
     routes as customer_routes,
 };
+pub use erasure::EraseRequest;
 pub use events::document;
 pub use fail_open::{FAIL_OPEN_MAX, FailOpenRequest, FailOpenSource, routes as fail_open_routes};
 pub use feed::{Feed, STREAMS_MAX};

@@ -9,6 +9,7 @@ mod bucket;
 mod clock;
 mod cluster;
 mod customers;
+mod erasure;
 mod fail_open;
 mod gateway;
 mod history;
@@ -33,6 +34,7 @@ pub use customers::{
     CustomerState, CustomersChanged, DenialCount, Expiring, GapsEnded, QuotaUse, ToppedUp, UsageGap,
     UsagePage, UsageState,
 };
+pub use erasure::CustomerErased;
 pub use fail_open::{FailOpenOrder, FailOpenState};
 pub use gateway::GatewayState;
 pub use history::{HistoryEntry, PolicyHistory, rfc3339};

@@ -198,9 +198,7 @@ impl RegionStore for AnyStore {
 
     async fn find_counts(&self, from: KeyCursor) -> Result<CountPage, StoreError> {
         match self {
-            Self::Memory(_) => {
-                Ok(CountPage::Found { counts: Vec::new(), next: None, dropped_until: Micros::ZERO })
-            }
+            Self::Memory(store) => Ok(store.usage().find(from)),
             Self::Redis(store) => store.find_counts(from).await,
         }
     }

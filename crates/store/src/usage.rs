@@ -15,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The label of a *local* count, which is never reported. Any label of one byte means the same.
 const LOCAL_LABEL: &[u8] = &[0];
+/// The most counts in one step of a search of the embedded store.
+const FOUND_MAX: usize = 1_024;
 
 /// What a request adds to the usage of one window's bucket.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -133,6 +135,8 @@ pub enum Mark {
     Copied { ago: Micros },
     /// Their windows are final, so their buckets go. If given the latest end of those, the counts go too.
     Final { drops_until: Option<Micros> },
+    /// Their customer is erased, so the counts go, whatever their totals. Their buckets stay.
+    Erased,
 }
 
 impl Mark {
@@ -142,7 +146,7 @@ impl Mark {
         match self {
             Self::Reported { ago } => Self::Reported { ago: ago + later },
             Self::Copied { ago } => Self::Copied { ago: ago + later },
-            Self::Final { .. } => self,
+            Self::Final { .. } | Self::Erased => self,
         }
     }
 }
@@ -265,6 +269,21 @@ impl UsageCounts {
         Unreported { counts, backlog: queue.age_at(skipped + max, now).max(others), is_partial: false }
     }
 
+    /// See [`RegionStore::find_counts`](super::RegionStore::find_counts). The cursor is the first half of a
+    /// bucket's id.
+    pub(super) fn find(&self, from: KeyCursor) -> CountPage {
+        let mut rest = self.counts.range(BucketId((u128::from(from.at) << 64).to_be_bytes())..);
+        let stored = |(&bucket, count): (&BucketId, &Count)| StoredCount {
+            bucket,
+            total: count.total,
+            label: count.label.clone(),
+        };
+        let counts = rest.by_ref().take(FOUND_MAX).map(stored).collect();
+        let next = rest.next().and_then(|(bucket, _)| bucket.0.first_chunk().copied());
+        let next = next.map(|at| KeyCursor { shard: 0, at: u64::from_be_bytes(at) });
+        CountPage::Found { counts, next, dropped_until: Micros::ZERO }
+    }
+
     /// See [`RegionStore::mark_counts`](super::RegionStore::mark_counts). Returns the buckets that must go.
     pub fn mark(&mut self, counts: &[StoredCount], mark: Mark, now: Micros) -> Vec<BucketId> {
         let (oldest, mut ended) = (now - self.unreported.age_at(0, now), Vec::new());
@@ -277,6 +296,10 @@ impl UsageCounts {
                     if !has_changed && drops_until.is_some() {
                         self.remove(bucket);
                     }
+                    continue;
+                }
+                Mark::Erased => {
+                    self.remove(bucket);
                     continue;
                 }
                 _ if stored.is_none() => continue,

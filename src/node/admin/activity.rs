@@ -9,7 +9,7 @@ use futures::future::join_all;
 use quorate_pool::{Pool, UsageRow};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::CustomerId;
+use quorate_quota::customers::{CustomerId, is_unpaid};
 use quorate_quota::matching::bucket_of;
 use quorate_quota::policy::{Policy, ValueMatch};
 use quorate_quota::redaction::Redaction;
@@ -31,6 +31,8 @@ struct Draft {
     bucket: Option<(u32, BucketId)>,
     /// The most of a debt that credit which has just expired will pay.
     cover: u64,
+    /// What resets and corrections have added to the limit. It may be negative.
+    corrected: i64,
 }
 
 /// `given` is the name in the request, and `stored` its redacted form.
@@ -58,21 +60,30 @@ pub(super) async fn of(
         tokio::join!(denials::everywhere(daemon, id, range), join_all(balances));
     let from = Some(denials::text(denials::minutes_of(range).start));
     let denied_requests = DenialCount::requests(&denials);
-    CustomerActivity { registered, balances, denials, denied_requests, from, incomplete }
+    CustomerActivity {
+        registered,
+        balances,
+        denials,
+        denied_requests,
+        from,
+        incomplete,
+        ..Default::default()
+    }
 }
 
 /// Adds what the regions hold. Without an answer from all of them, the usage tells what is left.
-async fn completed(daemon: &MemberDaemon, Draft { balance, bucket, cover }: Draft) -> Balance {
+async fn completed(daemon: &MemberDaemon, Draft { balance, bucket, cover, corrected }: Draft) -> Balance {
     let left = match bucket.filter(|_| balance.limit <= VIEWED_MAX) {
         Some((policy, bucket)) => bucket_view(daemon, &balance.policy, policy, bucket).await.left,
         None => None,
     };
     let used = balance.used.map(|used| used.max(0).unsigned_abs());
     let held = left.map(|left| Tokens(left).floor().unsigned_abs().min(balance.limit));
-    let remaining = held.or(used.map(|used| balance.limit.saturating_sub(used)));
+    let size = balance.limit.saturating_add_signed(corrected);
+    let remaining = held.or(used.map(|used| size.saturating_sub(used).min(balance.limit)));
     // A reset forgives a debt, and leaves the usage as it is.
-    let debt =
-        used.map(|used| if remaining == Some(0) { used.saturating_sub(balance.limit + cover) } else { 0 });
+    let debt = used
+        .map(|used| if remaining == Some(0) { used.saturating_sub(size.saturating_add(cover)) } else { 0 });
     let expiring = dated::within(balance.expiring, remaining.unwrap_or(u64::MAX));
     Balance { remaining, debt, expiring, ..balance }
 }
@@ -116,7 +127,11 @@ impl Account<'_> {
                 ..Balance::default()
             };
             let cover = bucket.and_then(|bucket| self.pool.dated_credit(bucket)).map_or(0, |of| of.cover());
-            Draft { balance, bucket: bucket.map(|bucket| (id, bucket)), cover: cover.unsigned_abs() }
+            // A removed customer's credit is set aside, so its usage is no debt.
+            let is_set_aside = is_unpaid(book.get(self.id).and_then(|known| known.terms.as_ref()), policy);
+            let cover = if is_set_aside { u64::MAX } else { cover.unsigned_abs() };
+            let corrected = bucket.map_or(0, |bucket| self.pool.corrected(bucket));
+            Draft { balance, bucket: bucket.map(|bucket| (id, bucket)), cover, corrected }
         };
         let only = only_bucket(self.redaction, policy, (self.given, self.id)).and_then(|name| {
             match policy.period() {

@@ -3,30 +3,27 @@
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, catch_up, note};
 use super::search::Directory;
 use super::usage::Selection;
-use super::{activity, dated, subscriptions};
+use super::{activity, customer_history, erasure, known, subscriptions};
 use crate::node::member::MemberDaemon;
 use crate::node::status::denials;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_config::ValueError;
-use quorate_config::customers::{FieldError, patched, to_json, to_text};
+use quorate_config::customers::{FieldError, patched, to_json};
 use quorate_config::error::excerpt;
-use quorate_pool::{
-    CUSTOMERS_MAX, CustomerChange, CustomerEvent, CustomerEventKind, CustomerRefusal, Op, PolicyOutcome,
-    SetCustomers,
-};
+use quorate_pool::{CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, SetCustomers};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Terms};
 use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
 use quorate_server::admin::{
-    ApplyError, AuditQuery, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, Expected,
-    ResetError, SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
+    ApplyError, AuditQuery, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, EraseRequest,
+    Expected, ResetError, SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
 };
 use quorate_server::state::{
-    AuditPage, CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged,
-    ToppedUp, UnitState, amount_text, rfc3339,
+    AuditPage, CustomerActivity, CustomerErased, CustomerPage, CustomerState, CustomersChanged, ToppedUp,
+    UnitState, rfc3339,
 };
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -34,8 +31,6 @@ use tokio::time::Instant;
 
 /// The most faults in an answer.
 const FAULTS_MAX: usize = 100;
-/// The most entries of a customer's history in an answer.
-const HISTORY_MAX: usize = 50;
 
 /// The customers and the policies with a `customer_key`, at one log index.
 struct Shop<'a> {
@@ -91,7 +86,11 @@ impl<'a> Shop<'a> {
     }
 
     /// The changes that `edits` ask for, and how many are of which kind.
-    fn plan(&self, edits: &[CustomerEdit]) -> Result<(Vec<CustomerChange>, CustomersChanged), CustomerError> {
+    fn plan(
+        &self,
+        edits: &[CustomerEdit],
+        anchor_of_restart: impl Fn(CustomerId) -> Option<Micros>,
+    ) -> Result<(Vec<CustomerChange>, CustomersChanged), CustomerError> {
         let catalogue = Catalogue::of(self.policies.iter().map(|policy| &**policy));
         let room = u64::try_from(CUSTOMERS_MAX.saturating_sub(self.book.size())).unwrap_or(0);
         let mut counts = CustomersChanged { room, ..CustomersChanged::default() };
@@ -107,7 +106,12 @@ impl<'a> Shop<'a> {
                 Expected::Present if before.is_none() => return Err(CustomerError::Apply(unknown(&name))),
                 _ => {}
             }
-            let base = before.filter(|_| edit.keeps_others).cloned().unwrap_or_default();
+            let mut base = before.filter(|_| edit.keeps_others).cloned().unwrap_or_default();
+            // The sender of a replacement cannot know the anchor that a restart has set.
+            let lacks_anchor = edit.fields.as_ref().is_some_and(|fields| fields.get("anchor").is_none());
+            if lacks_anchor && !edit.keeps_others {
+                base.anchor = anchor_of_restart(CustomerId::of(&name));
+            }
             let terms =
                 edit.fields.as_ref().map(|fields| patched((&edit.name, before), base, fields, &catalogue));
             match terms.transpose() {
@@ -123,7 +127,7 @@ impl<'a> Shop<'a> {
                         Some(_) => &mut counts.changed,
                     } += 1;
                     // Even an unchanged one goes through the log, because this copy may lag.
-                    let is_blind = !edit.keeps_others && edit.expected == Expected::Any;
+                    let is_blind = !edit.keeps_others && !lacks_anchor && edit.expected == Expected::Any;
                     changes.push(CustomerChange { name, expected: (!is_blind).then_some(revision), terms });
                 }
             }
@@ -144,20 +148,7 @@ impl CustomerSource for MemberDaemon {
                 to_json(shop.book.base_limit(policy, CustomerId::of(&name)).amount()?),
             ))
         };
-        let (pool, units) = (self.raft().pool(), shop.units());
-        let pool = pool.read();
-        let events = pool.customer_events().filter(|event| event.customer == name);
-        let changes = events.filter_map(|event| Some((event.note.at, history_entry(event, &units)?)));
-        let mut expiries = dated::history(&pool, CustomerId::of(&name));
-        expiries.sort_by_key(|(at, _)| *at);
-        // Regions' clocks may differ, so the changes keep the order of the log.
-        let mut history = Vec::new();
-        for (changed_at, change) in changes.take(HISTORY_MAX) {
-            let later = expiries.partition_point(|(at, _)| *at <= changed_at);
-            history.extend(expiries.drain(later..).rev().map(|(_, expiry)| expiry).chain([change]));
-        }
-        history.extend(expiries.into_iter().rev().map(|(_, expiry)| expiry));
-        history.truncate(HISTORY_MAX);
+        let history = customer_history::of(&self.raft().pool().read(), CustomerId::of(&name));
         Ok(CustomerState {
             in_force: shop.policies.iter().filter_map(in_force).collect(),
             history,
@@ -227,7 +218,7 @@ impl CustomerSource for MemberDaemon {
         name: &'a str,
         id: String,
         options: WriteOptions,
-    ) -> BoxFuture<'a, Result<(), ApplyError>> {
+    ) -> BoxFuture<'a, Result<bool, ApplyError>> {
         async move {
             let shop = Shop::of(self);
             if !shop.policies.iter().any(|policy| policy.window_period().is_some_and(Period::follows_anchors))
@@ -243,6 +234,14 @@ impl CustomerSource for MemberDaemon {
         .boxed()
     }
 
+    fn erase(&self, request: EraseRequest) -> BoxFuture<'_, Result<CustomerErased, ApplyError>> {
+        async move {
+            let stored = Shop::of(self).stored_name(&request.name)?;
+            erasure::erase(self, &stored, request).await
+        }
+        .boxed()
+    }
+
     fn activity<'a>(
         &'a self,
         name: &'a str,
@@ -250,7 +249,13 @@ impl CustomerSource for MemberDaemon {
     ) -> BoxFuture<'a, Result<CustomerActivity, ApplyError>> {
         async move {
             let stored = Shop::of(self).stored_name(name)?;
-            Ok(activity::of(self, name, &stored, range).await)
+            let (activity, id) = (activity::of(self, name, &stored, range).await, CustomerId::of(&stored));
+            let pool = self.raft().pool();
+            let pool = pool.read();
+            let history = customer_history::of(&pool, id);
+            let unknown =
+                history.is_empty() && !known::is_customer(&pool, id) && !known::has_called(&activity);
+            Ok(CustomerActivity { history, unknown, ..activity })
         }
         .boxed()
     }
@@ -275,13 +280,14 @@ async fn edit(
         reach(daemon, revision).await;
     }
     loop {
-        let (changes, counts) = Shop::of(daemon).plan(&edits)?;
+        let anchor_of_restart = |id| daemon.raft().pool().read().anchor_of_restart(id);
+        let (changes, counts) = Shop::of(daemon).plan(&edits, anchor_of_restart)?;
         if dry_run || changes.is_empty() {
             return Ok(CustomersChanged { dry_run, ..counts });
         }
         let set = SetCustomers { changes, note: note(daemon, by.clone(), reason.clone()) };
         match commit(daemon, Op::SetCustomers(Box::new(set)), deadline).await.map_err(CustomerError::Apply)? {
-            Ok(()) => {
+            Ok(_) => {
                 quorate_logging::info!(
                     counts.added,
                     counts.changed,
@@ -299,16 +305,17 @@ async fn edit(
     }
 }
 
-/// Returns once this region's limiter goes by the change, so that the client's next request does.
+/// Returns once this region's limiter goes by the change, so that the client's next request does. True means
+/// that it was a repeat, which has changed nothing.
 pub(super) async fn commit(
     daemon: &MemberDaemon,
     op: Op,
     deadline: Instant,
-) -> Result<Result<(), CustomerRefusal>, ApplyError> {
+) -> Result<Result<bool, CustomerRefusal>, ApplyError> {
     match daemon.raft().propose(vec![op], deadline).await.map_err(apply_error)?.policies {
-        Some(PolicyOutcome::Customers(Ok(revision))) => {
+        Some(outcome @ (PolicyOutcome::Customers(Ok(revision)) | PolicyOutcome::Repeated(revision))) => {
             reach(daemon, revision).await;
-            Ok(Ok(()))
+            Ok(Ok(matches!(outcome, PolicyOutcome::Repeated(_))))
         }
         Some(PolicyOutcome::Customers(Err(refusal))) => Ok(Err(refusal)),
         _ => Err(ApplyError::Unavailable("the cluster has not been founded yet".into())),
@@ -358,46 +365,4 @@ fn state(customer: &Customer, terms: &Terms) -> CustomerState {
         revision: customer.revision,
         ..CustomerState::default()
     }
-}
-
-/// `None` for an expiry, which [`dated::history`] tells with its amount.
-fn history_entry(
-    CustomerEvent { change, note, .. }: &CustomerEvent,
-    units: &BTreeMap<String, UnitState>,
-) -> Option<CustomerHistoryEntry> {
-    let shown = |policy: &str, tokens: u64| amount_text(units.get(policy), tokens);
-    let change = match change {
-        CustomerEventKind::Expired { .. } => return None,
-        CustomerEventKind::DatedTopUp { policy, amount, id, expires } => {
-            let done = if *amount < 0 { "taken back from" } else { "added to" };
-            format!(
-                "{} {done} {policy} until {}, with the id {id}",
-                shown(policy, amount.unsigned_abs()),
-                time_text(*expires)
-            )
-        }
-        CustomerEventKind::Removed => "removed".into(),
-        CustomerEventKind::TopUp { policy, amount, id } => {
-            format!("{} added to {policy}, with the id {id}", shown(policy, *amount))
-        }
-        CustomerEventKind::TakenBack { policy, amount, id } => {
-            format!("{} taken back from {policy}, with the id {id}", shown(policy, *amount))
-        }
-        CustomerEventKind::Restarted { id } => format!("restarted, with the id {id}"),
-        CustomerEventKind::Set(terms) => {
-            let plan = terms.plan.as_ref().map_or("no plan".into(), |plan| format!("plan {plan}"));
-            let anchor = terms.anchor.map(|anchor| format!("anchor {}", time_text(anchor)));
-            let limits = terms.limits.iter().map(|(policy, amount)| {
-                format!("{policy}: {}", to_text(*amount, |tokens| shown(policy, tokens)))
-            });
-            let parts = [plan]
-                .into_iter()
-                .chain(anchor)
-                .chain(terms.is_suspended.then(|| "suspended".into()))
-                .chain(limits);
-            parts.collect::<Vec<_>>().join(", ")
-        }
-    };
-    let (by, region, reason) = (note.by.clone(), note.region.clone(), note.reason.clone());
-    Some(CustomerHistoryEntry { at: note.at_ms().map(rfc3339), by, region, reason, change })
 }

@@ -1,17 +1,22 @@
 //! Resets a bucket or sets its remaining tokens, at an operator's request.
 
-use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, note};
+use super::known;
+use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id, read_in_all_regions};
+use crate::node::status::sharing::pause_of;
 use quorate_pool::{MemberPhase, Op, OpenWindow, PolicyOutcome, RegionId, ResetBucket, ResetNote, SetBucket};
-use quorate_quota::amount::Tokens;
+use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
+use quorate_quota::customers::CustomerId;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::bucket_of;
-use quorate_quota::policy::{Mode, Policy};
+use quorate_quota::policy::{Mode, Policy, RegionName};
+use quorate_quota::usage::{Label, UsagePeriod, Values};
 use quorate_server::admin::{ApplyError, ResetError, ResetRequest};
-use quorate_server::state::{BucketReset, UnitState};
+use quorate_server::state::{BucketReset, PeerBucket, UnitState};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -30,13 +35,29 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
     }
     let open = window.and_then(|window| open_window(daemon, (id, &known), &values, window));
     let reset = ResetBucket { policy: id, bucket, by: by.clone(), reason: reason.clone() };
-    let is_pooled_quota = window.is_some() && known.mode != Mode::Split;
-    let spent = if is_pooled_quota { spent_by_region(daemon, &policy, bucket).await } else { Vec::new() };
+    let (epochs, held) = (epochs(daemon), read_in_all_regions(daemon, &policy, bucket).await);
+    let is_counted = known.mode != Mode::Split || known.keeps_usage.is_some();
+    let spent = if window.is_some() && is_counted { spending(&epochs, &held) } else { Vec::new() };
+    let is_unused = is_unused(daemon, (id, bucket, start), &held);
+    let is_stranger = || !known::is_customer(&daemon.raft().pool().read(), CustomerId::in_bucket(bucket));
+    let unknown = is_unused && known.plans.is_some() && is_stranger();
+    let row =
+        window.filter(|_| left.is_some()).and_then(|of| usage_row(daemon, &known, &values, (bucket, of)));
     let tokens = left.map(|left| known.scale.tokens(i64::try_from(left).unwrap_or(i64::MAX)));
     let op = Op::SetBucket(SetBucket { reset, start, left: tokens, spent });
     let (values, note) = (label(daemon, &known, &values), note(daemon, by.clone(), reason.clone()));
+    let warning = match (unknown, left) {
+        (true, None) => {
+            Some(format!("nothing is known of {values}, so nothing has changed; check the spelling"))
+        }
+        (true, Some(_)) => {
+            Some(format!("nothing was known of {values}; if that is misspelt, reset its bucket"))
+        }
+        (false, None) if is_unused => Some(format!("the bucket {values} was full, so nothing has changed")),
+        (false, _) => None,
+    };
     let note = ResetNote { policy: policy.clone(), bucket, values, left: left.map(whole), note };
-    let ops = open.into_iter().chain([op, Op::NoteReset(Box::new(note))]).collect();
+    let ops = open.into_iter().chain([op, Op::NoteReset(Box::new(note))]).chain(row).collect();
     let number = match daemon.raft().propose(ops, deadline).await.map_err(apply_error)?.policies {
         Some(PolicyOutcome::Reset(number)) => number,
         Some(PolicyOutcome::NotReset(why)) => return Err(ApplyError::Refused(why.to_string()).into()),
@@ -56,7 +77,42 @@ pub async fn commit_reset(daemon: &MemberDaemon, request: ResetRequest) -> Resul
         left,
         waits_for,
         unit: UnitState::of(&known),
+        unknown,
+        warnings: Vec::from_iter(warning),
     })
+}
+
+/// Whether every region has its share of the bucket, and none has needed more or paused it.
+fn is_unused(
+    daemon: &MemberDaemon,
+    (id, bucket, start): (u32, BucketId, Option<Micros>),
+    held: &BTreeMap<RegionName, PeerBucket>,
+) -> bool {
+    let is_paused = pause_of(daemon, id, bucket, start).is_some();
+    let pool = daemon.raft().pool();
+    let pool = pool.read();
+    let mut serving = pool.members().filter(|member| !member.witness && member.phase != MemberPhase::Removed);
+    !is_paused
+        && pool.ledgers().policy_of(pool.ledger_key(id, bucket)).is_none()
+        && serving.all(|member| held.get(&member.name).is_some_and(|holds| holds.level >= holds.cap))
+}
+
+/// The operation that gives a corrected bucket a row, if its policy keeps usage and the cluster can do that.
+fn usage_row(
+    daemon: &MemberDaemon,
+    policy: &Policy,
+    values: &[(String, String)],
+    (bucket, window): (BucketId, Window),
+) -> Option<Op> {
+    let (mut unused, mut entries) = (Vec::from_iter(values), Vec::new());
+    for rule in &policy.matches {
+        let (key, value) = unused.remove(unused.iter().position(|(key, _)| **key == *rule.key)?);
+        let shown = || daemon.core().redaction().display(key, value);
+        entries.push((&**key, rule.value.shared_as().map_or_else(shown, Into::into)));
+    }
+    let period = UsagePeriod { policy: Arc::clone(&policy.name), window, keep: policy.keeps_usage? };
+    let op = Op::AddUsageRow(Box::new(Label { period, bucket, values: Values::of(entries.into_iter()) }));
+    check_level(daemon, &op).is_ok().then_some(op)
 }
 
 /// The operation that must precede a correction of a window with standing allotments.
@@ -80,18 +136,27 @@ fn label(daemon: &MemberDaemon, policy: &Policy, values: &[(String, String)]) ->
 }
 
 /// The tokens that each responding region has spent of a quota's bucket in its current epoch.
-async fn spent_by_region(
+pub(super) async fn spent_by_region(
     daemon: &MemberDaemon,
     policy: &str,
     bucket: BucketId,
 ) -> Vec<(RegionId, u64, Tokens)> {
-    let regions: Vec<_> = {
-        let pool = daemon.raft().pool();
-        let pool = pool.read();
-        pool.members().map(|member| (member.name, member.id, pool.epoch(member.id).0)).collect()
-    };
-    let held = read_in_all_regions(daemon, policy, bucket).await;
-    let spent = regions.iter().filter_map(|(name, region, epoch)| {
+    let epochs = epochs(daemon);
+    spending(&epochs, &read_in_all_regions(daemon, policy, bucket).await)
+}
+
+/// Read these before the stores, so that no spending passes for that of a later epoch.
+fn epochs(daemon: &MemberDaemon) -> Vec<(RegionName, RegionId, u64)> {
+    let pool = daemon.raft().pool();
+    let pool = pool.read();
+    pool.members().map(|member| (member.name, member.id, pool.epoch(member.id).0)).collect()
+}
+
+fn spending(
+    epochs: &[(RegionName, RegionId, u64)],
+    held: &BTreeMap<RegionName, PeerBucket>,
+) -> Vec<(RegionId, u64, Tokens)> {
+    let spent = epochs.iter().filter_map(|(name, region, epoch)| {
         let holds = held.get(name)?;
         // The capacity is the region's reserve plus all its allotments.
         Some((*region, *epoch, Tokens(holds.cap) - Tokens(holds.level)))

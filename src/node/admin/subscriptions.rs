@@ -1,8 +1,8 @@
 //! Top-ups and restarts: what happens to a customer once for each id.
 
 use super::customers::{commit, refused, time_text, unknown};
-use super::dated;
 use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, catch_up, note};
+use super::{dated, known};
 use crate::node::member::MemberDaemon;
 use crate::node::status::bucket::{find_bucket, policy_id};
 use quorate_config::error::excerpt;
@@ -51,14 +51,16 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
         None if amount < 0 => Op::TakeBack(top_up),
         None => Op::TopUp(top_up),
     };
-    commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(|refusal| in_unit(policy, refusal))?;
+    let outcome = commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?;
+    let repeated = outcome.map_err(|refusal| in_unit(policy, refusal))?;
     let (bucket, window) = find_bucket(daemon, &name, &values)?;
-    quorate_logging::info!(policy = name, %bucket, amount, id, expires = expires.map(time_text), by, reason, "a bucket was topped up through the admin listener");
+    quorate_logging::info!(policy = name, %bucket, amount, id, repeated, expires = expires.map(time_text), by, reason, "a bucket was topped up through the admin listener");
     let limit = daemon.core().active().customers.book.limit(policy, bucket).and_then(|limit| limit.amount());
     let limit = if let Some(Amount::Quota(quota)) = limit { quota } else { 0 };
     let end = window.filter(|_| !policy.is_prepaid()).map(|window| time_text(window.end));
     let expiring = dated::expiring(&daemon.raft().pool().read(), bucket);
     let warning = match amount {
+        _ if repeated => None,
         1.. => stranger(daemon, &customer),
         _ => (expires.is_none() && !expiring.is_empty()).then(|| UNDATED.into()),
     };
@@ -69,6 +71,7 @@ pub(super) async fn top_up(daemon: &MemberDaemon, request: TopUpRequest) -> Resu
         limit,
         end,
         expiring,
+        repeated,
         warnings: Vec::from_iter(warning),
     })
 }
@@ -86,36 +89,36 @@ fn in_unit(policy: &Policy, refusal: CustomerRefusal) -> ApplyError {
 
 /// A warning if nothing is known of this name, which may then be misspelt.
 fn stranger(daemon: &MemberDaemon, name: &str) -> Option<String> {
-    let (pool, id) = (daemon.raft().pool(), CustomerId::of(name));
-    let pool = pool.read();
-    let is_known = pool.customers().get(id).is_some() || pool.usage().rows(Some(id), None).next().is_some();
+    let is_known = known::is_customer(&daemon.raft().pool().read(), CustomerId::of(name));
     let mend = "if the name is misspelt, take the top-up back with a negative amount and another id";
     (!is_known).then(|| format!("{} is not registered and has no usage; {mend}", excerpt(name)))
 }
 
-/// Returns once this region is in the new windows.
+/// Returns once this region is in the new windows. True means that the id was used before.
 pub(super) async fn restart(
     daemon: &MemberDaemon,
     customer: String,
     id: String,
     options: WriteOptions,
-) -> Result<(), ApplyError> {
+) -> Result<bool, ApplyError> {
     let (WriteOptions { by, reason, dry_run }, deadline) = (options, Instant::now() + COMMIT_TIMEOUT);
     if dry_run {
-        return Ok(());
+        return Ok(false);
     }
     let restart = Restart { customer, id, note: note(daemon, by.clone(), reason.clone()) };
-    while let Err(refusal) = commit(daemon, Op::Restart(Box::new(restart.clone())), deadline).await? {
-        match refusal {
-            CustomerRefusal::TooSoon if Instant::now() + CATCH_UP_TIMEOUT < deadline => {
+    let repeated = loop {
+        match commit(daemon, Op::Restart(Box::new(restart.clone())), deadline).await? {
+            Ok(repeated) => break repeated,
+            Err(CustomerRefusal::TooSoon) if Instant::now() + CATCH_UP_TIMEOUT < deadline => {
                 tokio::time::sleep(RESTART_RETRY).await
             }
-            CustomerRefusal::Unknown => return Err(unknown(&restart.customer)),
-            _ => return Err(refused(refusal)),
+            Err(CustomerRefusal::Unknown) => return Err(unknown(&restart.customer)),
+            Err(refusal) => return Err(refused(refusal)),
         }
-    }
+    };
     quorate_logging::info!(
         id = restart.id,
+        repeated,
         by,
         reason,
         "a customer was restarted through the admin listener"
@@ -128,5 +131,5 @@ pub(super) async fn restart(
         .get(CustomerId::of(&restart.customer))
         .and_then(Customer::anchor);
     catch_up(|| daemon.core().time().now().zip(anchor).is_none_or(|(now, anchor)| now >= anchor)).await;
-    Ok(())
+    Ok(repeated)
 }

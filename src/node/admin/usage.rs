@@ -55,6 +55,8 @@ pub(super) struct Selection {
     former_terms: FormerTerms,
     set_backs: SetBacks,
     book: Book,
+    /// What resets and corrections have added to running windows.
+    corrected: BTreeMap<BucketId, i64>,
     /// The selected policies in force, by name. Rows outlive their policy.
     policies: BTreeMap<Arc<str>, Arc<Policy>>,
     query: UsageQuery,
@@ -85,6 +87,7 @@ impl Selection {
                 policies,
             )
         };
+        let corrected = daemon.raft().pool().read().all_corrected();
         let counted = usage.policies();
         if let Some(name) = query.policy.as_deref().filter(|name| !counted.contains(name)) {
             match policies.get(name) {
@@ -116,6 +119,7 @@ impl Selection {
             former_terms,
             set_backs,
             book,
+            corrected,
             policies,
             query,
             above,
@@ -213,9 +217,11 @@ impl Selection {
             return true;
         }
         let Some(limit) = self.limit(row) else { return false };
-        let left = i128::from(limit) - i128::from(row.used.max(0));
+        let corrected = self.running_policy(row).and(self.corrected.get(&row.bucket));
+        let spent = row.used.max(0).saturating_sub(corrected.copied().unwrap_or(0));
+        let left = i128::from(limit) - i128::from(spent);
         (self.query.from.or(self.query.to).is_some() || self.running_policy(row).is_some())
-            && self.above.is_none_or(|threshold| threshold.is_reached(row.used, limit))
+            && self.above.is_none_or(|threshold| threshold.is_reached(spent, limit))
             && self.left_below.is_none_or(|amount| left < amount.into())
     }
 

@@ -168,6 +168,18 @@ impl History {
         }
     }
 
+    /// Drops the counts and names of the customers that `is_erased` selects.
+    pub fn erase(&mut self, is_erased: impl Fn(CustomerId) -> bool) {
+        for (number, kept) in &mut self.hours {
+            kept.unsaved.erase(&is_erased);
+            // What was appended to a file may have a name that the hour has dropped since.
+            if kept.hour.erase(&is_erased) || kept.has_appendix {
+                kept.room = 0;
+                self.changed.insert(*number);
+            }
+        }
+    }
+
     /// Whether the disk has everything, and nothing is due to be tidied.
     pub fn is_saved(&self, now: Minute) -> bool {
         self.changed.is_empty() && self.tidied_at == Some(now)

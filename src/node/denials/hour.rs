@@ -183,6 +183,15 @@ impl Hour {
         }
     }
 
+    /// Drops the counts and names of the customers that `is_erased` selects. Returns whether it had any.
+    pub fn erase(&mut self, is_erased: impl Fn(CustomerId) -> bool) -> bool {
+        let size = |hour: &Self| hour.names.len() + hour.parts.iter().map(Group::size).sum::<usize>();
+        let before = size(self);
+        self.parts.iter_mut().for_each(|part| part.counts.retain(|count| !is_erased(count.customer)));
+        self.names.retain(|id, _| !is_erased(*id));
+        size(self) < before
+    }
+
     /// A name that is dropped keeps its counts, and returns with its next denial.
     fn keep_most_denied_names(&mut self) {
         let [_, strangers] = &self.parts;

@@ -18,6 +18,8 @@ pub struct EventLog {
     /// The same for the revision of the customers. Their changes are only logged, because events need no
     /// token.
     pub seen_customers: u64,
+    /// The number of the last erasure whose events are gone.
+    pub seen_erasure: u64,
     /// The last [`Observed::redaction`].
     redaction: Option<u64>,
     #[serde(skip)]
@@ -100,6 +102,12 @@ impl EventLog {
         self.seen_customers = now.customers.keys().next_back().copied().unwrap_or(self.seen_customers);
         self.previous = Some(now);
         drafts.into_iter().map(|draft| self.add(draft, at_ms)).collect()
+    }
+
+    /// Drops the events whose text `is_erased`, for the erasures up to this `number`.
+    pub fn erase(&mut self, number: u64, is_erased: impl Fn(&str) -> bool) {
+        self.events.retain(|event| !is_erased(&event.text));
+        self.seen_erasure = number;
     }
 
     /// The retained events, oldest first.

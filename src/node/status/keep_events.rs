@@ -7,9 +7,9 @@ use tokio::task::JoinHandle;
 
 #[derive(Default)]
 pub struct EventSaver {
-    /// The id of the newest event on disk, and the customers' revision there.
-    saved: (u64, u64),
-    running: Option<JoinHandle<io::Result<(u64, u64)>>>,
+    /// The id of the newest event on disk, and the customers' revision and the last erasure there.
+    saved: (u64, u64, u64),
+    running: Option<JoinHandle<io::Result<(u64, u64, u64)>>>,
     is_failing: bool,
 }
 
@@ -21,8 +21,11 @@ impl EventSaver {
         }
         self.join().await;
         let data = daemon.overview().data();
-        let newest =
-            (data.journal.events().next_back().map_or(0, |event| event.id), data.journal.seen_customers);
+        let newest = (
+            data.journal.events().next_back().map_or(0, |event| event.id),
+            data.journal.seen_customers,
+            data.journal.seen_erasure,
+        );
         if newest != self.saved {
             let (data_dir, journal) = (daemon.config().data_dir.clone(), data.journal.clone());
             let write = move || event_file::save(&data_dir, &journal).map(|()| newest);

@@ -3,6 +3,7 @@
 use super::books;
 use super::bucket::{parse_bucket_id, read_bucket, read_busiest};
 use super::denials;
+use super::erasure::{erase_events, hide_erased};
 use super::keep_events::EventSaver;
 use super::observe::observe;
 use super::region::report_region;
@@ -124,8 +125,9 @@ async fn answer_query(daemon: &MemberDaemon, query: &[u8]) -> Option<Vec<u8>> {
 
 /// Reads the meter, rebuilds this region's report and adds a sample to the history.
 async fn measure(daemon: &MemberDaemon, time: Micros) {
-    let reading: MeterReading = daemon.core().meter().read();
+    let mut reading: MeterReading = daemon.core().meter().read();
     gauges::update_hot(daemon, &reading);
+    hide_erased(daemon, &mut reading);
     let held = read_busiest(daemon, &reading).await;
     let region = report_region(daemon);
     let replicas: Vec<_> = daemon.replicas().iter().map(|replica| replica.per_second).collect();
@@ -164,6 +166,7 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
 
 /// Records new events and publishes them to the feed.
 fn update_journal(daemon: &MemberDaemon) {
+    erase_events(daemon);
     let observed = observe(daemon);
     for (version, what) in &observed.changes {
         quorate_logging::info!(version, what, "audit: policy change");

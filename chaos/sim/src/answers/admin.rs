@@ -37,6 +37,7 @@ impl Simulated {
             self.world.consensus.log(region, 0)?.propose(ops, Instant::now() + COMMIT_TIMEOUT).await.ok()?;
         match applied.policies? {
             PolicyOutcome::Set(_) | PolicyOutcome::Reset(_) | PolicyOutcome::Customers(Ok(_)) => Some(()),
+            PolicyOutcome::Repeated(_) => Some(()),
             _ => (matches!(action.change, Change::GiveBack) && self.has_given_back(action)).then_some(()),
         }
     }

@@ -51,7 +51,7 @@ impl Simulated {
 
     async fn change_customers(&self, region: usize, op: Op) -> anyhow::Result<()> {
         match self.commit(region, op).await? {
-            Some(PolicyOutcome::Customers(Ok(_))) => Ok(()),
+            Some(PolicyOutcome::Customers(Ok(_)) | PolicyOutcome::Repeated(_)) => Ok(()),
             other => bail!("the change is refused: {other:?}"),
         }
     }

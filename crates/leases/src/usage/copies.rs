@@ -192,6 +192,17 @@ impl Copies {
         self.change(Change { copy: at, follows: copy.follows, counts });
     }
 
+    /// Drops the counts that `is_erased` selects by their buckets and labels.
+    pub(super) fn erase(&mut self, is_erased: impl Fn(BucketId, &[u8]) -> bool) {
+        for copy in &mut self.all {
+            let erased = copy.counts.into_iter().filter(|(bucket, (_, label))| is_erased(**bucket, label));
+            Vec::from_iter(erased.map(|(bucket, _)| *bucket)).into_iter().for_each(|of| copy.set(of, None));
+        }
+        self.all.retain(|copy| copy.counts.len() > 0);
+        // The file of changes may have counts that have left the copies.
+        self.save_whole();
+    }
+
     fn of(&self, data: u64) -> Option<(usize, &DatasetCopy)> {
         self.all.iter().enumerate().find(|(_, copy)| copy.data == data)
     }

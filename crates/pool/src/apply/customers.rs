@@ -3,9 +3,11 @@
 use crate::Pool;
 use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
 use crate::entry::{
-    Applied, CustomerChange, CustomerRefusal, KEEPS_ROOM, Resize, SetCustomers, TopUp, UsageReport,
+    Applied, CustomerChange, CustomerRefusal, KEEPS_ROOM, PolicyOutcome, Resize, SAFE_DEFAULTS, SetCustomers,
+    TopUp, UsageReport,
 };
 use crate::gaps::{End, GapCause};
+use crate::histories::HistoryChange;
 use crate::resets::RESET_TEXT_MAX;
 use crate::usage::{NO_LIMIT, Owner, Room};
 use quorate_quota::amount::Micros;
@@ -21,19 +23,22 @@ impl Pool {
     pub(super) fn set_customers(&mut self, set: &SetCustomers) -> Result<u64, CustomerRefusal> {
         let (policies, now) = (self.sold_policies(), self.cluster.caught_up_time());
         self.check_changes(&set.changes, &policies, now)?;
-        let (mut first, mut count, reductions) = (None, 0_u64, self.customer_reductions());
-        for change in &set.changes {
-            if self.change_customer(change, &policies, now.unwrap_or_default()) {
-                (first, count) = (first.or(Some(change)), count.saturating_add(1));
-            }
-        }
+        let reductions = self.customer_reductions();
+        let has_changed =
+            |change: &&CustomerChange| self.change_customer(change, &policies, now.unwrap_or_default());
+        let made = Vec::from_iter(set.changes.iter().filter(has_changed));
         if self.customer_reductions() != reductions {
             let changed = BTreeSet::from_iter(set.changes.iter().map(|change| CustomerId::of(&change.name)));
             self.open_overdrawn_windows(|name| changed.contains(&CustomerId::in_bucket(name)));
         }
-        if let Some(CustomerChange { name, terms, .. }) = first {
-            let change = terms.clone().map_or(CustomerEventKind::Removed, CustomerEventKind::Set);
-            self.limits.customers.record(name, count, change, &set.note);
+        if let Some(first) = made.first() {
+            let kind = |of: &CustomerChange| {
+                of.terms.clone().map_or(CustomerEventKind::Removed, CustomerEventKind::Set)
+            };
+            let entries = made.iter().map(|of| (CustomerId::of(&of.name), HistoryChange::Made(kind(of))));
+            self.add_to_histories(entries, &set.note);
+            let count = made.len().try_into().unwrap_or(u64::MAX);
+            self.limits.customers.record(&first.name, count, kind(first), &set.note);
         }
         Ok(self.customers().revision())
     }
@@ -101,7 +106,7 @@ impl Pool {
             self.limits.customers.note_reduction();
         }
         if next.terms.is_none() {
-            self.gaps.forget_customer(id);
+            self.forget_newcomer(id);
         } else if !self.customers().knows(id) && self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.note_newcomer(id, now);
         }
@@ -112,6 +117,13 @@ impl Pool {
         true
     }
 
+    /// Forgets when a removed customer was registered. While it has rows, that time says which gaps mark them.
+    fn forget_newcomer(&mut self, id: CustomerId) {
+        if self.cluster.feature_level() < SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
+            self.gaps.forget_customer(id);
+        }
+    }
+
     /// A row keeps the quota with which its window ends, also if no request follows a change.
     pub(super) fn renew_usage_limits(&mut self, customer: CustomerId, policies: &[Arc<Policy>], now: Micros) {
         let book = self.limits.customers.book();
@@ -120,21 +132,21 @@ impl Pool {
         });
     }
 
-    /// Returns the customers' revision.
     pub(super) fn top_up(
         &mut self,
         top_up: &TopUp,
         direction: Direction,
         expires: Option<Micros>,
-    ) -> Result<u64, CustomerRefusal> {
+    ) -> Result<PolicyOutcome, CustomerRefusal> {
         let policy = self.limits.policies.policy(top_up.policy).cloned();
         let policy = policy
             .filter(|_| top_up.id.len().max(top_up.customer.len()) <= RESET_TEXT_MAX)
             .ok_or(CustomerRefusal::Invalid)?;
-        let book = self.limits.customers.book();
+        let change = top_up_event(&policy, (top_up, direction), expires);
         if self.limits.customers.has_added(top_up, direction)? {
-            return Ok(book.revision());
+            return Ok(self.record_repeat(&top_up.customer, change, &top_up.note));
         }
+        let book = self.limits.customers.book();
         let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
         let window = book.window_at(&policy, top_up.name, now).ok_or(CustomerRefusal::Invalid)?;
         let bucket = policy.window_bucket(top_up.name, window.start).ok_or(CustomerRefusal::Invalid)?;
@@ -144,19 +156,8 @@ impl Pool {
         self.limits.customers.add((top_up, direction), (bucket, window), now);
         self.date_top_up((top_up, direction), bucket, expires, now);
         self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
-        let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
-        let change = match (expires, direction) {
-            (Some(expires), _) => CustomerEventKind::DatedTopUp {
-                policy,
-                amount: direction.signed(amount).cast_signed(),
-                id,
-                expires,
-            },
-            (None, Direction::Add) => CustomerEventKind::TopUp { policy, amount, id },
-            (None, Direction::TakeBack) => CustomerEventKind::TakenBack { policy, amount, id },
-        };
-        self.limits.customers.record(&top_up.customer, 1, change, &top_up.note);
-        Ok(self.customers().revision())
+        self.record_change(&top_up.customer, change, &top_up.note);
+        Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
     }
 
     /// `None` if nothing changed.
@@ -237,8 +238,31 @@ impl Pool {
             let complete = self.close_advances(complete.min(now), applied);
             for bucket in self.usage.tidy(complete, certain) {
                 self.former_terms.forget_row(bucket);
+                let id = CustomerId::in_bucket(bucket);
+                let is_removed = self.customers().get(id).is_none_or(|known| known.terms.is_none());
+                if is_removed && self.cluster.feature_level() >= SAFE_DEFAULTS {
+                    self.forget_newcomer(id);
+                }
             }
         }
+    }
+}
+
+fn top_up_event(
+    policy: &Policy,
+    (top_up, direction): (&TopUp, Direction),
+    expires: Option<Micros>,
+) -> CustomerEventKind {
+    let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
+    match (expires, direction) {
+        (Some(expires), _) => CustomerEventKind::DatedTopUp {
+            policy,
+            amount: direction.signed(amount).cast_signed(),
+            id,
+            expires,
+        },
+        (None, Direction::Add) => CustomerEventKind::TopUp { policy, amount, id },
+        (None, Direction::TakeBack) => CustomerEventKind::TakenBack { policy, amount, id },
     }
 }
 

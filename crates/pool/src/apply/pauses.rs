@@ -1,6 +1,7 @@
 //! Keeps the pauses that callers have asked for. Every daemon copies them, and no lease depends on them.
 
 use crate::Pool;
+use crate::erasures::ErasedNames;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::pauses::{PAUSE_BATCH_MAX, PAUSE_VALUES_MAX, Pause, Pauses};
@@ -54,6 +55,10 @@ impl Pool {
         let in_window = |name| start.and_then(|start| policy.window_bucket(name, start)).unwrap_or(name);
         self.pauses
             .change(|name, pause| (pause.policy != id || in_window(name) != bucket).then_some(pause.until));
+    }
+
+    pub(super) fn erase_pauses(&mut self, names: &ErasedNames) {
+        self.pauses.change(|name, pause| (!names.in_text(name, &pause.values)).then_some(pause.until));
     }
 
     /// Keeps the time that is left of each pause, while cluster time is set back `by` this much.

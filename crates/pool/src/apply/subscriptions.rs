@@ -2,7 +2,7 @@
 
 use crate::Pool;
 use crate::customers::CustomerEventKind;
-use crate::entry::{CustomerRefusal, Restart, SUBSCRIPTIONS, UsageCount, UsageReport};
+use crate::entry::{CustomerRefusal, PolicyOutcome, Restart, SUBSCRIPTIONS, UsageCount, UsageReport};
 use crate::resets::RESET_TEXT_MAX;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use quorate_quota::bucket::BucketId;
@@ -15,16 +15,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Pool {
-    /// Returns the customers' revision.
-    pub(super) fn restart(&mut self, restart: &Restart) -> Result<u64, CustomerRefusal> {
+    pub(super) fn restart(&mut self, restart: &Restart) -> Result<PolicyOutcome, CustomerRefusal> {
         let (book, id) = (self.limits.customers.book(), CustomerId::of(&restart.customer));
         let known = book.get(id).filter(|known| *known.name == *restart.customer && known.terms.is_some());
         let known = known.ok_or(CustomerRefusal::Unknown)?;
         if restart.id.len() > RESET_TEXT_MAX {
             return Err(CustomerRefusal::Invalid);
         }
+        let event = CustomerEventKind::Restarted { id: restart.id.clone() };
         if self.limits.customers.has_restarted(restart)? {
-            return Ok(book.revision());
+            return Ok(self.record_repeat(&restart.customer, event, &restart.note));
         }
         let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
         // Rounded down, so that the very next top-up goes to the new window.
@@ -44,9 +44,8 @@ impl Pool {
         for bucket in ended.map(|row| row.bucket).collect::<Vec<_>>() {
             self.apply_former_terms(bucket);
         }
-        let event = CustomerEventKind::Restarted { id: restart.id.clone() };
-        self.limits.customers.record(&restart.customer, 1, event, &restart.note);
-        Ok(self.customers().revision())
+        self.record_change(&restart.customer, event, &restart.note);
+        Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
     }
 
     /// The report with each count in its window as it is now. A store labels a count once, so it goes on

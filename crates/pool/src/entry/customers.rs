@@ -119,6 +119,11 @@ pub enum CustomerRefusal {
     NotDated(u64),
     #[error("the top-ups without a date are {0}; to take back one that expires, give its date too")]
     NotUndated(u64),
+    #[error(
+        "a region has yet to confirm {} erasures; bring it back, or remove it with `quorate region remove`",
+        crate::ERASURES_MAX
+    )]
+    TooManyErasures,
 }
 
 /// Counts are totals of one dataset, so a repeated report changes nothing.

@@ -23,6 +23,7 @@ impl Shop {
     fn add(&mut self, id: &str, amount: i64, expires: Option<i64>) -> Result<(), CustomerRefusal> {
         match apply(&mut self.0, 1, vec![top_up(id, amount, expires.map(hour))]).policies {
             Some(PolicyOutcome::Customers(outcome)) => outcome.map(drop),
+            Some(PolicyOutcome::Repeated(_)) => Ok(()),
             other => panic!("{other:?}"),
         }
     }

@@ -46,6 +46,18 @@ fn a_lost_backlog_marks_only_what_can_wait_in_one_and_credit_not_for_ever() {
 }
 
 #[test]
+fn a_removal_does_not_mark_the_rows_of_a_customer_who_came_after_a_gap() {
+    for (level, marks) in [(FEATURE_LEVEL, ""), (KEEPS_BOOKS, "served credit")] {
+        let mut pool = shop(level);
+        lose_backlog(&mut pool, 13);
+        register(&mut pool, 14, "later");
+        charge(&mut pool, 14, "later");
+        at(&mut pool, 15, vec![quorate_fixtures::customers::change([("later", None, None)])]);
+        assert_eq!(marked(&pool, 14, "later"), marks, "at level {level}");
+    }
+}
+
+#[test]
 fn a_gap_of_0_5_0_goes_on_marking_every_row_of_its_time() {
     let mut pool = shop(LEVEL_OF_0_5_0);
     lose_backlog(&mut pool, 13);

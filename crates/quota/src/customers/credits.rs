@@ -78,6 +78,10 @@ impl KeptCredits {
         }
     }
 
+    pub(super) fn erase(&mut self, id: CustomerId) {
+        Arc::make_mut(&mut self.0).values_mut().for_each(|kept| _ = kept.customers.remove_cow(&id));
+    }
+
     pub(super) fn own_within(&self, ids: &RangeInclusive<CustomerId>) -> OwnCredits {
         let each = self
             .0

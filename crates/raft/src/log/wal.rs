@@ -23,6 +23,8 @@ use tokio::time::Instant;
 /// The size of one log file. Purging deletes whole files.
 const CHUNK_BYTES: usize = 16 * 1_024 * 1_024;
 const CHUNK_RECORDS: usize = 64 * 1_024;
+/// The records of one [`LogWrite::Pad`], which holds other writes up.
+const PAD_RECORDS: usize = 2_048;
 /// The size of the entry cache, which serves followers that are up to date.
 const CACHE_BYTES: usize = 32 * 1_024 * 1_024;
 const CACHE_ENTRIES: usize = 32 * 1_024;
@@ -50,6 +52,8 @@ pub(super) enum LogWrite {
     Purge(LogId),
     /// Changes nothing, and completes after all earlier writes.
     Barrier,
+    /// Changes nothing, and fills a part of the open file. `raft-log` has no other way to end one.
+    Pad,
 }
 
 impl LogWrite {
@@ -65,6 +69,10 @@ impl LogWrite {
                 log.truncate(*from).map(drop)
             }
             Self::Purge(id) => log.purge(WalRecord(*id)).map(drop),
+            Self::Pad => {
+                let committed = positions(log).committed.ok_or(ErrorKind::InvalidInput)?;
+                (0..PAD_RECORDS).try_for_each(|_| log.commit(WalRecord(committed)).map(drop))
+            }
             Self::Truncate(_) | Self::Barrier => Ok(()),
         }
     }
@@ -151,6 +159,14 @@ impl Wal {
 
     pub fn positions(&self) -> LogPositions {
         lock(&self.backend).positions()
+    }
+
+    /// A number that names the file which is being written.
+    pub fn open_file(&self) -> io::Result<u64> {
+        match &*lock(&self.backend) {
+            Backend::Open(log) => Ok(log.stat().open_chunk.global_start),
+            Backend::ReadOnly(_) | Backend::Closed(_) => Err(io::Error::other("the log is not writable")),
+        }
     }
 
     /// Reads the entries in `from..to`, up to a total of `bytes`. The first entry may exceed that limit.

@@ -2,13 +2,16 @@
 
 use super::access::Access;
 use super::audit::{self, AuditQuery};
+use super::erasure::{self, EraseRequest};
 use super::handler::{bad_request, checked_reason, expected_version, flag, read, refusal, requester};
 use super::search::{self, CustomerSearch, SearchWalk};
 use super::source::{ApplyError, ResetError};
 use super::subscriptions;
 use super::usage::{self, UsageQuery, UsageScan};
 use crate::problem::{BodyError, Problem, child};
-use crate::state::{AuditPage, CustomerActivity, CustomerPage, CustomerState, CustomersChanged, ToppedUp};
+use crate::state::{
+    AuditPage, CustomerActivity, CustomerErased, CustomerPage, CustomerState, CustomersChanged, ToppedUp,
+};
 use axum::extract::{ConnectInfo, Path, Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
@@ -63,13 +66,17 @@ pub trait CustomerSource: Send + Sync + 'static {
 
     fn top_up(&self, request: TopUpRequest) -> BoxFuture<'_, Result<ToppedUp, ResetError>>;
 
-    /// Ends the customer's running calendar windows and anchors new ones now, once for an `id`.
+    /// Ends the customer's running calendar windows and anchors new ones now, once for an `id`. Returns
+    /// whether that was used before.
     fn restart<'a>(
         &'a self,
         name: &'a str,
         id: String,
         options: WriteOptions,
-    ) -> BoxFuture<'a, Result<(), ApplyError>>;
+    ) -> BoxFuture<'a, Result<bool, ApplyError>>;
+
+    /// Removes a name and its notes from all that the cluster keeps.
+    fn erase(&self, request: EraseRequest) -> BoxFuture<'_, Result<CustomerErased, ApplyError>>;
 
     /// Asks all regions about a name, which need not be registered. An open `range` means the last hour.
     fn activity<'a>(
@@ -199,6 +206,7 @@ pub fn routes(source: Arc<dyn CustomerSource>, access: Access) -> Router {
         .route("/v1/customers/{name}", get(show).put(change).patch(change).delete(change))
         .route("/v1/customers/{name}/activity", get(activity))
         .route("/v1/customers/{name}/restart", post(subscriptions::restart))
+        .route("/v1/customers/{name}/erase", post(erasure::erase))
         .route("/v1/buckets/{policy}/add", post(subscriptions::top_up))
         .route("/v1/usage", get(usage::list))
         .route("/v1/audit", get(audit::list))
@@ -285,11 +293,16 @@ async fn activity(
     Path(name): Path<String>,
     Query(query): Parameters,
 ) -> Result<Json<CustomerActivity>, Problem> {
+    check_name(&name)?;
+    office.source.activity(&name, TimeRange::of(&query)?).await.map(Json).map_err(|error| refusal(&error))
+}
+
+pub(super) fn check_name(name: &str) -> Result<(), Problem> {
     if name.len() > NAME_BYTES_MAX {
         let problem = format!("name: has {} bytes; a customer's has at most {NAME_BYTES_MAX}", name.len());
         return Err(Problem::new(StatusCode::BAD_REQUEST, problem));
     }
-    office.source.activity(&name, TimeRange::of(&query)?).await.map(Json).map_err(|error| refusal(&error))
+    Ok(())
 }
 
 pub(super) fn with_etag(customer: CustomerState) -> Response {

@@ -68,6 +68,11 @@ impl Feed {
         }
     }
 
+    /// Drops the messages that readers could resume with. Those who lack one get the whole document.
+    pub fn drop_messages(&self) {
+        self.ring().messages.clear();
+    }
+
     /// True if at least one stream is open.
     #[must_use]
     pub fn has_readers(&self) -> bool {

@@ -92,6 +92,17 @@ pub fn expected_version(headers: &HeaderMap, read: &str) -> Result<Option<u64>, 
     digits.parse().map(Some).map_err(invalid)
 }
 
+/// Parses the parameter `max_at_stake`, which is 0 by default.
+pub fn max_at_stake(text: Option<&str>) -> Result<u64, Problem> {
+    match text.map(str::trim) {
+        None => Ok(0),
+        Some("any") => Ok(u64::MAX),
+        Some(text) => {
+            text.parse().map_err(|_| bad_request("max_at_stake: write a number of tokens, or any".into()))
+        }
+    }
+}
+
 pub fn bad_request(detail: String) -> Problem {
     Problem::new(StatusCode::BAD_REQUEST, detail)
 }

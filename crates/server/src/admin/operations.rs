@@ -9,10 +9,10 @@ use super::regions::{NewRegion, SetUrl};
 use super::subscriptions::{Restart, TopUp};
 use crate::openapi::{Document, JSON, Operation};
 use crate::state::{
-    AppliedPolicies, AuditPage, BucketReset, BucketView, CustomerActivity, CustomerMatches, CustomerPage,
-    CustomerState, CustomersChanged, FailOpenState, GapsEnded, GivenBack, PauseList, PolicyHistory,
-    PolicyVersion, Readiness, RegionStep, RegionsState, State, TimeSetBack, ToppedUp, UpgradeStep, UsagePage,
-    WithheldList,
+    AppliedPolicies, AuditPage, BucketReset, BucketView, CustomerActivity, CustomerErased, CustomerMatches,
+    CustomerPage, CustomerState, CustomersChanged, FailOpenState, GapsEnded, GivenBack, PauseList,
+    PolicyHistory, PolicyVersion, Readiness, RegionStep, RegionsState, State, TimeSetBack, ToppedUp,
+    UpgradeStep, UsagePage, WithheldList,
 };
 use quorate_config::customers::Fields;
 use schemars::JsonSchema;
@@ -31,7 +31,7 @@ const TOKENS: [(&str, &str); 2] = [
 ];
 const ABOVE: &str = "Only rows that have used at least this share of their limit, such as `80%`. Without `from` \
                      and `to`, only running windows.";
-const LEFT_BELOW: &str = "Only rows whose `limit` less `used` is below this amount. Without `from` and `to`, only \
+const LEFT_BELOW: &str = "Only rows that have less than this amount left, after corrections. Without `from` and `to`, only \
                           running windows and prepaid credit.";
 const SUM_BY: &str = "Adds up each policy's rows that agree in these keys, such as `customer,model`. `start` keeps \
                       windows apart. Empty gives one sum for each policy.";
@@ -272,6 +272,12 @@ fn customers(api: &mut Section<'_>) {
     .takes::<Restart>(json!({ "id": "sub-81" }))
     .answers::<CustomerState>(200, "Restarted, now or earlier. After a dry run, the customer as it is.")
     .sends(200, ("ETag", "string"), "Its revision.");
+    with_stake(of_customer(api.change(
+        "POST /v1/customers/{name}/erase",
+        "eraseCustomer",
+        "Remove a name and its notes from all that Quorate keeps",
+    )))
+    .answers::<CustomerErased>(200, "Erased, or only described in a dry run.");
     let format = json!({ "type": "string", "enum": ["json", "csv"] });
     let amount = json!({ "type": "integer", "format": "int64", "minimum": 0 });
     let rule = json!({ "type": "string", "enum": ["end", "start", "overlap"] });

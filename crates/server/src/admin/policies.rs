@@ -1,6 +1,8 @@
 //! `/v1/policies`: reads, replaces or rolls back the policies. The ETag is their version.
 
-use super::handler::{AdminState, bad_request, checked_reason, expected_version, flag, refusal, requester};
+use super::handler::{
+    AdminState, bad_request, checked_reason, expected_version, flag, max_at_stake, refusal, requester,
+};
 use super::source::PolicyChange;
 use crate::problem::Problem;
 use crate::state::{PolicyHistory, PolicyVersion};
@@ -77,16 +79,9 @@ fn read_change(
     }
     let last = |name: &str| others.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.trim());
     let reason = last("reason").filter(|reason| !reason.is_empty());
-    let max_at_stake = match last("max_at_stake") {
-        None => Ok(0),
-        Some("any") => Ok(u64::MAX),
-        Some(text) => {
-            text.parse().map_err(|_| bad_request("max_at_stake: write a number of tokens, or any".into()))
-        }
-    };
     Ok(PolicyChange {
         dry_run: flag(&flags, "dry_run")?,
-        max_at_stake: max_at_stake?,
+        max_at_stake: max_at_stake(last("max_at_stake"))?,
         expected: expected_version(headers, "/v1/policies")?,
         by: requester(&admin.access, peer, headers),
         reason: reason.map(checked_reason).transpose()?.unwrap_or_default(),

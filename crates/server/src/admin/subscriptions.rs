@@ -6,7 +6,7 @@ use super::handler::{REASON_MAX, bad_request, checked_reason, flag, read_fields,
 use super::source::ResetError;
 use crate::json::Whole;
 use crate::problem::Problem;
-use crate::state::ToppedUp;
+use crate::state::{CustomerState, ToppedUp};
 use axum::Json;
 use axum::extract::{ConnectInfo, Path, Query, State};
 use axum::http::HeaderMap;
@@ -91,7 +91,8 @@ pub(super) async fn restart(
     let Restart { id, reason } = read_fields(&body, r#"{"id": "sub-81", "reason": "why"}"#)?;
     options.reason = optional_reason(&reason)?.unwrap_or(options.reason);
     let restarted = office.source.restart(&name, checked_id(id, "subscription")?, options).await;
-    restarted.and_then(|()| office.source.customer(&name)).map(with_etag).map_err(|error| refusal(&error))
+    let shown = |repeated| Ok(CustomerState { repeated: Some(repeated), ..office.source.customer(&name)? });
+    restarted.and_then(shown).map(with_etag).map_err(|error| refusal(&error))
 }
 
 fn checked_id(id: String, example: &str) -> Result<String, Problem> {
@@ -102,6 +103,6 @@ fn checked_id(id: String, example: &str) -> Result<String, Problem> {
     Err(Problem::at("#/id", format!("is empty or too long, or has a control character; {mend}")))
 }
 
-fn optional_reason(reason: &str) -> Result<Option<String>, Problem> {
+pub(super) fn optional_reason(reason: &str) -> Result<Option<String>, Problem> {
     (!reason.trim().is_empty()).then(|| checked_reason(reason)).transpose()
 }

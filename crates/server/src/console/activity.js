@@ -12,7 +12,7 @@ import { exact, gauge, policies, shortTime, table, utc, valuesText } from "./off
  * @typedef {{ amount: number, expires: string }} Expiring
  * @typedef {{ policy: string, values: Record<string, string>, limit: number, top_ups: number, used: number | null, remaining: number | null, debt: number | null, withheld?: number | null, end: string | null, unit?: Unit, expiring?: Expiring[], expired?: number }} Balance
  * @typedef {{ minute: string, minutes: number, policy: string, reason: string, region: string, count: number, repeats: number, shared: boolean, cost: number | null, remaining: number | null, unit?: Unit }} Denial
- * @typedef {{ registered: boolean, balances: Balance[], denials: Denial[], denied_requests: number, from: string, incomplete: string[] }} Activity
+ * @typedef {{ registered: boolean, balances: Balance[], denials: Denial[], denied_requests: number, from: string, incomplete: string[], history?: import("./terms.js").Change[] }} Activity
  * @typedef {Denial & { first: number, last: number }} Episode Its `cost` and `remaining` are those of its last denial.
  */
 

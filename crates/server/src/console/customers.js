@@ -140,7 +140,7 @@ function customerPage(name) {
   usage.select("v1/usage", { customer: name }, REFRESH_MS);
   const [customer, rows] = [known.registered ? terms.value : undefined, usage.value?.usage];
   const hasCalled = known.denials.length > 0 || known.balances.some(({ limit, remaining }) => remaining !== null && remaining < limit) || Boolean(rows?.length);
-  if (hasCalled) caller = name;
+  if (hasCalled || known.history) caller = name;
   const isUnknown = !known.registered && caller !== name;
   const balances = () => (activity.value ?? known).balances;
   const actions = customer
@@ -164,7 +164,7 @@ function customerPage(name) {
     h("section", { key: "denials" }, h("h2", {}, "When and why it was denied"), denialList(known)),
     customer && h("section", { key: "limits" }, h("h2", {}, "Limits"), limitTable(customer)),
     h("section", { key: "usage" }, h("h2", {}, "Usage"), usage.notice(), warningList(usageWarnings(usage.value)), rows && usageRows(rows)),
-    customer?.history && h("section", { key: "history" }, h("h2", {}, "History"), historyTable(customer)),
+    (customer ?? known).history && h("section", { key: "history" }, h("h2", {}, "History"), historyTable(customer ?? known)),
   ];
 }
 
@@ -220,7 +220,7 @@ function limitTable(customer) {
 }
 
 /**
- * @param {Customer} customer
+ * @param {Customer | Activity} whose
  * @returns {Drawing}
  */
 function historyTable({ history = [] }) {

@@ -24,7 +24,7 @@ import { choice, customerLink, exact, field, policies, query, sumText, valuesTex
  * @property {(answer: any) => string} done What has happened.
  * @property {string} [next] The page that follows.
  * @property {string} [conflict] What a failed precondition means.
- * @property {{ name: string, id: string }} [once] The customer, and the id that makes a repeat do nothing.
+ * @property {string} [once] The id that makes a repeat do nothing.
  */
 
 /** @returns {string[]} */
@@ -75,29 +75,15 @@ function dialog(question, request) {
 }
 
 /**
- * The daemon answers a repeated id like a new one. Only the customer's history tells them apart.
  * @param {Request} request
  * @returns {Promise<string | void>} Why nothing was changed.
  */
 async function send({ path, method, body, headers, done, next, conflict, once }) {
-  const before = once && (await entriesWith(once));
   const answer = await api(path, { method, body: JSON.stringify(body), headers: { "content-type": "application/json", ...headers } });
   if (!answer.ok) return (answer.status === 412 && conflict) || reason(answer).replace(/^#\//, "");
-  const after = once && (await entriesWith(once));
-  if (once && before && after?.every((entry) => before.includes(entry))) return `Nothing was changed: the id ${once.id} was used before. To do this again, give another id.`;
-  const doubt = once && !(before && after) ? [`If the id ${once.id} was used before, nothing has changed: see the history.`] : [];
+  if (answer.json.repeated) return `Nothing was changed: the id ${once} was used before. To do this again, give another id.`;
   if (next) location.hash = next;
-  return report(done(answer.json), [...(answer.json.warnings ?? []), ...doubt]);
-}
-
-/**
- * @param {{ name: string, id: string }} once
- * @returns {Promise<string[] | undefined>} The entries of the customer's history that name this id.
- */
-async function entriesWith({ name, id }) {
-  /** @type {Change[] | undefined} */
-  const history = (await api(customerPath(name)).catch(() => undefined))?.json?.history;
-  return history?.filter(({ change }) => change.includes(id)).map((entry) => JSON.stringify(entry));
+  return report(done(answer.json), answer.json.warnings ?? []);
 }
 
 /**
@@ -209,7 +195,7 @@ export function restart({ name }, balances) {
     path: `${customerPath(name)}/restart`,
     method: "POST",
     body: { id: typed("id").trim(), reason: typed("reason") },
-    once: { name, id: typed("id").trim() },
+    once: typed("id").trim(),
     done: () => `${name} was restarted.`,
   }));
 }
@@ -272,7 +258,7 @@ export function topUp({ name }, policy) {
       path: `v1/buckets/${encodeURIComponent(policy.name)}/add?${query(values)}`,
       method: "POST",
       body: { amount, expires, id, reason: typed("reason") },
-      once: { name, id },
+      once: id,
       done: ({ limit }) => `${moved}. Its limit under ${policy.name} is now ${sumText(limit, policy)}.`,
     };
   });

@@ -174,6 +174,12 @@ pub struct BucketReset {
     pub waits_for: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unit: Option<UnitState>,
+    /// The bucket was unused, and its name is not registered and has no usage. Left out if false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unknown: bool,
+    /// Why this may not be what was meant.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 fn is_zero(tokens: &i64) -> bool {

@@ -21,7 +21,7 @@ pub struct CustomerState {
     /// Its limit under each policy with a `customer_key`, without top-ups. Lists leave it out.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub in_force: BTreeMap<String, Value>,
-    /// Its entries in the audit trail, newest first. Lists leave it out.
+    /// The last 50 things that were done to it, newest first. Lists leave it out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<CustomerHistoryEntry>,
     /// As in its activity. Only a GET of one customer has this and the next two.
@@ -31,6 +31,9 @@ pub struct CustomerState {
     pub denials: Option<Vec<DenialCount>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub incomplete: Option<Vec<String>>,
+    /// Only in the answer to a restart. True if its id was used before, so that nothing has changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repeated: Option<bool>,
 }
 
 /// `GET /v1/customers/{name}/activity`, which names that are not registered have too.
@@ -49,6 +52,13 @@ pub struct CustomerActivity {
     pub from: Option<String>,
     /// The regions that may have denied more: they gave no answer, had no room to count, or lost a file.
     pub incomplete: Vec<String>,
+    /// As for a customer. Free users and removed customers have one too. Left out if empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<CustomerHistoryEntry>,
+    /// The name is not registered, has spent nothing, and has no usage, history or `denials`. Left out if
+    /// false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unknown: bool,
 }
 
 /// What is left of one limit in all regions together, in whole tokens or permits.
@@ -72,7 +82,7 @@ pub struct Balance {
     pub used: Option<i64>,
     /// Without `usage`, it is unknown while a region does not answer, and if the name alone picks no bucket.
     pub remaining: Option<u64>,
-    /// What was used beyond the limit. Only a policy with `usage` has it.
+    /// What was used beyond the limit, and no reset has forgiven. Only a policy with `usage` has it.
     pub debt: Option<u64>,
     /// What the bucket lacks although its usage does not show it as spent. Only a quota with `usage` has it,
     /// unless it is `split` or a shadow.
@@ -216,6 +226,8 @@ pub struct ToppedUp {
     /// As in a balance. It is left out if no credit has a date.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expiring: Vec<Expiring>,
+    /// The id was used before, so nothing was added or taken back.
+    pub repeated: bool,
     /// Why this may not be what was meant.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

@@ -17,7 +17,8 @@
 -- 4  uncopied                       like `list`, of KEYS[2] alone
 -- 5  copied                         like `confirm`
 -- 6  drop      for KEYS[4], or 0    like `confirm`. With 0 the counts stay.
-local LIST, READ, CONFIRM, FIND, UNCOPIED, DROP = 0, 1, 2, 3, 4, 6
+-- 7  erase                          like `confirm`. The counts go, whatever their totals.
+local LIST, READ, CONFIRM, FIND, UNCOPIED, DROP, ERASE = 0, 1, 2, 3, 4, 6, 7
 local ID_CHARS = 22
 local SET_TTL_MS, REPORT_WITHIN_MS = '3456000000', '604800000'
 local refusal = enter()
@@ -82,6 +83,12 @@ for i, value in ipairs(values) do
   has_changed[i] = value and unpack_at('<d', value) ~= total
 end
 
+if step == ERASE then
+  redis.call('DEL', unpack(KEYS, 5))
+  redis.call('ZREM', KEYS[2], unpack(buckets))
+  redis.call('ZREM', KEYS[3], unpack(buckets))
+  return 'K'
+end
 if step == DROP then
   local gone, has_dropped = {}, false
   for i, value in ipairs(values) do

@@ -23,6 +23,7 @@ const FIND: u8 = 3;
 const LIST_UNCOPIED: u8 = 4;
 const COPIED: u8 = 5;
 const DROP: u8 = 6;
+const ERASE: u8 = 7;
 /// How many keys one step of a search looks at.
 const FIND_KEYS: i64 = 500;
 /// The length of a count in the argument of `usage.lua`, without its label.
@@ -95,6 +96,7 @@ impl SessionKeys {
             Mark::Reported { ago } => (step(CONFIRM, ago.0), &[][..]),
             Mark::Copied { ago } => (step(COPIED, ago.0), &[][..]),
             Mark::Final { drops_until } => (step(DROP, drops_until.unwrap_or_default().0), &buckets[..]),
+            Mark::Erased => (step(ERASE, 0), &[][..]),
         };
         for count in counts {
             rest.extend_from_slice(&count.bucket.0);

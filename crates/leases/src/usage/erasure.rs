@@ -1,0 +1,129 @@
+//! Deletes the counts of erased customers from the store and from the copies, since their labels have the
+//! name. `pool/apply/erase.rs` has all steps of an erasure.
+
+use super::{About, UsageReports};
+use crate::region::Region;
+use bytes::Bytes;
+use quorate_pool::{ConfirmErasures, ErasedNames, Op, RegionId};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_raft::Log;
+use quorate_store::{CountPage, KeyCursor, Mark, RegionStore, Session, StoreError, StoredCount};
+use tokio::task::JoinSet;
+
+/// The time before a search that has failed or come too early begins again.
+const SEARCH_AGAIN_AFTER: Micros = Micros::seconds(2);
+/// The time between two confirmations of one search, if the pool has not taken the first.
+const CONFIRM_AGAIN_AFTER: Micros = Micros::seconds(1);
+
+/// One search of the store, for all erasures up to a `number`.
+#[derive(Clone, Debug)]
+pub(super) struct Search {
+    names: ErasedNames,
+    number: u64,
+    session: Session,
+    /// No charge from before the erasures could still reach the store when it began.
+    is_last: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Eraser {
+    running: JoinSet<Result<Search, StoreError>>,
+    /// A search that is done, until the pool has its confirmation. Another would delete what a customer who
+    /// has come back has used since.
+    done: Option<Search>,
+    is_confirmation_due: bool,
+    next_at: Micros,
+}
+
+impl Eraser {
+    /// The search to confirm with the next report, if any.
+    pub(super) fn take_done(&mut self, session: Session) -> Option<Search> {
+        let is_due = std::mem::take(&mut self.is_confirmation_due);
+        self.done.clone().filter(|search| is_due && search.session == session)
+    }
+}
+
+impl UsageReports {
+    /// Searches the store in the background while the pool awaits that.
+    pub(super) fn erase(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        me: RegionId,
+        session: Session,
+        now: Micros,
+    ) {
+        if let Some(result) = self.eraser.running.try_join_next() {
+            let search = result.ok().and_then(|searched| {
+                searched.inspect_err(|error| quorate_logging::debug!(%error, "an erasure must wait")).ok()
+            });
+            self.eraser.done = search.filter(|search| search.is_last);
+            self.eraser.next_at = if self.eraser.done.is_some() { now } else { now + SEARCH_AGAIN_AFTER };
+        }
+        let (core, pool) = (region.core(), region.pool());
+        let first = pool.erasures().first_due_in(me);
+        self.eraser.done.take_if(|done| done.session != session || first.is_none_or(|of| of > done.number));
+        if first.is_none() || region.epoch().is_none() || !self.eraser.running.is_empty() {
+            return;
+        }
+        if self.eraser.done.is_some() {
+            if now >= self.eraser.next_at {
+                (self.eraser.is_confirmation_due, self.eraser.next_at) = (true, now + CONFIRM_AGAIN_AFTER);
+                self.pace.hurry();
+            }
+            return;
+        }
+        let Some(names) = pool.erasures().due_in(me).filter(|_| now >= self.eraser.next_at) else { return };
+        let (number, known) = (pool.erasures().last(), pool.erasures().buckets_due_in(me).collect());
+        drop(pool);
+        // What waits for the store has the name too. Replicas send theirs soon after an outage.
+        let has_just_resumed = !self.answered.is_within(super::LATE_MAX, now);
+        let awaits_replicas =
+            core.replicas().are_expected() && (has_just_resumed || self.awaits_deferred(core, |_| true, now));
+        let search = Search { names, number, session, is_last: !core.has_backlog() && !awaits_replicas };
+        let store = region.session_store();
+        self.eraser.running.spawn(async move { delete(&store, &search.names, known).await.map(|()| search) });
+    }
+
+    /// Makes an empty report, after which the pool takes no earlier one, and confirms the `search` with it.
+    pub(super) fn confirm_erasures(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        (me, epoch): (RegionId, u64),
+        session: Session,
+        Search { names, number, .. }: Search,
+        now: Micros,
+    ) {
+        self.copies.erase(|bucket, label| names.in_label(bucket, label));
+        let about = About::Store { data: session.dataset_id, gap: None };
+        self.report(region, (me, epoch), session, (about, Vec::new(), now), Micros::ZERO, now);
+        let confirm = ConfirmErasures { region: me, epoch, seq: self.seq, number };
+        self.unsent.iter_mut().for_each(|unsent| unsent.report.push(Op::ConfirmErasures(confirm)));
+    }
+}
+
+/// Deletes all counts with these `names`. If the store cannot be searched, those of the `known` buckets go.
+async fn delete(
+    store: &impl RegionStore,
+    names: &ErasedNames,
+    known: Vec<BucketId>,
+) -> Result<(), StoreError> {
+    let mut cursor = Some(KeyCursor::default());
+    while let Some(from) = cursor {
+        let CountPage::Found { mut counts, next, .. } = store.find_counts(from).await? else {
+            quorate_logging::warn!(
+                "Redis refuses SCAN, so an erasure deletes only the counts that had a row of usage; allow SCAN"
+            );
+            let count = |bucket| StoredCount { bucket, total: 0, label: Bytes::new() };
+            return store.mark_counts(known.into_iter().map(count).collect(), Mark::Erased).await;
+        };
+        counts.retain(|count| names.in_label(count.bucket, &count.label));
+        if !counts.is_empty() {
+            store.mark_counts(counts, Mark::Erased).await?;
+        }
+        cursor = next;
+        // The embedded store answers at once, and leases must not wait for all of its pages.
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}

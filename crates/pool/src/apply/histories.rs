@@ -1,0 +1,98 @@
+//! Writes customers' histories, and keeps rows of usage true to what operators correct.
+
+use super::customers::quota_of;
+use crate::Pool;
+use crate::customers::CustomerEventKind;
+use crate::entry::{Applied, ChangeNote, PolicyOutcome, ResetNote, SAFE_DEFAULTS, SetBucket};
+use crate::histories::{Corrected, HistoryChange};
+use crate::usage::Owner;
+use quorate_quota::amount::Tokens;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::policy::Mode;
+use quorate_quota::usage::Label;
+
+impl Pool {
+    /// Call this before the audit trail gets the same `changes`. The first call takes over its events.
+    pub(super) fn add_to_histories(
+        &mut self,
+        changes: impl IntoIterator<Item = (CustomerId, HistoryChange)>,
+        note: &ChangeNote,
+    ) {
+        if self.cluster.feature_level() < SAFE_DEFAULTS {
+            return;
+        }
+        if !self.histories.has_begun() {
+            for event in Vec::from_iter(self.limits.customers.events()).into_iter().rev() {
+                let made = (CustomerId::of(&event.customer), HistoryChange::Made(event.change.clone()));
+                self.histories.add([made], &event.note);
+            }
+        }
+        self.histories.add(changes, note);
+    }
+
+    /// Adds a top-up or restart to the customer's history and to the audit trail.
+    pub(super) fn record_change(&mut self, name: &str, change: CustomerEventKind, note: &ChangeNote) {
+        self.add_to_histories([(CustomerId::of(name), HistoryChange::Made(change.clone()))], note);
+        self.limits.customers.record(name, 1, change, note);
+    }
+
+    /// Notes that a top-up or restart has come again, and returns the outcome for that.
+    pub(super) fn record_repeat(
+        &mut self,
+        name: &str,
+        change: CustomerEventKind,
+        note: &ChangeNote,
+    ) -> PolicyOutcome {
+        let (id, revision) = (CustomerId::of(name), self.customers().revision());
+        // A late retry must not bring an erased name's notes back.
+        if self.customers().knows(id) || self.histories.of(id).next().is_some() {
+            self.add_to_histories([(id, HistoryChange::Repeated(Box::new(change)))], note);
+        }
+        match self.cluster.feature_level() >= SAFE_DEFAULTS {
+            true => PolicyOutcome::Repeated(revision),
+            false => PolicyOutcome::Customers(Ok(revision)),
+        }
+    }
+
+    /// Adds a reset or correction to the history of its bucket's customer, if it has one.
+    pub(super) fn record_correction(&mut self, reset: &ResetNote) {
+        let is_sold = self.policy_named(&reset.policy).is_some_and(|(_, policy)| policy.plans.is_some());
+        if is_sold && reset.bucket != BucketId::default() {
+            let (policy, values) = (crate::trail::cut(&reset.policy), crate::trail::cut(&reset.values));
+            let change = HistoryChange::Corrected(Box::new(Corrected { policy, values, left: reset.left }));
+            self.add_to_histories([(CustomerId::in_bucket(reset.bucket), change)], &reset.note);
+        }
+    }
+
+    /// Gives a bucket that has just been corrected a row, so that a search for low balances finds it.
+    pub(super) fn add_usage_row(&mut self, label: &Label, applied: &Applied) -> Option<()> {
+        let is_corrected = matches!(applied.policies, Some(PolicyOutcome::Reset(_)));
+        (is_corrected && self.usage.row(label.bucket).is_none()).then_some(())?;
+        let ((_, policy), book) = (self.policy_named(&label.period.policy)?, self.customers());
+        let owner = Owner { tenant: book.tenant(policy, label.bucket), is_meter: false };
+        let limit = quota_of(book, policy, label.bucket);
+        self.usage.add_repaid(label.clone(), (owner, limit), 0);
+        Some(())
+    }
+
+    /// Notes what a correction of a `split` quota with usage has added to its window.
+    pub(super) fn note_split_correction(&mut self, set: &SetBucket) -> Option<()> {
+        let (id, bucket) = (set.reset.policy, set.reset.bucket);
+        let policy = self.limits.policies.policy(id).filter(|policy| policy.mode == Mode::Split)?;
+        (self.cluster.feature_level() >= SAFE_DEFAULTS && policy.keeps_usage.is_some()).then_some(())?;
+        let window = self.limits.open_window(&self.cluster, id, bucket, set.start).ok()??;
+        let (whole, scale) = (self.quota_size(policy, bucket), policy.scale);
+        let wanted = set.left.map_or(whole, |left| left.or_zero().min(whole));
+        // Stores are ahead of the row, and their buckets include earlier corrections.
+        let spent = if set.spent.len() == self.cluster.holders().count() {
+            let in_stores: Tokens = set.spent.iter().map(|(.., spent)| *spent).sum();
+            scale.count(in_stores).saturating_add(self.split_corrections.added(bucket))
+        } else {
+            self.usage.row(bucket).map_or(0, |row| row.used)
+        };
+        let added = scale.count(wanted - whole).saturating_add(spent);
+        self.split_corrections.set(bucket, (added, window.end), self.cluster.now()?);
+        Some(())
+    }
+}

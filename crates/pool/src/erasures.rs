@@ -1,0 +1,206 @@
+//! The customers that were erased, by a hash of their names. Regions read this list to erase what the pool
+//! cannot reach: their stores, and their own files.
+
+use super::entry::{CustomerRefusal, RegionId};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{CustomerId, SharedMap};
+use quorate_quota::usage::{AdvanceLabel, Label, Values};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// The most erasures on the list. The oldest makes room, unless a region has yet to confirm it.
+pub const ERASURES_MAX: usize = 100_000;
+/// The most buckets that one erasure lists.
+pub const ERASED_BUCKETS_MAX: usize = 16_384;
+/// How long an erasure stays on the list for members that are down. Their denials last a shorter time.
+const LISTED_FOR: Micros = Micros::seconds(40 * 86_400);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Erasure {
+    pub customer: CustomerId,
+    /// The keys whose values name customers.
+    pub keys: Vec<Arc<str>>,
+    /// In cluster time.
+    pub at: Micros,
+}
+
+/// Empty below feature level 11. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Erasures {
+    /// By number. Numbers follow the time, so they also grow across a restore.
+    all: SharedMap<u64, Erasure>,
+    last: u64,
+    /// The first number that each region has yet to confirm.
+    awaited: BTreeMap<RegionId, u64>,
+    /// The buckets that had a row of usage, until all regions have confirmed the erasure.
+    buckets: SharedMap<u64, Arc<[BucketId]>>,
+    revision: u64,
+}
+
+impl Erasures {
+    /// The number of the last erasure, or 0.
+    #[must_use]
+    pub fn last(&self) -> u64 {
+        self.last
+    }
+
+    /// Grows with each erasure and each confirmation. The log before that may have an erased name.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Those after this number, oldest first.
+    pub fn after(&self, number: u64) -> impl Iterator<Item = &Erasure> {
+        self.all.range((Bound::Excluded(number), Bound::Unbounded)).map(|(_, erasure)| erasure)
+    }
+
+    /// Those from about this cluster time on, oldest first.
+    pub fn since(&self, time: Micros) -> impl Iterator<Item = &Erasure> {
+        self.after(number_at(time))
+    }
+
+    /// Whether the region has yet to confirm an erasure.
+    #[must_use]
+    pub fn awaits(&self, region: RegionId) -> bool {
+        self.awaited.contains_key(&region)
+    }
+
+    /// The number of the first erasure that the region has yet to confirm.
+    #[must_use]
+    pub fn first_due_in(&self, region: RegionId) -> Option<u64> {
+        self.awaited.get(&region).copied()
+    }
+
+    /// The names that the region has yet to erase from its store, if any.
+    #[must_use]
+    pub fn due_in(&self, region: RegionId) -> Option<ErasedNames> {
+        Some(self.after(self.awaited.get(&region)?.saturating_sub(1)).collect())
+    }
+
+    /// The buckets that had usage under those names, for a store that cannot be searched.
+    pub fn buckets_due_in(&self, region: RegionId) -> impl Iterator<Item = BucketId> {
+        let first = self.awaited.get(&region).copied().unwrap_or(u64::MAX);
+        self.buckets.range(first..).flat_map(|(_, buckets)| buckets.iter().copied())
+    }
+
+    pub(super) fn make_room(&mut self) -> Result<(), CustomerRefusal> {
+        if self.all.len() >= ERASURES_MAX {
+            let (oldest, _) = self.oldest_confirmed().ok_or(CustomerRefusal::TooManyErasures)?;
+            self.all.remove_cow(&oldest);
+        }
+        Ok(())
+    }
+
+    /// Lists an erasure, which these `regions` must confirm.
+    pub(super) fn add(
+        &mut self,
+        erasure: Erasure,
+        buckets: &[BucketId],
+        regions: impl Iterator<Item = RegionId>,
+    ) {
+        self.last = self.last.saturating_add(1).max(number_at(erasure.at));
+        self.all.insert_cow(self.last, erasure);
+        self.buckets.insert_cow(self.last, buckets.iter().take(ERASED_BUCKETS_MAX).copied().collect());
+        regions.for_each(|region| _ = self.awaited.entry(region).or_insert(self.last));
+        self.revision = self.revision.saturating_add(1);
+    }
+
+    /// The region's store has no count of the erasures up to this `number`.
+    pub(super) fn confirm(&mut self, region: RegionId, number: u64) {
+        if self.awaited.get(&region).is_some_and(|first| *first <= number) {
+            match number < self.last {
+                true => self.awaited.insert(region, number.saturating_add(1)),
+                false => self.awaited.remove(&region),
+            };
+            self.revision = self.revision.saturating_add(1);
+        }
+    }
+
+    /// Stops waiting for regions that have left, and drops a little of what is no longer needed at cluster
+    /// time `now`.
+    pub(super) fn sweep(&mut self, now: Micros, is_member: impl Fn(RegionId) -> bool) {
+        let awaited = self.awaited.len();
+        self.awaited.retain(|region, _| is_member(*region));
+        self.revision = self.revision.saturating_add((self.awaited.len() < awaited).into());
+        let oldest = self.buckets.into_iter().next().map(|(number, _)| *number);
+        if let Some(number) = oldest.filter(|number| self.is_confirmed(*number)) {
+            self.buckets.remove_cow(&number);
+        }
+        if let Some((number, _)) = self.oldest_confirmed().filter(|(_, at)| *at + LISTED_FOR <= now) {
+            self.all.remove_cow(&number);
+        }
+    }
+
+    fn oldest_confirmed(&self) -> Option<(u64, Micros)> {
+        let (number, oldest) = self.all.into_iter().next()?;
+        self.is_confirmed(*number).then_some((*number, oldest.at))
+    }
+
+    fn is_confirmed(&self, number: u64) -> bool {
+        self.awaited.values().all(|first| number < *first)
+    }
+}
+
+fn number_at(time: Micros) -> u64 {
+    time.0.try_into().unwrap_or(0)
+}
+
+/// Recognizes some erased names by their hashes.
+#[derive(Clone, Debug, Default)]
+pub struct ErasedNames {
+    customers: BTreeSet<CustomerId>,
+    keys: BTreeSet<Arc<str>>,
+}
+
+impl<'a> FromIterator<&'a Erasure> for ErasedNames {
+    fn from_iter<I: IntoIterator<Item = &'a Erasure>>(erasures: I) -> Self {
+        let mut names = Self::default();
+        for Erasure { customer, keys, .. } in erasures {
+            names.customers.insert(*customer);
+            names.keys.extend(keys.iter().cloned());
+        }
+        names
+    }
+}
+
+impl ErasedNames {
+    #[must_use]
+    pub fn contains(&self, customer: CustomerId) -> bool {
+        self.customers.contains(&customer)
+    }
+
+    /// Whether one of them owns the bucket, or is named by its `values`. A policy without a `customer_key`
+    /// has the name only there.
+    #[must_use]
+    pub fn in_values(&self, bucket: BucketId, values: &Values) -> bool {
+        let is_erased = |(key, value)| self.keys.contains(key) && self.contains(CustomerId::of(value));
+        self.contains(CustomerId::in_bucket(bucket)) || values.entries().any(is_erased)
+    }
+
+    /// The same for a count with this encoded label.
+    #[must_use]
+    pub fn in_label(&self, bucket: BucketId, label: &[u8]) -> bool {
+        let of_advance = || AdvanceLabel::decode(label).map(|of| (of.credit.bucket, of.values));
+        let decoded = Label::decode(label).map(|of| (of.bucket, of.values)).or_else(of_advance);
+        let (bucket, values) = decoded.unwrap_or((bucket, Values::default()));
+        self.in_values(bucket, &values)
+    }
+
+    /// The same for values as operators read them, such as `customer=acme, model=large`.
+    #[must_use]
+    pub fn in_text(&self, bucket: BucketId, values: &str) -> bool {
+        let has_value = |rest: &str| {
+            // A name may have a comma too.
+            let ends = rest.match_indices(", ").map(|(end, _)| end).chain([rest.len()]);
+            ends.filter_map(|end| rest.get(..end)).any(|value| self.contains(CustomerId::of(value)))
+        };
+        let later = values.match_indices(", ").filter_map(|(at, _)| values.get(at..)?.strip_prefix(", "));
+        let mut pairs = std::iter::once(values).chain(later).filter_map(|pair| pair.split_once('='));
+        self.contains(CustomerId::in_bucket(bucket))
+            || pairs.any(|(key, rest)| self.keys.contains(key) && has_value(rest))
+    }
+}

@@ -1,0 +1,116 @@
+//! What people have done to each customer. Each has room of its own, so no import empties another's.
+
+use super::customers::CustomerEventKind;
+use super::entry::ChangeNote;
+use super::trail;
+use quorate_quota::amount::Tokens;
+use quorate_quota::customers::{CustomerId, SharedMap};
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The most entries of one customer.
+pub const HISTORY_MAX: usize = 50;
+/// The most entries of all customers together. Beyond that, the oldest go.
+const ENTRIES_MAX: usize = 4_000_000;
+
+/// What an entry of a customer's history tells.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HistoryChange {
+    Made(CustomerEventKind),
+    /// A top-up or restart came again with its id, and changed nothing.
+    Repeated(Box<CustomerEventKind>),
+    Corrected(Box<Corrected>),
+}
+
+/// An operator has reset or set one of the customer's buckets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Corrected {
+    pub policy: String,
+    /// As in a [`ResetNote`](super::ResetNote), like `left`.
+    pub values: String,
+    pub left: Option<Tokens>,
+}
+
+/// Empty below feature level 11. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Histories {
+    /// By customer and number, each with the key of its note.
+    entries: SharedMap<(CustomerId, u64), (HistoryChange, u64)>,
+    /// The customer of each number.
+    customers: SharedMap<u64, CustomerId>,
+    /// Each with the number of entries that share it, as those of an import do.
+    notes: SharedMap<u64, (Arc<ChangeNote>, u64)>,
+    last_number: u64,
+}
+
+impl Histories {
+    pub(super) fn has_begun(&self) -> bool {
+        self.last_number > 0
+    }
+
+    /// Oldest first.
+    pub(super) fn of(&self, customer: CustomerId) -> impl Iterator<Item = (&HistoryChange, &ChangeNote)> {
+        let entries = self.entries.range((customer, 0)..=(customer, u64::MAX));
+        entries.filter_map(|(_, (change, note))| Some((change, &*self.notes.get(note)?.0)))
+    }
+
+    /// Adds the `changes` that were made together.
+    pub(super) fn add(
+        &mut self,
+        changes: impl IntoIterator<Item = (CustomerId, HistoryChange)>,
+        note: &ChangeNote,
+    ) {
+        let (note_key, note) = (self.last_number.saturating_add(1), Arc::new(trail::bounded(note)));
+        for (customer, change) in changes {
+            if let Some(number) = self.giving_way(customer, &change) {
+                self.remove(customer, number);
+            }
+            self.last_number = self.last_number.saturating_add(1);
+            self.entries.insert_cow((customer, self.last_number), (change, note_key));
+            self.customers.insert_cow(self.last_number, customer);
+            let (_, users) = self.notes.get_or_insert_cow(note_key, || (Arc::clone(&note), 0));
+            *users = users.saturating_add(1);
+            let oldest = self.customers.into_iter().next().map(|(number, customer)| (*number, *customer));
+            if let Some((number, customer)) = oldest.filter(|_| self.customers.len() > ENTRIES_MAX) {
+                self.remove(customer, number);
+            }
+        }
+    }
+
+    /// The number of the entry that `next` replaces. A repeat replaces the one before it, so that retries
+    /// push nothing else out. The last restart always stays, since it explains the anchor.
+    fn giving_way(&self, customer: CustomerId, next: &HistoryChange) -> Option<u64> {
+        let all = Vec::from_iter(self.numbered(customer));
+        let is_repeat = matches!(next, HistoryChange::Repeated(_));
+        let same = all.iter().find(|(_, change)| is_repeat && *change == next);
+        let restart = all.iter().rfind(|(_, change)| change.is_restart());
+        let oldest = all.iter().find(|entry| Some(*entry) != restart).filter(|_| all.len() >= HISTORY_MAX);
+        same.or(oldest).map(|(number, _)| *number)
+    }
+
+    pub(super) fn erase(&mut self, customer: CustomerId) {
+        for number in Vec::from_iter(self.numbered(customer).map(|(number, _)| number)) {
+            self.remove(customer, number);
+        }
+    }
+
+    fn numbered(&self, customer: CustomerId) -> impl Iterator<Item = (u64, &HistoryChange)> {
+        let entries = self.entries.range((customer, 0)..=(customer, u64::MAX));
+        entries.map(|((_, number), (change, _))| (*number, change))
+    }
+
+    fn remove(&mut self, customer: CustomerId, number: u64) {
+        self.customers.remove_cow(&number);
+        let Some((_, note_key)) = self.entries.remove_cow(&(customer, number)) else { return };
+        match self.notes.get_mut_cow(&note_key) {
+            Some((_, users @ 2..)) => *users = users.saturating_sub(1),
+            _ => drop(self.notes.remove_cow(&note_key)),
+        }
+    }
+}
+
+impl HistoryChange {
+    pub(super) fn is_restart(&self) -> bool {
+        matches!(self, Self::Made(CustomerEventKind::Restarted { .. }))
+    }
+}

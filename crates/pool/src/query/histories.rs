@@ -1,0 +1,58 @@
+//! Reads what people have done to customers.
+
+use crate::Pool;
+use crate::customers::CustomerEventKind;
+use crate::entry::ChangeNote;
+use crate::erasures::Erasures;
+use crate::histories::HistoryChange;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use std::collections::BTreeMap;
+
+impl Pool {
+    /// Newest first. Below feature level 11 it has only what is still in the audit trail.
+    #[must_use]
+    pub fn customer_history(&self, customer: CustomerId) -> Vec<(HistoryChange, &ChangeNote)> {
+        if !self.histories.has_begun() {
+            let own = self.customer_events().filter(|event| CustomerId::of(&event.customer) == customer);
+            return own.map(|event| (HistoryChange::Made(event.change.clone()), &event.note)).collect();
+        }
+        let mut all = Vec::from_iter(self.histories.of(customer).map(|(of, note)| (of.clone(), note)));
+        all.reverse();
+        all
+    }
+
+    /// The customer's anchor, if a restart has set it.
+    #[must_use]
+    pub fn anchor_of_restart(&self, customer: CustomerId) -> Option<Micros> {
+        let anchor = self.customers().get(customer)?.anchor()?;
+        let sets_anchor = |(change, _): &(HistoryChange, _)| match change {
+            HistoryChange::Made(CustomerEventKind::Set(terms)) => terms.anchor != Some(anchor),
+            HistoryChange::Made(CustomerEventKind::Removed) => true,
+            _ => change.is_restart(),
+        };
+        self.customer_history(customer).into_iter().find(sets_anchor)?.0.is_restart().then_some(anchor)
+    }
+
+    /// The whole tokens that resets and corrections have added to a quota's running window. It may be
+    /// negative.
+    #[must_use]
+    pub fn corrected(&self, bucket: BucketId) -> i64 {
+        let added = self.limits.corrections.added(&bucket);
+        let pooled = self.ledgers.policy_of(bucket).map_or(0, |policy| self.scale(policy).count(added));
+        pooled.saturating_add(self.split_corrections.added(bucket))
+    }
+
+    /// The same for all buckets that have any.
+    #[must_use]
+    pub fn all_corrected(&self) -> BTreeMap<BucketId, i64> {
+        let buckets = self.limits.corrections.adjusted().chain(self.split_corrections.buckets());
+        buckets.map(|bucket| (bucket, self.corrected(bucket))).collect()
+    }
+
+    #[must_use]
+    pub fn erasures(&self) -> &Erasures {
+        &self.erasures
+    }
+}

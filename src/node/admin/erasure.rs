@@ -1,0 +1,184 @@
+//! Erases a customer at an operator's request. `pool/apply/erase.rs` has the steps that follow.
+
+mod stakes;
+
+use super::activity::{self, only_bucket};
+use super::customers::{commit, refused, time_text};
+use super::known;
+use super::proposal::{COMMIT_TIMEOUT, catch_up, check_level, note};
+use super::resets::spent_by_region;
+use crate::node::denials::KEPT_MINUTES;
+use crate::node::member::MemberDaemon;
+use crate::node::overview::STALE_AFTER;
+use futures::future::join_all;
+use quorate_clock as clock;
+use quorate_config::error::excerpt;
+use quorate_limiter::denial_log::Minute;
+use quorate_pool::{ERASED_BUCKETS_MAX, Erase, ErasedNames, Erasure, Op, Pool, ResetBucket, SetBucket};
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_server::admin::{ApplyError, EraseRequest, TimeRange, WriteOptions};
+use quorate_server::state::{CustomerErased, MoneyState};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Replicas may send charges for a minute after an outage. Then the store is searched, and the log replaced.
+const GONE_WITHIN: Micros = Micros::seconds(120);
+/// Searching and snapshots take a second longer for each so many ledgers, customers and rows.
+const ITEMS_PER_SECOND: i64 = 10_000;
+/// The most balances of credit whose spending the regions are asked about.
+const CREDITS_MAX: usize = 64;
+/// The key that `quorate usage --customer` goes by in a policy without a `customer_key`.
+const USUAL_KEY: &str = "customer";
+const OUT_OF_REACH: [&str; 5] = [
+    "backups from `quorate snapshot save`, copies of a `data_dir`, and exports",
+    "logs, traces and metrics that were collected",
+    "Redis' append-only file until its next rewrite, and its earlier dumps",
+    "keys that Redis has kept of data which a region gave up, as after a failover",
+    "policies that name the customer, and reasons that were given for other changes",
+];
+
+/// `stored` is the redacted form of the request's name.
+pub(super) async fn erase(
+    daemon: &MemberDaemon,
+    stored: &str,
+    EraseRequest { name, max_at_stake, options }: EraseRequest,
+) -> Result<CustomerErased, ApplyError> {
+    let (WriteOptions { by, reason, dry_run }, id) = (options, CustomerId::of(stored));
+    let keys = customer_keys(&daemon.raft().pool().read());
+    let names = ErasedNames::from_iter([&Erasure { customer: id, keys: keys.clone(), at: Micros::ZERO }]);
+    let all_denials = TimeRange { from: Some(Minute::now().plus(-KEPT_MINUTES).start()), to: None };
+    let (activity, other_rows, credits) = tokio::join!(
+        activity::of(daemon, &name, stored, all_denials),
+        other_rows(daemon, id, names.clone()),
+        emptied_credits(daemon, (&name, id)),
+    );
+    let other_rows = other_rows?;
+
+    let (rows, money, size) = {
+        let pool = daemon.raft().pool();
+        let pool = pool.read();
+        if other_rows.is_empty() && !known::has_trace(&pool, id, &names) && !known::has_called(&activity) {
+            return Err(nothing_known(&name, &activity.incomplete));
+        }
+        let others = other_rows.iter().filter_map(|bucket| pool.usage().row(*bucket));
+        let rows = Vec::from_iter(pool.usage().rows(Some(id), None).chain(others));
+        (rows.len() as u64, stakes::of(&pool, &rows, &activity), pool.size())
+    };
+    let nameless = |text: &str| text.replace(&name, "…").replace(stored, "…");
+    let (by, reason) = (nameless(&by), nameless(&reason));
+    let note = note(daemon, by.clone(), reason.clone());
+    let op = Op::Erase(Box::new(Erase { customer: id, keys, other_rows, credits, note }));
+    check_level(daemon, &op)?;
+    if !dry_run {
+        if MoneyState::exceed(&money, max_at_stake) {
+            return Err(at_stake(&money));
+        }
+        commit(daemon, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
+        quorate_logging::info!(rows, by, reason, "a customer was erased through the admin listener");
+        // Until a region has confirmed, it does not count what the name uses anew.
+        catch_up(|| {
+            let pool = daemon.raft().pool();
+            let pool = pool.read();
+            !pool.members().any(|member| pool.erasures().awaits(member.id))
+        })
+        .await;
+    }
+    let takes = GONE_WITHIN + Micros::seconds(i64::try_from(size).unwrap_or(0) / ITEMS_PER_SECOND);
+    Ok(CustomerErased {
+        dry_run,
+        registered: activity.registered,
+        rows,
+        money,
+        gone_by: time_text(clock::wall() + takes),
+        waits_for: away(daemon),
+        out_of_reach: OUT_OF_REACH.map(str::to_owned).into(),
+    })
+}
+
+fn customer_keys(pool: &Pool) -> Vec<Arc<str>> {
+    let keys = pool.policies().filter_map(|view| view.policy.customer_key().map(Arc::from));
+    Vec::from_iter(BTreeSet::from_iter(keys.chain([USUAL_KEY.into()])))
+}
+
+/// The rows that have the name without being the customer's own. It walks a copy of the table.
+async fn other_rows(
+    daemon: &MemberDaemon,
+    id: CustomerId,
+    names: ErasedNames,
+) -> Result<Vec<BucketId>, ApplyError> {
+    let usage = daemon.raft().pool().read().usage().clone();
+    let walk = move || {
+        let others = usage.rows(None, None).filter(|row| CustomerId::in_bucket(row.bucket) != id);
+        let named = others.filter(|row| names.in_values(row.bucket, row.values));
+        Vec::from_iter(named.map(|row| row.bucket).take(ERASED_BUCKETS_MAX + 1))
+    };
+    match tokio::task::spawn_blocking(walk).await {
+        Ok(rows) if rows.len() > ERASED_BUCKETS_MAX => Err(ApplyError::Refused(format!(
+            "more than {ERASED_BUCKETS_MAX} rows of policies without a `customer_key` have this name; \
+             give those policies one, and erase it once their `keep` has passed"
+        ))),
+        Ok(rows) => Ok(rows),
+        Err(_) => Err(ApplyError::Unavailable("the daemon is stopping; ask another region".into())),
+    }
+}
+
+/// A correction to 0 for each of the customer's prepaid credits that was ever used.
+async fn emptied_credits(daemon: &MemberDaemon, (name, id): (&str, CustomerId)) -> Vec<SetBucket> {
+    let mut credits = Vec::new();
+    {
+        let pool = daemon.raft().pool();
+        let (pool, now) = (pool.read(), daemon.core().time().now().unwrap_or_default());
+        for view in pool.policies().filter(|view| view.policy.is_prepaid()) {
+            let Some(start) = view.policy.window_at(now).map(|window| window.start) else { continue };
+            let only = only_bucket(daemon.core().redaction(), view.policy, (name, id));
+            let only = only.and_then(|bucket| view.policy.window_bucket(bucket, start));
+            let is_its = |bucket: &BucketId| pool.ledgers().policy_of(*bucket) == Some(view.id);
+            let buckets =
+                BTreeSet::from_iter(pool.customers().adjusted_buckets(id).filter(is_its).chain(only));
+            credits.extend(buckets.into_iter().map(|of| (view.id, Arc::clone(&view.policy.name), of, start)));
+        }
+    }
+    let sets = credits.into_iter().take(CREDITS_MAX).map(|(policy, name, bucket, start)| async move {
+        let spent = spent_by_region(daemon, &name, bucket).await;
+        let has_ledger = daemon.raft().pool().read().ledgers().policy_of(bucket).is_some();
+        let is_used = has_ledger || spent.iter().any(|(.., spent)| spent.is_positive());
+        let reset = ResetBucket { policy, bucket, by: String::new(), reason: String::new() };
+        is_used.then_some(SetBucket { reset, start: Some(start), left: Some(Tokens::ZERO), spent })
+    });
+    join_all(sets).await.into_iter().flatten().collect()
+}
+
+/// The members that cannot erase now.
+fn away(daemon: &MemberDaemon) -> Vec<String> {
+    let (peers, lacks_store) = (daemon.raft().status().peers, daemon.store().health().down.is_some());
+    let overview = daemon.overview().data();
+    let has_no_store = |region: &str| {
+        let report = overview.peer_reports.get(region).filter(|(at, _)| at.elapsed() < STALE_AFTER);
+        report.is_some_and(|(_, report)| report.region.store.why.is_some())
+    };
+    let away = peers.iter().filter(|peer| !peer.reachable || has_no_store(&peer.region));
+    let own = lacks_store.then_some(&daemon.config().region);
+    away.map(|peer| &peer.region).chain(own).map(ToString::to_string).collect()
+}
+
+fn nothing_known(name: &str, unheard: &[String]) -> ApplyError {
+    let doubt = match unheard {
+        [] => String::new(),
+        _ => format!(", or try again once {} can tell of its denials", unheard.join(", ")),
+    };
+    ApplyError::NotFound(format!(
+        "nothing is known of {}, so nothing was erased; check the spelling{doubt}",
+        excerpt(name)
+    ))
+}
+
+fn at_stake(money: &[MoneyState]) -> ApplyError {
+    let stakes = Vec::from_iter(money.iter().map(|stake| &*stake.text)).join("; ");
+    ApplyError::Refused(format!(
+        "nothing was erased, because money is at stake: {stakes}. Bill and refund that first, and then \
+         accept it with --yes, or with `max_at_stake=any` in the API"
+    ))
+}

@@ -1,0 +1,60 @@
+//! The money that an erasure puts at stake.
+
+use quorate_pool::{Pool, UsageRow};
+use quorate_quota::limit::Period;
+use quorate_server::state::{Balance, CustomerActivity, MoneyState, UnitState, amount_text};
+use std::collections::BTreeMap;
+
+/// For a customer with these `rows` of usage and this `activity`.
+pub(super) fn of(pool: &Pool, rows: &[UsageRow<'_>], activity: &CustomerActivity) -> Vec<MoneyState> {
+    let is_prepaid =
+        |name: &str| pool.policies().any(|of| *of.policy.name == *name && of.policy.is_prepaid());
+    let balances = activity.balances.iter().flat_map(|of| {
+        let prepaid = is_prepaid(&of.policy);
+        [unspent(of, prepaid, activity.registered), owed(of).filter(|_| prepaid)]
+    });
+    unbilled(pool, rows).chain(balances.flatten()).collect()
+}
+
+/// Nothing tells which final rows were billed, so they count too. Credit was paid beforehand.
+fn unbilled(pool: &Pool, rows: &[UsageRow<'_>]) -> impl Iterator<Item = MoneyState> {
+    let mut sums = BTreeMap::<(&str, bool), u64>::new();
+    let ends = |row: &&UsageRow<'_>| row.period.window != Period::Never.window_at(row.period.window.start);
+    for row in rows.iter().filter(|row| row.used > 0).filter(ends) {
+        let sum = sums.entry((&*row.period.policy, row.is_final)).or_default();
+        *sum = sum.saturating_add(row.used.unsigned_abs());
+    }
+    sums.into_iter().map(|((policy, is_final), amount)| {
+        let unit =
+            pool.policies().find(|of| *of.policy.name == *policy).and_then(|of| UnitState::of(of.policy));
+        let used = amount_text(unit.as_ref(), amount);
+        let text = match is_final {
+            true => format!("{used} of usage of `{policy}` in final rows is lost, unless it was billed"),
+            false => format!("{used} of unbilled usage of `{policy}` in open rows is lost"),
+        };
+        stake(policy, (MoneyState::GIVEN_AWAY, amount, !is_final), text)
+    })
+}
+
+/// What is left of a credit, or of a quota's top-ups.
+fn unspent(of: &Balance, is_prepaid: bool, is_registered: bool) -> Option<MoneyState> {
+    let (amount, exact) = match (is_prepaid, is_registered) {
+        (true, true) => (of.remaining.unwrap_or(of.limit), of.remaining.is_some()),
+        // A removed customer would get this back with its next registration.
+        (true, false) => (of.top_ups.saturating_sub(of.used.unwrap_or(0).max(0).unsigned_abs()), false),
+        (false, _) => (of.top_ups.min(of.remaining.unwrap_or(u64::MAX)), of.remaining.is_some()),
+    };
+    let what = if is_prepaid { "unspent credit" } else { "unspent top-ups" };
+    let text = format!("{} of {what} of `{}` is voided", amount_text(of.unit.as_ref(), amount), of.policy);
+    (amount > 0).then(|| stake(&of.policy, (MoneyState::VOIDED, amount, exact), text))
+}
+
+fn owed(of: &Balance) -> Option<MoneyState> {
+    let debt = of.debt.filter(|debt| *debt > 0)?;
+    let text = format!("a debt of {} on `{}` is forgiven", amount_text(of.unit.as_ref(), debt), of.policy);
+    Some(stake(&of.policy, (MoneyState::GIVEN_AWAY, debt, true), text))
+}
+
+fn stake(policy: &str, (effect, amount, exact): (&str, u64, bool), text: String) -> MoneyState {
+    MoneyState { policy: policy.into(), effect: effect.into(), amount, customers: 1, exact, text }
+}

@@ -1,0 +1,25 @@
+//! Whether anything is known of a name. If not, it may be misspelt.
+
+use quorate_pool::{ErasedNames, Pool};
+use quorate_quota::customers::CustomerId;
+use quorate_server::state::CustomerActivity;
+
+/// Whether the name is or lately was registered, or has usage.
+pub(super) fn is_customer(pool: &Pool, id: CustomerId) -> bool {
+    pool.customers().get(id).is_some() || pool.usage().rows(Some(id), None).next().is_some()
+}
+
+/// Whether the pool has the name anywhere but in rows of policies without a `customer_key`.
+pub(super) fn has_trace(pool: &Pool, id: CustomerId, names: &ErasedNames) -> bool {
+    is_customer(pool, id)
+        || pool.customers().knows(id)
+        || !pool.customer_history(id).is_empty()
+        || pool.trail().resets().any(|(_, reset)| names.in_text(reset.bucket, &reset.values))
+        || pool.pauses().iter().any(|(bucket, pause)| names.in_text(bucket, &pause.values))
+}
+
+/// Whether the name was denied, or has just spent something that its usage does not show yet.
+pub(super) fn has_called(activity: &CustomerActivity) -> bool {
+    !activity.denials.is_empty()
+        || activity.balances.iter().any(|of| of.remaining.is_some_and(|remaining| remaining < of.limit))
+}

@@ -1,0 +1,62 @@
+//! Drops the denials of erased customers, also of those that were erased while this member was down.
+
+use super::{FOLDER, lock, new_counts, save, update};
+use crate::node::member::MemberDaemon;
+use quorate_limiter::denial_log::{Minute, Tally};
+use quorate_os::durable;
+use quorate_pool::{ErasedNames, Erasures};
+use quorate_quota::amount::Micros;
+use std::io;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+
+/// Has the number of the last erasure that the files are free of. It lies beside their folder.
+const EXTENSION: &str = "erased";
+/// A replica normally hands its denials over within this time.
+const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
+/// A replica that cannot reach its member keeps them for less than this.
+const KEPT_BY_REPLICAS: Micros = Micros::seconds(2 * 3_600);
+
+#[derive(Default)]
+pub(super) struct Eraser {
+    /// The number of the last erasure that is done. `None` until it is read from the disk.
+    done: Option<u64>,
+}
+
+impl Eraser {
+    /// Follows the pool's erasures. Returns the first failure of the disk.
+    pub(super) async fn step(&mut self, daemon: &MemberDaemon) -> Option<io::Error> {
+        let last = Some(daemon.raft().pool().read().erasures().last()).filter(|last| *last > 0)?;
+        let path = daemon.config().data_dir.join(FOLDER).with_extension(EXTENSION);
+        if self.done.is_none() {
+            let path = path.clone();
+            let saved = spawn_blocking(move || std::fs::read_to_string(path)).await.ok()?;
+            self.done = Some(saved.ok().and_then(|text| text.parse().ok()).unwrap_or(0));
+        }
+        let done = self.done.filter(|done| *done < last)?;
+        let names: ErasedNames = daemon.raft().pool().read().erasures().after(done).collect();
+        if !daemon.replicas().is_empty() {
+            tokio::time::sleep(HANDED_OVER_WITHIN).await;
+        }
+        let history = lock(daemon).await;
+        update(daemon, history, new_counts(daemon), move |history| history.erase(|id| names.contains(id)))
+            .await?;
+        if let Some(error) = save(daemon).await {
+            return Some(error);
+        }
+        let noted =
+            spawn_blocking(move || durable::replace(&path, last.to_string().as_bytes())).await.ok()?;
+        self.done = Some(last);
+        noted.err()
+    }
+}
+
+/// Drops from `tallies` what replicas have counted before an erasure, and hand over only now.
+pub(super) fn drop_late(tallies: &mut [Tally], erasures: &Erasures, now: Minute) {
+    for erasure in erasures.since(now.start() - KEPT_BY_REPLICAS) {
+        for tally in tallies.iter_mut().filter(|tally| tally.minute < Minute::at(erasure.at)) {
+            tally.by_cause.retain(|(customer, ..), _| *customer != erasure.customer);
+            tally.names.remove(&erasure.customer);
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Keeps erased names out of the events and the busiest buckets.
+
+use super::state::describe;
+use crate::node::member::MemberDaemon;
+use quorate_limiter::meter::MeterReading;
+use quorate_pool::ErasedNames;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+
+/// The meter forgets an idle bucket sooner.
+const METERED_FOR: Micros = Micros::seconds(300);
+
+/// Drops the events of customers that were erased since the last call, or while this member was down.
+pub fn erase_events(daemon: &MemberDaemon) {
+    let seen = daemon.overview().data().journal.seen_erasure;
+    let (last, names) = {
+        let pool = daemon.raft().pool();
+        let pool = pool.read();
+        (pool.erasures().last(), pool.erasures().after(seen).collect::<ErasedNames>())
+    };
+    if last > seen {
+        daemon.overview().data().journal.erase(last, |text| is_about(text, &names));
+        let feed = &daemon.overview().feed;
+        feed.publish(quorate_server::admin::document(&describe(daemon)));
+        feed.drop_messages();
+    }
+}
+
+/// Whether this is the [event of a reset](super::trail::resets_after) of one of the `names`.
+fn is_about(event: &str, names: &ErasedNames) -> bool {
+    let Some((_, rest)) = event.split_once(": the bucket ") else { return false };
+    rest.match_indices(" was ").any(|(end, _)| names.in_text(BucketId::default(), &rest[..end]))
+}
+
+/// Hides the buckets of erased customers that have not called again.
+pub fn hide_erased(daemon: &MemberDaemon, reading: &mut MeterReading) {
+    let since = daemon.core().time().now().unwrap_or_default() - METERED_FOR;
+    let names: ErasedNames = daemon.raft().pool().read().erasures().since(since).collect();
+    reading.buckets.retain(|of| of.idle == 0 || !names.in_text(of.bucket, &of.label));
+}
