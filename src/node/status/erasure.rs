@@ -1,7 +1,9 @@
 //! Keeps erased names out of the events and the busiest buckets.
 
+use super::bucket::parse_bucket_id;
 use super::state::describe;
 use crate::node::member::MemberDaemon;
+use crate::node::overview::STALE_AFTER;
 use quorate_limiter::meter::MeterReading;
 use quorate_pool::ErasedNames;
 use quorate_quota::amount::Micros;
@@ -32,9 +34,14 @@ fn is_about(event: &str, names: &ErasedNames) -> bool {
     rest.match_indices(" was ").any(|(end, _)| names.in_text(BucketId::default(), &rest[..end]))
 }
 
-/// Hides the buckets of erased customers that have not called again.
+/// Hides the buckets of erased customers that have not called again: in this region's `reading`, and in the
+/// last reports of regions that are away.
 pub fn hide_erased(daemon: &MemberDaemon, reading: &mut MeterReading) {
     let since = daemon.core().time().now().unwrap_or_default() - METERED_FOR;
     let names: ErasedNames = daemon.raft().pool().read().erasures().since(since).collect();
     reading.buckets.retain(|of| of.idle == 0 || !names.in_text(of.bucket, &of.label));
+    let mut overview = daemon.overview().data();
+    for (_, report) in overview.peer_reports.values_mut().filter(|(at, _)| at.elapsed() >= STALE_AFTER) {
+        report.buckets.retain(|of| !names.in_text(parse_bucket_id(&of.bucket).unwrap_or_default(), &of.what));
+    }
 }

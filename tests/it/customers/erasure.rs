@@ -180,7 +180,7 @@ async fn three_regions_keep_no_copy_of_the_name_although_one_was_down() {
 
 #[tokio::test]
 async fn a_witness_and_the_book_of_replicas_lose_the_name_too() {
-    let plan = Plan { policies: POLICIES.into(), env: Plan::patient(), ..Plan::default() };
+    let plan = Plan { policies: POLICIES.into(), ..Plan::default() };
     let cluster = Cluster::start_among(plan, "", &[REGIONS[2]]).await;
     let admin = cluster.daemons[0].admin();
     put(&admin, NAME, json!({ "anchor": "2026-03-17", "limits": { "plan": 5_000 } })).await;
@@ -200,7 +200,7 @@ async fn a_witness_and_the_book_of_replicas_lose_the_name_too() {
 
 #[tokio::test]
 async fn an_erasure_names_the_money_at_stake_and_a_name_that_returns_starts_anew() {
-    let settings = Settings { redis: None, env: Plan::patient(), ..Settings::alone("", POLICIES) };
+    let settings = Settings { redis: None, ..Settings::alone("", POLICIES) };
     let daemon = Daemon::start(settings).await;
     let (admin, api) = (daemon.admin(), daemon.api());
     sell(&admin, &[daemon.api()]).await;
