@@ -8,7 +8,7 @@ use super::memory::{BUCKET_BYTES, MemoryStore};
 use super::redis::RedisStore;
 use super::session::{Session, SessionState, StoreHealth};
 use super::take::{Take, Taken};
-use super::usage::{CountPage, KeyCursor, Listing, Mark, StoredCount, Unreported};
+use super::usage::{CountPage, KeyCursor, LabelFilter, Listing, Mark, StoredCount, Unreported};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness, Slowdowns};
 use quorate_telemetry::metrics::StoreMetrics;
@@ -201,6 +201,10 @@ impl RegionStore for AnyStore {
             Self::Memory(store) => Ok(store.usage().find(from)),
             Self::Redis(store) => store.find_counts(from).await,
         }
+    }
+
+    async fn erase_former_counts(&self, is_erased: &LabelFilter<'_>) -> Result<(), StoreError> {
+        if let Self::Redis(store) = self { store.erase_former_counts(is_erased).await } else { Ok(()) }
     }
 
     async fn prolong(&self, slowdowns: &Slowdowns, from: KeyCursor) -> Result<Option<KeyCursor>, StoreError> {

@@ -4,7 +4,7 @@ use super::consent::Consent;
 use super::lease::{Install, Prepare, Prepared};
 use super::session::{Session, SessionState};
 use super::take::{Take, Taken};
-use super::usage::{CountPage, KeyCursor, Listing, Mark, StoredCount, Unreported};
+use super::usage::{CountPage, KeyCursor, LabelFilter, Listing, Mark, StoredCount, Unreported};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness, Slowdowns};
 use tokio::sync::watch;
@@ -129,6 +129,17 @@ pub trait RegionStore: Store {
     /// See [`StoreError`].
     fn find_counts(&self, _from: KeyCursor) -> impl Future<Output = Result<CountPage, StoreError>> + Send {
         async { Ok(CountPage::Found { counts: Vec::new(), next: None, dropped_until: Micros::ZERO }) }
+    }
+
+    /// Deletes the selected counts that earlier datasets have left. By default there are none.
+    ///
+    /// # Errors
+    /// See [`StoreError`]. The server must allow `SCAN`.
+    fn erase_former_counts(
+        &self,
+        _is_erased: &LabelFilter<'_>,
+    ) -> impl Future<Output = Result<(), StoreError>> + Send {
+        async { Ok(()) }
     }
 
     /// One step of a search for the token buckets that these `slowdowns` concern, which the store then keeps

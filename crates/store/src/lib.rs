@@ -43,5 +43,6 @@ pub use take::{
     Take, TakeCharge, Taken, TakenCharge, WindowPast,
 };
 pub use usage::{
-    CountPage, KeyCursor, Listing, Mark, StoredCount, Unreported, UsageCharge, UsageCounts, UsageRefund,
+    CountPage, KeyCursor, LabelFilter, Listing, Mark, StoredCount, Unreported, UsageCharge, UsageCounts,
+    UsageRefund,
 };

@@ -43,6 +43,7 @@ mod error;
 mod exchange;
 mod follow;
 mod forgotten;
+mod former_counts;
 mod handle;
 mod heartbeat;
 mod installation;

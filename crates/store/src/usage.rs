@@ -151,6 +151,9 @@ impl Mark {
     }
 }
 
+/// Selects counts by their encoded labels.
+pub type LabelFilter<'a> = dyn Fn(&[u8]) -> bool + Sync + 'a;
+
 /// A place in a search through all of a store's keys. The default is the beginning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyCursor {

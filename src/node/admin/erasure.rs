@@ -32,11 +32,10 @@ const ITEMS_PER_SECOND: i64 = 10_000;
 const CREDITS_MAX: usize = 64;
 /// The key that `quorate usage --customer` goes by in a policy without a `customer_key`.
 const USUAL_KEY: &str = "customer";
-const OUT_OF_REACH: [&str; 5] = [
+const OUT_OF_REACH: [&str; 4] = [
     "backups from `quorate snapshot save`, copies of a `data_dir`, and exports",
     "logs, traces and metrics that were collected",
     "Redis' append-only file until its next rewrite, and its earlier dumps",
-    "keys that Redis has kept of data which a region gave up, as after a failover",
     "policies that name the customer, and reasons that were given for other changes",
 ];
 

@@ -1,6 +1,6 @@
 //! After an erasure, the name is nowhere.
 
-use super::fixture::{put, send, spend, top_up, usage};
+use super::fixture::{put, report, send, spend, top_up, usage};
 use super::support::lists;
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
@@ -23,6 +23,8 @@ policies:
   - { <<: *kept, name: credit, domain: plan, limit: { quota: 0, per: never } }
   - { <<: *sold, name: untold, domain: untold, limit: { quota: 0, per: never } }
   - { <<: *sold, name: rate, domain: rate, limit: { rate: 1/d, burst: 30 } }
+  - { <<: *kept, name: served, domain: served, limit: { quota: 900, per: year }, mode: approximate,
+      on_fault: serve }
   - { name: unsold, domain: unsold, match: [{ key: customer }], mode: strict, wait: 5s,
       limit: { quota: 900, per: year }, usage: { keep: 40d } }
 ";
@@ -176,6 +178,51 @@ async fn three_regions_keep_no_copy_of_the_name_although_one_was_down() {
         hold(code == 0, || text)
     })
     .await;
+}
+
+#[tokio::test]
+async fn usage_that_waits_for_the_log_or_for_redis_does_not_bring_the_name_back() {
+    let cluster = Cluster::start(Plan { policies: POLICIES.into(), ..Plan::default() }).await;
+    let leader = cluster.agreed_leader(HANG, &[0, 1, 2]).await;
+    let (admin, [cut_off, frozen]) = (cluster.daemons[leader].admin(), [1, 2].map(|at| (leader + at) % 3));
+    put(&admin, NAME, json!({})).await;
+    cluster.cut_off(cut_off);
+    cluster.redis[frozen].freeze();
+    for (at, file) in [(cut_off, "unreported"), (frozen, "backlog")] {
+        for name in [NAME, "other"] {
+            report(&cluster.daemons[at].api(), ("served", name), 5).await;
+        }
+        is_in(&[&cluster.daemons[at]], &[], NAME, &[file]).await;
+    }
+
+    erase(&admin, NAME).await;
+    cluster.heal(cut_off);
+    cluster.redis[frozen].thaw();
+    usage(&admin, ("served", "other"), &[10]).await;
+    is_gone(&Vec::from_iter(&cluster.daemons), &Vec::from_iter(&cluster.redis), &[NAME]).await;
+    lists(&admin, "/v1/usage", ("usage", &["/values/customer", "/used"]), json!([["other", 10]])).await;
+}
+
+#[tokio::test]
+async fn counts_from_before_a_loss_of_data_go_too() {
+    let redis = Redis::start().await;
+    let daemon = Daemon::start(Settings::alone(&redis.url(), POLICIES)).await;
+    let (admin, api) = (daemon.admin(), daemon.api());
+    for name in [NAME, "other"] {
+        report(&api, ("served", name), 5).await;
+        usage(&admin, ("served", name), &[5]).await;
+    }
+    // Like a failover, this makes the region give up keys that Redis still has.
+    assert_eq!(redis.cli(&["DEL", "q2:test:solo:meta"]).await, "1");
+    eventually("the region has new data", HANG, || async {
+        hold(daemon.log().matches("a new session with the store").count() > 1, || daemon.log())
+    })
+    .await;
+    is_in(&[], &[&redis], NAME, &["redis://"]).await;
+
+    erase(&admin, NAME).await;
+    is_gone(&[&daemon], &[&redis], &[NAME]).await;
+    assert!(has(&dump(&redis).await, "other"));
 }
 
 #[tokio::test]

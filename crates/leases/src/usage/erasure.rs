@@ -125,5 +125,5 @@ async fn delete(
         // The embedded store answers at once, and leases must not wait for all of its pages.
         tokio::task::yield_now().await;
     }
-    Ok(())
+    store.erase_former_counts(&|label| names.in_label(BucketId::default(), label)).await
 }

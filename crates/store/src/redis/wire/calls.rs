@@ -144,6 +144,12 @@ impl SessionKeys {
         Self::new(prefix, 0, dataset_id)
     }
 
+    /// Matches the keys of the shard's counts of usage, whichever dataset they belong to.
+    pub fn counts_of_any_dataset(&self) -> String {
+        let base = &self.prefix[..self.prefix.len() - DATASET_CHARS];
+        format!("{base}{}u", "?".repeat(DATASET_CHARS + BUCKET_CHARS))
+    }
+
     /// Matches the keys of the dataset's buckets, for `SCAN`. No prefix has a wildcard.
     pub fn bucket_pattern(&self) -> String {
         format!("{}{}", self.prefix, "?".repeat(BUCKET_CHARS))
