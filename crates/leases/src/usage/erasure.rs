@@ -112,7 +112,7 @@ async fn delete(
     while let Some(from) = cursor {
         let CountPage::Found { mut counts, next, .. } = store.find_counts(from).await? else {
             quorate_logging::warn!(
-                "Redis refuses SCAN, so an erasure deletes only the counts that had a row of usage; allow SCAN"
+                "Redis refuses SCAN, so an erasure deletes only counts that had a row of usage; allow SCAN"
             );
             let count = |bucket| StoredCount { bucket, total: 0, label: Bytes::new() };
             return store.mark_counts(known.into_iter().map(count).collect(), Mark::Erased).await;

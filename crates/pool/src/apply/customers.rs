@@ -117,7 +117,7 @@ impl Pool {
         true
     }
 
-    /// Forgets when a removed customer was registered. While it has rows, that time says which gaps mark them.
+    /// Forgets when a removed customer was registered, unless it has rows: that says which gaps mark them.
     fn forget_newcomer(&mut self, id: CustomerId) {
         if self.cluster.feature_level() < SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.forget_customer(id);

@@ -31,7 +31,7 @@ const TOKENS: [(&str, &str); 2] = [
 ];
 const ABOVE: &str = "Only rows that have used at least this share of their limit, such as `80%`. Without `from` \
                      and `to`, only running windows.";
-const LEFT_BELOW: &str = "Only rows that have less than this amount left, after corrections. Without `from` and `to`, only \
+const LEFT_BELOW: &str = "Only rows with less than this left, after corrections. Without `from` and `to`, only \
                           running windows and prepaid credit.";
 const SUM_BY: &str = "Adds up each policy's rows that agree in these keys, such as `customer,model`. `start` keeps \
                       windows apart. Empty gives one sum for each policy.";
