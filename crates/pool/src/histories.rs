@@ -3,7 +3,7 @@
 use super::customers::CustomerEventKind;
 use super::entry::ChangeNote;
 use super::trail;
-use quorate_quota::amount::Tokens;
+use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::customers::{CustomerId, SharedMap};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -41,6 +41,8 @@ pub(super) struct Histories {
     /// Each with the number of entries that share it, as those of an import do.
     notes: SharedMap<u64, (Arc<ChangeNote>, u64)>,
     last_number: u64,
+    /// The anchor that the last restart of a registered customer has set.
+    pub(super) restart_anchors: SharedMap<CustomerId, Micros>,
 }
 
 impl Histories {
@@ -78,17 +80,17 @@ impl Histories {
     }
 
     /// The number of the entry that `next` replaces. A repeat replaces the one before it, so that retries
-    /// push nothing else out. The last restart always stays, since it explains the anchor.
+    /// push nothing else out.
     fn giving_way(&self, customer: CustomerId, next: &HistoryChange) -> Option<u64> {
         let all = Vec::from_iter(self.numbered(customer));
         let is_repeat = matches!(next, HistoryChange::Repeated(_));
         let same = all.iter().find(|(_, change)| is_repeat && *change == next);
-        let restart = all.iter().rfind(|(_, change)| change.is_restart());
-        let oldest = all.iter().find(|entry| Some(*entry) != restart).filter(|_| all.len() >= HISTORY_MAX);
+        let oldest = all.first().filter(|_| all.len() >= HISTORY_MAX);
         same.or(oldest).map(|(number, _)| *number)
     }
 
     pub(super) fn erase(&mut self, customer: CustomerId) {
+        self.restart_anchors.remove_cow(&customer);
         for number in Vec::from_iter(self.numbered(customer).map(|(number, _)| number)) {
             self.remove(customer, number);
         }
@@ -106,11 +108,5 @@ impl Histories {
             Some((_, users @ 2..)) => *users = users.saturating_sub(1),
             _ => drop(self.notes.remove_cow(&note_key)),
         }
-    }
-}
-
-impl HistoryChange {
-    pub(super) fn is_restart(&self) -> bool {
-        matches!(self, Self::Made(CustomerEventKind::Restarted { .. }))
     }
 }

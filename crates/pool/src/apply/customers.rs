@@ -110,6 +110,10 @@ impl Pool {
         } else if !self.customers().knows(id) && self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.note_newcomer(id, now);
         }
+        if self.cluster.feature_level() >= SAFE_DEFAULTS {
+            let of_restart = self.anchor_of_restart(id).filter(|anchor| next.anchor() == Some(*anchor));
+            self.note_restart_anchor(id, of_restart);
+        }
         self.keep_own_credits(&next, policies);
         self.keep_former_terms(id, next.terms.as_ref(), policies);
         self.limits.customers.put(next);

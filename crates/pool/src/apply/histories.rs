@@ -6,7 +6,7 @@ use crate::customers::CustomerEventKind;
 use crate::entry::{Applied, ChangeNote, PolicyOutcome, ResetNote, SAFE_DEFAULTS, SetBucket};
 use crate::histories::{Corrected, HistoryChange};
 use crate::usage::Owner;
-use quorate_quota::amount::Tokens;
+use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::policy::Mode;
@@ -35,6 +35,14 @@ impl Pool {
     pub(super) fn record_change(&mut self, name: &str, change: CustomerEventKind, note: &ChangeNote) {
         self.add_to_histories([(CustomerId::of(name), HistoryChange::Made(change.clone()))], note);
         self.limits.customers.record(name, 1, change, note);
+    }
+
+    /// Notes which `anchor` a restart has given the customer, if any.
+    pub(super) fn note_restart_anchor(&mut self, customer: CustomerId, anchor: Option<Micros>) {
+        match anchor.filter(|_| self.cluster.feature_level() >= SAFE_DEFAULTS) {
+            Some(anchor) => self.histories.restart_anchors.insert_cow(customer, anchor),
+            None => self.histories.restart_anchors.remove_cow(&customer),
+        };
     }
 
     /// Notes that a top-up or restart has come again, and returns the outcome for that.

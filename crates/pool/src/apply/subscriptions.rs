@@ -44,6 +44,7 @@ impl Pool {
         for bucket in ended.map(|row| row.bucket).collect::<Vec<_>>() {
             self.apply_former_terms(bucket);
         }
+        self.note_restart_anchor(id, Some(at));
         self.record_change(&restart.customer, event, &restart.note);
         Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
     }

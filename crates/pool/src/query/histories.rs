@@ -27,12 +27,16 @@ impl Pool {
     #[must_use]
     pub fn anchor_of_restart(&self, customer: CustomerId) -> Option<Micros> {
         let anchor = self.customers().get(customer)?.anchor()?;
-        let sets_anchor = |(change, _): &(HistoryChange, _)| match change {
-            HistoryChange::Made(CustomerEventKind::Set(terms)) => terms.anchor != Some(anchor),
-            HistoryChange::Made(CustomerEventKind::Removed) => true,
-            _ => change.is_restart(),
+        if let Some(of_restart) = self.histories.restart_anchors.get(&customer) {
+            return (*of_restart == anchor).then_some(anchor);
+        }
+        // Of a restart below feature level 11, only the history tells.
+        let is_restart = |(change, _): (HistoryChange, _)| match change {
+            HistoryChange::Made(CustomerEventKind::Restarted { .. }) => Some(true),
+            HistoryChange::Made(CustomerEventKind::Set(_)) => Some(false),
+            _ => None,
         };
-        self.customer_history(customer).into_iter().find(sets_anchor)?.0.is_restart().then_some(anchor)
+        self.customer_history(customer).into_iter().find_map(is_restart)?.then_some(anchor)
     }
 
     /// The whole tokens that resets and corrections have added to a quota's running window. It may be
