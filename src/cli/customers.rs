@@ -4,6 +4,7 @@ mod activity;
 mod file;
 mod import;
 pub mod offline;
+mod statement;
 
 use super::client::{self, Admin};
 use super::table::{escaped, table};
@@ -69,6 +70,8 @@ pub enum Action {
         #[arg(long)]
         json: bool,
     },
+    /// Show prepaid credit by month: what was bought, granted, spent and has expired
+    Statement(statement::Args),
     /// List the customers
     List {
         /// Only those with this plan
@@ -165,6 +168,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
                     .await?;
                 show(&admin, name, *json).await?;
             }
+            Action::Statement(args) => statement::run(&admin, args).await?,
             Action::List { plan, json } => list(&admin, plan.as_deref(), *json).await?,
             Action::Remove { name, reason } => {
                 let query = [("reason", reason.as_deref().unwrap_or_default())];

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// How long an export, a sum or a selection may take when the table is full.
-const WALK_TIMEOUT: Duration = Duration::from_secs(1_800);
+pub(super) const WALK_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// List or export what customers have used.
 #[derive(Debug, clap::Args)]
@@ -33,8 +33,8 @@ pub struct Args {
     /// `overlap`, adjacent ranges do not add up [default: end]
     #[arg(long, value_name = "RULE", value_parser = ["end", "start", "overlap"])]
     pub select_by: Option<String>,
-    /// Only those that have used at least this share of their limit, such as 80%. Without --from and --to,
-    /// only running windows
+    /// Only those that have used at least this share of their limit, such as 80%. Open estimates do not
+    /// count. Without --from and --to, only running windows
     #[arg(long, value_name = "PERCENT")]
     pub above: Option<String>,
     /// Only those with less than this amount left. Without --from and --to, only running windows and prepaid
@@ -87,9 +87,19 @@ async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<()> {
     let request =
         |more| admin.request(Method::GET, "usage", &[query, &[more]].concat()).timeout(WALK_TIMEOUT);
     let whole = request(("format", "csv"));
-    let mut answer = admin.accepted(admin.answer(whole).await?).await?;
+    let answer = admin.accepted(admin.answer(whole).await?).await?;
     let has_gaps = answer.headers().get(GAPS_HEADER).is_some_and(|gaps| gaps != "0");
     let is_stale = answer.headers().contains_key(STALE_HEADER);
+    print_export(answer).await?;
+    if has_gaps || is_stale {
+        let (_, UsagePage { gaps, stale, .. }) = admin.send(request(("limit", "1"))).await?;
+        warn_of(&gaps, &stale);
+    }
+    Ok(())
+}
+
+/// Passes CSV on to standard output, as it arrives.
+pub(super) async fn print_export(mut answer: reqwest::Response) -> anyhow::Result<()> {
     let (is_terminal, mut unprinted) = (std::io::stdout().is_terminal(), Vec::new());
     while let Some(chunk) =
         answer.chunk().await.context("the export broke off, so what was written is not all")?
@@ -104,10 +114,6 @@ async fn export(admin: &Admin, query: &[(&str, &str)]) -> anyhow::Result<()> {
         }
     }
     Stdout.flush().context("standard output")?;
-    if has_gaps || is_stale {
-        let (_, UsagePage { gaps, stale, .. }) = admin.send(request(("limit", "1"))).await?;
-        warn_of(&gaps, &stale);
-    }
     Ok(())
 }
 
@@ -160,6 +166,10 @@ fn cells(row: UsageState) -> [String; 8] {
         state += "; other buckets are missing";
     }
     let (unit, used) = (row.unit.as_ref(), row.used);
+    for (tokens, what) in [(row.held, "held"), (row.abandoned, "abandoned")].into_iter().filter(|of| of.0 > 0)
+    {
+        state += &format!("; {} {what}", amount_text(unit, tokens));
+    }
     let limit = row.limit.map(|limit| amount_text(unit, limit));
     let [start, end, limit, plan] =
         [row.start, row.end, limit, row.plan].map(|text| text.unwrap_or_else(|| "-".into()));

@@ -17,6 +17,7 @@ mod resets;
 mod search;
 mod set_back;
 mod staleness;
+mod statements;
 mod subscriptions;
 mod usage;
 

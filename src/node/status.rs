@@ -5,6 +5,7 @@ pub mod bucket;
 mod cluster;
 pub mod denials;
 mod keep_events;
+mod lapses;
 mod lawful;
 pub mod layouts;
 mod ledger;

@@ -4,6 +4,7 @@ mod api;
 mod books;
 mod caps;
 mod credit;
+pub mod estimates;
 mod expiry;
 pub mod explanations;
 pub mod fixture;

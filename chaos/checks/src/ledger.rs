@@ -88,6 +88,8 @@ pub struct Statement {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
     pub used: i64,
+    /// The part of `used` that open estimates have.
+    pub held: i64,
     /// It names a region as `lost`. A bucket without usage is marked by any gap.
     pub is_marked: bool,
 }
@@ -96,7 +98,11 @@ impl Row {
     /// With the row of another window.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
-        Self { used: self.used + other.used, is_marked: self.is_marked || other.is_marked }
+        Self {
+            used: self.used + other.used,
+            held: self.held + other.held,
+            is_marked: self.is_marked || other.is_marked,
+        }
     }
 }
 
@@ -114,6 +120,8 @@ pub struct Call {
     pub doubts: i64,
     /// It was admitted, and sent again with the same id.
     pub is_repeated: bool,
+    /// Its estimate was open, so it is no bill unless it is settled.
+    pub is_open: bool,
     pub settlement: Option<Settlement>,
     /// When its permits were released. `None` if they were left to expire.
     pub released: Option<Micros>,

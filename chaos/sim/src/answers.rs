@@ -143,7 +143,7 @@ impl Cluster for Simulated {
 
 async fn respond(daemon: &Daemon, question: Question<'_>) -> Option<Response> {
     let answer = match question {
-        Question::Decide(Decision { operation, domain, attributes, cost, costs, id }) => {
+        Question::Decide(Decision { operation, domain, attributes, cost, costs, id, .. }) => {
             let request = Request { domain, subject: Subject::Attributes(attributes), cost };
             let done =
                 daemon.limiter.call(&request, Call { operation, id, costs, ..Call::CHECK }).await.ok()?;

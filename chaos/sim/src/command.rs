@@ -40,6 +40,7 @@ const CAMPAIGN_FLAGS: &[&str] = &[
     "accidents",
     "credit",
     "plans",
+    "estimates",
     "steady",
     "local",
     "books",
@@ -136,6 +137,9 @@ pub struct SimArgs {
     /// With `--credit`: it also pays past a quota per hour, which turns, and some of it expires.
     #[arg(long, requires = "credit")]
     plans: bool,
+    /// With `--credit`: the calls are open estimates, whose callers die, go on for long or return late.
+    #[arg(long, requires = "credit")]
+    estimates: bool,
     /// Compare a random history of calls and changes with one plain counter, without faults.
     #[arg(long, conflicts_with_all = ["quotas", "permits", "resets", "corrections", "members", "regions"])]
     #[arg(conflicts_with_all = ["customers", "everyday", "steady", "local", "keep", "upgrade", "report"])]
@@ -387,6 +391,7 @@ fn options(args: &SimArgs) -> Options {
         accidents: args.accidents,
         credit: args.credit,
         plans: args.plans,
+        estimates: args.estimates,
         books: args.books,
         answers: args.answers,
         one_region: args.one_region,

@@ -4,10 +4,12 @@
 //! Once all has healed, the [closing] holds the rows against those books, and spends what they say is left.
 //!
 //! With `--plans` the credit pays past two quotas, and has promotions that [expire](expiries).
+//! With `--estimates` the callers are those of [open estimates](estimates).
 
 mod books;
 mod caller;
 mod closing;
+mod estimates;
 mod expiries;
 mod moved_debts;
 mod offer;
@@ -107,28 +109,11 @@ pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, Opt
         sleep(expiries::CAUGHT_UP_WITHIN).await;
     }
     let names = Vec::from_iter((0..CUSTOMERS).map(|number| format!("c{number}")));
-    let offers = Vec::from_iter(names.iter().map(|_| Offer::draw(&rng, options.plans)));
-    join_all(names.iter().zip(&offers).map(|(name, offer)| register(&world, name, offer))).await;
-    sleep(Micros::seconds(2)).await;
-    let mut callers = Vec::from_iter(
-        names.iter().zip(offers).map(|(name, offer)| Caller::new(&conditions, rng.fork(), name, offer)),
-    );
-    let (_, faults) = futures::join!(
-        join_all(callers.iter_mut().map(Caller::play)),
-        inject_faults(&conditions, rng.fork(), seed % 2 == 1 || options.failovers)
-    );
-    sleep(if faults.is_empty() { KNOWN_AFTER + KNOWN_AFTER } else { BALANCED_AFTER }).await;
-    if conditions.data_losses.get() > 0 && rng.percent(30) {
-        give_back(&conditions).await;
-    }
-    if options.plans {
-        sleep(FINAL_AFTER).await;
-    }
-    let with_credit = callers.iter().filter(|caller| caller.books.has_used_credit());
-    world.bills.fetch_add(with_credit.count() as u64, Ordering::Relaxed);
-    let failures = join_all(callers.iter_mut().map(closing::close)).await;
-    let failure =
-        names.iter().zip(failures).find_map(|(name, failure)| Some(format!("{}\n  {name}", failure?)));
+    let has_faults = seed % 2 == 1 || options.failovers;
+    let (failure, faults) = match options.estimates {
+        true => estimates::play(&conditions, &rng, &names, has_faults).await,
+        false => play(&conditions, &rng, &names, has_faults).await,
+    };
     let mended: u64 = world.regions.iter().map(|region| region.mended_buckets()).sum();
     let needless = (faults.is_empty() && mended > 0)
         .then(|| format!("X10: {mended} buckets were mended without a fault"));
@@ -137,6 +122,40 @@ pub async fn run(seed: u64, options: Options) -> anyhow::Result<(Arc<World>, Opt
         message: format!("{failure}, under {:?}{faults}", settings.map(|at| SETTINGS[at])),
     });
     Ok((Arc::clone(&world), world.violation().or(violation)))
+}
+
+/// Returns the first broken rule with its customer's history, and a line for each fault.
+async fn play(
+    conditions: &Conditions,
+    rng: &SimRng,
+    names: &[String],
+    has_faults: bool,
+) -> (Option<String>, String) {
+    let (world, has_plans) = (&conditions.world, conditions.world.options.plans);
+    let offers = Vec::from_iter(names.iter().map(|_| Offer::draw(rng, has_plans)));
+    join_all(names.iter().zip(&offers).map(|(name, offer)| register(world, name, offer, Terms::default())))
+        .await;
+    sleep(Micros::seconds(2)).await;
+    let mut callers = Vec::from_iter(
+        names.iter().zip(offers).map(|(name, offer)| Caller::new(conditions, rng.fork(), name, offer)),
+    );
+    let (_, faults) = futures::join!(
+        join_all(callers.iter_mut().map(Caller::play)),
+        inject_faults(conditions, rng.fork(), has_faults)
+    );
+    sleep(if faults.is_empty() { KNOWN_AFTER + KNOWN_AFTER } else { BALANCED_AFTER }).await;
+    if conditions.data_losses.get() > 0 && rng.percent(30) {
+        give_back(conditions).await;
+    }
+    if has_plans {
+        sleep(FINAL_AFTER).await;
+    }
+    let with_credit = callers.iter().filter(|caller| caller.books.has_used_credit());
+    world.bills.fetch_add(with_credit.count() as u64, Ordering::Relaxed);
+    let failures = join_all(callers.iter_mut().map(closing::close)).await;
+    let failure =
+        names.iter().zip(failures).find_map(|(name, failure)| Some(format!("{}\n  {name}", failure?)));
+    (failure, faults)
 }
 
 async fn start(
@@ -167,6 +186,10 @@ async fn start(
         region.store.set_can_fail_over(options.failovers && rng.percent(50));
         region.store.set_slow(Micros::millis(rng.pick(&[0, 2])), 0);
         region.replicas.iter().for_each(|replica| replica.machine.clocks().wall = Clock::reading(wall_start));
+        let machines = region.replicas.iter().map(|replica| &replica.machine).chain([&region.machine]);
+        for machine in machines.chain(region.standby.iter().map(|standby| &standby.machine)) {
+            options.estimates.then(|| machine.receipts_ttl.set(estimates::LIFETIME.to_duration()));
+        }
     }
     replay::cluster::start_regions(&world, &setup, |_, _| delay);
     world.consensus.force_election(0);
@@ -174,8 +197,8 @@ async fn start(
     Ok(world)
 }
 
-async fn register(world: &World, customer: &str, offer: &Offer) {
-    set_surely(world, customer, Terms::default()).await;
+async fn register(world: &World, customer: &str, offer: &Offer, terms: Terms) {
+    set_surely(world, customer, terms).await;
     let policy =
         world.bound.with_pool(|pool| Some(pool.policies().find(|view| view.policy.is_prepaid())?.id));
     let Some(policy) = policy else { return };

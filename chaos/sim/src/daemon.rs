@@ -58,7 +58,9 @@ pub fn seed_ids(core: &Core, machine: &Machine, region: &RegionName, number: u64
 /// A core without policies. A replica has no `log`.
 pub fn new_core(machine: &Machine, region: &RegionName, log: Option<&AnyLog>) -> Arc<Core> {
     let pool = log.map_or(PoolAccess::ThroughMember, |log| PoolAccess::Local(log.local_pool()));
-    let core = Wiring::with_defaults(region).core(Arc::new(Metrics::new(region)), pool);
+    let mut wiring = Wiring::with_defaults(region);
+    wiring.receipts.ttl = machine.receipts_ttl.get().copied().unwrap_or(wiring.receipts.ttl);
+    let core = wiring.core(Arc::new(Metrics::new(region)), pool);
     core.time().use_clock(Arc::clone(&machine.steady_clock()));
     core
 }

@@ -7,8 +7,9 @@ use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The simulation's reference time, which no daemon can read.
@@ -96,6 +97,8 @@ pub struct Machine {
     paused: Mutex<Pause>,
     /// Counts crashes. Tasks of an earlier incarnation stop running.
     incarnation: AtomicU64,
+    /// Its daemon's `receipts.ttl`, unless that is the default.
+    pub receipts_ttl: OnceLock<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -113,6 +116,7 @@ impl Machine {
             steady: Mutex::default(),
             paused: Mutex::default(),
             incarnation: AtomicU64::new(0),
+            receipts_ttl: OnceLock::new(),
         })
     }
 

@@ -58,6 +58,8 @@ pub struct Options {
     pub credit: bool,
     /// That credit pays past two quotas, and some of it expires.
     pub plans: bool,
+    /// Its calls are open estimates, whose callers die or return late.
+    pub estimates: bool,
     /// Compare a history without faults with one plain counter instead.
     pub books: bool,
     /// Play a history for the judge of answers instead.
@@ -74,7 +76,8 @@ impl Options {
     #[must_use]
     pub fn seeded_bugs() -> Vec<Bug> {
         let scripted = Bug::StandingAboveLimit..=Bug::KeptStandingFreedMidWindow;
-        Bug::ALL.iter().copied().filter(|bug| !scripted.contains(bug) && *bug < Bug::CreditNotAsked).collect()
+        let is_seeded = |bug: &Bug| *bug < Bug::CreditNotAsked || Self::to_catch(*bug).estimates;
+        Bug::ALL.iter().copied().filter(|bug| !scripted.contains(bug) && is_seeded(bug)).collect()
     }
 
     /// The options under which `bug` is caught.
@@ -99,6 +102,7 @@ impl Options {
         let profile = FaultProfile::to_catch(bug);
         let of_failovers = (Bug::NothingResent..=Bug::FormerTermContinued).contains(&bug);
         let maintenance = matches!(bug, Bug::ResentTwice | Bug::ResentAtPresentTime | Bug::ResentOutOfOrder);
+        let estimates = (Bug::EstimateNeverLapses..=Bug::HeldCreditSpent).contains(&bug);
         Self {
             bug: Some(bug),
             // Some bugs are planted in the small Raft.
@@ -109,8 +113,10 @@ impl Options {
                 || bug == Bug::RetryNotResent,
             sliding: (Bug::SlotsFreeWithTheFirst..=Bug::OccupiedSlotsReturned).contains(&bug),
             keep: (Bug::HalvedAtEachLapse..=Bug::KeptOrphansEndEarly).contains(&bug),
-            credit: (Bug::CreditPaysFirst..=Bug::DriftGivenTwice).contains(&bug),
-            plans: (Bug::OneQuotaRepays..=Bug::LatestExpirySpentFirst).contains(&bug),
+            credit: (Bug::CreditPaysFirst..=Bug::DriftGivenTwice).contains(&bug) || estimates,
+            plans: (Bug::OneQuotaRepays..=Bug::LatestExpirySpentFirst).contains(&bug)
+                || matches!(bug, Bug::HeldRowFinal | Bug::HeldCreditSpent),
+            estimates,
             profile,
             local: (Bug::LocalStartsFull..=Bug::LocalQuotaAfterLoss).contains(&bug),
             books: matches!(
@@ -201,6 +207,7 @@ impl Options {
             (self.accidents, "--accidents"),
             (self.credit, "--credit"),
             (self.plans, "--plans"),
+            (self.estimates, "--estimates"),
             (self.books, "--books"),
             (self.answers, "--answers"),
             (self.one_region, "--one-region"),

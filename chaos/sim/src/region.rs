@@ -286,6 +286,13 @@ impl Region {
         tokio::time::timeout(CALLER_TIMEOUT, settled).await.ok()??.ok()
     }
 
+    /// Sends a sign of life. Returns for how long the estimate stays open, or `None` if that is not known.
+    pub async fn keep_open(&self, receipt: &str, so_far: i64) -> Option<Micros> {
+        let (daemon, so_far) = (self.next_daemon()?, ActualCosts { cost: Some(so_far), costs: &[] });
+        let kept = daemon.machine.run(daemon.limiter.keep_open(receipt, so_far));
+        tokio::time::timeout(CALLER_TIMEOUT, kept).await.ok()??.ok()
+    }
+
     /// The policies and customers of each running daemon.
     #[must_use]
     pub fn active(&self) -> Vec<Arc<ActivePolicies>> {

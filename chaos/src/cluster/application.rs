@@ -49,6 +49,7 @@ struct Answer {
     limits: Vec<Entry>,
     outcome: Option<String>,
     receipt: Option<String>,
+    open_ms: Option<u64>,
     settled: bool,
     lease: Option<String>,
 }
@@ -98,7 +99,8 @@ impl Api for Http {
             _ => return Reply::none(true),
         };
         let is_in_doubt = answer.outcome.is_some() && outcome != Outcome::Allowed;
-        Reply { outcome, is_in_doubt, entries: answer.limits, receipt: answer.receipt, permits: answer.lease }
+        let Answer { limits: entries, receipt, open_ms, lease: permits, .. } = answer;
+        Reply { outcome, is_in_doubt, entries, receipt, is_open: open_ms.is_some(), permits }
     }
 
     async fn settle(&self, region: usize, receipt: &str, actual: &Costs) -> Option<Settled> {
@@ -152,8 +154,12 @@ impl Api for Http {
         let mut query = Vec::from_iter(own.map(|(_, pair)| pair.clone()));
         query.push(("policy".into(), policy.name.to_string()));
         let page: UsagePage = self.admin.get(0, "/v1/usage", &query).await?;
-        let rows = page.usage.iter().map(|row| Row { used: row.used, is_marked: !row.lost.is_empty() });
-        Ok(rows.reduce(Row::and).unwrap_or(Row { used: 0, is_marked: !page.gaps.is_empty() }))
+        let rows = page.usage.iter().map(|row| Row {
+            used: row.used,
+            held: row.held,
+            is_marked: !row.lost.is_empty(),
+        });
+        Ok(rows.reduce(Row::and).unwrap_or(Row { is_marked: !page.gaps.is_empty(), ..Row::default() }))
     }
 
     async fn withholding(&self) -> anyhow::Result<Vec<String>> {
@@ -169,13 +175,16 @@ impl Api for Http {
 }
 
 /// The body of a check, a report or an acquisition.
-pub fn body(Decision { domain, attributes, cost, costs, id, .. }: Decision<'_>) -> Value {
+pub fn body(Decision { domain, attributes, cost, costs, id, is_estimate, .. }: Decision<'_>) -> Value {
     let mut body = json!({ "domain": domain, "attributes": object(attributes), "cost": cost });
     if let Some(costs) = costs {
         body["costs"] = object(costs);
     }
     if let Some(id) = id {
         body["id"] = id.into();
+    }
+    if is_estimate {
+        body["estimate"] = true.into();
     }
     body
 }

@@ -271,6 +271,20 @@ bugs! {
     MarkIgnoredInRetry = "mark-ignored-in-retry",
     /// Of two pauses the last one wins, even if it ends sooner.
     ShortPauseReplacesLong = "short-pause-replaces-long",
+    /// An open estimate never lapses.
+    EstimateNeverLapses = "estimate-never-lapses",
+    /// An estimate lapses although its store has settled it.
+    SettledEstimateLapses = "settled-estimate-lapses",
+    /// A sign of life neither keeps an estimate open nor confirms a cost.
+    SignOfLifeIgnored = "sign-of-life-ignored",
+    /// A settlement changes nothing once its estimate has lapsed.
+    LateSettlementIgnored = "late-settlement-ignored",
+    /// A row does not show what lapsed estimates have given back.
+    AbandonedUnrecorded = "abandoned-unrecorded",
+    /// A row becomes final although it holds an open estimate.
+    HeldRowFinal = "held-row-final",
+    /// Credit that expires takes what open estimates hold for spent.
+    HeldCreditSpent = "held-credit-spent",
 }
 
 impl std::fmt::Display for Bug {

@@ -6,6 +6,7 @@
 mod answers;
 mod copies;
 mod ended;
+mod estimates;
 mod gaps;
 mod last_totals;
 mod of_replicas;
@@ -29,8 +30,8 @@ use super::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{
-    AdvanceReport, Counted, KEEPS_BOOKS, KEEPS_ROOM, Op, Pool, RegionId, USAGE_ROWS_MAX, Usage, UsageCount,
-    UsageReport,
+    AdvanceReport, Counted, HOLDS_ESTIMATES, KEEPS_BOOKS, KEEPS_ROOM, Op, Pool, RegionId, USAGE_ROWS_MAX,
+    Usage, UsageCount, UsageReport,
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -51,6 +52,8 @@ const COPY_BYTES_MIN: usize = 32 << 20;
 const PAGE_GAP: Micros = Micros::millis(100);
 /// Covers requests in flight at a window's end, and the error of cluster time.
 const LATE_MAX: Micros = Micros::seconds(10);
+/// The longest that a request is in flight.
+const REQUEST_MAX: Micros = Micros::seconds(2);
 /// How long after an outage the region's daemons may still report what they have admitted during it.
 const DEFERRED_WITHIN: Micros = Micros::seconds(60);
 
@@ -78,6 +81,9 @@ pub(super) struct UsageReports {
     /// When to copy next, and which page.
     copy_next: (Micros, usize),
     ended: EndedKeys,
+    bookings: estimates::Bookings,
+    /// For the report that is being made: see [`quorate_pool::EstimateReport::heard_until`].
+    heard_until: Option<Micros>,
     recount: Recount,
     stop_note: StopNote,
     /// Usage of past windows may still come, so none must become final.
@@ -239,6 +245,8 @@ impl UsageReports {
             let pool = region.pool();
             core.pool().set_usage(pool.usage(), data.map(|data| (me, data)));
             self.show(region, pool.usage());
+            core.estimates().set_held(pool.cluster().feature_level() >= HOLDS_ESTIMATES);
+            self.bookings.follow(core, &pool, me, region.epoch().is_some());
             let is_counted = is_counting(core) || pool.usage().revision() > 0 || pool.awaits_recount(me);
             let epoch = region.epoch().filter(|_| pool.cluster().knows_dataset(me));
             (pool.usage().last_report(me), epoch, is_counted)
@@ -364,11 +372,15 @@ impl UsageReports {
         let complete_until = spent_until(|_| true)
             .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - LATE_MAX);
         let counted = spent_until(Policy::is_prepaid).filter(|until| region.pool().awaits_count(me, *until));
+        let heard = spent_until(|_| true).filter(|_| !self.resumed.is_within(estimates::HEARD_WITHIN, now));
+        let heard =
+            heard.map(|until| until - REQUEST_MAX).filter(|until| region.pool().awaits_lapse(me, *until));
         if !self.pace.has_more() && !is_partial {
             self.copies.keep_only(data, &counts);
         }
         let gap = core.gaps().unlogged();
-        let is_awaited = counted.is_some() || region.pool().awaits_report(me, complete_until);
+        self.heard_until = heard;
+        let is_awaited = counted.or(heard).is_some() || region.pool().awaits_report(me, complete_until);
         if !counts.is_empty() || gap.is_some() || is_awaited {
             self.report(
                 region,
@@ -421,7 +433,8 @@ impl UsageReports {
             let totals = of_store.map(|count| (count.bucket, count.total));
             self.copies.follow(session.dataset_id, (told.epoch, told.seq), totals);
         }
-        let report = ops_of(region, report, former.unwrap_or(session.dataset_id), counts);
+        let report =
+            ops_of(region, report, (former.unwrap_or(session.dataset_id), counts), self.heard_until.take());
         self.unsent = Some(Unsent { report, change: self.copies.changes().0, until: now + DISK_WAIT_MAX });
     }
 
@@ -446,10 +459,15 @@ impl UsageReports {
             region.core().gaps().set_logged(gap.unwrap_or(0));
             self.settled_after_loss = used_before_loss(region, &sent.counts);
             let (store, age) = (region.session_store(), age_of(sent.read_at));
+            let obsolete = self.bookings.take_obsolete(&region.pool(), &sent.counts);
             // If this fails, the counts are reported again.
             self.call.spawn(async move {
                 let mark = Mark::Reported { ago: age() };
-                store.mark_counts(sent.counts, mark).await.map(|()| Called::Confirmed)
+                store.mark_counts(sent.counts, mark).await?;
+                if !obsolete.is_empty() {
+                    store.mark_counts(obsolete, Mark::Obsolete).await?;
+                }
+                Ok(Called::Confirmed)
             });
         }
     }
@@ -540,10 +558,10 @@ fn age_of(time: Micros) -> impl Fn() -> Micros {
     move || age + Micros::from_duration(since.elapsed())
 }
 
-/// Whether stores count usage, or what credit advances.
+/// Whether stores count usage, what credit advances, or open estimates.
 fn is_counting(core: &Core) -> bool {
     let active = core.active();
-    active.keeps_usage || active.has_credits()
+    active.holds_estimates
 }
 
 fn usage_in(report: &Op) -> Option<&UsageReport> {
@@ -557,11 +575,14 @@ fn usage_in(report: &Op) -> Option<&UsageReport> {
 fn ops_of(
     region: &Region<impl Log, impl RegionStore>,
     report: Op,
-    data: u64,
-    counts: &[StoredCount],
+    (data, counts): (u64, &[StoredCount]),
+    heard_until: Option<Micros>,
 ) -> Vec<Op> {
     let advances = usage_in(&report).and_then(|told| advances(region, told, data, counts));
-    advances.into_iter().chain(row_limit(region)).chain([report]).collect()
+    let held = usage_in(&report).filter(|_| region.core().estimates().are_held());
+    let estimates = held.and_then(|told| estimates::report(told, data, counts, heard_until));
+    let estimates = estimates.map(|estimates| Op::ReportEstimates(Box::new(estimates)));
+    estimates.into_iter().chain(advances).chain(row_limit(region)).chain([report]).collect()
 }
 
 /// The region's own limit of rows, if it has one.

@@ -3,7 +3,7 @@
 use super::charge::LineCharge;
 use super::line::Line;
 use super::look;
-use super::order::Order;
+use super::order::{Order, Step};
 use super::policy::active::ActivePolicies;
 use super::relief::{alone, debts, overshoot, unsent_permits};
 use super::state::Core;
@@ -147,7 +147,7 @@ pub async fn report<'a, S: Store>(
     for charge in &mut charges {
         spare_debt(core, store, charge).await?;
     }
-    let mut order = Order { step: Some(Box::new(step)), ..Order::of(charges) };
+    let mut order = Order { step: Some(Step::of(step)), ..Order::of(charges) };
     of_any(core, store, &mut order).await?;
     if alone::has_debts(&order) {
         let sights = look::at_all(core, &order);

@@ -33,6 +33,8 @@ pub enum ReceiptWanted {
     /// If a matching policy names a cost.
     ForNamedCosts,
     Never,
+    /// Always, and the cost is an [open estimate](quorate_quota::estimates) until then.
+    ForEstimate,
 }
 
 /// What a request brings beside its subject and its plain cost.
@@ -44,6 +46,8 @@ pub struct Call<'a> {
     pub costs: Option<Costs<'a>>,
     /// A report ignores it.
     pub receipt: ReceiptWanted,
+    /// For a report: how long ago the usage was.
+    pub age: Micros,
     /// Waiting for a lease ends after this time, since the caller has no use for a later answer.
     pub deadline: Option<Duration>,
 }
@@ -54,10 +58,19 @@ impl Call<'_> {
         id: None,
         costs: None,
         receipt: ReceiptWanted::Always,
+        age: Micros::ZERO,
         deadline: None,
     };
     pub const REPORT: Self = Self { operation: Operation::Report, ..Self::CHECK };
     pub const ACQUIRE: Self = Self { operation: Operation::Acquire, ..Self::CHECK };
+
+    /// Whether it has only a plain cost, and nothing to remember.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.id.is_none()
+            && self.costs.is_none()
+            && self.receipt != ReceiptWanted::ForEstimate
+            && self.age.0 == 0
+    }
 }
 
 /// The answer to a [`Call`].
@@ -69,6 +82,8 @@ pub struct Answer {
     pub is_remembered: Option<bool>,
     /// Settles the estimate of an admitted request.
     pub receipt: Option<String>,
+    /// Set if the estimate is open: the time after which it lapses without a sign of life.
+    pub open_for: Option<Micros>,
     /// The names in [`Call::costs`] that no matching policy charges.
     pub unknown_costs: Vec<String>,
 }
@@ -81,7 +96,14 @@ impl From<Verdict> for Answer {
 
 impl From<(Verdict, Option<PermitHandle>)> for Answer {
     fn from((verdict, permits): (Verdict, Option<PermitHandle>)) -> Self {
-        Self { verdict, permits, is_remembered: None, receipt: None, unknown_costs: Vec::new() }
+        Self {
+            verdict,
+            permits,
+            is_remembered: None,
+            receipt: None,
+            open_for: None,
+            unknown_costs: Vec::new(),
+        }
     }
 }
 

@@ -130,7 +130,11 @@ async fn doubts<'a>(
     }
     let cluster_time = core.time().now();
     Ok(move |Report { step, .. }: &Report| {
-        let lifetime = if step.is_brief { ReceiptStep::BRIEF_LIFETIME } else { step.limits.lifetime };
+        let lifetime = if step.kept == quorate_store::ReceiptKept::Briefly {
+            ReceiptStep::BRIEF_LIFETIME
+        } else {
+            step.limits.lifetime
+        };
         // A settlement's receipt is as old as its estimate.
         let age = match step.action {
             ReceiptAction::Settle => {
@@ -268,5 +272,8 @@ async fn send(
     costs: &[DeferredCost],
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, StoreError> {
-    Ok(attempt::report(core, store, as_reports(core, &core.active(), costs)?, step).await?.receipt)
+    let active = core.active();
+    let order = attempt::report(core, store, as_reports(core, &active, costs)?, step).await?;
+    super::redivide::note_deferred_debts(core, &order, costs);
+    Ok(order.receipt)
 }

@@ -191,6 +191,11 @@ impl<'a> LineCharge<'a> {
         !matches!(self.kind, Kind::Unlimited | Kind::Refused(_))
     }
 
+    /// Whether the store has a limit for this charge, or a count of its usage.
+    pub fn is_stored(&self) -> bool {
+        self.is_limited() || self.counter.is_some()
+    }
+
     /// Whether the store keeps the limit as a bucket of tokens.
     pub fn has_bucket(&self) -> bool {
         matches!(self.kind, Kind::TokenBucket | Kind::Quota(_) | Kind::Slots)

@@ -218,7 +218,14 @@ pub async fn divide_by_reading(
         true => left(&reading, &sights, at) - asked_earlier(order, payers.first + at),
         // The window has ended. It is taken to be as full as the estimate found it.
         false if has_paid => Tokens::ZERO,
-        false => whole,
+        false if order.is_settlement() => whole,
+        // A late report has no estimate to go by.
+        false => {
+            let (quota, used) = (&reading.lines[at], sights[at].used_everywhere(reading.used_of(at)));
+            sources::paid_for(quota)
+                .zip(used)
+                .map_or(whole, |(of, used)| quota.scale().tokens(of.size - used))
+        }
     };
     let in_plan = read.quotas().map(room).fold(whole, Tokens::min).or_zero();
     sources::divide(order, payers, if has_credit { in_plan } else { whole });

@@ -57,6 +57,19 @@ pub trait Decide: Clone + Send + Sync + 'static {
         std::future::ready(Err(SettleError::Malformed))
     }
 
+    /// Keeps an open estimate open, with the cost `so_far`. Returns the time until it lapses.
+    ///
+    /// # Errors
+    /// See [`SettleError`].
+    fn keep_open(
+        &self,
+        receipt: &str,
+        so_far: ActualCosts<'_>,
+    ) -> impl Future<Output = Result<Micros, SettleError>> + Send {
+        let _ = (receipt, so_far);
+        std::future::ready(Err(SettleError::Malformed))
+    }
+
     /// Renews the permits of a handle and returns their new lifetime.
     ///
     /// # Errors
@@ -308,15 +321,24 @@ fn conclude(
     if order.lines.iter().any(|line| line.is_deferrable()) {
         let deferral = deferred::count(core, order, verdict.allowed, tab.as_deref().and_then(Tab::step));
         verdict.is_deferred = deferral != Deferral::None;
-        if let (Some(tab), Deferral::Remembered(outcome)) = (&mut tab, deferral) {
-            tab.note_deferred(order, outcome);
+        if let Some(tab) = &mut tab {
+            tab.note_deferred(order, deferral);
         }
     }
-    if !tab.is_some_and(|tab| tab.is_repeat()) {
+    if !tab.as_ref().is_some_and(|tab| tab.is_repeat()) {
         record::verdict(core, request, order, &verdict, waited);
         if !verdict.allowed {
             if order.is_from_memory {
                 core.metrics().denials_from_memory.inc();
+            }
+            if active.holds_estimates {
+                let is_estimate = tab.is_some_and(|tab| tab.is_estimate());
+                super::steps::estimates::shorten_retries(
+                    core,
+                    (order, sights),
+                    &mut verdict.limits,
+                    is_estimate,
+                );
             }
             denial::log((core, active), request, order, &verdict);
             verdict.explanation = denial::explanation(order, &verdict);
@@ -333,7 +355,7 @@ impl<S: Store> Decide for Limiter<S> {
         call: Call<'_>,
     ) -> impl Future<Output = Result<Answer, CallError>> + Send {
         let deadline = call.deadline.map(|within| Instant::now() + within);
-        if call.id.is_some() || call.costs.is_some() {
+        if !call.is_plain() {
             return boxed(|| self.decide_with_tab(request, call, deadline)).left_future().left_future();
         }
         let intent = intent_of(call.operation, || PermitId(self.core.ids().draw()));
@@ -347,6 +369,10 @@ impl<S: Store> Decide for Limiter<S> {
 
     async fn settle(&self, receipt: &str, actual: ActualCosts<'_>) -> Result<Settlement, SettleError> {
         settle::settle(&self.core, &self.store, self.caller, receipt, actual).await
+    }
+
+    async fn keep_open(&self, receipt: &str, so_far: ActualCosts<'_>) -> Result<Micros, SettleError> {
+        super::open_estimates::keep_open(&self.core, &self.store, receipt, so_far).await
     }
 
     async fn renew(&self, token: &str) -> Result<Micros, PermitError> {

@@ -14,9 +14,9 @@
 //! | `calls` `receipt` `permit_token` `tab` | what callers send and get back |
 //! | `judge` | the reason, the numbers and the retry of every kind; pure |
 //! | `look` | reads the pool, debts and faults for the judge |
-//! | `steps` | match, sources, sharing, screen, take, demand, wait, answer, denial, record |
+//! | `steps` | match, past, sources, estimates, sharing, screen, take, demand, wait, answer, denial, record |
 //! | `relief` | the exceptions, which return other terms |
-//! | `attempt` `course` `credit` `redivide` `decide` `settle` `settle_lost` `permits` `pause` `catch_up` | all control flow |
+//! | `attempt` `course` `credit` `redivide` `decide` `settle` `settle_lost` `open_estimates` `permits` `pause` `catch_up` | all control flow |
 
 mod attempt;
 pub mod calls;
@@ -28,6 +28,7 @@ mod decide;
 mod judge;
 mod line;
 mod look;
+mod open_estimates;
 mod order;
 mod pause;
 mod permit_token;
@@ -46,6 +47,7 @@ mod tab;
 pub use catch_up::BacklogFile;
 pub use decide::{Decide, Limiter};
 pub use judge::Funds;
+pub use open_estimates::follow_booking;
 pub use policy::{active, cluster_time, customers, histories, overrides};
 pub use relief::alone;
 pub use state::link::Link;

@@ -13,7 +13,7 @@ pub struct Order<'a> {
     /// In the order of the verdict's limits.
     pub lines: Vec<Line<'a>>,
     /// Makes the store take the lines only once.
-    pub step: Option<Box<ReceiptStep>>,
+    pub step: Option<Box<Step>>,
     pub outcome: Outcome,
     /// What the store has made of the step.
     pub receipt: Option<ReceiptOutcome>,
@@ -27,6 +27,35 @@ pub struct Order<'a> {
     pub is_shared: bool,
     /// The cache of denials has answered, and the store has not been asked since.
     pub is_from_memory: bool,
+}
+
+/// What an order does with its receipt, and with its open estimate. It reads as the former.
+#[derive(Clone, Debug)]
+pub struct Step {
+    pub receipt: ReceiptStep,
+    pub estimate: Option<EstimateStep>,
+}
+
+#[derive(Clone, Debug)]
+pub enum EstimateStep {
+    /// With the caller's id of the request, which may be empty.
+    Open(Box<str>),
+    Close,
+}
+
+impl Step {
+    /// The step of an order without an open estimate.
+    pub fn of(receipt: ReceiptStep) -> Box<Self> {
+        Box::new(Self { receipt, estimate: None })
+    }
+}
+
+impl std::ops::Deref for Step {
+    type Target = ReceiptStep;
+
+    fn deref(&self) -> &ReceiptStep {
+        &self.receipt
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,9 +119,9 @@ impl<'a> Order<'a> {
         self.limited().next().is_some()
     }
 
-    /// Whether the order has a limit or a meter.
+    /// Whether the order has a limit, or counts usage.
     pub fn needs_store(&self) -> bool {
-        self.lines.iter().any(|line| line.is_limited() || line.is_meter())
+        self.lines.iter().any(|line| line.is_stored())
     }
 
     /// Each credit with the quotas that it pays for.
@@ -179,6 +208,6 @@ impl<'a> Order<'a> {
         let is_open =
             |line: &Line<'_>| line.policy.policy.shadow || line.policy.policy.on_store_failure.allows();
         let paying = || self.lines.iter().filter(|line| !line.is_idle());
-        paying().any(|line| line.is_counted_later()) && paying().filter(|line| line.is_limited()).all(is_open)
+        paying().any(|line| line.is_counted_later()) && paying().filter(|line| line.is_stored()).all(is_open)
     }
 }

@@ -34,12 +34,17 @@ const CREDIT_POLICY: u32 = u32::MAX - 4;
 /// An entry under this id says that the estimate before it is a further [quota](Role::Quota) of the next
 /// credit. Its cost is that quota's size.
 const QUOTA_POLICY: u32 = u32::MAX - 5;
+/// An entry under this id says that the receipt [is open](Receipt::is_open).
+const OPEN_POLICY: u32 = u32::MAX - 6;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
     pub(super) id: ReceiptId,
     #[serde(skip)]
     pub(super) home: ReceiptHome,
+    /// It is that of an [open estimate](quorate_quota::estimates), whose check was at `windows_at`.
+    #[serde(skip)]
+    pub(super) is_open: bool,
     pub(super) region: RegionName,
     /// See [`ReceiptStep::windows_at`](quorate_store::ReceiptStep::windows_at).
     pub(super) windows_at: Micros,
@@ -100,10 +105,24 @@ pub struct ActualCosts<'a> {
     pub costs: Costs<'a>,
 }
 
+impl ActualCosts<'_> {
+    /// What replaces an `estimate` of this `policy`, if anything.
+    pub(super) fn of(&self, policy: &Policy, estimate: &Estimate) -> Option<i64> {
+        let named = policy.cost.as_ref().and_then(|name| cost_of(self.costs, name));
+        named.or(self.cost.filter(|_| !estimate.is_named))
+    }
+}
+
+/// What the quotas and the credit have paid of a cost that these estimates have `shared`.
+pub(super) fn parts(shared: &[Estimate]) -> [i64; 2] {
+    let credit = shared.last().filter(|last| last.role == Role::Credit);
+    [shared.first(), credit].map(|estimate| estimate.map_or(0, |estimate| estimate.cost))
+}
+
 /// The result of settling a receipt.
 #[derive(Clone, Debug, Default)]
 pub struct Settlement {
-    /// False if the store has forgotten the receipt. Its estimate then stays.
+    /// False if the receipt is forgotten, so that nothing has changed.
     pub is_settled: bool,
     /// As for a report. It leaves out the limits of which only the usage has changed.
     pub verdict: Verdict,
@@ -153,6 +172,8 @@ impl Receipt {
                 is_named: self.home == ReceiptHome::Alone(customer),
                 ..Estimate::default()
             }));
+            self.estimates
+                .extend(self.is_open.then(|| Estimate { policy: OPEN_POLICY, ..Estimate::default() }));
             self.estimates.insert(0, self.checksum(&self.estimates));
         }
         URL_SAFE_NO_PAD.encode(to_bytes(&(VERSION, self)))
@@ -189,6 +210,8 @@ impl Receipt {
                 (quota.role, credit.role) = (Role::Quota { size: entry.cost }, Role::Credit);
             } else if entry.policy == QUOTA_POLICY {
                 receipt.estimates.last_mut()?.role = Role::Quota { size: entry.cost };
+            } else if entry.policy == OPEN_POLICY {
+                receipt.is_open = true;
             } else if entry.policy == HOME_POLICY {
                 let home = if entry.is_named { ReceiptHome::Alone } else { ReceiptHome::Shared };
                 receipt.home = home(CustomerId::in_bucket(entry.name));
@@ -198,6 +221,14 @@ impl Receipt {
         }
         mend_roles(&mut receipt.estimates);
         (version == VERSION && rest.is_empty() && receipt.estimates.len() <= CHARGES_MAX).then_some(receipt)
+    }
+
+    /// The receipt that a caller of this region has sent as `text`.
+    pub(super) fn read(core: &Core, text: &str) -> Result<Self, SettleError> {
+        match Self::decode(text).ok_or(SettleError::Malformed)? {
+            receipt if receipt.region == *core.region() => Ok(receipt),
+            Self { region, .. } => Err(SettleError::OtherRegion { region }),
+        }
     }
 
     /// Refuses `actual` costs that would leave an estimate as the bill by mistake. A receipt is settled only
@@ -292,6 +323,7 @@ mod tests {
             ..Estimate::default()
         };
         Receipt {
+            is_open: false,
             id: ReceiptId([n; 16]),
             home: ReceiptHome::None,
             region: "eu".into(),

@@ -9,13 +9,14 @@
 //! | what credit has paid | find no room for their refund there | at once: the plan gets it |
 //! | the plan's last tokens, in any region | leave a debt that no lease pays | a second later: credit takes it over |
 //! | the same, or tokens that are out of reach | would be denied, if they are checks | at once, if credit has enough |
+//! | a plan that Redis could not check | leave such a debt once Redis has them | a second later: credit takes it over |
 //!
 //! What credit takes over is an advance. So the plan repays if that was too much, as when a refund is on its
 //! way.
 
 use super::charge::{ChargeRule, Kind, LineCharge, Portion};
 use super::line::{Line, Stored};
-use super::order::{Order, Payers};
+use super::order::{Order, Payers, Step};
 use super::policy::active::ActivePolicies;
 use super::relief::deferred;
 use super::state::Core;
@@ -23,11 +24,15 @@ use super::state::link::Link;
 use super::state::plan_debts::{DebtPayer, PlanDebt};
 use super::steps::{matching, sources};
 use super::{attempt, credit};
+use crate::charge::Duty;
+use crate::state::deferred_cost::DeferredCost;
+use crate::steps::usage;
 use futures::future::join_all;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_quota::amount::Tokens;
 use quorate_quota::customers::CustomerId;
+use quorate_quota::matching::MatchedCharge;
 use quorate_store::{ReceiptHome, ReceiptStep, Store};
 use std::convert::Infallible;
 use std::time::Duration;
@@ -73,6 +78,62 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
         change_stored(&mut order.lines[payers.credit], |got| Stored { overflow: Tokens::ZERO, ..got });
         if let Some(passed) = passed {
             note_passed(order, payers, &passed);
+        }
+    }
+}
+
+/// Gives credit the part of a settlement's refund that its quotas had no room for. Credit has taken that part
+/// of the estimate over since.
+pub async fn pass_refunds_to_credit(core: &Core, store: &impl Store, order: &mut Order<'_>) {
+    for payers in order.with_credit() {
+        let dropped =
+            |quota: &Line<'_>| quota.stored().map_or(Tokens::ZERO, |got| got.overflow.min(-quota.cost()));
+        let dropped = Vec::from_iter(order.lines[payers.quotas()].iter().map(dropped));
+        let tokens = dropped.iter().copied().fold(Tokens::ZERO, Tokens::max);
+        let tokens = tokens.min(sources::paid_by_credit(order, payers.credit).0);
+        if !tokens.is_positive() {
+            continue;
+        }
+        let (step, mut passed) =
+            (own_step(core, &order.lines[payers.credit]), order_to_move(order, &[(payers, -tokens)]));
+        // A quota that had room for more has got too much.
+        for (quota, dropped) in passed.lines.iter_mut().zip(dropped) {
+            sources::assign(quota, (tokens - dropped).or_zero(), Duty::Pays);
+        }
+        let charges = passed
+            .lines
+            .iter()
+            .map(|line| LineCharge { rule: ChargeRule::Reported, ..LineCharge::clone(line) });
+        Box::pin(report_or_defer(core, store, charges.collect(), step)).await;
+        for quota in &mut order.lines[payers.quotas()] {
+            change_stored(quota, |got| Stored { overflow: (got.overflow - tokens).or_zero(), ..got });
+        }
+        sources::divide(order, payers, order.lines[payers.first].cost() + tokens);
+    }
+}
+
+/// Notes the debts that the backlog's `costs` have left on quotas with credit behind them. The store has just
+/// answered them in this `order`.
+pub fn note_deferred_debts(core: &Core, order: &Order<'_>, costs: &[DeferredCost]) {
+    let active = core.active();
+    let found = |matched: &MatchedCharge| {
+        let mut charge = matching::resolve(core, &active, MatchedCharge { cost: Tokens(1), ..*matched })?;
+        usage::label_anew(&mut charge);
+        Some(DebtPayer {
+            matched: *matched,
+            bucket: charge.bucket(),
+            size: charge.size(),
+            counter: charge.counter,
+        })
+    };
+    for line in order.limited().filter(|line| line.cost().is_positive() && !order.is_skipped()) {
+        let own = costs.iter().find(|cost| cost.bucket == Some(line.bucket()) && !cost.plan.is_empty());
+        let peak = sources::debt_of(line);
+        if let Some(payers) =
+            own.filter(|_| peak.is_positive()).and_then(|of| of.plan.iter().map(found).collect())
+        {
+            let due = clock::now() + sources::LEASED_WITHIN;
+            core.plan_debts().add(PlanDebt { payers, charged: line.cost(), peak, due });
         }
     }
 }
@@ -155,7 +216,7 @@ async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
     let moved = lacking.min(left(payers.credit));
     if moved.is_positive() {
         let step = own_step(core, &order.lines[payers.credit]);
-        order.step = Some(Box::new(step));
+        order.step = Some(Step::of(step));
         sources::divide(&mut order, payers, -moved);
         let charges = order.lines.iter().map(|line| LineCharge::clone(line)).collect();
         report_or_defer(core, store, charges, step).await;
@@ -197,7 +258,8 @@ async fn report_or_defer<'a>(
 ) -> Option<Order<'a>> {
     let reported = attempt::report(core, store, charges.clone(), step).await.ok();
     if reported.is_none() {
-        deferred::defer(core, Order::of(charges).lines.iter(), Some(step));
+        let order = Order::of(charges);
+        deferred::defer(core, &order, order.lines.iter(), Some(step));
     }
     reported
 }

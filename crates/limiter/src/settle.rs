@@ -1,29 +1,35 @@
 //! Settles a receipt: replaces a request's estimate with what it really cost, as a report of the difference.
 
 use super::charge::{ChargeRule, Kind, LineCharge};
-use super::order::Order;
+use super::open_estimates;
+use super::order::{EstimateStep, Order, Step};
 use super::policy::active::ActivePolicies;
 use super::receipt::{
-    ActualCosts, Estimate, Receipt, Role, SettleError, Settlement, cost_of, digest, shares_cost,
+    ActualCosts, Estimate, Receipt, Role, SettleError, Settlement, digest, parts, shares_cost,
 };
 use super::relief::lost_receipts::{self, Sender};
 use super::relief::{alone, debts, deferred, store_down};
 use super::state::Core;
 use super::state::backlog::Deferral;
-use super::state::counter::Counter;
 use super::state::new_buckets::Caller;
+use super::steps::past;
 use super::steps::{answer, matching, screen, sources, usage};
 use super::{attempt, credit, look, redivide, settle_lost};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
 use quorate_quota::usage::{PaidFor, Payer};
 use quorate_quota::verdict::Verdict;
-use quorate_store::{FoundReceipt, ReceiptAction, ReceiptOutcome, ReceiptStep, Store, StoreError};
+use quorate_store::{
+    FoundReceipt, ReceiptAction, ReceiptKept, ReceiptOutcome, ReceiptStep, Store, StoreError,
+};
 use std::sync::Arc;
 
 /// The daemons of a region agree on cluster time this well. A refund that seems too old frees slots that were
 /// about to free, which admits nothing more.
 const AGE_MARGIN: Micros = Micros::millis(100);
+
+/// An open estimate is settled in the store only if its receipt lasts this much longer. So it has not lapsed.
+const RECEIPT_MARGIN: Micros = Micros::seconds(5);
 
 pub async fn settle<S: Store>(
     core: &Core,
@@ -32,10 +38,7 @@ pub async fn settle<S: Store>(
     receipt: &str,
     actual: ActualCosts<'_>,
 ) -> Result<Settlement, SettleError> {
-    let receipt = Receipt::decode(receipt).ok_or(SettleError::Malformed)?;
-    if receipt.region != *core.region() {
-        return Err(SettleError::OtherRegion { region: receipt.region });
-    }
+    let receipt = Receipt::read(core, receipt)?;
     if receipt.estimates.is_empty() {
         return Ok(Settlement {
             is_settled: true,
@@ -45,6 +48,10 @@ pub async fn settle<S: Store>(
     }
     let active = core.active();
     receipt.check(&active, actual)?;
+    let age = open_estimates::age(core, &receipt)?;
+    if age.is_some_and(|age| age + RECEIPT_MARGIN >= core.receipt_limits().lifetime) {
+        return open_estimates::settle(core, store, &receipt, actual).await;
+    }
     let charges = differences(core, &active, &receipt, actual).filter(|_| active.is_known());
     let step = ReceiptStep {
         id: receipt.id,
@@ -52,17 +59,29 @@ pub async fn settle<S: Store>(
         action: ReceiptAction::Settle,
         digest: digest(core, None, actual.cost, Some(actual.costs)),
         windows_at: receipt.windows_at,
-        is_brief: false,
+        kept: ReceiptKept::AsUsual,
         limits: core.receipt_limits(),
     };
-    let mut order =
-        Order { step: Some(Box::new(step)), ..Order::of(charges.ok_or(SettleError::Unavailable)?) };
+    let estimate = receipt.is_open.then_some(EstimateStep::Close);
+    let mut order = Order {
+        step: Some(Box::new(Step { receipt: step, estimate })),
+        ..Order::of(charges.ok_or(SettleError::Unavailable)?)
+    };
     take(core, store, caller, &active, &mut order).await?;
+    if receipt.is_open && order.receipt == Some(ReceiptOutcome::Absent) {
+        return open_estimates::settle(core, store, &receipt, actual).await;
+    }
     sources::note_debts(core, &order);
     let found = count(core, store, &mut order, step).await?;
     let is_settled = matches!(found, Some(ReceiptOutcome::Applied | ReceiptOutcome::Found(_)));
     if order.receipt == Some(ReceiptOutcome::Applied) && redivide::has_dropped_refund(&order) {
         Box::pin(redivide::pass_refunds_on(core, store, &mut order)).await;
+    }
+    if order.receipt == Some(ReceiptOutcome::Applied) && order.is_answered() {
+        redivide::pass_refunds_to_credit(core, store, &mut order).await;
+    }
+    if let Some(age) = age.filter(|_| found == Some(ReceiptOutcome::Applied)) {
+        core.estimates().add(receipt.estimates.iter().map(|of| (of.name, -of.cost)), age);
     }
     let mut sights = Vec::new();
     if order.lines.iter().any(|line| look::needs_more(core, line)) {
@@ -220,16 +239,12 @@ fn move_to_estimate(
     match charge.counted_window() {
         Some(window) if window.end <= at => return None,
         Some(window) if window.start > at => {
-            // The window has ended, so only its usage changes.
-            let (window, policy) =
-                (active.window_at(&charge.policy, charge.name, at)?, &charge.policy.policy);
-            let (bucket, now) = (policy.window_bucket(charge.name, window.start)?, core.time().now()?);
+            let (window, bucket) = past::window_at(active, charge, at)?;
             if let Role::Quota { size } = estimate.role {
-                ended =
-                    Some(PaidFor { payer: Payer { policy: Arc::clone(&policy.name), bucket }, window, size });
+                let policy = Arc::clone(&charge.policy.policy.name);
+                ended = Some(PaidFor { payer: Payer { policy, bucket }, window, size });
             }
-            charge.kind = Kind::Unlimited;
-            charge.counter = charge.counter.take().map(|_| Counter::new(bucket, window, now));
+            past::move_to(charge, (window, bucket), core.time().now()?);
         }
         _ => {}
     }
@@ -272,10 +287,7 @@ fn difference(
     actual: ActualCosts<'_>,
 ) -> Option<MatchedCharge> {
     let policy = &active.policy(estimate.policy).filter(|policy| policy.policy.permits().is_none())?.policy;
-    let in_plan = shared.first().map_or(0, |quota| quota.cost);
-    let in_credit = shared.last().filter(|last| last.role == Role::Credit).map_or(0, |credit| credit.cost);
-    let named = policy.cost.as_ref().and_then(|name| cost_of(actual.costs, name));
-    let cost = named.or(actual.cost.filter(|_| !estimate.is_named));
+    let ([in_plan, in_credit], cost) = (parts(shared), actual.of(policy, estimate));
     let added = cost.map_or(0, |cost| cost.saturating_sub(in_plan).saturating_sub(in_credit));
     // Credit was the last to pay, so it is the first to get tokens back.
     let of_credit = if in_credit > 0 { added.max(-in_credit) } else { 0 };

@@ -19,6 +19,7 @@
 //! | [`settled`] | the receipts that were lately settled, in case the store loses them | limiter |
 //! | [`unsent_permits`] | permits that were held or released without the store | limiter |
 //! | [`plan_debts`] | quotas' debts that credit may have to take over | limiter |
+//! | [`estimates`] | the open estimates that the log may not know yet | limiter |
 //! | [`gaps`] | usage that may be lost | both |
 //! | [`ids`] | the source of ids for permits and receipts | limiter |
 //! | [`meter`], [`denial_log`] | counts for the console and for support | limiter |
@@ -32,6 +33,7 @@ pub mod deferred_cost;
 pub mod demand;
 pub mod denial_log;
 pub mod denials;
+pub mod estimates;
 pub mod fallback;
 pub mod faults;
 pub mod gaps;
@@ -88,7 +90,8 @@ use quorate_quota::policy::RegionName;
 use quorate_quota::redaction::Redaction;
 use quorate_store::memory::MemoryStore;
 use quorate_store::{
-    ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store, StoreError, TakenCharge,
+    ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep, Store, StoreError,
+    TakenCharge,
 };
 use quorate_telemetry::Metrics;
 use std::sync::Arc;
@@ -120,6 +123,7 @@ pub struct Core {
     settled: SettledReceipts,
     unsent_permits: UnsentPermits,
     plan_debts: PlanDebts,
+    estimates: estimates::RecentEstimates,
     gaps: FoundGaps,
     ids: Ids,
     replicas: ReplicaState,
@@ -162,6 +166,7 @@ impl Core {
             settled: SettledReceipts::default(),
             unsent_permits: UnsentPermits::default(),
             plan_debts: PlanDebts::default(),
+            estimates: estimates::RecentEstimates::default(),
             gaps: FoundGaps::default(),
             ids: Ids::default(),
             replicas: ReplicaState::default(),
@@ -248,6 +253,10 @@ impl Core {
     #[must_use]
     pub fn gaps(&self) -> &FoundGaps {
         &self.gaps
+    }
+
+    pub fn estimates(&self) -> &estimates::RecentEstimates {
+        &self.estimates
     }
 
     pub(super) fn resolved(&self) -> &ResolvedCache {
@@ -425,7 +434,7 @@ impl Core {
             action: ReceiptAction::Issue,
             digest: id.0,
             windows_at: Micros::ZERO,
-            is_brief: false,
+            kept: ReceiptKept::AsUsual,
             limits: self.receipt_limits,
         }
     }

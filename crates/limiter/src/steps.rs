@@ -3,7 +3,9 @@
 pub mod answer;
 pub mod demand;
 pub mod denial;
+pub mod estimates;
 pub mod matching;
+pub mod past;
 pub mod record;
 pub mod resize;
 pub mod restart;

@@ -4,17 +4,19 @@
 use super::calls::{Answer, Call, IdConflict, Operation, REPEAT_WITHIN, ReceiptWanted};
 use super::charge::{ChargeRule, LineCharge};
 use super::line::Line;
-use super::order::Order;
+use super::order::{EstimateStep, Order, Step};
 use super::policy::active::ActivePolicies;
-use super::policy::cluster_time::ClusterTime;
 use super::receipt::{Estimate, Receipt, Role, check_names, cost_of, digest, mend_roles, shares_cost};
 use super::state::Core;
+use super::state::backlog::Deferral;
 use quorate_quota::amount::Micros;
 use quorate_quota::counted::PermitId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::{CHARGES_MAX, Matched, Request, RequestError, bucket_id};
-use quorate_store::{FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptOutcome, ReceiptStep};
+use quorate_store::{
+    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptOutcome, ReceiptStep,
+};
 use std::sync::Arc;
 
 /// The `windows_at` of a brief receipt, by which a retry knows it. No window starts then.
@@ -27,7 +29,10 @@ pub struct Tab<'a> {
     unknown_costs: Vec<String>,
     /// `None` if the caller gets no receipt.
     estimates: Option<Vec<Estimate>>,
+    /// The store is asked to keep the cost as an open estimate.
+    is_open: bool,
     needs_store: bool,
+    is_store_down: bool,
     outcome: Option<ReceiptOutcome>,
 }
 
@@ -46,15 +51,24 @@ impl<'a> Tab<'a> {
             action: ReceiptAction::Issue,
             digest: digest(core, Some(request.subject), Some(request.cost), call.costs),
             windows_at: Micros::ZERO,
-            is_brief: false,
+            kept: ReceiptKept::AsUsual,
             limits: core.receipt_limits(),
         });
-        let (unknown_costs, estimates, needs_store, outcome) = Default::default();
-        Self { call, step, unknown_costs, estimates, needs_store, outcome }
+        let (unknown_costs, estimates, is_open, needs_store, is_store_down, outcome) = Default::default();
+        Self { call, step, unknown_costs, estimates, is_open, needs_store, is_store_down, outcome }
     }
 
     pub fn has_id(&self) -> bool {
         self.call.id.is_some()
+    }
+
+    pub fn is_estimate(&self) -> bool {
+        self.call.receipt == ReceiptWanted::ForEstimate
+    }
+
+    /// See [`Call::age`].
+    pub fn age(&self) -> Micros {
+        if self.call.operation == Operation::Report { self.call.age } else { Micros::ZERO }
     }
 
     /// The id of the request's permits. Every retry gets the same, and so finds the permits of the first.
@@ -96,28 +110,35 @@ impl<'a> Tab<'a> {
     }
 
     /// The step that makes the store take these charges only once.
-    pub fn attach(&mut self, charges: &[LineCharge<'_>], time: &ClusterTime) -> Option<Box<ReceiptStep>> {
-        let is_brief = self.may_be_brief(charges);
+    pub fn attach(&mut self, charges: &[LineCharge<'_>], core: &Core) -> Option<Box<Step>> {
+        let (is_brief, time) = (self.may_be_brief(charges), core.time());
+        self.is_open = self.is_estimate()
+            && core.estimates().are_held()
+            && charges.iter().any(|charge| charge.policy.policy.holds_estimates() && charge.is_stored())
+            && charges.iter().all(|charge| charge.cost().0 >= 0);
         let step = self.step.as_mut()?;
         // The latest start lies in all windows.
         let starts = charges.iter().filter_map(LineCharge::counted_window).map(|window| window.start);
         step.windows_at = starts.max().unwrap_or_default();
-        (step.is_brief, step.home) = (is_brief, home_of(charges));
+        let is_report = self.call.operation == Operation::Report;
+        step.kept = if is_report { ReceiptKept::ForADay } else { ReceiptKept::AsUsual };
+        step.home = home_of(charges);
         if is_brief {
-            step.windows_at = NO_WINDOWS;
-        } else if charges.iter().any(LineCharge::slides) {
-            // A settlement finds the request's slots by their age.
+            (step.kept, step.windows_at) = (ReceiptKept::Briefly, NO_WINDOWS);
+        } else if self.is_open || charges.iter().any(LineCharge::slides) {
+            // A settlement goes by the request's age, which also finds its slots.
             let lasts =
                 charges.iter().filter_map(LineCharge::counted_window).map(|window| window.end - Micros(1));
             step.windows_at = lasts.fold(time.now().unwrap_or_default(), Micros::min).max(step.windows_at);
         }
-        Some(Box::new(*step))
+        let estimate = self.is_open.then(|| EstimateStep::Open(self.call.id.unwrap_or_default().into()));
+        Some(Box::new(Step { receipt: *step, estimate }))
     }
 
     fn needs_receipt<'c, 'p: 'c>(&self, mut charges: impl Iterator<Item = &'c LineCharge<'p>>) -> bool {
         match self.call.receipt {
             _ if self.call.operation == Operation::Report => false,
-            ReceiptWanted::Always => true,
+            ReceiptWanted::Always | ReceiptWanted::ForEstimate => true,
             ReceiptWanted::ForNamedCosts => charges.any(|charge| charge.policy.policy.cost.is_some()),
             ReceiptWanted::Never => false,
         }
@@ -134,6 +155,7 @@ impl<'a> Tab<'a> {
     /// Notes how the request was decided.
     pub fn note(&mut self, order: &Order<'_>) {
         (self.needs_store, self.outcome) = (order.needs_store(), order.receipt);
+        self.is_store_down = order.is_store_down();
         let role = |line: &Line<'_>| match &line.portion {
             None => Role::Alone,
             Some(portion) if portion.is_credit => Role::Credit,
@@ -165,7 +187,12 @@ impl<'a> Tab<'a> {
     }
 
     /// Notes that the receipt waits for the store. It covers only the charges that wait with it.
-    pub fn note_deferred(&mut self, order: &Order<'_>, outcome: ReceiptOutcome) {
+    pub fn note_deferred(&mut self, order: &Order<'_>, deferral: Deferral) {
+        let outcome = match deferral {
+            Deferral::Remembered(outcome) => outcome,
+            Deferral::Summed if self.is_open => ReceiptOutcome::NoRoom,
+            Deferral::Summed | Deferral::None => return,
+        };
         self.outcome = Some(outcome);
         let Some(estimates) = &mut self.estimates else { return };
         let waits = |of: &&Estimate| {
@@ -193,6 +220,9 @@ impl<'a> Tab<'a> {
         core.metrics().unknown_costs(self.unknown_costs.len());
         answer.unknown_costs = self.unknown_costs;
         let is_report = self.call.operation == Operation::Report;
+        // No limit of an ended window says that the store has failed.
+        answer.verdict.undecided |=
+            is_report && self.call.age.is_positive() && self.is_store_down && !answer.verdict.is_deferred;
         let is_charged = if is_report { self.outcome.is_some() } else { answer.verdict.allowed };
         let Some(step) = self.step.filter(|_| is_charged) else { return Ok(answer) };
         let windows_at = match self.outcome {
@@ -202,6 +232,8 @@ impl<'a> Tab<'a> {
                 Some(found.windows_at)
             }
             Some(ReceiptOutcome::Applied) => Some(step.windows_at),
+            // An open estimate can be settled without its receipt, and its duplicate lapses.
+            Some(ReceiptOutcome::NoRoom) if self.is_open => Some(step.windows_at),
             _ if !self.needs_store => Some(step.windows_at),
             _ => {
                 core.metrics().receipts_not_kept.inc();
@@ -210,13 +242,25 @@ impl<'a> Tab<'a> {
         };
         answer.is_remembered = Some(windows_at.is_some());
         let windows_at = windows_at.filter(|at| *at != NO_WINDOWS);
+        let (is_open, is_new) = (self.is_open, !matches!(self.outcome, Some(ReceiptOutcome::Found(_))));
+        if let Some(estimates) = self.estimates.as_ref().filter(|_| is_open && is_new) {
+            core.estimates().add(estimates.iter().map(|of| (of.name, of.cost)), Micros::ZERO);
+        }
+        answer.open_for = windows_at.filter(|_| is_open).map(|_| step.limits.lifetime);
         answer.receipt = windows_at.zip(self.estimates).map(|(windows_at, mut estimates)| {
             // `windows_at` names the latest window, and a retry may have met a later one than its request.
             for estimate in &mut estimates {
                 estimate.window_start.take_if(|start| *start >= windows_at);
             }
-            Receipt { id: step.id, home: step.home, region: Arc::clone(core.region()), windows_at, estimates }
-                .encode()
+            Receipt {
+                is_open,
+                id: step.id,
+                home: step.home,
+                region: Arc::clone(core.region()),
+                windows_at,
+                estimates,
+            }
+            .encode()
         });
         Ok(answer)
     }

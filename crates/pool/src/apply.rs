@@ -2,8 +2,10 @@
 
 mod changes;
 mod corrections;
+mod credit_statements;
 mod customers;
 mod datasets;
+mod estimates;
 mod expire;
 mod former_terms;
 mod gaps;
@@ -70,6 +72,7 @@ impl Pool {
                 _ => USAGE_ROWS_MAX,
             };
         }
+        self.book_estimates(&mut applied);
         self.repay_after(ops, &mut applied);
         self.walk_on(&mut applied);
         if self.cluster.feature_level() >= ChangeNote::FEATURE_LEVEL {
@@ -77,6 +80,7 @@ impl Pool {
         }
         self.cluster.clocks.advance(&self.cluster.members, self.cluster.raft_time);
         self.expire_credit(&mut applied);
+        self.walk_statements();
         let step = EVICT_STEP.saturating_add(ops.len());
         let due = self.ledgers.evictions_due(&self.cluster, elapsed);
         self.ledgers.evict(&mut self.limits, &self.cluster, step.max(due));
@@ -138,6 +142,7 @@ impl Pool {
             }
             Op::Reconcile(op) => self.reconcile(op, applied),
             Op::ReportAdvances(report) => self.report_advances(report),
+            Op::ReportEstimates(report) => self.report_estimates(report),
             Op::Recounted(recounted) => self.note_recount(*recounted),
             Op::NoteOrder(order) if self.trail.has_reset(order) => {}
             Op::NoteOrder(order) => self.trail.add_reset(self.ledgers.resets.next_number(), order),

@@ -1,6 +1,6 @@
 //! The dated parts of one balance of prepaid credit, and which of them has paid for its usage.
 //!
-//! The balance is one bucket, and regions know nothing of its parts. They follow from its usage: more usage
+//! The balance is one bucket, and regions know nothing of its parts. They follow from its settled usage: more
 //! takes from the part that expires first, and less returns to the parts that paid last. All amounts are in
 //! whole tokens.
 
@@ -114,6 +114,18 @@ impl DatedCredit {
                     && !planted(Bug::LateUsageMissesPromotion)
             };
             let rest = self.spend(more, |part| part.stage == Stage::Valid || is_late(part));
+            self.note_payment(None, rest);
+        }
+    }
+
+    /// Follows the usage towards `used` by up to so many `tokens`, which estimates from the cluster time `at`
+    /// have proved to cost. The parts that were valid then pay for them, even if they have expired since.
+    pub(super) fn follow_estimates(&mut self, used: i64, (at, tokens): (Micros, i64)) {
+        let more = used.saturating_sub(self.used).min(tokens);
+        if more > 0 && self.is_open() {
+            self.used = self.used.saturating_add(more);
+            let rest =
+                self.spend(more, |part| part.stage == Stage::Valid || part.is_closing() && at < part.expires);
             self.note_payment(None, rest);
         }
     }

@@ -3,6 +3,7 @@
 
 mod books;
 mod customers;
+mod estimates;
 mod gaps;
 mod recovery;
 
@@ -12,6 +13,7 @@ pub use customers::{
     Counted, CustomerChange, CustomerRefusal, DatedTopUp, Resize, Restart, SetCustomers, TopUp, UsageCount,
     UsageReport,
 };
+pub use estimates::EstimateReport;
 pub use gaps::{GapReport, ReplicaFate};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
 
@@ -185,6 +187,8 @@ pub enum Op {
     DatedTopUp(Box<DatedTopUp>),
     /// A region says how recent its report of usage is, which comes just before it in the entry.
     Counted(Counted),
+    /// A region states which estimates it has opened and settled, and what their callers have told.
+    ReportEstimates(Box<EstimateReport>),
 }
 
 impl Op {
@@ -322,6 +326,8 @@ pub(super) const SHARES_LIMITS: u32 = 10;
 /// From this feature level on, `on_partition: keep` is the default with several regions too, a policy can say
 /// `limit_override: regional`, and the first rows of a policy that gets `usage` are marked.
 pub const SAFE_DEFAULTS: u32 = 11;
+/// From this feature level on, the pool knows open estimates, and keeps statements of credit.
+pub const HOLDS_ESTIMATES: u32 = 11;
 
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

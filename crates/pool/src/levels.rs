@@ -2,8 +2,8 @@
 
 use super::compression::expand;
 use super::entry::{
-    COUNTS_EXACTLY, KEEPS_BOOKS, LEASES_SLOTS, NAMES_INCARNATIONS, OVERSHOOTS_BY_DEFAULT, Op, REPORTS_GAPS,
-    SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SHARES_LIMITS, SUBSCRIPTIONS, TAKES_TURNS,
+    COUNTS_EXACTLY, HOLDS_ESTIMATES, KEEPS_BOOKS, LEASES_SLOTS, NAMES_INCARNATIONS, OVERSHOOTS_BY_DEFAULT,
+    Op, REPORTS_GAPS, SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SHARES_LIMITS, SUBSCRIPTIONS, TAKES_TURNS,
 };
 use super::legacy::declared::released_level_of;
 use quorate_quota::policy::{LimitOverride, Mode, OnStoreFailure, Policy};
@@ -39,6 +39,7 @@ pub(super) fn later_level(op: &Op) -> u32 {
         Op::ReportAdvances(_) | Op::Reconcile(_) | Op::GiveBackCounted(_) => KEEPS_BOOKS,
         Op::DatedTopUp(_) | Op::Counted(_) => KEEPS_BOOKS,
         Op::RequestShare(..) | Op::Pause(_) => SHARES_LIMITS,
+        Op::ReportEstimates(_) => HOLDS_ESTIMATES,
         _ => COUNTS_EXACTLY,
     }
 }

@@ -31,10 +31,12 @@ mod cluster;
 mod cluster_time;
 mod compression;
 mod corrections;
+mod credit_statements;
 mod customers;
 mod datasets;
 mod dated;
 mod entry;
+mod estimates;
 mod expiries;
 mod former_terms;
 mod former_ttls;
@@ -77,24 +79,28 @@ pub use cluster::Cluster;
 pub use cluster_time::ClockSample;
 pub use compression::compress;
 pub use corrections::Correction;
+pub use credit_statements::{CreditAccount, CreditMonth, CreditStatements, MONTHS_KEPT, Movements};
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use dated::{DATES_MAX, DatedCredit, DatedPart, Stage};
 pub use entry::{
     Ack, AckKept, AddRegion, AdvanceReport, Applied, Booking, COUNTS_EXACTLY, ChangeNote, ClockReport,
     Counted, CustomerChange, CustomerRefusal, DatedTopUp, DescribeDataset, EXPLAINS_LACKS, Entry,
-    FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport, Gaps, GatewayConfig, GiveBack, Join,
-    KEEPS_BOOKS, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS,
-    NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome,
-    RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId, RemoveRegion,
-    RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize, Restart, SAFE_DEFAULTS,
-    SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk,
-    TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    EstimateReport, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport, Gaps, GatewayConfig,
+    GiveBack, HOLDS_ESTIMATES, Join, KEEPS_BOOKS, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest,
+    LendReserve, NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow,
+    PEER_LEVEL_MIN, PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted,
+    RegionId, RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize,
+    Restart, SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies,
+    SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
+pub use estimates::{BookedChange, ESTIMATES_MAX, EstimateBooking};
 pub use former_terms::FormerTerms;
 pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
-pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13};
+pub use legacy::formats::{
+    PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13, PoolV14,
+};
 pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use mix::{ClassSample, MIX_PARTS_MAX, Mix, MixPart, RegionDemand, ShareSample, Tenants, goes_by_rate};
@@ -128,12 +134,10 @@ pub use windows::Until;
 
 use advances::Advances;
 use apply::PauseList;
-use books::Books;
 use expiries::Expiries;
-use lost::Noting;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::Tenant;
+use quorate_quota::customers::{SharedMap, Tenant};
 use restore::Restore;
 use serde::{Deserialize, Serialize, Serializer};
 use walks::Walks;
@@ -159,23 +163,23 @@ pub struct Pool {
     pauses: PauseList,
     expiries: Expiries,
     walks: Walks,
+    estimates: estimates::Estimates,
+    credit_statements: CreditStatements,
 }
 
-type Stored = (PoolV13, Books, Advances, PauseList, Expiries, Option<Noting>, Walks);
+type Stored = (PoolV14, SharedMap<BucketId, usage::Estimated>, estimates::Estimates, CreditStatements);
 
 impl Serialize for Pool {
     fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        let Self { limits, ledgers, advances, pauses, expiries, walks, .. } = self;
-        (self.v13_fields(), &limits.books, advances, pauses, expiries, &ledgers.noting, walks)
-            .serialize(output)
+        (self.v14_fields(), &self.usage.estimated, &self.estimates, &self.credit_statements).serialize(output)
     }
 }
 
 impl From<Stored> for Pool {
-    fn from((v13, books, advances, pauses, expiries, noting, walks): Stored) -> Self {
-        let pool = Self::from(v13);
-        let (limits, ledgers) = (Limits { books, ..pool.limits }, Ledgers { noting, ..pool.ledgers });
-        Self { limits, ledgers, advances, pauses, expiries, walks, ..pool }
+    fn from((v14, estimated, estimates, credit_statements): Stored) -> Self {
+        let mut pool = Self { estimates, credit_statements, ..v14.into() };
+        pool.usage.estimated = estimated;
+        pool
     }
 }
 

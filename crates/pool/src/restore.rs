@@ -75,6 +75,7 @@ impl Pool {
         }
         self.ledgers.note_losses((&self.limits, &self.cluster), usize::MAX);
         self.walks = Walks::default();
+        self.estimates.restore();
         self.raise_feature_level(FEATURE_LEVEL);
         self.limits.start_schedules(&self.cluster);
         let policies: Vec<Policy> =

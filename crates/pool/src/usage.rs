@@ -3,9 +3,11 @@
 //! A row has one total for each dataset that has counted in it. A region that loses its data thus keeps what
 //! it had reported, and counts on from 0. A window is *final* once every region has reported it completely.
 
+mod held;
 mod room;
 mod set_back;
 
+pub(super) use self::held::Estimated;
 pub(super) use self::room::{Owner, Room};
 use super::entry::{RegionId, UsageCount, UsageReport};
 use quorate_bugs::{Bug, planted};
@@ -36,6 +38,8 @@ pub type Source = (RegionId, u64);
 
 /// In a row's totals: what the pool has moved between a quota and its credit.
 pub(super) const REPAID: Source = (RegionId(u16::MAX), 0);
+/// The same for what it has booked in the place of open estimates.
+pub(super) const ESTIMATES: Source = (REPAID.0, 1);
 
 /// A bucket's id with its halves swapped, so that a customer's rows are neighbours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -70,6 +74,9 @@ pub struct Usage {
     /// Windows that end by this cluster time are final.
     final_until: Micros,
     dropped: u64,
+    /// By bucket. Snapshots have it at their end.
+    #[serde(skip)]
+    pub(super) estimated: SharedMap<BucketId, Estimated>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +118,10 @@ pub struct UsageRow<'a> {
     pub period: &'a UsagePeriod,
     pub values: &'a Values,
     pub used: i64,
+    /// The part of `used` that open estimates have.
+    pub held: i64,
+    /// What estimates have given back when they lapsed.
+    pub abandoned: i64,
     /// What each dataset has counted of it.
     pub totals: &'a [(Source, i64)],
     /// The quota at the last report, top-up or change of the customer within the window.
@@ -218,14 +229,18 @@ impl Usage {
     fn view<'a>(&'a self, bucket: BucketId, row: &'a Row) -> Option<UsageRow<'a>> {
         crate::probes::note_work();
         let period = self.periods.get(&row.period)?;
+        let used = row.totals.iter().map(|(_, total)| *total).fold(0, i64::saturating_add);
+        let estimated = self.estimated.get(&bucket).copied().unwrap_or_default();
         Some(UsageRow {
             bucket,
             period: &period.of,
             values: &row.values,
-            used: row.totals.iter().map(|(_, total)| *total).fold(0, i64::saturating_add),
+            used,
+            held: estimated.held.min(used).max(0),
+            abandoned: estimated.abandoned,
             totals: &row.totals,
             limit: row.limit,
-            is_final: period.of.window.end <= self.final_until,
+            is_final: self.is_final(bucket, period.of.window),
             is_incomplete: period.is_incomplete,
         })
     }
@@ -354,12 +369,17 @@ impl Usage {
     }
 
     /// Adds `tokens` that the pool has moved to a bucket's row. A new row gets this `owner` and `limit`.
-    pub(super) fn add_repaid(&mut self, of: Label, (owner, limit): (Owner, Option<u64>), tokens: i64) {
+    pub(super) fn add_from_pool(
+        &mut self,
+        of: Label,
+        (owner, limit): (Owner, Option<u64>),
+        (source, tokens): (Source, i64),
+    ) {
         let Label { period, bucket, values } = of;
         let count =
-            UsageCount { bucket, values, total: self.of_source(bucket, REPAID).saturating_add(tokens) };
+            UsageCount { bucket, values, total: self.of_source(bucket, source).saturating_add(tokens) };
         let (limit, owner_of) = (limit.filter(|_| self.row(bucket).is_none()), |_: &str, _| owner);
-        self.add_count(&period, &count, REPAID, limit, &mut Room::new(usize::MAX, &owner_of));
+        self.add_count(&period, &count, source, limit, &mut Room::new(usize::MAX, &owner_of));
         self.revision = self.revision.saturating_add(1);
     }
 
@@ -372,7 +392,7 @@ impl Usage {
         room: &mut Room<'_>,
     ) -> bool {
         let key = RowKey::of(count.bucket);
-        if of.window.end <= self.final_until {
+        if of.window.end <= self.final_until && data.0 != REPAID.0 {
             // The region may only repeat what it has told before.
             return self.rows.get(&key).is_some_and(|row| row.totals.contains(&(data, count.total)));
         }
@@ -472,6 +492,7 @@ impl Usage {
         let removed: Vec<BucketId> = orphans.map(|(key, _)| key.bucket()).collect();
         for bucket in &removed {
             self.rows.remove_cow(&RowKey::of(*bucket));
+            self.change_estimated(*bucket, |estimated| estimated.abandoned = 0);
         }
         self.orphans = self.orphans.saturating_sub(removed.len());
         removed

@@ -31,6 +31,7 @@ pub mod bucket;
 pub mod calendar;
 pub mod counted;
 pub mod customers;
+pub mod estimates;
 mod framed_hasher;
 pub mod guarantee;
 pub mod lease_times;

@@ -503,6 +503,17 @@ impl Policy {
         self.plans.is_none() || self.limit_override.is_some()
     }
 
+    /// Whether a request under this policy can be an [open estimate](crate::estimates): it is billed, or
+    /// charges a named cost to a window that outlasts most calls.
+    #[must_use]
+    pub fn holds_estimates(&self) -> bool {
+        let is_budget = self.period().is_some_and(|period| period.shortest() >= crate::usage::WINDOW_MIN);
+        self.keeps_usage.is_some()
+            || self.then.is_some()
+            || self.is_prepaid()
+            || is_budget && self.cost.is_some()
+    }
+
     /// Whether its counts are money: it has usage, is prepaid credit, or decides when credit pays.
     #[must_use]
     pub fn counts_money(&self) -> bool {

@@ -46,12 +46,14 @@ impl Redaction {
     /// Like [`Self::display`], for an operator's value, which may be in that form already.
     #[must_use]
     pub fn display_once<'v>(&self, key: &str, value: &'v str) -> Cow<'v, str> {
-        let is_hash = |hex: &str| hex.len() == 32 && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if value.strip_prefix('#').is_some_and(is_hash) {
-            Cow::Borrowed(value)
-        } else {
-            self.display(key, value)
-        }
+        if Self::is_hash(value) { Cow::Borrowed(value) } else { self.display(key, value) }
+    }
+
+    /// Whether this is the form in which a redacted value is displayed.
+    #[must_use]
+    pub fn is_hash(value: &str) -> bool {
+        let is_hex = |hex: &str| hex.len() == 32 && hex.bytes().all(|byte| byte.is_ascii_hexdigit());
+        value.strip_prefix('#').is_some_and(is_hex)
     }
 
     /// A digest of the settings, which regions compare to detect a mismatch. `None` if nothing is redacted.

@@ -3,15 +3,18 @@
 //! | bytes | content |
 //! | --- | --- |
 //! | 6 | `QRSNAP` |
-//! | 1 | format: 14 |
+//! | 1 | format: 15, or 14 until the upgrade from 0.7.0 is finished |
 //! | 4 | length of the metadata, big-endian |
 //! | variable | metadata, then the pool, both in postcard |
 //! | 4 | CRC-32 of all preceding bytes |
 //!
-//! Formats 4, 5 and 7 to 13 are read too. `pool/legacy/formats.rs` lists the differences.
+//! Formats 4, 5 and 7 to 14 are read too. `pool/legacy/formats.rs` lists the differences.
 
 use super::types::SnapshotMeta;
-use quorate_pool::{Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13};
+use quorate_pool::{
+    HOLDS_ESTIMATES, Pool, PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13,
+    PoolV14,
+};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
@@ -23,7 +26,7 @@ pub(super) const SNAPSHOT_BYTES_MAX: u64 = 4 * 1_024 * 1_024 * 1_024;
 /// The newest snapshot, and a fallback in case it is unreadable.
 const SNAPSHOTS_KEPT: usize = 2;
 const MAGIC: &[u8; 6] = b"QRSNAP";
-const FORMAT: u8 = 14;
+const FORMAT: u8 = 15;
 const HEADER_BYTES: usize = MAGIC.len() + 1 + 4;
 const CHECKSUM_BYTES: usize = 4;
 const TEMPORARY: &str = "tmp";
@@ -85,7 +88,8 @@ pub(super) fn write_to(out: impl Write, meta: &SnapshotMeta, pool: &Pool) -> io:
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, hashing);
     let encoded = postcard::to_stdvec(meta).map_err(io::Error::other)?;
     out.write_all(MAGIC)?;
-    out.write_all(&[FORMAT])?;
+    // Format 15 only appends what is empty below that level, and a reader of 14 stops before it.
+    out.write_all(&[if pool.cluster().feature_level() < HOLDS_ESTIMATES { 14 } else { FORMAT }])?;
     out.write_all(&u32::try_from(encoded.len()).map_err(io::Error::other)?.to_be_bytes())?;
     out.write_all(&encoded)?;
     postcard::to_io(pool, &mut out).map_err(io::Error::other)?;
@@ -113,6 +117,7 @@ pub(super) fn decode(content: &[u8]) -> io::Result<(SnapshotMeta, Pool)> {
     let meta = postcard::from_bytes(meta).map_err(|e| damaged(&e.to_string()))?;
     let pool = match magic.strip_prefix(MAGIC) {
         Some([FORMAT]) => postcard::from_bytes(pool),
+        Some([14]) => postcard::from_bytes(pool).map(|pool: PoolV14| pool.into()),
         Some([13]) => postcard::from_bytes(pool).map(|pool: PoolV13| pool.into()),
         Some([12]) => postcard::from_bytes(pool).map(|pool: PoolV12| pool.into()),
         Some([11]) => postcard::from_bytes(pool).map(|pool: PoolV11| pool.into()),

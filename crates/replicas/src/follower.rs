@@ -309,6 +309,7 @@ impl<S: ReplicaLink> Follower<S> {
         if bulletin.is_slow {
             core.faults().note_slowness();
         }
+        core.estimates().set_held(bulletin.holds_estimates);
         if bulletin.lacks_memory {
             core.faults().note_lack_of_memory();
         }

@@ -337,6 +337,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let usage = self.core.pool().usage_elsewhere(bucket).unwrap_or_default();
         unsent.used_elsewhere.push(usage.used);
         unsent.repaid.push(usage.repaid);
+        unsent.estimated.push((usage.held, usage.settled));
     }
 
     /// An inquiry names no window, and the pool's clock may still be in the one before.

@@ -86,6 +86,9 @@ pub(super) struct Bulletin {
     /// Those that run, without their values.
     #[serde(deserialize_with = "if_present")]
     pub pauses: Pauses,
+    /// The log keeps estimates open.
+    #[serde(deserialize_with = "if_present")]
+    pub holds_estimates: bool,
 }
 
 /// See [`Faults`](quorate_limiter::faults::Faults).
@@ -230,6 +233,9 @@ pub(super) struct NewsBatch {
     pub totals: Vec<(u32, BucketId, Arc<Totals>)>,
     /// The [`UsageElsewhere::repaid`](quorate_limiter::remote_pool::UsageElsewhere::repaid) of each.
     pub repaid: Vec<i64>,
+    /// What is `held` and `settled` of each, by the same type. A member of 0.7.0 leaves it out.
+    #[serde(deserialize_with = "if_present")]
+    pub estimated: Vec<(i64, i64)>,
 }
 
 /// See [`BucketDemand`](quorate_limiter::demand::BucketDemand).

@@ -377,6 +377,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             unused_flag: false,
             is_slow: self.config.progress.borrow().is_slow,
             lacks_memory: core.faults().lacks_memory(),
+            holds_estimates: core.estimates().are_held(),
             room_in: core.new_buckets().room_in(),
             faults: KnownFaults {
                 is_cut_off: core.link().is_cut_off(),

@@ -191,7 +191,9 @@ impl<S: ReplicaLink> Reporter<'_, S> {
             }
         }
         let usage = news.used_elsewhere.iter().zip(news.repaid.iter().chain(std::iter::repeat(&0)));
-        let usage = usage.map(|(&used, &repaid)| UsageElsewhere { used, repaid });
+        let usage = usage.zip(news.estimated.iter().chain(std::iter::repeat(&(0, 0))));
+        let usage =
+            usage.map(|((&used, &repaid), &(held, settled))| UsageElsewhere { used, repaid, held, settled });
         self.pool.set_usage(news.buckets.iter().map(|of| of.bucket).zip(usage));
         self.pool.set_prospects(news.prospects.iter().filter(|(bucket, _)| !ignored.contains(bucket)));
         self.pool.set_levels(levels.into_iter());

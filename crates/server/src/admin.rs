@@ -19,6 +19,7 @@ mod recovery;
 mod regions;
 mod search;
 mod source;
+mod statements;
 mod subscriptions;
 mod usage;
 
@@ -39,6 +40,7 @@ pub use source::{
     AdminSource, ApplyError, BucketError, EndGapsRequest, GiveBackRequest, HealthSource, MetricsFormat,
     PolicyChange, RegionAction, ResetError, ResetRequest, SetBackRequest,
 };
+pub use statements::{StatementQuery, StatementScan};
 pub use usage::{GAPS_HEADER, STALE_HEADER, UsageQuery, UsageScan};
 
 use super::callers::CallerTls;

@@ -1,5 +1,5 @@
-//! The HTTP front end: `POST /v1/check`, `/v1/report`, `/v1/settle`, `/v1/acquire`, `/v1/renew`,
-//! `/v1/release` and `/v1/pause`, `/v1/forward-auth` for proxies, and their OpenAPI document.
+//! The HTTP front end: `POST /v1/check`, `/v1/report`, `/v1/progress`, `/v1/settle`, `/v1/acquire`,
+//! `/v1/renew`, `/v1/release` and `/v1/pause`, `/v1/forward-auth` for proxies, and their OpenAPI document.
 //!
 //! Every body is parsed as JSON regardless of its content type, so that a plain `curl -d` works.
 
@@ -189,12 +189,13 @@ impl<D: Decide> Endpoints<D> {
                 let span = span(request.headers(), "POST /v1/settle");
                 Box::pin(self.settle(request)).instrument(span).await
             }
+            ("/v1/progress", &Method::POST) => Box::pin(self.progress(request)).await,
             ("/v1/renew", &Method::POST) => self.renew(request).await,
             ("/v1/release", &Method::POST) => self.release(request).await,
             ("/v1/pause", &Method::POST) => self.pause(request).await,
             (
-                "/v1/check" | "/v1/report" | "/v1/settle" | "/v1/acquire" | "/v1/renew" | "/v1/release"
-                | "/v1/pause",
+                "/v1/check" | "/v1/report" | "/v1/progress" | "/v1/settle" | "/v1/acquire" | "/v1/renew"
+                | "/v1/release" | "/v1/pause",
                 _,
             ) => {
                 return not_allowed("POST", "use POST with a JSON body");
@@ -205,7 +206,7 @@ impl<D: Decide> Endpoints<D> {
             (openapi::PATH, _) => return not_allowed("GET", "use GET"),
             _ => Err(Problem::new(
                 StatusCode::NOT_FOUND,
-                "there is nothing here; decisions are at POST /v1/check and /v1/forward-auth, usage is reported to POST /v1/report or /v1/settle, permits at POST /v1/acquire, \
+                "there is nothing here; decisions are at POST /v1/check and /v1/forward-auth, usage is reported to POST /v1/report, /v1/progress or /v1/settle, permits at POST /v1/acquire, \
                  /v1/renew and /v1/release, and pauses at POST /v1/pause",
             )),
         };
@@ -259,6 +260,13 @@ impl<D: Decide> Endpoints<D> {
         let settlement = self.with_timeout(body.settle(&self.decide)).await?;
         self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
         Ok(settlement_response(&settlement))
+    }
+
+    /// `POST /v1/progress`: keeps an estimate open, and notes its cost so far.
+    async fn progress(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
+        let bytes = self.read_body(request).await?;
+        let open_for = self.with_timeout(parse::<SettleBody<'_>>(&bytes)?.keep_open(&self.decide)).await?;
+        Ok(json(Response::default(), response::kept_open_json(open_for)))
     }
 
     async fn envoy_json(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {

@@ -15,6 +15,7 @@ mod history;
 mod layouts;
 mod money;
 mod sharing;
+mod statements;
 mod unit;
 mod withheld;
 
@@ -39,6 +40,7 @@ pub use history::{HistoryEntry, PolicyHistory, rfc3339};
 pub use layouts::LayoutChangeState;
 pub use money::MoneyState;
 pub use sharing::{PauseList, PauseState, TenantState};
+pub use statements::{CreditStatement, StatementPage};
 pub use unit::{UnitState, amount_text};
 pub use withheld::{
     GivenBack, UpgradeStep, WithheldInDoubt, WithheldList, WithheldOfPlan, WithholdingCause, WithholdingState,

@@ -35,7 +35,8 @@ pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, Keep, Prepare, Prepared};
 pub use quorate_quota::matching::CHARGES_MAX;
 pub use receipt::{
-    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts,
+    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptOutcome,
+    ReceiptStep, Receipts,
 };
 pub use session::{Session, SessionState, StoreHealth};
 pub use take::{

@@ -4,6 +4,8 @@
 //! together, or neither. If the step does not apply, the store only reads the request's buckets, and reports
 //! every charge as fitting. `receipts.lua` is the twin of [`Receipts`].
 
+mod report_ids;
+
 use super::take::{Take, Taken};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
@@ -74,6 +76,18 @@ impl ReceiptHome {
     }
 }
 
+/// For how long a store knows a new receipt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum ReceiptKept {
+    /// For [`ReceiptLimits::lifetime`].
+    #[default]
+    AsUsual,
+    /// For [`ReceiptStep::BRIEF_LIFETIME`], because it counts as issued earlier.
+    Briefly,
+    /// As usual, and its id [for a day](report_ids).
+    ForADay,
+}
+
 /// What a request does with its receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ReceiptStep {
@@ -84,8 +98,7 @@ pub struct ReceiptStep {
     pub digest: [u8; 16],
     /// A cluster time in the windows that the request charges. The store only keeps it.
     pub windows_at: Micros,
-    /// A new receipt lasts only for [`Self::BRIEF_LIFETIME`], because it counts as issued earlier.
-    pub is_brief: bool,
+    pub kept: ReceiptKept,
     pub limits: ReceiptLimits,
 }
 
@@ -94,7 +107,7 @@ impl ReceiptStep {
 
     fn issued_at(&self, now: Micros) -> Micros {
         let skipped = (self.limits.lifetime - Self::BRIEF_LIFETIME).or_zero();
-        whole_millis(if self.is_brief { now - skipped } else { now })
+        whole_millis(if self.kept == ReceiptKept::Briefly { now - skipped } else { now })
     }
 }
 
@@ -170,6 +183,7 @@ pub struct Receipts {
     issued: [VecDeque<(Micros, ReceiptId)>; 2],
     /// How many in `by_id` are not retired.
     counted: u64,
+    report_ids: report_ids::ReportIds,
 }
 
 impl Receipts {
@@ -201,6 +215,9 @@ impl Receipts {
             self.remove(step.id);
         }
         let Some(receipt) = self.by_id.get_mut(&step.id) else {
+            if let Some(found) = self.report_ids.find(step, now) {
+                return Some(ReceiptOutcome::Found(found));
+            }
             return match step.action {
                 ReceiptAction::Issue => None,
                 ReceiptAction::Read if is_full => Some(ReceiptOutcome::NoRoom),
@@ -222,12 +239,13 @@ impl Receipts {
     /// Applies the step of a request that was allowed.
     pub(super) fn apply(&mut self, step: &ReceiptStep, now: Micros) -> ReceiptOutcome {
         let &ReceiptStep { id, digest, windows_at, .. } = step;
+        self.report_ids.apply(step, now);
         match step.action {
             ReceiptAction::Issue if self.is_full(step) => return ReceiptOutcome::NoRoom,
             ReceiptAction::Issue => {
                 let (stage, issued_at, backdated_by) = (Stage::Issued, step.issued_at(now), Micros::ZERO);
                 self.by_id.insert(id, Receipt { stage, digest, issued_at, backdated_by, windows_at });
-                self.issued[usize::from(step.is_brief)].push_back((issued_at, id));
+                self.issued[usize::from(step.kept == ReceiptKept::Briefly)].push_back((issued_at, id));
                 self.counted += 1;
             }
             ReceiptAction::Settle => {

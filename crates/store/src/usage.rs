@@ -10,6 +10,7 @@ use bytes::Bytes;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_quota::estimates::EstimateLabel;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,6 +90,12 @@ impl UsageCharge {
         self.label.len() == LOCAL_LABEL.len()
     }
 
+    /// Whether it concerns an [open estimate](quorate_quota::estimates), and no row of usage.
+    #[must_use]
+    pub fn is_of_estimate(&self) -> bool {
+        EstimateLabel::marks(&self.label)
+    }
+
     /// The same count, only read.
     #[must_use]
     pub fn as_reading(&self) -> Self {
@@ -133,6 +140,8 @@ pub enum Mark {
     Copied { ago: Micros },
     /// Their windows are final, so their buckets go. If given the latest end of those, the counts go too.
     Final { drops_until: Option<Micros> },
+    /// The log has them, and nothing needs them any more. So they go.
+    Obsolete,
 }
 
 impl Mark {
@@ -142,7 +151,7 @@ impl Mark {
         match self {
             Self::Reported { ago } => Self::Reported { ago: ago + later },
             Self::Copied { ago } => Self::Copied { ago: ago + later },
-            Self::Final { .. } => self,
+            Self::Final { .. } | Self::Obsolete => self,
         }
     }
 }
@@ -233,6 +242,10 @@ impl UsageCounts {
                 UsageRefund::Whole => i64::MIN,
             };
             count.total = count.total.saturating_add(cost).max(least);
+            if charge.is_of_estimate() {
+                self.expiring.remove(&(std::mem::replace(&mut count.expires, now + ttl), bucket));
+                self.expiring.insert((count.expires, bucket));
+            }
             if count.label.len() != LOCAL_LABEL.len() {
                 self.unreported.add(bucket, now);
             }
@@ -242,7 +255,10 @@ impl UsageCounts {
     fn expire(&mut self, now: Micros) {
         while let Some((_, bucket)) = self.expiring.first().copied().filter(|(at, _)| *at <= now) {
             self.expiring.pop_first();
-            self.remove(bucket);
+            // That an estimate's count is gone tells the log of its settlement.
+            if self.counts.remove(&bucket).is_none_or(|count| !EstimateLabel::marks(&count.label)) {
+                self.remove(bucket);
+            }
         }
     }
 
@@ -255,13 +271,11 @@ impl UsageCounts {
             Listing::Uncopied { page } => (&self.unreported, max * page, Micros::ZERO),
         };
         let stored = |&(_, bucket): &(Micros, BucketId)| {
-            self.counts.get(&bucket).map(|count| StoredCount {
-                bucket,
-                total: count.total,
-                label: count.label.clone(),
-            })
+            let count = self.counts.get(&bucket).map(|count| (count.total, count.label.clone()));
+            let (total, label) = count.unwrap_or_default();
+            StoredCount { bucket, total, label }
         };
-        let counts = queue.oldest_first.iter().skip(skipped).take(max).filter_map(stored).collect();
+        let counts = queue.oldest_first.iter().skip(skipped).take(max).map(stored).collect();
         Unreported { counts, backlog: queue.age_at(skipped + max, now).max(others), is_partial: false }
     }
 
@@ -279,7 +293,15 @@ impl UsageCounts {
                     }
                     continue;
                 }
-                _ if stored.is_none() => continue,
+                Mark::Obsolete => {
+                    if !has_changed {
+                        self.remove(bucket);
+                    }
+                    continue;
+                }
+                Mark::Copied { .. } if !self.unreported.since.contains_key(&bucket) && stored.is_none() => {
+                    continue;
+                }
                 Mark::Reported { ago } => {
                     self.copied.remove(bucket);
                     ago

@@ -50,8 +50,11 @@ fn balance(of: &Balance) -> [String; 5] {
     if let Some(withheld @ 1..) = of.withheld {
         remaining += &format!(", {} withheld", amount(withheld));
     }
-    let [used, end] = [of.used.map(|used| amount_text(of.unit.as_ref(), used)), of.end.clone()]
+    let [mut used, end] = [of.used.map(|used| amount_text(of.unit.as_ref(), used)), of.end.clone()]
         .map(|cell| cell.unwrap_or("-".into()));
+    if let Some(held @ 1..) = of.held {
+        used += &format!(", {} of it held", amount(held.unsigned_abs()));
+    }
     [format!("{}{values}", of.policy), amount(of.limit), used, remaining, end]
 }
 

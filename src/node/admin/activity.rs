@@ -11,7 +11,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::bucket_of;
-use quorate_quota::policy::{Policy, ValueMatch};
+use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
 use quorate_server::admin::TimeRange;
 use quorate_server::state::{Balance, CustomerActivity, DenialCount, UnitState};
@@ -97,7 +97,9 @@ impl Account<'_> {
         let rows = || self.pool.usage().rows(Some(self.id), None).filter(is_running);
         let draft = |bucket: Option<BucketId>, values| {
             let limit = bucket.and_then(|bucket| book.limit(policy, bucket));
-            let used = |bucket| rows().find(|row| row.bucket == bucket).map_or(0, |row| row.used);
+            let row = policy.keeps_usage.and(bucket).map(|bucket| rows().find(|row| row.bucket == bucket));
+            let of_row =
+                |field: fn(&UsageRow<'_>) -> i64| row.as_ref().map(|row| row.as_ref().map_or(0, field));
             let withheld =
                 bucket.zip(window).and_then(|(bucket, window)| self.pool.lacking(id, bucket, window));
             let window = window.filter(|_| !policy.is_prepaid());
@@ -109,7 +111,9 @@ impl Account<'_> {
                 top_ups: bucket.map_or(0, |bucket| book.adjustment(bucket).added),
                 expiring: bucket.map(|bucket| dated::expiring(self.pool, bucket)).unwrap_or_default(),
                 expired: bucket.map_or(0, |bucket| dated::expired(self.pool, bucket).unsigned_abs()),
-                used: policy.keeps_usage.and(bucket).map(used),
+                used: of_row(|row| row.used),
+                held: of_row(|row| row.held),
+                abandoned: of_row(|row| row.abandoned),
                 withheld: withheld.map(|tokens| tokens.0.unsigned_abs()),
                 start: window.map(|window| time_text(window.start)),
                 end: window.map(|window| time_text(window.end)),
@@ -141,12 +145,7 @@ pub(super) fn only_bucket(
     policy: &Policy,
     (name, id): (&str, CustomerId),
 ) -> Option<BucketId> {
-    let values = policy.matches.iter().map(|rule| match &rule.value {
-        _ if Some(&*rule.key) == policy.customer_key() => Some((&*rule.key, name)),
-        ValueMatch::Exact(value) | ValueMatch::Shared(value) => Some((&*rule.key, &**value)),
-        _ => None,
-    });
     // The hash of a redacted name leads to no bucket of its customer.
-    let bucket = bucket_of(redaction, policy, &values.collect::<Option<Vec<_>>>()?)?;
+    let bucket = bucket_of(redaction, policy, &policy.values_of_customer(name)?)?;
     (CustomerId::in_bucket(bucket) == id).then_some(bucket)
 }

@@ -24,6 +24,7 @@ use quorate_server::admin::{
     ApplyError, AuditQuery, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, Expected,
     ResetError, SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
 };
+use quorate_server::admin::{StatementQuery, StatementScan};
 use quorate_server::state::{
     AuditPage, CustomerActivity, CustomerHistoryEntry, CustomerPage, CustomerState, CustomersChanged,
     ToppedUp, UnitState, amount_text, rfc3339,
@@ -257,6 +258,11 @@ impl CustomerSource for MemberDaemon {
 
     fn audit(&self, query: AuditQuery) -> BoxFuture<'_, Result<AuditPage, ApplyError>> {
         super::audit::page(self, query).boxed()
+    }
+
+    fn statements(&self, query: StatementQuery) -> Result<StatementScan, ApplyError> {
+        let customer = query.customer.as_deref().map(|name| Shop::of(self).stored_name(name)).transpose()?;
+        super::statements::scan(self, StatementQuery { customer, ..query })
     }
 
     fn usage(&self, query: UsageQuery) -> Result<Box<dyn UsageScan>, ApplyError> {

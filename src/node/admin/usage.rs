@@ -213,9 +213,9 @@ impl Selection {
             return true;
         }
         let Some(limit) = self.limit(row) else { return false };
-        let left = i128::from(limit) - i128::from(row.used.max(0));
+        let left = i128::from(limit) - i128::from((row.used - row.held).max(0));
         (self.query.from.or(self.query.to).is_some() || self.running_policy(row).is_some())
-            && self.above.is_none_or(|threshold| threshold.is_reached(row.used, limit))
+            && self.above.is_none_or(|threshold| threshold.is_reached(row.used - row.held, limit))
             && self.left_below.is_none_or(|amount| left < amount.into())
     }
 
@@ -338,6 +338,8 @@ impl Selection {
             end: time(window.end),
             // Releases up to 0.5.0 could refund more than was charged.
             used: row.used.max(0),
+            held: row.held,
+            abandoned: row.abandoned,
             limit: self.limit(row),
             unit: self.policies.get(name).and_then(|policy| UnitState::of(policy)),
             is_final: row.is_final,

@@ -5,6 +5,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub const EVENTS_MAX: usize = 256;
+/// The most events about lapsed estimates at a time, so that a crash of one application leaves room for others.
+const LAPSES_MAX: usize = 16;
 
 /// The most recent events.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -18,6 +20,8 @@ pub struct EventLog {
     /// The same for the revision of the customers. Their changes are only logged, because events need no
     /// token.
     pub seen_customers: u64,
+    /// The same for the bookings of estimates.
+    pub seen_booking: u64,
     /// The last [`Observed::redaction`].
     redaction: Option<u64>,
     #[serde(skip)]
@@ -41,6 +45,10 @@ pub struct Observed {
     pub resets: BTreeMap<u64, String>,
     /// The same after [`EventLog::seen_customers`].
     pub customers: BTreeMap<u64, String>,
+    /// The same for this region's estimates that have lapsed, after [`EventLog::seen_booking`].
+    pub lapses: BTreeMap<u64, String>,
+    /// The number of the last booking of an estimate.
+    pub last_booking: u64,
     /// A digest of the settings for redacted values.
     pub redaction: u64,
     pub regions: BTreeMap<String, ObservedRegion>,
@@ -87,6 +95,12 @@ impl EventLog {
         }
         drafts.extend(now.changes.values().map(|text| draft("policies", "info", None, text.clone())));
         drafts.extend(now.resets.values().map(|text| draft("reset", "warn", None, text.clone())));
+        let further = now.lapses.len().checked_sub(LAPSES_MAX).filter(|further| *further > 0);
+        let further =
+            further.map(|count| format!("{count} more estimates were never settled; the log names them"));
+        let lapses = now.lapses.values().take(LAPSES_MAX).cloned().chain(further);
+        drafts.extend(lapses.map(|text| draft("estimate", "warn", None, text)));
+        self.seen_booking = self.seen_booking.max(now.last_booking);
 
         if let Some(before) = &self.previous {
             if now.policies > self.seen_version && !now.changes.contains_key(&now.policies) {

@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Takes the observation that the journal compares with the previous one.
 pub fn observe(daemon: &MemberDaemon) -> Observed {
     let status = daemon.raft().status();
-    let (seen_version, seen_reset, seen_customers) = {
+    let (seen_version, seen_reset, seen_customers, seen_booking) = {
         let journal = &daemon.overview().data().journal;
-        (journal.seen_version, journal.seen_reset, journal.seen_customers)
+        (journal.seen_version, journal.seen_reset, journal.seen_customers, journal.seen_booking)
     };
     let (policies, settled, changes, resets, mut regions) = {
         let pool = daemon.raft().pool();
@@ -62,7 +62,17 @@ pub fn observe(daemon: &MemberDaemon) -> Observed {
         let falling_back = traffic.iter().filter(|(_, rate)| rate.fallbacks > 0);
         fallbacks.extend(falling_back.map(|(policy, _)| (name.clone(), policy.clone(), failure(policy))));
     }
+    let (lapses, last_booking) = {
+        let pool = daemon.raft().pool();
+        let pool = pool.read();
+        (
+            super::lapses::lapses_after(&pool, &daemon.config().region, seen_booking),
+            pool.last_estimate_booking(),
+        )
+    };
     Observed {
+        lapses,
+        last_booking,
         leader: status.leader.as_deref().map(str::to_owned),
         term: status.term,
         policies,

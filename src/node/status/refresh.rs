@@ -174,6 +174,9 @@ fn update_journal(daemon: &MemberDaemon) {
     for (revision, what) in &observed.customers {
         quorate_logging::info!(revision, what, "audit: customer change");
     }
+    for what in observed.lapses.values() {
+        quorate_logging::warn!(what, "an estimate has lapsed");
+    }
     let new = daemon.overview().data().journal.record(observed, now_ms());
     if !new.is_empty() {
         daemon.overview().feed.publish_events(&new);

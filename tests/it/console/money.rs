@@ -3,6 +3,7 @@
 use super::accessibility::CONTRAST;
 use super::fixture::{AWKWARD, HOSTILE, SOON, edit_policies};
 use super::support::CUT_OFF;
+use crate::customers::estimates;
 use crate::customers::explanations::{LIMITS, provider_denies, three_limits_deny};
 use crate::customers::fixture::{check, put, spend, top_up, usage};
 use crate::customers::support::{alone_at, offset};
@@ -10,7 +11,7 @@ use crate::customers::units::{DOLLARS, alone_with};
 use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::Daemon;
-use crate::support::{eventually, hold};
+use crate::support::{HANG, eventually, hold};
 use serde_json::{Value, json};
 
 const ENTER: &str = "\u{e007}";
@@ -330,4 +331,25 @@ async fn support_sees_shared_limits_each_request_once_and_denied_free_users() {
     browser.picture("money-three-limits").await;
     assert_eq!(browser.texts("img").await, [""; 0]);
     assert_eq!(browser.complaints().await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn a_customer_s_page_shows_what_is_held_and_abandoned_and_its_statement() {
+    let ((_redis, daemon), browser) = tokio::join!(estimates::start(5_000), Browser::start());
+    estimates::open(&daemon.api(), 1_200, "stream").await;
+    browser.open(&format!("{}/console#/customers/acme", daemon.admin().url())).await;
+    browser.shows("[aria-label='Balance of credit']", "200 held by open estimates", SOON).await;
+    browser.shows("tr", "1,000 held", SOON).await;
+
+    daemon.set_clock(offset("2041-03-01T12:20Z"));
+
+    browser.shows("[aria-label='Balance of plan']", "1,000 given back by estimates that lapsed", HANG).await;
+    browser.shows("tr", "200 abandoned", SOON).await;
+    browser.shows("h2", "Statement of credit", SOON).await;
+    let rows = browser.texts("tr").await;
+    let month =
+        rows.iter().find(|row| row.starts_with("2041-03") && row.contains("credit")).expect("a month");
+    assert_eq!(month.matches("5,000").count(), 2, "bought and closing: {month}");
+    reads_well(&browser, "statement").await;
 }

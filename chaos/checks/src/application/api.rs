@@ -61,6 +61,8 @@ pub struct Reply {
     pub is_in_doubt: bool,
     pub entries: Vec<Entry>,
     pub receipt: Option<String>,
+    /// The cluster holds its estimate until that is settled.
+    pub is_open: bool,
     pub permits: Option<String>,
 }
 
@@ -73,6 +75,7 @@ impl Reply {
             is_in_doubt: reached,
             entries: Vec::new(),
             receipt: None,
+            is_open: false,
             permits: None,
         }
     }

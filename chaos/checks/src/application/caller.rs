@@ -119,10 +119,17 @@ impl<A: Api> Caller<'_, A> {
         if is_admitted {
             sleep(self.part.habit.work.min(self.setting.length - self.now())).await;
         }
-        let (settlement, released) = futures::join!(
-            self.settle(region, reply.receipt.as_deref().zip(draw.actual)),
-            self.release(region, reply.permits.as_deref())
-        );
+        let settle = async {
+            match number % 3 {
+                0 if self.part.habit.is_unreliable && reply.is_open => return None,
+                1 if self.part.habit.is_unreliable && reply.is_open => {
+                    sleep(self.setting.length - self.now()).await
+                }
+                _ => {}
+            }
+            self.settle(region, reply.receipt.as_deref().zip(draw.actual)).await
+        };
+        let (settlement, released) = futures::join!(settle, self.release(region, reply.permits.as_deref()));
         self.ledger.borrow_mut().customers[self.number].calls.push(Call {
             region,
             span,
@@ -131,6 +138,7 @@ impl<A: Api> Caller<'_, A> {
             entries: reply.entries,
             doubts,
             is_repeated,
+            is_open: reply.is_open,
             settlement,
             released,
         });
@@ -147,6 +155,7 @@ impl<A: Api> Caller<'_, A> {
             cost: demand.estimate.plain,
             costs: (!costs.is_empty()).then_some(&costs),
             id: Some(id),
+            is_estimate: demand.actual.is_some(),
         };
         self.api.decide(region, decision).await
     }

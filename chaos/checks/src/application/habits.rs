@@ -15,6 +15,8 @@ pub(super) struct Habit {
     pub spending: Spending,
     /// How long the work of a request takes, until it is settled and its permits are released.
     pub work: Micros,
+    /// A third of its callers die before they settle, and a third settle only when the run ends.
+    pub is_unreliable: bool,
     /// The credit that it buys before the run, as a percentage of all its estimates.
     pub credit: i64,
     /// The credit that it is given before the run, in the same unit. It expires at [`EXPIRES_AT`].
@@ -62,6 +64,7 @@ const USUAL: Habit = Habit {
     begins: 0,
     spending: Spending::Modest,
     work: Micros::millis(400),
+    is_unreliable: false,
     credit: 150,
     promotion: 0,
     buys: None,
@@ -71,7 +74,7 @@ const PROMOTED: Habit = Habit { spending: Spending::OnCredit, promotion: 150, ..
 /// A stream, which outlasts a short fault.
 const LONG: Micros = Micros::seconds(8);
 
-pub(super) const ALL: [Habit; 11] = [
+pub(super) const ALL: [Habit; 12] = [
     Habit { role: "spender", is_everywhere: true, spending: Spending::UsesUp(45), ..USUAL },
     Habit { role: "newcomer", is_everywhere: true, begins: 40, ..USUAL },
     Habit {
@@ -111,4 +114,5 @@ pub(super) const ALL: [Habit; 11] = [
     },
     Habit { role: "trial", credit: 0, ..PROMOTED },
     Habit { role: "gifted", is_everywhere: true, ..PROMOTED },
+    Habit { role: "crasher", roams: true, is_unreliable: true, ..USUAL },
 ];

@@ -115,7 +115,15 @@ impl<A: Api> Reader<'_, A> {
         let attributes =
             Vec::from_iter(part.attributes.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         let (operation, domain) = (Operation::Check, &part.domain);
-        let read = Decision { operation, domain, attributes: &attributes, cost: 0, costs: None, id: None };
+        let read = Decision {
+            operation,
+            domain,
+            attributes: &attributes,
+            cost: 0,
+            costs: None,
+            id: None,
+            is_estimate: false,
+        };
         let reply = self.api.decide(part.home, read).await;
         let has_store = reply.entries.iter().all(|entry| entry.reason != Reason::StoreUnavailable);
         ensure!(

@@ -53,6 +53,19 @@ impl<'a> Books<'a> {
         self.audit.count(Topic::Rows, 1);
         let used = rows.iter().map(|row| row.used).sum();
         let is_marked = rows.iter().any(|row| row.is_marked);
+        let held: i64 = rows.iter().map(|row| row.held).sum();
+        if rows.len() == own.len() {
+            let billed: i64 = self.calls().map(|call| ledger.most_billed(call, self.policy)).sum();
+            counted.most = counted.most.min(billed + held + self.most_carried());
+        }
+        let is_settled = |call: &Call| call.settlement.as_ref().is_some_and(|settled| settled.is_confirmed);
+        let may_be_held = |call: &&Call| !is_settled(call) || call.doubts > 0 || call.is_repeated;
+        let open: i64 =
+            self.calls().filter(may_be_held).map(|call| ledger.cost(call, self.policy).most).sum();
+        if held > open && !is_marked {
+            let example = format!("has left {} unsettled, and {} is held", whole(open), whole(held));
+            self.find((self.policy, Harm::RowOver, Blame::Broken), held - open, example, String::new());
+        }
         let (harm, difference) = match counted.difference(used) {
             // Earlier gaps spare only registered customers, and a gap marks every bucket that has no row.
             0 if !is_marked || !ledger.is_fresh && self.bucket.owner.is_none() => return,
@@ -190,7 +203,9 @@ impl<'a> Books<'a> {
         let bought: i64 = own().map(|bucket| ledger.size(bucket, self.run()).most).sum();
         let served = |call: &Call| {
             let actual = call.settlement.iter().map(|settled| settled.actual.under(policy));
-            actual.fold(call.estimate.under(policy), i64::min)
+            // What a dead caller has left can be spent again.
+            let lapses = (call.is_open && call.settlement.is_none()).then_some(0);
+            actual.chain(lapses).fold(call.estimate.under(policy), i64::min)
         };
         let served: i64 = self.calls().filter(|call| call.outcome == Outcome::Allowed).map(served).sum();
         if served <= bought {

@@ -50,6 +50,7 @@ impl Ledger {
             entries: Vec::new(),
             doubts: 0,
             is_repeated: false,
+            is_open: false,
             settlement: None,
             released: None,
         });
@@ -73,7 +74,8 @@ impl Ledger {
 
     fn state(&mut self, bucket: usize, used: i64, remaining: i64) {
         let statement = &mut self.buckets[bucket].statement;
-        (statement.row, statement.remaining) = (Some(Row { used, is_marked: false }), Some(remaining));
+        (statement.row, statement.remaining) =
+            (Some(Row { used, held: 0, is_marked: false }), Some(remaining));
     }
 
     /// From the tenth second to the twentieth.
@@ -216,7 +218,7 @@ fn a_row_may_be_short_only_with_a_mark_and_marked_only_after_a_loss() {
         ledger.admit(0, 300);
         ledger.state(QUOTA, used, 1_000 - used);
         ledger.state(CREDIT, 0, 500);
-        ledger.buckets[QUOTA].statement.row = Some(Row { used, is_marked });
+        ledger.buckets[QUOTA].statement.row = Some(Row { used, held: 0, is_marked });
         change(&mut ledger);
         ledger.found()
     };
@@ -225,6 +227,21 @@ fn a_row_may_be_short_only_with_a_mark_and_marked_only_after_a_loss() {
     assert_eq!(found(300, true, |_| ()), [(Harm::RowMarked, Blame::Broken, 1, 0)]);
     assert_eq!(found(290, false, loss), [(Harm::RowShort, Blame::Broken, 1, 10)]);
     assert_eq!(found(290, true, loss), [(Harm::RowShort, Blame::Price, 1, 10)]);
+}
+
+#[test]
+fn the_estimate_of_a_dead_caller_is_held_or_given_back_and_never_billed() {
+    let found = |used, held| {
+        let mut ledger = ledger(SERVED);
+        ledger.admit(0, 300).is_open = true;
+        ledger.state(QUOTA, used, 1_000 - used);
+        ledger.state(CREDIT, 0, 500);
+        ledger.buckets[QUOTA].statement.row = Some(Row { used, held, is_marked: false });
+        ledger.found()
+    };
+    assert!(found(300, 300).is_empty() && found(0, 0).is_empty());
+    assert_eq!(found(300, 0), [(Harm::RowOver, Blame::Broken, 1, 300)]);
+    assert_eq!(found(300, 301), [(Harm::RowOver, Blame::Broken, 1, 1)]);
 }
 
 #[test]
@@ -279,7 +296,7 @@ fn each_quota_s_rows_add_up_with_the_credit_s_unless_one_carries_what_an_ended_w
         ledger.admit(0, cost);
         ledger.state(QUOTA, by_month, 1_000 - by_month);
         ledger.state(CREDIT, cost - by_month, 500 - cost + by_month);
-        ledger.buckets[HOURS].statement.row = Some(Row { used: by_hours, is_marked: false });
+        ledger.buckets[HOURS].statement.row = Some(Row { used: by_hours, held: 0, is_marked: false });
         ledger.found()
     };
     assert_eq!(found("5h", 1_200, (1_000, 990)), [(Harm::RowShort, Blame::Broken, 1, 10)]);

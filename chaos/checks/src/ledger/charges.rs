@@ -63,13 +63,23 @@ impl Ledger {
         let actual = call.settlement.as_ref().map_or(estimate, |settled| settled.actual.under(policy));
         let is_sure = call.settlement.as_ref().is_none_or(|settled| settled.is_confirmed);
         let other = if is_sure { actual } else { estimate };
+        let may_lapse = call.is_open && !call.settlement.as_ref().is_some_and(|settled| settled.is_confirmed);
         let forgets = matches!(policy.on_store_failure, OnStoreFailure::Allow | OnStoreFailure::Local);
         let is_uncounted = |entry: &Entry| {
             *entry.policy == *policy.name
                 && (entry.reason == Reason::Shadow || forgets && entry.reason == Reason::StoreUnavailable)
         };
-        let least = if call.entries.iter().any(is_uncounted) { 0 } else { actual.min(other) };
+        let least = if may_lapse || call.entries.iter().any(is_uncounted) { 0 } else { actual.min(other) };
         Between { least, most: actual.max(other) + in_doubt }
+    }
+
+    /// The most that a call may be billed, apart from what is held. An open estimate is no bill.
+    #[must_use]
+    pub fn most_billed(&self, call: &Call, policy: &Policy) -> i64 {
+        match call.is_open && call.doubts == 0 && !call.is_repeated {
+            true => call.settlement.as_ref().map_or(0, |settled| settled.actual.under(policy)),
+            false => self.cost(call, policy).most,
+        }
     }
 
     /// What a bucket has paid by the answers, without its credit or its quota.

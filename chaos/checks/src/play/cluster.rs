@@ -51,6 +51,7 @@ pub struct Decision<'a> {
     pub cost: i64,
     pub costs: Option<&'a [(&'a str, i64)]>,
     pub id: Option<&'a str>,
+    pub is_estimate: bool,
 }
 
 /// An answer, with what its caller needs to settle or release it.

@@ -75,6 +75,7 @@ impl<'a, C: Cluster> Recorder<'a, C> {
             costs: call.plain_cost.map(|_| &named[..]),
             // The daemon would draw an id for named costs, and the run would not repeat.
             id: (wants_receipt || call.plain_cost.is_some()).then_some(&*id),
+            is_estimate: false,
         };
         self.record(call, Question::Decide(decision)).await
     }

@@ -17,15 +17,18 @@ use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::bucket_id;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Row {
-    used: i64,
-    withheld: i64,
-    is_marked: bool,
+pub struct Row {
+    pub used: i64,
+    pub held: i64,
+    pub abandoned: i64,
+    pub withheld: i64,
+    pub is_marked: bool,
+    pub is_final: bool,
 }
 
 impl Row {
     /// A debt or a refund that a store has lost leaves a negative difference, which is no room in the row.
-    fn is_full(&self, size: i64) -> bool {
+    pub fn is_full(&self, size: i64) -> bool {
         self.used + self.withheld.max(0) >= size
     }
 }
@@ -90,7 +93,7 @@ pub async fn close(caller: &mut Caller<'_>) -> Option<String> {
 }
 
 /// A policy's row in the window that has this cluster `time`.
-fn row(pool: &Pool, (policy, time): (&str, Micros), customer: &str) -> Row {
+pub fn row(pool: &Pool, (policy, time): (&str, Micros), customer: &str) -> Row {
     let mut rows = pool.usage().rows(Some(CustomerId::of(customer)), None);
     let now = pool.cluster().time(pool.raft_time()).unwrap_or_default();
     let has_time = |window: Window| (window.start..window.end).contains(&time);
@@ -102,10 +105,13 @@ fn row(pool: &Pool, (policy, time): (&str, Micros), customer: &str) -> Row {
             pool.lacking(view.id, view.policy.window_bucket(name, window.start)?, window)
         });
         let is_marked = pool.usage_gaps().all().next().is_some();
-        return Row { used: 0, withheld: withheld.unwrap_or_default().0, is_marked };
+        return Row { withheld: withheld.unwrap_or_default().0, is_marked, ..Row::default() };
     };
     Row {
         used: row.used,
+        held: row.held,
+        abandoned: row.abandoned,
+        is_final: row.is_final,
         withheld: pool.statements().of(&row).map_or(0, |found| found.difference.0),
         is_marked: row.is_incomplete
             || pool.usage_gaps().marking(&row, (Some(Micros::ZERO), None), now).next().is_some(),

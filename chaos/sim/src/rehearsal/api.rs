@@ -10,7 +10,7 @@ use quorate_checks::ledger::{Bucket, Costs, Entry, Row};
 use quorate_checks::oracle::Outcome;
 use quorate_checks::play::Decision;
 use quorate_limiter::Decide as _;
-use quorate_limiter::calls::Call;
+use quorate_limiter::calls::{Call, ReceiptWanted};
 use quorate_limiter::receipt::ActualCosts;
 use quorate_pool::{ChangeNote, DatedTopUp, GiveBack, Op, PolicyOutcome, Pool, TopUp, Withholding};
 use quorate_quota::amount::Micros;
@@ -68,9 +68,10 @@ impl Api for Simulated {
     }
 
     async fn decide(&self, region: usize, decision: Decision<'_>) -> Reply {
-        let Decision { operation, domain, attributes, cost, costs, id } = decision;
+        let Decision { operation, domain, attributes, cost, costs, id, is_estimate } = decision;
         let request = Request { domain, subject: Subject::Attributes(attributes), cost };
-        let call = Call { operation, id, costs, ..Call::CHECK };
+        let receipt = if is_estimate { ReceiptWanted::ForEstimate } else { ReceiptWanted::Always };
+        let call = Call { operation, id, costs, receipt, ..Call::CHECK };
         let answer = self.call(region, async |daemon| daemon.limiter.call(&request, call).await).await;
         let Some(Some(Ok(answer))) = answer else { return Reply::none(answer.is_some()) };
         Reply {
@@ -82,6 +83,7 @@ impl Api for Simulated {
             is_in_doubt: answer.verdict.is_uncertain && !answer.verdict.allowed,
             entries: entries(&answer.verdict),
             receipt: answer.receipt,
+            is_open: answer.open_for.is_some(),
             permits: answer.permits.map(|permits| permits.token),
         }
     }
@@ -148,10 +150,11 @@ impl Api for Simulated {
                 rows.filter(|row| policy.window_bucket(name, row.period.window.start) == Some(row.bucket));
             let rows = rows.map(|row| Row {
                 used: row.used.max(0),
+                held: row.held,
                 is_marked: gaps.marking(&row, (None, None), now(pool)).next().is_some()
                     || !usage.lost_in(row.period.window).is_empty(),
             });
-            rows.reduce(Row::and).unwrap_or(Row { used: 0, is_marked: gaps.all().next().is_some() })
+            rows.reduce(Row::and).unwrap_or(Row { is_marked: gaps.all().next().is_some(), ..Row::default() })
         }))
     }
 

@@ -156,6 +156,7 @@ fn each_check_catches_its_bug() {
         (Bug::TopUpRepeated, &[Harm::BalanceOver, Harm::AbovePlan]),
         (Bug::UsageOfOneRegion, &[Harm::RowShort]),
         (Bug::RetryCountedAgain, &[Harm::RowOver]),
+        (Bug::SettledEstimateLapses, &[Harm::RowOver]),
         (Bug::EveryRowMarked, &[Harm::RowMarked]),
     ] {
         assert_caught(bug, harms, guide(), Fault::None);

@@ -133,6 +133,19 @@ fn credit_pays_past_two_quotas_and_only_its_unspent_promotions_expire() {
 }
 
 #[test]
+fn nobody_pays_more_than_its_calls_have_confirmed() {
+    let options = Options { credit: true, estimates: true, ..Options::default() };
+    run_active_seeds(1, 5, options, |seeds, counts| counts.bills > 10 * seeds);
+}
+
+#[test]
+#[ignore = "long"]
+fn estimates_outlast_their_hours_and_promotions() {
+    let options = Options { credit: true, estimates: true, plans: true, ..Options::default() };
+    run_active_seeds(1, 3, options, |seeds, counts| counts.bills > 10 * seeds);
+}
+
+#[test]
 #[ignore = "long"]
 fn plans_hold_in_seeds_that_once_failed() {
     // A debt in an idle cluster, credit beyond its size, a higher settlement after the hour, and a lost debt.
@@ -434,6 +447,7 @@ fn every_kind_of_limit_holds_through_failovers() {
         Options { customers: true, replicas, ..options },
         Options { sliding: true, ..options },
         Options { credit: true, ..options },
+        Options { credit: true, estimates: true, ..options },
     ] {
         run_active_seeds(1, 3, options, |seeds, counts| counts.resent > 10 * seeds);
     }

@@ -166,7 +166,7 @@ impl AnswerLog {
 
     fn note_doubt(&self, dataset: &Dataset, usage: &[UsageCharge]) {
         let now = clock::now() + dataset.clock_offset;
-        for charge in usage.iter().filter(|charge| is_change(charge)) {
+        for charge in usage.iter().filter(|charge| is_change(charge) && !charge.is_of_estimate()) {
             self.update(dataset.id, charge.bucket, |table| {
                 table.entry(charge.bucket, now, false).failed_at = now;
             });

@@ -160,6 +160,6 @@ impl GapReports {
         let (seq, periods) = (usage.seq, by_period(&region.pool(), &counts));
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
         usage.copies.follow(data, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
-        Some(ops_of(region, Op::ReportFormerUsage(Box::new(report), data), data, &counts))
+        Some(ops_of(region, Op::ReportFormerUsage(Box::new(report), data), (data, &counts), None))
     }
 }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use quorate_pool::{COUNTS_EXACTLY, Usage};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{Label, Values};
 use quorate_raft::Log;
 use quorate_store::{Listing, RegionStore, Session, StoredCount};
@@ -155,10 +156,12 @@ impl LastTotals {
 /// A Redis that crashes may have run a call without answering it, so the rows that were being charged stay in
 /// doubt.
 fn merge(of: &Watched, all: Vec<Answers>, label_of: impl Fn(BucketId) -> Option<Bytes>) -> Recovered {
+    let mut estimates = BTreeSet::new();
     let mut latest = BTreeMap::<BucketId, LastAnswer>::new();
     let (mut failures, mut answered_at) = (Vec::new(), Micros::ZERO);
     for (bucket, last) in all.into_iter().flat_map(|answers| answers.counts) {
         answered_at = answered_at.max(last.at);
+        estimates.extend(EstimateLabel::marks(&last.label).then_some(bucket));
         if last.failed_at.is_positive() && last.failed_at + REFUNDED_WITHIN > of.reported_until {
             failures.push((bucket, last.failed_at));
         }
@@ -182,7 +185,7 @@ fn merge(of: &Watched, all: Vec<Answers>, label_of: impl Fn(BucketId) -> Option<
     Recovered {
         data: of.session.dataset_id,
         counts: latest.into_iter().map(count).collect(),
-        doubted: doubted.into_iter().collect(),
+        doubted: doubted.difference(&estimates).copied().collect(),
     }
 }
 

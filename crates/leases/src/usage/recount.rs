@@ -9,6 +9,7 @@ use crate::request::PROPOSE_WITHIN;
 use quorate_clock as clock;
 use quorate_pool::{Op, Recounted, UsageReport};
 use quorate_quota::amount::Micros;
+use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{AdvanceLabel, Label};
 use quorate_raft::Log;
 use quorate_store::{CountPage, KeyCursor, RegionStore, StoredCount};
@@ -103,6 +104,7 @@ async fn search(
                 pool.usage().lacks(source, label.bucket, label.period.window, count.total)
             }) || AdvanceLabel::decode(&count.label)
                 .is_some_and(|of| pool.lacks_advance(source, &of, count.total))
+                || EstimateLabel::marks(&count.label)
         }));
         place = next.map_or(Place::End { is_whole: true }, Place::At);
     }

@@ -63,6 +63,8 @@ pub struct ActivePolicies {
     pub has_sharing: bool,
     /// Whether any policy counts usage.
     pub keeps_usage: bool,
+    /// Some policy [holds estimates](Policy::holds_estimates).
+    pub holds_estimates: bool,
     /// Whether any policy has leases or standing allotments that last as long as the region is live.
     pub needs_liveness: bool,
     /// The store's clock or note is still unread, so the level of absent buckets is unknown. The limiter must
@@ -122,6 +124,7 @@ impl ActivePolicies {
         let takes_overrides = policies.iter().any(|p| p.policy.takes_overrides());
         let has_windows = policies.iter().any(|p| p.policy.window_period().is_some());
         let has_sharing = policies.iter().any(|p| p.policy.sharing.is_some());
+        let holds_estimates = policies.iter().any(|p| p.policy.holds_estimates());
         let keeps_usage = policies.iter().any(|p| p.policy.keeps_usage.is_some());
         let customer_keys = BTreeSet::from_iter(policies.iter().filter_map(|p| p.policy.customer_key()));
         let customer_keys = customer_keys.into_iter().take(CUSTOMER_KEYS_MAX).map(Box::from).collect();
@@ -142,6 +145,7 @@ impl ActivePolicies {
             takes_overrides,
             has_sharing,
             keeps_usage,
+            holds_estimates,
             needs_liveness,
             awaits_store: false,
             customers: ActiveCustomers::default(),

@@ -6,19 +6,20 @@
 use super::recovery;
 use crate::charge::ChargeRule;
 use crate::line::Line;
-use crate::order::Order;
+use crate::order::{Order, Payers};
 use crate::state::Core;
 use crate::state::backlog::Deferral;
 use crate::state::deferred_cost::{DeferredCost, LimitRefill};
+use crate::steps::estimates;
 use crate::steps::sources;
 use quorate_clock as clock;
-use quorate_quota::amount::Micros;
+use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::matching::MatchedCharge;
 use quorate_store::{ReceiptOutcome, ReceiptStep, Store, StoreError};
 
 /// Counts a decided request. `step` is its receipt's, if it is to have one.
 pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<ReceiptStep>) -> Deferral {
-    let charged = order.lines.iter().filter(|line| line.is_limited() && !line.is_idle() || line.is_meter());
+    let charged = order.lines.iter().filter(|line| line.is_stored() && !line.is_idle());
     let used =
         charged.filter(|line| line.is_deferrable() && (is_allowed || line.rule != ChargeRule::Fitting));
     if !order.is_store_down() {
@@ -32,7 +33,7 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
     if is_repeated || order.lines.iter().any(|line| line.is_undivided()) {
         return Deferral::None;
     }
-    defer(core, used, step.filter(|_| is_allowed || order.is_report()))
+    defer(core, order, used, step.filter(|_| is_allowed || order.is_report()))
 }
 
 /// Keeps a refund from a store that is back, but has yet to get its charge from the backlog. The bucket would
@@ -62,7 +63,11 @@ pub fn repeat_division(core: &Core, order: &mut Order<'_>) {
         return;
     };
     let paid_by = |line: &Line<'_>| {
-        let mut charges = costs.iter().map(|cost| &cost.charge).filter(|charge| charge.cost.is_positive());
+        let mut charges = costs
+            .iter()
+            .filter(|cost| !cost.is_of_estimate())
+            .map(|cost| &cost.charge)
+            .filter(|charge| charge.cost.is_positive());
         let charge = charges.find(|of| (of.bucket, of.descriptor) == (line.name, line.matched.descriptor));
         charge.map(|charge| charge.cost.min(line.whole_cost()))
     };
@@ -84,19 +89,21 @@ pub fn settle(core: &Core, store: &impl Store, order: &Order<'_>, step: ReceiptS
     }
     let is_lost = || order.receipt == Some(ReceiptOutcome::Absent) && core.recovery().is_under_way(store);
     match (order.is_store_down() || is_lost()) && order.completes_in_backlog() {
-        true => defer(core, counted, Some(step)),
+        true => defer(core, order, counted, Some(step)),
         false => Deferral::None,
     }
 }
 
-/// Adds the costs of these `lines` to the backlog, or notes that it has no room.
+/// Adds the costs of these `lines` of an `order` to the backlog, or notes that it has no room.
 pub fn defer<'c, 'p: 'c>(
     core: &Core,
+    order: &Order<'p>,
     lines: impl Iterator<Item = &'c Line<'p>> + Clone,
     step: Option<ReceiptStep>,
 ) -> Deferral {
     let now = clock::now();
-    let costs: Vec<_> = lines.clone().flat_map(|line| costs_of(line, now)).collect();
+    let mut costs: Vec<_> = lines.clone().flat_map(|line| costs_of(order, line, now)).collect();
+    costs.extend(step.and(lines.clone().next()).and_then(|line| of_estimate(order, line, now)));
     if costs.is_empty() {
         return Deferral::None;
     }
@@ -117,12 +124,25 @@ pub fn defer<'c, 'p: 'c>(
 }
 
 /// An advance waits as a cost of which only the usage changes.
-fn costs_of(line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> + use<> {
-    let cost = cost_of(line, now);
+fn costs_of(order: &Order<'_>, line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> + use<> {
+    let is_own = |payers: &Payers| order.lines[payers.quotas()].iter().any(|quota| quota.name == line.name);
+    let payers =
+        order.with_credit().into_iter().find(is_own).into_iter().flat_map(|of| &order.lines[of.all()]);
+    let plan = payers.map(|payer| MatchedCharge { bucket: payer.name, cost: Tokens::ZERO, ..payer.matched });
+    let cost = DeferredCost { plan: plan.collect(), ..cost_of(line, now) };
     let advance = line.advance.clone().filter(|_| !cost.is_zero());
     let advance =
         advance.map(|counter| DeferredCost { bucket: None, counter: Some(counter), ..cost.clone() });
     std::iter::once(cost).chain(advance)
+}
+
+/// So does the count of an order's open estimate, under the policy of any `line` that waits.
+fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Option<DeferredCost> {
+    let waiting = order.lines.iter().filter(|line| line.is_deferrable() || line.is_idle());
+    let (counter, count) = estimates::counter(order.step.as_ref()?, waiting)?;
+    let mut cost = cost_of(line, now);
+    cost.charge.cost = line.scale().tokens(count);
+    Some(DeferredCost { bucket: None, counter: Some(Box::new(counter)), refill: None, ..cost })
 }
 
 fn cost_of(line: &Line<'_>, now: Micros) -> DeferredCost {
@@ -131,6 +151,7 @@ fn cost_of(line: &Line<'_>, now: Micros) -> DeferredCost {
         bucket: line.is_limited().then(|| line.bucket()),
         counter: line.counter.clone(),
         scale: line.scale(),
+        plan: Vec::new(),
         refill: line.policy.policy.window_period().is_none().then(|| LimitRefill::of(&line.policy, now)),
     }
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
+use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{AdvanceLabel, REPORT_WITHIN};
 
 #[derive(Clone, Debug)]
@@ -25,5 +26,10 @@ impl Counter {
     /// Whether it counts what credit has paid in a quota's place.
     pub fn is_advance(&self) -> bool {
         AdvanceLabel::marks(&self.label)
+    }
+
+    /// Whether it is the count of an [open estimate](quorate_quota::estimates).
+    pub fn is_of_estimate(&self) -> bool {
+        EstimateLabel::marks(&self.label)
     }
 }

@@ -19,6 +19,8 @@ pub struct DeferredCost {
     pub scale: Scale,
     /// Set unless the limit is a fixed-window quota.
     pub refill: Option<LimitRefill>,
+    /// For a quota with credit behind it: the quotas that name that credit, and then the credit.
+    pub plan: Vec<MatchedCharge>,
 }
 
 /// How a limit makes up for a cost as time passes.
@@ -58,12 +60,16 @@ impl DeferredCost {
         self.refill.is_some()
     }
 
+    pub fn is_of_estimate(&self) -> bool {
+        self.counter.as_ref().is_some_and(|counter| counter.is_of_estimate())
+    }
+
     pub fn is_zero(&self) -> bool {
         self.charge.cost == Tokens::ZERO
     }
 
     pub fn bytes(&self) -> usize {
-        COST_BYTES + self.counter.as_ref().map_or(0, |counter| counter.label.len())
+        COST_BYTES + size_of_val(&*self.plan) + self.counter.as_ref().map_or(0, |counter| counter.label.len())
     }
 
     pub fn add(&mut self, later: &Self, now: Micros) {

@@ -204,6 +204,8 @@ impl PoolView {
             return Some(UsageElsewhere {
                 used: usage.elsewhere(bucket, *dataset),
                 repaid: usage.repaid(bucket),
+                held: usage.held(bucket),
+                settled: usage.row(bucket).map_or(0, |row| row.used - row.held),
             });
         };
         pool.usage(&bucket)

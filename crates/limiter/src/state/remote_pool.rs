@@ -30,6 +30,10 @@ pub struct UsageElsewhere {
     pub used: i64,
     /// The part of it that the pool has moved between a quota and its credit. It is negative for credit.
     pub repaid: i64,
+    /// What open estimates hold of the bucket, in all regions.
+    pub held: i64,
+    /// The usage of all regions, with this store's, that no open estimate holds.
+    pub settled: i64,
 }
 
 #[derive(Debug, Default)]

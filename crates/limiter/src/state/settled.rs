@@ -4,7 +4,9 @@ use crate::lock;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_store::maps::ProcessKeyed;
-use quorate_store::{FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store};
+use quorate_store::{
+    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep, Store,
+};
 use std::collections::HashMap;
 use std::sync::Mutex;
 use tokio::sync::Notify;
@@ -110,7 +112,7 @@ impl SettledReceipts {
             action: ReceiptAction::Settle,
             digest,
             windows_at,
-            is_brief: false,
+            kept: ReceiptKept::AsUsual,
             limits,
         };
         all.into_iter().map(step).collect()

@@ -91,10 +91,19 @@ pub fn order<'a>(
         }
     }
     let has_id = tab.as_ref().is_some_and(|tab| tab.has_id());
-    let step = tab.filter(|_| !is_void).and_then(|tab| tab.attach(&charges, core.time()));
+    let age = tab.as_ref().map(|tab| tab.age()).filter(|age| age.is_positive());
+    let step = tab.filter(|_| !is_void).and_then(|tab| tab.attach(&charges, core));
     usage::label(core, request, &mut charges, step.is_some());
     if active.has_credits() {
-        charges = sources::link(active, charges.into_iter(), step.as_deref().filter(|_| has_id)).into();
+        charges = sources::link(
+            active,
+            charges.into_iter(),
+            step.as_deref().map(|step| &step.receipt).filter(|_| has_id),
+        )
+        .into();
+    }
+    if let Some(age) = age {
+        super::past::backdate(core, active, &mut charges, age);
     }
     if let Intent::Acquire(id) = intent {
         for (charge, ordinal) in charges.iter_mut().zip(0..) {

@@ -3,25 +3,20 @@
 use super::{sources, usage};
 use crate::charge::{ChargeRule, Kind};
 use crate::line::{Line, Relief, Source};
+use crate::order::Step;
 use crate::policy::active::ActivePolicy;
 use crate::seat::KeptBack;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, DebtRule, EXACT_MAX, Initial};
 use quorate_quota::counted::{Allowance, CountAction, whole_cost};
 use quorate_quota::policy::OnStoreFailure;
-use quorate_store::{
-    CHARGES_MAX, Charge, CountCharge, IfLate, ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
-};
+use quorate_store::{CHARGES_MAX, Charge, CountCharge, IfLate, Store, StoreError, Take, TakeCharge, Taken};
 use quorate_telemetry::trace;
 use quorate_telemetry::trace_span;
 use tracing::Instrument as _;
 
 /// Takes all lines or none, in one traced call.
-pub async fn send<S: Store>(
-    store: &S,
-    lines: &[Line<'_>],
-    step: Option<&ReceiptStep>,
-) -> Result<Taken, StoreError> {
+pub async fn send<S: Store>(store: &S, lines: &[Line<'_>], step: Option<&Step>) -> Result<Taken, StoreError> {
     let span = trace::child(|| {
         trace_span!("store take", "otel.kind" = "client", "db.operation.name" = "take", charges = lines.len())
     });
@@ -54,11 +49,12 @@ pub async fn for_policy<S: Store>(store: &S, policy: &ActivePolicy, take: Take) 
 }
 
 /// One charge for each of the `lines` that has a limit.
-pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option<&ReceiptStep>) -> Take {
-    let (charges, receipt) = (Vec::with_capacity(lines.size_hint().0), step.map(|step| Box::new(*step)));
+pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>> + Clone, step: Option<&Step>) -> Take {
+    let (charges, receipt) =
+        (Vec::with_capacity(lines.size_hint().0), step.map(|step| Box::new(step.receipt)));
     let mut take = Take { charges, receipt, ..Take::default() };
     let (mut local_counts, mut advances) = (Vec::new(), Vec::new());
-    for line in lines {
+    for line in lines.clone() {
         if line.portion.is_some() {
             local_counts.extend(sources::local_counts(line));
         }
@@ -72,7 +68,7 @@ pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option
         {
             take.accounts.windows.push(line.policy.account(take.charges.len(), current.window, current.now));
         }
-        take.usage.extend(usage::charge(line, step));
+        take.usage.extend(usage::charge(line, step.map(|step| &step.receipt)));
         if line.has_bucket() {
             take.charges.push(Charge::Bucket(bucket_charge(line)));
             if let Some(history) = line.policy.history() {
@@ -85,6 +81,9 @@ pub fn build<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>, step: Option
     if !local_counts.is_empty() || !advances.is_empty() {
         let room = CHARGES_MAX.saturating_sub(take.usage.len());
         take.usage.extend(local_counts.into_iter().chain(advances).take(room));
+    }
+    if let Some(step) = step.filter(|step| step.estimate.is_some() && take.usage.len() < CHARGES_MAX) {
+        take.usage.extend(super::estimates::charge(step, lines));
     }
     take
 }

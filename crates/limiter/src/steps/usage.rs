@@ -148,7 +148,13 @@ fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
     match follows_bucket {
         _ if line.cost() >= Tokens::ZERO || planted(Bug::DroppedRefundCounted) => UsageRefund::Whole,
         // What it takes back may be in lost data.
-        _ if line.counter.as_ref().is_some_and(|counter| counter.is_advance()) => UsageRefund::Whole,
+        _ if line
+            .counter
+            .as_ref()
+            .is_some_and(|counter| counter.is_advance() || counter.is_of_estimate()) =>
+        {
+            UsageRefund::Whole
+        }
         true => UsageRefund::AsBucket(-line.lost_usage),
         false => UsageRefund::DownTo(-line.lost_usage),
     }

@@ -95,6 +95,9 @@ impl Pool {
                 divide(wanted, &caps.collect::<Vec<_>>(), policy.scale)
             }
         };
+        if let Some(policy) = self.limits.policies.policy(*id).cloned() {
+            self.update_statement(&policy, *bucket, None);
+        }
         let pending = regions.into_iter().zip(targets).collect();
         let number = self.ledgers.resets.add(reset, pending, self.cluster.raft_time);
         let correction = Correction { number, start: *start, left: *left };

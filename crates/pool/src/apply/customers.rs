@@ -1,6 +1,7 @@
 //! Changes customers, tops their buckets up, and adds the regions' counts of usage.
 
 use crate::Pool;
+use crate::credit_statements::Payment;
 use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
 use crate::entry::{
     Applied, CustomerChange, CustomerRefusal, KEEPS_ROOM, Resize, SetCustomers, TopUp, UsageReport,
@@ -107,7 +108,9 @@ impl Pool {
         }
         self.keep_own_credits(&next, policies);
         self.keep_former_terms(id, next.terms.as_ref(), policies);
+        self.update_statements_of(id, policies);
         self.limits.customers.put(next);
+        self.update_statements_of(id, policies);
         self.renew_usage_limits(id, policies, now);
         true
     }
@@ -141,8 +144,11 @@ impl Pool {
         check_top_up(book, &policy, bucket, (top_up.amount, direction))?;
         self.check_date((&policy, bucket), (top_up.amount, direction), expires, now)?;
         self.cover_debt(bucket);
+        self.update_statement(&policy, bucket, None);
         self.limits.customers.add((top_up, direction), (bucket, window), now);
         self.date_top_up((top_up, direction), bucket, expires, now);
+        let amount = direction.signed(top_up.amount).cast_signed();
+        self.update_statement(&policy, bucket, Some(Payment { amount, is_dated: expires.is_some() }));
         self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
         let (policy, amount, id) = (Arc::clone(&policy.name), top_up.amount, top_up.id.clone());
         let change = match (expires, direction) {

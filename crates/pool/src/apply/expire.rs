@@ -90,6 +90,7 @@ impl Pool {
             let followed = self.followed(bucket, region);
             applied.acknowledged |= followed.is_some_and(|credit| self.keep_credit(bucket, credit));
         }
+        self.update_statement_of_row(bucket);
     }
 
     pub(super) fn note_counted(&mut self, &Counted { region, epoch, seq, until }: &Counted) {
@@ -116,6 +117,11 @@ impl Pool {
             });
         }
         for (date, bucket) in Vec::from_iter(self.expiries.settled_by(now).take(STEP)) {
+            if self.is_held_since_before(bucket, date) {
+                let stage = Stage::Settling(now + SETTLED_WITHIN);
+                self.change_credit(bucket, |credit, _| set_stage(credit, date, stage));
+                continue;
+            }
             self.cover_debt(bucket);
             self.change_credit(bucket, |credit, _| {
                 set_stage(credit, date, Stage::Final);
@@ -189,7 +195,8 @@ impl Pool {
         }
         let added = before.added.saturating_add_signed(returned);
         self.limits.customers.adjust(bucket, window, Adjustment { added, ..before });
-        self.renew_usage_limits(CustomerId::in_bucket(bucket), &[policy], now);
+        self.renew_usage_limits(CustomerId::in_bucket(bucket), std::slice::from_ref(&policy), now);
+        self.update_statement(&policy, bucket, None);
         true
     }
 }

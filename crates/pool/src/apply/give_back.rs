@@ -139,8 +139,10 @@ impl Pool {
         let policy = self.limits.policies.policy(id).filter(|policy| policy.keeps_usage.is_some())?;
         let row = self.usage.row(bucket).filter(|row| row.period.policy == policy.name)?;
         (self.limits.may_be_pooled(id) && now < row.period.window.end).then_some(())?;
-        let lost =
-            row.totals.iter().filter(|(of, _)| *of != REPAID && self.cluster.live_data(of.0) != Some(of.1));
+        let lost = row
+            .totals
+            .iter()
+            .filter(|(of, _)| of.0 != REPAID.0 && self.cluster.live_data(of.0) != Some(of.1));
         let used = self.scale(id).tokens(lost.map(|(_, total)| *total).fold(0, i64::saturating_add));
         let ledger = self.ledger_at(id, bucket, self.cluster.raft_time);
         let allotted = ledger.map(|(capacity, ledger)| self.allotted_to_lost_data(&capacity, &ledger));

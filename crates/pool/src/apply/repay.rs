@@ -14,14 +14,14 @@ use super::subscriptions::cut_short;
 use crate::Pool;
 use crate::advances::{Fill, Repayment};
 use crate::books::Account;
-use crate::entry::{AdvanceReport, Applied, Op};
-use crate::usage::Owner;
+use crate::entry::{AdvanceReport, Applied, Op, RegionId};
+use crate::usage::{Owner, REPAID, Source};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::usage::{AdvanceLabel, Label, PaidFor, Payer, UsagePeriod};
+use quorate_quota::usage::{AdvanceLabel, Label, PaidFor, Payer, UsagePeriod, Values};
 use std::collections::BTreeSet;
 
 /// The most windows that one entry closes.
@@ -29,26 +29,32 @@ const CLOSED_MAX: usize = 16_384;
 
 impl Pool {
     pub(super) fn report_advances(&mut self, report: &AdvanceReport) {
-        let is_current = self.cluster.datasets.first_epoch_with_data(report.region, report.epoch).is_some()
-            && report.epoch == self.cluster.members.epoch(report.region).0;
-        if !is_current || (report.epoch, report.seq) <= self.usage.last_report(report.region) {
+        if !self.is_current_report(report.region, (report.epoch, report.seq)) {
             return;
         }
         for (label, total) in &report.counts {
-            let corrected = |PaidFor { payer, .. }: &PaidFor| {
-                Some(
-                    self.policy_named(&payer.policy)?
-                        .1
-                        .scale
-                        .count(self.limits.corrections.added(&payer.bucket)),
-                )
-            };
-            let Some(corrected) = label.quotas.iter().map(corrected).collect() else { continue };
+            let Some(corrected) = self.corrections_of(label) else { continue };
             let label = AdvanceLabel { quotas: self.after_restart(label), ..label.clone() };
             if label.window().end > self.usage.final_until() {
                 self.advances.count(label, ((report.region, report.data), *total), corrected);
             }
         }
+    }
+
+    /// Whether the region's report of usage with this epoch and number will be applied.
+    pub(super) fn is_current_report(&self, region: RegionId, id @ (epoch, _): (u64, u64)) -> bool {
+        self.cluster.datasets.first_epoch_with_data(region, epoch).is_some()
+            && epoch == self.cluster.members.epoch(region).0
+            && id > self.usage.last_report(region)
+    }
+
+    /// What corrections have added to each of the label's quotas. `None` if one of them is gone.
+    pub(super) fn corrections_of(&self, label: &AdvanceLabel) -> Option<Vec<i64>> {
+        let corrected = |PaidFor { payer, .. }: &PaidFor| {
+            let (_, policy) = self.policy_named(&payer.policy)?;
+            Some(policy.scale.count(self.limits.corrections.added(&payer.bucket)))
+        };
+        label.quotas.iter().map(corrected).collect()
     }
 
     /// Call this once a customer has restarted.
@@ -115,7 +121,7 @@ impl Pool {
     pub(super) fn close_advances(&mut self, complete: Micros, applied: &mut Applied) -> Micros {
         let ended = |pool: &Self| {
             let all = pool.advances.ending_after(Micros::ZERO).take_while(|(end, _)| *end <= complete);
-            all.take(CLOSED_MAX).collect::<Vec<_>>()
+            all.filter(|(_, id)| !pool.awaits_estimates(*id, complete)).take(CLOSED_MAX).collect::<Vec<_>>()
         };
         for (_, id) in ended(self) {
             if self.close_advance(id, complete, applied).is_none() {
@@ -123,6 +129,13 @@ impl Pool {
             }
         }
         ended(self).first().map_or(complete, |(end, _)| *end - Micros(1))
+    }
+
+    /// Whether open estimates may yet make room in all those windows of an advance that end by `complete`.
+    fn awaits_estimates(&self, id: BucketId, complete: Micros) -> bool {
+        let quotas = self.advances.get(id).into_iter().flat_map(|advance| &advance.label.quotas);
+        let mut ended = quotas.filter(|quota| quota.window.end <= complete).peekable();
+        ended.peek().is_some() && ended.all(|quota| self.usage.is_held(quota.payer.bucket))
     }
 
     /// `None` unless other quotas carry it on.
@@ -177,20 +190,43 @@ impl Pool {
         tokens: i64,
         applied: &mut Applied,
     ) {
-        let (Some((id, policy)), bucket) = (self.policy_named(&payer.policy), payer.bucket) else { return };
-        let (book, scale, is_running) =
-            (self.customers(), policy.scale, self.cluster.now() < Some(window.end));
-        if let Some(keep) = policy.keeps_usage {
-            let payers = label.quotas.iter().map(|quota| &quota.payer).chain([&label.credit]);
-            let mut rows = payers.filter_map(|of| self.usage.row(of.bucket));
-            let values = rows.next().map_or(&label.values, |row| row.values).clone();
-            let limit = if is_running { quota_of(book, policy, bucket) } else { size };
-            let owner = Owner { tenant: book.tenant(policy, bucket), is_meter: false };
-            let period = UsagePeriod { policy: payer.policy.clone(), window, keep };
-            self.usage.add_repaid(Label { period, bucket, values }, (owner, limit), tokens);
+        let payers = label.quotas.iter().map(|quota| &quota.payer).chain([&label.credit]);
+        let mut rows = payers.filter_map(|of| self.usage.row(of.bucket));
+        let values = rows.next().map_or(&label.values, |row| row.values).clone();
+        self.add_to_row((payer, &values), (window, size), (REPAID, tokens));
+        if self.cluster.now() < Some(window.end) {
+            self.take_from_pool(payer, window, tokens, applied);
         }
-        if is_running {
-            self.adjust(Account { policy: id, bucket, end: window.end }, -scale.tokens(tokens), applied);
+    }
+
+    /// Adds whole tokens from one of the pool's own sources to the `payer`'s row, if its policy keeps usage.
+    /// A new row gets these `values`, and this `size` if its `window` has ended.
+    pub(super) fn add_to_row(
+        &mut self,
+        (payer, values): (&Payer, &Values),
+        (window, size): (Window, Option<u64>),
+        tokens: (Source, i64),
+    ) -> Option<()> {
+        let ((_, policy), book, bucket) = (self.policy_named(&payer.policy)?, self.customers(), payer.bucket);
+        let period = UsagePeriod { policy: payer.policy.clone(), window, keep: policy.keeps_usage? };
+        let owner = Owner { tenant: book.tenant(policy, bucket), is_meter: policy.meter.is_some() };
+        let is_running = self.cluster.now() < Some(window.end);
+        let limit = if is_running || owner.is_meter { quota_of(book, policy, bucket) } else { size };
+        self.usage.add_from_pool(Label { period, bucket, values: values.clone() }, (owner, limit), tokens);
+        Some(())
+    }
+
+    /// Takes whole `tokens` from the pool of the `payer`'s running `window`.
+    pub(super) fn take_from_pool(
+        &mut self,
+        payer: &Payer,
+        window: Window,
+        tokens: i64,
+        applied: &mut Applied,
+    ) {
+        if let Some((id, policy)) = self.policy_named(&payer.policy) {
+            let account = Account { policy: id, bucket: payer.bucket, end: window.end };
+            self.adjust(account, -policy.scale.tokens(tokens), applied);
         }
     }
 }

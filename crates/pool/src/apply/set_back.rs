@@ -53,6 +53,8 @@ impl Pool {
         self.ledgers.drop_future(&mut self.limits, now, wrong.shown.end);
         self.usage.set_back(now);
         self.set_pauses_back(op.by);
+        self.credit_statements.set_back(now);
+        self.estimates.set_back(now);
         self.set_expiries_back(now);
         self.gaps.set_back(now);
         self.former_terms.set_back(now, &self.usage);

@@ -11,7 +11,8 @@
 //! | 11 | kept parts, lost allotments, schedules; from here on part by part |
 //! | 12 | customers' former terms |
 //! | 13 | gaps that name their policies; jumps and set-backs of cluster time |
-//! | 14 | what balances buckets' books, advances of credit, and pauses; this is [`Pool`] itself |
+//! | 14 | what balances buckets' books, advances of credit, and pauses |
+//! | 15 | open estimates, statements of credit; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.
@@ -19,6 +20,9 @@
 use super::loans::Loans;
 use super::peaks::Peaks;
 use crate::Pool;
+use crate::advances::Advances;
+use crate::apply::PauseList;
+use crate::books::Books;
 use crate::calendars::LateRegions;
 use crate::cluster::Cluster;
 use crate::cluster_time::{Lead, WallClocks};
@@ -26,6 +30,7 @@ use crate::corrections::Corrections;
 use crate::customers::Customers;
 use crate::datasets::{DatasetNotes, Datasets};
 use crate::entry::{GatewayConfig, RegionId};
+use crate::expiries::Expiries;
 use crate::former_terms::FormerTerms;
 use crate::former_ttls::FormerTtls;
 use crate::gaps::UsageGaps;
@@ -36,6 +41,7 @@ use crate::ledgers::Ledgers;
 use crate::legacy::caps::{Caps, WindowCaps};
 use crate::limits::Limits;
 use crate::liveness::Life;
+use crate::lost::Noting;
 use crate::members::{MemberState, Members};
 use crate::policies::Policies;
 use crate::resets::Resets;
@@ -45,6 +51,7 @@ use crate::set_backs::SetBacks;
 use crate::standing::StandingV10;
 use crate::trail::Trail;
 use crate::usage::Usage;
+use crate::walks::Walks;
 use crate::windows::LedgerWindow;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -250,10 +257,32 @@ impl From<PoolV13> for Pool {
     }
 }
 
+/// Snapshot format 14.
+#[derive(Debug, Deserialize)]
+pub struct PoolV14 {
+    v13: PoolV13,
+    books: Books,
+    advances: Advances,
+    pauses: PauseList,
+    expiries: Expiries,
+    noting: Option<Noting>,
+    walks: Walks,
+}
+
+impl From<PoolV14> for Pool {
+    fn from(PoolV14 { v13, books, advances, pauses, expiries, noting, walks }: PoolV14) -> Self {
+        let mut pool = Self { advances, pauses, expiries, walks, ..v13.into() };
+        (pool.limits.books, pool.ledgers.noting) = (books, noting);
+        pool
+    }
+}
+
 impl Pool {
-    /// Serializes like [`PoolV13`], with which today's format begins.
-    pub(crate) fn v13_fields(&self) -> impl Serialize + '_ {
+    /// Serializes like [`PoolV14`], with which today's format begins.
+    pub(crate) fn v14_fields(&self) -> impl Serialize + '_ {
         let Self { cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, .. } = self;
-        (cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, &self.gaps, &self.set_backs)
+        let Self { gaps, set_backs, advances, pauses, expiries, walks, .. } = self;
+        let v13 = (cluster, limits, ledgers, usage, trail, gateways, restore, former_terms, gaps, set_backs);
+        (v13, &limits.books, advances, pauses, expiries, &ledgers.noting, walks)
     }
 }

@@ -3,6 +3,7 @@
 use crate::Pool;
 use crate::dated::{DatedCredit, Stage};
 use crate::entry::RegionId;
+use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, is_unpaid};
@@ -36,15 +37,18 @@ impl Pool {
     pub(crate) fn followed(&self, bucket: BucketId, region: Option<RegionId>) -> Option<DatedCredit> {
         let mut credit = self.expiries.get(bucket)?.clone();
         if let Some(used) = self.credit_used(bucket) {
+            self.estimates.pending.ended.get(&bucket).inspect(|ended| credit.follow_estimates(used, **ended));
             credit.follow(used, region.map_or(Micros::MAX, |region| self.expiries.counted_until(region)));
         }
         Some(credit)
     }
 
-    /// A credit's usage, as it is once the pool has moved back what the credit has got twice.
+    /// A credit's settled usage, as it is once the pool has moved back what the credit has got twice.
     pub(crate) fn credit_used(&self, bucket: BucketId) -> Option<i64> {
         let overpaid = self.advances.concerning(bucket).map(|(_, advance)| advance.overpaid());
-        Some(overpaid.fold(self.usage.row(bucket)?.used, i64::saturating_add))
+        let row = self.usage.row(bucket)?;
+        let held = if planted(Bug::HeldCreditSpent) { 0 } else { row.held };
+        Some(overpaid.fold(row.used.saturating_sub(held), i64::saturating_add))
     }
 
     /// What a bucket with dated parts could have spent, had none expired. `None` while its customer is not

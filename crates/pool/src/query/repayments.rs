@@ -43,7 +43,10 @@ impl Pool {
         // Other regions may have yet to report an ended window, so it is not known to have room.
         let fill = |quota| if has_ended(quota) { Fill::default() } else { self.fill(quota) };
         let fills = Vec::from_iter(quotas.iter().map(fill));
-        let wanted = advance.due(&fills, i64::MAX).sum();
+        // Credit keeps what it holds for open estimates, so that its row shows them.
+        let (owed, held) = (advance.owed(), self.usage.held(credit.bucket));
+        let settled = if owed > 0 && held > 0 { owed.saturating_sub(held).max(0) } else { i64::MAX };
+        let wanted = advance.due(&fills, settled).sum();
         let payers: Vec<BucketInWindow> = match wanted {
             0 => return None,
             1.. => quotas.iter().map(|quota| self.account_of(quota)).collect::<Option<_>>()?,
@@ -52,7 +55,7 @@ impl Pool {
                 vec![(id, credit.bucket, policy.window_at(now)?)]
             }
         };
-        let (mut most, mut awaits) = (i64::MAX, Vec::new());
+        let (mut most, mut awaits) = (settled, Vec::new());
         for payer in payers.into_iter().filter(|_| wanted < 0 || !planted(Bug::RepaidFromNothing)) {
             let (capacity, ledger) = self.movable(payer)?;
             let free = self.scale(payer.0).count(allotments::left_for(&capacity, &ledger, Some(REPAID.0)));
@@ -66,26 +69,33 @@ impl Pool {
         Some((self.policy_named(&quota.payer.policy)?.0, quota.payer.bucket, quota.window))
     }
 
-    /// How full a quota's window is. An ended one has no ledger, so without usage it has no room.
+    /// How full a quota's window is. If that is unknown, it has no room.
     pub(crate) fn fill(&self, quota: &PaidFor) -> Fill {
-        let (PaidFor { payer, window, .. }, bucket) = (quota, quota.payer.bucket);
-        let Some((id, policy)) = self.policy_named(&payer.policy) else { return Fill::default() };
+        self.known_fill(quota).unwrap_or_default()
+    }
+
+    /// An ended window has no ledger, so only usage tells how full it is.
+    pub(crate) fn known_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<Fill> {
+        let ((id, policy), bucket) = (self.policy_named(&payer.policy)?, payer.bucket);
         let row = self.counts_usage(id, window.start).then(|| self.usage.row(bucket));
         if self.cluster.now() >= Some(window.end) {
-            return match row {
-                Some(Some(row)) => {
-                    Fill { limit: i64::try_from(row.limit).unwrap_or(i64::MAX), spent: row.used }
-                }
-                Some(None) => Fill { limit: i64::MAX, spent: 0 },
-                None => Fill::default(),
-            };
+            return Some(match row? {
+                Some(row) => Fill { limit: i64::try_from(row.limit).unwrap_or(i64::MAX), spent: row.used },
+                None => Fill { limit: i64::MAX, spent: 0 },
+            });
         }
         let limit = self.quota_size(policy, bucket) + self.limits.corrections.added(&bucket);
         let spent = row.map(|row| row.map_or(0, |row| row.used)).or_else(|| {
             let (capacity, ledger) = self.movable((id, bucket, *window))?;
             Some(policy.scale.count(limit - ledger.level.tokens - self.in_regions(&capacity, &ledger)))
-        });
-        spent.map_or_else(Fill::default, |spent| Fill { limit: policy.scale.count(limit), spent })
+        })?;
+        Some(Fill { limit: policy.scale.count(limit), spent })
+    }
+
+    /// Whether the regions share this window through a pool.
+    pub(crate) fn has_pool(&self, (policy, bucket, window): BucketInWindow) -> bool {
+        let found = self.ledger_knowing(policy, bucket, self.cluster.raft_time, Known::only(Some(window)));
+        found.is_some_and(|(capacity, _)| capacity.division.pooled)
     }
 
     /// The ledger of a running window, if tokens can be taken from its pool.

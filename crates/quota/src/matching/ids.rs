@@ -7,7 +7,7 @@ use crate::bucket::BucketId;
 use crate::customers::CustomerId;
 use crate::framed_hasher::FramedHasher;
 use crate::limit::{Period, TokenBucket, Unit};
-use crate::policy::{KeyMatch, Policy};
+use crate::policy::{KeyMatch, Policy, ValueMatch};
 use crate::redaction::Redaction;
 
 /// The id of a policy's bucket for `entries`, which follow the order of the policy's `match`.
@@ -111,6 +111,17 @@ pub(super) fn policy_bucket_id<'a>(
 }
 
 impl Policy {
+    /// The keys and values of the customer with this `name`, if the policy gives it just one bucket.
+    #[must_use]
+    pub fn values_of_customer<'a>(&'a self, name: &'a str) -> Option<Vec<(&'a str, &'a str)>> {
+        let entry = |rule: &'a KeyMatch| match &rule.value {
+            _ if Some(&*rule.key) == self.customer_key() => Some((&*rule.key, name)),
+            ValueMatch::Exact(value) | ValueMatch::Shared(value) => Some((&*rule.key, &**value)),
+            _ => None,
+        };
+        self.matches.iter().map(entry).collect()
+    }
+
     /// The id of the bucket `name` in the window that begins at `start`. It stays its customer's.
     #[must_use]
     pub fn window_bucket(&self, name: BucketId, start: Micros) -> Option<BucketId> {

@@ -53,6 +53,7 @@ const FILES: &[File] = files! {
     "/console/reset.js", "text/javascript; charset=utf-8", "reset.js";
     "/console/access.js", "text/javascript; charset=utf-8", "access.js";
     "/console/dialog.js", "text/javascript; charset=utf-8", "dialog.js";
+    "/console/statement.js", "text/javascript; charset=utf-8", "statement.js";
     "/console/stream.js", "text/javascript; charset=utf-8", "stream.js";
 };
 

@@ -84,6 +84,12 @@ pub trait CustomerSource: Send + Sync + 'static {
     /// The query names something that has no usage.
     fn usage(&self, query: UsageQuery) -> Result<Box<dyn UsageScan>, ApplyError>;
 
+    /// A copy of the statements of credit that the query selects.
+    ///
+    /// # Errors
+    /// The query names something that has none.
+    fn statements(&self, query: super::StatementQuery) -> Result<super::StatementScan, ApplyError>;
+
     /// Checks the books of one page of buckets, in the pool and in all regions' stores.
     fn audit(&self, query: AuditQuery) -> BoxFuture<'_, Result<AuditPage, ApplyError>>;
 }
@@ -200,6 +206,8 @@ pub fn routes(source: Arc<dyn CustomerSource>, access: Access) -> Router {
         .route("/v1/customers/{name}/activity", get(activity))
         .route("/v1/customers/{name}/restart", post(subscriptions::restart))
         .route("/v1/buckets/{policy}/add", post(subscriptions::top_up))
+        .route("/v1/customers/{name}/statement", get(super::statements::of_customer))
+        .route("/v1/statements", get(super::statements::of_all))
         .route("/v1/usage", get(usage::list))
         .route("/v1/audit", get(audit::list))
         .with_state(BackOffice { source, access, scans: Arc::new(Semaphore::new(SCANS_MAX)) })

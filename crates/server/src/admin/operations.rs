@@ -296,11 +296,32 @@ fn customers(api: &mut Section<'_>) {
         .sends(200, ("Usage-Gaps", "integer"), "With CSV, how many `gaps` the JSON has.")
         .sends(200, ("Usage-Stale", "boolean"), "With CSV, present if the JSON has `stale`.")
         .fails(&[NO_POLICY]);
+    statements(api.read("GET /v1/statements", "listStatements", "List all customers' credit by month"));
+    statements(of_customer(api.read(
+        "GET /v1/customers/{name}/statement",
+        "getStatement",
+        "Get a customer's credit by month",
+    )));
     paged(api.read("GET /v1/audit", "auditBooks", "List the buckets whose books do not balance"))
         .parameter(("query", "policy"), text(), "Only this policy's buckets.")
         .parameter(("query", "customer"), text(), "Only this customer's buckets.")
         .answers::<AuditPage>(200, "One page, for which up to `limit` buckets were checked.")
         .fails(&[NO_POLICY, (409, "The policy counts no usage."), (503, "The cluster has no time yet.")]);
+}
+
+fn statements(operation: Operation<'_>) {
+    paged(operation)
+        .parameter(("query", "policy"), text(), "Only this policy's credit.")
+        .parameter(("query", "from"), text(), "The first month, such as 2027-03.")
+        .parameter(("query", "to"), text(), "The last month.")
+        .parameter(
+            ("query", "format"),
+            json!({ "type": "string", "enum": ["json", "csv"] }),
+            "CSV has all pages.",
+        )
+        .answers::<crate::state::StatementPage>(200, "The months of up to `limit` balances.")
+        .answers_as(200, "Or all of them.", ("text/csv", text()))
+        .fails(&[(404, "There is no such customer or policy."), (409, "No such credit has statements.")]);
 }
 
 fn with_denials(operation: Operation<'_>) -> Operation<'_> {

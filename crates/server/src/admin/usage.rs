@@ -21,7 +21,9 @@ use std::sync::Arc;
 const OWN: &[&str] = &["policy", "customer", "from", "to", "after", "limit", "format"];
 /// The columns that follow the policy and its keys.
 const COLUMNS: [&str; 7] = ["start", "end", "used", "limit", "final", "lost", "incomplete"];
-/// The last column, and its name where a key has the first.
+/// The last columns.
+const ESTIMATE_COLUMNS: [&str; 2] = ["held", "abandoned"];
+/// The column before those, and its name where a key has the first.
 const PLAN_COLUMN: [&str; 2] = ["plan", "customer.plan"];
 /// The header with the number of gaps, for which CSV has no room.
 pub const GAPS_HEADER: &str = "usage-gaps";
@@ -158,11 +160,13 @@ fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
     // Writing rows of equal length to memory does not fail.
     if has_header {
         let plan = PLAN_COLUMN[usize::from(keys.iter().any(|key| key == PLAN_COLUMN[0]))];
-        let is_taken = |key: &str| key == "policy" || key == plan || COLUMNS.contains(&key);
+        let is_taken = |key: &str| {
+            key == "policy" || key == plan || COLUMNS.contains(&key) || ESTIMATE_COLUMNS.contains(&key)
+        };
         let keys = keys
             .iter()
             .map(|key| if is_taken(key) { format!("values.{key}") } else { to_cell(key).into_owned() });
-        let rest = COLUMNS.into_iter().chain([plan]).map(str::to_owned);
+        let rest = COLUMNS.into_iter().chain([plan]).chain(ESTIMATE_COLUMNS).map(str::to_owned);
         let _ = out.write_record(["policy".to_owned()].into_iter().chain(keys).chain(rest));
     }
     for row in rows {
@@ -177,6 +181,8 @@ fn csv(rows: &[UsageState], keys: &[String], has_header: bool) -> Vec<u8> {
             lost,
             row.incomplete.to_string(),
             to_cell(row.plan.as_deref().unwrap_or_default()).into_owned(),
+            row.held.to_string(),
+            row.abandoned.to_string(),
         ];
         let _ =
             out.write_record(texts.chain(times.into_iter().chain(rest).map(Cow::Owned)).map(Cow::into_owned));

@@ -10,7 +10,7 @@ import { exact, gauge, policies, shortTime, table, utc, valuesText } from "./off
  * @typedef {import("./office.js").Drawing} Drawing
  * @typedef {import("./money.js").Unit} Unit
  * @typedef {{ amount: number, expires: string }} Expiring
- * @typedef {{ policy: string, values: Record<string, string>, limit: number, top_ups: number, used: number | null, remaining: number | null, debt: number | null, withheld?: number | null, end: string | null, unit?: Unit, expiring?: Expiring[], expired?: number }} Balance
+ * @typedef {{ policy: string, values: Record<string, string>, limit: number, top_ups: number, used: number | null, remaining: number | null, debt: number | null, withheld?: number | null, held?: number | null, abandoned?: number | null, end: string | null, unit?: Unit, expiring?: Expiring[], expired?: number }} Balance
  * @typedef {{ minute: string, minutes: number, policy: string, reason: string, region: string, count: number, repeats: number, shared: boolean, cost: number | null, remaining: number | null, unit?: Unit }} Denial
  * @typedef {{ registered: boolean, balances: Balance[], denials: Denial[], denied_requests: number, from: string, incomplete: string[] }} Activity
  * @typedef {Denial & { first: number, last: number }} Episode Its `cost` and `remaining` are those of its last denial.
@@ -64,7 +64,7 @@ function byValues(a, b) {
  * @param {boolean} isRegistered
  * @returns {Drawing}
  */
-function balanceCard({ policy, values, limit, top_ups: added, used, remaining, debt, withheld, end, unit, expiring = [], expired = 0 }, isRegistered) {
+function balanceCard({ policy, values, limit, top_ups: added, used, remaining, debt, withheld, held, abandoned, end, unit, expiring = [], expired = 0 }, isRegistered) {
   const name = [policy, valuesText(Object.entries(values))].join(" ").trim();
   const { holds, cost, prepaid } = policies().find((known) => known.name === policy) ?? {};
   /** @type {(...content: unknown[]) => Drawing} */
@@ -78,12 +78,12 @@ function balanceCard({ policy, values, limit, top_ups: added, used, remaining, d
   const spent = used ?? taken;
   const size = h("b", {}, f.count(limit, unit));
   const verb = holds === "permits" ? " in use" : " used";
-  const notes = [!unit && cost, holds === "burst" && "a burst, which refills", end && `until ${shortTime(end)} UTC`, added > 0 && `${exact(added, unit)} of it from top-ups`, expired > 0 && `${exact(expired, unit)} has expired`];
+  const notes = [!unit && cost, holds === "burst" && "a burst, which refills", end && `until ${shortTime(end)} UTC`, added > 0 && `${exact(added, unit)} of it from top-ups`, expired > 0 && `${exact(expired, unit)} has expired`, abandoned && `${exact(abandoned, unit)} given back by estimates that lapsed`];
   const left = debt ? badge("bad", `owes ${exact(debt, unit)}`) : remaining === null ? "What is left is not known" : [h("b", {}, exact(remaining, unit)), ` of ${exact(limit, unit)} left`];
   return card(
     h("p", { class: "size" }, spent === null ? ["A limit of ", size] : [h("b", {}, f.count(spent, unit)), " of ", size, h("span", { class: "muted" }, verb)]),
     gauge(debt ? 1 : (taken ?? 0), debt ? 1 : limit),
-    h("p", {}, left, withheld ? [" ", badge("warn", `${exact(withheld, unit)} withheld`)] : null),
+    h("p", {}, left, withheld ? [" ", badge("warn", `${exact(withheld, unit)} withheld`)] : null, held ? [" ", badge("plain", `${exact(held, unit)} held by open estimates`)] : null),
     expiring.length > 0 && h("ul", { class: "expiring small", key: "expiring" }, expiring.map(({ amount, expires }) => h("li", {}, h("b", {}, exact(amount, unit)), ` expires on ${shortTime(expires)} UTC`))),
     h("p", { class: "muted small" }, notes.filter(Boolean).join(" · ")),
   );

@@ -9,6 +9,7 @@ import { Listing, Reading, choice, customerLink, exact, field, policies, query, 
 import { amountText, customerPath, edit, plans, remove, restart, suspend, topUp } from "./terms.js";
 import { balanceCards, denialList, lastDenial } from "./activity.js";
 import { SEARCH, matchTable, standing } from "./matches.js";
+import { statementTable } from "./statement.js";
 import { timeAxis, timeline } from "./timeline.js";
 import { usageTable, usageWarnings } from "./usage.js";
 
@@ -35,6 +36,8 @@ const activity = new Reading();
 const terms = new Reading();
 /** @type {Listing<import("./usage.js").Page>} */
 const usage = new Listing();
+/** @type {Reading<import("./statement.js").Statement>} */
+const statement = new Reading();
 /** @type {Reading<Matches>} What an unknown name may have meant. */
 const similar = new Reading();
 /** @type {Record<string, string>} */
@@ -65,7 +68,7 @@ function action(text, dialog, kind = "quiet") {
     await dialog();
     // It may have been removed.
     if (location.hash !== page) activity.forget();
-    for (const reading of [listing, activity, terms, usage]) reading.expire();
+    for (const reading of [listing, activity, terms, usage, statement]) reading.expire();
     changed();
   };
   return model.mayChange && h("button", { type: "button", class: kind, key: text, onclick }, text);
@@ -138,6 +141,9 @@ function customerPage(name) {
   if (!known) return [h("div", { class: "section-head title" }, h("h1", { class: "bucket" }, name)), activity.notice()];
   if (known.registered) terms.follow(customerPath(name), TERMS_REFRESH_MS);
   usage.select("v1/usage", { customer: name }, REFRESH_MS);
+  const hasCredit = known.registered && policies().some(({ prepaid, keeps_usage: isCounted }) => prepaid && isCounted);
+  if (hasCredit) statement.follow(`${customerPath(name)}/statement`, TERMS_REFRESH_MS);
+  const months = (hasCredit && statement.value?.statements) || [];
   const [customer, rows] = [known.registered ? terms.value : undefined, usage.value?.usage];
   const hasCalled = known.denials.length > 0 || known.balances.some(({ limit, remaining }) => remaining !== null && remaining < limit) || Boolean(rows?.length);
   if (hasCalled) caller = name;
@@ -164,6 +170,7 @@ function customerPage(name) {
     h("section", { key: "denials" }, h("h2", {}, "When and why it was denied"), denialList(known)),
     customer && h("section", { key: "limits" }, h("h2", {}, "Limits"), limitTable(customer)),
     h("section", { key: "usage" }, h("h2", {}, "Usage"), usage.notice(), warningList(usageWarnings(usage.value)), rows && usageRows(rows)),
+    months.length > 0 && h("section", { key: "statement" }, h("h2", {}, "Statement of credit"), statementTable(months)),
     customer?.history && h("section", { key: "history" }, h("h2", {}, "History"), historyTable(customer)),
   ];
 }

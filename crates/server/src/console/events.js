@@ -16,6 +16,7 @@ const KINDS = {
   ready: "readiness",
   reset: "reset",
   books: "books",
+  estimate: "estimate",
 };
 let kind = "";
 let redraw = () => {};

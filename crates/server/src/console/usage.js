@@ -11,7 +11,7 @@ import { Listing, choice, customerLink, exact, field, policies, query, shortTime
 
 /**
  * @typedef {import("./office.js").Drawing} Drawing
- * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, limit: number | null, final: boolean, lost: string[], wrong_clock?: boolean, incomplete: boolean, plan?: string | null, unit?: import("./money.js").Unit }} Row
+ * @typedef {{ policy: string, values: Record<string, string>, start: string | null, end: string | null, used: number, held: number, abandoned: number, limit: number | null, final: boolean, lost: string[], wrong_clock?: boolean, incomplete: boolean, plan?: string | null, unit?: import("./money.js").Unit }} Row
  * @typedef {{ region: string, from: string | null, to: string, open: boolean, policies: string[] }} Gap
  * @typedef {{ usage: Row[], next: string | null, gaps?: Gap[], stale?: string[] }} Page
  */
@@ -145,6 +145,8 @@ export function usageTable(rows) {
         "td",
         {},
         row.final ? badge("ok", "final") : badge("plain", "open"),
+        row.held > 0 && badge("plain", `${exact(row.held, row.unit)} held`),
+        row.abandoned > 0 && badge("warn", `${exact(row.abandoned, row.unit)} abandoned`),
         row.lost.length > 0 && badge("warn", row.wrong_clock ? "the clock was wrong" : `data was lost in ${row.lost.join(", ")}`),
         row.incomplete && badge("bad", "other buckets are missing"),
       ),

@@ -25,7 +25,10 @@ pub struct AnswerJson<'a> {
     /// For `/v1/settle`, in this region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<&'a str>,
-    /// From `/v1/settle`. False if the receipt is forgotten, so that its estimate stays.
+    /// For an open estimate: it lapses after this time, unless it is settled or gets a sign of life.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub open_ms: Option<i64>,
+    /// From `/v1/settle`. False if the receipt is forgotten, so that nothing has changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settled: Option<bool>,
     /// From `/v1/acquire`: the handle of the permits.
@@ -100,7 +103,7 @@ impl<'a> AnswerJson<'a> {
     pub fn of(verdict: &'a Verdict, unknown_costs: &'a [String]) -> Self {
         let (allowed, limits) = (verdict.allowed, &verdict.limits[..]);
         let outcome = verdict.is_uncertain.then_some("unknown");
-        let (remembered, receipt, settled, lease, expires_ms) = Default::default();
+        let (remembered, receipt, open_ms, settled, lease, expires_ms) = Default::default();
         let explanation = verdict.explanation.as_deref().map(Into::into);
         Self {
             allowed,
@@ -108,6 +111,7 @@ impl<'a> AnswerJson<'a> {
             outcome,
             remembered,
             receipt,
+            open_ms,
             settled,
             lease,
             expires_ms,
@@ -127,6 +131,7 @@ impl<'a> AnswerJson<'a> {
             .word(r#","outcome":"#, self.outcome)
             .flag(r#","remembered":"#, self.remembered)
             .word(r#","receipt":"#, self.receipt)
+            .number(r#","open_ms":"#, self.open_ms)
             .flag(r#","settled":"#, self.settled)
             .escaped(r#","lease":"#, self.lease)
             .number(r#","expires_ms":"#, self.expires_ms)

@@ -66,6 +66,10 @@ fn charges(api: &mut Document) {
         .answers::<AnswerJson<'_>>(503, NO_DECISION)
         .fails(&[ID_IN_USE, (503, NO_DECISION)]);
     with_limit_headers(report, 200);
+    post(api, "progress", "Keep an open estimate open, and say what its call has cost so far")
+        .takes::<SettleBody<'_>>(json!({ "receipt": "from-the-check", "costs": { "tokens": 900 } }))
+        .answers::<super::response::KeptOpen>(200, "If the estimate lapses, it is billed at this cost.")
+        .fails(&[(421, "It is another region's."), SEND_AGAIN]);
     post(api, "settle", "Replace an admitted request's estimate with what it cost")
         .takes::<SettleBody<'_>>(json!({ "receipt": "from-the-check", "costs": { "tokens": 2650 } }))
         .answers::<AnswerJson<'_>>(200, "Settled now or earlier, unless `settled` is false.")

@@ -82,7 +82,16 @@ pub struct DecisionBody<'a> {
     #[serde(borrow)]
     #[schemars(with = "Option<String>", length(min = 1, max = ID_BYTES_MAX))]
     id: Option<Text<'a>>,
+    /// For a check or an acquisition: the cost is an estimate. It is given back unless it is settled.
+    estimate: Option<bool>,
+    /// For a report: how long ago the usage was. It is billed in the window of that time, unless that is
+    /// final.
+    #[schemars(with = "Option<i64>", range(min = 0, max = AGE_MS_MAX))]
+    age_ms: Option<Whole>,
 }
+
+/// The oldest usage that a report may date.
+const AGE_MS_MAX: i64 = quorate_quota::estimates::SETTLE_WITHIN.0 / 1_000;
 
 impl DecisionBody<'_> {
     pub fn domain(&self) -> &str {
@@ -102,7 +111,10 @@ impl DecisionBody<'_> {
         }
         let least = if operation == Operation::Acquire { 0 } else { -COST_MAX };
         let costs = self.costs.as_ref().map(|costs| named_costs(costs, least)).transpose()?;
-        let call = Call { operation, id, costs: costs.as_deref(), receipt, deadline: None };
+        let mut call = Call { operation, id, costs: costs.as_deref(), receipt, ..Call::CHECK };
+        if self.estimate.is_some() || self.age_ms.is_some() {
+            self.date(&mut call, cost)?;
+        }
         let (mut entries, mut descriptors) = (Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
         let request = Request { domain, subject, cost };
@@ -112,6 +124,36 @@ impl DecisionBody<'_> {
             CallError::Conflict(_) => Problem::new(StatusCode::CONFLICT, error.to_string()),
             CallError::Permits(error) => permit_problem(error),
         })
+    }
+
+    /// Says whether the `call`'s usage is still to come, or past.
+    #[cold]
+    fn date(&self, call: &mut Call<'_>, cost: i64) -> Result<(), Problem> {
+        let is_report = call.operation == Operation::Report;
+        if self.estimate == Some(true) {
+            let costs = call.costs.unwrap_or_default().iter().map(|(_, cost)| *cost);
+            if is_report || costs.chain([cost]).any(|cost| cost < 0) {
+                return Err(Problem::at(
+                    "#/estimate",
+                    "is for what a check will cost; leave it out of a report or a refund",
+                ));
+            }
+            call.receipt = ReceiptWanted::ForEstimate;
+        }
+        call.age = match self.age_ms {
+            None => Micros::ZERO,
+            Some(_) if !is_report => {
+                return Err(Problem::at("#/age_ms", "is for past usage; send that to /v1/report"));
+            }
+            Some(Whole(age @ 0..=AGE_MS_MAX)) => Micros::millis(age),
+            Some(_) => {
+                let error = format!(
+                    "is out of range; it may be from 0 to {AGE_MS_MAX}, so leave it out for older usage"
+                );
+                return Err(Problem::at("#/age_ms", error));
+            }
+        };
+        Ok(())
     }
 
     /// The cost at the limits that name none. A report with named costs does not count as a request again.
@@ -240,7 +282,7 @@ impl PauseBody<'_> {
     }
 }
 
-/// What an admitted request really cost. Whatever is left out keeps its estimate.
+/// What an admitted request has cost. In a settlement, whatever is left out keeps its estimate.
 #[derive(serde::Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Settlement")]
@@ -260,21 +302,41 @@ pub struct SettleBody<'a> {
 
 impl SettleBody<'_> {
     pub async fn settle<D: Decide>(&self, decide: &D) -> Result<Settlement, Problem> {
-        let cost = self.cost.as_ref().map(|cost| cost.tokens(0)).transpose();
-        let cost = cost.map_err(|error| Problem::at("#/cost", error))?;
-        let costs = self.costs.as_ref().map(|costs| named_costs(costs, 0)).transpose()?.unwrap_or_default();
-        decide.settle(self.receipt.as_str(), ActualCosts { cost, costs: &costs }).await.map_err(|error| {
-            let status = match error {
-                SettleError::Malformed => return Problem::at("#/receipt", error.to_string()),
-                SettleError::Costs(invalid) => return invalid_request(&invalid),
-                SettleError::Unnamed => return Problem::at("#/cost", error.to_string()),
-                SettleError::OtherRegion { .. } => StatusCode::MISDIRECTED_REQUEST,
-                SettleError::OtherCosts => StatusCode::CONFLICT,
-                SettleError::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-            };
-            Problem::new(status, error.to_string())
-        })
+        let (cost, costs) = (self.plain_cost()?, self.named_costs()?);
+        decide.settle(self.receipt.as_str(), ActualCosts { cost, costs: &costs }).await.map_err(not_settled)
     }
+
+    pub async fn keep_open<D: Decide>(&self, decide: &D) -> Result<Micros, Problem> {
+        let (cost, costs) = (self.plain_cost()?, self.named_costs()?);
+        decide
+            .keep_open(self.receipt.as_str(), ActualCosts { cost, costs: &costs })
+            .await
+            .map_err(not_settled)
+    }
+
+    fn plain_cost(&self) -> Result<Option<i64>, Problem> {
+        self.cost
+            .as_ref()
+            .map(|cost| cost.tokens(0))
+            .transpose()
+            .map_err(|error| Problem::at("#/cost", error))
+    }
+
+    fn named_costs(&self) -> Result<Vec<(&str, i64)>, Problem> {
+        Ok(self.costs.as_ref().map(|costs| named_costs(costs, 0)).transpose()?.unwrap_or_default())
+    }
+}
+
+fn not_settled(error: SettleError) -> Problem {
+    let status = match error {
+        SettleError::Malformed => return Problem::at("#/receipt", error.to_string()),
+        SettleError::Costs(invalid) => return invalid_request(&invalid),
+        SettleError::Unnamed => return Problem::at("#/cost", error.to_string()),
+        SettleError::OtherRegion { .. } => StatusCode::MISDIRECTED_REQUEST,
+        SettleError::OtherCosts => StatusCode::CONFLICT,
+        SettleError::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    Problem::new(status, error.to_string())
 }
 
 fn cost_schema(least: i64) -> Value {

@@ -21,6 +21,7 @@ pub fn answer_response(answer: &Answer, fields: &HeaderChoice) -> Response<Full<
     let body = AnswerJson {
         remembered: answer.is_remembered,
         receipt: answer.receipt.as_deref(),
+        open_ms: answer.open_for.map(Micros::ceil_millis),
         lease: permits.map(|permits| &*permits.token),
         expires_ms: permits.map(|permits| permits.expires.ceil_millis()),
         ..AnswerJson::of(verdict, &answer.unknown_costs)
@@ -120,6 +121,10 @@ pub fn permit_json(lease: &str, expires: Micros) -> Vec<u8> {
     serde_json::to_vec(&Granted { lease, expires_ms: expires.ceil_millis() }).unwrap_or_default()
 }
 
+pub fn kept_open_json(open_for: Micros) -> Vec<u8> {
+    serde_json::to_vec(&KeptOpen { open_ms: open_for.ceil_millis() }).unwrap_or_default()
+}
+
 pub fn released_json() -> Vec<u8> {
     serde_json::to_vec(&Released { released: true }).unwrap_or_default()
 }
@@ -156,6 +161,12 @@ struct Explained<'a> {
     retry_after: Option<u64>,
     #[serde(flatten)]
     explanation: ExplanationJson<'a>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct KeptOpen {
+    /// The estimate lapses after this time without a further sign of life. 0 if it cannot stay open.
+    open_ms: i64,
 }
 
 /// Permits that are held.

@@ -297,7 +297,8 @@ pub struct Event {
     pub at_ms: u64,
     /// The same time in RFC 3339.
     pub at: String,
-    /// `leader`, `epoch`, `fallback`, `policies`, `region`, `store`, `peer`, `ready`, `reset` or `books`.
+    /// `leader`, `epoch`, `fallback`, `policies`, `region`, `store`, `peer`, `ready`, `reset`, `books` or
+    /// `estimate`.
     pub kind: String,
     /// `info`, `warn` or `error`. An error needs an operator's attention.
     pub level: String,

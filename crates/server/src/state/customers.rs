@@ -70,6 +70,10 @@ pub struct Balance {
     pub expired: u64,
     /// Only a policy with `usage` has it.
     pub used: Option<i64>,
+    /// The part of `used` that open estimates have.
+    pub held: Option<i64>,
+    /// What estimates have given back because nobody settled them. It is no part of `used`.
+    pub abandoned: Option<i64>,
     /// Without `usage`, it is unknown while a region does not answer, and if the name alone picks no bucket.
     pub remaining: Option<u64>,
     /// What was used beyond the limit. Only a policy with `usage` has it.
@@ -269,9 +273,13 @@ pub struct UsageState {
     pub start: Option<String>,
     pub end: Option<String>,
     pub used: i64,
+    /// The part of `used` that open estimates have.
+    pub held: i64,
+    /// What estimates have given back because nobody settled them. It is no part of `used`.
+    pub abandoned: i64,
     /// `None` for a meter.
     pub limit: Option<u64>,
-    /// All regions have closed the window, so `used` stays as it is.
+    /// All regions have closed the window and none of its estimates is open, so `used` stays as it is.
     #[serde(rename = "final")]
     pub is_final: bool,
     /// The regions with a gap that marks this row, so `used` may lack charges or refunds.

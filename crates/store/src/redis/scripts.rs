@@ -21,8 +21,8 @@ macro_rules! lua {
 macro_rules! take {
     ($($more:literal),*) => {
         lua!(
-            "numbers", "core", "slots", "tables", "take_load", "tally", "receipt_pages", "receipts", "usage",
-            "take_slots", $($more,)* "take", "take_save"
+            "numbers", "core", "slots", "tables", "take_load", "tally", "receipt_pages", "receipts",
+            "report_ids", "usage", "take_slots", $($more,)* "take", "take_save"
         )
     };
 }

@@ -24,7 +24,7 @@ pub fn step(id: u8, action: ReceiptAction) -> ReceiptStep {
         action,
         digest: [1; 16],
         windows_at: WINDOWS_AT,
-        is_brief: false,
+        kept: quorate_store::ReceiptKept::AsUsual,
         limits: LIMITS,
     }
 }

@@ -108,6 +108,7 @@ pub struct Metrics {
     pub usage_rows: Gauge,
     /// Counts and rows of usage that the pool has refused or dropped early.
     pub usage_dropped: Counter,
+    pub estimates_lapsed: Counter,
     /// The end of the last gap in usage, in Unix seconds.
     pub usage_gap: Gauge,
     pub usage_open_gaps: Gauge,
@@ -252,6 +253,7 @@ impl Metrics {
             customers: add(r, CUSTOMERS, Gauge::default()),
             usage_rows: add(r, USAGE_ROWS, Gauge::default()),
             usage_dropped: add(r, USAGE_DROPPED, Counter::default()),
+            estimates_lapsed: add(r, ESTIMATES_LAPSED, Counter::default()),
             usage_gap: add_seconds(r, USAGE_GAP, Gauge::default()),
             usage_open_gaps: add(r, USAGE_OPEN_GAPS, Gauge::default()),
             installation_unconfirmed: add(r, INSTALLATION_UNCONFIRMED, Gauge::default()),

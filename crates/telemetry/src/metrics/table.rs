@@ -47,6 +47,7 @@ table! {
     CUSTOMERS: "quorate_customers", "Entries in the table of customers";
     USAGE_ROWS: "quorate_usage_rows", "Rows in the table of usage: one for each bucket and window";
     USAGE_DROPPED: "quorate_usage_dropped", "Counts of usage that were refused, and rows that were dropped early";
+    ESTIMATES_LAPSED: "quorate_estimates_lapsed", "Open estimates of this region that nobody settled in time";
     USAGE_GAP: "quorate_usage_gap_timestamp", "When a region last may have lost usage, in Unix time; 0 if never";
     USAGE_OPEN_GAPS: "quorate_usage_open_gaps", "Gaps in usage that have no end yet, because a replica is silent";
     USAGE_BACKLOG: "quorate_usage_backlog", "How long the oldest count of usage has waited for room in a report";

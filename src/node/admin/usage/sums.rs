@@ -83,6 +83,8 @@ fn add(sum: &mut UsageState, row: UsageState) {
     sum.start = sum.start.take().min(row.start);
     sum.end = sum.end.take().zip(row.end).map(|(end, other)| end.max(other));
     sum.used = sum.used.saturating_add(row.used);
+    sum.held = sum.held.saturating_add(row.held);
+    sum.abandoned = sum.abandoned.saturating_add(row.abandoned);
     sum.limit = sum.limit.zip(row.limit).map(|(limit, other)| limit.saturating_add(other));
     sum.is_final &= row.is_final;
     sum.incomplete |= row.incomplete;

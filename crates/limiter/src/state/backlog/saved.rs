@@ -8,7 +8,7 @@ use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::matching::MatchedCharge;
-use quorate_store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep};
+use quorate_store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// Times are ages, since the next daemon may have another monotonic clock.
@@ -27,6 +27,12 @@ pub struct Saved {
     /// Of each of `reports`.
     #[serde(deserialize_with = "none_at_the_end")]
     homes: Vec<ReceiptHome>,
+    /// The same. Releases up to 0.7.0 end the file before it.
+    #[serde(deserialize_with = "none_at_the_end")]
+    kept: Vec<ReceiptKept>,
+    /// The [`DeferredCost::plan`] of each of `sums`, and then of each cost of `reports`.
+    #[serde(deserialize_with = "none_at_the_end")]
+    plans: Vec<Vec<MatchedCharge>>,
 }
 
 fn none_at_the_end<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
@@ -79,7 +85,7 @@ impl Cost {
         }
     }
 
-    fn restore(self, saved_at: Micros) -> DeferredCost {
+    fn restore(self, saved_at: Micros, plan: Option<Vec<MatchedCharge>>) -> DeferredCost {
         let counter = |(bucket, window, ttl, label): (_, _, _, Vec<u8>)| {
             Box::new(Counter { bucket, window, ttl, label: label.into() })
         };
@@ -88,6 +94,7 @@ impl Cost {
             bucket: self.bucket,
             counter: self.counter.map(counter),
             scale: self.scale,
+            plan: plan.unwrap_or_default(),
             refill: self.refill.map(|(rate, cap, age)| LimitRefill { rate, cap, since: saved_at - age }),
         }
     }
@@ -102,10 +109,11 @@ impl Backlog {
             action: step.action,
             digest: step.digest,
             windows_at: step.windows_at,
-            is_brief: step.is_brief,
+            is_brief: step.kept == ReceiptKept::Briefly,
             call_age: self.calls.get(&key_of(step)).map(|call| now - call.at),
             costs: costs.iter().map(|cost| Cost::of(cost, now)).collect(),
         };
+        let costs = self.sums.values().chain(self.reports.iter().flat_map(|report| &*report.costs));
         Saved {
             at: clock::wall(),
             is_whole: is_last && self.reports.len() == self.sealed + self.calls.len(),
@@ -113,21 +121,26 @@ impl Backlog {
             reports: self.reports.iter().map(report).collect(),
             witness: None,
             homes: self.reports.iter().map(|report| report.step.home).collect(),
+            kept: self.reports.iter().map(|report| report.step.kept).collect(),
+            plans: costs.map(|cost| cost.plan.clone()).collect(),
         }
     }
 
     /// Fills an empty backlog.
     pub fn restore(&mut self, saved: Saved, limits: ReceiptLimits) {
         let saved_at = clock::now() - (clock::wall() - saved.at).or_zero();
-        for sum in saved.sums.into_iter().map(|sum| sum.restore(saved_at)) {
+        let (mut plans, mut kept) = (saved.plans.into_iter(), saved.kept.into_iter());
+        for sum in saved.sums.into_iter().map(|sum| sum.restore(saved_at, plans.next())) {
             self.bytes += sum.bytes();
             self.sums.insert(sum.key(), sum);
         }
         let mut homes = saved.homes.into_iter();
         for SavedReport { id, action, digest, windows_at, is_brief, call_age, costs } in saved.reports {
             let home = homes.next().unwrap_or_default();
-            let step = ReceiptStep { id, home, action, digest, windows_at, is_brief, limits };
-            let costs = costs.into_iter().map(|cost| cost.restore(saved_at)).collect();
+            let kept =
+                kept.next().unwrap_or(if is_brief { ReceiptKept::Briefly } else { ReceiptKept::AsUsual });
+            let step = ReceiptStep { id, home, action, digest, windows_at, kept, limits };
+            let costs = costs.into_iter().map(|cost| cost.restore(saved_at, plans.next())).collect();
             self.push(step, costs, call_age.map(|age| saved_at - age));
         }
     }

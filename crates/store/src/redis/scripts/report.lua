@@ -16,7 +16,7 @@
 --                                   cursor and the keys' prefix.
 -- 4  uncopied                       like `list`, of KEYS[2] alone
 -- 5  copied                         like `confirm`
--- 6  drop      for KEYS[4], or 0    like `confirm`. With 0 the counts stay.
+-- 6  drop      for KEYS[4], or 0    like `confirm`. With 0 the counts stay, and with -1 KEYS[4] does.
 local LIST, READ, CONFIRM, FIND, UNCOPIED, DROP = 0, 1, 2, 3, 4, 6
 local ID_CHARS = 22
 local SET_TTL_MS, REPORT_WITHIN_MS = '3456000000', '604800000'
@@ -87,8 +87,8 @@ if step == DROP then
   for i, value in ipairs(values) do
     if not has_changed[i] then
       gone[#gone + 1] = KEYS[4 + counts + i]
-      if value and number > 0 then
-        gone[#gone + 1], has_dropped = KEYS[4 + i], true
+      if value and number ~= 0 then
+        gone[#gone + 1], has_dropped = KEYS[4 + i], number > 0
       end
     end
   end

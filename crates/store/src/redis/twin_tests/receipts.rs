@@ -3,6 +3,7 @@
 use super::trace::Trace;
 use super::{Scripts, Server, TEST_CLOCK, calls_of};
 use crate::ReceiptAction::{Issue, Read, Retire, Revoke, Settle};
+use crate::ReceiptKept;
 use crate::ReceiptOutcome::{Applied, Found, NoRoom};
 use crate::redis::server_info::info_field;
 use crate::redis::wire::{self, CallOptions, TakeBatch};
@@ -34,11 +35,23 @@ impl Trace<'_> {
         let action = [Read, Issue, Issue, Issue, Issue, Settle, Revoke, Revoke, Retire]
             [self.rng.random_range(0..9_usize)];
         let (digest, windows_at) = ([self.rng.random_range(0..2); 16], Micros(self.amount()));
-        ReceiptStep { id, home: Default::default(), action, digest, windows_at, is_brief: false, limits }
+        ReceiptStep {
+            id,
+            home: Default::default(),
+            action,
+            digest,
+            windows_at,
+            kept: ReceiptKept::AsUsual,
+            limits,
+        }
     }
 
     fn step_of_any_lifetime(&mut self, limits: ReceiptLimits) -> ReceiptStep {
-        ReceiptStep { is_brief: self.rng.random(), ..self.receipt_step(limits) }
+        ReceiptStep {
+            kept: [ReceiptKept::AsUsual, ReceiptKept::Briefly, ReceiptKept::ForADay]
+                [self.rng.random_range(0..3)],
+            ..self.receipt_step(limits)
+        }
     }
 
     fn new_receipts(&mut self, count: usize, limits: ReceiptLimits) -> Vec<ReceiptStep> {
@@ -101,7 +114,13 @@ async fn full_pages_answer_as_their_twins_do() {
     for round in 0..2_000 {
         let mut steps = trace.new_receipts(2, limits);
         // Phases of lasting receipts, of brief ones, and of both.
-        steps.iter_mut().for_each(|step| step.is_brief = trace.rng.random_ratio(round / 250 % 3, 2));
+        steps.iter_mut().for_each(|step| {
+            step.kept = if trace.rng.random_ratio(round / 250 % 3, 2) {
+                ReceiptKept::Briefly
+            } else {
+                ReceiptKept::AsUsual
+            }
+        });
         known.extend(steps.iter().map(|step| step.id));
         let id = known[known.len() - 1 - trace.rng.random_range(0..known.len().min(150))];
         steps.push(ReceiptStep { id, ..trace.receipt_step(limits) });
@@ -155,7 +174,7 @@ async fn a_brief_receipt_lasts_a_minute_and_then_frees_its_room() {
     let (mut trace, mut twin) = (Trace::begin(&client, &scripts, 1).await, Receipts::default());
     let limits = ReceiptLimits { max: 2, ..ReceiptLimits::new(LIFETIME, 0) };
     let [lasting, brief, third] = trace.new_receipts(3, limits)[..] else { unreachable!() };
-    let brief = ReceiptStep { is_brief: true, ..brief };
+    let brief = ReceiptStep { kept: ReceiptKept::Briefly, ..brief };
     let mut after = async |seconds, step: ReceiptStep| {
         let outcome = trace.send_after(Micros::seconds(seconds), &[step]).await[0];
         // The embedded store needs seven times the room.

@@ -243,6 +243,7 @@ impl TakeBatch {
         self.receipts.push_pages(session, &mut keys);
         keys.extend(options.turn.map(|(numbers, _)| numbers.clone()));
         keys.extend(self.count_order.iter().map(|id| session.bucket(id)));
+        self.receipts.push_report_ids(session, &mut keys);
         keys.extend(self.has_usage().then(|| session.unreported()));
         keys.extend(options.copy.map(|copy| session.answer_copy(copy)));
         if !options.lacks_own_keys {

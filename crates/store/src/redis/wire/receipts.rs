@@ -5,7 +5,7 @@ use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
 use crate::redis::clock::TimeRange;
 use crate::redis::error::CallError;
 use crate::redis::scripts::ScriptCall;
-use crate::{FoundReceipt, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep};
+use crate::{FoundReceipt, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptOutcome, ReceiptStep};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use fred::types::Key;
 use itoa::Integer as _;
@@ -13,7 +13,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use std::num::NonZeroU32;
 
-/// Added to the action of a step that [is brief](ReceiptStep::is_brief).
+/// Added to the action of a step that [is brief](ReceiptKept::Briefly).
 const BRIEF: u8 = 8;
 /// Added if an earlier step of the call has the same page, which it may change.
 const SAME_PAGE: u8 = 16;
@@ -28,6 +28,8 @@ pub(super) struct ReceiptSteps {
     ids: Vec<ReceiptId>,
     /// The number of each step's page.
     pages: Vec<u32>,
+    /// The indices of the steps whose ids are [kept for a day](ReceiptKept::ForADay).
+    lasting: Vec<usize>,
     encoded: Vec<u8>,
 }
 
@@ -55,9 +57,12 @@ impl ReceiptSteps {
         }
         let page = page_selector(step.id) % limits.pages;
         let same_page = if self.pages.contains(&page) { SAME_PAGE } else { 0 };
+        if step.kept == ReceiptKept::ForADay {
+            self.lasting.push(self.ids.len());
+        }
         self.ids.push(step.id);
         self.pages.push(page);
-        to.push(step.action as u8 | if step.is_brief { BRIEF } else { 0 } | same_page);
+        to.push(step.action as u8 | if step.kept == ReceiptKept::Briefly { BRIEF } else { 0 } | same_page);
         put(to, exact_u64(limits.max));
         to.extend_from_slice(&step.id.0[..7]);
         to.put_int_le(exact(step.windows_at.0), 7);
@@ -78,7 +83,20 @@ impl ReceiptSteps {
         session.all_suffixed(&self.ids.iter().map(|id| BucketId(id.0)).collect::<Vec<_>>(), "r")
     }
 
-    pub fn into_arg(self) -> Vec<u8> {
+    /// Appends the keys that `report_ids.lua` uses.
+    pub fn push_report_ids(&self, session: &SessionKeys, keys: &mut Vec<Key>) {
+        let Some(pages) = self.limits.map(ReceiptLimits::pages_of_report_ids) else { return };
+        let numbers = self.lasting.iter().map(|step| page_selector(self.ids[*step]) % pages);
+        keys.extend(numbers.map(|number| Key::from(format!("{}idsday{pages}:{number}", session.prefix))));
+    }
+
+    pub fn into_arg(mut self) -> Vec<u8> {
+        if let Some(limits) = self.limits.filter(|_| !self.lasting.is_empty()) {
+            self.encoded.put_u32_le(limits.pages_of_report_ids());
+            let flags_at = self.encoded.len();
+            self.encoded.put_bytes(0, self.ids.len());
+            self.lasting.iter().for_each(|step| self.encoded[flags_at + step] = 1);
+        }
         self.encoded
     }
 }

@@ -95,6 +95,7 @@ impl SessionKeys {
             Mark::Reported { ago } => (step(CONFIRM, ago.0), &[][..]),
             Mark::Copied { ago } => (step(COPIED, ago.0), &[][..]),
             Mark::Final { drops_until } => (step(DROP, drops_until.unwrap_or_default().0), &buckets[..]),
+            Mark::Obsolete => (step(DROP, -1), &buckets[..]),
         };
         for count in counts {
             rest.extend_from_slice(&count.bucket.0);

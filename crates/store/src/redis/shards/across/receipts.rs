@@ -13,8 +13,8 @@ use super::Across;
 use crate::redis::split::frees;
 use crate::redis::timeouts::QUEUE_WAIT_MAX;
 use crate::{
-    Charge, IfLate, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, StoreError, Take,
-    Taken,
+    Charge, IfLate, ReceiptAction, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptOutcome, ReceiptStep,
+    StoreError, Take, Taken,
 };
 use futures::future::join_all;
 use quorate_quota::bucket::BucketId;
@@ -110,7 +110,8 @@ impl Parts {
     /// Gives one shard's `part` its own receipt.
     pub(super) fn mark(&mut self, shard: usize, part: Take) -> Take {
         let Some(whole) = &self.step else { return part };
-        let step = ReceiptStep { id: self.id_of(&part, whole), action: ReceiptAction::Issue, ..*whole };
+        let kept = if whole.kept == ReceiptKept::ForADay { ReceiptKept::AsUsual } else { whole.kept };
+        let step = ReceiptStep { id: self.id_of(&part, whole), action: ReceiptAction::Issue, kept, ..*whole };
         self.sent.push((shard, step));
         Take { receipt: Some(Box::new(step)), ..part }
     }
@@ -140,7 +141,8 @@ impl Parts {
         if part.usage.iter().any(|usage| !is_named(&usage.bucket)) {
             hasher.update(b"usage of the customer");
         }
-        for usage in part.usage.iter().filter(|usage| is_named(&usage.bucket)) {
+        // Each attempt gives its open estimate another id.
+        for usage in part.usage.iter().filter(|usage| is_named(&usage.bucket) && !usage.is_of_estimate()) {
             hasher.update(b"usage").update(&usage.bucket.0);
         }
         let mut id = ReceiptId([0; 16]);

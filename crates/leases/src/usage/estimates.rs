@@ -1,0 +1,72 @@
+//! Reports the region's [open estimates](quorate_quota::estimates), and follows what the pool books of them.
+
+use quorate_limiter::{Core, follow_booking};
+use quorate_pool::{EstimateReport, Pool, RegionId, UsageReport};
+use quorate_quota::amount::Micros;
+use quorate_quota::estimates::{EstimateLabel, ToldCost};
+use quorate_store::StoredCount;
+
+/// After an outage of the store or the daemon, callers have this long to give a sign of life.
+pub(super) const HEARD_WITHIN: Micros = Micros::seconds(30);
+/// The counts of ended estimates are what a restore books them again from. They go beyond so many.
+const ENDED_KEPT: usize = 100_000;
+
+/// What the `counts` that a `report` has read in the dataset `data` say of estimates, if anything.
+pub(super) fn report(
+    &UsageReport { region, epoch, seq, .. }: &UsageReport,
+    data: u64,
+    counts: &[StoredCount],
+    heard_until: Option<Micros>,
+) -> Option<EstimateReport> {
+    let empty = EstimateReport { region, epoch, seq, data, ..EstimateReport::default() };
+    let mut report = EstimateReport { heard_until, ..empty.clone() };
+    for StoredCount { bucket, total, label } in counts {
+        match EstimateLabel::decode(label) {
+            Some(EstimateLabel::Opened(estimate)) if *total > 0 => report.opened.push((*bucket, estimate)),
+            Some(EstimateLabel::Told(id, told)) => report.told.push((id, told)),
+            Some(_) => report.closed.push((*bucket, *total < 0)),
+            None if label.is_empty() => report.closed.push((*bucket, false)),
+            None => {}
+        }
+    }
+    (report != empty).then_some(report)
+}
+
+/// The bookings that the member has dealt with, and the counts that they have made obsolete.
+#[derive(Debug, Default)]
+pub(super) struct Bookings {
+    /// The number of the last one. A log that is replayed books nothing anew.
+    seen: Option<u64>,
+    obsolete: Vec<StoredCount>,
+}
+
+impl Bookings {
+    /// Takes in what the pool has booked for the region `me`, if that `has_joined`.
+    pub(super) fn follow(&mut self, core: &Core, pool: &Pool, me: RegionId, has_joined: bool) {
+        let last = pool.last_estimate_booking();
+        let seen = std::mem::replace(&mut self.seen, has_joined.then_some(last)).unwrap_or(last);
+        let own = pool.estimate_bookings(seen).map(|(_, booking)| booking).filter(|of| of.region == me);
+        for booking in own {
+            core.metrics().estimates_lapsed.inc_by(booking.is_lapse.into());
+            follow_booking(core, booking);
+            if pool.ended_estimates() > ENDED_KEPT || core.new_buckets().is_half_full() {
+                self.obsolete.push(StoredCount {
+                    bucket: booking.estimate,
+                    total: 1,
+                    label: Default::default(),
+                });
+            }
+        }
+    }
+
+    /// The counts that can go once the log has the `reported` ones.
+    pub(super) fn take_obsolete(&mut self, pool: &Pool, reported: &[StoredCount]) -> Vec<StoredCount> {
+        let is_obsolete = |count: &&StoredCount| match EstimateLabel::decode(&count.label) {
+            Some(EstimateLabel::Told(_, ToldCost { until, .. })) => {
+                until.is_some() || pool.ended_estimates() > ENDED_KEPT
+            }
+            _ => false,
+        };
+        self.obsolete.drain(..).chain(reported.iter().filter(is_obsolete).cloned()).collect()
+    }
+}

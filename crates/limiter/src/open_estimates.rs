@@ -1,0 +1,124 @@
+//! Passes on what the caller of an [open estimate](quorate_quota::estimates) tells: its cost so far, or its
+//! true cost once the store no longer has the receipt. The pool books that.
+
+use super::policy::active::ActivePolicies;
+use super::receipt::{ActualCosts, Receipt, SettleError, Settlement, parts, shares_cost};
+use super::state::Core;
+use super::state::deferred_cost::DeferredCost;
+use super::steps::estimates::count_id;
+use quorate_pool::{BookedChange, EstimateBooking};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::estimates::{EstimateLabel, OPEN_MAX, SETTLE_WITHIN, ToldCost};
+use quorate_quota::matching::{ChargeLimit, MatchedCharge};
+use quorate_quota::usage::REPORT_WITHIN;
+use quorate_quota::verdict::Verdict;
+use quorate_store::{Store, Take, UsageCharge, UsageRefund};
+
+/// The time since the check of an open estimate. `None` for any other receipt.
+///
+/// # Errors
+/// The daemon does not know the time or its policies yet.
+pub fn age(core: &Core, receipt: &Receipt) -> Result<Option<Micros>, SettleError> {
+    let now = || core.time().now().filter(|_| core.active().is_known()).ok_or(SettleError::Unavailable);
+    receipt.is_open.then(|| Ok(now()? - receipt.windows_at)).transpose()
+}
+
+/// Takes a sign of life, with the cost `so_far`. Returns for how long the estimate stays open.
+///
+/// # Errors
+/// See [`SettleError`].
+pub async fn keep_open(
+    core: &Core,
+    store: &impl Store,
+    receipt: &str,
+    so_far: ActualCosts<'_>,
+) -> Result<Micros, SettleError> {
+    let (receipt, active) = (Receipt::read(core, receipt)?, core.active());
+    let Some(age) = age(core, &receipt)?.filter(|age| *age < SETTLE_WITHIN) else { return Ok(Micros::ZERO) };
+    receipt.check(&active, so_far)?;
+    let lifetime = core.receipt_limits().lifetime;
+    let until = (age + lifetime).min(OPEN_MAX);
+    let told =
+        ToldCost { until: Some(receipt.windows_at + until), costs: costs(&active, &receipt, so_far, false) };
+    send(store, &active, &receipt, (&age.0.to_le_bytes(), told), lifetime + lifetime).await?;
+    Ok((until - age).or_zero())
+}
+
+/// Takes the `actual` cost. The pool knows whether that is a repeat.
+///
+/// # Errors
+/// See [`SettleError`].
+pub async fn settle(
+    core: &Core,
+    store: &impl Store,
+    receipt: &Receipt,
+    actual: ActualCosts<'_>,
+) -> Result<Settlement, SettleError> {
+    let (active, is_settled) = (core.active(), age(core, receipt)?.is_some_and(|age| age < SETTLE_WITHIN));
+    if is_settled {
+        let told = ToldCost { until: None, costs: costs(&active, receipt, actual, true) };
+        send(store, &active, receipt, (b"settled", told), REPORT_WITHIN).await?;
+    }
+    let (verdict, unknown_costs) =
+        (Verdict::new(Vec::new(), 1, true), receipt.unknown_costs(&active, actual.costs));
+    Ok(Settlement { is_settled, verdict, unknown_costs })
+}
+
+/// The `told` cost at each limit of a `receipt`. A settlement, which `is_final`, keeps the estimates that it
+/// leaves out. A sign of life confirms only the request itself, if the estimate was in named costs.
+fn costs(
+    active: &ActivePolicies,
+    receipt: &Receipt,
+    told: ActualCosts<'_>,
+    is_final: bool,
+) -> Vec<(BucketId, i64)> {
+    let (mut costs, has_names) = (Vec::new(), receipt.estimates.iter().any(|estimate| estimate.is_named));
+    for shared in receipt.estimates.chunk_by(shares_cost) {
+        for estimate in shared {
+            let stays = is_final || has_names && !estimate.is_named;
+            let kept = if stays { parts(shared).into_iter().fold(0, i64::saturating_add) } else { 0 };
+            let policy = active.policy(estimate.policy).filter(|of| of.policy.window_period().is_some());
+            costs.extend(policy.map(|of| (estimate.name, told.of(&of.policy, estimate).unwrap_or(kept))));
+        }
+    }
+    costs
+}
+
+/// Leaves what was `told` in the store for the time `ttl`, as a count whose id has this `purpose`.
+async fn send(
+    store: &impl Store,
+    active: &ActivePolicies,
+    receipt: &Receipt,
+    (purpose, told): (&[u8], ToldCost),
+    ttl: Micros,
+) -> Result<(), SettleError> {
+    let id = |purpose| count_id((receipt.id, receipt.home), receipt.windows_at, purpose);
+    let (label, refund) = (EstimateLabel::Told(id(&[]), told).encode().into(), UsageRefund::Whole);
+    let count = UsageCharge { bucket: id(purpose), cost: 1, is_unconditional: true, refund, ttl, label };
+    let take = Take { usage: [count].into(), edition: active.overrides.edition, ..Take::default() };
+    store.take(take).await.map(drop).map_err(|_| SettleError::Unavailable)
+}
+
+/// Has the store follow a `booking` in the buckets that have no pool.
+pub fn follow_booking(core: &Core, booking: &EstimateBooking) {
+    let active = core.active();
+    let cost = |BookedChange { payer, name, tokens, .. }: &BookedChange| {
+        let policy = active.policies().find(|of| of.policy.name == payer.policy)?;
+        let (limit, scale) = (ChargeLimit::Policy(policy.id), policy.policy.scale);
+        let charge = MatchedCharge { limit, bucket: *name, cost: scale.tokens(*tokens), descriptor: 0 };
+        Some(DeferredCost {
+            charge,
+            bucket: Some(payer.bucket),
+            counter: None,
+            scale,
+            refill: None,
+            plan: Vec::new(),
+        })
+    };
+    let costs = Vec::from_iter(booking.changes.iter().filter(|change| change.is_for_store).filter_map(cost));
+    if !costs.is_empty() {
+        core.backlog().update(|backlog| backlog.add(costs, None, quorate_clock::now()));
+        core.backlog().has_grown.notify_one();
+    }
+}

@@ -1,0 +1,128 @@
+//! Gives an [open estimate](quorate_quota::estimates) its count in the store, and keeps a denial from taking
+//! what estimates hold for spent.
+
+use crate::charge::{ChargeRule, Kind};
+use crate::judge::Sight;
+use crate::line::Line;
+use crate::order::{EstimateStep, Order, Step};
+use crate::state::Core;
+use crate::state::counter::Counter;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::estimates::{Charged, EstimateLabel, EstimatedCost, OpenEstimate};
+use quorate_quota::usage::{Label, PaidFor, Payer, REPORT_WITHIN};
+use quorate_quota::verdict::{LimitVerdict, Reason};
+use quorate_store::{ReceiptHome, ReceiptId, UsageCharge, UsageRefund};
+use std::sync::Arc;
+
+/// The count of a settled estimate expires this soon. Its absence then tells the log as much.
+const CLOSED_FOR: Micros = Micros::seconds(15);
+/// The retry of a request that only open estimates keep out.
+const RETRY_AFTER: Micros = Micros::seconds(5);
+
+/// The id of a count about the estimate with this receipt, whose check was at the time `at`. A caller may use
+/// an id again once its receipt has expired. The count lies on the shard of the receipt's customer.
+pub fn count_id((id, home): (ReceiptId, ReceiptHome), at: Micros, purpose: &[u8]) -> BucketId {
+    let (mut count, mut hasher) = (BucketId::default(), blake3::Hasher::new());
+    hasher.update(b"estimate").update(&id.0).update(&at.0.to_le_bytes()).update(purpose);
+    hasher.finalize_xof().fill(&mut count.0);
+    home.customer().map_or(count, |customer| customer.mark(count))
+}
+
+/// The count of the `step`'s estimate, and what the step adds to it. The estimate covers these `lines`.
+pub fn counter<'c, 'a: 'c>(step: &Step, lines: impl Iterator<Item = &'c Line<'a>>) -> Option<(Counter, i64)> {
+    let at = step.windows_at;
+    let (label, ttl, cost) = match step.estimate.as_ref()? {
+        EstimateStep::Close => (EstimateLabel::Closed, CLOSED_FOR, -1),
+        EstimateStep::Open(request_id) => {
+            let (until, request_id) = (at + step.limits.lifetime, request_id.clone());
+            (
+                EstimateLabel::Opened(OpenEstimate { at, until, request_id, costs: costs(lines) }),
+                REPORT_WITHIN,
+                1,
+            )
+        }
+    };
+    let (bucket, window) = (count_id((step.id, step.home), at, &[]), Window { start: at, end: Micros::MAX });
+    Some((Counter { bucket, window, ttl, label: label.encode().into() }, cost))
+}
+
+/// The same as the store takes it.
+pub fn charge<'c, 'a: 'c>(step: &Step, lines: impl Iterator<Item = &'c Line<'a>>) -> Option<UsageCharge> {
+    let (Counter { bucket, ttl, label, .. }, cost) = counter(step, lines)?;
+    Some(UsageCharge { bucket, cost, is_unconditional: false, refund: UsageRefund::Whole, ttl, label })
+}
+
+/// What these `lines` charge to fixed windows. A credit's line follows those of its quotas.
+fn costs<'c, 'a: 'c>(lines: impl Iterator<Item = &'c Line<'a>>) -> Vec<EstimatedCost> {
+    let (mut costs, mut quotas) = (Vec::new(), Vec::new());
+    for line in lines {
+        let Some(charged) = charged(line) else { continue };
+        match &line.portion {
+            None => costs.push(EstimatedCost { limits: vec![charged], credit: None }),
+            Some(portion) if portion.is_credit => {
+                costs.push(EstimatedCost { limits: std::mem::take(&mut quotas), credit: Some(charged) });
+            }
+            Some(_) => quotas.push(charged),
+        }
+    }
+    costs.extend(quotas.into_iter().map(|quota| EstimatedCost { limits: vec![quota], credit: None }));
+    costs
+}
+
+fn charged(line: &Line<'_>) -> Option<Charged> {
+    let (window, tokens) = (line.counted_window()?, line.scale().count(line.cost()));
+    let payer = Payer { policy: Arc::clone(&line.policy.policy.name), bucket: line.bucket() };
+    let size = if line.is_meter() { 0 } else { line.scale().count(line.size()) };
+    let lacks_row = line.counter.as_ref().filter(|_| tokens == 0 && line.whole_cost() == Tokens::ZERO);
+    let values = lacks_row.and_then(|counter| Label::decode(&counter.label)).map(|label| label.values);
+    let to = PaidFor { payer, window, size };
+    Some(Charged { to, name: line.name, tokens, values: values.unwrap_or_default() })
+}
+
+/// Shortens the retry of each quota that would have room without the open estimates.
+///
+/// The log hears of those a second late. So if the request `is_estimate` itself, and other daemons may have
+/// admitted its like, only the usage that the log has as settled counts against it.
+#[cold]
+pub fn shorten_retries(
+    core: &Core,
+    (order, sights): (&Order<'_>, &[Sight]),
+    limits: &mut [LimitVerdict],
+    is_estimate: bool,
+) {
+    // What a line has left, and what it would have left.
+    let left = |limits: &[LimitVerdict], at: usize| {
+        let (line, limit) = (&order.lines[at], &limits[at]);
+        let logged = core.pool().usage_elsewhere(line.bucket()).unwrap_or_default();
+        let corrected = sights.get(at).and_then(Sight::reach).map(|reach| reach.details().corrected);
+        let size = line.scale().count(line.size() + corrected.unwrap_or_default());
+        let left = limit.used.map_or(limit.remaining.cast_signed(), |used| size - used);
+        let has_peers = core.replicas().are_expected() || !line.policy.is_sole;
+        let unsettled = (is_estimate && has_peers && limit.used.is_some()).then(|| size - logged.settled);
+        let freed = left.saturating_add(logged.held).saturating_add(core.estimates().of(line.name));
+        [left, freed.max(unsettled.unwrap_or(left)).min(size)].map(|tokens| tokens.max(0))
+    };
+    let plans = order.with_credit();
+    for (at, line) in order.lines.iter().enumerate() {
+        let is_long = limits[at].retry_after.is_none_or(|retry| retry > RETRY_AFTER);
+        let is_denied = !limits[at].allowed && limits[at].reason == Reason::OverLimit;
+        if !is_denied || !is_long || !matches!(line.kind, Kind::Quota(_)) || line.rule == ChargeRule::Reported
+        {
+            continue;
+        }
+        let [now, later] = match plans.iter().find(|payers| payers.all().contains(&at)) {
+            None => left(limits, at),
+            Some(payers) => {
+                let quotas = payers.quotas().map(|at| left(limits, at));
+                let plan = quotas.reduce(|a, b| [a[0].min(b[0]), a[1].min(b[1])]).unwrap_or_default();
+                let credit = left(limits, payers.credit);
+                [plan[0] + credit[0], plan[1] + credit[1]]
+            }
+        };
+        if later > now && line.scale().count(line.whole_cost()).max(1) <= later {
+            limits[at].retry_after = Some(RETRY_AFTER);
+        }
+    }
+}

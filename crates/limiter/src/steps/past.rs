@@ -1,0 +1,58 @@
+//! Charges usage in the time that it is from: that of a settlement's check, or that of a late report.
+
+use super::sources;
+use crate::charge::{Kind, LineCharge};
+use crate::policy::active::ActivePolicies;
+use crate::state::Core;
+use crate::state::counter::Counter;
+use crate::state::deferred_cost::LimitRefill;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::usage::{Label, PaidFor, UsagePeriod};
+
+/// The window of a `charge`'s limit at the cluster time `at`, and its bucket.
+pub fn window_at(active: &ActivePolicies, charge: &LineCharge<'_>, at: Micros) -> Option<(Window, BucketId)> {
+    let window = active.window_at(&charge.policy, charge.name, at)?;
+    Some((window, charge.policy.policy.window_bucket(charge.name, window.start)?))
+}
+
+/// Moves a `charge` to a window that has ended before cluster time `now`. Only its usage changes there.
+pub fn move_to(charge: &mut LineCharge<'_>, (window, bucket): (Window, BucketId), now: Micros) {
+    charge.kind = Kind::Unlimited;
+    charge.counter = charge.counter.take().map(|running| {
+        let moved = |label: Label| Label { period: UsagePeriod { window, ..label.period }, bucket, ..label };
+        let label = Label::decode(&running.label).map(|label| moved(label).encode()).unwrap_or_default();
+        Box::new(Counter { label: label.into(), ..*Counter::new(bucket, window, now) })
+    });
+}
+
+/// Makes these the `charges` of a report of this `age`. A limit that refills is charged only what it would
+/// still lack. A window that may be final leaves its usage to the running one.
+#[cold]
+pub fn backdate(core: &Core, active: &ActivePolicies, charges: &mut [LineCharge<'_>], age: Micros) {
+    let now = core.time().now().unwrap_or_default();
+    for charge in charges {
+        match charge.counted_window() {
+            Some(running) if now - age < running.start => {
+                let is_open = |(window, _): &(Window, _)| now < window.end + core.receipt_limits().lifetime;
+                let ended = window_at(active, charge, now - age);
+                let Some(ended) = ended.filter(|ended| charge.counter.is_none() || is_open(ended)) else {
+                    continue;
+                };
+                let paid_for = sources::paid_for(charge).map(|mut quota| {
+                    quota.payer.bucket = ended.1;
+                    let size = quota.size - charge.scale().count(charge.policy.topped_up);
+                    Box::new(PaidFor { window: ended.0, size, ..quota })
+                });
+                charge.portion.iter_mut().for_each(|portion| portion.ended.clone_from(&paid_for));
+                move_to(charge, ended, now);
+            }
+            None if charge.is_limited() && !charge.is_permits() && charge.cost().is_positive() => {
+                charge.matched.cost =
+                    LimitRefill::of(&charge.policy, Micros::ZERO).leaves(charge.cost(), age);
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! Follows open estimates, and books those that their store has not settled.
+//!
+//! A store settles an estimate only while it has its receipt. After that it passes on what the caller tells,
+//! and the pool corrects the rows and ledgers, as it does when a quota repays credit. The log thus decides
+//! once between a lapse and a settlement, whatever becomes of the store.
+
+use crate::Pool;
+use crate::entry::{Applied, EstimateReport, RegionId};
+use crate::estimates::{BookedChange, EstimateBooking, EstimateStage, Known, STEP};
+use crate::members::MemberPhase;
+use crate::usage::{ESTIMATES, Source};
+use quorate_bugs::{Bug, planted};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
+use quorate_quota::estimates::{Charged, EstimatedCost, OpenEstimate, ToldCost};
+use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, Values};
+use std::collections::BTreeSet;
+
+impl Pool {
+    pub(super) fn report_estimates(&mut self, report: &EstimateReport) {
+        if !self.is_current_report(report.region, (report.epoch, report.seq)) {
+            return;
+        }
+        let (source, now) = ((report.region, report.data), self.cluster.now().unwrap_or_default());
+        let unknown =
+            |stage| Known { source, at: now, estimate: None, told: None, booked: Vec::new(), stage };
+        report.opened.iter().for_each(|(id, estimate)| self.open_estimate(*id, estimate, source));
+        for &(id, is_early) in &report.closed {
+            self.close_estimate(id);
+            if is_early && self.estimates.make_room() {
+                self.estimates.put(id, unknown(EstimateStage::SettledInStore));
+            }
+        }
+        for (id, told) in &report.told {
+            // A repeated settlement looks the same as one whose check is still on its way.
+            if told.until.is_none() && self.estimates.get(*id).is_none() && self.estimates.make_room() {
+                self.estimates.put(*id, unknown(EstimateStage::SettledInPool));
+            }
+            self.note_told(*id, told);
+        }
+        self.estimates.pending.heard_until.extend(report.heard_until.map(|until| (report.region, until)));
+    }
+
+    fn open_estimate(&mut self, id: BucketId, estimate: &OpenEstimate, source: Source) {
+        let is_found_again = self.awaits_recount(source.0) && self.estimates.may_have_forgotten(estimate.at);
+        let told = match self.estimates.get(id) {
+            Some(Known { estimate: None, stage: EstimateStage::SettledInPool, told, .. }) => told.clone(),
+            Some(Known { stage: EstimateStage::Restored, .. }) => {
+                return self.estimates.change(id, |known| known.stage = EstimateStage::Open);
+            }
+            Some(_) => return,
+            None if is_found_again => return,
+            None => None,
+        };
+        if !self.estimates.make_room() {
+            return self.usage.note_dropped();
+        }
+        self.estimates.pending.told.extend(told.is_some().then_some(id));
+        let mut estimate = estimate.clone();
+        for cost in &mut estimate.costs {
+            // A final row has refused the estimate's charge.
+            if cost.payers().any(|payer| payer.to.window.end <= self.usage.final_until()) {
+                *cost = self.in_open_windows(cost);
+            }
+        }
+        for payer in estimate.costs.iter().flat_map(EstimatedCost::payers) {
+            self.usage.hold(payer.to.payer.bucket, 1, payer.tokens);
+        }
+        let (at, booked) = (estimate.at, estimate.costs.iter().map(EstimatedCost::parts).collect());
+        let (estimate, stage) = (Some(estimate), EstimateStage::Open);
+        self.estimates.put(id, Known { source, at, estimate, told, booked, stage });
+    }
+
+    /// The store has charged the difference from the estimate. So what the pool has booked must be undone.
+    fn close_estimate(&mut self, id: BucketId) {
+        match self.estimates.get(id).filter(|_| !planted(Bug::SettledEstimateLapses)) {
+            Some(known) if known.is_open() => self.estimates.take(id).iter().for_each(|of| self.release(of)),
+            Some(Known { stage: EstimateStage::SettledInStore, .. }) | None => {}
+            Some(_) => {
+                self.estimates.change(id, |known| known.told = None);
+                self.estimates.pending.told.push_back(id);
+            }
+        }
+    }
+
+    fn note_told(&mut self, id: BucketId, told: &ToldCost) {
+        let Some(known) = self.estimates.get(id) else { return };
+        let is_news = match known.told.as_ref().map(|earlier| earlier.until) {
+            _ if known.stage == EstimateStage::SettledInStore => false,
+            None => known.is_open() || !self.estimates.pending.told.contains(&id),
+            Some(None) => false,
+            Some(Some(earlier)) => told.until.is_none_or(|until| until >= earlier),
+        };
+        let is_ignored = match told.until {
+            Some(_) => planted(Bug::SignOfLifeIgnored),
+            None => known.stage == EstimateStage::Lapsed && planted(Bug::LateSettlementIgnored),
+        };
+        if is_news && !is_ignored {
+            let must_book = told.until.is_none() || !known.is_open();
+            self.estimates.pending.told.extend(must_book.then_some(id));
+            self.estimates.change(id, |known| known.told = Some(told.clone()));
+        }
+    }
+
+    /// Books what is due. Call this after an entry's operations, so that the rows have their estimates.
+    pub(super) fn book_estimates(&mut self, applied: &mut Applied) {
+        let mut heard = std::mem::take(&mut self.estimates.pending.heard_until);
+        if self.estimates.is_empty() && self.estimates.pending.ended.is_empty() {
+            return;
+        }
+        let now = self.cluster.now().unwrap_or_default();
+        for id in BTreeSet::from_iter(std::mem::take(&mut self.estimates.pending.told)) {
+            self.book_estimate(id, false, applied);
+        }
+        let gone = self.members().filter(|member| member.phase == MemberPhase::Removed || member.witness);
+        heard.extend(gone.map(|member| (member.id, now)));
+        for (region, until) in heard.into_iter().filter(|_| !planted(Bug::EstimateNeverLapses)) {
+            for id in Vec::from_iter(self.estimates.due(region, until).take(STEP)) {
+                self.book_estimate(id, true, applied);
+            }
+        }
+        let ended = Vec::from_iter(self.estimates.pending.ended.keys().copied());
+        ended.iter().for_each(|bucket| self.follow_credit(*bucket, None, applied));
+        self.estimates.pending.ended.clear();
+        if !ended.is_empty() {
+            let advances = ended.iter().flat_map(|bucket| self.advances.concerning(*bucket));
+            self.repay_all(BTreeSet::from_iter(advances.map(|(id, _)| id)), applied);
+            // A row that is no longer held is final, so its advances must end in this entry.
+            self.tidy_usage(applied);
+        }
+        self.estimates.sweep(self.set_backs.certain(now, self.cluster.raft_time));
+    }
+
+    /// Charges an estimate's limits what its caller has told, in place of what they have been charged.
+    fn book_estimate(&mut self, id: BucketId, is_lapse: bool, applied: &mut Applied) {
+        let Some(mut known) = self.estimates.take(id) else { return };
+        let (region, data) = known.source;
+        let is_live = self.cluster.live_data(region) == Some(data);
+        if is_lapse && known.stage == EstimateStage::Restored && is_live {
+            // The store would have reported it again, had it not settled it.
+            return self.release(&known);
+        }
+        let stage = match &known.told {
+            None if !is_lapse => EstimateStage::SettledInStore,
+            Some(ToldCost { until: None, .. }) => EstimateStage::SettledInPool,
+            _ => EstimateStage::Lapsed,
+        };
+        let (mut changes, costs) = (Vec::new(), known.estimate.iter().flat_map(|estimate| &estimate.costs));
+        let was_lapsed = known.stage == EstimateStage::Lapsed;
+        for (cost, booked) in costs.zip(&mut known.booked) {
+            let running = self.in_open_windows(cost);
+            let told = known.told.as_ref().map_or(0, |told| told.of(cost));
+            let parts = match stage {
+                EstimateStage::SettledInStore => cost.parts(),
+                _ => self.divide(&running, *booked, told),
+            };
+            self.move_cost(&running, (*booked, parts), is_live, &mut changes, applied);
+            let stages = [was_lapsed, stage == EstimateStage::Lapsed];
+            self.note_abandoned(cost, [*booked, parts], stages);
+            for (payer, (from, to)) in
+                running.payers().zip(each_part(cost, *booked).zip(each_part(cost, parts)))
+            {
+                self.note_ended(payer, known.at, to.saturating_sub(from).max(0));
+            }
+            *booked = parts;
+        }
+        if known.is_open() {
+            self.release(&known);
+        }
+        if let Some(OpenEstimate { request_id, .. }) = &known.estimate {
+            let request_id = request_id.clone();
+            self.estimates.record(EstimateBooking { region, estimate: id, request_id, is_lapse, changes });
+        }
+        self.estimates.put(id, Known { stage, ..known });
+    }
+
+    /// The rows no longer hold an estimate that was open.
+    fn release(&mut self, known: &Known) {
+        for payer in known.estimate.iter().flat_map(|of| &of.costs).flat_map(EstimatedCost::payers) {
+            self.usage.hold(payer.to.payer.bucket, -1, payer.tokens.saturating_neg());
+            self.note_ended(payer, known.at, payer.tokens);
+        }
+    }
+
+    /// Up to so many `tokens` of the `payer`'s settled usage come from a check at the cluster time `at`.
+    fn note_ended(&mut self, payer: &Charged, at: Micros, tokens: i64) {
+        let (first, sum) = self.estimates.pending.ended.entry(payer.to.payer.bucket).or_insert((at, 0));
+        (*first, *sum) = (at.min(*first), sum.saturating_add(tokens));
+    }
+
+    /// A row's `abandoned` has what its estimates lack for as long as they count as lapsed. `parts` and
+    /// `is_lapsed` are those before and after a booking.
+    fn note_abandoned(&mut self, cost: &EstimatedCost, parts: [[i64; 2]; 2], is_lapsed: [bool; 2]) {
+        let ([before, after], [was, is]) = (parts, is_lapsed);
+        for (payer, (before, after)) in cost.payers().zip(each_part(cost, before).zip(each_part(cost, after)))
+        {
+            let lacks = |tokens: i64, is_lapsed| {
+                if is_lapsed { payer.tokens.saturating_sub(tokens).max(0) } else { 0 }
+            };
+            if !planted(Bug::AbandonedUnrecorded) {
+                self.usage.add_abandoned(
+                    payer.to.payer.bucket,
+                    lacks(after, is).saturating_sub(lacks(before, was)),
+                );
+            }
+        }
+    }
+
+    /// The same `cost` in its windows as restarts have left them. The running one stands in for a final one.
+    fn in_open_windows(&self, cost: &EstimatedCost) -> EstimatedCost {
+        let moved = |charged: &Charged| {
+            let (book, PaidFor { payer, window, .. }) = (self.customers(), &charged.to);
+            let (_, policy) = self.policy_named(&payer.policy)?;
+            let window =
+                super::subscriptions::cut_short(book, policy, payer.bucket, *window).unwrap_or(*window);
+            if !self.usage.is_final(payer.bucket, window) {
+                return Some(Charged { to: PaidFor { window, ..charged.to.clone() }, ..charged.clone() });
+            }
+            let window = book.window_at(policy, charged.name, self.cluster.now()?)?;
+            let bucket = policy.window_bucket(charged.name, window.start)?;
+            let size = policy.scale.count(self.quota_size(policy, bucket));
+            let values = self.usage.row(payer.bucket).map_or(&charged.values, |row| row.values).clone();
+            let to = PaidFor { payer: Payer { bucket, ..payer.clone() }, window, size };
+            Some(Charged { to, name: charged.name, tokens: 0, values })
+        };
+        let open = |charged: &Charged| moved(charged).unwrap_or_else(|| charged.clone());
+        EstimatedCost {
+            limits: cost.limits.iter().map(open).collect(),
+            credit: cost.credit.as_ref().map(open),
+        }
+    }
+
+    /// The parts of the limits and the credit in a `whole` cost. As in a store, credit is the last to pay and
+    /// the first to get tokens back, and a debt is the quotas' unless there is credit.
+    fn divide(&self, cost: &EstimatedCost, [in_plan, in_credit]: [i64; 2], whole: i64) -> [i64; 2] {
+        let more = whole.saturating_sub(in_plan).saturating_sub(in_credit);
+        let [_, estimated_credit] = cost.parts();
+        let room = |quota: &Charged| match self.known_fill(&quota.to) {
+            Some(fill) => fill.limit.saturating_sub(fill.spent),
+            None if estimated_credit > 0 => quota.tokens.saturating_sub(in_plan),
+            None => more,
+        };
+        let has_balance = |credit: &Charged| {
+            estimated_credit > 0 || self.known_fill(&credit.to).is_some_and(|fill| fill.spent < fill.limit)
+        };
+        let of_credit = match &cost.credit {
+            _ if more < 0 => more.max(in_credit.saturating_neg()),
+            Some(credit) if has_balance(credit) => {
+                more.saturating_sub(cost.limits.iter().map(room).fold(more, i64::min).max(0))
+            }
+            _ => 0,
+        };
+        [in_plan.saturating_add(more).saturating_sub(of_credit), in_credit.saturating_add(of_credit)]
+    }
+
+    /// Changes the charges of a `cost`'s payers from some parts to others. Unless the estimate's data
+    /// `is_live`, only usage proves that a bucket still lacks what it would get back.
+    fn move_cost(
+        &mut self,
+        cost: &EstimatedCost,
+        (before, after): ([i64; 2], [i64; 2]),
+        is_live: bool,
+        changes: &mut Vec<BookedChange>,
+        applied: &mut Applied,
+    ) {
+        let mut rows = cost.payers().filter_map(|payer| self.usage.row(payer.to.payer.bucket));
+        let own = cost.payers().map(|payer| &payer.values).find(|values| **values != Values::default());
+        let values = rows.next().map(|row| row.values).or(own).cloned().unwrap_or_default();
+        for (charged, (before, after)) in
+            cost.payers().zip(each_part(cost, before).zip(each_part(cost, after)))
+        {
+            let (PaidFor { payer, window, size }, mut tokens) = (&charged.to, after.saturating_sub(before));
+            let Some((id, policy)) = self.policy_named(&payer.policy) else { continue };
+            if charged.tokens == 0 && policy.keeps_usage.is_some() {
+                // This window may stand in for a final one, and have less to give back.
+                let used = self.usage.row(payer.bucket).map_or(0, |row| row.used);
+                tokens = tokens.max(used.saturating_neg().min(0));
+            }
+            let is_unproven = tokens < 0 && !is_live && policy.keeps_usage.is_none();
+            let has_bucket = policy.period().is_some() && !policy.shadow && !is_unproven;
+            if tokens == 0 {
+                continue;
+            }
+            self.add_to_row((payer, &values), (*window, (*size).try_into().ok()), (ESTIMATES, tokens));
+            let is_running = has_bucket && self.cluster.now() < Some(window.end);
+            let is_for_store = is_running && !self.has_pool((id, payer.bucket, *window));
+            if is_running && !is_for_store {
+                self.take_from_pool(payer, *window, tokens, applied);
+            }
+            changes.push(BookedChange { payer: payer.clone(), name: charged.name, tokens, is_for_store });
+        }
+        let ([_, before], [_, after]) = (before, after);
+        self.change_advance(cost, values, after.saturating_sub(before));
+    }
+
+    /// What credit pays in its quotas' place is an advance, here as in a store.
+    fn change_advance(&mut self, cost: &EstimatedCost, values: Values, tokens: i64) -> Option<()> {
+        let mut quotas = Vec::from_iter(cost.limits.iter().map(|quota| quota.to.clone()));
+        quotas.sort_unstable_by_key(|quota| quota.payer.bucket);
+        (tokens != 0 && !quotas.is_empty() && quotas.iter().all(|quota| quota.size > 0)).then_some(())?;
+        let label = AdvanceLabel { quotas, credit: cost.credit.as_ref()?.to.payer.clone(), values };
+        (tokens > 0 || self.advances.get(label.id()).is_some()).then_some(())?;
+        let (total, corrected) = (self.advances.total(&label, ESTIMATES), self.corrections_of(&label)?);
+        self.advances.count(label, (ESTIMATES, total.saturating_add(tokens)), corrected);
+        Some(())
+    }
+
+    /// Whether an estimate that began before this `date` is open on a customer's `bucket`.
+    pub(super) fn is_held_since_before(&self, bucket: BucketId, date: Micros) -> bool {
+        let all = self.estimates.of_customer(CustomerId::in_bucket(bucket)).map(|(_, known)| known);
+        let early = all.filter(|known| known.is_open() && known.at < date).flat_map(|known| &known.estimate);
+        let mut payers = early.flat_map(|estimate| &estimate.costs).flat_map(EstimatedCost::payers);
+        self.usage.is_held(bucket) && payers.any(|payer| payer.to.payer.bucket == bucket)
+    }
+
+    /// Whether an estimate of the region lapses once it has reported all that it heard `until` this time.
+    #[must_use]
+    pub fn awaits_lapse(&self, region: RegionId, until: Micros) -> bool {
+        self.estimates.due(region, until).next().is_some()
+    }
+
+    /// The number of the last [booking](Self::estimate_bookings).
+    #[must_use]
+    pub fn last_estimate_booking(&self) -> u64 {
+        self.estimates.last_booking()
+    }
+
+    /// The latest bookings of estimates that follow the one with this `number`, each with its own.
+    pub fn estimate_bookings(&self, number: u64) -> impl Iterator<Item = (u64, &EstimateBooking)> {
+        self.estimates.bookings_after(number)
+    }
+
+    /// How many estimates are remembered although they have ended.
+    #[must_use]
+    pub fn ended_estimates(&self) -> usize {
+        self.estimates.ended_count()
+    }
+}
+
+/// For each of a `cost`'s payers, its one of these parts.
+fn each_part(cost: &EstimatedCost, [in_plan, in_credit]: [i64; 2]) -> impl Iterator<Item = i64> + use<> {
+    std::iter::repeat_n(in_plan, cost.limits.len()).chain([in_credit])
+}

@@ -1,0 +1,224 @@
+//! The monthly statements of prepaid credit:
+//!
+//! ```text
+//! opening + bought + granted − taken back − spent − expired = closing
+//! ```
+//!
+//! Each change of a balance goes into the month in which the pool hears of it, so an ended month never
+//! changes. Months are those of UTC, and amounts are whole tokens.
+
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use quorate_quota::customers::{CustomerId, SharedMap};
+use quorate_quota::limit::{Period, Unit};
+use serde::{Deserialize, Serialize};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// The most months of one balance, with the running one.
+pub const MONTHS_KEPT: usize = 25;
+const MONTH: Period = Period::Calendar(Unit::Month);
+
+/// Empty below feature level 11. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreditStatements {
+    accounts: SharedMap<(CustomerId, BucketId), CreditAccount>,
+    /// Every balance from before the statements has its account. A new account then opens at 0.
+    pub(super) knows_all: bool,
+    /// The version of the policies whose starting credits the last walk over all customers has booked.
+    pub(super) version: u64,
+    /// Set during such a walk, to the last customer that it has visited.
+    pub(super) walk: Option<Option<CustomerId>>,
+}
+
+/// One balance through the months.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreditAccount {
+    pub policy: Arc<str>,
+    /// The customer's name, which its statements keep when it is removed.
+    pub customer: Arc<str>,
+    /// When its first month began, and its balance then.
+    opening: (Micros, i64),
+    /// The months with a change, by their starts.
+    months: Vec<(Micros, Movements)>,
+    /// As at its last change.
+    totals: Totals,
+}
+
+/// What has changed a balance in one month. A refund makes a later month's spending smaller.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Movements {
+    /// Top-ups without a date.
+    pub bought: i64,
+    /// Top-ups with a date, starting credit, and corrections upwards.
+    pub granted: i64,
+    /// Negative top-ups, and corrections downwards.
+    pub taken_back: i64,
+    /// Settled usage.
+    pub spent: i64,
+    /// The part of `spent` that top-ups with a date have paid.
+    pub spent_dated: i64,
+    pub expired: i64,
+}
+
+/// A balance in one month.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CreditMonth {
+    pub month: Window,
+    pub opening: i64,
+    pub movements: Movements,
+    pub closing: i64,
+}
+
+/// What a balance has had in all its time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Totals {
+    /// Its starting credit, top-ups and corrections.
+    pub(super) given: i64,
+    pub(super) spent: i64,
+    pub(super) expired: i64,
+    /// What is left of the top-ups whose dates are still to come.
+    pub(super) dated: i64,
+}
+
+/// A top-up, or with a negative amount the reverse.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Payment {
+    pub(super) amount: i64,
+    pub(super) is_dated: bool,
+}
+
+fn add(sum: &mut i64, more: i64) {
+    *sum = sum.saturating_add(more);
+}
+
+impl Movements {
+    /// What leads from one of these totals to the other, if they differ by this `payment` among other things.
+    fn between(before: Totals, after: Totals, Payment { amount, is_dated }: Payment) -> Self {
+        let unexplained = after.given.saturating_sub(before.given).saturating_sub(amount);
+        let expired = after.expired.saturating_sub(before.expired);
+        let dated = before.dated.saturating_add(if is_dated { amount } else { 0 });
+        let (bought, granted) = if is_dated { (0, amount.max(0)) } else { (amount.max(0), 0) };
+        Self {
+            bought,
+            granted: granted.saturating_add(unexplained.max(0)),
+            taken_back: amount.min(0).saturating_add(unexplained.min(0)).saturating_neg(),
+            spent: after.spent.saturating_sub(before.spent),
+            spent_dated: dated.saturating_sub(expired).saturating_sub(after.dated),
+            expired,
+        }
+    }
+
+    fn add(&mut self, more: Self) {
+        add(&mut self.bought, more.bought);
+        add(&mut self.granted, more.granted);
+        add(&mut self.taken_back, more.taken_back);
+        add(&mut self.spent, more.spent);
+        add(&mut self.spent_dated, more.spent_dated);
+        add(&mut self.expired, more.expired);
+    }
+
+    fn applied_to(self, opening: i64) -> i64 {
+        let gone = [self.taken_back, self.spent, self.expired].map(i64::saturating_neg);
+        [self.bought, self.granted].into_iter().chain(gone).fold(opening, i64::saturating_add)
+    }
+}
+
+impl CreditAccount {
+    /// Its last [`MONTHS_KEPT`] months up to the one at cluster time `now`, the oldest first.
+    #[must_use]
+    pub fn months(&self, now: Micros) -> Vec<CreditMonth> {
+        let ((mut start, mut opening), mut all) = (self.opening, Vec::new());
+        while start <= now {
+            let (month, own) = (MONTH.window_at(start), self.months.iter().find(|(of, _)| *of == start));
+            let movements = own.map(|(_, movements)| *movements).unwrap_or_default();
+            all.push(CreditMonth { month, opening, movements, closing: movements.applied_to(opening) });
+            (start, opening) = (month.end.max(start + Micros(1)), movements.applied_to(opening));
+        }
+        all.split_off(all.len().saturating_sub(MONTHS_KEPT))
+    }
+
+    fn book(&mut self, month: Micros, movements: Movements) {
+        match self.months.last_mut() {
+            Some((last, sum)) if *last >= month => sum.add(movements),
+            _ => self.months.push((month, movements)),
+        }
+        if self.months.len() > MONTHS_KEPT {
+            let (start, oldest) = self.months.remove(0);
+            self.opening = (MONTH.window_at(start).end, oldest.applied_to(self.opening.1));
+        }
+    }
+}
+
+fn key(bucket: BucketId) -> (CustomerId, BucketId) {
+    (CustomerId::in_bucket(bucket), bucket)
+}
+
+impl CreditStatements {
+    /// The accounts that follow the bucket `after`, of one `customer` or of all.
+    pub fn accounts(
+        &self,
+        customer: Option<CustomerId>,
+        after: Option<BucketId>,
+    ) -> impl Iterator<Item = (BucketId, &CreditAccount)> {
+        let bound =
+            |fill| customer.map_or(Bound::Unbounded, |id| Bound::Included((id, BucketId([fill; 16]))));
+        let after = after.filter(|after| customer.is_none_or(|id| id == CustomerId::in_bucket(*after)));
+        let from = after.map_or(bound(0), |after| Bound::Excluded(key(after)));
+        self.accounts.range((from, bound(u8::MAX))).map(|((_, bucket), account)| (*bucket, account))
+    }
+
+    /// What a bucket had been [given](Totals::given) at its last change.
+    pub(super) fn given(&self, bucket: BucketId) -> i64 {
+        self.accounts.get(&key(bucket)).map_or(0, |account| account.totals.given)
+    }
+
+    /// Books what has brought a `policy`'s bucket to these `totals`, at cluster time `now`. The name of its
+    /// `customer` is empty unless that is in the book.
+    pub(super) fn update(
+        &mut self,
+        (policy, bucket): (&Arc<str>, BucketId),
+        customer: &str,
+        totals: Totals,
+        payment: Option<Payment>,
+        now: Micros,
+    ) {
+        let known = self.accounts.get(&key(bucket)).map(|account| account.totals);
+        if known.unwrap_or_default() == totals {
+            return;
+        }
+        let is_older = known.is_none() && payment.is_none() && !self.knows_all;
+        let before = if is_older { totals } else { known.unwrap_or_default() };
+        let month = MONTH.window_at(now).start;
+        let opening = (month, before.given.saturating_sub(before.spent).saturating_sub(before.expired));
+        let new = || CreditAccount {
+            policy: Arc::clone(policy),
+            customer: customer.into(),
+            opening,
+            months: Vec::new(),
+            totals,
+        };
+        let account = self.accounts.get_or_insert_cow(key(bucket), new);
+        account.book(month, Movements::between(before, totals, payment.unwrap_or_default()));
+        account.totals = totals;
+        if account.customer.is_empty() {
+            account.customer = customer.into();
+        }
+    }
+
+    /// Moves what a wrong clock has booked in later months into the one at cluster time `now`.
+    pub(super) fn set_back(&mut self, now: Micros) {
+        let (month, all) = (MONTH.window_at(now).start, self.accounts.clone());
+        for (key, account) in &all {
+            let mut account = account.clone();
+            let later =
+                account.months.split_off(account.months.partition_point(|(start, _)| *start <= month));
+            if !later.is_empty() {
+                account.opening.0 = account.opening.0.min(month);
+                later.into_iter().for_each(|(_, movements)| account.book(month, movements));
+                self.accounts.insert_cow(*key, account);
+            }
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! The regions' [open estimates](quorate_quota::estimates), and those that have ended in the pool.
+//!
+//! Most are settled in their region's store, and are forgotten here at once. One that lapses, or is settled
+//! after its receipt has expired, stays for as long as its caller may still tell its cost.
+
+use crate::entry::RegionId;
+use crate::usage::Source;
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{CustomerId, SharedMap};
+use quorate_quota::estimates::{OpenEstimate, SETTLE_WITHIN, ToldCost};
+use quorate_quota::usage::Payer;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+/// The most estimates, open or not. Ended ones make room first.
+pub const ESTIMATES_MAX: usize = 1_000_000;
+/// The most estimates that one entry lets lapse for a region, or forgets.
+pub(super) const STEP: usize = 1_024;
+/// The most [bookings](EstimateBooking) that are kept.
+const BOOKINGS_KEPT: usize = 4 * STEP;
+/// How long a region may take to report a settlement.
+const REPORTED_WITHIN: Micros = Micros::seconds(86_400);
+const FIRST: BucketId = BucketId([0; 16]);
+const LAST: BucketId = BucketId([u8::MAX; 16]);
+
+/// Empty below feature level 11. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Estimates {
+    all: SharedMap<(CustomerId, BucketId), Arc<Known>>,
+    /// The open ones, by their region and the time at which they lapse.
+    open: SharedMap<(RegionId, Micros, BucketId), ()>,
+    /// The others, by [`Known::at`].
+    ended: SharedMap<(Micros, BucketId), ()>,
+    /// The latest [`Known::at`] of those that are forgotten.
+    forgotten_until: Micros,
+    /// By their numbers.
+    bookings: SharedMap<u64, Arc<EstimateBooking>>,
+    last_booking: u64,
+    #[serde(skip)]
+    pub(super) pending: Pending,
+}
+
+/// What is left to do once an entry's reports of usage are applied. It is empty between entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Pending {
+    /// The estimates whose callers have told a cost that must be booked.
+    pub(super) told: VecDeque<BucketId>,
+    /// The regions that have reported all that they heard before a cluster time.
+    pub(super) heard_until: Vec<(RegionId, Micros)>,
+    /// For each bucket whose estimates have ended: the time of the first check, and their tokens.
+    pub(super) ended: BTreeMap<BucketId, (Micros, i64)>,
+}
+
+/// One estimate, as far as the pool has heard of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Known {
+    pub(super) source: Source,
+    /// The cluster time of its check, or else of the first news of it.
+    pub(super) at: Micros,
+    /// `None` if its settlement has come first.
+    pub(super) estimate: Option<OpenEstimate>,
+    /// The last that its caller has told.
+    pub(super) told: Option<ToldCost>,
+    /// For each of its costs, what the limits and the credit are charged by now.
+    pub(super) booked: Vec<[i64; 2]>,
+    pub(super) stage: EstimateStage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum EstimateStage {
+    Open,
+    /// It was open in the backup that the cluster began with. The store may have settled it since.
+    Restored,
+    Lapsed,
+    SettledInPool,
+    SettledInStore,
+}
+
+/// The pool has replaced an estimate's charges with others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EstimateBooking {
+    pub region: RegionId,
+    pub estimate: BucketId,
+    /// See [`OpenEstimate::request_id`].
+    pub request_id: Box<str>,
+    /// The estimate has lapsed just now. Otherwise its caller has told a cost.
+    pub is_lapse: bool,
+    pub changes: Vec<BookedChange>,
+}
+
+/// What a booking has changed of one bucket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BookedChange {
+    pub payer: Payer,
+    /// The bucket's id without a window.
+    pub name: BucketId,
+    /// Whole tokens. They are negative if they were given back.
+    pub tokens: i64,
+    /// The window runs and has no pool, so the region must change its bucket itself.
+    pub is_for_store: bool,
+}
+
+impl Known {
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.stage, EstimateStage::Open | EstimateStage::Restored)
+    }
+
+    fn lapses_at(&self) -> Micros {
+        let first = self.estimate.as_ref().map(|estimate| estimate.until);
+        first.max(self.told.as_ref().and_then(|told| told.until)).unwrap_or_default()
+    }
+}
+
+fn key(id: BucketId) -> (CustomerId, BucketId) {
+    (CustomerId::in_bucket(id), id)
+}
+
+impl Estimates {
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.len() == 0
+    }
+
+    pub(super) fn get(&self, id: BucketId) -> Option<&Known> {
+        self.all.get(&key(id)).map(|known| &**known)
+    }
+
+    /// Each with its id. A request of several customers belongs to one of them.
+    pub(super) fn of_customer(&self, customer: CustomerId) -> impl Iterator<Item = (BucketId, &Known)> {
+        self.all.range((customer, FIRST)..=(customer, LAST)).map(|((_, id), known)| (*id, &**known))
+    }
+
+    /// Whether there is room for a further one, if need be in the place of the oldest that has ended.
+    pub(super) fn make_room(&mut self) -> bool {
+        self.all.len() < ESTIMATES_MAX || self.forget_oldest(Micros::MAX)
+    }
+
+    pub(super) fn put(&mut self, id: BucketId, known: Known) {
+        self.take(id);
+        match known.is_open() {
+            true => _ = self.open.insert_cow((known.source.0, known.lapses_at(), id), ()),
+            false => _ = self.ended.insert_cow((known.at, id), ()),
+        }
+        self.all.insert_cow(key(id), Arc::new(known));
+    }
+
+    pub(super) fn take(&mut self, id: BucketId) -> Option<Known> {
+        let known = Arc::unwrap_or_clone(self.all.remove_cow(&key(id))?);
+        match known.is_open() {
+            true => self.open.remove_cow(&(known.source.0, known.lapses_at(), id)),
+            false => self.ended.remove_cow(&(known.at, id)),
+        };
+        Some(known)
+    }
+
+    /// The ids of the region's open estimates that lapse by the cluster time `until`.
+    pub(super) fn due(&self, region: RegionId, until: Micros) -> impl Iterator<Item = BucketId> {
+        self.open.range((region, -Micros::MAX, FIRST)..=(region, until, LAST)).map(|((.., id), ())| *id)
+    }
+
+    pub(super) fn ended_count(&self) -> usize {
+        self.ended.len()
+    }
+
+    /// Whether an estimate from this cluster time may have ended and been forgotten.
+    pub(super) fn may_have_forgotten(&self, at: Micros) -> bool {
+        at <= self.forgotten_until
+    }
+
+    /// Forgets some of those whose cost nobody can tell any more at cluster time `now`.
+    pub(super) fn sweep(&mut self, now: Micros) {
+        let until = now - SETTLE_WITHIN - REPORTED_WITHIN;
+        (0..STEP).take_while(|_| self.forget_oldest(until)).for_each(drop);
+    }
+
+    fn forget_oldest(&mut self, until: Micros) -> bool {
+        let oldest = self.ended.into_iter().next().map(|(key, ())| *key).filter(|(at, _)| *at <= until);
+        let Some((at, id)) = oldest else { return false };
+        self.forgotten_until = self.forgotten_until.max(at);
+        self.take(id).is_some()
+    }
+
+    /// Puts the open ones in doubt until their regions have found them again.
+    pub(super) fn restore(&mut self) {
+        for id in Vec::from_iter(self.open.into_iter().map(|((.., id), ())| *id)) {
+            self.change(id, |known| known.stage = EstimateStage::Restored);
+        }
+    }
+
+    /// Lets the open ones that began after the cluster time `now` lapse as if they had begun then.
+    pub(super) fn set_back(&mut self, now: Micros) {
+        self.forgotten_until = self.forgotten_until.min(now);
+        for id in Vec::from_iter(self.open.into_iter().map(|((.., id), ())| *id)) {
+            self.change(id, |known| {
+                let ahead = (known.at - now).or_zero();
+                known.at -= ahead;
+                known.estimate.iter_mut().for_each(|estimate| estimate.until -= ahead);
+                known.told.iter_mut().flat_map(|told| &mut told.until).for_each(|until| *until -= ahead);
+            });
+        }
+    }
+
+    pub(super) fn change(&mut self, id: BucketId, change: impl FnOnce(&mut Known)) {
+        if let Some(mut known) = self.take(id) {
+            change(&mut known);
+            self.put(id, known);
+        }
+    }
+
+    pub(super) fn record(&mut self, booking: EstimateBooking) {
+        self.last_booking = self.last_booking.saturating_add(1);
+        self.bookings.insert_cow(self.last_booking, Arc::new(booking));
+        self.bookings.remove_cow(&self.last_booking.saturating_sub(BOOKINGS_KEPT.try_into().unwrap_or(0)));
+    }
+
+    pub(super) fn last_booking(&self) -> u64 {
+        self.last_booking
+    }
+
+    pub(super) fn bookings_after(&self, number: u64) -> impl Iterator<Item = (u64, &EstimateBooking)> {
+        self.bookings.range(number.saturating_add(1)..).map(|(number, booking)| (*number, &**booking))
+    }
+}

@@ -1,0 +1,64 @@
+//! What open estimates hold of each bucket, and what lapsed ones have given back.
+
+use super::Usage;
+use quorate_bugs::{Bug, planted};
+use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
+use serde::{Deserialize, Serialize};
+
+/// The estimates of one bucket. Amounts are whole tokens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Estimated {
+    /// How many are open.
+    open: i64,
+    pub(super) held: i64,
+    pub(super) abandoned: i64,
+}
+
+impl Usage {
+    /// What open estimates have charged to a bucket, even one without a row.
+    #[must_use]
+    pub fn held(&self, bucket: BucketId) -> i64 {
+        self.estimated.get(&bucket).map_or(0, |estimated| estimated.held)
+    }
+
+    pub(crate) fn is_held(&self, bucket: BucketId) -> bool {
+        self.estimated.get(&bucket).is_some_and(|estimated| estimated.open > 0)
+    }
+
+    /// An open estimate keeps only its own rows from being final, so that no other invoice waits for it.
+    pub(crate) fn is_final(&self, bucket: BucketId, window: Window) -> bool {
+        window.end <= self.final_until && (!self.is_held(bucket) || planted(Bug::HeldRowFinal))
+    }
+
+    /// Adds so many `estimates`, which have charged these `tokens`.
+    pub(crate) fn hold(&mut self, bucket: BucketId, estimates: i64, tokens: i64) {
+        self.change_estimated(bucket, |of| {
+            (of.open, of.held) = (of.open.saturating_add(estimates), of.held.saturating_add(tokens));
+        });
+    }
+
+    pub(crate) fn add_abandoned(&mut self, bucket: BucketId, tokens: i64) {
+        if self.row(bucket).is_some_and(|row| !row.is_final) {
+            self.change_estimated(bucket, |of| of.abandoned = of.abandoned.saturating_add(tokens).max(0));
+        }
+    }
+
+    /// Counts an estimate for which the pool has no room.
+    pub(crate) fn note_dropped(&mut self) {
+        self.dropped = self.dropped.saturating_add(1);
+    }
+
+    pub(super) fn change_estimated(&mut self, bucket: BucketId, change: impl FnOnce(&mut Estimated)) {
+        let before = self.estimated.get(&bucket).copied().unwrap_or_default();
+        let mut after = before;
+        change(&mut after);
+        if after != before {
+            self.revision = self.revision.saturating_add(1);
+            match after == Estimated::default() {
+                true => self.estimated.remove_cow(&bucket),
+                false => self.estimated.insert_cow(bucket, after),
+            };
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Open estimates: charges that count against their limits, but are no bill until they are settled.
+//!
+//! A store keeps each as a count of usage with an [`EstimateLabel`]. So it changes together with its charges,
+//! and reaches the log as usage does, also through outages, failovers and losses of data.
+
+use crate::amount::Micros;
+use crate::bucket::BucketId;
+use crate::usage::{PaidFor, Values};
+use serde::{Deserialize, Serialize};
+
+/// Signs of life keep an estimate open for at most this long after its check.
+pub const OPEN_MAX: Micros = Micros::seconds(86_400);
+/// An estimate can be settled for this long after its check, even if it has lapsed.
+pub const SETTLE_WITHIN: Micros = Micros::seconds(2 * 86_400);
+
+/// Says what a count about an open estimate stands for. This is a stored format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EstimateLabel {
+    /// The count has the estimate's id. Its check adds 1, and a settlement in the store takes that away.
+    Opened(OpenEstimate),
+    /// The same count, if the store has got the settlement without the check.
+    Closed,
+    /// The caller of the estimate with this id has told its cost. The pool books that.
+    Told(BucketId, ToldCost),
+}
+
+/// What a check has charged to fixed windows, prepaid credit and meters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenEstimate {
+    /// The cluster time of the check.
+    pub at: Micros,
+    /// When it lapses without a sign of life.
+    pub until: Micros,
+    /// The id that the caller gave its request. It may be empty.
+    pub request_id: Box<str>,
+    pub costs: Vec<EstimatedCost>,
+}
+
+/// One cost of a request, and who has paid it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EstimatedCost {
+    /// One limit or meter, or all quotas that name one credit. Each has paid the same.
+    pub limits: Vec<Charged>,
+    /// It has paid the rest, which may be 0.
+    pub credit: Option<Charged>,
+}
+
+/// A bucket in one window, and what an estimate has charged it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Charged {
+    pub to: PaidFor,
+    /// The bucket's id without a window.
+    pub name: BucketId,
+    /// Whole tokens.
+    pub tokens: i64,
+    /// For its row of usage. Empty unless the estimate is 0, which makes no row.
+    pub values: Values,
+}
+
+/// What a call has cost so far, or in the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ToldCost {
+    /// When the estimate lapses now. `None` for a settlement.
+    pub until: Option<Micros>,
+    /// Whole tokens by [`Charged::name`], with the part that credit pays.
+    pub costs: Vec<(BucketId, i64)>,
+}
+
+impl EstimatedCost {
+    /// The limits, and then the credit.
+    pub fn payers(&self) -> impl Iterator<Item = &Charged> + Clone {
+        self.limits.iter().chain(&self.credit)
+    }
+
+    /// What the limits and the credit have paid.
+    #[must_use]
+    pub fn parts(&self) -> [i64; 2] {
+        [self.limits.first(), self.credit.as_ref()].map(|payer| payer.map_or(0, |payer| payer.tokens))
+    }
+}
+
+impl ToldCost {
+    /// What the caller has told of this `cost`, or else 0.
+    #[must_use]
+    pub fn of(&self, cost: &EstimatedCost) -> i64 {
+        let mut told = self.costs.iter().filter(|(name, _)| cost.payers().any(|payer| payer.name == *name));
+        told.next().map_or(0, |(_, tokens)| *tokens)
+    }
+}
+
+impl EstimateLabel {
+    /// No other label begins with these bytes, so readers of those skip such a count.
+    const MARK: [u8; 2] = [1, 0xfe];
+
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        // Serializing these types to memory cannot fail.
+        postcard::to_extend(&(Self::MARK, self), Vec::with_capacity(256)).unwrap_or_default()
+    }
+
+    /// Whether these are the bytes of such a label.
+    #[must_use]
+    pub fn marks(bytes: &[u8]) -> bool {
+        bytes.starts_with(&Self::MARK)
+    }
+
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes.strip_prefix(&Self::MARK)?).ok()
+    }
+}

@@ -1,0 +1,45 @@
+//! Describes the estimates that have lapsed, for the log and the event journal.
+
+use quorate_config::error::excerpt;
+use quorate_pool::{BookedChange, EstimateBooking, Pool};
+use quorate_quota::customers::CustomerId;
+use std::collections::BTreeMap;
+
+/// A message for each lapse in this `region` that follows the booking with the number `seen`.
+pub fn lapses_after(pool: &Pool, region: &str, seen: u64) -> BTreeMap<u64, String> {
+    let is_own = |of: &EstimateBooking| {
+        pool.regions().get(usize::from(of.region.0)).is_some_and(|name| **name == *region)
+    };
+    let lapses = pool.estimate_bookings(seen).filter(|(_, of)| of.is_lapse && is_own(of));
+    lapses.map(|(number, booking)| (number, describe(pool, booking))).collect()
+}
+
+fn describe(pool: &Pool, EstimateBooking { request_id, changes, .. }: &EstimateBooking) -> String {
+    let policy_of =
+        |change: &BookedChange| pool.policies().find(|view| view.policy.name == change.payer.policy);
+    let values = |change: &BookedChange| {
+        let entries = pool.usage().row(change.payer.bucket)?.values.entries();
+        Some(Vec::from_iter(entries.map(|(key, value)| format!("{key}={}", excerpt(value)))).join(", "))
+    };
+    let registered = |change: &BookedChange| {
+        policy_of(change)?.policy.plans.as_ref()?;
+        Some(excerpt(&pool.customers().get(CustomerId::in_bucket(change.name))?.name))
+    };
+    let whose = changes.iter().find_map(registered).or_else(|| changes.iter().find_map(values));
+    let sums = changes.iter().map(|change| {
+        let tokens = change.tokens.abs();
+        let amount = policy_of(change).map_or(tokens.to_string(), |view| view.policy.amount_text(tokens));
+        format!(
+            "{amount} {} `{}`",
+            if change.tokens < 0 { "went back to" } else { "more was charged to" },
+            change.payer.policy
+        )
+    });
+    let sums = Some(Vec::from_iter(sums).join(", ")).filter(|sums| !sums.is_empty());
+    format!(
+        "an estimate{}{} was never settled: {}",
+        whose.map(|whose| format!(" of {whose}")).unwrap_or_default(),
+        if request_id.is_empty() { String::new() } else { format!(" with the id {}", excerpt(request_id)) },
+        sums.as_deref().unwrap_or("its caller had confirmed that much"),
+    )
+}
