@@ -35,7 +35,7 @@ pub struct Wiring {
     region: RegionName,
     unmatched_allowed: bool,
     limits: CallerLimits,
-    receipts: Receipts,
+    pub receipts: Receipts,
     redaction: Redaction,
     drain_within: Duration,
     liveness: Duration,
