@@ -6,6 +6,7 @@ mod cluster;
 pub mod denials;
 mod erasure;
 mod keep_events;
+mod lapses;
 mod lawful;
 pub mod layouts;
 mod ledger;

@@ -6,6 +6,7 @@ mod caps;
 mod corrections;
 mod credit;
 mod erasure;
+pub mod estimates;
 mod expiry;
 pub mod explanations;
 pub mod fixture;

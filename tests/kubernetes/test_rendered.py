@@ -234,6 +234,7 @@ def test_the_job_accepts_only_the_money_that_the_values_name() -> None:
 
     assert not {"--yes", "--max-at-stake"} & set(args({}))
     assert args({"maxAtStake": 50_000_000})[-2:] == ["--max-at-stake", "50000000"]
+    assert args({"maxAtStake": "any"})[-1] == "--yes"
 
 
 def test_other_policies_restart_the_member_unless_a_job_applies_them() -> None:

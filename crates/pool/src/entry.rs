@@ -4,6 +4,7 @@
 mod books;
 mod customers;
 mod erasures;
+mod estimates;
 mod gaps;
 mod recovery;
 
@@ -14,6 +15,7 @@ pub use customers::{
     UsageReport,
 };
 pub use erasures::{ConfirmErasures, Erase};
+pub use estimates::EstimateReport;
 pub use gaps::{GapReport, ReplicaFate};
 pub use recovery::{DescribeDataset, Gaps, GiveBack, OfferDataset, Recounted, SetBack, TakeOver};
 
@@ -195,6 +197,8 @@ pub enum Op {
     ConfirmErasures(ConfirmErasures),
     /// Gives the bucket that was corrected just before it in the entry a row of usage, if it has none.
     AddUsageRow(Box<Label>),
+    /// A region states which estimates it has opened and settled, and what their callers have told.
+    ReportEstimates(Box<EstimateReport>),
 }
 
 impl Op {
@@ -333,6 +337,8 @@ pub(super) const SHARES_LIMITS: u32 = 10;
 /// From this feature level on, `on_partition: keep` is the default with several regions too, a policy can say
 /// `limit_override: regional`, and the first rows of a policy that gets `usage` are marked.
 pub const SAFE_DEFAULTS: u32 = 11;
+/// From this feature level on, the pool knows open estimates, and keeps statements of credit.
+pub const HOLDS_ESTIMATES: u32 = 11;
 
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

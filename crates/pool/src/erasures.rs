@@ -5,6 +5,7 @@ use super::entry::{CustomerRefusal, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, SharedMap};
+use quorate_quota::estimates::{EstimateLabel, EstimatedCost, OpenEstimate};
 use quorate_quota::usage::{AdvanceLabel, Label, Values};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -181,9 +182,18 @@ impl ErasedNames {
         self.contains(CustomerId::in_bucket(bucket)) || values.entries().any(is_erased)
     }
 
+    /// The same for any bucket that an `estimate` has charged. Its request's id may have the name too.
+    pub(crate) fn in_estimate(&self, estimate: &OpenEstimate) -> bool {
+        let mut payers = estimate.costs.iter().flat_map(EstimatedCost::payers);
+        payers.any(|payer| self.in_values(payer.name, &payer.values))
+    }
+
     /// The same for a count with this encoded label.
     #[must_use]
     pub fn in_label(&self, bucket: BucketId, label: &[u8]) -> bool {
+        if let Some(EstimateLabel::Opened(estimate)) = EstimateLabel::decode(label) {
+            return self.in_estimate(&estimate);
+        }
         let of_advance = || AdvanceLabel::decode(label).map(|of| (of.credit.bucket, of.values));
         let decoded = Label::decode(label).map(|of| (of.bucket, of.values)).or_else(of_advance);
         let (bucket, values) = decoded.unwrap_or((bucket, Values::default()));

@@ -31,11 +31,13 @@ mod cluster;
 mod cluster_time;
 mod compression;
 mod corrections;
+mod credit_statements;
 mod customers;
 mod datasets;
 mod dated;
 mod entry;
 mod erasures;
+mod estimates;
 mod expiries;
 mod former_terms;
 mod former_ttls;
@@ -80,27 +82,31 @@ pub use cluster::Cluster;
 pub use cluster_time::ClockSample;
 pub use compression::compress;
 pub use corrections::Correction;
+pub use credit_statements::{CreditAccount, CreditMonth, CreditStatements, MONTHS_KEPT, Movements};
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use dated::{DATES_MAX, DatedCredit, DatedPart, Stage};
 pub use entry::{
     Ack, AckKept, AddRegion, AdvanceReport, Applied, Booking, COUNTS_EXACTLY, ChangeNote, ClockReport,
     Counted, CustomerChange, CustomerRefusal, DatedTopUp, DescribeDataset, EXPLAINS_LACKS, Entry,
-    FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport, Gaps, GatewayConfig, GiveBack, Join,
-    KEEPS_BOOKS, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest, LendReserve, NAMES_INCARNATIONS,
-    NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome,
-    RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId, RemoveRegion,
-    RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize, Restart, SAFE_DEFAULTS,
-    SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp, StandingAsk,
-    TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
+    EstimateReport, FEATURE_LEVEL, FollowGateway, FoundWithWitnesses, GapReport, Gaps, GatewayConfig,
+    GiveBack, HOLDS_ESTIMATES, Join, KEEPS_BOOKS, KEEPS_ROOM, Keeping, LEASES_STAY, LeaseRequest,
+    LendReserve, NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow,
+    PEER_LEVEL_MIN, PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted,
+    RegionId, RemoveRegion, RenewLiveness, ReplicaFate, ResetBucket, ResetNote, ResetRefusal, Resize,
+    Restart, SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies,
+    SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, UsageCount, UsageReport, WindowLeaseRequest,
 };
 pub use entry::{ConfirmErasures, Erase};
 pub use erasures::{ERASED_BUCKETS_MAX, ERASURES_MAX, ErasedNames, Erasure, Erasures};
+pub use estimates::{BookedChange, ESTIMATES_MAX, EstimateBooking};
 pub use former_terms::FormerTerms;
 pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
 pub use histories::{Corrected, HISTORY_MAX, HistoryChange};
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
-pub use legacy::formats::{PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13};
+pub use legacy::formats::{
+    PoolV4, PoolV5, PoolV7, PoolV8, PoolV9, PoolV10, PoolV11, PoolV12, PoolV13, PoolV14,
+};
 pub use limits::Limits;
 pub use members::{Member, MemberPhase, NAMES_MAX, NODE_IDS, REGIONS_MAX};
 pub use mix::{ClassSample, MIX_PARTS_MAX, Mix, MixPart, RegionDemand, ShareSample, Tenants, goes_by_rate};
@@ -134,13 +140,11 @@ pub use windows::Until;
 
 use advances::Advances;
 use apply::PauseList;
-use books::Books;
 use expiries::Expiries;
 use histories::Histories;
-use lost::Noting;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::Tenant;
+use quorate_quota::customers::{SharedMap, Tenant};
 use restore::Restore;
 use serde::{Deserialize, Serialize, Serializer};
 use split_corrections::SplitCorrections;
@@ -167,41 +171,32 @@ pub struct Pool {
     pauses: PauseList,
     expiries: Expiries,
     walks: Walks,
+    estimates: estimates::Estimates,
+    credit_statements: CreditStatements,
     erasures: Erasures,
     histories: Histories,
     split_corrections: SplitCorrections,
 }
 
-type Stored = (PoolV13, Books, Advances, PauseList, Expiries, Option<Noting>, Walks, OfCustomers);
-/// What feature level 11 keeps of what people do to customers.
+type Stored = (PoolV14, OfMoney, OfCustomers);
+type OfMoney = (SharedMap<BucketId, usage::Estimated>, estimates::Estimates, CreditStatements);
 type OfCustomers = (Erasures, Histories, SplitCorrections);
 
 impl Serialize for Pool {
     fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
-        let Self { limits, ledgers, advances, pauses, expiries, walks, .. } = self;
+        let of_money = (&self.usage.estimated, &self.estimates, &self.credit_statements);
         let of_customers = (&self.erasures, &self.histories, &self.split_corrections);
-        (self.v13_fields(), &limits.books, advances, pauses, expiries, &ledgers.noting, walks, of_customers)
-            .serialize(output)
+        (self.v14_fields(), of_money, of_customers).serialize(output)
     }
 }
 
 impl From<Stored> for Pool {
-    fn from((v13, books, advances, pauses, expiries, noting, walks, of_customers): Stored) -> Self {
-        let (erasures, histories, split_corrections) = of_customers;
-        let pool = Self::from(v13);
-        let (limits, ledgers) = (Limits { books, ..pool.limits }, Ledgers { noting, ..pool.ledgers });
-        Self {
-            limits,
-            ledgers,
-            advances,
-            pauses,
-            expiries,
-            walks,
-            erasures,
-            histories,
-            split_corrections,
-            ..pool
-        }
+    fn from((v14, of_money, (erasures, histories, split_corrections)): Stored) -> Self {
+        let (estimated, estimates, credit_statements) = of_money;
+        let mut pool =
+            Self { estimates, credit_statements, erasures, histories, split_corrections, ..v14.into() };
+        pool.usage.estimated = estimated;
+        pool
     }
 }
 

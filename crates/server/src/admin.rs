@@ -20,6 +20,7 @@ mod recovery;
 mod regions;
 mod search;
 mod source;
+mod statements;
 mod subscriptions;
 mod usage;
 
@@ -41,6 +42,7 @@ pub use source::{
     AdminSource, ApplyError, BucketError, EndGapsRequest, GiveBackRequest, HealthSource, MetricsFormat,
     PolicyChange, RegionAction, ResetError, ResetRequest, SetBackRequest,
 };
+pub use statements::{StatementQuery, StatementScan};
 pub use usage::{GAPS_HEADER, STALE_HEADER, UsageQuery, UsageScan};
 
 use super::callers::CallerTls;

@@ -28,7 +28,7 @@ policies:
 # Every upgrade, rollback or sync then makes `policies` the cluster's without a restart, and undoes changes from
 # elsewhere. Set it in one region.
 applyPolicies: false
-# How many tokens of customers such a change may void, give away or charge twice. Give it for one upgrade, by --set.
+# How many tokens of customers such a change may void, give away or charge twice, or `any`. Give it for one upgrade, by --set.
 maxAtStake: 0
 
 # Further keys of the region file, which win over the chart's: see docs/reference/region-file.md.

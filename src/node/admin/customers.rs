@@ -21,6 +21,7 @@ use quorate_server::admin::{
     ApplyError, AuditQuery, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, EraseRequest,
     Expected, ResetError, SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
 };
+use quorate_server::admin::{StatementQuery, StatementScan};
 use quorate_server::state::{
     AuditPage, CustomerActivity, CustomerErased, CustomerPage, CustomerState, CustomersChanged, ToppedUp,
     UnitState, rfc3339,
@@ -262,6 +263,11 @@ impl CustomerSource for MemberDaemon {
 
     fn audit(&self, query: AuditQuery) -> BoxFuture<'_, Result<AuditPage, ApplyError>> {
         super::audit::page(self, query).boxed()
+    }
+
+    fn statements(&self, query: StatementQuery) -> Result<StatementScan, ApplyError> {
+        let customer = query.customer.as_deref().map(|name| Shop::of(self).stored_name(name)).transpose()?;
+        super::statements::scan(self, StatementQuery { customer, ..query })
     }
 
     fn usage(&self, query: UsageQuery) -> Result<Box<dyn UsageScan>, ApplyError> {

@@ -100,8 +100,8 @@ pub async fn apply_policies(
 fn refusal_of(money: &[MoneyState]) -> String {
     let stakes = Vec::from_iter(money.iter().take(STAKES_NAMED_MAX).map(|stake| &*stake.text)).join(". ");
     format!(
-        "this changes what customers pay for. {stakes}. To accept that, add --yes or --max-at-stake to \
-         the command, or `max_at_stake=any` to the request"
+        "this changes what customers pay for. {stakes}. To accept that, add --yes to the command, or \
+         --max-at-stake if each of these has a sum, or `max_at_stake=any` to the request"
     )
 }
 

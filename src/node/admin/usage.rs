@@ -218,7 +218,7 @@ impl Selection {
         }
         let Some(limit) = self.limit(row) else { return false };
         let corrected = self.running_policy(row).and(self.corrected.get(&row.bucket));
-        let spent = row.used.max(0).saturating_sub(corrected.copied().unwrap_or(0));
+        let spent = (row.used - row.held).max(0).saturating_sub(corrected.copied().unwrap_or(0));
         let left = i128::from(limit) - i128::from(spent);
         (self.query.from.or(self.query.to).is_some() || self.running_policy(row).is_some())
             && self.above.is_none_or(|threshold| threshold.is_reached(spent, limit))
@@ -344,6 +344,8 @@ impl Selection {
             end: time(window.end),
             // Releases up to 0.5.0 could refund more than was charged.
             used: row.used.max(0),
+            held: row.held,
+            abandoned: row.abandoned,
             limit: self.limit(row),
             unit: self.policies.get(name).and_then(|policy| UnitState::of(policy)),
             is_final: row.is_final,

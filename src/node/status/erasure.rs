@@ -1,6 +1,7 @@
 //! Keeps erased names out of the events and the busiest buckets.
 
 use super::bucket::parse_bucket_id;
+use super::lapses::is_lapse;
 use super::state::describe;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::STALE_AFTER;
@@ -21,7 +22,7 @@ pub fn erase_events(daemon: &MemberDaemon) {
         (pool.erasures().last(), pool.erasures().after(seen).collect::<ErasedNames>())
     };
     if last > seen {
-        daemon.overview().data().journal.erase(last, |text| is_about(text, &names));
+        daemon.overview().data().journal.erase(last, |text| is_about(text, &names) || is_lapse(text));
         let feed = &daemon.overview().feed;
         feed.publish(quorate_server::admin::document(&describe(daemon)));
         feed.drop_messages();

@@ -124,6 +124,10 @@ async fn sell(admin: &Api, apis: &[Api]) {
     usage(admin, ("plan", NAME), &[900]).await;
     usage(admin, ("unsold", NAME), &[apis.len() as i64]).await;
     usage(admin, ("plan", "other"), &[30]).await;
+    // An open estimate has the name in its id.
+    let open = json!({"domain": "served", "attributes": {"customer": NAME}, "id": NAME, "estimate": true});
+    assert!(send(&apis[0], Method::POST, "/v1/check", &open, &[]).await.json()["open_ms"].is_u64());
+    lists(admin, "/v1/usage?policy=served", ("usage", &["/held"]), json!([[1]])).await;
 }
 
 #[tokio::test]

@@ -149,7 +149,7 @@ async fn a_name_that_is_misspelt_in_one_policy_is_noticed() {
         ((", cost: tokens", ""), "`plan` no longer charges the cost `tokens`"),
     ];
     for ((right, wrong), line) in without_a_sum {
-        let (code, told) = apply(sold.replace(right, wrong), "--max-at-stake=0").await;
+        let (code, told) = apply(sold.replace(right, wrong), "--max-at-stake=1000000").await;
         assert!(code == Some(1) && told.contains(line), "{told}");
         let (code, told) = apply(sold.replace(right, wrong), "--dry-run").await;
         assert!(code == Some(0) && told.matches(line).count() == 1, "{told}");

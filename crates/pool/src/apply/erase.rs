@@ -48,6 +48,8 @@ impl Pool {
     /// Drops the `customer` and its `rows` of usage. Every table that has a customer's name, notes or money
     /// needs a line here.
     fn erase_customer(&mut self, customer: CustomerId, names: &ErasedNames, rows: &[BucketId]) {
+        self.erase_estimates(names, rows);
+        self.credit_statements.erase(customer);
         for &bucket in rows {
             self.usage.erase_row(bucket);
             self.former_terms.forget_row(bucket);
@@ -118,6 +120,11 @@ impl Pool {
                     (self.erasures.due_in(report.region)?, AdvanceReport::clone(report));
                 report.counts.retain(|(label, _)| !names.in_values(label.credit.bucket, &label.values));
                 Op::ReportAdvances(Box::new(report))
+            }
+            Op::ReportEstimates(report) => {
+                let (names, mut report) = (self.erasures.due_in(report.region)?, report.clone());
+                report.opened.retain(|(_, estimate)| !names.in_estimate(estimate));
+                Op::ReportEstimates(report)
             }
             // A pause names no region, and its sender repeats it until the pool has it.
             Op::Pause(pauses) => {

@@ -12,6 +12,7 @@ impl Usage {
     }
 
     pub(crate) fn erase_row(&mut self, bucket: BucketId) {
+        self.estimated.remove_cow(&bucket);
         let Some(row) = self.rows.remove_cow(&RowKey::of(bucket)) else { return };
         match self.periods.get_mut_cow(&row.period) {
             Some(period) => period.rows = period.rows.saturating_sub(1),

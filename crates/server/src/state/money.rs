@@ -28,10 +28,10 @@ impl MoneyState {
     pub const DOUBLED: &str = "doubled";
     pub const LOWERED: &str = "lowered";
 
-    /// Whether these `stakes` come to more than `most` tokens. Only 0 refuses those without a sum.
+    /// Whether these `stakes` come to more than `most` tokens. One without a sum exceeds all but `u64::MAX`.
     #[must_use]
     pub fn exceed(stakes: &[Self], most: u64) -> bool {
-        let sum = stakes.iter().map(|stake| stake.amount).fold(0, u64::saturating_add);
-        sum > most || most == 0 && !stakes.is_empty()
+        let amount = |stake: &Self| if stake.amount == 0 { u64::MAX } else { stake.amount };
+        stakes.iter().map(amount).fold(0, u64::saturating_add) > most
     }
 }

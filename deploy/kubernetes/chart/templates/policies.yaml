@@ -14,7 +14,7 @@ a new ConfigMap, because one that a pod has mounted lags. Argo CD runs them as P
 {{- $check := dict "name" "check" "hooks" "pre-upgrade" "args" (list "validate" $file) }}
 {{- $apply := dict "name" "apply" "hooks" "post-upgrade,post-rollback" "callsMember" true }}
 {{- $args := list "policies" "apply" $file "--by" "helm" "--reason" $reason }}
-{{- with .Values.maxAtStake }}{{ $args = concat $args (list "--max-at-stake" (int64 . | toString)) }}{{ end }}
+{{- with .Values.maxAtStake }}{{ $args = concat $args (ternary (list "--yes") (list "--max-at-stake" (int64 . | toString)) (eq (toString .) "any")) }}{{ end }}
 {{- $_ := set $apply "args" $args }}
 {{- range ternary (list $check $apply) (list $check) .Values.applyPolicies }}
 {{- $name := print "quorate-" .name "-policies" }}

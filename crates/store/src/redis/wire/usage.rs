@@ -97,6 +97,7 @@ impl SessionKeys {
             Mark::Copied { ago } => (step(COPIED, ago.0), &[][..]),
             Mark::Final { drops_until } => (step(DROP, drops_until.unwrap_or_default().0), &buckets[..]),
             Mark::Erased => (step(ERASE, 0), &[][..]),
+            Mark::Obsolete => (step(DROP, -1), &buckets[..]),
         };
         for count in counts {
             rest.extend_from_slice(&count.bucket.0);
