@@ -5,55 +5,23 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from threading import Thread
-from typing import Any
 
 import anyio
 import pytest
+from both_clients import KINDS, Make, clients_of
 from processes import eventually
-from quorate import AsyncClient, Client, QuorateError, sync, tally
+from quorate import AsyncClient, Client, QuorateError
 from support import DEAD_URL, Link, Regions
 
 ESTIMATE = {"tokens": 4000}
-
-
-class Blocking:
-    """Lets one test drive `AsyncClient` and its metered calls as it drives `Client`."""
-
-    def __init__(self, inner: object, loop: asyncio.AbstractEventLoop) -> None:
-        self._inner, self._loop = inner, loop
-
-    def __getattr__(self, name: str) -> Any:
-        found = getattr(self._inner, name)
-        if not asyncio.iscoroutinefunction(found):
-            return found
-
-        def run(*arguments: Any, **options: Any) -> Any:
-            result = asyncio.run_coroutine_threadsafe(found(*arguments, **options), self._loop).result(60)
-            return Blocking(result, self._loop) if name == "begin" else result
-
-        return run
-
-
-Make = Callable[..., Client]
 #: The requests and the tokens that are billed, and the permits that are held.
 Books = Callable[[], tuple[int, int, int]]
 
 
-@pytest.fixture(params=["blocking", "async"])
+@pytest.fixture(params=KINDS)
 def make(request: pytest.FixtureRequest, link: Link) -> Iterator[Make]:
-    loop, clients = asyncio.new_event_loop(), []
-    Thread(target=loop.run_forever, daemon=True).start()
-
-    def make(url: str = link.url, on_failure: Any = "closed", **options: Any) -> Any:
-        kind = Client if request.param == "blocking" else AsyncClient
-        clients.append(Blocking(kind(url, on_failure=on_failure, **options), loop))
-        return clients[-1]._inner if kind is Client else clients[-1]
-
-    yield make
-    for client in clients:
-        client.close()
-    loop.call_soon_threadsafe(loop.stop)
+    with clients_of(request.param, link.url) as make:
+        yield make
 
 
 @pytest.fixture
@@ -162,36 +130,13 @@ def test_closing_the_client_ends_its_calls(make: Make, values: dict[str, str], b
 def test_an_end_outlasts_an_outage(
     make: Make, link: Link, values: dict[str, str], books: Books, caplog: pytest.LogCaptureFixture
 ) -> None:
-    call = make().begin("chat", values, costs=ESTIMATE, id="call-7-" + values["customer"][:8])
+    call = make().begin("chat", values, costs=ESTIMATE)
     call.add({"tokens": 8})
     link.is_down = True
     assert not call.end() and books() == (1, 4000, 1)
     link.is_down = False
     eventually(lambda: books() == (1, 8, 0))
-    (line,) = caplog.messages
-    assert "call-7-" in line and "{'tokens': 8}" in line and values["customer"] not in line
-
-
-def test_an_end_gives_up_in_time(
-    make: Make, link: Link, values: dict[str, str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tally, "DOUBT_MAX", 2.5)
-    call = make().begin("chat", values, costs=ESTIMATE)
-    link.is_down = True
-    assert not call.end()
-    eventually(lambda: "giving up" in caplog.text)
-
-
-def test_few_calls_go_on_trying(
-    link: Link, values: dict[str, str], books: Books, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sync, "RETRIES_MAX", 1)
-    with Client(link.url, on_failure="closed") as client:
-        calls = [client.begin("chat", values, costs=ESTIMATE) for _ in range(2)]
-        link.is_down = True
-        assert not any(call.end() for call in calls)
-        link.is_down = False
-    assert books() == (2, 4000, 1) and "giving up" in caplog.text
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize("pause", [0, 2])
@@ -209,7 +154,7 @@ def test_a_call_that_failed_open_is_billed_once(
 def test_a_call_that_failed_closed_is_refunded(make: Make, link: Link, values: dict[str, str], books: Books) -> None:
     link.losses = 3
     assert make().begin("chat", values, costs=ESTIMATE).decision.status == 503
-    eventually(lambda: link.calls == 6 and books() == (0, 0, 0))
+    eventually(lambda: link.calls == 7 and books() == (0, 0, 0))
 
 
 def test_a_call_that_failed_closed_can_be_repeated_by_its_id(
@@ -251,8 +196,9 @@ def test_a_report_is_charged_once_even_if_it_does_not_fit(
     client, link.losses = make(), 2
     assert client.report("chat", values) and client.report("chat", values, cost=2, costs={"tokens": 10**8})
     assert books() == (3, 10**8 + 1, 0) and not client.check("chat", values).allowed
-    assert not make(DEAD_URL, "open").report("chat", values, costs={"tokens": 17})
-    assert 'the report {"cost": 0, "costs": {"tokens": 17}}' in caplog.text
+    assert not (absent := make(DEAD_URL, "open", timeout=0.5)).report("chat", values, costs={"tokens": 17})
+    absent.close()
+    assert '"cost": 0, "costs": {"tokens": 17}' in caplog.text
 
 
 def test_a_release_that_fails_is_logged(link: Link, values: dict[str, str], caplog: pytest.LogCaptureFixture) -> None:
@@ -297,7 +243,7 @@ def test_a_refusal_that_nobody_waits_for_is_logged(
                 await client.settle(decision, {"tokens": -1})
 
     asyncio.run(work())
-    assert 'has not confirmed the settlement {"costs": {"tokens": -1}}' in caplog.text
+    assert "has not confirmed the settlement" in caplog.text and '"costs": {"tokens": -1}}' in caplog.text
 
 
 def test_a_task_that_is_cancelled_while_it_begins(link: Link, values: dict[str, str], books: Books) -> None:

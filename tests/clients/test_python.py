@@ -35,16 +35,18 @@ def test_without_a_decision_the_choice_decides_within_the_timeout(regions: Regio
     for url in (f"http://127.0.0.1:{free_ports()}", regions.links[0].url):
         closed = Client(url, on_failure="closed", timeout=0.3).check("app", {"customer": customer})
         assert (closed.allowed, closed.status, closed.decided) == (False, 503, False)
-        opened = Client(url, on_failure="open", timeout=0.3).check("app", {"customer": customer})
+        with Client(url, on_failure="open", timeout=0.3) as client:
+            opened = client.check("app", {"customer": customer})
         assert (opened.allowed, opened.status, opened.decided) == (True, 200, False)
 
 
 def test_a_request_that_failed_open_reports_what_it_used(regions: Regions, customer: str) -> None:
-    absent = Client(f"http://127.0.0.1:{free_ports()}", on_failure="open")
-    decision = absent.check("llm", {"customer": customer}, costs={"tokens": 600})
-    assert not absent.settle(decision, {"tokens": 70})
-    back = Client(regions.urls[0], on_failure="open")
-    assert back.settle(decision, {"tokens": 70}) and back.settle(decision, {"tokens": 70})
+    regions.links[0].is_down = True
+    with Client(regions.links[0].url, on_failure="open") as client:
+        decision = client.check("llm", {"customer": customer}, costs={"tokens": 600})
+        assert not client.settle(decision, {"tokens": 70})
+        regions.links[0].is_down = False
+        eventually(lambda: client.settle(decision, {"tokens": 70}))
     eventually(lambda: regions.used("tokens", customer) == 70)
 
 
@@ -87,7 +89,7 @@ def test_a_misspelt_cost_that_passed_in_an_outage_is_logged(
         regions.links[0].is_down = False
         call.add({"token": 70})
         assert not call.end()
-    assert 'Quorate has not confirmed the report {"cost": 0, "costs": {"token": 70}}' in caplog.text
+    assert "Quorate has not confirmed the settlement" in caplog.text and '"costs": {"token": 70}' in caplog.text
 
 
 @pytest.mark.parametrize("url", ["", "localhost:8000", "http://"])
@@ -97,7 +99,7 @@ def test_a_url_that_no_call_could_reach_is_refused(url: str) -> None:
 
 
 def test_the_log_says_why_a_request_failed_open(caplog: pytest.LogCaptureFixture) -> None:
-    Client(f"http://127.0.0.1:{free_ports()}", on_failure="open").check("app", {"customer": "a"})
+    Client(DEAD_URL, on_failure="open").check("app", {"customer": "a"}, cost=0)
     assert "fails open" in caplog.text and "refused" in caplog.text
 
 
@@ -235,7 +237,7 @@ def test_a_request_without_a_policy_is_logged_once(regions: Regions, caplog: pyt
             assert client.check(domain, {"op": "secret", "customer": "secret"}).allowed
             assert client.wait(domain, {"customer": "secret too", "op": "secret"}, within=0).allowed
     asyncio.run(ask())
-    Client(DEAD_URL, on_failure="open").check("crowd", {"customer": "secret"})
+    Client(DEAD_URL, on_failure="open").check("crowd", {"customer": "secret"}, cost=0)
     misspelt, wrong_key = (line for line in caplog.messages if "No policy" in line)
     assert '"crwod" with the keys ["customer", "op"]' in misspelt and '"crowd" with the keys ["tenant"]' in wrong_key
     assert "secret" not in caplog.text

@@ -2,24 +2,20 @@
 
 import asyncio
 import ssl
-import threading
 import time
 from collections.abc import AsyncIterator, Coroutine, Sequence
-from contextlib import asynccontextmanager, closing, suppress
-from functools import partial
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Self, TypeVar
 
 from . import protocol
 from .aio_http import Connections
-from .corrections import Correction
+from .background import Background
 from .metering import AsyncMeteredCall
+from .outcome import Outcome
 from .protocol import Attributes, Costs, Decision, Id, Json, OnFailure, Permit, Receipt, Reply
 from .regions import Attempt, Call, Regions
-from .tally import Means, Post, Steps, Tally, advance
+from .tally import Tally
 from .turns import Lines, Turn
-
-#: How many metered calls may go on trying to end while Quorate is away.
-RETRIES_MAX = 10_000
 
 T = TypeVar("T")
 
@@ -30,6 +26,8 @@ class AsyncClient:
     It sends at most half of `ulimit -n` calls at once. Those that it cannot send in time are denied even with `open`,
     unless the calls that it did send got no answer either. A settlement, refund, report, pause or release that has
     begun is still sent if its task is cancelled, or its event loop ends.
+
+    Settlements, reports and all that a metered call sends after its admission go out from a few threads of the client.
     """
 
     def __init__(
@@ -47,16 +45,23 @@ class AsyncClient:
         self._http = Connections()
         self._lines = Lines()
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._means = Means(self._settings, self._regions, threading.Semaphore(RETRIES_MAX))
-        #: The tasks that `close` waits for, each with its metered call if it has one.
-        self._owed: dict[asyncio.Task[Any], Tally | None] = {}
+        self._background = Background(self._settings, self._regions)
+        #: The tasks that `close` waits for.
+        self._owed: set[asyncio.Task[Any]] = set()
 
     async def check(
-        self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None, id: Id | None = None
+        self,
+        domain: str,
+        attributes: Attributes,
+        *,
+        cost: int = 1,
+        costs: Costs | None = None,
+        id: Id | None = None,
+        estimate: bool = False,
     ) -> Decision:
         """Charges all matching limits, or none. With an `id` of your own, you may repeat it for 60 s."""
-        request = protocol.charge(domain, attributes, cost, costs, id)
-        return await self._charge("/v1/check", request)
+        request = protocol.charge(domain, attributes, cost, costs, id, estimate)
+        return await self._charge("/v1/check", request, id is not None)
 
     async def wait(
         self,
@@ -69,7 +74,7 @@ class AsyncClient:
         id: Id | None = None,
     ) -> Decision:
         """Like `check`, but waits up to `within` seconds for its turn. If it gives up, it returns the last denial."""
-        turn = Turn(protocol.charge(domain, attributes, cost, costs, id), within)
+        turn = Turn(protocol.charge(domain, attributes, cost, costs, id), within, has_own_id=id is not None)
         if not self._lines.holds_up(turn):
             await self._ask(turn)
         if not turn.goes_on:
@@ -86,9 +91,9 @@ class AsyncClient:
     ) -> AsyncMeteredCall:
         """Charges `costs` as an estimate and takes permits. The call's `end` settles and releases them."""
         request, loop = protocol.estimate(domain, attributes, cost, costs, id), asyncio.get_running_loop()
-        tally = Tally(self._means, request, has_own_id=id is not None, run=partial(self._start, loop, request))
+        tally = Tally(self._background, request, has_own_id=id is not None, owner=loop)
         admitted: asyncio.Future[None] = loop.create_future()
-        self._owe(self._meter(tally, request, admitted), tally)
+        self._owe(self._meter(tally, request, admitted))
         try:
             await admitted
         except asyncio.CancelledError:
@@ -107,18 +112,20 @@ class AsyncClient:
     ) -> bool:
         """Charges what has been used, even if it does not fit. Returns whether Quorate has confirmed that.
 
-        `cost` is 1 by default, but 0 with `costs`. Only an `id` makes it safe to repeat.
+        `cost` is 1 by default, but 0 with `costs`. If Quorate does not answer, the client keeps the report and sends it
+        later. So never repeat one without an `id`. With one you may, for a day.
         """
-        return await self._shield(self._report(protocol.report(domain, attributes, cost, costs, id)))
+        request = protocol.report(domain, attributes, cost, costs, id)
+        self._probe(request)
+        return await self._shield(_outlasting(self._background.report(request, has_own_id=id is not None)))
 
     async def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat."""
-        return await self._shield(self._correct(decision, *protocol.settlement(decision, costs)))
+        return await self._shield(_outlasting(self._background.correct(decision, costs)))
 
     async def refund(self, decision: Decision) -> bool:
         """Like `settle`, but gives back all that was charged."""
-        call = protocol.refund(decision)
-        return call is not None and await self._shield(self._correct(decision, *call))
+        return await self._shield(_outlasting(self._background.correct(decision, None)))
 
     async def pause(self, domain: str, attributes: Attributes, *, seconds: float) -> bool:
         """Stops the matching buckets of policies with `pause_max`. Returns whether Quorate has confirmed a pause."""
@@ -126,11 +133,19 @@ class AsyncClient:
 
     @asynccontextmanager
     async def hold(
-        self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None, id: Id | None = None
+        self,
+        domain: str,
+        attributes: Attributes,
+        *,
+        cost: int = 1,
+        costs: Costs | None = None,
+        id: Id | None = None,
+        estimate: bool = False,
     ) -> AsyncIterator[Permit]:
         """Like `check`, and also takes permits, which it renews until the block ends or is cancelled."""
+        request = protocol.charge(domain, attributes, cost, costs, id, estimate)
         # Tasks of their own acquire and release, so that a cancellation at any point leaks nothing.
-        acquired = asyncio.create_task(self._acquire(protocol.charge(domain, attributes, cost, costs, id)))
+        acquired = asyncio.create_task(self._acquire(request, has_own_id=id is not None))
         done = asyncio.Event()
         keeper = self._spawn(self._keep(acquired, done))
         try:
@@ -138,16 +153,17 @@ class AsyncClient:
         finally:
             done.set()
             if not keeper.done():
-                self._owed[keeper] = None
+                self._owed.add(keeper)
             await asyncio.shield(keeper)
 
     async def close(self) -> None:
-        """Ends this loop's metered calls that are still open, waits for all that is on its way, and disconnects."""
+        """Ends this loop's metered calls that are still open, sends all that is kept, and disconnects."""
         loop = asyncio.get_running_loop()
-        while owed := {task: tally for task, tally in self._owed.copy().items() if task.get_loop() is loop}:
-            for tally in filter(None, owed.values()):
-                tally.hurry()
+        while owed := [task for task in self._owed.copy() if task.get_loop() is loop]:
             await asyncio.wait(owed)
+        if not self._background.is_idle:
+            await asyncio.to_thread(self._background.close, lambda owner: owner is loop or _is_closed(owner))
+        self._background.sender.close()
         await self._http.close()
 
     async def __aenter__(self) -> Self:
@@ -164,10 +180,10 @@ class AsyncClient:
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
-        self._owed.pop(task, None)
+        self._owed.discard(task)
 
-    def _owe(self, work: Coroutine[None, None, T], tally: Tally | None = None) -> asyncio.Task[T]:
-        self._owed[task := self._spawn(work)] = tally
+    def _owe(self, work: Coroutine[None, None, T]) -> asyncio.Task[T]:
+        self._owed.add(task := self._spawn(work))
         return task
 
     async def _shield(self, work: Coroutine[None, None, T]) -> T:
@@ -175,49 +191,28 @@ class AsyncClient:
         return await asyncio.shield(self._owe(work))
 
     async def _meter(self, tally: Tally, request: Json, admitted: asyncio.Future[None]) -> None:
-        call, asked_at = self._regions.anywhere(), time.monotonic()
+        call = self._regions.anywhere()
         try:
             self._probe(request)
-            reply = await self._deliver(call, "/v1/acquire" + self._settings.query, request, tally)
-            tally.admit(self._settings.decision(request, reply), call, asked_at)
+            reply = await self._deliver(call, "/v1/acquire" + self._settings.query, request)
+            tally.admit(self._settings.decision(request, reply), call)
         except Exception as error:
             if not admitted.done():
                 admitted.set_exception(error)
             return
         if not admitted.done():
             admitted.set_result(None)
-        if tally.has_work:
-            await self._run(tally, tally.steps())
+        elif tally.is_over:
+            await _outlasting(tally.outcome)
 
-    def _start(self, loop: asyncio.AbstractEventLoop, request: Json, tally: Tally, steps: Steps[None]) -> None:
-        """Any thread may call it."""
-        try:
-            loop.call_soon_threadsafe(lambda: self._owe(self._run(tally, steps), tally))
-        except RuntimeError:
-            protocol.log_unconfirmed(request, f"the costs {tally.used()}", "some came after its event loop had closed")
-
-    async def _run(self, tally: Tally, steps: Steps[None]) -> None:
-        loop, alarm, reply = asyncio.get_running_loop(), asyncio.Event(), None
-        tally.wake = lambda: loop.is_closed() or loop.call_soon_threadsafe(alarm.set)
-        with closing(steps):
-            while step := advance(steps, reply):
-                if isinstance(step, Post):
-                    reply = await self._deliver(*step, tally)
-                else:
-                    await _sleep(step.seconds, alarm, tally)
-
-    async def _deliver(self, call: Call, path: str, body: Json, tally: Tally | None = None) -> Reply:
+    async def _deliver(self, call: Call, path: str, body: Json) -> Reply:
         """Like `_post`, for a task of the client's own, which only the end of its loop cancels."""
         try:
             return await self._post(call, path, body)
         except asyncio.CancelledError:
-            _outlast_the_loop(tally)
+            _outlast_the_loop()
             call.note_cancellation()
             return await self._post(call, path, body)
-
-    async def _report(self, request: Json) -> bool:
-        self._probe(request)
-        return self._settings.is_reported(request, await self._deliver(self._regions.anywhere(), "/v1/report", request))
 
     async def _pause(self, request: Json) -> bool:
         self._probe(request)
@@ -234,12 +229,12 @@ class AsyncClient:
 
     async def _ask(self, turn: Turn) -> None:
         call = turn.next_call(self._regions)
-        turn.note(call, await self._charge("/v1/check", turn.request, call))
+        turn.note(call, await self._charge("/v1/check", turn.request, turn.has_own_id, call))
         self._lines.dismiss_behind(turn)
 
-    async def _acquire(self, request: Json) -> Permit:
+    async def _acquire(self, request: Json, *, has_own_id: bool) -> Permit:
         asked_at = time.monotonic()
-        return Permit(await self._charge("/v1/acquire", request), asked_at)
+        return Permit(await self._charge("/v1/acquire", request, has_own_id), asked_at)
 
     async def _keep(self, acquired: asyncio.Task[Permit], done: asyncio.Event) -> None:
         await asyncio.wait([acquired])
@@ -271,18 +266,13 @@ class AsyncClient:
     async def _post_handle(self, path: str, permit: Permit) -> Reply:
         return await self._post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
 
-    async def _correct(self, decision: Decision, path: str, body: Json) -> bool:
-        correction = Correction(decision, body)
-        if (result := correction.earlier_result()) is not None:
-            return result
-        call = self._regions.only(decision.url, may_repeat=correction.may_repeat)
-        reply = await self._deliver(call, path, body)
-        return correction.result(reply, may_have_counted=call.maybe_charged_in is not None)
-
-    async def _charge(self, path: str, request: Json, call: Call | None = None) -> Decision:
+    async def _charge(self, path: str, request: Json, has_own_id: bool, call: Call | None = None) -> Decision:
         self._probe(request)
-        reply = await self._post(call or self._regions.anywhere(), path + self._settings.query, request)
-        return self._settings.decision(request, reply)
+        call = call or self._regions.anywhere()
+        decision = self._settings.decision(request, await self._post(call, path + self._settings.query, request))
+        if not decision.decided and decision.allowed:
+            self._background.bill_later(decision, path, call, has_own_id=has_own_id)
+        return decision
 
     def _probe(self, request: Json) -> None:
         for probe in self._regions.due_probes():
@@ -302,19 +292,20 @@ class AsyncClient:
         return reply
 
 
-async def _sleep(seconds: float | None, alarm: asyncio.Event, tally: Tally) -> None:
+async def _outlasting(outcome: Outcome) -> bool:
+    """For a task of the client's own, which only the end of its loop cancels."""
     try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await alarm.wait()
+        return await asyncio.wrap_future(outcome)
     except asyncio.CancelledError:
-        _outlast_the_loop(tally)
-    alarm.clear()
+        _outlast_the_loop()
+        return await asyncio.wrap_future(outcome)
 
 
-def _outlast_the_loop(tally: Tally | None) -> None:
-    """A loop that ends cancels all its tasks, and then waits for them. So this one has time for a last round."""
+def _outlast_the_loop() -> None:
+    """A loop that ends cancels all its tasks, and then waits for them. So this one has time to finish."""
     if task := asyncio.current_task():
         task.uncancel()
-    if tally:
-        tally.hurry()
+
+
+def _is_closed(loop: object) -> bool:
+    return isinstance(loop, asyncio.AbstractEventLoop) and loop.is_closed()

@@ -50,7 +50,7 @@ class QuorateMiddleware:
 
     A request that you have settled is not refunded. Nor is one whose caller has hung up, since that may have caused the
     failure. If several middlewares limit a request, `X-RateLimit-*` describe the limit that denies, or else the one
-    with the least left.
+    with the least left. When the server shuts down, it closes the client, which sends what it has kept.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class QuorateMiddleware:
         if self._refunds_failures:
             watch_from_outside(scope)
         if scope["type"] not in REQUESTS:
-            return await self._app(scope, receive, send)
+            return await self._app(scope, receive, _closing(send, self._client))
         with Request.of(scope) as request:
             attributes = self._attributes(scope) if scope["type"] in self._counted else None
             if inspect.isawaitable(attributes):
@@ -153,7 +153,7 @@ class MeteringMiddleware:
         if self._refunds_failures:
             watch_from_outside(scope)
         if scope["type"] not in REQUESTS:
-            return await self._app(scope, receive, self._closing(send))
+            return await self._app(scope, receive, _closing(send, self._client))
         with Request.of(scope) as request:
             caller = Caller(scope, receive, _with_headers(send, request), is_watched=self._refunds_failures)
             scope[CALLS] = calls = _Calls(self._client, request, caller.send)
@@ -174,14 +174,6 @@ class MeteringMiddleware:
         if calls.denial and calls.owes_denial:
             calls.request.is_denied = True
             await _deny(scope, receive, calls.send, calls.denial, self._on_denied)
-
-    def _closing(self, send: Send) -> Send:
-        async def close_and_send(message: Message) -> None:
-            if message["type"].startswith("lifespan.shutdown."):
-                await self._client.close()
-            await send(message)
-
-        return close_and_send
 
 
 async def begin(
@@ -267,6 +259,17 @@ class _Calls:
             for decision in decisions:
                 message = with_limits(message, decision, self.request.decisions)
         await self._send(message)
+
+
+def _closing(send: Send, client: AsyncClient) -> Send:
+    """A server that a signal has stopped may end its process without the client's handler for the exit."""
+
+    async def close_and_send(message: Message) -> None:
+        if message["type"].startswith("lifespan.shutdown."):
+            await client.close()
+        await send(message)
+
+    return close_and_send
 
 
 def _with_headers(send: Send, request: Request, decision: Decision | None = None) -> Send:

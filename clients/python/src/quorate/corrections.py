@@ -1,33 +1,107 @@
-"""Keeps a settlement or refund from counting twice where the region has no room to remember its id."""
+"""A settlement or refund, which counts once however the region has remembered its check."""
 
-from .protocol import Decision, Json, Reply, is_confirmed, lacks_store
+import time
+from concurrent.futures import Future
+from functools import partial
+from http import HTTPStatus
+
+from . import protocol
+from .outbox import Outbox
+from .outbox_entry import AGE_MAX, REPORT_LIFE, Entry
+from .outcome import Outcome
+from .protocol import Costs, Decision, Json, Reply
+
+#: The note of a decision that has its first correction, if Quorate would not know a second one for a repeat.
+FIRST = "first correction"
 
 
 class Correction:
-    """One call of `settle` or `refund`. Nothing here does I/O."""
+    def __init__(
+        self, outbox: Outbox, costs: Costs | None, *, checked_at: float | None = None, told: Costs | None = None
+    ) -> None:
+        """Without `costs` it is a refund. A metered call also gives the time of its check, and its last progress."""
+        self.costs = None if costs is None else dict(costs)
+        self._outbox, self._told = outbox, told
+        self._checked_at = time.monotonic() if checked_at is None else checked_at
+        #: The notes that have it as their first.
+        self._first_in: list[Json] = []
+        self.outcome = Outcome()
+        #: Gets the last answer, or `None` if there will be none.
+        self.done = Future[Reply | None]()
 
-    def __init__(self, decision: Decision, body: Json) -> None:
-        self.body, self._decision = body, decision
-        self._is_confirmed = False
-        #: A region that could not remember the check is likely to count each attempt.
-        self.may_repeat = decision.answer.get("remembered") is not False or lacks_store(decision.answer)
+    def send(self, decision: Decision) -> None:
+        """For a decision that Quorate has made."""
+        call = protocol.refund(decision) if self.costs is None else protocol.settlement(decision, self.costs)
+        if call is None:
+            # A metered call then has the bill that it wants.
+            self.outcome.tell(self._told is not None)
+            return self.end(None)
+        (path, body), may_repeat = call, protocol.remembers_ids(decision)
+        life, at = AGE_MAX if "receipt" in body else REPORT_LIFE, self._checked_at
+        entry = Entry(self.what, path, body, decision.request, decision.url, life, at, may_repeat=may_repeat)
+        if (not may_repeat or FIRST in decision.notes) and not self.is_first(decision):
+            return
+        entry = self._outbox.send(entry, self.outcome.delay)
+        entry.done.add_done_callback(partial(self._note_answer, decision, entry))
 
-    def earlier_result(self) -> bool | None:
-        """What to return instead of sending, if an earlier call may have counted. Otherwise it must be sent."""
-        held = self._decision.unremembered
-        first = held.get("first", self) if self.may_repeat else held.setdefault("first", self)
-        return None if first is self else first.body == self.body and first._is_confirmed
+    def is_first(self, decision: Decision) -> bool:
+        """If it is not, it ends with what is known of the first."""
+        first: Correction = decision.notes.setdefault(FIRST, self)
+        if first is self:
+            self._first_in.append(decision.notes)
+        else:
+            is_same = first.costs == self.costs
+            first.outcome.add_done_callback(lambda _: self.end(first._reply if is_same else None))
+        return first is self
 
-    def result(self, reply: Reply, *, may_have_counted: bool) -> bool:
-        held = self._decision.unremembered
-        if reply.status == 200 and reply.body.get("remembered") is False:
-            held.setdefault("first", self)
-        elif not self.may_repeat and (reply.is_final or not may_have_counted):
-            self.withdraw()
-        self._is_confirmed = is_confirmed(self._decision.request, self.body, reply)
-        return self._is_confirmed
+    def report(self, entry: Entry) -> None:
+        """Sends the difference from what was charged."""
+        if entry.may_be_summed and self._outbox.is_waiting:
+            return self.join(self._outbox.keep(entry))
+        self._follow(self._outbox.send(entry, self.outcome.delay))
 
-    def withdraw(self) -> None:
-        """Lets a later call be sent, because this one has not counted."""
-        if not self.may_repeat:
-            del self._decision.unremembered["first"]
+    def join(self, total: Entry) -> None:
+        """For a difference that is part of a sum. A sum that waits may have any number, so it remembers none."""
+        if self._outbox.is_waiting:
+            return self.end(None)
+        self._follow(total)
+        self._outbox.hurry(total, self.outcome.delay)
+
+    def end(self, reply: Reply | None) -> None:
+        # A refused one has not counted, so another may follow.
+        for notes in self._first_in if reply and reply.status != HTTPStatus.OK else ():
+            notes.pop(FIRST, None)
+        self.done.set_result(reply)
+        self.outcome.note(reply)
+
+    @property
+    def _reply(self) -> Reply | None:
+        return self.done.result() if self.done.done() else None
+
+    @property
+    def what(self) -> str:
+        return "the refund" if self.costs is None else "the settlement"
+
+    def _follow(self, entry: Entry) -> None:
+        entry.done.add_done_callback(lambda done: self.end(done.result()))
+
+    def _note_answer(self, decision: Decision, entry: Entry, done: Future[Reply | None]) -> None:
+        reply = done.result()
+        if reply and reply.body.get("settled") is False:
+            return self._replace_forgotten(decision, entry)
+        if reply and reply.body.get("remembered") is False:
+            decision.notes.setdefault(FIRST, self)
+        self.end(reply)
+
+    def _replace_forgotten(self, decision: Decision, settlement: Entry) -> None:
+        """A report of the difference does the same, but only if the receipt has never been settled."""
+        request = decision.request
+        billed: Json = request
+        if "open_ms" in decision.answer and "costs" in request:
+            billed = {**request, "costs": dict.fromkeys(request["costs"], 0) | dict(self._told or {})}
+        body = protocol.difference(request, billed, self.costs)
+        entry = Entry(self.what, "/v1/report", body, request, decision.url, happened_at=self._checked_at)
+        if self._told is not None and not settlement.is_in_doubt:
+            return self.report(entry)
+        self._outbox.warn(entry, "its receipt is forgotten. The difference is due unless it was settled before")
+        self.end(None)

@@ -6,8 +6,7 @@ from typing import Any
 
 from .aio import AsyncClient
 from .metering import AsyncMeteredCall
-from .protocol import Attributes, Costs, Decision, QuorateError
-from .tally import COST_MAX
+from .protocol import COST_MAX, Attributes, Costs, Decision, QuorateError
 
 NOTHING: Costs = {"tokens": 0, "usd_micros": 0}
 #: Attributes, as a key.
@@ -28,8 +27,6 @@ class Bill:
     async def begin(self, attributes: Attributes, estimate: Costs) -> AsyncMeteredCall:
         call = await self._client.begin(self._domain, attributes, costs=estimate)
         if call.decision.allowed:
-            # It stays if the proxy shuts down first.
-            call.set(estimate)
             self.metered, self._account = call, frozenset(attributes.items())
         return call
 
@@ -56,7 +53,7 @@ class Bill:
             if not is_own and await self._report(account, costs, cost=int(owes_request and not is_moved)):
                 is_moved = owes_request
             elif account not in self._reported:
-                # A metered call keeps trying while Quorate is away, so it also takes what could not be reported.
+                # The metered call also takes what Quorate has refused as a report.
                 own.update(costs)
         if is_moved and not any(own.values()):
             await self.withdraw()
@@ -81,9 +78,9 @@ class Bill:
         costs = {name: total[name] - earlier[name] for name in NOTHING}
         if not cost and not any(costs.values()):
             return True
-        # The client logs a failure.
+        # The client logs a refusal, and keeps a report that gets no answer.
         with suppress(QuorateError):
-            if await self._client.report(self._domain, dict(account), cost=cost, costs=costs):
-                self._reported[account] = dict(total)
-                return True
+            await self._client.report(self._domain, dict(account), cost=cost, costs=costs)
+            self._reported[account] = dict(total)
+            return True
         return False

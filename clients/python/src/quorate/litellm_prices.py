@@ -5,8 +5,7 @@ from dataclasses import dataclass, field
 
 from .estimate import Estimate
 from .litellm_models import Model
-from .protocol import LOG, Costs
-from .tally import COST_MAX
+from .protocol import COST_MAX, LOG, Costs
 from .usage import Usage
 
 #: How many warnings are logged. Callers may choose the names of models.

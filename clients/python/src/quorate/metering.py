@@ -3,7 +3,6 @@
 import asyncio
 import weakref
 from collections.abc import Iterable
-from concurrent import futures
 from typing import Self
 
 from .protocol import Costs, Decision
@@ -14,7 +13,7 @@ class _Metered:
     def __init__(self, tally: Tally) -> None:
         self._tally = tally
         # A generator that nobody starts never runs its `finally`.
-        weakref.finalize(self, tally.abandon)
+        weakref.finalize(self, tally.abandon).atexit = False
 
     @property
     def decision(self) -> Decision:
@@ -45,12 +44,12 @@ class MeteredCall(_Metered):
     `add` and `set` take whole numbers from 0 up, for the costs that the estimate names. A denied call takes none, and
     need not be ended.
 
-    - If Quorate does not answer at the end, the client keeps trying for 45 s, unless the process exits first. It does
-      so for up to 1,000 calls at once, or 10,000 in `AsyncClient`.
+    - The client tells Quorate the costs so far, every 5 s if they have changed. If the process dies, the estimate
+      lapses after the region's `receipts.ttl`, and only those costs are billed. So add only what has been used.
+    - If Quorate does not answer at the end, the client keeps the settlement for 48 hours.
     - If the answer to `begin` is lost, the client asks again in the background. A call that `open` let run is billed
-      once. One that `closed` denied is refunded, unless it has your own `id`, which you may repeat.
-    - A call without a receipt, as after the region's `receipts.ttl`, reports the difference from its estimate. That
-      counts in the window in which the call ends, and returns no credit once a quota's window has ended.
+      its true costs, once. One that `closed` denied is refunded, unless it has your own `id`, which you may repeat.
+    - A call without a receipt, as when Redis has no room for one, reports the difference from its estimate.
     - A call that is garbage-collected before its end is ended then, with a warning.
     """
 
@@ -73,8 +72,7 @@ class MeteredCall(_Metered):
 
     def _wait(self, *, refunds: bool) -> bool:
         self._tally.finish(refunds=refunds)
-        done, _ = futures.wait([self._tally.outcome], self._tally.end_within)
-        return bool(done) and self._tally.outcome.result()
+        return self._tally.outcome.wait(self._tally.timeout)
 
 
 class AsyncMeteredCall(_Metered):

@@ -8,8 +8,8 @@ from types import EllipsisType
 from typing import Self, TypeVar
 
 from . import aio_http, office_protocol, sync_http
-from .office_protocol import Listener, Listing, Name, OwnLimit, Page, Request, Time, is_passing
-from .records import Balance, Customer, TopUp, UsageRow
+from .office_protocol import Listener, Listing, Month, Name, OwnLimit, Page, Request, Time, is_passing
+from .records import Balance, Customer, Statement, TopUp, UsageRow
 
 T = TypeVar("T")
 
@@ -102,6 +102,16 @@ class BackOffice:
         query = office_protocol.usage(policy, customer, values, times, above, left_below, sum_by, page_size)
         return UsageRows(query, self._ask)
 
+    def statement(
+        self, customer: Name, *, since: Month | None = None, until: Month | None = None, policy: str | None = None
+    ) -> list[Statement]:
+        """The customer's prepaid credit by month, oldest first. Only a policy with `usage` has one.
+
+        `since` and `until` are months of UTC, both included: `"2027-03"`, or any date in it. A name that is not
+        registered and has no statement is refused with 404.
+        """
+        return self._ask(office_protocol.statement(customer, since, until, policy))
+
     def customer(self, name: Name) -> Customer | None:
         """`None` if the name is not registered."""
         return self._ask(office_protocol.customer(name))
@@ -137,7 +147,8 @@ class BackOffice:
         """Adds prepaid credit, or raises a quota until its window ends. A negative `amount` takes top-ups back.
 
         `values` has each key of the policy: `{"customer": "acme"}`. Only registered customers have credit.
-        One `id`, such as a payment's, adds to a bucket only once. With another amount it is refused with 409.
+        One `id`, such as a payment's, adds to a bucket only once, and the result then says that it is `repeated`. With
+        another amount it is refused with 409.
 
         `expires` is when the unspent part of this credit goes; a date means its first moment in UTC. Dated credit is
         spent first, and needs a policy with `usage`. A time that has passed is refused with 409, but a repeated `id`
@@ -198,6 +209,12 @@ class AsyncBackOffice:
         times = (since, until, select_by)
         query = office_protocol.usage(policy, customer, values, times, above, left_below, sum_by, page_size)
         return AsyncUsageRows(query, self._ask)
+
+    async def statement(
+        self, customer: Name, *, since: Month | None = None, until: Month | None = None, policy: str | None = None
+    ) -> list[Statement]:
+        """The customer's prepaid credit by month, oldest first. `since` and `until` are both included."""
+        return await self._ask(office_protocol.statement(customer, since, until, policy))
 
     async def customer(self, name: Name) -> Customer | None:
         """`None` if the name is not registered."""

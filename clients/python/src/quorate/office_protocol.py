@@ -6,14 +6,14 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
-from datetime import date, datetime
+from datetime import UTC, date, datetime
 from types import EllipsisType
 from typing import Any, Generic, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from . import protocol
 from .protocol import Json, QuorateError, Reply
-from .records import Balance, Change, Customer, Expiring, Gap, TopUp, UsageRow
+from .records import Balance, Change, Customer, Expiring, Gap, Statement, TopUp, UsageRow
 from .regions import Attempt, Region
 
 T = TypeVar("T")
@@ -21,6 +21,8 @@ T = TypeVar("T")
 Name = str | int | uuid.UUID
 #: A date means midnight in UTC. Text is a date, or a time in RFC 3339.
 Time = datetime | date | str
+#: Text such as `2027-03`, or any day or time in that month of UTC.
+Month = datetime | date | str
 #: As in a policy's `plans`, or a number, or text such as `10/s, burst 20`. `None` removes it.
 OwnLimit = Mapping[str, int | str] | int | str | None
 
@@ -164,6 +166,12 @@ def customer(name: Name) -> Request[Customer | None]:
     return Request("customer", _target(f"/v1/customers/{_segment('name', name)}", {}), read, unregistered=lambda: None)
 
 
+def statement(customer: Name, since: Month | None, until: Month | None, policy: str | None) -> Request[list[Statement]]:
+    query = {"from": _month("since", since), "to": _month("until", until), "policy": policy}
+    target = _target(f"/v1/customers/{_segment('customer', customer)}/statement", query)
+    return Request("statement", target, lambda body: [_record(Statement, row) for row in body["statements"]])
+
+
 def set_customer(
     name: Name,
     plan: str | None | EllipsisType,
@@ -253,6 +261,12 @@ def _time(place: str, value: Time) -> str:
     if isinstance(value, datetime) and value.utcoffset() is None:
         raise ValueError(f"{place} has no time zone; give it one, as with tzinfo=UTC")
     return value.isoformat() if isinstance(value, date) else value
+
+
+def _month(place: str, value: Month | None) -> str | None:
+    if isinstance(value, datetime):
+        value = datetime.fromisoformat(_time(place, value)).astimezone(UTC)
+    return f"{value.year:04}-{value.month:02}" if isinstance(value, date) else value
 
 
 def _plain(value: object) -> object:

@@ -21,6 +21,8 @@ LOG = logging.getLogger("quorate")
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 #: The most that Quorate reads.
 BODY_MAX = 64 * 1024
+#: The largest cost that Quorate takes.
+COST_MAX = 10**15
 #: How a daemon says that it has not looked at a request.
 NO_POLICIES = "the policies are not known yet"
 #: How many kinds of requests without a policy a client logs, and how much of each. End users may choose the keys.
@@ -107,8 +109,8 @@ class Decision:
     answer: Json = field(default_factory=dict, repr=False)
     #: The region that was charged, or may have been. Only it can settle, renew and release.
     url: str = ""
-    #: The client's note of a settlement or refund that the region does not remember.
-    unremembered: dict[str, Any] = field(default_factory=dict, repr=False, compare=False)
+    #: What the client must remember in the region's place, so that a settlement or refund counts once.
+    notes: dict[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     @property
     def explanation(self) -> Json | None:
@@ -131,7 +133,11 @@ class Permit:
     def __init__(self, decision: Decision, asked_at: float) -> None:
         self.decision = decision
         self.handle: str = decision.answer.get("lease", "")
-        self._ends_at = asked_at + decision.answer.get("expires_ms", 0) / 1000
+        self._ends_at: float = asked_at + decision.answer.get("expires_ms", 0) / 1000
+
+    @property
+    def seconds_left(self) -> float:
+        return self._ends_at - time.monotonic()
 
     @property
     def held(self) -> bool:
@@ -139,7 +145,7 @@ class Permit:
         return self.decision.allowed and (not self.handle or time.monotonic() < self._ends_at)
 
     def renew_in(self) -> float:
-        return max((self._ends_at - time.monotonic()) / 3, 0.05)
+        return max(self.seconds_left / 3, 0.05)
 
     def renewed(self, reply: Reply, asked_at: float) -> None:
         if "expires_ms" in reply.body:
@@ -184,11 +190,6 @@ class Settings:
             raise ValueError(f"timeout is {self.timeout!r}; give the seconds that a call may take")
         if self.receipt not in get_args(Receipt):
             raise ValueError(f'receipt is {self.receipt!r}; write "always", "named_costs" or "never"')
-
-    def is_reported(self, request: Json, reply: Reply) -> bool:
-        if reply.status == 200 and not reply.body.get("limits"):
-            self.unmatched.note(request)
-        return is_confirmed(request, request, reply)
 
     def is_paused(self, request: Json, reply: Reply) -> bool:
         """A refusal is logged too: its caller may be cancelled, and never see it."""
@@ -236,16 +237,22 @@ def new_id() -> str:
     return str(uuid.uuid4())
 
 
-def charge(domain: str, attributes: Attributes, cost: int, costs: Costs | None, id: Id | None = None) -> Json:
-    values = _values(attributes)
-    named = {} if costs is None else {"costs": dict(costs)}
-    return {"id": new_id() if id is None else spelt(id), "domain": domain, "attributes": values, "cost": cost, **named}
+def charge(
+    domain: str, attributes: Attributes, cost: int, costs: Costs | None, id: Id | None = None, is_estimate: bool = False
+) -> Json:
+    request = {"id": new_id() if id is None else spelt(id), "domain": domain, "attributes": _values(attributes)}
+    request["cost"] = cost
+    if costs is not None:
+        request["costs"] = dict(costs)
+    if is_estimate:
+        request["estimate"] = True
+    return request
 
 
 def estimate(domain: str, attributes: Attributes, cost: int, costs: Costs, id: Id | None) -> Json:
     if not costs:
         raise ValueError('costs is empty; estimate each cost that the call will add, as in {"tokens": 4000}')
-    return charge(domain, attributes, cost, costs, id)
+    return charge(domain, attributes, cost, costs, id, is_estimate=True)
 
 
 def report(domain: str, attributes: Attributes, cost: int | None, costs: Costs | None, id: Id | None) -> Json:
@@ -282,41 +289,52 @@ def probe(request: Json) -> Json:
 
 def settlement(decision: Decision, costs: Costs) -> tuple[str, Json]:
     """The path and body that replace a decision's estimate. Without a receipt, they report the difference."""
-    if not decision.allowed:
-        raise ValueError("a denied request has charged nothing; settle only allowed ones")
     if receipt := decision.answer.get("receipt"):
         return "/v1/settle", {"receipt": receipt, "costs": dict(costs)}
-    request = decision.request
-    charged = request.get("costs", {}) if is_charged(decision) else {}
-    rest = {name: cost - charged.get(name, 0) for name, cost in costs.items()}
-    # A report has ids of its own, so the check's makes a second settlement harmless.
-    return "/v1/report", {**request, "cost": 0, "costs": rest}
+    return "/v1/report", difference(decision.request, _charged(decision), costs)
 
 
 def refund(decision: Decision) -> tuple[str, Json] | None:
     """A settlement of every cost with 0, also of the one without a name. `None` if no charge is known."""
     request = decision.request
-    path, body = settlement(decision, dict.fromkeys(request.get("costs", ()), 0))
-    if "receipt" in body:
-        return path, {**body, "cost": 0}
-    if not is_charged(decision):
-        return None
-    # With an empty `costs`, a policy that names one would refund nothing.
-    return path, {**request, "cost": -request["cost"], **({"costs": body["costs"]} if "costs" in request else {})}
+    if receipt := decision.answer.get("receipt"):
+        return "/v1/settle", {"receipt": receipt, "costs": dict.fromkeys(request.get("costs", ()), 0), "cost": 0}
+    return ("/v1/report", difference(request, charged, None)) if (charged := _charged(decision)) else None
 
 
-def is_confirmed(request: Json, body: Json, reply: Reply) -> bool:
-    """For a settlement, refund or report. A refusal is logged too: its caller may be cancelled, and never see it."""
-    if reply.status == 200 and reply.body.get("settled") is not False:
-        return True
-    what = json.dumps({name: body[name] for name in ("cost", "costs") if name in body})
-    is_refund = "receipt" in body and "cost" in body
-    # A settlement is meant to stand against a later refund.
-    if not (is_refund and reply.status == 409):
-        log_unconfirmed(request, f"{'the settlement' if 'receipt' in body else 'the report'} {what}", repr(reply.text))
-    if reply.is_final and reply.status != 200:
-        raise QuorateError(reply.status, reply.text)
-    return False
+def difference(request: Json, charged: Json, costs: Costs | None) -> Json:
+    """The report that turns what was `charged` for `request` into `costs`, or without them into nothing.
+
+    Reports have ids of their own, so the check's makes a second one harmless.
+    """
+    report, named = {name: request[name] for name in ("id", "domain", "attributes")}, charged.get("costs", {})
+    if costs is None:
+        # With an empty `costs`, a policy that names one would refund nothing.
+        refunds = {"costs": {name: -cost for name, cost in named.items()}} if "costs" in charged else {}
+        return {**report, "cost": -charged["cost"], **refunds}
+    # A cost that is left out keeps its estimate.
+    true = {**{name: cost for name, cost in request.get("costs", {}).items() if name in named}, **costs}
+    return {**report, "cost": 0, "costs": {name: cost - named.get(name, 0) for name, cost in true.items()}}
+
+
+def without_estimate(request: Json) -> Json:
+    """What a request is billed if nobody settles it, as a report."""
+    if "estimate" not in request:
+        return request
+    report = {name: value for name, value in request.items() if name != "estimate"}
+    return {**report, "costs": dict.fromkeys(report["costs"], 0)} if "costs" in report else report
+
+
+def _charged(decision: Decision) -> Json:
+    """For an admission. Without Redis, a region remembers only a request that it will charge later."""
+    if not decision.decided:
+        return without_estimate(decision.request)
+    return decision.request if not lacks_store(decision.answer) or decision.answer.get("remembered") is True else {}
+
+
+def remembers_ids(decision: Decision) -> bool:
+    """A region that had no room to remember the check is likely to count each attempt at a correction."""
+    return decision.answer.get("remembered") is not False or lacks_store(decision.answer)
 
 
 def note_release(permit: Permit, reply: Reply) -> None:
@@ -326,7 +344,7 @@ def note_release(permit: Permit, reply: Reply) -> None:
 
 
 def log_unconfirmed(request: Json, what: str, why: str) -> None:
-    """Names the request by its id. Its values may be secret."""
+    """Operators alert on the first four words."""
     LOG.warning("Quorate has not confirmed %s of the call %r to %r: %s", what, request["id"], request["domain"], why)
 
 
@@ -336,12 +354,6 @@ def why_denied(decision: Decision) -> str:
         return str(decision.explanation["detail"])
     reasons = {limit["reason"] for limit in decision.limits if not limit["allowed"]}
     return next((text for reason, text in DENIALS.items() if reason in reasons), "the limits cannot be checked")
-
-
-def is_charged(decision: Decision) -> bool:
-    """For an admission. Without Redis, a region remembers only a request that it will charge later."""
-    answer = decision.answer
-    return decision.decided and (not lacks_store(answer) or answer.get("remembered") is True)
 
 
 def lacks_store(answer: Json) -> bool:

@@ -30,6 +30,10 @@ class Balance:
     expired: int = 0
     #: `None` unless the policy has `usage`.
     used: int | None
+    #: The part of `used` that open estimates have. `None` unless the policy has `usage`.
+    held: int | None = None
+    #: What lapsed estimates have given back. It is no part of `used`. `None` unless the policy has `usage`.
+    abandoned: int | None = None
     #: `None` if it is unknown, as for a policy without `usage` while a region does not answer.
     remaining: int | None
     #: What was used beyond the limit. `None` unless the policy has `usage`.
@@ -85,6 +89,37 @@ class TopUp:
     expiring: tuple[Expiring, ...] = ()
     #: Why this may not be what was meant, such as a name that Quorate has never seen.
     warnings: tuple[str, ...] = ()
+    #: Its `id` was known, so nothing was added. The client's own retry, after a lost answer, also gets this.
+    repeated: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Statement:
+    """One month of a customer's prepaid credit, by the date of booking, in whole tokens.
+
+    `opening + bought + granted - taken_back - spent - expired` is `closing`.
+    """
+
+    customer: str
+    policy: str
+    #: The bucket's other values, if the policy gives a customer several buckets.
+    values: Mapping[str, str]
+    #: In UTC, such as `"2027-03"`.
+    month: str
+    opening: int
+    bought: int
+    granted: int
+    taken_back: int
+    #: `spent_dated` and `spent_bought` together.
+    spent: int
+    spent_dated: int
+    spent_bought: int
+    expired: int
+    closing: int
+    #: The month has ended, so this will never change.
+    final: bool
+    #: The policy's `unit`, if it has one.
+    unit: Mapping[str, int | str] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,6 +133,10 @@ class UsageRow:
     start: datetime | None
     end: datetime | None
     used: int
+    #: The part of `used` that open estimates have. A final row has none.
+    held: int = 0
+    #: What lapsed estimates have given back. It is no part of `used`.
+    abandoned: int = 0
     #: The quota with its top-ups. `None` for a meter.
     limit: int | None
     #: The customer's plan, now or when the window ended.

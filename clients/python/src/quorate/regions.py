@@ -61,6 +61,10 @@ class Region:
             self._unanswered_at = time.monotonic()
             self._has_failed |= was_fair
 
+    @property
+    def has_failed(self) -> bool:
+        return self._has_failed
+
     def is_absent_since(self, moment: float) -> bool:
         """In a long queue no attempt has a fair chance any more, so the failure may be older."""
         return self._has_failed and self._answered_at < moment <= self._unanswered_at
@@ -82,12 +86,18 @@ class Call:
 
     def __init__(self, choices: list[Region], timeout: float, *, may_repeat: bool = True, charges: bool = True) -> None:
         self._choices, self._timeout, self._may_repeat, self._charges = choices, timeout, may_repeat, charges
-        self._began_at = time.monotonic()
+        #: Of the first call with this id that may have been charged.
+        self.first_asked_at = self._began_at = time.monotonic()
         self._deadline = self._began_at + timeout
         self._lacked_a_connection = False
         self._asked = choices[0]
         self.reply = Reply(choices[0].url, 503, "no time for an attempt", was_sent=False)
         self.maybe_charged_in: str | None = None
+
+    @property
+    def last_url(self) -> str:
+        """Of the region that has been asked last."""
+        return self._asked.url
 
     def attempts(self) -> Iterator[Attempt]:
         """One that hangs leaves time for another. `note` must get the reply to each."""
@@ -140,6 +150,15 @@ class Regions:
         self._timeout = timeout
         if not self._all:
             raise ValueError("url is an empty list; give at least one that begins with http:// or https://")
+
+    @property
+    def first_url(self) -> str:
+        return self._all[0].url
+
+    @property
+    def all_fail(self) -> bool:
+        """Whether the last attempt at each has failed."""
+        return all(region.has_failed for region in self._all)
 
     def anywhere(self, *, charges: bool = True) -> Call:
         choices = sorted(self._all, key=lambda region: -region.worked_until) if len(self._all) > 1 else self._all

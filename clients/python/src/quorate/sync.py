@@ -5,23 +5,19 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent import futures
-from contextlib import contextmanager, suppress
-from queue import Empty, SimpleQueue
+from contextlib import contextmanager
 from typing import Self
 
 from . import protocol
-from .corrections import Correction
+from .background import Background
 from .metering import MeteredCall
 from .protocol import Attributes, Costs, Decision, Id, Json, OnFailure, Permit, Receipt, Reply
-from .regions import Attempt, Call, Regions
-from .sync_http import Connections
-from .tally import Means, Post, Steps, Tally, advance
+from .regions import Call, Regions
+from .tally import Tally
 from .turns import Lines, Turn
 
 #: How often a thread in a line looks at its `cancel`: it cannot block on two things.
 CANCEL_INTERVAL = 0.1
-#: How many metered calls may go on trying to end while Quorate is away. Each has a thread.
-RETRIES_MAX = 1000
 
 
 class Client:
@@ -29,6 +25,10 @@ class Client:
 
     `on_failure` decides if Quorate gives no decision within `timeout` seconds, retries included. `receipt` says which
     admissions get one; those without take less of the region's memory.
+
+    What Quorate has not confirmed is kept in memory, and sent when it is back: settlements, refunds, reports, and the
+    requests that `open` has let pass. If the client must give one up, it logs a warning that begins with "Quorate has
+    not confirmed", and has the attributes, the URL and the body.
 
     An attribute that is `None` is left out, so policies that match on it do not apply. If all are `None`, they count as
     empty, and share one bucket.
@@ -52,18 +52,27 @@ class Client:
     ) -> None:
         self._settings = protocol.Settings(on_failure, timeout, receipt)
         self._regions = Regions(url, token, tls, timeout)
-        self._http = Connections()
         self._lines = Lines()
-        self._means = Means(self._settings, self._regions, threading.Semaphore(RETRIES_MAX))
-        #: The metered calls, by the threads that run their steps.
-        self._tallies: dict[threading.Thread, Tally] = {}
+        self._background = Background(self._settings, self._regions)
+        self._sender = self._background.sender
 
     def check(
-        self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None, id: Id | None = None
+        self,
+        domain: str,
+        attributes: Attributes,
+        *,
+        cost: int = 1,
+        costs: Costs | None = None,
+        id: Id | None = None,
+        estimate: bool = False,
     ) -> Decision:
-        """Charges all matching limits, or none. With an `id` of your own, you may repeat it for 60 s."""
-        request = protocol.charge(domain, attributes, cost, costs, id)
-        return self._charge("/v1/check", request)
+        """Charges all matching limits, or none. With an `id` of your own, you may repeat it for 60 s.
+
+        With `estimate`, the costs are held until you `settle` them, which you can for 48 hours. Until then they are no
+        bill: after the region's `receipts.ttl` they are given back.
+        """
+        request = protocol.charge(domain, attributes, cost, costs, id, estimate)
+        return self._charge("/v1/check", request, id is not None)
 
     def wait(
         self,
@@ -89,7 +98,8 @@ class Client:
         charged although the wait is cancelled. If Quorate does not answer, `closed` asks again every second. It stops
         45 s after an attempt that may have been charged, since Quorate recognises a retry for only a minute.
         """
-        turn, cancel = Turn(protocol.charge(domain, attributes, cost, costs, id), within), cancel or threading.Event()
+        turn = Turn(protocol.charge(domain, attributes, cost, costs, id), within, has_own_id=id is not None)
+        cancel = cancel or threading.Event()
         _sleep(0, cancel)
         if not self._lines.holds_up(turn):
             self._ask(turn)
@@ -109,11 +119,8 @@ class Client:
     ) -> MeteredCall:
         """Charges `costs` as an estimate and takes permits. The call's `end` settles and releases them."""
         request = protocol.estimate(domain, attributes, cost, costs, id)
-        tally = Tally(self._means, request, has_own_id=id is not None, run=self._start)
-        call, asked_at = self._regions.anywhere(), time.monotonic()
-        tally.admit(self._charge("/v1/acquire", request, call), call, asked_at)
-        if tally.has_work:
-            self._start(tally, tally.steps())
+        tally, call = Tally(self._background, request, has_own_id=id is not None), self._regions.anywhere()
+        tally.admit(self._decide("/v1/acquire", request, call), call)
         return MeteredCall(tally)
 
     def report(
@@ -127,24 +134,25 @@ class Client:
     ) -> bool:
         """Charges what has been used, even if it does not fit. Returns whether Quorate has confirmed that.
 
-        `cost` is 1 by default, but 0 with `costs`. Only an `id` makes it safe to repeat.
+        `cost` is 1 by default, but 0 with `costs`. If Quorate does not answer, the client keeps the report and sends it
+        later. So never repeat one without an `id`. With one you may, for a day.
         """
         request = protocol.report(domain, attributes, cost, costs, id)
         self._probe(request)
-        return self._settings.is_reported(request, self._post(self._regions.anywhere(), "/v1/report", request))
+        return self._background.report(request, has_own_id=id is not None).wait(self._settings.timeout)
 
     def settle(self, decision: Decision, costs: Costs) -> bool:
         """Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat.
 
         A cost that you leave out keeps its estimate. Without a receipt, it sends the difference as a report. If Redis
-        has no room for receipts, that report is not retried, since it could count twice.
+        has no room for receipts, that report is not retried, since it could count twice. Otherwise the client keeps
+        what gets no answer, and sends it later.
         """
-        return self._correct(decision, *protocol.settlement(decision, costs))
+        return self._background.correct(decision, costs).wait(self._settings.timeout)
 
     def refund(self, decision: Decision) -> bool:
         """Like `settle`, but gives back all that was charged."""
-        call = protocol.refund(decision)
-        return call is not None and self._correct(decision, *call)
+        return self._background.correct(decision, None).wait(self._settings.timeout)
 
     def pause(self, domain: str, attributes: Attributes, *, seconds: float) -> bool:
         """Stops the matching buckets of policies with `pause_max`, in all regions, for at most that long.
@@ -155,16 +163,23 @@ class Client:
         """
         request = protocol.pause(domain, attributes, seconds)
         self._probe(request)
-        reply = self._post(self._regions.anywhere(charges=False), "/v1/pause", request)
+        reply = self._sender.post(self._regions.anywhere(charges=False), "/v1/pause", request)
         return self._settings.is_paused(request, reply)
 
     @contextmanager
     def hold(
-        self, domain: str, attributes: Attributes, *, cost: int = 1, costs: Costs | None = None, id: Id | None = None
+        self,
+        domain: str,
+        attributes: Attributes,
+        *,
+        cost: int = 1,
+        costs: Costs | None = None,
+        id: Id | None = None,
+        estimate: bool = False,
     ) -> Iterator[Permit]:
         """Like `check`, and also takes permits, which it renews until the block ends."""
-        request, asked_at = protocol.charge(domain, attributes, cost, costs, id), time.monotonic()
-        permit = Permit(self._charge("/v1/acquire", request), asked_at)
+        request, asked_at = protocol.charge(domain, attributes, cost, costs, id, estimate), time.monotonic()
+        permit = Permit(self._charge("/v1/acquire", request, id is not None), asked_at)
         if not permit.handle:
             yield permit
             return
@@ -178,13 +193,13 @@ class Client:
             protocol.note_release(permit, self._post_handle("/v1/release", permit))
 
     def close(self) -> None:
-        """Ends the metered calls that are still open, and closes the connections."""
-        tallies = self._tallies.copy()
-        for tally in tallies.values():
-            tally.hurry()
-        for thread in filter(threading.Thread.is_alive, tallies):
-            thread.join()
-        self._http.close()
+        """Ends the metered calls that are still open, sends all that is kept, and closes the connections.
+
+        It gives up once Quorate has answered nothing for `timeout`, or after 20 s. The process does the same when it
+        exits, but not when a signal or `os._exit` ends it.
+        """
+        self._background.close()
+        self._sender.close()
 
     def __enter__(self) -> Self:
         return self
@@ -192,37 +207,17 @@ class Client:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _start(self, tally: Tally, steps: Steps[None]) -> None:
-        alarms = SimpleQueue[None]()
-        tally.wake = lambda: alarms.put(None)
-        thread = threading.Thread(target=self._run, args=(steps, alarms), daemon=True)
-        self._tallies[thread] = tally
-        thread.start()
-
-    def _run(self, steps: Steps[None], alarms: SimpleQueue[None]) -> None:
-        reply = None
-        try:
-            while step := advance(steps, reply):
-                if isinstance(step, Post):
-                    reply = self._post(*step)
-                else:
-                    with suppress(Empty):
-                        alarms.get(timeout=step.seconds)
-        finally:
-            steps.close()
-            del self._tallies[threading.current_thread()]
-
     def _sleep_until_due(self, turn: Turn, cancel: threading.Event) -> None:
         while (seconds := turn.look_in()) is not None:
             _sleep(seconds, cancel)
-            look = self._post(self._regions.only(turn.decision.url), "/v1/check", protocol.probe(turn.request))
+            look = self._sender.post(self._regions.only(turn.decision.url), "/v1/check", protocol.probe(turn.request))
             if turn.sees_room(look):
                 return _sleep(0, cancel)
         _sleep(turn.ask_in(), cancel)
 
     def _ask(self, turn: Turn) -> None:
         call = turn.next_call(self._regions)
-        turn.note(call, self._charge("/v1/check", turn.request, call))
+        turn.note(call, self._charge("/v1/check", turn.request, turn.has_own_id, call))
         self._lines.dismiss_behind(turn)
 
     def _renew(self, permit: Permit, done: threading.Event) -> None:
@@ -231,38 +226,22 @@ class Client:
             permit.renewed(self._post_handle("/v1/renew", permit), asked_at)
 
     def _post_handle(self, path: str, permit: Permit) -> Reply:
-        return self._post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
+        return self._sender.post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
 
-    def _correct(self, decision: Decision, path: str, body: Json) -> bool:
-        correction = Correction(decision, body)
-        if (result := correction.earlier_result()) is not None:
-            return result
-        call = self._regions.only(decision.url, may_repeat=correction.may_repeat)
-        reply = self._post(call, path, body)
-        return correction.result(reply, may_have_counted=call.maybe_charged_in is not None)
+    def _charge(self, path: str, request: Json, has_own_id: bool, call: Call | None = None) -> Decision:
+        decision = self._decide(path, request, call := call or self._regions.anywhere())
+        if not decision.decided and decision.allowed:
+            self._background.bill_later(decision, path, call, has_own_id=has_own_id)
+        return decision
 
-    def _charge(self, path: str, request: Json, call: Call | None = None) -> Decision:
+    def _decide(self, path: str, request: Json, call: Call) -> Decision:
         self._probe(request)
-        reply = self._post(call or self._regions.anywhere(), path + self._settings.query, request)
-        return self._settings.decision(request, reply)
+        return self._settings.decision(request, self._sender.post(call, path + self._settings.query, request))
 
     def _probe(self, request: Json) -> None:
         for probe in self._regions.due_probes():
             content = protocol.encode(protocol.probe(request))
-            threading.Thread(target=self._send, args=(probe, "/v1/check", content), daemon=True).start()
-
-    def _post(self, call: Call, path: str, body: Json) -> Reply:
-        content = protocol.encode(body)
-        for attempt in call.attempts():
-            if attempt.pause:
-                time.sleep(attempt.pause)
-            call.note(attempt.region, self._send(attempt, path, content))
-        return call.outcome()
-
-    def _send(self, attempt: Attempt, path: str, content: bytes) -> Reply:
-        reply = self._http.send(attempt, "POST", path, content)
-        self._regions.note(attempt.region, reply)
-        return reply
+            threading.Thread(target=self._sender.send, args=(probe, "/v1/check", content), daemon=True).start()
 
 
 def _sleep(seconds: float, cancel: threading.Event) -> None:

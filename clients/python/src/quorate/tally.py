@@ -1,50 +1,25 @@
-"""What a metered call sends, and when. Nothing here does I/O: each client runs the steps in the background."""
+"""What a metered call sends, and when. It has no thread or task of its own."""
 
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from functools import partial
 from http import HTTPStatus
-from typing import Any, NamedTuple, TypeVar
 
 from . import protocol
+from .background import Background
 from .corrections import Correction
-from .protocol import LOG, Costs, Decision, Json, Permit, QuorateError, Reply, Settings
-from .regions import DOUBT_MAX, Call, Regions
+from .outbox_entry import Entry
+from .outcome import Outcome
+from .protocol import COST_MAX, LOG, Costs, Decision, Json, Permit, Reply
+from .regions import Call
+from .undecided import Undecided
 
-#: The most that Quorate takes.
-COST_MAX = 10**15
-#: The seconds between the rounds of a call that Quorate has not answered, and between reports of late costs.
-PAUSE = 1.0
-PAUSE_MAX = 4.0
-
-
-class Post(NamedTuple):
-    call: Call
-    path: str
-    body: Json
-
-
-class Pause(NamedTuple):
-    """`Tally.wake` ends it early. `None` waits only for that."""
-
-    seconds: float | None
-
-
-T = TypeVar("T")
-#: A `Post` gets its `Reply`.
-Steps = Generator[Post | Pause, Any, T]
-
-
-@dataclass(frozen=True)
-class Means:
-    """What a client lends to its metered calls."""
-
-    settings: Settings
-    regions: Regions
-    #: Bounds the calls that have ended, and go on trying.
-    retries: threading.Semaphore
+#: The seconds before a call's first sign of life, and the fewest between two. Each is an entry in the cluster's log.
+PROGRESS_INTERVAL = 5.0
+#: The seconds for which costs that come after the end are collected into one report.
+LATE_DELAY = 1.0
 
 
 class Tally:
@@ -53,46 +28,47 @@ class Tally:
     #: As the application knows it.
     permit: Permit
 
-    def __init__(
-        self, means: Means, request: Json, *, has_own_id: bool, run: Callable[["Tally", Steps[None]], None]
-    ) -> None:
-        """`run` starts further steps, for costs that come after the end."""
-        self._means, self._request, self._has_own_id, self._run = means, request, has_own_id, run
-        #: Set by whoever runs the steps. The garbage collector may call it, so it takes no lock.
-        self.wake: Callable[[], object] = lambda: None
-        #: Whether the first round of the end was confirmed.
-        self.outcome = Future[bool]()
-        self.outcome.set_running_or_notify_cancel()
-        #: A renewal, a repeated acquisition, a settlement, a report and a release may each time out.
-        self.end_within = 5 * means.settings.timeout
+    def __init__(self, background: Background, request: Json, *, has_own_id: bool, owner: object = None) -> None:
+        """`owner` is the event loop that has begun it."""
+        self._background, self._request, self._has_own_id, self._owner = background, request, has_own_id, owner
+        self.timeout = background.settings.timeout
+        #: Whether the end was confirmed without a delay.
+        self.outcome = Outcome()
         # The garbage collector may close a generator that counts, while its thread holds the lock.
         self._lock = threading.RLock()
         self._used = dict.fromkeys(request["costs"], 0)
+        #: Those of the last sign of life, which may not have arrived.
+        self._told = dict(self._used)
         #: What has been sent, or is on its way. `None` before the end.
         self._billed: dict[str, int] | None = None
-        self._is_finished = self._is_abandoned = self._is_hurried = self._refunds = False
-        self._is_running = True
-        #: Whether the call has outlasted its receipt, so that the difference must be reported.
-        self._is_forgotten = False
-        #: Until then the region repeats an admission whose answer was lost. 0 if there is no such doubt.
-        self._doubt_ends_at = 0.0
+        self._is_admitted = self._refunds = self._has_late_costs = False
+        self.is_over = False
+        #: As the region knows it. After a lost answer, that may be later than the application, or never.
+        self._charged = Future[Permit | None]()
+        self._undecided: Undecided | None = None
+        #: Done when the end has its answer, or will get none.
+        self._ended = Future[None]()
 
-    @property
-    def is_over(self) -> bool:
-        return self._is_finished or self._is_abandoned
-
-    def admit(self, decision: Decision, call: Call, asked_at: float) -> None:
-        self.permit = self._charged = Permit(decision, asked_at)
+    def admit(self, decision: Decision, call: Call) -> None:
+        self.permit, self._asked_at = Permit(decision, call.first_asked_at), call.first_asked_at
         # A caller with an id of its own may repeat a denied call, and must find that admission standing.
-        if call.maybe_charged_in and not call.reply.is_final and (decision.allowed or not self._has_own_id):
-            self._doubt_ends_at = asked_at + DOUBT_MAX
+        needs_refund = call.maybe_charged_in and not call.reply.is_final and not self._has_own_id
+        if not decision.decided if decision.allowed else needs_refund:
+            self._undecided = self._background.undecided(decision, "/v1/acquire", call, has_own_id=self._has_own_id)
+            self._charged = self._undecided.admitted
+        else:
+            self._charged.set_result(self.permit if decision.allowed else None)
         if not decision.allowed:
-            self._is_finished = self._refunds = True
-            self.outcome.set_result(True)
-
-    @property
-    def has_work(self) -> bool:
-        return self.permit.decision.allowed or bool(self._doubt_ends_at)
+            self.is_over = self._refunds = True
+            self.outcome.tell(True)
+            return self._charged.add_done_callback(lambda charged: self._end() if charged.result() else None)
+        self._background.calls[self.close] = self._owner
+        with self._lock:
+            self._is_admitted, is_over = True, self.is_over
+        if is_over:
+            self._end()
+        else:
+            self._charged.add_done_callback(self._keep_alive)
 
     def used(self) -> Costs:
         with self._lock:
@@ -103,40 +79,31 @@ class Tally:
             raise ValueError("the call is denied; look at decision.allowed before doing its work")
         with self._lock:
             self._used.update({name: self._total(name, cost, adds) for name, cost in costs.items()})
-            is_late = not self._is_running and not self._refunds and self._used != self._billed
-            self._is_running |= is_late
-        if is_late:
-            self._run(self, self._report_late_costs())
+            if self._billed is None or self._refunds or self._has_late_costs or self._used == self._billed:
+                return
+            self._has_late_costs = True
+            self._background.calls[self.close] = self._owner
+        self._background.scheduler.after(LATE_DELAY, self._report_after_the_end)
 
-    def finish(self, *, refunds: bool) -> None:
+    def finish(self, *, refunds: bool) -> bool:
+        """Returns whether it was still open. The garbage collector may call it."""
         with self._lock:
             if self.is_over:
-                return
-            self._refunds, self._is_finished = refunds, True
-        self.wake()
+                return False
+            self._refunds, self.is_over, is_admitted = refunds, True, self._is_admitted
+        if is_admitted:
+            self._background.scheduler.after(0, self._end)
+        return True
 
     def abandon(self) -> None:
-        if not self.is_over:
-            self._is_abandoned = True
-            self.wake()
-
-    def hurry(self) -> None:
-        """The client closes, so there is time for only one more round."""
-        self._is_hurried = True
-        self.finish(refunds=False)
-        self.wake()
-
-    def steps(self) -> Steps[None]:
-        yield from self._keep()
-        if self._is_abandoned:
+        if self.finish(refunds=False):
             LOG.warning("The call %r was dropped before its end, and is settled now. Call `end`", self._request["id"])
-        with self._lock:
-            self._billed = dict(self._used)
-        try:
-            yield from self._persist(self._end(self._billed), self._billed)
-        finally:
-            self._tell(False)
-        yield from self._report_late_costs()
+
+    def close(self) -> None:
+        """The client closes, so all that the call owes goes to the outbox now."""
+        self.finish(refunds=False)
+        self._end()
+        self._report_after_the_end()
 
     def _total(self, name: str, cost: int, adds: bool) -> int:
         if name not in self._used:
@@ -146,141 +113,102 @@ class Tally:
             raise ValueError(f"the cost {name!r} is {cost!r}; give a whole number from 0, up to {COST_MAX} in all")
         return before + cost
 
-    def _keep(self) -> Steps[None]:
-        while not self.is_over:
-            permit = self._charged
-            renews = permit.handle and permit.held
-            yield Pause(PAUSE if self._doubt_ends_at else permit.renew_in() if renews else None)
+    def _keep_alive(self, charged: Future[Permit | None]) -> None:
+        if not (permit := charged.result()):
+            return
+        if permit.handle:
+            self._renew_later(permit)
+        if open_ms := permit.decision.answer.get("open_ms"):
+            self._tell_later(permit.decision, self._told, self._asked_at + open_ms / 3000)
+
+    def _at(self, moment: float, job: Callable[[], object]) -> None:
+        """Unless the call is over by then. Its timers are short, so that none holds an ended call for long."""
+        if self.is_over:
+            return
+        if (seconds := moment - time.monotonic()) > 0:
+            self._background.scheduler.after(min(seconds, PROGRESS_INTERVAL), partial(self._at, moment, job))
+        else:
+            job()
+
+    def _renew_later(self, permit: Permit) -> None:
+        pool, job = ("renew", permit.decision.url), partial(self._renew, permit)
+        self._at(time.monotonic() + permit.renew_in(), partial(self._background.scheduler.run, pool, job))
+
+    def _renew(self, permit: Permit) -> None:
+        if permit.held and not self.is_over:
+            asked_at = time.monotonic()
+            permit.renewed(self._post(permit.decision, "/v1/renew", {"lease": permit.handle}), asked_at)
+            self._renew_later(permit)
+
+    def _tell_later(self, decision: Decision, known: Costs, due_at: float) -> None:
+        """The region has confirmed the costs `known`, and needs a sign of life by `due_at` even without new ones."""
+
+        def look() -> None:
+            if self.used() == known and time.monotonic() + PROGRESS_INTERVAL < due_at:
+                return self._tell_later(decision, known, due_at)
+            self._background.scheduler.run(("progress", decision.url), partial(self._tell, decision))
+
+        self._at(time.monotonic() + PROGRESS_INTERVAL, look)
+
+    def _tell(self, decision: Decision) -> None:
+        with self._lock:
             if self.is_over:
                 return
-            if self._doubt_ends_at:
-                yield from self._resolve_doubt()
-            elif renews and permit.held:
-                asked_at = time.monotonic()
-                permit.renewed((yield self._post("/v1/renew", {"lease": permit.handle})), asked_at)
+            costs = self._told = dict(self._used)
+        body = {"receipt": decision.answer["receipt"], "cost": self._request["cost"], "costs": costs}
+        asked_at, reply = time.monotonic(), self._post(decision, "/v1/progress", body)
+        if reply.status != HTTPStatus.OK:
+            self._tell_later(decision, costs, asked_at)
+        elif open_ms := reply.body.get("open_ms"):
+            self._tell_later(decision, costs, asked_at + open_ms / 3000)
 
-    def _resolve_doubt(self) -> Steps[None]:
-        """Repeats an acquisition whose answer was lost, for its receipt and handle."""
-        asked_at, settings = time.monotonic(), self._means.settings
-        if asked_at < self._doubt_ends_at:
-            reply: Reply = yield self._post("/v1/acquire" + settings.query, self._request)
-            if not reply.is_final:
+    def _post(self, decision: Decision, path: str, body: Json) -> Reply:
+        sender = self._background.sender
+        return sender.post(sender.regions.only(decision.url), path, body)
+
+    def _end(self) -> None:
+        with self._lock:
+            if self._billed is not None:
                 return
-            if reply.status == HTTPStatus.OK and "allowed" in reply.body:
-                self._charged = Permit(settings.decision(self._request, reply), asked_at)
-            elif reply.status == HTTPStatus.CONFLICT and not self._has_own_id:
-                # It was charged, and its permits have ended since.
-                self._charged = Permit(Decision(True, 200, True, request=self._request, url=reply.url), asked_at)
+            costs = self._billed = dict(self._used)
+        true = None if self._refunds else costs
+        correction = Correction(self._background.outbox, true, checked_at=self._asked_at, told=self._told)
+        correction.outcome.add_done_callback(self._release)
+        correction.done.add_done_callback(lambda _: self._ended.set_result(None))
+        if self._undecided:
+            self._undecided.correct(correction)
         else:
-            protocol.log_unconfirmed(self._request, "the acquisition", "no answer came, so its estimate may stay")
-        self._doubt_ends_at = 0
+            correction.send(self.permit.decision)
+        self._leave()
 
-    def _end(self, costs: Costs) -> Steps[None]:
-        """Each `Pause` follows a round that has left something undone."""
-        while self._doubt_ends_at:
-            yield from self._resolve_doubt()
-            if self._doubt_ends_at:
-                yield Pause(None)
-        permit = self._charged
-        is_settled = None if permit.decision.allowed else True
-        is_released = not permit.handle
-        while True:
-            if is_settled is None:
-                is_settled = yield from self._settle(permit.decision, costs)
-            if not is_released:
-                permit.released()
-                is_released = (yield self._post("/v1/release", {"lease": permit.handle})).is_final
-            self._tell(is_settled is True)
-            if is_settled is not None and is_released:
+    def _release(self, settled: Future[bool]) -> None:
+        """After the first attempt to settle, so that whoever gets the permit also finds the refund."""
+        tell = partial(self.outcome.tell, not settled.exception() and settled.result())
+        if not self._charged.done():
+            tell()
+        self._charged.add_done_callback(lambda charged: self._background.release(charged.result(), tell))
+
+    def _report_after_the_end(self) -> None:
+        """A lower cost is a refund, which must not overtake the settlement."""
+        self._ended.add_done_callback(lambda _: self._report_late_costs())
+
+    def _report_late_costs(self) -> None:
+        with self._lock:
+            if not self._has_late_costs or self._billed is None:
                 return
-            yield Pause(None)
+            late = {name: cost - self._billed[name] for name, cost in self._used.items()}
+            self._billed, self._has_late_costs = dict(self._used), False
+        if any(late.values()):
+            request, permit = self._request, self._charged.result() if self._charged.done() else None
+            body = protocol.report(request["domain"], request["attributes"], 0, late, None)
+            url, may_repeat = (permit.decision.url, protocol.remembers_ids(permit.decision)) if permit else ("", True)
+            options: Json = {"happened_at": self._asked_at, "may_be_summed": True, "may_repeat": may_repeat}
+            entry = Entry("the late costs", "/v1/report", body, request, url, **options)
+            self._background.outbox.send(entry, lambda: None)
+        self._leave()
 
-    def _settle(self, decision: Decision, costs: Costs) -> Steps[bool | None]:
-        """Whether it is confirmed, or `None` if another round may help."""
-        if self._is_forgotten:
-            decision = replace(decision, answer={**decision.answer, "receipt": None})
-        correction = protocol.refund(decision) if self._refunds else protocol.settlement(decision, costs)
-        if correction is None:
-            return True
-        result = yield from self._correct(decision, *correction)
-        if self._is_forgotten and "receipt" in correction[1]:
-            return (yield from self._settle(decision, costs))
-        return result
-
-    def _correct(self, decision: Decision, path: str, body: Json) -> Steps[bool | None]:
-        correction = Correction(decision, body)
-        if (result := correction.earlier_result()) is not None:
-            return result
-        call = self._means.regions.only(decision.url, may_repeat=correction.may_repeat)
-        reply: Reply = yield Post(call, path, body)
-        if reply.body.get("settled") is False:
-            self._is_forgotten = True
-            return False
-        if not reply.is_final and (correction.may_repeat or not call.maybe_charged_in):
-            correction.withdraw()
-            return None
-        try:
-            return correction.result(reply, may_have_counted=call.maybe_charged_in is not None)
-        except QuorateError:
-            return False
-
-    def _report_late_costs(self) -> Steps[None]:
-        while True:
-            with self._lock:
-                assert self._billed is not None
-                late = {name: cost - self._billed[name] for name, cost in self._used.items()}
-                self._billed = dict(self._used)
-                if self._refunds or not any(late.values()):
-                    self._is_running = False
-                    return
-            yield from self._persist(self._report(late), late)
-            if not self._is_hurried:
-                yield Pause(PAUSE)
-
-    def _report(self, costs: Costs) -> Steps[None]:
-        decision = self._charged.decision
-        body = {**self._request, "id": protocol.new_id(), "cost": 0, "costs": costs}
-        while (yield from self._correct(replace(decision, unremembered={}), "/v1/report", body)) is None:
-            yield Pause(None)
-
-    def _persist(self, rounds: Steps[None], costs: Costs) -> Steps[None]:
-        """Runs `rounds`, and gives a length to their pauses, for as long as the region remembers ids."""
-        ends_at, pause, has_place = time.monotonic() + DOUBT_MAX, PAUSE, False
-        reply: Reply | None = None
-        failure = ""
-        try:
-            while step := advance(rounds, reply):
-                if isinstance(step, Post):
-                    reply = yield step
-                    failure = reply.text if reply and not reply.is_final else failure
-                    continue
-                has_place = has_place or self._means.retries.acquire(blocking=False)
-                goes_on = has_place and not self._is_hurried and time.monotonic() + pause < ends_at
-                if pause == PAUSE or not goes_on:
-                    what = "the refund or release" if self._refunds else f"the costs {dict(costs)} or the release"
-                    sequel = "trying again" if goes_on else "giving up"
-                    protocol.log_unconfirmed(self._request, what, f"{failure!r}; {sequel}")
-                self._tell(False)
-                if not goes_on:
-                    return
-                yield Pause(pause)
-                pause = min(2 * pause, PAUSE_MAX)
-        finally:
-            if has_place:
-                self._means.retries.release()
-
-    def _tell(self, is_confirmed: bool) -> None:
-        """Only the first outcome counts."""
-        if not self.outcome.done():
-            self.outcome.set_result(is_confirmed)
-
-    def _post(self, path: str, body: Json) -> Post:
-        return Post(self._means.regions.only(self.permit.decision.url), path, body)
-
-
-def advance(steps: Steps[None], reply: Reply | None) -> Post | Pause | None:
-    """Gives the last step's reply, and returns the next step. The first call has no reply."""
-    try:
-        return steps.send(reply)
-    except StopIteration:
-        return None
+    def _leave(self) -> None:
+        """The outbox has all that the call owes, unless more costs have come."""
+        with self._lock:
+            if not self._has_late_costs:
+                self._background.calls.pop(self.close, None)

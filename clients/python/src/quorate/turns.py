@@ -40,10 +40,10 @@ class Turn:
     #: The last one, which may be that of the call ahead.
     decision: Decision
 
-    def __init__(self, request: Json, within: float) -> None:
+    def __init__(self, request: Json, within: float, *, has_own_id: bool = False) -> None:
         if not 0 <= within <= WITHIN_MAX:
             raise ValueError(f"within is {within!r}; give the seconds to wait, from 0 to {WITHIN_MAX}")
-        self.request = request
+        self.request, self.has_own_id = request, has_own_id
         self._deadline = time.monotonic() + within
         self._due_at = math.inf
         #: The last retry time of a 429 to this call, or to one that has left the line before it.
@@ -57,7 +57,11 @@ class Turn:
         self._early_attempts = 0
 
     def next_call(self, regions: Regions) -> Call:
-        return regions.only(self._maybe_charged_in) if self._maybe_charged_in else regions.anywhere()
+        if not self._maybe_charged_in:
+            return regions.anywhere()
+        call = regions.only(self._maybe_charged_in)
+        call.maybe_charged_in, call.first_asked_at = self._maybe_charged_in, self._doubt_ends_at - DOUBT_MAX
+        return call
 
     def note(self, call: Call, decision: Decision) -> None:
         now = time.monotonic()

@@ -1,0 +1,59 @@
+"""A stand-in for a region, which records what it is sent and answers as a test says."""
+
+import json
+from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from threading import Thread
+from typing import Any
+
+Json = dict[str, Any]
+#: A status and a body, or `None` to close the connection without an answer.
+Answer = tuple[int, Json] | None
+
+
+class ScriptedRegion(ThreadingHTTPServer):
+    """It refuses connections until it is started. Without an entry in `answers`, a path gets 200."""
+
+    request_queue_size = 512
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler, bind_and_activate=False)
+        self.server_bind()
+        self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        self.requests: list[tuple[str, Json]] = []
+        self.answers: dict[str, Callable[[Json], Answer]] = {}
+        self.open_ms = 60_000
+        self._is_started = False
+
+    def start(self) -> None:
+        self.server_activate()
+        self._is_started = True
+        Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
+
+    def server_close(self) -> None:
+        if self._is_started:
+            self.shutdown()
+        super().server_close()
+
+    def got(self, name: str) -> list[Json]:
+        """The bodies that were sent to this path, without the free checks."""
+        bodies = [body for path, body in self.requests.copy() if path == name]
+        return [body for body in bodies if name != "check" or "id" in body]
+
+    def answer(self, name: str, body: Json) -> Answer:
+        if name in self.answers:
+            return self.answers[name](body)
+        fields: Json = {"allowed": True, "limits": [{"policy": "any"}], "settled": True}
+        if "estimate" in body or name == "progress":
+            fields["open_ms"] = self.open_ms
+        return 200, fields | {"receipt": f"receipt-{body.get('id')}"}
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: ScriptedRegion
+
+    def do_POST(self) -> None:
+        name, body = self.path.removeprefix("/v1/"), json.loads(self.rfile.read(int(self.headers["content-length"])))
+        self.server.requests.append((name, body))
+        if answer := self.server.answer(name, body):
+            self.wfile.write(f"HTTP/1.0 {answer[0]} -\r\n\r\n{json.dumps(answer[1])}".encode())
