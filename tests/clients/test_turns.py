@@ -290,7 +290,7 @@ def test_a_call_ends_before_its_id_is_forgotten(
 
 
 def test_without_a_daemon_the_choice_decides(connect: Connect) -> None:
-    opened = connect(DEAD_URL, "open").wait("paced", "a", within=HOUR).result(PATIENCE)
+    opened = connect(DEAD_URL, "open").wait("paced", "a", within=HOUR, cost=0).result(PATIENCE)
     closed = connect(DEAD_URL).wait("paced", "a", within=1.5).result(PATIENCE)
     assert (opened.status, opened.decided, closed.status, closed.decided) == (200, False, 503, False)
 

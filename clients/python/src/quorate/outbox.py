@@ -224,7 +224,8 @@ class Outbox:
                 reply = self._sender.post(call, entry.path, entry.body_now())
             except QuorateError as refusal:
                 reply = Reply(call.reply.url, refusal.status, str(refusal))
-            entry.is_in_doubt |= call.maybe_charged_in is not None
+            if call.maybe_charged_in:
+                entry.note_doubt(call.first_asked_at)
             if entry.is_answered_by(reply):
                 self._note_answer(entry, reply)
                 return True

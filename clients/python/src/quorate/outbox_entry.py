@@ -9,7 +9,7 @@ from http import HTTPStatus
 
 from . import protocol
 from .protocol import COST_MAX, Json, Reply
-from .regions import Call
+from .regions import DOUBT_MAX, Call
 
 HOUR = 3600.0
 #: The seconds for which a report is kept. A region remembers its id for a day.
@@ -84,6 +84,11 @@ class Entry:
             return False
         self.body = {**self.body, "cost": sums.pop(None), **({"costs": sums} if "costs" in self.body else {})}
         return True
+
+    def note_doubt(self, sent_at: float) -> None:
+        self.is_in_doubt = True
+        if self.is_replay:
+            self.expires_at = min(self.expires_at, sent_at + DOUBT_MAX)
 
     def body_now(self) -> Json:
         age = time.monotonic() - self.happened_at

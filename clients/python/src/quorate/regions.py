@@ -4,7 +4,7 @@ import base64
 import math
 import ssl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 from urllib.parse import quote, unquote, urlsplit
@@ -169,7 +169,10 @@ class Regions:
         region = next((region for region in self._all if region.url == url), self._all[0])
         return Call([region], self._timeout, may_repeat=may_repeat)
 
-    def due_probes(self) -> Iterator[Attempt]:
+    def due_probes(self) -> Iterable[Attempt]:
+        return self._due_probes() if len(self._all) > 1 else ()
+
+    def _due_probes(self) -> Iterator[Attempt]:
         now = time.monotonic()
         for region in self._all:
             if max(region.worked_until, region.probed_at) + PROBE_INTERVAL <= now:

@@ -120,7 +120,9 @@ class Client:
         """Charges `costs` as an estimate and takes permits. The call's `end` settles and releases them."""
         request = protocol.estimate(domain, attributes, cost, costs, id)
         tally, call = Tally(self._background, request, has_own_id=id is not None), self._regions.anywhere()
-        tally.admit(self._decide("/v1/acquire", request, call), call)
+        self._probe(request)
+        reply = self._sender.post(call, "/v1/acquire" + self._settings.query, request)
+        tally.admit(self._settings.decision(request, reply), call)
         return MeteredCall(tally)
 
     def report(
@@ -229,14 +231,12 @@ class Client:
         return self._sender.post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
 
     def _charge(self, path: str, request: Json, has_own_id: bool, call: Call | None = None) -> Decision:
-        decision = self._decide(path, request, call := call or self._regions.anywhere())
+        self._probe(request)
+        call = call or self._regions.anywhere()
+        decision = self._settings.decision(request, self._sender.post(call, path + self._settings.query, request))
         if not decision.decided and decision.allowed:
             self._background.bill_later(decision, path, call, has_own_id=has_own_id)
         return decision
-
-    def _decide(self, path: str, request: Json, call: Call) -> Decision:
-        self._probe(request)
-        return self._settings.decision(request, self._sender.post(call, path + self._settings.query, request))
 
     def _probe(self, request: Json) -> None:
         for probe in self._regions.due_probes():

@@ -6,8 +6,8 @@
 - If the doubt outlasts the id, it goes to the customer. An estimate lapses, and its settlement reports the true costs.
 """
 
+import hashlib
 import time
-import uuid
 from concurrent.futures import Future
 from functools import partial
 from http import HTTPStatus
@@ -23,6 +23,8 @@ from .regions import DOUBT_MAX, Call
 UNDECIDED = "undecided"
 #: A repeated id is denied for these reasons even if its request was charged.
 DENY_REPEATS = ("paused", "suspended", "store_unavailable")
+#: A caller may repeat its id for 60 s. Until then, a report could count beside that repeat.
+OWN_ID_LIFE = 65.0
 MAYBE_CHARGED = "no answer came, so it may have been charged. It is due only if it was not"
 
 
@@ -42,7 +44,8 @@ class Undecided:
             self._keep_report()
             self.admitted.set_result(None)
             return
-        url, life = call.maybe_charged_in or "", self._asked_at + DOUBT_MAX - time.monotonic()
+        url = call.maybe_charged_in or ""
+        life = self._asked_at + (DOUBT_MAX if url else OWN_ID_LIFE) - time.monotonic()
         path += settings.query
         replay = Entry("", path, self._request, self._request, url, life, is_replay=True, is_in_doubt=bool(url))
         self._replay = outbox.keep(replay)
@@ -81,7 +84,7 @@ class Undecided:
     def _keep_report(self) -> None:
         if self._decision.allowed and not is_free(self._billed):
             # The request's own id is for the report of its settlement.
-            body = {**self._billed, "id": str(uuid.uuid5(uuid.NAMESPACE_OID, ascii(self._request["id"])))}
+            body = {**self._billed, "id": hashlib.sha256(ascii(self._request["id"]).encode()).hexdigest()[:32]}
             self._report = self.outbox.keep(self._entry("the request", body))
 
     def _correct(self, correction: Correction, difference: Json) -> None:
