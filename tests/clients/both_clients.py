@@ -1,6 +1,7 @@
-"""Lets one test drive `AsyncClient` and its metered calls as it drives `Client`."""
+"""Lets one test drive `AsyncClient` and its metered calls as it drives `Client`, and read their warnings."""
 
 import asyncio
+import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import Thread
@@ -44,3 +45,9 @@ def clients_of(kind: str, default_url: str) -> Iterator[Make]:
     for client in clients:
         client.close()
     loop.call_soon_threadsafe(loop.stop)
+
+
+def by_hand(log: str) -> list[tuple[str, dict[str, Any]]]:
+    """The URL and the body of each warning."""
+    ends = (line.partition("by hand: POST ")[2] for line in log.splitlines() if "Quorate has not confirmed" in line)
+    return [(url, json.loads(body)) for url, body in (end.split(" ", 1) for end in ends)]

@@ -13,10 +13,21 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from both_clients import KINDS, Make, clients_of
+from both_clients import KINDS, Make, by_hand, clients_of
 from fastapi import FastAPI
 from processes import HTTP, eventually
-from quorate import AsyncClient, Client, QuorateError, corrections, outbox, outbox_entry, regions, tally, undecided
+from quorate import (
+    AsyncClient,
+    Client,
+    QuorateError,
+    corrections,
+    outbox,
+    outbox_entry,
+    regions,
+    scheduler,
+    tally,
+    undecided,
+)
 from quorate.asgi import QuorateMiddleware
 from scripted_region import Answer, Json, ScriptedRegion
 from starlette.testclient import TestClient
@@ -52,12 +63,6 @@ def lose(_: Json) -> Answer:
 
 def amounts(reports: list[Json]) -> list[tuple[int, Json | None]]:
     return sorted(((report["cost"], report.get("costs")) for report in reports), key=repr)
-
-
-def by_hand(log: str) -> list[tuple[str, Json]]:
-    """The URL and the body of each warning."""
-    ends = (line.partition("by hand: POST ")[2] for line in log.splitlines() if "Quorate has not confirmed" in line)
-    return [(url, json.loads(body)) for url, body in (end.split(" ", 1) for end in ends)]
 
 
 def test_a_settlement_is_kept_through_many_failures(
@@ -397,3 +402,27 @@ def test_a_process_that_exits_in_an_outage_warns_once(region: ScriptedRegion) ->
     region.start()
     assert HTTP.post(url, json=body).is_success and region.got("report") == [body]
     assert (body["attributes"], body["cost"]) == (ACME, 7) and body["age_ms"] >= 500
+
+
+def test_a_forked_process_ends_no_call_of_its_parent(region: ScriptedRegion) -> None:
+    program = f"""import os, sys, time, quorate
+call = quorate.Client("{region.url}", on_failure="closed").begin("llm", {ACME}, costs={ESTIMATE})
+if not os.fork():
+    del call
+    sys.exit(time.sleep(0.5))
+os.wait()
+call.add({{"tokens": 8}})"""
+    region.start()
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+    assert [body["costs"] for body in region.got("settle")] == [{"tokens": 8}]
+
+
+def test_a_client_that_can_start_no_thread_still_sends_at_its_close(
+    region: ScriptedRegion, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler, "_start", lambda _: False)
+    with Client(region.url, on_failure="open", timeout=20) as client:
+        call = client.begin("llm", ACME, costs=ESTIMATE)
+        call.add({"tokens": 8})
+        region.start()
+    assert amounts(region.got("report")) == [(1, {"tokens": 8})]

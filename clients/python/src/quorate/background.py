@@ -4,6 +4,7 @@ It runs on threads for both clients, so it outlasts a cancelled task and an even
 """
 
 import atexit
+import math
 import os
 import time
 import weakref
@@ -94,7 +95,10 @@ def _close(clients: Iterable[Background], is_ours: Callable[[object], bool]) -> 
     """A client gives up once Quorate has answered nothing for its `timeout`."""
     began_at = time.monotonic()
     closing = {client: [call for call, owner in client.calls.copy().items() if is_ours(owner)] for client in clients}
+    outboxes = [client.outbox for client in closing]
     try:
+        for outbox in outboxes:
+            outbox.attempts_end_at = began_at + CLOSE_MAX
         for close in [call for calls in closing.values() for call in calls]:
             close()
         while closing:
@@ -110,6 +114,8 @@ def _close(clients: Iterable[Background], is_ours: Callable[[object], bool]) -> 
                     del closing[client]
             time.sleep(CLOSE_POLL if closing else 0)
     finally:
+        for outbox in outboxes:
+            outbox.attempts_end_at = math.inf
         # An interrupt must not lose the rest in silence.
         for client in closing:
             client.outbox.give_up()

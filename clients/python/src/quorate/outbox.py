@@ -6,6 +6,7 @@
   before the queue's entries are sent. So an outage puts no more of them in doubt, and sums go on growing.
 """
 
+import math
 import random
 import threading
 import time
@@ -69,6 +70,8 @@ class Outbox:
         self._is_giving_up = False
         #: When an entry last got its answer.
         self.answered_at = 0.0
+        #: While the client closes, no attempt begins after this. If no thread can start, they run one by one.
+        self.attempts_end_at = math.inf
 
     @property
     def is_empty(self) -> bool:
@@ -219,7 +222,7 @@ class Outbox:
             self._end(entry, Reply(entry.url, HTTPStatus.OK, "its costs add up to nothing"))
             return True
         call = entry.call = self._call(entry)
-        if time.monotonic() < min(begin_by, entry.expires_at):
+        if time.monotonic() < min(begin_by, entry.expires_at, self.attempts_end_at):
             try:
                 reply = self._sender.post(call, entry.path, entry.body_now())
             except QuorateError as refusal:

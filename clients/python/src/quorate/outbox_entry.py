@@ -44,7 +44,7 @@ class Entry:
     is_in_doubt: bool = False
 
     def __post_init__(self) -> None:
-        self.size = len(protocol.encode(self.body)) + len(protocol.encode(self.request))
+        self.size = len(protocol.ENCODER.encode([self.body, self.request]))
         self.expires_at = time.monotonic() + self.life
         #: Of UTC. Every window begins with one.
         self.minute = (time.time() - (time.monotonic() - self.happened_at)) // 60

@@ -1,5 +1,6 @@
 """What a metered call sends, and when. It has no thread or task of its own."""
 
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -31,6 +32,7 @@ class Tally:
     def __init__(self, background: Background, request: Json, *, has_own_id: bool, owner: object = None) -> None:
         """`owner` is the event loop that has begun it."""
         self._background, self._request, self._has_own_id, self._owner = background, request, has_own_id, owner
+        self._process = os.getpid()
         self.timeout = background.settings.timeout
         #: Whether the end was confirmed without a delay.
         self.outcome = Outcome()
@@ -53,7 +55,8 @@ class Tally:
         self.permit, self._asked_at = Permit(decision, call.first_asked_at), call.first_asked_at
         # A caller with an id of its own may repeat a denied call, and must find that admission standing.
         needs_refund = call.maybe_charged_in and not call.reply.is_final and not self._has_own_id
-        if not decision.decided if decision.allowed else needs_refund:
+        has_failed_open = decision.allowed and not decision.decided
+        if has_failed_open or (needs_refund and not decision.allowed):
             self._undecided = self._background.undecided(decision, "/v1/acquire", call, has_own_id=self._has_own_id)
             self._charged = self._undecided.admitted
         else:
@@ -96,7 +99,8 @@ class Tally:
         return True
 
     def abandon(self) -> None:
-        if self.finish(refunds=False):
+        """A forked process drops only its copy."""
+        if os.getpid() == self._process and self.finish(refunds=False):
             LOG.warning("The call %r was dropped before its end, and is settled now. Call `end`", self._request["id"])
 
     def close(self) -> None:

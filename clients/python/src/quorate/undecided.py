@@ -58,7 +58,7 @@ class Undecided:
     def correct(self, correction: Correction) -> None:
         report = protocol.difference(self._request, self._billed, correction.costs)
         # A mistake must raise now, and not in the background.
-        protocol.encode(report)
+        protocol.ENCODER.encode(report)
         if not correction.is_first(self._decision):
             return
         self.admitted.add_done_callback(lambda _: self._correct(correction, report))
