@@ -89,7 +89,7 @@ def test_a_misspelt_cost_that_passed_in_an_outage_is_logged(
         regions.links[0].is_down = False
         call.add({"token": 70})
         assert not call.end()
-    assert "Quorate has not confirmed the settlement" in caplog.text and '"costs": {"token": 70}' in caplog.text
+    assert "Quorate has not confirmed" in caplog.text and '"costs": {"token": 70}' in caplog.text
 
 
 @pytest.mark.parametrize("url", ["", "localhost:8000", "http://"])

@@ -292,6 +292,16 @@ def test_a_forgotten_receipt_is_replaced_unless_it_may_have_been_settled(
     assert amounts(region.got("report")) == ([(0, {"tokens": reported})] if reported else [])
 
 
+def test_a_region_that_remembers_no_ids_gets_a_difference_once(
+    make: Make, region: ScriptedRegion, caplog: pytest.LogCaptureFixture
+) -> None:
+    region.answers = {"acquire": lambda _: (200, {"allowed": True, "remembered": False}), "report": lose}
+    region.start()
+    assert not (client := make()).begin("llm", ACME, costs=ESTIMATE).end()
+    client.close()
+    assert amounts(region.got("report")) == [(0, {"tokens": -4000})] and "may have counted" in caplog.text
+
+
 def test_a_call_tells_its_costs_when_they_have_changed(
     make: Make, region: ScriptedRegion, monkeypatch: pytest.MonkeyPatch
 ) -> None:

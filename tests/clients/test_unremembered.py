@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from processes import HTTP
+from processes import HTTP, eventually
 from quorate import AsyncClient, Client
 from servers import one_region
 from support import Link
@@ -54,8 +54,8 @@ def test_a_metered_call_is_settled_once(full: Link, customer: str, losses: int) 
         call = client.begin("sold", {"customer": customer}, costs={"words": 7})
         call.add({"words": 2})
         full.losses = losses
-        assert call.end() == (losses == 0)
-    assert HTTP.post(f"{full.url}/v1/check", json=check_of(customer, 0)).json()["limits"][1]["used"] == 22
+        assert call.end(), "an open estimate has a record of its own"
+    eventually(lambda: HTTP.post(f"{full.url}/v1/check", json=check_of(customer, 0)).json()["limits"][1]["used"] == 22)
 
 
 def test_the_typescript_client_refunds_once(full: Link) -> None:

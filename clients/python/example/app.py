@@ -4,6 +4,7 @@ import hmac
 import json
 import os
 import time
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
@@ -53,25 +54,21 @@ def event(**fields: object) -> str:
 
 @app.post("/v1/chat")
 async def chat(body: Chat, key: Key, request: Request) -> StreamingResponse:
-    prompt_tokens = llm.count_tokens(body.prompt)
     attributes = {"customer": key.organisation, "key": key.id, "model": body.model}
-    # Only the estimate is checked against the limits, so it is the most that the call can cost.
-    most = prices.micros(body.model, input=prompt_tokens, output=body.max_tokens)
+    # Only the estimate is checked against the limits, so it is the most that the call can cost. It is never billed.
+    most = prices.micros(body.model, input=llm.count_tokens(body.prompt), output=body.max_tokens)
     call = await asgi.begin(request, "llm", attributes, costs={"usd_micros": most})
+    used = Counter[str]()
 
     async def stream() -> AsyncIterator[str]:
-        cached = llm.cached_tokens(body.prompt)
-        used = {"input": prompt_tokens - cached, "cached": cached, "output": 0}
-        call.set({"usd_micros": prices.micros(body.model, **used)})
-        yield event(type="prompt", input=used["input"], cached=cached)
         async with aclosing(llm.generate(body.model, body.prompt, body.max_tokens)) as pieces:
-            async for text, tokens in pieces:
+            async for piece, tokens in pieces:
                 if not call.held:  # Its permit may be another stream's now.
                     yield event(type="interrupted")
                     return
-                used["output"] += tokens
+                used.update(tokens)
                 call.set({"usd_micros": prices.micros(body.model, **used)})
-                yield event(type="text", text=text, output=tokens)
+                yield event(**piece, **tokens)
         yield event(type="done", usd=prices.dollars(call.used["usd_micros"]))
 
     return StreamingResponse(stream(), media_type="text/event-stream")
@@ -117,28 +114,32 @@ async def payments(
             await add_credit(data["organisation"], f"promotion {data['code']}", data["cents"], data["expires"])
 
 
+def in_dollars(record: object, fields: str) -> dict[str, str]:
+    return {field: prices.dollars(getattr(record, field)) for field in fields.split()}
+
+
 @app.get("/v1/usage")
 async def usage(key: Key) -> dict[str, Any]:
-    """The organisation's balances, and its spending of the last 30 days by day and model, in dollars."""
+    """The organisation's balances, its credit by month, and its last 30 days by day and model, in dollars."""
     name = key.organisation
-    decision = await quorate.check("usage-page", {"customer": name})
-    if not decision.allowed:
+    if not (decision := await quorate.check("usage-page", {"customer": name})).allowed:
         raise HTTPException(decision.status, headers=decision.headers)
     since = datetime.now(UTC).date() - timedelta(days=29)
     meter = office.usage(policy="by-model", customer=name, since=since, select_by="start")
     rows = [row async for row in meter]
     customer = await office.customer(name)
+    months = await office.statement(name) if customer else []
     return {
         "plan": (customer and customer.plan) or "free",
         "balances": {
-            balance.policy: {field: prices.dollars(getattr(balance, field)) for field in ("limit", "used", "remaining")}
-            | {"end": balance.end, "expired": prices.dollars(balance.expired)}
+            balance.policy: in_dollars(balance, "limit used held remaining expired") | {"end": balance.end}
             | {"expiring": [{"usd": prices.dollars(part.amount), "expires": part.expires} for part in balance.expiring]}
             for balance in await office.balances(name)
             if balance.policy in ("five-hours", "month", "credit")
         },
+        "credit": {m.month: in_dollars(m, "opening bought granted taken_back spent expired closing") for m in months},
         "days": [
-            {"day": f"{row.start:%F}", "model": row.values["model"], "usd": prices.dollars(row.used)} for row in rows
+            {"day": f"{row.start:%F}", "model": row.values["model"]} | in_dollars(row, "used held") for row in rows
         ],
         "may_be_inexact": any(row.lost or row.incomplete for row in rows) or bool(meter.stale),
     }

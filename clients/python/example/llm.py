@@ -11,14 +11,10 @@ def count_tokens(text: str) -> int:
     return len(text.split())
 
 
-def cached_tokens(prompt: str) -> int:
-    """A real model tells this when it begins. Here it is all but the last line, like the earlier turns of a chat."""
-    return count_tokens(prompt.rpartition("\n")[0])
-
-
-async def generate(model: str, prompt: str, max_tokens: int) -> AsyncGenerator[tuple[str, int]]:
-    """Gives pieces of text, each with its number of tokens. It repeats the prompt."""
-    words = prompt.split() or ["hello"]
+async def generate(model: str, prompt: str, max_tokens: int) -> AsyncGenerator[tuple[dict[str, str], dict[str, int]]]:
+    """Gives events, each with the tokens that it adds. It repeats the prompt, and has all but its last line cached."""
+    words, cached = prompt.split() or ["hello"], count_tokens(prompt.rpartition("\n")[0])
+    yield {"type": "prompt"}, {"input": count_tokens(prompt) - cached, "cached": cached}
     for index in range(min(LENGTHS[model], max_tokens)):
         await asyncio.sleep(0.01)
-        yield f"{words[index % len(words)]} ", 1
+        yield {"type": "text", "text": f"{words[index % len(words)]} "}, {"output": 1}

@@ -108,7 +108,7 @@ def balances(page: Any, field: str) -> tuple[Decimal, Decimal]:
 def by_model(page: Any) -> dict[str, str]:
     rows = page["days"]
     models = {row["model"] for row in rows}
-    return {model: str(sum(Decimal(row["usd"]) for row in rows if row["model"] == model)) for model in models}
+    return {model: str(sum(Decimal(row["used"]) for row in rows if row["model"] == model)) for model in models}
 
 
 @pytest.fixture
@@ -150,8 +150,10 @@ def test_wrong_requests_cost_nothing(acme: Organisation) -> None:
 
 def test_a_caller_that_hangs_up_pays_for_what_was_sent(acme: Organisation) -> None:
     with acme.stream(**LONG) as answer:
-        next(line for line in answer.iter_lines() if '"text"' in line)
-    # Both the estimate and the whole answer cost $0.100015.
+        lines = answer.iter_lines()
+        next(line for line in lines if '"text"' in line)
+        acme.has("held", month="0.100015")
+    acme.has("held", month="0")
     acme.usage_once(lambda page: Decimal("0.00004") <= balances(page, "used")[0] < Decimal("0.1"))
 
 
@@ -197,6 +199,7 @@ def test_a_payment_counts_once_and_keeps_the_plan(acme: Organisation) -> None:
     for payment in (1, 1, 2, 1):
         assert acme.notify("credit.bought", payment=f"{acme.name}-{payment}", cents=500) == 204
     acme.has("limit", month="25", credit="10")
+    acme.usage_once(lambda page: sum(Decimal(month["bought"]) for month in page["credit"].values()) == 10)
 
 
 def test_a_late_event_does_not_bring_an_old_plan_back(acme: Organisation) -> None:

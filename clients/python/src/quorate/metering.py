@@ -49,7 +49,7 @@ class MeteredCall(_Metered):
     - If Quorate does not answer at the end, the client keeps the settlement for 48 hours.
     - If the answer to `begin` is lost, the client asks again in the background. A call that `open` let run is billed
       its true costs, once. One that `closed` denied is refunded, unless it has your own `id`, which you may repeat.
-    - A call without a receipt, as when Redis has no room for one, reports the difference from its estimate.
+    - A call without a receipt reports the difference from its estimate.
     - A call that is garbage-collected before its end is ended then, with a warning.
     """
 
