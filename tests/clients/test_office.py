@@ -135,7 +135,7 @@ def this_year() -> dict[str, datetime]:
 
 
 def test_balances_show_the_quota_and_the_credit(office: Any, region: str, customer: str) -> None:
-    whole: dict[str, Any] = {"values": {}, "debt": 0, "withheld": 0}
+    whole: dict[str, Any] = {"values": {}, "debt": 0, "withheld": 0, "held": 0, "abandoned": 0}
     free = Balance(policy="plan", limit=1000, top_ups=0, used=0, remaining=1000, **whole, **this_year())
     assert balance(office, customer, "plan") == free
     office.set_customer(customer)
@@ -200,6 +200,7 @@ def test_dated_credit_is_spent_first_and_expires(office: Any, region: str, custo
     spend(region, 1030, customer=customer)
     eventually(lambda: balance(office, customer, "credit").expiring == (Expiring(amount=40, expires=soon), late))
     whole: dict[str, Any] = {"policy": "credit", "values": {}, "debt": 0, "withheld": 0, "start": None, "end": None}
+    whole |= {"held": 0, "abandoned": 0}
     left = Balance(limit=830, top_ups=830, expiring=(late,), expired=40, used=30, remaining=800, **whole)
     eventually(lambda: balance(office, customer, "credit") == left, 60)
     assert "expired" in office.customer(customer).history[0].change
