@@ -1,9 +1,11 @@
 """Calls to LiteLLM through the SDKs of OpenAI and Anthropic: each API, with each way in which a call can end."""
 
 import json
+import select
 import time
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
+from importlib.metadata import version
 from operator import attrgetter
 from typing import Any
 
@@ -15,6 +17,8 @@ from provider import PATIENCE, WORDS, Provider
 from provider_formats import WORD, Json
 from servers import calling
 
+#: Whether the installed LiteLLM is the newer of the two that `run` tests.
+IS_NEW = tuple(map(int, version("litellm").split(".")[:2])) >= (1, 117)
 CHAT, TEXT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages"
 GEMINI = "/v1beta/models/{model}:generateContent"
 OWN_ANTHROPIC, OWN_OPENAI, OWN_GEMINI = f"/anthropic{MESSAGES}", f"/openai{CHAT}", f"/gemini{GEMINI}"
@@ -104,8 +108,11 @@ class Case:
         """An SDK cannot leave before the answer has begun."""
         body = json.dumps(self.body(account) | self.fields)
         headers = [f"authorization: Bearer sk-{account}", "content-type: application/json"]
-        with calling(self.url(proxy, account), *headers, f"content-length: {len(body)}", method="POST", body=body):
-            eventually(lambda: account in provider.begun, PATIENCE)
+        headers.append(f"content-length: {len(body)}")
+        with calling(self.url(proxy, account), *headers, method="POST", body=body) as caller:
+            eventually(lambda: account in provider.begun or select.select([caller], [], [], 0)[0], PATIENCE)
+            if account not in provider.begun:
+                return int(caller.recv(100).split()[1])
             time.sleep(0.5)
         return 200
 
@@ -141,7 +148,7 @@ def _endings(name: str, api: Case) -> dict[str, Case]:
     stream = replace(api, stream=True)
     # Only Anthropic tells of cached tokens before the end, and nobody of hidden reasoning.
     known = "Cached " if api.model in ("dear", "claude-sonnet-4-5") else ""
-    cut, refusal = replace(stream, tolerance=0.05), 500 if name == "own-vllm" else 400
+    cut, refusal = replace(stream, tolerance=0.05), 500 if name == "own-vllm" and not IS_NEW else 400
     return {
         "whole": api,
         "stream": stream,

@@ -28,7 +28,7 @@ policies:
   - { name: three, domain: three, match: [{ key: customer }], limit: { quota: 9, per: year }, mode: split }
   - { name: hourly, domain: hourly, match: [{ key: customer }], cost: tokens, limit: { rate: 3000/h, burst: 3000 }, mode: split }
   - { name: always, domain: always, match: [{ key: customer }], cost: tokens, limit: { rate: 750/s, burst: 3000 }, mode: split, charge: always }
-  - { name: dollar, domain: money, match: [{ key: customer }], cost: usd_micros, limit: { quota: 1000000, per: year }, mode: strict, usage: { keep: 1d } }
+  - { name: dollar, domain: money, match: [{ key: customer }], cost: usd_micros, limit: { quota: 1000000, per: year }, mode: strict, wait: 5s, usage: { keep: 1d } }
   - { name: by-model, domain: money, match: [{ key: customer }, { key: model }], cost: tokens, unlimited: true, usage: { per: day, keep: 2d } }
   - { name: asked, domain: money, match: [{ key: customer }, { key: model }], unlimited: true, usage: { per: day, keep: 2d } }
   - { name: second, domain: second, match: [{ key: customer }], cost: usd_micros, limit: { quota: 90000000, per: year }, mode: split, usage: { keep: 1d } }

@@ -107,6 +107,8 @@ class _Handler(BaseHTTPRequestHandler):
             message = "Request too large for the limit" if "Oversize" in text else "slow down"
             return self.send(429, {"error": {"message": message}}, dict(re.findall(r"<([\w-]+):([^>]*)>", text)))
         if not kind:
+            # A request that only reads gets a list.
+            path = path.removesuffix("/batches") if self.command == "GET" else path
             return self.send(200, next(fields for part, fields in FREE.items() if part in path))
         self.account = "".join(re.findall(r"account-([\w-]+)", text)[:1])
         prompt, cached, reasoning = text.count(" word") + 12, CACHED * ("Cached" in text), REASONING * ("Think" in text)

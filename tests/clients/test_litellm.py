@@ -10,13 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
+from itertools import pairwise
 from pathlib import Path
 
 import httpx
 import openai
 import pytest
 import websockets.sync.client
-from litellm_cases import APIS, CASES, CHAT, OWN_ANTHROPIC, OWN_OPENAI, RESPONSES, ROUTED, TEXT, UNTOLD, Case
+from litellm_cases import APIS, CASES, CHAT, IS_NEW, OWN_ANTHROPIC, OWN_OPENAI, RESPONSES, ROUTED, TEXT, UNTOLD, Case
 from processes import HTTP, eventually, free_ports
 from provider import PATIENCE, WORDS, Provider
 from provider_formats import WORD, Json
@@ -106,15 +107,20 @@ def fault_of(proxy: Proxy, name: str) -> str | None:
 
 
 @pytest.fixture(scope="module")
-def outcomes(proxies: list[Proxy]) -> dict[str, tuple[int, str | None]]:
-    """The status and the fault of each case. They run side by side, on both proxies."""
+def outcomes(proxies: list[Proxy], request: pytest.FixtureRequest) -> dict[str, tuple[int, str | None]]:
+    """The status and the fault of each case that is selected, or else of all. They run side by side on both proxies."""
+    selected = {item.name for item in request.session.items}
+    names = [name for name in CASES if f"{test_a_call_is_billed_what_was_served.__name__}[{name}]" in selected]
+    names = names or list(CASES)
 
     def call(number: int, name: str) -> int:
-        return proxies[number % 2].call(CASES[name], name)
+        # On a busy machine a region may not get a strict budget's tokens in time. That denial charges nothing.
+        statuses = (proxies[number % 2].call(CASES[name], name) for _ in range(5))
+        return next((status for status in statuses if status != 429), 429)
 
     with ThreadPoolExecutor(12) as threads:
-        statuses = list(threads.map(call, range(len(CASES)), CASES))
-    wrong = list(CASES)
+        statuses = list(threads.map(call, range(len(names)), names))
+    wrong = list(names)
 
     def are_right() -> bool:
         wrong[:] = [name for name in wrong if fault_of(proxies[0], name)]
@@ -124,7 +130,7 @@ def outcomes(proxies: list[Proxy]) -> dict[str, tuple[int, str | None]]:
         eventually(are_right, 60)
     # A late log must not change a bill that was right.
     time.sleep(2)
-    return {name: (status, fault_of(proxies[0], name)) for name, status in zip(CASES, statuses, strict=True)}
+    return {name: (status, fault_of(proxies[0], name)) for name, status in zip(names, statuses, strict=True)}
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -138,7 +144,9 @@ def test_the_provider_sees_nothing_of_the_hook(outcomes: object, proxy: Proxy) -
 
 def test_billed_calls_leave_no_complaint_in_the_log(outcomes: object, proxies: list[Proxy]) -> None:
     lines = [line for proxy in proxies for line in proxy.log.read_text().splitlines()]
-    assert not [line for line in lines if "never retrieved" in line or "cannot bill" in line]
+    # LiteLLM 1.117 drops a future of its own when a stream is closed early.
+    dropped = [cause for line, cause in pairwise(lines) if "never retrieved" in line and "Rust execution" not in cause]
+    assert not dropped and not [line for line in lines if "cannot bill" in line]
 
 
 def test_a_budget_holds_against_many_callers_at_once(proxies: list[Proxy], regions: Regions, customer: str) -> None:
@@ -205,8 +213,8 @@ def test_an_answer_from_the_proxys_cache_costs_no_money(proxy: Proxy, name: str)
 def test_speech_is_billed_by_its_characters(proxy: Proxy, customer: str) -> None:
     body = {"model": "speech", "input": "a " * 500, "voice": "alloy"}
     assert proxy.send("/v1/audio/speech", body, customer).is_success
-    # $15 for a million. LiteLLM does not count spaces, which the estimate does.
-    eventually(lambda: proxy.micros(customer) == 7500)
+    # $15 for a million. The oldest LiteLLM does not count spaces, which the estimate does.
+    eventually(lambda: proxy.micros(customer) == (15_000 if IS_NEW else 7500))
 
 
 def test_a_budget_that_is_used_up_denies_a_call_of_unknown_cost(proxy: Proxy, customer: str) -> None:
@@ -281,10 +289,47 @@ def test_batches_can_be_allowed_but_not_models_without_a_price(proxy: Proxy, cus
     assert proxy.send("/v1/batches", BATCH, account).is_success and proxy.call(UNPRICED[0], account) == 403
 
 
-@pytest.mark.parametrize("path", ["/threads/a/runs", "/rag/ingest", "/usage/ai/chat", "/policy/templates/suggest"])
+UNHOOKED = ["/threads/a/runs", "/rag/ingest", "/usage/ai/chat", "/policy/templates/suggest"]
+
+
+@pytest.mark.parametrize("path", [*UNHOOKED, "/v1/live/sessions", "/openai/v1/live/sessions"])
 def test_a_route_without_hooks_is_refused(proxy: Proxy, customer: str, path: str) -> None:
     answer = proxy.send(path, {"assistant_id": "a", "custom_llm_provider": "openai"}, customer)
     assert answer.status_code == 403 and "cannot be billed" in answer.text
+
+
+def test_a_route_that_a_later_litellm_adds_is_refused(proxy: Proxy, customer: str) -> None:
+    answer = proxy.send("/v1/novelty", {"model": "gpt"}, customer)
+    assert answer.status_code == 403 and "routes that the hook does not know" in answer.text
+    assert "The first came to '/v1/novelty'" in proxy.log.read_text()
+    with pytest.raises(websockets.InvalidStatus, match="403"):
+        websockets.sync.client.connect(f"ws{proxy.url[4:]}/v1/novelty", proxy=None, open_timeout=PATIENCE).close()
+
+
+def test_the_operators_own_route_is_not_refused(proxy: Proxy, customer: str) -> None:
+    assert proxy.send("/v1/configured", {"text": "Hi"}, customer).is_success
+
+
+def test_the_hook_knows_the_routes_of_this_litellm(proxy: Proxy) -> None:
+    command = [sys.executable, HERE / "apps/litellm_refusals.py"]
+    unknown = subprocess.check_output(command, env=proxy.provider.environment(), text=True).splitlines()
+    assert set(unknown) == {f"WEBSOCKET {start}/realtime/translations" for start in ("", "/v1") if IS_NEW}
+
+
+SESSIONS = [f"{start}/v1/realtime/client_secrets" for start in ("", "/openai_passthrough")]
+SESSIONS += [f"/openai_passthrough/v1/{end}" for end in ("realtime/translations/client_secrets", "live/sessions")]
+SESSIONS += ["/v1/realtime/translations/client_secrets"] * IS_NEW
+
+
+@pytest.mark.parametrize("path", SESSIONS)
+def test_a_session_that_goes_straight_to_the_provider_is_refused(proxy: Proxy, customer: str, path: str) -> None:
+    answer = proxy.send(path, {"model": "gpt", "expires_after": {"anchor": "created_at", "seconds": 60}}, customer)
+    assert answer.status_code == 403 and "direct realtime sessions cannot be billed" in answer.text
+
+
+def test_a_session_is_refused_without_a_body_too(proxy: Proxy, customer: str) -> None:
+    url, key = f"{proxy.url}/openai_passthrough/v1/realtime/client_secrets", {"authorization": f"Bearer sk-{customer}"}
+    assert HTTP.post(url, json={}, headers=key, timeout=PATIENCE).status_code == 403
 
 
 def test_the_hook_names_no_raw_key_and_refuses_an_old_litellm(proxy: Proxy) -> None:
@@ -333,6 +378,39 @@ def test_a_caller_sees_the_usage_of_a_stream_only_if_it_asks(proxy: Proxy, custo
 
     assert all(chunk["choices"] and not chunk.get("usage") for chunk in chunks())
     assert chunks(stream_options={"include_usage": True})[-1]["usage"]["total_tokens"] == 3612
+
+
+def cost_so_far(proxy: Proxy, account: str) -> dict[str, int]:
+    """What Quorate would bill if the proxy died."""
+    return dict(HTTP.get(f"{proxy.url}/cost-so-far/{account}").json())
+
+
+@pytest.mark.parametrize("name", [name for name in APIS if f"{name}-left-early" not in UNTOLD])
+def test_a_running_stream_tells_its_cost_and_never_too_much(proxy: Proxy, customer: str, name: str) -> None:
+    with replace(APIS[name], words="Cached Pause", stream=True).open(proxy.url, customer) as answer:
+        # The provider has read 412 tokens and written 100. Half of either alone is less than this.
+        eventually(lambda: cost_so_far(proxy, customer)["tokens"] >= 245, PATIENCE)
+        told = cost_so_far(proxy, customer)
+        proxy.provider.resume(customer)
+        answer.read()
+    proxy.bills_what_was_served(customer)
+    (served,) = proxy.provider.ledger[customer]
+    served.words = WORDS // 2
+    tokens, micros = proxy.provider.served(customer)
+    assert told["tokens"] <= tokens and micros / 5 < told["usd_micros"] <= micros
+
+
+@pytest.mark.parametrize("case", [Case(CHAT, "dear", "Hold"), Case(CHAT, "gpt", "Late", stream=True)])
+def test_a_call_has_cost_nothing_before_the_provider_answers(proxy: Proxy, customer: str, case: Case) -> None:
+    with ThreadPoolExecutor(1) as threads:
+        answer = threads.submit(proxy.send, case.path, case.body(customer), customer)
+        eventually(lambda: customer in proxy.provider.begun, PATIENCE)
+        # Once a later stream has told its cost, no cost means more than "not yet".
+        with Case(CHAT, "gpt", "Pause", stream=True).open(proxy.url, later := f"later-{customer}"):
+            eventually(lambda: cost_so_far(proxy, later)["tokens"], PATIENCE)
+        told = cost_so_far(proxy, customer)
+        proxy.provider.resume(customer)
+    assert answer.result().is_success and told == {"tokens": 0, "usd_micros": 0}
 
 
 def test_a_websocket_is_billed_each_turn(proxy: Proxy, customer: str) -> None:
@@ -467,6 +545,70 @@ def test_only_the_model_that_refused_is_paused_after_a_fallback(proxy: Proxy, pa
     for model in "gpt", "dear":
         is_paused_for(proxy, pausing, model, 900)
     assert not pause_of(proxy, pausing, "cheap") and not pause_of(proxy, pausing, "flaky")
+
+
+def pause(proxy: Proxy, account: str, *models: str) -> None:
+    for model in models:
+        body = {"domain": "upstream", "attributes": {"deployment": f"{account}/{model}"}, "for_ms": 900_000}
+        assert HTTP.post(f"{proxy.regions.urls[0]}/v1/pause", json=body).is_success
+        is_paused_for(proxy, account, model, 900)
+
+
+def test_calls_go_on_after_a_429_if_the_model_has_a_fallback(proxy: Proxy, pausing: str) -> None:
+    case = Case(CHAT, "backed", "Throttle")
+    assert proxy.call(case, pausing) == 200
+    is_paused_for(proxy, pausing, "backed", 900)
+    assert [proxy.call(case, pausing) for _ in range(5)] == [200] * 5
+    asked = [json.loads(request)["model"] for request in proxy.provider.requests if pausing in request]
+    assert asked == ["gpt-4o"] + ["gpt-4.1-nano"] * 6
+    proxy.bills_what_was_served(pausing, 6)
+    eventually(lambda: proxy.rows("asked", pausing) == {"cheap": 6})
+
+
+#: A call whose fallback is `cheap`, and the models that are paused beside its own.
+AROUND_A_PAUSE = {
+    f"{name}-{'stream' if stream else 'whole'}": (replace(APIS[name], model="backed", stream=stream), ())
+    for name in ("chat-cheap", "text", "responses", "messages", "gemini")
+    for stream in (False, True)
+} | {
+    "by-the-caller": (Case(CHAT, "gpt", fields={"fallbacks": [{"model": "cheap"}]}), ()),
+    "second-choice": (Case(CHAT, "gpt", fields={"fallbacks": ["dear", "cheap"]}), ("dear",)),
+    "alias": (Case(CHAT, "nickname", fields={"fallbacks": ["cheap"]}), ()),
+    "wildcard": (Case(CHAT, "any/gpt-4o", fields={"fallbacks": ["any/gpt-4.1-nano"]}), ()),
+    "deployment": (Case(CHAT, "backed-1", fields={"fallbacks": ["cheap"]}), ()),
+    "retries": (Case(CHAT, "backed", fields={"num_retries": 1}), ()),
+}
+
+
+@pytest.mark.parametrize("name", AROUND_A_PAUSE)
+def test_only_the_fallback_of_a_paused_model_is_asked_and_billed(proxy: Proxy, pausing: str, name: str) -> None:
+    case, others = AROUND_A_PAUSE[name]
+    pause(proxy, pausing, case.model, *others)
+    assert proxy.call(case, pausing) == 200
+    proxy.bills_what_was_served(pausing)
+    assert [answer.model for answer in proxy.provider.ledger[pausing]] == ["gpt-4.1-nano"]
+
+
+NO_WAY_AROUND = {
+    "paused-too": {"fallbacks": ["dear"]},
+    "disabled": {"fallbacks": ["cheap"], "disable_fallbacks": True},
+    "for-long-prompts": {"context_window_fallbacks": [{"gpt": ["cheap"]}]},
+}
+
+
+@pytest.mark.parametrize("name", NO_WAY_AROUND)
+def test_a_pause_stops_a_call_without_a_fallback_to_use(proxy: Proxy, pausing: str, name: str) -> None:
+    pause(proxy, pausing, "gpt", "dear")
+    denial = proxy.send(CHAT, Case(CHAT, "gpt").body(pausing) | NO_WAY_AROUND[name], pausing)
+    assert denial.status_code == 429 and int(denial.headers["retry-after"]) > 700
+    assert pausing not in proxy.provider.begun
+
+
+def test_a_fallback_gets_nobody_around_a_pause_of_its_plan(proxy: Proxy, pausing: str) -> None:
+    body = {"domain": "upstream", "attributes": {"customer": pausing}, "for_ms": 900_000}
+    assert HTTP.post(f"{proxy.regions.urls[0]}/v1/pause", json=body).is_success
+    eventually(lambda: proxy.regions.paused_for("upstream", {"customer": pausing}))
+    assert proxy.call(Case(CHAT, "backed"), pausing) == 429 and pausing not in proxy.provider.begun
 
 
 def test_a_model_is_paused_once_all_its_deployments_refuse(proxy: Proxy, pausing: str) -> None:

@@ -13,6 +13,7 @@ model_list:
     litellm_params: { <<: *openai, model: openai/gift, input_cost_per_token: 0, output_cost_per_token: 0 }
   - { model_name: broken, litellm_params: { <<: *openai, model: openai/down, input_cost_per_token: 0.0000001 } }
   - { model_name: flaky, litellm_params: { <<: *openai, model: openai/down, input_cost_per_token: 0.0000001 } }
+  - { model_name: backed, litellm_params: { <<: *openai, model: openai/gpt-4o }, model_info: { id: backed-1 } }
   - { model_name: twins, litellm_params: { <<: *openai, model: openai/gpt-4o } }
   - { model_name: twins, litellm_params: { <<: *openai, model: openai/gpt-4o-mini } }
   - { model_name: mixed, litellm_params: { <<: *openai, model: openai/gpt-4o } }
@@ -35,10 +36,11 @@ litellm_settings:
   cache_params: { type: local, mode: default_off }
   callbacks: [litellm_hook.plain, litellm_hook.linked, litellm_hook.house, litellm_hook.gratis, litellm_hook.strict, litellm_hook.lenient, litellm_hook.tokens, litellm_hook.staff, litellm_hook.misnamed, litellm_hook.patient, litellm_hook.pausing, litellm_hook.astray, litellm_hook.keyless, litellm_hook.busy]
 router_settings:
-  fallbacks: [{ busy: [gpt] }, { flaky: [dear] }]
+  fallbacks: [{ busy: [gpt] }, { flaky: [dear] }, { backed: [cheap] }]
   model_group_alias: { nickname: dear }
   num_retries: 0
   disable_cooldowns: true
 general_settings:
+  pass_through_endpoints: [{ path: /v1/configured, target: os.environ/OPENAI_API_BASE, auth: true }]
   custom_auth: litellm_hook.authenticate
   master_key: sk-only-for-this-test-0123456789

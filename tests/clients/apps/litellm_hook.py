@@ -8,11 +8,12 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from fastapi import Request
+from fastapi import Request, WebSocket
 from litellm.integrations.custom_logger import CustomLogger
-from litellm.proxy._types import UserAPIKeyAuth
+from litellm.proxy import proxy_server
+from litellm.proxy._types import LiteLLMRoutes, UserAPIKeyAuth
 from litellm.proxy.common_utils.proxy_rate_limit_error import ProxyRateLimitError
-from quorate import AsyncClient
+from quorate import AsyncClient, AsyncMeteredCall
 from quorate.litellm import QuorateHook, by_owner_and_model
 
 
@@ -50,8 +51,38 @@ class Busy(CustomLogger):
             raise ProxyRateLimitError("busy")
 
 
+class Recorder(AsyncClient):
+    """Keeps each customer's last metered call in the domain `money`."""
+
+    calls: dict[str, AsyncMeteredCall] = {}
+
+    async def begin(self, domain: str, attributes: Any, **options: Any) -> AsyncMeteredCall:
+        call = await super().begin(domain, attributes, **options)
+        if domain == "money":
+            self.calls[attributes["customer"]] = call
+        return call
+
+
+@proxy_server.app.get("/cost-so-far/{customer}")
+async def cost_so_far(customer: str) -> dict[str, int]:
+    return dict(Recorder.calls[customer].used)
+
+
+@proxy_server.app.post("/v1/novelty")
+async def novelty() -> str:
+    """A route that a later LiteLLM may add to its API for models, and that asks no hook."""
+    return "served"
+
+
+@proxy_server.app.websocket("/v1/novelty")
+async def novel_socket(socket: WebSocket) -> None:
+    await socket.accept()
+    await socket.close()
+
+
+LiteLLMRoutes.openai_routes.value.append("/v1/novelty")
 busy = Busy()
-direct = AsyncClient([os.environ["DEAD_URL"], os.environ["REGION_URL"]], on_failure="closed", timeout=60)
+direct = Recorder([os.environ["DEAD_URL"], os.environ["REGION_URL"]], on_failure="closed", timeout=60)
 over_link = AsyncClient(os.environ["QUORATE_URL"], on_failure="closed", timeout=20)
 plain = QuorateHook(direct, domain="money", attributes=unless_apart, finish_streams=False)
 linked = QuorateHook(over_link, domain="second", attributes=only("linked"), finish_streams=False)

@@ -14,6 +14,7 @@ from typing import Any
 import litellm
 from fastapi import HTTPException
 from litellm.integrations.custom_logger import CustomLogger
+from litellm.proxy import proxy_server
 
 from . import estimate, litellm_requests, litellm_routes
 from .aio import AsyncClient
@@ -22,7 +23,7 @@ from .litellm_call import Call
 from .litellm_disclosure import expose_usage
 from .litellm_evidence import Evidence, count
 from .litellm_models import Model
-from .litellm_pauses import Pauses
+from .litellm_pauses import Pauses, is_paused
 from .litellm_prices import NAME_MAX, Prices
 from .litellm_requests import places
 from .litellm_streams import Stream
@@ -70,11 +71,18 @@ class QuorateHook(CustomLogger):
     Work whose usage LiteLLM never sees gets 403 too, unless you set `refuse_unpriced=False` and `report` it yourself:
 
     - Batches, fine-tuning and realtime sessions that go straight to the provider, if a matching policy has either cost.
-    - Runs of assistants, `/rag/ingest`, `/usage/ai/chat` and drafts on `/policy/templates`. LiteLLM asks no hook there,
-      so every caller is refused.
+    - Runs of assistants, `/live/sessions`, `/rag/ingest`, `/usage/ai/chat` and drafts on `/policy/templates`. LiteLLM
+      asks no hook there, so every caller is refused.
+    - Routes of LiteLLM's API for models that the hook does not know, such as the WebSocket `/realtime/translations` and
+      those that a later LiteLLM adds. Every caller is refused there too.
 
     Providers tell of hidden reasoning only at a stream's end. So the hook reads on after a caller has left, and bills
     the whole answer. With `finish_streams=False` the model stops, and the stream is billed as one that is cut short.
+
+    If the proxy dies, a call is billed the last cost that Quorate was told. For a stream that has begun, that is the
+    least it can have cost: the tokens that the provider has told, or else half of those that the hook counts in the
+    text, with the prompt priced as cached. It is 0 for any other call, for a stream on `/vllm` or `/azure`, and for one
+    that has fallen back after an error on a model with other attributes.
 
     `attributes` gets LiteLLM's key and the request. It may be async, and `None` lets a call pass uncounted. For another
     model than the request names, such as a fallback, it is asked again with that one as the request's `model`.
@@ -84,7 +92,7 @@ class QuorateHook(CustomLogger):
     pause lasts as long as the provider's `retry-after-ms` or `Retry-After` says, or else `pause_seconds`.
 
     - A model with several deployments is paused only once all of them have refused in this process.
-    - Calls to a paused model get 429, and LiteLLM tries none of its fallbacks.
+    - A call to a paused model goes to its first fallback that Quorate allows. Without one it gets 429.
     - Nothing is paused for a call that brings its own key for the provider, that is larger than OpenAI's whole limit,
       or that is passed through on a provider's own route, such as `/anthropic`.
 
@@ -138,7 +146,7 @@ class QuorateHook(CustomLogger):
         self._ended: dict[str, Call] = {}
         #: By the task of each running request. One that is passed through loses its records before its answer.
         self._latest: dict[object, Call] = {}
-        litellm_routes.watch(_refuses_unseen_work)
+        litellm_routes.watch(_refuses_unseen_work, _goes_on_alone)
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str) -> Json:
         await self._begin(user_api_key_dict, data, call_type)
@@ -148,13 +156,18 @@ class QuorateHook(CustomLogger):
         self, model: str, healthy_deployments: list[Json], request_kwargs: Json | None = None, **_: Any
     ) -> list[Json]:
         """A refusal here comes before a deployment is chosen, so LiteLLM does not cool one down for it."""
-        await self._begin_unhooked({**(request_kwargs or {}), "model": model})
+        request = {**(request_kwargs or {}), "model": model}
+        await self._begin_unhooked(request)
+        if healthy_deployments and (call := self._find(places(request))):
+            _pass_over_if_denied(call, healthy_deployments[0], model)
         return healthy_deployments
 
     async def async_pre_call_deployment_hook(self, kwargs: Json, call_type: Any) -> None:
         # LiteLLM relays a request even if it has found no deployment for it, as after a refusal.
         await self._begin_unhooked(kwargs)
         if (call := self._find(places(kwargs))) and call.evidence:
+            # LiteLLM asks no filter for a deployment that is named by its id.
+            _pass_over_if_denied(call, kwargs)
             call.evidence.note_attempt(kwargs)
 
     async def async_post_call_response_headers_hook(
@@ -173,7 +186,7 @@ class QuorateHook(CustomLogger):
             async for chunk in response:
                 yield chunk
             return
-        call.evidence.written = call.stream.written
+        call.follow_stream()
         call.stream.is_finished_alone = self._finishes_streams and await call.is_counted()
         async with aclosing(call.stream.relay(response)) as chunks:
             async for chunk in chunks:
@@ -222,12 +235,12 @@ class QuorateHook(CustomLogger):
             await earlier.bill.withdraw()
         name, bill = str(uuid.uuid4()), Bill(self._client, self._domain)
         call = Call(request, call_type, attributes, partial(self._ask, key), self._prices, bill)
+        models: list[Model] = []
         try:
             if not litellm_requests.is_free(call_type, route):
                 models = await asyncio.to_thread(self._prepare, call, data, request, route, field(key, "team_id"))
                 await self._refuse_unbillable(call, models, litellm_requests.job_of(request, call_type, route))
-            if attributes is not None:
-                _raise_if_denied((await bill.begin(attributes, call.estimate or NOTHING)).decision)
+            await _admit(call, request, models)
         except QuorateError as refusal:
             # Its text may name policies, so the caller does not get it.
             LOG.error("%s. The hook sends only the costs `tokens` and `usd_micros` to %r", refusal, self._domain)
@@ -282,24 +295,74 @@ class QuorateHook(CustomLogger):
         return next(filter(None, named), self._latest.get(asyncio.current_task()))
 
 
-def _refuses_unseen_work() -> bool:
+def _hooks() -> list[QuorateHook]:
     """A module may make hooks that the proxy's configuration does not list."""
-    return any(hook._refuses_unseen_work for hook in litellm.callbacks if isinstance(hook, QuorateHook))
+    return [hook for hook in litellm.callbacks if isinstance(hook, QuorateHook)]
+
+
+def _refuses_unseen_work() -> bool:
+    return any(hook._refuses_unseen_work for hook in _hooks())
+
+
+async def _goes_on_alone(task: object) -> bool:
+    """Whether a hook needs the answer to the call that a request's task makes, even if its caller leaves."""
+    if proxy_server.general_settings.get("cancel_on_disconnect"):
+        return False
+    for hook in _hooks():
+        if (call := hook._latest.get(task)) and call.evidence:
+            if (hook._finishes_streams or call.evidence.awaits_opening_usage) and await call.is_counted():
+                return True
+    return False
+
+
+async def _admit(call: Call, request: Json, models: list[Model]) -> None:
+    """Charges the estimate for the request's model, or if that is paused, for the first fallback that is allowed."""
+    if call.attributes is None:
+        return
+    first = (await call.bill.begin(call.attributes, call.estimate or NOTHING)).decision
+    if not is_paused(first):
+        return _raise_if_denied(first)
+    call.denials[str(call.model)], denied = first, [(call.attributes, first)]
+    for model in litellm_requests.stand_ins(request, call.call_type, models):
+        if (attributes := await call.attributes_of(model)) is None:
+            return
+        decision = next((denial for others, denial in denied if others == attributes), None)
+        decision = decision or (await call.bill.begin(attributes, call.estimate)).decision
+        if decision.allowed:
+            return
+        call.denials[model.name] = decision
+        denied.append((attributes, decision))
+    _raise_if_denied(first)
+
+
+def _pass_over_if_denied(call: Call, deployment: Json, asked: str | None = None) -> None:
+    """The error makes LiteLLM go on to the next fallback, by its own rules of access and order."""
+    names = call.evidence.names_of(deployment) if call.denials and call.evidence else []
+    names = [name for name in names if name == asked] or names
+    if names and all(name in call.denials for name in names):
+        error = _denial(call.denials[names[0]])
+        # LiteLLM would otherwise wait, and ask for the same model again.
+        error.num_retries = 0
+        raise error
 
 
 async def _counted_costs(call: Call, attributes: Attributes | None) -> set[str]:
     if attributes is None:
         return set()
     decision, costs = await call.bill.counted_costs(attributes)
-    # A fallback whose own limit is used up does not stop the call.
-    if attributes == call.attributes or not decision.decided:
+    # A fallback whose own limit is used up does not stop the call, nor does a pause that a fallback can get around.
+    if attributes == call.attributes and not is_paused(decision) or not decision.decided:
         _raise_if_denied(decision)
     return costs
 
 
 def _raise_if_denied(decision: Decision) -> None:
     if not decision.allowed:
-        raise HTTPException(decision.status, why_denied(decision), dict(decision.headers))
+        raise _denial(decision)
+
+
+def _denial(decision: Decision) -> HTTPException:
+    return HTTPException(decision.status, why_denied(decision), dict(decision.headers))
 
 
 def _hashed(api_key: str | None) -> str | None:

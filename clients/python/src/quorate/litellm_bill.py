@@ -28,8 +28,6 @@ class Bill:
     async def begin(self, attributes: Attributes, estimate: Costs) -> AsyncMeteredCall:
         call = await self._client.begin(self._domain, attributes, costs=estimate)
         if call.decision.allowed:
-            # It stays if the proxy shuts down first.
-            call.set(estimate)
             self.metered, self._account = call, frozenset(attributes.items())
         return call
 
@@ -39,6 +37,12 @@ class Bill:
         if not decision.decided or any(limit["mode"] == "exempt" for limit in decision.limits):
             return decision, set()
         return decision, set(NOTHING).difference(decision.answer.get("unknown_costs", ()))
+
+    def note_progress(self, attributes: Attributes | None, costs: Costs) -> None:
+        """What is billed if the proxy dies now. Only the account with the estimate can be told."""
+        if self.metered and not self._is_settled:
+            is_own = attributes is not None and frozenset(attributes.items()) == self._account
+            self.metered.set(costs if is_own and self._account not in self._reported else NOTHING)
 
     async def report(self, items: Items) -> None:
         """Bills what a call has used so far, and leaves it open."""

@@ -3,21 +3,24 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
-from .estimate import PASSES_THROUGH
-from .litellm_bill import Bill
-from .litellm_evidence import Evidence
+from .estimate import PASSES_THROUGH, SAMPLES
+from .litellm_bill import NOTHING, Bill
+from .litellm_evidence import Evidence, count
 from .litellm_models import Model
 from .litellm_prices import LEAST_MICROS, Prices
 from .litellm_requests import brings_own_key
 from .litellm_streams import Stream
-from .protocol import LOG, Attributes, Costs, Json
+from .protocol import LOG, Attributes, Costs, Decision, Json
 
 #: The seconds for which the end of a call waits for LiteLLM's log. A later log corrects the bill.
 LOG_PATIENCE = 1
 #: The seconds for which a stream holds its permits after its request's task has ended.
 STREAM_MAX = 3600
+#: The seconds between two updates of a running stream's cost.
+PROGRESS_EVERY = 2
 
 Ask = Callable[[Json], Awaitable[Attributes | None]]
 
@@ -35,9 +38,12 @@ class Call:
         #: `None` if the call costs nothing.
         self.evidence: Evidence | None = None
         self.estimate: Costs = {}
+        #: By name, the models that Quorate has denied to a call that it has admitted for a fallback.
+        self.denials: dict[str, Decision] = {}
         self.stream = Stream(is_finished_alone=False, hides_usage=False)
         self._logged, self._billing = asyncio.Event(), asyncio.Lock()
         self._has_ended = False
+        self._progress: asyncio.Task[None] | None = None
 
     def is_replaced_by(self, request: Json, call_type: str) -> bool:
         """If one of LiteLLM's own limits refuses a model, it asks every hook again, for the fallback."""
@@ -59,15 +65,35 @@ class Call:
         if not hasattr(response, "aiter_bytes") or not hasattr(response, "is_error"):
             self.evidence.note_answer(response)
             if hasattr(response, "__aiter__") and not PASSES_THROUGH.search(self.call_type):
-                self.evidence.written = self.stream.written
+                self.follow_stream()
         elif response.is_error:
             self.evidence.has_failed = True
         elif response.is_closed:
             self.evidence.note_answer(response.content)
         else:
             self.evidence.note_answer(None)
-            self.evidence.written = self.stream.written
+            self.follow_stream()
             self.stream.tap(response)
+
+    def follow_stream(self) -> None:
+        """The answer is a stream. Until the call ends, its cost is kept up to date."""
+        if not self.evidence:
+            return
+        self.evidence.written = self.stream.written
+        if self.bill.metered and not self._progress and not self._has_ended:
+            self._progress = asyncio.create_task(self._tell_progress(self.evidence))
+
+    async def _tell_progress(self, evidence: Evidence) -> None:
+        # A stream's text is counted in pieces, of which only the last changes.
+        counter = lru_cache(2 * SAMPLES)(count)
+        await asyncio.sleep(PROGRESS_EVERY)
+        prompt = await asyncio.to_thread(evidence.prompt_text_tokens)
+        while True:
+            model = evidence.model()
+            attributes, usage = await self.attributes_of(model), evidence.least_usage(prompt, counter)
+            costs = self._prices.at_least(model, usage, self._service_tier) if usage.total else NOTHING
+            self.bill.note_progress(attributes, costs)
+            await asyncio.sleep(PROGRESS_EVERY)
 
     def note_log(self, details: Json) -> bool:
         """Returns whether to call `settle`. Otherwise the end of the call does that."""
@@ -85,6 +111,9 @@ class Call:
         if self.evidence and self.evidence.awaits_log:
             await _until(self._logged, LOG_PATIENCE)
         self._has_ended = True
+        if self._progress:
+            self._progress.cancel()
+            self._progress = None
         await self.settle()
         self._question = None
         if self.evidence:

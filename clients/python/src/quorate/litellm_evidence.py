@@ -1,7 +1,7 @@
 """What one call to LiteLLM has used, from all that LiteLLM and the provider tell of it. Nothing here does I/O."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -18,6 +18,8 @@ from .written import Written
 SOCKETS = ("_arealtime", "_aresponses_websocket")
 #: How much longer a prompt may get when LiteLLM puts it into another API's format.
 REWORDED = 1.05
+#: How many times more tokens the hook may count in a text than the provider does.
+MISCOUNT = 2
 
 
 class Answer(NamedTuple):
@@ -35,7 +37,7 @@ class Evidence:
         self._has_several, self._is_background = model_count(request, call_type) > 1, bool(request.get("background"))
         self._has_several &= not request.get("fastest_response")
         self.is_socket = call_type in SOCKETS
-        self._logging = request.get("litellm_logging_obj")
+        self._request, self._logging = request, request.get("litellm_logging_obj")
         self.has_answered = self.has_failed = self.has_left = False
         self.written: Written | None = None
         self._asked: Model | None = None
@@ -53,6 +55,12 @@ class Evidence:
     def awaits_log(self) -> bool:
         has_failed = self.has_failed or self.written and self.written.has_error
         return not (self._logged or has_failed or self._has_several)
+
+    @property
+    def awaits_opening_usage(self) -> bool:
+        """Anthropic opens a stream with the usage of its cache. LiteLLM 1.117 keeps that back until the first word."""
+        model = self.model()
+        return not self.has_answered and model is not None and "claude" in model.source
 
     def note_attempt(self, request: Json) -> None:
         """LiteLLM asks a deployment."""
@@ -99,6 +107,13 @@ class Evidence:
             return None
         return self._model(id, [self._asked.name] if self._asked else [])
 
+    def names_of(self, deployment: Json) -> list[str]:
+        """By which this call may reach a deployment. One with a wildcard or an alias has several."""
+        id = field(deployment, "model_info.id")
+        source = field(deployment, "litellm_params.model") or deployment.get("model")
+        same = [model for model in self._models if id and model.id == id]
+        return [model.name for model in [model for model in same if model.source == source] or same]
+
     def only_id(self) -> str | None:
         """That of the call's deployment, unless several could answer."""
         return self._models[0].id if len(self._models) == 1 else None
@@ -133,6 +148,24 @@ class Evidence:
     def forget_request(self) -> None:
         """A late log does not need it."""
         self._logging = self._response = self._fallback = None
+        self._request = {}
+
+    def prompt_text_tokens(self) -> int:
+        """Without pictures, sounds and files, whose tokens are a guess. It takes time."""
+        return self._prompt_tokens() - estimate.of(self._fallback or self._request, "", 0, lambda _: 0).input
+
+    def least_usage(self, prompt_tokens: int, counter: Callable[[str], int]) -> Usage:
+        """What a running stream has used, with every doubt in the caller's favour, so that no bill is lower."""
+        written = self.written
+        is_fetched = not self._models and not self._most.output
+        if not written or written.is_empty or is_fetched or self._has_several or self._is_from_cache():
+            return Usage()
+        told = written.usage
+        prompt = told.input or max(prompt_tokens, 0) // MISCOUNT
+        output = told.output + (written.output(counter) - told.output) // MISCOUNT
+        # Most providers tell only at the end how much of the prompt came from their cache.
+        cached = told.cache_read if told.cache_read or told.cache_written else prompt
+        return Usage(prompt, output, cached, told.cache_written)
 
     def _streamed(self, logged: list[Answer]) -> Answer | None:
         """What the stream itself shows, unless the log is as good."""
@@ -151,8 +184,10 @@ class Evidence:
                 return None
             usage = usage if usage.input else log.usage._replace(output=max(usage.output, log.usage.output))
         usage = usage._replace(input=usage.input or self._prompt_tokens())
-        is_from_cache = not self._fallback and field(self._logging, "caching_details.cache_hit") is True
-        return Answer(self.model(), usage, 0 if is_from_cache else None)
+        return Answer(self.model(), usage, 0 if self._is_from_cache() else None)
+
+    def _is_from_cache(self) -> bool:
+        return not self._fallback and field(self._logging, "caching_details.cache_hit") is True
 
     def _prompt_tokens(self) -> int:
         return (estimate.of(self._fallback, "", 0, count) if self._fallback else self._most).input
@@ -179,8 +214,7 @@ def _is_complete(logged: Usage, written: Written, output: int) -> bool:
     """The log of a stream that was cut short may lack the input, or have only the few tokens of its first event."""
     if not logged.input or logged.output < written.usage.output:
         return False
-    # Tokenizers differ.
-    return 2 * logged.output >= output or written.has_ended and not written.usage.total and logged.output > 1
+    return MISCOUNT * logged.output >= output or written.has_ended and not written.usage.total and logged.output > 1
 
 
 def count(text: str) -> int:

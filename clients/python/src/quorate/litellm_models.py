@@ -106,6 +106,17 @@ def candidates(request: Json, names: list[str], team: str | None) -> list[Model]
     return models
 
 
+def fallbacks_after_an_error(request: Json, name: str) -> list[str]:
+    """In the order in which LiteLLM tries them: each is followed by its own."""
+    names: list[str] = []
+    unseen = [name]
+    while unseen and len(names) < NAMES_MAX:
+        if (one := unseen.pop()) not in names:
+            names.append(one)
+            unseen += reversed(list(_fallbacks(request, one, ["fallbacks"])))
+    return names[1:]
+
+
 def by_id(id: object) -> Model | None:
     deployment = _deployment_at(id)
     return _deployed(deployment["model_name"], deployment) if deployment else None

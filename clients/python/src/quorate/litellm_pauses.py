@@ -11,7 +11,7 @@ from . import retry_after
 from .aio import AsyncClient
 from .litellm_call import Call
 from .litellm_models import Model
-from .protocol import LOG, Attributes, Json
+from .protocol import LOG, Attributes, Decision, Json
 from .tasks import in_background
 from .usage import field
 
@@ -47,7 +47,7 @@ class Pauses:
         """It does not wait for Quorate."""
         if not (self._keys and call.evidence and _is_refusal(error)) or call.brings_own_key:
             return
-        if not (model := call.evidence.deployment(deployment_id)):
+        if not (model := call.evidence.deployment(deployment_id)) or model.name in call.denials:
             return
         seconds = self._note_refusal(model, call.evidence.deployments(model.name), error)
         if seconds > 0 and (attributes := await call.known_attributes_of(model)) is not None:
@@ -67,6 +67,11 @@ class Pauses:
         elif not self._has_warned:
             self._has_warned = True
             LOG.warning("A provider has answered 429, but nothing is paused: `attributes` must give %s", self._keys)
+
+
+def is_paused(decision: Decision) -> bool:
+    """Whether nothing but a pause has denied a call."""
+    return {limit["reason"] for limit in decision.limits if not limit["allowed"]} == {"paused"}
 
 
 def _is_refusal(error: object) -> bool:

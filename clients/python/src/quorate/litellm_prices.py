@@ -44,6 +44,13 @@ class Prices:
                 self.warn_if_free(model)
         return _costs(usage.total, round(usd * 1e6))
 
+    def at_least(self, model: Model | None, usage: Usage, service_tier: object) -> Costs:
+        """A provider may serve a call in its standard tier, whichever was asked for."""
+        tiers = [None, service_tier] if service_tier else [None]
+        quotes = (model.usd(usage, tier) if model else None for tier in tiers)
+        usd = min(self._own(usage.total) if quote is None else quote for quote in quotes)
+        return _costs(usage.total, math.floor(usd * 1e6))
+
     def warn_if_free(self, model: Model | None) -> None:
         """For a call that has cost nothing."""
         if model and model.costs_money:

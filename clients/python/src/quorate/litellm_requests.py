@@ -3,7 +3,7 @@
 import re
 
 from .estimate import MANAGES, PASSES_THROUGH, model_count
-from .litellm_models import FALLBACKS, Model, by_name, candidates
+from .litellm_models import FALLBACKS, Model, by_name, candidates, fallbacks_after_an_error
 from .protocol import Json
 
 #: LiteLLM keeps its metadata under either name, by endpoint.
@@ -11,7 +11,7 @@ METADATA = ("litellm_metadata", "metadata")
 #: Providers charge nothing there.
 FREE_ROUTE = re.compile(r"[\w/.:@-]*(/count[_-]tokens|:countTokens|/input_tokens|/moderations)")
 #: They charge there, but the model is in a form or a WebSocket's address, which LiteLLM does not pass to a hook.
-MEDIA_ROUTE = re.compile(r"/(realtime|live|listen|transcript|transcribe|audio/\w+|images/\w+)$")
+MEDIA_ROUTE = re.compile(r"/(realtime|live|listen|speak|transcript|transcribe|audio/\w+|images/\w+)$")
 #: Where Gemini, Vertex, Bedrock and Azure name the model.
 MODEL_IN_ROUTE = re.compile(r"/(?:models?|deployments)/([^/]+)(?::[a-zA-Z]+$|/)")
 #: Work that goes on at the provider, by LiteLLM's call type or by the end of a provider's own route.
@@ -19,8 +19,10 @@ JOBS = {
     "batches": r"create_batch$|/batches$|:batchGenerateContent$|/batchPredictionJobs$|/model-invocation-job$",
     "fine-tuning jobs": r"create_fine_tuning_job$|/fine_tuning/jobs$|/tuningJobs$",
     "runs": r"create_run$|/runs$",
-    "direct realtime sessions": r"realtime_(client_secret|calls|transcription_session)$|/realtime/\w+$",
+    "direct realtime sessions": r"realtime_\w+$|/realtime/[\w/]+$|/live/sessions$",
 }
+#: The fields that LiteLLM adds to a request on a provider's own route, beside those with its prefix.
+ADDED = ("is_streaming_request", "metadata", "proxy_server_request")
 #: The fields and headers with a key for the provider, and the fields of a request that may hold those.
 KEYS = ("api_key", "api-key", "authorization", "x-api-key", "x-goog-api-key")
 HOLD_KEYS = ("headers", "extra_headers", "provider_specific_header", *FALLBACKS)
@@ -56,9 +58,10 @@ def is_free(call_type: str, route: str) -> bool:
 
 
 def job_of(request: Json, call_type: str, route: str) -> str | None:
-    """LiteLLM does not tell the method on a provider's own route, but a request that only reads has no body."""
-    has_body = any(not name.startswith(("litellm_", "_")) and name != "is_streaming_request" for name in request)
-    subject = route if has_body and PASSES_THROUGH.search(call_type) else call_type
+    """LiteLLM 1.108 does not tell the method on a provider's own route, but a request that only reads has no body."""
+    has_body = any(not name.startswith(("litellm_", "_")) and name not in ADDED for name in request)
+    # A realtime session can be opened without a body.
+    subject = route if PASSES_THROUGH.search(call_type) and (has_body or "/realtime/" in route) else call_type
     return next((kind for kind, pattern in JOBS.items() if re.search(pattern, subject)), None)
 
 
@@ -66,6 +69,14 @@ def with_model(request: Json, call_type: str, route: str) -> Json:
     """A provider's own route may name the model in its path, and then heeds no other."""
     found = call_type == "pass_through_endpoint" and MODEL_IN_ROUTE.search(route)
     return request | {"model": found[1]} if found else request
+
+
+def stand_ins(request: Json, call_type: str, models: list[Model]) -> list[Model]:
+    """Those of `models` that LiteLLM would ask, one after the other, if the request's own model failed."""
+    if not models or PASSES_THROUGH.search(call_type) or model_count(request, call_type) > 1:
+        return []
+    named = {model.name: model for model in models}
+    return [named[name] for name in fallbacks_after_an_error(request, request["model"]) if name in named]
 
 
 def models_of(request: Json, call_type: str, route: str, team: str | None) -> list[Model]:
