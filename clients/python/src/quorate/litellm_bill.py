@@ -37,6 +37,12 @@ class Bill:
             return decision, set()
         return decision, set(NOTHING).difference(decision.answer.get("unknown_costs", ()))
 
+    def note_progress(self, attributes: Attributes | None, costs: Costs) -> None:
+        """What is billed if the proxy dies now. Only the account with the estimate can be told."""
+        if self.metered and not self._is_settled:
+            is_own = attributes is not None and frozenset(attributes.items()) == self._account
+            self.metered.set(costs if is_own and self._account not in self._reported else NOTHING)
+
     async def report(self, items: Items) -> None:
         """Bills what a call has used so far, and leaves it open."""
         for account, costs in self._totals(items).items():
