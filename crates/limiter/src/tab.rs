@@ -232,8 +232,6 @@ impl<'a> Tab<'a> {
                 Some(found.windows_at)
             }
             Some(ReceiptOutcome::Applied) => Some(step.windows_at),
-            // An open estimate can be settled without its receipt, and its duplicate lapses.
-            Some(ReceiptOutcome::NoRoom) if self.is_open => Some(step.windows_at),
             _ if !self.needs_store => Some(step.windows_at),
             _ => {
                 core.metrics().receipts_not_kept.inc();
@@ -241,6 +239,9 @@ impl<'a> Tab<'a> {
             }
         };
         answer.is_remembered = Some(windows_at.is_some());
+        // An open estimate can be settled although the store lacks its receipt, and its duplicate lapses.
+        let is_open_anyway = self.is_open && matches!(self.outcome, Some(ReceiptOutcome::NoRoom));
+        let windows_at = windows_at.or(is_open_anyway.then_some(step.windows_at));
         let windows_at = windows_at.filter(|at| *at != NO_WINDOWS);
         let (is_open, is_new) = (self.is_open, !matches!(self.outcome, Some(ReceiptOutcome::Found(_))));
         if let Some(estimates) = self.estimates.as_ref().filter(|_| is_open && is_new) {

@@ -331,6 +331,20 @@ async fn credit_pays_for_what_has_passed_beyond_the_plan_while_redis_was_away() 
     has_rows(&member, "plan", &[[1_000, 0, 0]]).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_estimate_is_settled_once_although_there_is_no_room_for_its_receipt() {
+    let (redis, more) = (Redis::start().await, "receipts: { memory_mib: 0 }\n".to_owned());
+    let settings = Settings { more, env: Plan::patient(), ..Settings::alone(&redis.url(), POLICIES) };
+    let member = Daemon::start(settings).await;
+    let admitted = open(&member.api(), 700, "forgotten").await;
+    assert_eq!(admitted.json()["remembered"], false);
+    for _ in 0..2 {
+        assert_eq!(tell(&member.api(), "settle", &admitted, 30).await["settled"], true);
+        has_rows(&member, "plan", &[[30, 0, 0]]).await;
+    }
+    has_exactly(&member.api(), 970).await;
+}
+
 #[tokio::test]
 async fn an_estimate_is_refused_where_it_means_nothing() {
     let (_redis, member) = start_with("name: rate, limit: { rate: 600, per: minute }, mode: strict").await;

@@ -36,7 +36,8 @@ class Correction:
             # A metered call then has the bill that it wants.
             self.outcome.tell(self._told is not None)
             return self.end(None)
-        (path, body), may_repeat = call, protocol.remembers_ids(decision)
+        path, body = call
+        may_repeat = "receipt" in body or protocol.remembers_ids(decision)
         life, at = AGE_MAX if "receipt" in body else REPORT_LIFE, self._checked_at
         entry = Entry(self.what, path, body, decision.request, decision.url, life, at, may_repeat=may_repeat)
         if (not may_repeat or FIRST in decision.notes) and not self.is_first(decision):
