@@ -1,6 +1,6 @@
 /** What a call sends, and how Quorate refuses it. */
 
-import type { Attributes, Charge, Costs, Decision, Values } from "./client.js";
+import type { Attributes, Check, Costs, Decision, Values } from "./client.js";
 
 export type Request = Decision["request"];
 /** What picks a call's buckets. */
@@ -18,15 +18,27 @@ export class QuorateError extends Error {
   }
 }
 
+/** Whether another attempt may succeed. 408 and 429 come from proxies, unless the call asks for a decision. */
+export function isPassing({ status }: { status: number }): boolean {
+  return status >= 500 || status === 408 || status === 429;
+}
+
 /** The most that Quorate reads. It closes the connection on a huge body, and that could fail open. */
 const BODY_MAX = 64 * 1024;
+/** The largest cost that Quorate takes. */
+export const COST_MAX = 1e15;
 /** The largest `pause_max`. */
 const PAUSE_MAX_MS = 24 * 60 * 60 * 1000;
 
-export function requestFor(domain: string, values: Values, { cost, costs, id }: Charge): Request {
+export function requestFor(domain: string, values: Values, { cost, costs, id, estimate }: Check): Request {
   const attributes = attributesOf(values);
   if (cost !== undefined) checkCost("cost", cost);
-  return { id: id ?? crypto.randomUUID(), domain, attributes, cost, costs: costs && checkedCosts(costs) };
+  const request = { id: id ?? crypto.randomUUID(), domain, attributes, cost, costs: costs && checkedCosts(costs) };
+  return estimate ? { ...request, estimate: true } : request;
+}
+
+export function mapCosts(costs: Costs, change: (cost: number, name: string) => number): Costs {
+  return Object.fromEntries(Object.entries(costs).map(([name, cost]) => [name, change(cost, name)]));
 }
 
 /** Gives a copy. */

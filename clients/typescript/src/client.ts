@@ -1,18 +1,21 @@
 /** Asks a region of Quorate whether a request may pass. It needs only `fetch`. */
 
-import { encode, pauseFor, probeFor, QuorateError, requestFor, type Subject } from "./bodies.js";
-import { correct, refundOf, settlementOf, throwIfRefused, unconfirmed, warnOf, whyNot } from "./corrections.js";
-import type { Correction } from "./corrections.js";
-import { Tally, type Means } from "./metering.js";
+import { checkedCosts, encode, pauseFor, probeFor, QuorateError, requestFor, type Subject } from "./bodies.js";
+import { amountsOf, correct, throwIfRefused, type Correction } from "./corrections.js";
+import { Report, type Means } from "./messages.js";
+import { Tally } from "./metering.js";
+import { Outbox } from "./outbox.js";
 import { Keeper } from "./permits.js";
-import { Regions, type Answer } from "./regions.js";
-import { Lines, sleep, Turn } from "./turns.js";
+import { Regions, whyNot, type Answer } from "./regions.js";
+import { checkWithinMs, Lines, sleep, Turn } from "./turns.js";
+import { Undecided, type Loss } from "./undecided.js";
 
 export { QuorateError };
 export { UnavailableError } from "./listener.js";
 export { BackOffice } from "./office.js";
-export type { BackOfficeOptions, CustomerOptions, Name, TopUpOptions, UsageQuery } from "./office.js";
-export type { Amount, Balance, Change, Customer, Expiring, Gap, TopUp, UsageRow, UsageRows } from "./records.js";
+export type { BackOfficeOptions, CustomerOptions, Name, StatementQuery, TopUpOptions, UsageQuery } from "./office.js";
+export type { Amount, Balance, Change, Customer, Expiring, Gap, Statement, TopUp } from "./records.js";
+export type { UsageRow, UsageRows } from "./records.js";
 
 export type Attributes = Record<string, string>;
 /** A missing value is left out. If all are missing, they count as empty. */
@@ -25,11 +28,12 @@ export interface Options<Url = string> {
   /**
    * A region, or a list of them in the order of choice.
    *
-   * A call goes to the next only if nothing can have been charged. That excludes a timeout while connecting, which
-   * `fetch` does not tell from a later one. A region that has failed is skipped until a free check works again.
+   * A call goes to the next only if nothing can have been charged. Where the client needs `fetch`, that excludes a
+   * timeout while connecting, which it cannot tell from a later one. A region that has failed is skipped until a free
+   * check works again.
    */
   url: Url;
-  /** Decides if Quorate gives no decision in time. */
+  /** Decides if Quorate gives no decision in time. What `open` lets pass is reported when Quorate is back. */
   onFailure: "open" | "closed";
   /** How long a call may take, retries included. The default is 3,000. */
   timeoutMs?: number;
@@ -38,15 +42,28 @@ export interface Options<Url = string> {
   fetch?: typeof fetch;
   /** Which admissions get one. Those without take less of the region's memory. The default is `always`. */
   receipt?: "always" | "named_costs" | "never";
-  /** Is told of outages, calls without a policy, and whatever Quorate has not confirmed. By default `console.warn`. */
+  /**
+   * Is told of outages and of calls without a policy. The default is `console.warn`.
+   *
+   * A message that begins with `Quorate has not confirmed` ends with a request that a person can send by hand. Only
+   * these messages have the values of attributes.
+   */
   warn?: (message: string) => void;
 }
 
 export interface Charge {
   cost?: number;
   costs?: Costs;
-  /** With an id of your own, you may repeat the call for 60 s. The default is a random one. */
+  /** With an id of your own, you may repeat the call for 60 s, and a report for a day. The default is a random one. */
   id?: string;
+}
+
+export interface Check extends Charge {
+  /**
+   * The costs are an estimate, which you can `settle` for 48 hours. Unless you have, it is given back after the
+   * decision's `openMs`. Only a metered call keeps it open for longer.
+   */
+  estimate?: boolean;
 }
 
 export interface Estimate extends Charge {
@@ -56,11 +73,16 @@ export interface Estimate extends Charge {
   signal?: AbortSignal;
 }
 
-export interface Wait extends Charge {
+export interface Wait extends Check {
   /** How long to wait, up to a day. */
   withinMs: number;
   /** Once it aborts, the call rejects with its reason instead of asking again. */
   signal?: AbortSignal;
+}
+
+export interface Flush {
+  /** How long to try, up to a day. */
+  withinMs: number;
 }
 
 export interface Pause {
@@ -111,8 +133,10 @@ export interface Decision {
   /** Set if a policy with `explain` has denied the request. */
   explanation?: Explanation;
   /** What `settle` needs. */
-  request: Charge & { id: string; domain: string; attributes: Attributes };
+  request: Check & { id: string; domain: string; attributes: Attributes };
   receipt?: string;
+  /** For an open estimate, the time after which it lapses without a sign of life. */
+  openMs?: number;
   /** False if the region could not store its id. */
   remembered?: boolean;
   /** The region that was charged, or may have been. Only it can settle, renew and release. */
@@ -135,12 +159,13 @@ export interface Permit {
  * `add` and `set` take whole numbers from 0 up, for the costs that the estimate names. A denied call takes none, and
  * need not be ended.
  *
- * - If Quorate does not answer at the end, the client keeps trying for 45 s, unless the process exits first. It does so
- *   for up to 10,000 calls at once.
+ * - While it runs, it tells Quorate its costs every 5 s if they have changed. If the process dies, the last of those
+ *   are billed, and the rest of the estimate is given back.
+ * - If Quorate does not answer at the end, the client keeps the settlement, and sends it when Quorate is back.
  * - If the answer to `begin` is lost, the client asks again in the background. A call that `open` let run is billed
- *   once. One that `closed` denied is refunded, unless it has your own `id`, which you may repeat.
- * - A call without a receipt, as after the region's `receipts.ttl`, reports the difference from its estimate. That
- *   counts in the window in which the call ends, and returns no credit once a quota's window has ended.
+ *   once, at its true costs. One that `closed` denied is refunded, unless it has your own `id`, which you may repeat.
+ * - A call without a receipt reports the difference from its estimate. That counts in the window in which the call
+ *   ends, and returns no credit once a quota's window has ended.
  * - On Cloudflare Workers, a cost that you add over 5 s after the end is not reported.
  */
 export interface MeteredCall {
@@ -175,6 +200,13 @@ const unlimited = (kind: string): string =>
   `No policy matches a request to ${kind}, so it passes unlimited. Check its domain and attributes`;
 const unpaused = (kind: string): string => `No policy with pause_max matches a pause of ${kind}, so nothing is paused`;
 
+/**
+ * Keeps the settlements, refunds, reports and releases that get no answer, and what `open` has let pass. It sends them
+ * when Quorate is back: settlements for 48 hours, reports for 23. It has room for 20,000, and adds up equal requests.
+ *
+ * They are in memory. A process of Node.js that ends by itself tries for 5 s more. Call `flush` before you end it
+ * otherwise, and before a serverless function returns.
+ */
 export class Quorate {
   readonly #regions: Regions;
   readonly #failsOpen: boolean;
@@ -183,6 +215,7 @@ export class Quorate {
   readonly #lines = new Lines();
   readonly #unmatched = new Set<string>();
   readonly #warn: (message: string) => void;
+  readonly #outbox: Outbox;
   readonly #means: Means;
   /** Whether the last call got no decision. */
   #isFailing = false;
@@ -197,14 +230,27 @@ export class Quorate {
     }
     this.#query = receipt === "always" ? "" : `?receipt=${receipt}`;
     this.#warn = options.warn ?? ((message) => console.warn(`Quorate: ${message}`));
-    const decide = this.#decision.bind(this);
-    this.#means = { regions: this.#regions, acquire: `acquire${this.#query}`, decide, warn: this.#warn, retries: 0 };
+    const warn = (message: string): void => {
+      try {
+        this.#warn(message);
+      } catch {
+        // In the background nobody could catch the error, and the message would be lost.
+        console.warn(`Quorate: ${message}`);
+      }
+    };
+    const onOutage = (answer: Answer): void =>
+      warn(`Quorate does not answer, so this client keeps what it has to tell, and sends it later: ${whyNot(answer)}`);
+    this.#outbox = new Outbox(this.#regions.timeoutMs, onOutage);
+    this.#means = { regions: this.#regions, outbox: this.#outbox, warn };
   }
 
   /** Charges all matching limits, or none. */
-  async check(domain: string, attributes: Values, charge: Charge = {}): Promise<Decision> {
+  async check(domain: string, attributes: Values, charge: Check = {}): Promise<Decision> {
     const request = requestFor(domain, attributes, charge);
-    return this.#decision(request, await this.#charge("check", request));
+    const answer = await this.#charge("check", request);
+    const decision = this.#decision(request, answer);
+    if (!decision.decided) this.#billLater("check", decision, answer, charge);
+    return decision;
   }
 
   /**
@@ -222,13 +268,13 @@ export class Quorate {
   async wait(domain: string, attributes: Values, { withinMs, signal, ...charge }: Wait): Promise<Decision> {
     const turn = new Turn(requestFor(domain, attributes, charge), withinMs);
     signal?.throwIfAborted();
-    if (!this.#lines.holdsUp(turn)) await this.#ask(turn);
+    if (!this.#lines.holdsUp(turn)) await this.#ask(turn, charge);
     if (!turn.goesOn()) return turn.decision;
     try {
       const isFirst = await sleep(turn.timeLeftMs(), signal, this.#lines.join(turn));
       while (isFirst && turn.goesOn()) {
         await this.#sleepUntilDue(turn, signal);
-        await this.#ask(turn);
+        await this.#ask(turn, charge);
       }
       return turn.decision;
     } finally {
@@ -241,39 +287,58 @@ export class Quorate {
     if (Object.keys(charge.costs ?? {}).length === 0) {
       throw new TypeError("costs is empty; estimate each cost that the call will add, as in { tokens: 4000 }");
     }
-    const [request, askedAt] = [requestFor(domain, attributes, charge), performance.now()];
+    const [request, askedAt] = [requestFor(domain, attributes, { ...charge, estimate: true }), performance.now()];
     const answer = await this.#charge("acquire", request);
-    return new Tally(this.#means, { request, answer, askedAt, hasOwnId: request.id === charge.id, signal });
+    const [path, hasOwnId] = [`acquire${this.#query}`, request.id === charge.id];
+    const decide = (answer: Answer): Decision => this.#decision(request, answer);
+    return new Tally(this.#means, { path, answer, askedAt, hasOwnId, signal, decide });
   }
 
   /**
-   * Charges what has been used, even if it does not fit. Returns whether Quorate has confirmed that.
+   * Charges what has been used, even if it does not fit. Returns whether Quorate has confirmed that. If it has not, the
+   * client keeps the report and sends it later, so **do not repeat one that has no `id`**.
    *
-   * `cost` is 1 by default, but 0 with `costs`. Only an `id` makes it safe to repeat.
+   * `cost` is 1 by default, but 0 with `costs`.
    */
-  async report(domain: string, attributes: Values, charge: Charge = {}): Promise<boolean> {
-    const request = requestFor(domain, attributes, charge);
-    const answer = await this.#charge("report", request, "");
-    if (answer.status !== 200) warnOf(this.#warn, request, { path: "report", body: request }, answer);
-    else if (!answer.body.limits?.length) this.#noteUnmatched(request);
-    throwIfRefused(answer);
-    return answer.status === 200;
+  async report(domain: string, attributes: Values, { cost, costs, id }: Charge = {}): Promise<boolean> {
+    const request = requestFor(domain, attributes, { cost: cost ?? (costs ? 0 : 1), costs, id });
+    encode(request);
+    this.#regions.probe(request);
+    const outcome = await this.#outbox.send(new Report(this.#means, request, amountsOf(request), { id }));
+    if (outcome.answer?.status === 200 && !outcome.answer.body.limits?.length) this.#noteUnmatched(request);
+    throwIfRefused(outcome);
+    return outcome.isConfirmed;
   }
 
   /**
-   * Replaces estimated costs. Returns whether Quorate has confirmed that; it is safe to repeat.
+   * Replaces estimated costs. Returns whether Quorate has confirmed that. If it is away, the client keeps the
+   * settlement and sends it later. It is safe to repeat.
    *
-   * A cost that you leave out keeps its estimate. Without a receipt, it sends the difference as a report. If Redis has
-   * no room for receipts, that report is not retried, since it could count twice.
+   * A cost that you leave out keeps its estimate. Unless the check had `estimate`, its receipt lasts only for the
+   * region's `receipts.ttl`. Without a receipt, it sends the difference as a report. If Redis has no room for receipts,
+   * that report is not retried, since it could count twice.
    */
   async settle(decision: Decision, costs: Costs): Promise<boolean> {
-    return this.#confirm(decision, settlementOf(decision, costs));
+    if (!decision.allowed) throw new TypeError("a denied request has charged nothing; settle only allowed ones");
+    encode({ receipt: decision.receipt, costs });
+    return this.#correct(decision, checkedCosts(costs));
   }
 
   /** Like `settle`, but gives back all that was charged. */
   async refund(decision: Decision): Promise<boolean> {
-    const correction = refundOf(decision);
-    return correction !== undefined && this.#confirm(decision, correction);
+    if (!decision.allowed) throw new TypeError("a denied request has charged nothing; refund only allowed ones");
+    return this.#correct(decision, "refund");
+  }
+
+  /**
+   * Waits until the client has sent all that it keeps, and returns whether it has in time.
+   *
+   * Otherwise each request that is left gets its warning `Quorate has not confirmed`. The client goes on trying, and a
+   * request counts once even if a person sends it too.
+   */
+  async flush({ withinMs }: Flush): Promise<boolean> {
+    checkWithinMs(withinMs);
+    return this.#outbox.flush(withinMs, "it is still unsent, and this process may end");
   }
 
   /**
@@ -291,35 +356,38 @@ export class Quorate {
     const isPaused = answer.status === 200 ? answer.body.paused : undefined;
     if (isPaused === false) this.#noteUnmatched(request, unpaused);
     else if (!isPaused) this.#warn(`A pause of ${JSON.stringify(domain)} may have failed: ${whyNot(answer)}`);
-    throwIfRefused(answer);
+    if (answer.status !== 200 && answer.status < 500) throw new QuorateError(answer.status, answer.text);
     return isPaused === true;
   }
 
   /** Like `check`, and also takes permits, which it renews until they are released. */
-  async hold(domain: string, attributes: Values, charge: Charge = {}): Promise<Permit> {
+  async hold(domain: string, attributes: Values, charge: Check = {}): Promise<Permit> {
     const [request, askedAt] = [requestFor(domain, attributes, charge), performance.now()];
     const answer = await this.#charge("acquire", request);
     const [decision, handle] = [this.#decision(request, answer), answer.body.lease];
+    if (!decision.decided) this.#billLater("acquire", decision, answer, charge);
     if (!handle) return { decision, lost: new AbortController().signal, release: async () => {} };
-
-    const keeper = new Keeper(this.#regions, answer, askedAt);
-    let released: Promise<void> | undefined;
-    const release = async (): Promise<void> => {
-      const answer = await keeper.release();
-      // A permit that has ended gets 404.
-      if (answer.status === 200 || answer.status === 404) return;
-      this.#warn(unconfirmed(request, "the release", `${whyNot(answer)}; its permits expire by themselves`));
-    };
-    return { decision, handle, lost: keeper.lost, release: () => (released ??= release()) };
+    const keeper = new Keeper(this.#means, request, answer, askedAt);
+    return { decision, handle, lost: keeper.lost, release: () => keeper.release() };
   }
 
-  async #confirm(decision: Decision, correction: Correction): Promise<boolean> {
-    const { isConfirmed, answer } = await correct(this.#regions, decision, correction);
-    if (answer && !isConfirmed) {
-      warnOf(this.#warn, decision.request, correction, answer);
-      throwIfRefused(answer);
-    }
-    return isConfirmed;
+  async #correct(decision: Decision, to: Correction): Promise<boolean> {
+    const outcome = await (Undecided.of(decision)?.correct(to) ?? correct(this.#means, decision, to));
+    throwIfRefused(outcome);
+    return outcome.isConfirmed;
+  }
+
+  /** For a call that got no decision. */
+  #billLater(endpoint: string, decision: Decision, answer: Loss["answer"], { id }: Charge): void {
+    if (!decision.allowed) return;
+    const { request } = decision;
+    const onAdmitted = (answer: Answer, askedAt: number): Decision => {
+      // The caller has no handle, and so could not release these permits.
+      if (answer.body.lease) void new Keeper(this.#means, request, answer, askedAt).release();
+      return this.#decision(request, answer);
+    };
+    const [path, hasOwnId] = [endpoint + this.#query, id === request.id];
+    new Undecided(this.#means, { decision, path, answer, hasOwnId, onAdmitted });
   }
 
   async #sleepUntilDue(turn: Turn, signal?: AbortSignal): Promise<void> {
@@ -332,31 +400,37 @@ export class Quorate {
     await sleep(turn.askInMs(), signal);
   }
 
-  async #ask(turn: Turn): Promise<void> {
-    const { request, maybeChargedIn } = turn;
-    const answer = await (maybeChargedIn
-      ? this.#post(maybeChargedIn, `check${this.#query}`, request)
+  async #ask(turn: Turn, charge: Charge): Promise<void> {
+    const { request, doubt } = turn;
+    const answer = await (doubt
+      ? this.#post(doubt.maybeChargedIn, `check${this.#query}`, request)
       : this.#charge("check", request));
     turn.note(answer, this.#decision(request, answer));
+    if (!turn.decision.decided) this.#billLater("check", turn.decision, turn.doubt ?? answer, charge);
     this.#lines.dismissBehind(turn);
   }
 
   #decision(request: Decision["request"], answer: Answer): Decision {
     if (answer.status === 429 || answer.body.allowed !== undefined) {
       const { status, headers, body, url } = answer;
-      this.#isFailing = false;
+      if (this.#isFailing) this.#recover();
       const allowed = status === 200 && body.allowed === true;
       if (allowed && !body.limits?.length) this.#noteUnmatched(request);
-      const { limits = [], explanation, receipt, remembered } = body;
-      const decision = { allowed, status, decided: true, headers, limits, request, receipt, remembered, url };
+      const { limits = [], explanation, receipt, remembered, open_ms: openMs } = body;
+      const decision = { allowed, status, decided: true, headers, limits, request, receipt, openMs, remembered, url };
       return explanation ? { ...decision, explanation } : decision;
     }
     if (answer.status < 500) throw new QuorateError(answer.status, answer.text);
     const [allowed, cause, url] = [this.#failsOpen && !answer.isOurFault, answer.cause ?? answer.text, answer.url];
-    const sequel = `so requests ${allowed ? "pass uncounted" : "are denied"} until it answers`;
+    const sequel = `so requests ${allowed ? "pass, and are reported when" : "are denied until"} it answers`;
     if (!this.#isFailing) this.#warn(`Quorate gave no decision, ${sequel}: ${whyNot(answer)}`);
     this.#isFailing = true;
     return { allowed, status: allowed ? 200 : 503, decided: false, cause, headers: {}, limits: [], request, url };
+  }
+
+  #recover(): void {
+    this.#isFailing = false;
+    this.#outbox.wake();
   }
 
   /** Warns once for each domain and set of keys. Values may be secret. */
@@ -368,10 +442,11 @@ export class Quorate {
     this.#warn(warning);
   }
 
-  #charge(path: string, request: Decision["request"], query = this.#query): Promise<Answer> {
+  #charge(path: string, request: Decision["request"]): Promise<Answer> {
     const body = encode(request);
     this.#regions.probe(request);
-    return this.#regions.postAnywhere(path + query, body);
+    this.#outbox.nudge();
+    return this.#regions.postAnywhere(path + this.#query, body);
   }
 
   #post(url: string | undefined, path: string, request: object): Promise<Answer> {

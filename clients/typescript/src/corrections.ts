@@ -1,93 +1,80 @@
-/** Settlements, refunds and reports: what they send, that they count once, and the warning if they fail. */
+/** Settlements and refunds of a decision: what they send, and that they count once. */
 
-import { checkedCosts, encode, QuorateError, type Request } from "./bodies.js";
-import type { Charge, Costs, Decision } from "./client.js";
-import { lacksStore, type Answer, type Regions } from "./regions.js";
+import { isPassing, mapCosts, QuorateError, type Request } from "./bodies.js";
+import type { Costs, Decision } from "./client.js";
+import { Report, Settlement, type Amounts, type Means } from "./messages.js";
+import type { Outcome } from "./outbox.js";
+import { lacksStore } from "./regions.js";
 
-export interface Correction {
-  path: "settle" | "report";
-  body: Charge & { receipt?: string };
+/** The true costs of a call, or that it is to cost nothing. */
+export type Correction = Costs | "refund";
+
+/** What a metered call knows, and `settle` cannot. */
+export interface Knowledge {
+  /** The costs at which its estimate has lapsed, if it has. */
+  told?: Costs;
 }
 
-export interface Outcome {
-  isConfirmed: boolean;
-  /** Absent if an earlier call may have counted, so that nothing was sent. */
-  answer?: Answer;
-  /** It has failed, and another attempt could not count twice. */
-  mayRetry?: boolean;
-}
+/** By request, its latest settlement or refund. */
+const latest = new WeakMap<Request, Settlement | Report>();
 
-export type Warn = (message: string) => void;
-
-/** By request, the settlement or refund that may have counted, although the region does not remember it. */
-const unremembered = new WeakMap<object, { body: string; isConfirmed: boolean }>();
-
-/** Replaces a decision's estimate. Without a receipt, it reports the difference. */
-export function settlementOf(decision: Decision, costs: Costs): Correction {
-  const { allowed, receipt, request } = decision;
-  if (!allowed) throw new TypeError("a denied request has charged nothing; settle only allowed ones");
-  costs = checkedCosts(costs);
-  if (receipt) return { path: "settle", body: { receipt, costs } };
-  const charged = (isCharged(decision) && request.costs) || {};
-  const rest = mapCosts(costs, (cost, name) => cost - (charged[name] ?? 0));
+/** Sends the correction, and keeps it if Quorate is away. Without a receipt, it reports the difference. */
+export async function correct(means: Means, decision: Decision, to: Correction, call?: Knowledge): Promise<Outcome> {
+  const { request, receipt, url } = decision;
+  // There is nothing to give back. Only a metered call takes that for a success.
+  if (to === "refund" && !receipt && !isCharged(decision)) return { isConfirmed: call !== undefined };
   // A report has ids of its own, so the check's makes a second settlement harmless.
-  return { path: "report", body: { ...request, cost: 0, costs: rest } };
+  const terms = { id: request.id, url, mayRepeat: mayRepeat(decision) };
+  const instead = (): Report => new Report(means, request, differenceOf(chargeOf(decision, call), to), terms);
+  const truth = to === "refund" ? { cost: 0, costs: request.costs && mapCosts(request.costs, () => 0) } : { costs: to };
+  const message = receipt
+    ? new Settlement(means, request, { receipt, ...truth }, { ...terms, instead, isOnlyOne: call !== undefined })
+    : instead();
+  const first = latest.get(request);
+  if (first?.isUnrepeatable) return { isConfirmed: first.identity === message.identity && first.isConfirmed };
+  latest.set(request, message);
+  return means.outbox.send(message);
 }
 
-/** Gives nothing if no charge is known. */
-export function refundOf(decision: Decision): Correction | undefined {
-  const { allowed, receipt, request } = decision;
-  if (!allowed) throw new TypeError("a denied request has charged nothing; refund only allowed ones");
-  const times = (factor: number): Charge => ({
-    cost: (request.cost ?? 1) * factor,
-    costs: request.costs && mapCosts(request.costs, (cost) => cost * factor),
-  });
-  if (receipt) return { path: "settle", body: { receipt, ...times(0) } };
-  return isCharged(decision) ? { path: "report", body: { ...request, ...times(-1) } } : undefined;
+/** Reports a change of the costs after a call's settlement. */
+export function amend(means: Means, decision: Decision, costs: Costs): Promise<Outcome> {
+  const { request, url } = decision;
+  const terms = { after: request, url, mayRepeat: mayRepeat(decision) };
+  return means.outbox.send(new Report(means, request, { cost: 0, costs }, terms));
 }
 
-/** For an admission. Without Redis, a region remembers only a request that it will charge later. */
-function isCharged({ decided, limits, remembered }: Decision): boolean {
-  return decided && (!lacksStore(limits) || remembered === true);
+/** What a request asks to be charged. */
+export function amountsOf({ cost = 1, costs }: Request): Amounts {
+  return { cost, costs };
 }
 
-export function mapCosts(costs: Costs, change: (cost: number, name: string) => number): Costs {
-  return Object.fromEntries(Object.entries(costs).map(([name, cost]) => [name, change(cost, name)]));
+/** What turns a charge into the true costs. A cost that those leave out stays. */
+export function differenceOf({ cost, costs }: Amounts, to: Correction): Amounts {
+  if (to === "refund") return { cost: -cost, costs: costs && mapCosts(costs, (charged) => -charged) };
+  return { cost: 0, costs: mapCosts(to, (truth, name) => truth - (costs?.[name] ?? 0)) };
 }
 
-export async function correct(regions: Regions, decision: Decision, { path, body }: Correction): Promise<Outcome> {
-  const { limits, remembered, request, url } = decision;
-  const [call, first] = [{ body: encode(body), isConfirmed: false }, unremembered.get(request)];
-  if (first) return { isConfirmed: first.body === call.body && first.isConfirmed };
-  // A region that could not remember the check is likely to count each attempt.
-  const mayRepeat = remembered !== false || lacksStore(limits);
-  if (!mayRepeat) unremembered.set(request, call);
-  const answer = await regions.postTo(url, path, call.body, mayRepeat);
-  const { status, maybeChargedIn } = answer;
-  if (status === 200 && answer.body.remembered === false) unremembered.set(request, call);
-  else if (!mayRepeat && (status < 500 || !maybeChargedIn)) unremembered.delete(request);
-  call.isConfirmed = status === 200 && answer.body.settled !== false;
-  return { isConfirmed: call.isConfirmed, answer, mayRetry: status >= 500 && (mayRepeat || !maybeChargedIn) };
+export function throwIfRefused({ answer }: Pick<Outcome, "answer">): void {
+  if (answer && answer.status !== 200 && !isPassing(answer)) throw new QuorateError(answer.status, answer.text);
 }
 
-/** For a correction that is not confirmed. */
-export function warnOf(warn: Warn, request: Request, { path, body }: Correction, answer: Answer): void {
-  const { cost, costs } = body;
-  // A settlement is meant to stand against a later refund.
-  if (path === "settle" && cost === 0 && answer.status === 409) return;
-  const what = `the ${path === "settle" ? "settlement" : "report"} ${JSON.stringify({ cost, costs })}`;
-  warn(unconfirmed(request, what, whyNot(answer)));
+/** What stays of an admission that is not settled by its receipt. */
+function chargeOf(decision: Decision, call?: Knowledge): Amounts {
+  if (!isCharged(decision)) return { cost: 0 };
+  const { cost, costs } = amountsOf(decision.request);
+  const hasLapsed = decision.openMs !== undefined && decision.receipt !== undefined;
+  return { cost, costs: hasLapsed ? (call?.told ?? {}) : costs };
 }
 
-export function throwIfRefused({ status, text }: Answer): void {
-  if (status !== 200 && status < 500) throw new QuorateError(status, text);
+/**
+ * For an admission. Without Redis, a region remembers only a request that it will charge later. Without a decision,
+ * the client that has let the request pass reports it, unless it was an estimate.
+ */
+function isCharged({ decided, limits, remembered, request }: Decision): boolean {
+  return decided ? !lacksStore(limits) || remembered === true : !request.estimate;
 }
 
-/** Names the request by its id. Its values may be secret. */
-export function unconfirmed({ id, domain }: Request, what: string, why: string): string {
-  return `Quorate has not confirmed ${what} of the call ${JSON.stringify(id)} to ${JSON.stringify(domain)}: ${why}`;
-}
-
-export function whyNot({ cause, text }: Answer): string {
-  return JSON.stringify(String(Object(cause).cause ?? cause ?? text).slice(0, 500));
+/** A region that could not remember the check is likely to count each attempt. */
+function mayRepeat({ remembered, limits }: Decision): boolean {
+  return remembered !== false || lacksStore(limits);
 }

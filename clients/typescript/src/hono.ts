@@ -130,7 +130,7 @@ function endOf(context: Context, asking: Promise<Pass>): { end: End; mayFreeze: 
   const ended = isDue.then((isComplete) => asking.then((pass) => pass.end(isComplete), ignore));
   const end: End = (isComplete) => (tell(isComplete), ended);
   try {
-    context.executionCtx.waitUntil(ended.then(() => asking).then((pass) => pass.linger?.(), ignore));
+    context.executionCtx.waitUntil(ended.then(() => asking).then((pass) => pass.linger(), ignore));
     return { end, mayFreeze: false };
   } catch {
     return { end, mayFreeze: !isOnNode(context) };

@@ -1,6 +1,6 @@
 /** How the back office's calls reach the admin listener, how often, and how they fail. */
 
-import { bearer, QuorateError } from "./bodies.js";
+import { bearer, isPassing, QuorateError } from "./bodies.js";
 import type { BackOfficeOptions } from "./office.js";
 import { sleep } from "./turns.js";
 
@@ -117,11 +117,6 @@ export class Listener {
     }
     throw new QuorateError(status, `${place}: ${detail}`);
   }
-}
-
-/** Whether another attempt may succeed. 408 and 429 come from proxies. */
-function isPassing({ status }: Reply): boolean {
-  return status >= 500 || status === 408 || status === 429;
 }
 
 function replyOf(status: number, whole: string): Reply {

@@ -1,53 +1,39 @@
 /** A metered call: an estimate and permits that end together, once. */
 
-import { encode, type Request } from "./bodies.js";
+import { COST_MAX, mapCosts } from "./bodies.js";
 import type { Costs, Decision, MeteredCall } from "./client.js";
-import { correct, mapCosts, refundOf, settlementOf, unconfirmed, warnOf, whyNot } from "./corrections.js";
-import type { Correction, Outcome, Warn } from "./corrections.js";
-import { inBackground, Keeper } from "./permits.js";
-import { DOUBT_MAX_MS, type Answer, type Regions } from "./regions.js";
+import { amend, correct } from "./corrections.js";
+import { stopWatchingForExit, watchForExit, type Unfinished } from "./exit.js";
+import type { Means } from "./messages.js";
+import { Keeper } from "./permits.js";
+import { Progress } from "./progress.js";
+import type { Answer } from "./regions.js";
+import { Undecided } from "./undecided.js";
 
-/** The most that Quorate takes. */
-const COST_MAX = 1e15;
-/** Between the rounds of a call that Quorate has not answered, and between reports of late costs. */
-const PAUSE_MS = 1000;
-const PAUSE_MAX_MS = 4000;
-/** How many of a client's calls may go on trying to end while Quorate is away. */
-const RETRIES_MAX = 10_000;
-
-/** What a client lends to its metered calls. */
-export interface Means {
-  regions: Regions;
-  /** The path of an acquisition. */
-  acquire: string;
-  decide(request: Request, answer: Answer): Decision;
-  warn: Warn;
-  /** The calls that have ended, and go on trying. */
-  retries: number;
-}
+/** Between reports of late costs. */
+const LATE_PAUSE_MS = 1000;
 
 export interface Admission {
-  request: Request;
+  /** Of the acquisition, with its query. */
+  path: string;
   answer: Answer;
   askedAt: number;
   hasOwnId: boolean;
   signal?: AbortSignal;
+  /** Reads an answer to the acquisition. */
+  decide(answer: Answer): Decision;
 }
 
-/** Gives the answer that has left something undone. */
-type Round = () => Promise<Answer | undefined>;
-
-export class Tally implements MeteredCall {
+export class Tally implements MeteredCall, Unfinished {
   readonly decision: Decision;
   readonly #means: Means;
   readonly #stop = new AbortController();
   readonly #used: Map<string, number>;
   readonly #unlisten: () => void;
-  /** Differs from `decision` once a lost answer has been asked for again. */
-  #charged: Decision;
+  /** Bills the call if its answer never came. */
+  readonly #undecided?: Undecided;
   #keeper?: Keeper;
-  /** Until `endsAt`, the region repeats an admission whose answer was lost. */
-  #doubt?: { endsAt: number; hasOwnId: boolean; asking?: Promise<Answer | undefined> };
+  #progress?: Progress;
   #outcome?: Promise<boolean>;
   #refunds = false;
   #isComplete = false;
@@ -57,16 +43,18 @@ export class Tally implements MeteredCall {
   #isRunning = true;
   #lateAt = -Infinity;
 
-  constructor(means: Means, { request, answer, askedAt, hasOwnId, signal }: Admission) {
+  constructor(means: Means, { path, answer, askedAt, hasOwnId, signal, decide }: Admission) {
+    const decision = (this.decision = decide(answer));
+    const { allowed, decided, request } = decision;
     this.#means = means;
-    this.decision = this.#charged = means.decide(request, answer);
     this.#used = new Map(Object.keys(request.costs ?? {}).map((name) => [name, 0]));
-    this.#keep(answer, askedAt);
-    const { allowed } = this.decision;
+    this.#keep(decision, answer, askedAt);
     // A caller with an id of its own may repeat a denied call, and must find that admission standing.
-    if (answer.maybeChargedIn && answer.status >= 500 && (allowed || !hasOwnId)) {
-      this.#doubt = { endsAt: askedAt + DOUBT_MAX_MS, hasOwnId };
-      inBackground(() => this.#resolveDoubtWhileOpen(), PAUSE_MS);
+    if (allowed ? !decided : answer.status >= 500 && answer.maybeChargedIn && !hasOwnId) {
+      const onAdmitted = (answer: Answer, askedAt: number): Decision => this.#keep(decide(answer), answer, askedAt);
+      this.#undecided = new Undecided(means, { decision, path, answer, hasOwnId, onAdmitted });
+      // Quorate may know nothing of this call, so no estimate would lapse and show that it is missing.
+      if (allowed) watchForExit(this);
     }
     const end = (): void => void this.end();
     this.#unlisten = () => signal?.removeEventListener("abort", end);
@@ -85,7 +73,7 @@ export class Tally implements MeteredCall {
     return Object.fromEntries(this.#used);
   }
 
-  /** Whether it is open, or has something left to send. */
+  /** Whether it is open, or has something that it has not yet tried to send. */
   get isRunning(): boolean {
     return this.#isRunning;
   }
@@ -116,6 +104,15 @@ export class Tally implements MeteredCall {
     return this.#finish(true);
   }
 
+  beforeExit(): void {
+    void this.end();
+  }
+
+  atExit(): void {
+    void this.#undecided?.correct(this.used, {}).catch(() => {});
+    this.#means.outbox.atExit();
+  }
+
   #count(costs: Costs, adds: boolean): void {
     if (!this.decision.allowed) {
       throw new TypeError("the call is denied; look at decision.allowed before doing its work");
@@ -131,10 +128,14 @@ export class Tally implements MeteredCall {
     if (!this.#isRunning) void this.#reportLateCosts();
   }
 
-  #keep(answer: Answer, askedAt: number): void {
-    if (!answer.body.lease) return;
-    this.#keeper = new Keeper(this.#means.regions, answer, askedAt);
+  /** Keeps an admission's permits and estimate until the end. The admission of a repeat may come after that. */
+  #keep(decision: Decision, answer: Answer, askedAt: number): Decision {
+    if (!answer.body.lease) return decision;
+    this.#keeper = new Keeper(this.#means, decision.request, answer, askedAt);
     this.#keeper.lost.addEventListener("abort", () => this.abort(new Error("the call has lost its permits")));
+    if (this.#outcome) void this.#keeper.release();
+    else this.#progress = new Progress(this.#means.regions, decision, askedAt, () => this.used);
+    return decision;
   }
 
   #finish(refunds: boolean): Promise<boolean> {
@@ -150,109 +151,37 @@ export class Tally implements MeteredCall {
   async #end(tell: (isConfirmed: boolean) => void): Promise<void> {
     // Listeners of the same event may still add a cost.
     await null;
-    const costs = (this.#billed = this.used);
-    let settled: Outcome | undefined;
-    const round: Round = async () => {
-      const unanswered = await this.#resolveDoubt();
-      if (unanswered) return unanswered;
-      const releasing = this.#keeper?.release();
-      if (!settled || settled.mayRetry) settled = await this.#settle(costs);
-      const released = await releasing;
-      if (released && released.status < 500) this.#keeper = undefined;
-      tell(settled.isConfirmed);
-      return settled.mayRetry ? settled.answer : this.#keeper && released;
-    };
-    const what = this.#refunds ? "the refund or release" : `the costs ${JSON.stringify(costs)} or the release`;
-    await this.#persist(round, what, () => tell(false));
+    stopWatchingForExit(this);
+    this.#progress?.stop();
+    this.#billed = this.used;
+    const [isConfirmed] = await Promise.all([this.#settle(), this.#keeper?.release()]);
+    // A repeat of the acquisition may have brought permits meanwhile.
+    await this.#keeper?.release();
+    tell(isConfirmed);
     await this.#reportLateCosts();
   }
 
-  async #settle(costs: Costs): Promise<Outcome> {
-    const decision = this.#charged;
-    const correction = decision.allowed && (this.#refunds ? refundOf(decision) : settlementOf(decision, costs));
-    if (!correction) return { isConfirmed: true };
-    const outcome = await this.#correct(decision, correction);
-    if (outcome.answer?.body.settled !== false || !decision.receipt) return outcome;
-    // The call has outlasted its receipt, so the difference is reported.
-    this.#charged = { ...decision, receipt: undefined };
-    return this.#settle(costs);
-  }
-
-  async #correct(decision: Decision, correction: Correction): Promise<Outcome> {
-    const outcome = await correct(this.#means.regions, decision, correction);
-    const { answer, isConfirmed, mayRetry } = outcome;
-    const isLost = answer && !isConfirmed && !mayRetry && answer.body.settled !== false;
-    if (isLost) warnOf(this.#means.warn, decision.request, correction, answer);
-    return outcome;
+  async #settle(): Promise<boolean> {
+    const [to, known] = [this.#refunds ? ("refund" as const) : this.#billed, { told: this.#progress?.told }];
+    if (!this.#undecided && !this.decision.allowed) return true;
+    try {
+      const outcome = await (this.#undecided?.correct(to, known) ?? correct(this.#means, this.decision, to, known));
+      return outcome.isConfirmed;
+    } catch (error) {
+      this.#means.warn(`The call ${JSON.stringify(this.decision.request.id)} has not ended as it should: ${error}`);
+      return false;
+    }
   }
 
   async #reportLateCosts(): Promise<void> {
     this.#isRunning = true;
     while (!this.#refunds && [...this.#used].some(([name, cost]) => cost !== this.#billed[name])) {
-      const wait = this.#lateAt + PAUSE_MS - performance.now();
+      const wait = this.#lateAt + LATE_PAUSE_MS - performance.now();
       if (wait > 0) await new Promise((resolve) => setTimeout(resolve, wait));
       const costs = mapCosts(this.used, (cost, name) => cost - this.#billed[name]);
       [this.#billed, this.#lateAt] = [this.used, performance.now()];
-      const decision = { ...this.#charged, request: { ...this.decision.request } };
-      const body = { ...decision.request, id: crypto.randomUUID(), cost: 0, costs };
-      const round: Round = async () => {
-        const { answer, mayRetry } = await this.#correct(decision, { path: "report", body });
-        return mayRetry ? answer : undefined;
-      };
-      await this.#persist(round, `the costs ${JSON.stringify(costs)}`);
+      await (this.#undecided?.amend(costs) ?? amend(this.#means, this.decision, costs));
     }
     this.#isRunning = false;
-  }
-
-  /** Repeats `round` for as long as the region remembers ids. Never rejects. */
-  async #persist(round: Round, what: string, onFailure = (): void => {}): Promise<void> {
-    const [means, endsAt] = [this.#means, performance.now() + DOUBT_MAX_MS];
-    const warn = (why: string): void => means.warn(unconfirmed(this.decision.request, what, why));
-    let hasPlace = false;
-    try {
-      for (let pause = PAUSE_MS; ; pause = Math.min(2 * pause, PAUSE_MAX_MS)) {
-        const failure = await round();
-        if (!failure) return;
-        if (!hasPlace && (hasPlace = means.retries < RETRIES_MAX)) means.retries++;
-        const goesOn = hasPlace && performance.now() + pause < endsAt;
-        if (pause === PAUSE_MS || !goesOn) warn(`${whyNot(failure)}; ${goesOn ? "trying again" : "giving up"}`);
-        onFailure();
-        if (!goesOn) return;
-        await new Promise<void>((resolve) => inBackground(resolve, pause));
-      }
-    } catch (error) {
-      onFailure();
-      warn(String(error));
-    } finally {
-      if (hasPlace) means.retries--;
-    }
-  }
-
-  async #resolveDoubtWhileOpen(): Promise<void> {
-    if (!this.#outcome && (await this.#resolveDoubt())) inBackground(() => this.#resolveDoubtWhileOpen(), PAUSE_MS);
-  }
-
-  /** Repeats an acquisition whose answer was lost, for its receipt and handle. Gives the answer if that fails too. */
-  async #resolveDoubt(): Promise<Answer | undefined> {
-    const doubt = this.#doubt;
-    if (!doubt) return undefined;
-    const [{ regions, acquire, decide, warn }, { request, url }] = [this.#means, this.decision];
-    const ask = async (askedAt: number): Promise<Answer | undefined> => {
-      if (askedAt < doubt.endsAt) {
-        const answer = await regions.postTo(url, acquire, encode(request));
-        if (answer.status >= 500) return answer;
-        if (answer.status === 200 && answer.body.allowed) {
-          this.#charged = decide(request, answer);
-          this.#keep(answer, askedAt);
-        } else if (answer.status === 409 && !doubt.hasOwnId) {
-          // It was charged, and its permits have ended since.
-          this.#charged = { ...this.decision, allowed: true, decided: true, limits: [] };
-        }
-      } else {
-        warn(unconfirmed(request, "the acquisition", "no answer came, so its estimate may stay"));
-      }
-      return (this.#doubt = undefined);
-    };
-    return (doubt.asking ??= ask(performance.now()).finally(() => (doubt.asking = undefined)));
   }
 }

@@ -1,8 +1,8 @@
-/** The back office's client: balances, usage, customers and top-ups, on the admin listener. */
+/** The back office's client: balances, usage, statements, customers and top-ups, on the admin listener. */
 
 import { encode } from "./bodies.js";
 import { Listener } from "./listener.js";
-import type { Amount, Balance, Customer, Gap, TopUp, UsageRow, UsageRows } from "./records.js";
+import type { Amount, Balance, Customer, Gap, Statement, TopUp, UsageRow, UsageRows } from "./records.js";
 
 /** A customer's name or another value. It is spelt as in the attributes of a check. */
 export type Name = string | number | bigint;
@@ -27,7 +27,10 @@ export interface UsageQuery {
   /** Only windows that end after this and by `to`, so adjacent ranges add up. Text is a date, or RFC 3339. */
   from?: Date | string;
   to?: Date | string;
-  /** Only rows that have used such a share of their limit. Without `from` and `to`, only running windows and credit. */
+  /**
+   * Only rows that have used such a share of their limit, apart from what is `held`. Without `from` and `to`, only
+   * running windows and credit.
+   */
   above?: `${number}%`;
   /** Like `above`, for rows that have less than this amount left. */
   leftBelow?: number | bigint;
@@ -40,6 +43,13 @@ export interface UsageQuery {
   selectBy?: "end" | "overlap" | "start";
   /** Up to 10,000. The default is 1,000. */
   pageSize?: number;
+}
+
+/** A month is text such as `2027-03`, or a date, which means its month in UTC. Both ends are included. */
+export interface StatementQuery {
+  since?: Date | string;
+  until?: Date | string;
+  policy?: string;
 }
 
 /** What you leave out stays, and `null` removes. */
@@ -118,6 +128,17 @@ export class BackOffice {
     return new Listing(this.#listener, usageParameters(query));
   }
 
+  /**
+   * A customer's prepaid credit by month, oldest first. Only credit with `usage` has a statement.
+   *
+   * A name that has none and is not registered is refused with 404.
+   */
+  async statement(customer: Name, query: StatementQuery = {}): Promise<Statement[]> {
+    const path = `/v1/customers/${segment("customer", customer)}/statement`;
+    const read = (body: { statements?: Statement[] }): Statement[] | undefined => body.statements;
+    return this.#listener.ask({ call: "statement", path, query: statementParameters(query), read });
+  }
+
   /** Null if the name is not registered. */
   async customer(name: Name): Promise<Customer | null> {
     const read = (body: Partial<Customer>): Customer | undefined => {
@@ -155,8 +176,8 @@ export class BackOffice {
       path: `/v1/buckets/${segment("policy", policy)}/add`,
       query: pairs(values),
       body: encode({ ...exact("", others), id: text("id", id), expires: time("expires", expires) }),
-      read: ({ limit, end = null, expiring = [], warnings = [] }) =>
-        limit === undefined ? undefined : { policy, limit, end, expiring, warnings },
+      read: ({ limit, end = null, expiring = [], warnings = [], repeated = false }) =>
+        limit === undefined ? undefined : { policy, limit, end, expiring, warnings, repeated },
     });
   }
 }
@@ -229,6 +250,20 @@ function usageParameters(query: UsageQuery): [string, string][] {
   };
   const given = Object.entries(parameters).filter(([, value]) => value !== undefined && value !== null);
   return [...selected, ...given.map(([key, value]): [string, string] => [key, String(value)])];
+}
+
+function statementParameters(query: StatementQuery): [string, string][] {
+  if (typeof query !== "object") throw new TypeError('statement takes an object, as in { since: "2027-03" }');
+  const { since, until, policy, ...others } = query;
+  // A misspelt `since` would select every month.
+  const [unknown] = Object.keys(others);
+  if (unknown) throw new TypeError(`${unknown} is no option of statement; it has since, until and policy`);
+  const parameters = Object.entries({ from: month("since", since), to: month("until", until), policy });
+  return parameters.flatMap(([key, value]) => (value === undefined || value === null ? [] : [[key, value]]));
+}
+
+function month(place: string, value?: Date | string): string | null | undefined {
+  return typeof value === "string" ? value : time(place, value)?.slice(0, "2027-03".length);
 }
 
 /** Refuses what would select another customer, or all of them. */

@@ -5,6 +5,8 @@ import { Tally } from "./metering.js";
 
 /** How long after its end a metered call can still report a cost, where the runtime drops a request's work. */
 const LINGER_MS = 5000;
+/** How long it then tries to send what the client keeps. Workers give a request 30 s after its answer. */
+const FLUSH_MS = 15_000;
 
 /** Gives a request's estimate, and may be async. */
 export type EstimateOf<Request> = (request: Request) => Omit<Estimate, "signal"> | Promise<Omit<Estimate, "signal">>;
@@ -22,7 +24,7 @@ export interface Pass {
   refund(): Promise<unknown>;
   end(isComplete?: boolean): Promise<unknown>;
   /** After the end, resolves once nothing more is likely to be sent. */
-  linger?(): Promise<void>;
+  linger(): Promise<unknown>;
 }
 
 export async function hold(quorate: Quorate, domain: string, values: Values): Promise<Pass> {
@@ -32,7 +34,8 @@ export async function hold(quorate: Quorate, domain: string, values: Values): Pr
   // The client warns of a refusal. After a conflict, the application's own settlement stands.
   const refund = (): Promise<boolean> => (refunded ??= quorate.refund(decision).catch(() => false));
   const isOpen = permit.handle !== undefined;
-  return { decision, name: "quorate", value: permit, isOpen, abort: () => {}, refund, end: () => permit.release() };
+  const [end, linger] = [() => permit.release(), () => quorate.flush({ withinMs: FLUSH_MS })];
+  return { decision, name: "quorate", value: permit, isOpen, abort: () => {}, refund, end, linger };
 }
 
 export async function begin(quorate: Quorate, domain: string, values: Values, estimate: Estimate): Promise<Pass> {
@@ -48,6 +51,7 @@ export async function begin(quorate: Quorate, domain: string, values: Values, es
     async linger() {
       do await new Promise((resolve) => setTimeout(resolve, LINGER_MS));
       while (call instanceof Tally && call.isRunning);
+      await quorate.flush({ withinMs: FLUSH_MS });
     },
   };
 }

@@ -1,51 +1,52 @@
 /** Renews the permits of one acquisition, and releases them. */
 
-import type { Answer, Regions } from "./regions.js";
-
-type Timer = ReturnType<typeof setTimeout>;
+import type { Subject } from "./bodies.js";
+import { Release, type Means } from "./messages.js";
+import type { Answer } from "./regions.js";
+import { inBackground, type Timer } from "./time.js";
 
 export class Keeper {
   readonly #lost = new AbortController();
-  readonly #post: (path: string) => Promise<Answer>;
+  readonly #means: Means;
+  readonly #subject: Subject;
+  readonly #admission: Answer;
+  #endsAt = 0;
   #renewal?: Timer;
   #expiry?: Timer;
-  #isReleased = false;
+  #released?: Promise<void>;
 
-  /** `answer` has a `lease`. */
-  constructor(regions: Regions, { url, body }: Answer, askedAt: number) {
-    this.#post = (path) => regions.postTo(url, path, JSON.stringify({ lease: body.lease }));
-    this.#keepUntil(askedAt + (body.expires_ms ?? 0));
+  /** `admission` has a `lease`. */
+  constructor(means: Means, subject: Subject, admission: Answer, askedAt: number) {
+    [this.#means, this.#subject, this.#admission] = [means, subject, admission];
+    this.#keepUntil(askedAt + (admission.body.expires_ms ?? 0));
   }
 
   get lost(): AbortSignal {
     return this.#lost.signal;
   }
 
-  release(): Promise<Answer> {
-    this.#isReleased = true;
+  /** Never rejects, and is safe to repeat. If Quorate is away, the release is kept until the permits expire. */
+  release(): Promise<void> {
     clearTimeout(this.#renewal);
     clearTimeout(this.#expiry);
-    return this.#post("release");
+    const send = async (): Promise<void> => {
+      await this.#means.outbox.send(new Release(this.#means, this.#subject, this.#admission, this.#endsAt));
+    };
+    return (this.#released ??= send());
   }
 
   #keepUntil(endsAt: number): void {
     clearTimeout(this.#expiry);
-    if (this.#isReleased || this.lost.aborted) return;
+    if (this.#released || this.lost.aborted) return;
+    this.#endsAt = endsAt;
     const left = endsAt - performance.now();
     const renew = async (): Promise<void> => {
-      const [at, renewed] = [performance.now(), await this.#post("renew")];
+      const [{ url, body }, at] = [this.#admission, performance.now()];
+      const renewed = await this.#means.regions.postTo(url, "renew", JSON.stringify({ lease: body.lease }));
       const lasts = renewed.status === 404 ? 0 : renewed.body.expires_ms;
       this.#keepUntil(lasts === undefined ? endsAt : at + lasts);
     };
     this.#expiry = inBackground(() => this.#lost.abort(), left);
     this.#renewal = inBackground(renew, Math.max(left / 3, 50));
   }
-}
-
-/** A timer that keeps no process running. */
-export function inBackground(work: () => unknown, ms: number): Timer {
-  const timer = setTimeout(work, ms);
-  // Outside Node.js a timer may be a number.
-  Object(timer).unref?.();
-  return timer;
 }

@@ -21,6 +21,10 @@ export interface Balance {
   expired: number;
   /** Null unless the policy has `usage`. */
   used: number | null;
+  /** The part of `used` that open estimates have. Null unless the policy has `usage`. */
+  held: number | null;
+  /** What lapsed estimates have given back. It is not part of `used`. Null unless the policy has `usage`. */
+  abandoned: number | null;
   /** Null if it is unknown, as for a policy without `usage` while a region does not answer. */
   remaining: number | null;
   /** What was used beyond the limit. Null unless the policy has `usage`. */
@@ -78,6 +82,36 @@ export interface TopUp {
   expiring: Expiring[];
   /** Why this may not be what was meant, such as a name that Quorate has never seen. */
   warnings: string[];
+  /** Its id was known, so nothing was added. */
+  repeated: boolean;
+}
+
+/**
+ * One month of a customer's prepaid credit, by the date of booking, in whole tokens.
+ *
+ * `opening + bought + granted - taken_back - spent - expired` is `closing`.
+ */
+export interface Statement {
+  customer: string;
+  policy: string;
+  /** The bucket's values. */
+  values: Record<string, string>;
+  /** In UTC, such as `2027-03`. */
+  month: string;
+  opening: number;
+  bought: number;
+  granted: number;
+  taken_back: number;
+  /** The sum of `spent_dated` and `spent_bought`. */
+  spent: number;
+  spent_dated: number;
+  spent_bought: number;
+  expired: number;
+  closing: number;
+  /** The month has ended, so this will never change again. */
+  final: boolean;
+  /** The policy's, if it has one: `per` tokens are one `symbol`. */
+  unit?: { symbol: string; per: number };
 }
 
 /** One bucket's usage in one window, or with `sumBy` the sum of several such rows. */
@@ -89,6 +123,10 @@ export interface UsageRow {
   start: string | null;
   end: string | null;
   used: number;
+  /** The part of `used` that open estimates have. */
+  held: number;
+  /** What lapsed estimates have given back. It is not part of `used`, and work worth up to this may be unbilled. */
+  abandoned: number;
   /** The quota with its top-ups. Null for a meter. */
   limit: number | null;
   /** The customer's plan, now or when the window ended. */

@@ -13,6 +13,8 @@ export interface Answer extends Reply {
   isOurFault?: boolean;
   /** The region in which a failed attempt may have charged the call. */
   maybeChargedIn?: string;
+  /** When the first attempt began, if all have failed. */
+  askedAt?: number;
   body: {
     allowed?: boolean;
     outcome?: string;
@@ -24,7 +26,23 @@ export interface Answer extends Reply {
     paused?: boolean;
     lease?: string;
     expires_ms?: number;
+    open_ms?: number;
   };
+}
+
+/** Where a request goes that is sent again much later. It is up to date also while an attempt is on its way. */
+export interface Route {
+  url?: string;
+  /** Whether it must go to `url` in any case. Otherwise it must once it may have arrived there. */
+  isFixed: boolean;
+  /** The attempts that have counted, or may have. */
+  arrivals: number;
+}
+
+interface Manner {
+  mayRepeat?: boolean;
+  charges?: boolean;
+  route?: Route;
 }
 
 interface Region extends Target {
@@ -59,27 +77,36 @@ const LACKS = /^(EMFILE|ENFILE|ENOBUFS|ENOMEM)$/;
 /** In the order of choice. Charges avoid one that has failed, until a probe finds it working. */
 export class Regions {
   readonly #all: Region[];
-  readonly #timeoutMs: number;
+  readonly timeoutMs: number;
   readonly #crowd: Crowd;
   readonly #fetch?: typeof fetch;
 
   constructor({ url, timeoutMs, token, fetch }: Options<string | readonly string[]>) {
     this.#all = [url].flat().map((one) => regionAt(one, token));
-    this.#timeoutMs = timeoutMs ?? 3000;
-    this.#crowd = new Crowd(this.#timeoutMs * LOSS_MAX);
+    this.timeoutMs = timeoutMs ?? 3000;
+    this.#crowd = new Crowd(this.timeoutMs * LOSS_MAX);
     this.#fetch = fetch;
     if (this.#all.length === 0) throw new TypeError("url is an empty list; give at least one");
-    if (!(this.#timeoutMs > 0)) throw new TypeError("timeoutMs must be a positive number");
+    if (!(this.timeoutMs > 0)) throw new TypeError("timeoutMs must be a positive number");
   }
 
   postAnywhere(path: string, body: string, { charges = true } = {}): Promise<Answer> {
-    const choices = this.#all.length === 1 ? this.#all : [...this.#all].sort((a, b) => b.workedUntil - a.workedUntil);
-    return this.#post(choices, path, body, { charges });
+    return this.#post(this.#choices(), path, body, { charges });
   }
 
-  /** A decision of a client with other URLs goes to the first. */
-  postTo(url: string | undefined, path: string, body: string, mayRepeat = true): Promise<Answer> {
-    return this.#post([this.#all.find((region) => region.url === url) ?? this.#all[0]], path, body, { mayRepeat });
+  postTo(url: string | undefined, path: string, body: string): Promise<Answer> {
+    return this.#post([this.#at(url)], path, body, {});
+  }
+
+  postAlong(route: Route, path: string, body: string, mayRepeat: boolean): Promise<Answer> {
+    if (!isTied(route)) return this.#post(this.#choices(), path, body, { mayRepeat, route });
+    const region = this.#at(route.url);
+    route.url = region.url;
+    return this.#post([region], path, body, { mayRepeat, route });
+  }
+
+  firstChoice(): string {
+    return this.#choices()[0].url;
   }
 
   /** Sends a check that spends nothing to the regions that have failed. Nobody waits for it. */
@@ -88,14 +115,24 @@ export class Regions {
     for (const region of this.#all) {
       if (now < Math.max(region.workedUntil, region.probedAt) + PROBE_INTERVAL_MS) continue;
       region.probedAt = now;
-      void this.#send(region, "check", JSON.stringify(probeFor(subject)), this.#timeoutMs / 2);
+      void this.#send(region, "check", JSON.stringify(probeFor(subject)), this.timeoutMs / 2);
     }
   }
 
+  #choices(): Region[] {
+    return this.#all.length === 1 ? this.#all : [...this.#all].sort((a, b) => b.workedUntil - a.workedUntil);
+  }
+
+  /** A decision of a client with other URLs goes to the first. */
+  #at(url: string | undefined): Region {
+    return this.#all.find((region) => region.url === url) ?? this.#all[0];
+  }
+
   /** A call stays with the first region that may have charged it. An attempt that hangs leaves time for another. */
-  async #post(choices: Region[], path: string, body: string, { mayRepeat = true, charges = true }): Promise<Answer> {
+  async #post(choices: Region[], path: string, body: string, manner: Manner): Promise<Answer> {
+    const { mayRepeat = true, charges = true, route } = manner;
     const beganAt = performance.now();
-    const deadline = beganAt + this.#timeoutMs;
+    const deadline = beganAt + this.timeoutMs;
     let failure: Answer | undefined;
     let maybeChargedIn: string | undefined;
     let lackedConnection = false;
@@ -107,7 +144,9 @@ export class Regions {
       if (pause > 0) await new Promise((resolve) => setTimeout(resolve, pause));
       for (const region of choices) {
         if (performance.now() >= deadline || !choices.includes(region)) break;
+        if (route && !setsOut(route, region)) continue;
         const answer = await this.#attempt(region, path, body, deadline);
+        if (route && (answer.status < 500 ? answer.status !== 200 : !mayHaveCharged(answer))) route.arrivals--;
         const now = performance.now();
         if (answer.status < 500) {
           region.answeredAt = now;
@@ -122,15 +161,16 @@ export class Regions {
         if (failure?.body.allowed === undefined) failure = answer;
       }
     }
-    return { ...(failure ?? missing(choices[0].url, "no time for an attempt")), maybeChargedIn, isOurFault: isHeldUp() };
+    failure ??= missing(choices[0].url, "no time for an attempt");
+    return { ...failure, maybeChargedIn, askedAt: beganAt, isOurFault: isHeldUp() };
   }
 
   async #attempt(region: Region, path: string, body: string, deadline: number): Promise<Answer> {
     const askedAt = performance.now();
     const answer = await this.#crowd.run(deadline, () => {
       const beganAt = performance.now();
-      const timeoutMs = Math.max(Math.min(deadline - beganAt, this.#timeoutMs / 2), 1);
-      const isCutShort = timeoutMs < this.#timeoutMs / 2 && beganAt - askedAt > this.#crowd.lossMaxMs;
+      const timeoutMs = Math.max(Math.min(deadline - beganAt, this.timeoutMs / 2), 1);
+      const isCutShort = timeoutMs < this.timeoutMs / 2 && beganAt - askedAt > this.#crowd.lossMaxMs;
       return this.#send(region, path, body, timeoutMs, () => isCutShort || this.#crowd.hasStalledSince(beganAt));
     });
     return answer ?? { ...missing(region.url, NO_TURN), isOurFault: true };
@@ -165,6 +205,22 @@ function regionAt(address: string, token?: string): Region {
 
 export function lacksStore(limits: Limit[] = []): boolean {
   return limits.some(({ reason }) => reason === "store_unavailable");
+}
+
+export function whyNot({ cause, text }: Answer): string {
+  return JSON.stringify(String(Object(cause).cause ?? cause ?? text).slice(0, 500));
+}
+
+export function isTied({ isFixed, arrivals }: Route): boolean {
+  return isFixed || arrivals > 0;
+}
+
+/** Notes an attempt before it is sent, since a runtime may drop it. Refuses it if the route leads elsewhere by now. */
+function setsOut(route: Route, { url }: Region): boolean {
+  if (isTied(route) && route.url !== url) return false;
+  route.url = url;
+  route.arrivals++;
+  return true;
 }
 
 function* pauses(isHeldUp: () => boolean): Iterable<number> {

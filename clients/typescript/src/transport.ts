@@ -65,7 +65,9 @@ function dispatch(dispatcher: Dispatcher, target: Target, path: string, body: st
       else reject(error);
     };
     const timer = setTimeout(() => {
-      onError((timeout = new DOMException("no answer has come in time", "TimeoutError")));
+      timeout = new DOMException(`no ${abort ? "answer has come" : "connection was made"} in time`, "TimeoutError");
+      // Like the system's own errors of this kind, it then shows that nothing was sent.
+      onError(abort ? timeout : Object.assign(timeout, { syscall: "connect" }));
       abort?.(timeout);
     }, ms);
     dispatcher.dispatch(

@@ -33,7 +33,7 @@ export class Turn {
   #dueAt = Infinity;
   /** The last retry time of a 429 to this call, or to one that has left the line before it. */
   #fitsAt = -Infinity;
-  #doubt?: { url: string; endsAt: number };
+  #doubt?: { maybeChargedIn: string; askedAt?: number; endsAt: number };
   /** By policy, the tokens at which it is worth asking before the retry time. */
   #needs: [string, number][] = [];
   #lookedAt = -Infinity;
@@ -44,14 +44,13 @@ export class Turn {
     readonly request: Decision["request"],
     withinMs: number,
   ) {
-    if (!Number.isFinite(withinMs) || withinMs < 0 || withinMs > WITHIN_MAX_MS) {
-      throw new TypeError(`withinMs must be a number from 0 to ${WITHIN_MAX_MS}`);
-    }
+    checkWithinMs(withinMs);
     this.#deadline = performance.now() + withinMs;
   }
 
-  get maybeChargedIn(): string | undefined {
-    return this.#doubt?.url;
+  /** Set from an attempt that may have been charged, until an answer tells. */
+  get doubt(): Pick<Answer, "askedAt" | "maybeChargedIn"> | undefined {
+    return this.#doubt;
   }
 
   note(answer: Answer, decision: Decision): void {
@@ -59,7 +58,7 @@ export class Turn {
     if (answer.status < 500 && !lacksStore(decision.limits)) {
       this.#doubt = undefined;
     } else if (answer.maybeChargedIn) {
-      this.#doubt ??= { url: answer.maybeChargedIn, endsAt: now + DOUBT_MAX_MS };
+      this.#doubt ??= { maybeChargedIn: answer.maybeChargedIn, askedAt: answer.askedAt, endsAt: now + DOUBT_MAX_MS };
     }
     this.decision = decision;
     this.#dueAt = now + retryTimeMs(decision);
@@ -123,6 +122,12 @@ export class Turn {
     // A call that has only stood in line comes after the one ahead of it, which has had its random delay.
     const spread = this.isPaused() && ms > 0 ? SPREAD_AFTER_PAUSE_MS : Math.min(ms * JITTER, JITTER_MAX_MS);
     return Math.min(ms + Math.random() * spread, this.timeLeftMs());
+  }
+}
+
+export function checkWithinMs(withinMs: number): void {
+  if (!Number.isFinite(withinMs) || withinMs < 0 || withinMs > WITHIN_MAX_MS) {
+    throw new TypeError(`withinMs must be a number from 0 to ${WITHIN_MAX_MS}`);
   }
 }
 

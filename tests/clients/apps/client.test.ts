@@ -280,7 +280,7 @@ test("a request without a policy is said once", async (context) => {
   await new Quorate({ url: process.env.DEAD_URL ?? "", onFailure: "open" }).check("crowd", { customer: "secret" });
   const lines = mock.calls.map((call) => call.arguments.join());
   assert.equal(lines.length, 3);
-  assert.match(lines[2], /no decision, so requests pass uncounted.*ECONNREFUSED/);
+  assert.match(lines[2], /no decision, so requests pass, and are reported.*ECONNREFUSED/);
   assert.match(lines[0], /"crwod" with the keys \["customer","op"\]/);
   assert.match(lines[1], /"crowd" with the keys \["tenant"\]/);
   assert.doesNotMatch(lines.join(), /secret/);

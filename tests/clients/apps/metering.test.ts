@@ -6,6 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Hono } from "hono";
 import { Quorate, type Estimate, type Options, type Values } from "quorate";
 import { limit, metered } from "quorate/hono";
+import { byHand } from "./simulation.js";
 
 const url = process.env.QUORATE_URL ?? "";
 const direct = new Quorate({ url, onFailure: "closed" });
@@ -117,7 +118,7 @@ test("an end outlasts an outage", async () => {
   link.isDown = false;
   await becomes(values, [1, 8, 0]);
   assert.equal(warnings.length, 1);
-  assert.match(warnings[0], new RegExp(`{"tokens":8}.*${call.decision.request.id}`));
+  assert.match(warnings[0], /^Quorate does not answer, so this client keeps/);
 });
 
 for (const pauseMs of [0, 2000]) {
@@ -165,15 +166,51 @@ test("a report is charged once, even if it does not fit", async () => {
   assert.deepEqual([await books(values), (await quorate.check("chat", values)).allowed], [[3, 1e8 + 1, 0], false]);
 });
 
-test("a settlement, refund, release or report that fails is logged", async () => {
+test("a settlement, refund, release or report that fails is sent later, and counts once", async () => {
   const { quorate, values, link, warnings } = stage();
-  const permit = await quorate.hold("chat", values, { costs });
+  const permit = await quorate.hold("chat", values, { costs, estimate: true });
+  const failed = await quorate.check("chat", values, { costs });
   link.isDown = true;
   assert.ok(!(await quorate.settle(permit.decision, { tokens: 8 })) && !(await quorate.refund(permit.decision)));
   await permit.release();
-  assert.ok(!(await quorate.report("chat", values, { costs })));
-  assert.match(warnings.join("\n"), /settlement .*"tokens":8.*\n.*settlement .*"cost":0.*\n.*release.*\n.*report/);
-  assert.doesNotMatch(warnings.join(), new RegExp(String(values.customer)));
+  assert.ok(!(await quorate.refund(failed)) && !(await quorate.report("chat", values, { costs: { tokens: 300 } })));
+  [link.isDown, link.losses] = [false, 12];
+  assert.ok(await quorate.flush({ withinMs: 60_000 }));
+  assert.deepEqual([await books(values), warnings.length], [[1, 308, 0], 1]);
+  assert.doesNotMatch(warnings[0], new RegExp(String(values.customer)));
+});
+
+for (const fault of ["isDown", "losses"] as const) {
+  test(`checks and permits that pass without an answer are billed once: ${fault}`, async () => {
+    const { quorate, values, link } = stage({ onFailure: "open" });
+    Object.assign(link, fault === "isDown" ? { isDown: true } : { losses: Infinity });
+    const charge = { costs: { tokens: 100 } };
+    const [kept, settled, refunded, estimate] = await Promise.all(
+      [false, false, false, true].map((estimate) => quorate.check("chat", values, { ...charge, estimate })),
+    );
+    const permit = await quorate.hold("chat", values, charge);
+    assert.ok([kept, permit.decision].every(({ allowed, decided }) => allowed && !decided));
+    await Promise.all([quorate.settle(settled, { tokens: 20 }), quorate.settle(estimate, { tokens: 3 })]);
+    await quorate.refund(refunded);
+    Object.assign(link, { isDown: false, losses: 0 });
+    assert.ok(await quorate.flush({ withinMs: 60_000 }));
+    await becomes(values, [4, 223, 0]);
+  });
+}
+
+test("a warning's request can be sent by hand, and then counts once", async () => {
+  const { quorate, values, link, warnings } = stage();
+  const call = await quorate.begin("chat", values, { costs });
+  call.add({ tokens: 8 });
+  link.isDown = true;
+  await Promise.all([call.end(), quorate.report("chat", values, { costs: { tokens: 300 } })]);
+  assert.ok(!(await quorate.flush({ withinMs: 0 })));
+  for (const { url, body } of warnings.slice(1).map(byHand)) {
+    assert.ok((await fetch(url, { method: "POST", body: JSON.stringify(body) })).ok);
+  }
+  assert.deepEqual(await books(values), [1, 308, 0]);
+  link.isDown = false;
+  assert.deepEqual([await quorate.flush({ withinMs: 60_000 }), await books(values)], [true, [1, 308, 0]]);
 });
 
 test("sleeping calls go on when another process settles", { timeout: 30_000 }, async () => {

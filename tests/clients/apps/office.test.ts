@@ -63,12 +63,47 @@ function proxied(...answers: [number, string][]): { office: BackOffice; targets:
 test("balances show the quota and the credit", async () => {
   const customer = crypto.randomUUID();
   const free = { policy: "plan", values: {}, limit: 1000, top_ups: 0, used: 0, remaining: 1000, debt: 0, start, end };
-  assert.deepEqual(await balance(customer, "plan"), { ...free, withheld: 0, expiring: [], expired: 0 });
+  const nothing = { withheld: 0, expiring: [], expired: 0, held: 0, abandoned: 0 };
+  assert.deepEqual(await balance(customer, "plan"), { ...free, ...nothing });
   await office.setCustomer(customer);
   const bought = await office.topUp("credit", { customer }, { amount: 500n, id: "pay-1" });
-  assert.deepEqual(bought, { policy: "credit", limit: 500, end: null, expiring: [], warnings: [] });
+  assert.deepEqual(bought, { policy: "credit", limit: 500, end: null, expiring: [], warnings: [], repeated: false });
   await spend(1200, { customer });
   await becomes(async () => (await balance(customer, "credit"))?.remaining, 300);
+});
+
+test("balances and rows show what open estimates hold", async () => {
+  const customer = crypto.randomUUID();
+  const amounts = async (): Promise<unknown[]> => {
+    const found = [await balance(customer, "plan"), ...(await all(office.usage({ customer, policy: "plan" })))];
+    return found.map((one) => [one?.used, one?.held, one?.abandoned]);
+  };
+  await spend(100, { customer });
+  const decision = await quorate.check("sold", { customer }, { costs: { tokens: 600 }, estimate: true });
+  await becomes(amounts, Array(2).fill([700, 600, 0]));
+  assert.ok(await quorate.settle(decision, { tokens: 20 }));
+  await becomes(amounts, Array(2).fill([120, 0, 0]));
+});
+
+test("a statement has a customer's credit by month", async () => {
+  const [customer, now] = [crypto.randomUUID(), new Date()];
+  await assert.rejects(office.statement(customer), { name: "QuorateError", quorateStatus: 404 });
+  await office.setCustomer(customer);
+  await office.topUp("credit", { customer }, { amount: 500, id: "bought" });
+  await spend(1200, { customer });
+  await becomes(async () => (await office.statement(customer, { since: now })).at(-1)?.closing, 300);
+  const [first] = await office.statement(customer, { until: `${now.getUTCFullYear() + 1}-12`, policy: "credit" });
+  assert.deepEqual([first.customer, first.policy, first.opening, first.bought], [customer, "credit", 0, 500]);
+  assert.deepEqual(await office.statement(customer, { until: "2020-01" }), []);
+});
+
+test("a statement takes months as text or dates, and no other options", async () => {
+  const { office, targets } = proxied([200, '{"statements": []}']);
+  await office.statement("a/b", { since: new Date("2027-03-01T01:00:00+02:00"), until: "2027-04" });
+  for (const query of [{ from: "2027-01" }, { since: new Date(NaN) }, "2027-01"]) {
+    await assert.rejects(office.statement("a", query as object), TypeError);
+  }
+  assert.deepEqual(targets, [`${DEAD_URL}/admin/v1/customers/a%2Fb/statement?from=2027-02&to=2027-04`]);
 });
 
 test("a change keeps what it leaves out", async () => {
@@ -94,7 +129,8 @@ test("a top-up counts once and can be taken back", async () => {
   const first = await office.topUp("teams", values, { amount: 50, id: 7 });
   assert.deepEqual([first.limit, first.end], [150, end]);
   assert.match(first.warnings[0], /is not registered/);
-  assert.equal((await office.topUp("teams", values, { amount: 50, id: "7" })).limit, 150);
+  const second = await office.topUp("teams", values, { amount: 50, id: "7" });
+  assert.deepEqual([second.limit, first.repeated, second.repeated], [150, false, true]);
   await assert.rejects(office.topUp("teams", values, { amount: 51, id: 7 }), { quorateStatus: 409 });
   assert.equal((await office.topUp("teams", values, { amount: -20, id: 8 })).limit, 130);
 });
@@ -163,7 +199,7 @@ test("usage is selected and summed", async () => {
   await spend(30, { team, above: "b" }, "teams");
   const ours = { policy: "teams", customer: team };
   await becomes(() => used(ours), [30, 90]);
-  const marks = { plan: null, final: false, lost: [], incomplete: false };
+  const marks = { plan: null, final: false, lost: [], incomplete: false, held: 0, abandoned: 0 };
   const row = { policy: "teams", values: { team, above: "b" }, used: 30, limit: 100, start, end, ...marks };
   assert.deepEqual(await all(office.usage({ ...ours, values: { above: "b" } })), [row]);
   const cases: [UsageQuery, number[]][] = [
