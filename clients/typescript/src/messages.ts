@@ -171,7 +171,11 @@ export class Report extends Message {
 
   /** A refund that came before its charge would find nothing to give back. */
   get keepsOrder(): boolean {
-    return !this.#isSum || numbersOf(this.#amounts).some((amount) => amount < 0);
+    return !this.#isSum || hasRefund(this.#amounts);
+  }
+
+  override get url(): string | undefined {
+    return this.#host ? this.#host.url : super.url;
   }
 
   override get ageMs(): number {
@@ -324,6 +328,10 @@ export class Release extends Message {
 
 export function isNothing(amounts: Amounts): boolean {
   return numbersOf(amounts).every((amount) => amount === 0);
+}
+
+export function hasRefund(amounts: Amounts): boolean {
+  return numbersOf(amounts).some((amount) => amount < 0);
 }
 
 function numbersOf({ cost, costs = {} }: Amounts): number[] {

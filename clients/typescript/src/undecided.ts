@@ -12,7 +12,7 @@
 import { isPassing, QuorateError, type Request } from "./bodies.js";
 import type { Costs, Decision } from "./client.js";
 import { amend, amountsOf, correct, differenceOf, type Correction, type Knowledge } from "./corrections.js";
-import { isNothing, keyOfCall, Report, type Amounts, type Means } from "./messages.js";
+import { hasRefund, isNothing, keyOfCall, Report, type Amounts, type Means, type ReportTerms } from "./messages.js";
 import type { Entry, Outcome } from "./outbox.js";
 import { DOUBT_MAX_MS, isTied, lacksStore, type Answer, type Route } from "./regions.js";
 import { Moment } from "./time.js";
@@ -33,6 +33,8 @@ type Finding = Decision | "uncharged" | "lapses" | "unknown";
 
 /** A caller may repeat a call with its own id for 60 s. Until then, a report could count beside that repeat. */
 const OWN_ID_MS = 65_000;
+/** A repeat is denied for these reasons even if its call was charged. */
+const DENY_REPEATS = ["paused", "suspended", "store_unavailable"];
 const ID_BYTES_MAX = 255;
 const NOT_SENT = "it has passed without an answer, and may have been charged already";
 const NOT_CORRECTED = "it corrects calls that have passed without an answer, and may not have been charged";
@@ -105,9 +107,10 @@ export class Undecided implements Entry {
     const answer = await this.#means.regions.postAlong(this.#route, this.#loss.path, this.#body, false);
     const { status, body } = answer;
     const isDenied = status === 429 && body.allowed === false;
-    if ((isPassing(answer) && !isDenied) || (lacksStore(body.limits) && body.remembered !== true)) {
-      return { isConfirmed: false, answer, mayRetry: true };
-    }
+    const tellsNothing = isDenied
+      ? isTied(this.#route) && body.limits?.some(({ reason }) => DENY_REPEATS.includes(reason))
+      : isPassing(answer) || (lacksStore(body.limits) && body.remembered !== true);
+    if (tellsNothing) return { isConfirmed: false, answer, mayRetry: true };
     if (this.#finding) return { isConfirmed: false };
     if (status === 200 && body.allowed) this.#find(this.#loss.onAdmitted(answer, askedAt));
     else if (status === 409) this.#find(this.#chargedWithoutReceipt());
@@ -190,14 +193,16 @@ export class Undecided implements Entry {
 
   async #send(amounts: Amounts, id?: string): Promise<Outcome> {
     if (isNothing(amounts)) return { isConfirmed: true };
-    const [{ outbox }, report] = [this.#means, this.#reportOf(amounts, { id })];
+    // Only the region that has charged credit can give it back.
+    const url = hasRefund(amounts) ? this.#report?.url : undefined;
+    const [{ outbox }, report] = [this.#means, this.#reportOf(amounts, { id, url })];
     // While others wait, an attempt of its own would probably fail, and could keep it out of their sums.
     if (outbox.isEmpty) return outbox.send(report);
     outbox.keep(report);
     return { isConfirmed: false, mayRetry: true };
   }
 
-  #reportOf(amounts: Amounts, terms: { id?: string; doubt?: string }): Report {
+  #reportOf(amounts: Amounts, terms: ReportTerms): Report {
     const { request } = this.#loss.decision;
     const after = this.#loss.hasOwnId && !terms.doubt ? request : undefined;
     const report = new Report(this.#means, request, amounts, { ...terms, after, at: this.#at });

@@ -224,6 +224,30 @@ for (const [name, fate, reported] of [
   });
 }
 
+for (const reason of ["paused", "suspended", "store_unavailable"]) {
+  test(`a repeat that is denied as ${reason} does not show that its check was not charged`, async (context) => {
+    const world = new Simulation(context);
+    world.fate = "lost";
+    await checks(world, 1);
+    const denial = answer(429, { allowed: false, limits: [{ allowed: false, reason }] });
+    world.fate = ({ path }) => (path === "check" ? denial : "answered");
+    await world.pass(MINUTE);
+    assert.deepEqual([world.answered("report"), world.losses.length], [[], 1]);
+  });
+}
+
+test("a refund goes to the region that has the report of its check", async (context) => {
+  const world = new Simulation(context, { url: [FIRST, OTHER] });
+  world.fate = "refused";
+  const [, second] = await checks(world, 2);
+  world.fate = ({ region }) => (region === OTHER ? "answered" : "refused");
+  await world.pass(5 * SECOND);
+  world.fate = "answered";
+  while ((await checks(world, 1))[0].url !== FIRST) await world.pass(SECOND);
+  assert.ok(await world.quorate.refund(second));
+  assert.deepEqual(world.answered("report").map(({ region, body }) => [region, body.cost]), [[OTHER, 2], [OTHER, -1]]);
+});
+
 test("a doubt that outlasts its id goes to the customer, and is told", async (context) => {
   const world = new Simulation(context);
   world.fate = "lost";
