@@ -93,6 +93,8 @@ export interface Pause {
 /** A matching limit, as the HTTP API has it. */
 export interface Limit {
   policy: string;
+  /** Such as `strict`, `split` or `unlimited`. */
+  mode?: string;
   allowed: boolean;
   /** Such as `ok`, `over_limit`, `yielded` or `paused`. Later versions may add others. */
   reason: string;

@@ -1,6 +1,7 @@
 /** Renews the permits of one acquisition, and releases them. */
 
 import type { Subject } from "./bodies.js";
+import type { Limit } from "./client.js";
 import { Release, type Means } from "./messages.js";
 import type { Answer } from "./regions.js";
 import { inBackground, type Timer } from "./time.js";
@@ -10,7 +11,7 @@ export class Keeper {
   readonly #means: Means;
   readonly #subject: Subject;
   readonly #admission: Answer;
-  #endsAt = 0;
+  #endsAt: number;
   #renewal?: Timer;
   #expiry?: Timer;
   #released?: Promise<void>;
@@ -18,7 +19,9 @@ export class Keeper {
   /** `admission` has a `lease`. */
   constructor(means: Means, subject: Subject, admission: Answer, askedAt: number) {
     [this.#means, this.#subject, this.#admission] = [means, subject, admission];
-    this.#keepUntil(askedAt + (admission.body.expires_ms ?? 0));
+    this.#endsAt = askedAt + (admission.body.expires_ms ?? 0);
+    // Every admission has a handle. Work that holds no permits must not be stopped for losing them.
+    if (admission.body.limits?.some(mayBeConcurrent) ?? true) this.#keepUntil(this.#endsAt);
   }
 
   get lost(): AbortSignal {
@@ -49,4 +52,9 @@ export class Keeper {
     this.#expiry = inBackground(() => this.#lost.abort(), left);
     this.#renewal = inBackground(renew, Math.max(left / 3, 50));
   }
+}
+
+/** An answer does not name a limit's kind, but these fields and modes belong only to the other kinds. */
+function mayBeConcurrent({ full_ms, used, paid, mode }: Limit): boolean {
+  return (full_ms ?? used ?? paid) === undefined && mode !== "unlimited" && mode !== "exempt";
 }

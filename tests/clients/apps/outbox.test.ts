@@ -56,6 +56,19 @@ test("signs of life outlast an outage, and end with their estimate", async (cont
   assert.equal(world.attempts.length, before + 1);
 });
 
+test("an outage stops only the calls that may hold permits", async (context) => {
+  const world = new Simulation(context);
+  const others = [{ full_ms: 0 }, { used: 0 }, { paid: 0 }, { mode: "unlimited" }, { mode: "exempt" }];
+  const calls = [];
+  for (const limits of [others, [...others, { mode: "split" }]]) {
+    world.fate = answer(200, { allowed: true, limits, lease: "handle", expires_ms: MINUTE });
+    calls.push(await world.quorate.begin("llm", acme, { costs }));
+  }
+  world.fate = "refused";
+  await world.pass(5 * MINUTE);
+  assert.deepEqual(calls.map(({ signal }) => signal.aborted), [false, true]);
+});
+
 test("a settlement is kept for 48 hours, and tried every few seconds", async (context) => {
   const world = new Simulation(context);
   const call = await world.quorate.begin("llm", acme, { costs });
