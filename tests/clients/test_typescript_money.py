@@ -6,6 +6,7 @@
 import os
 import signal
 import socket
+import subprocess
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -18,11 +19,11 @@ from typing import NamedTuple
 
 import pytest
 from processes import HTTP, eventually, free_ports
-from servers import Redis, admin_of, calling, daemon, read_until, serving
+from servers import NODE_APPS, Redis, admin_of, calling, daemon, read_until, serving
 from support import HERE
 
-OUTAGE_SECONDS = float(os.environ.get("OUTAGE_SECONDS", 0))
-#: As in `reseller.ts`.
+OUTAGE_SECONDS = int(os.environ.get("OUTAGE_SECONDS", 0))
+#: As in `reseller.ts` and `lapsing.ts`.
 ESTIMATE = 4000
 #: An estimate lapses a minute after its last sign of life.
 PATIENCE = 240
@@ -74,14 +75,21 @@ class Shop:
         self.start_app()
 
     def start_daemon(self) -> None:
+        self._daemon.close()
         settings = {"policies": str(HERE / "ledger.yaml"), "receipts": {"ttl": "1m"}}
-        self._url = self._daemon.enter_context(daemon(self._folder, self._port, redis_timeout="5s", **settings))
+        self.url = self._daemon.enter_context(daemon(self._folder, self._port, redis_timeout="5s", **settings))
 
     def kill_daemon(self) -> None:
+        """Its ports refuse connections, and no other process can take them."""
         self._daemon.close()
+        for port in range(self._port, self._port + 4):
+            holder = self._daemon.enter_context(socket.socket())
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            holder.bind(("127.0.0.1", port))
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
 
     def start_app(self) -> None:
-        variables = {"QUORATE_URL": self._url, "PROVIDER_URL": self.provider.url}
+        variables = {"QUORATE_URL": self.url, "PROVIDER_URL": self.provider.url}
         self.app = self._stack.enter_context(serving("node", "reseller", **variables))
 
     def kill_app(self) -> None:
@@ -98,7 +106,7 @@ class Shop:
         read_until(self._callers[customer], b"0\r\n\r\n")
 
     def row(self, customer: str, policy: str = "tokens") -> Row:
-        answer = HTTP.get(f"{admin_of(self._url)}/v1/usage", params={"customer": customer, "policy": policy})
+        answer = HTTP.get(f"{admin_of(self.url)}/v1/usage", params={"customer": customer, "policy": policy})
         return Row(*(sum(row[field] for row in answer.raise_for_status().json()["usage"]) for field in Row._fields))
 
     def has(self, customer: str, right: Row, policy: str = "tokens") -> None:
@@ -145,7 +153,10 @@ def test_nothing_is_overbilled(shop: Shop) -> None:
     shop.begin("passes-and-outlasts", 300)
     for _ in range(20):
         HTTP.get(f"{shop.app}/models?customer=plain").raise_for_status()
-    time.sleep(OUTAGE_SECONDS)
+    for _ in range(OUTAGE_SECONDS):
+        time.sleep(1)
+        for customer in ("outlasts-daemon", "passes-and-outlasts", "ends-without-redis", "outlasts-all"):
+            shop.provider.orders[customer].put(1)
     shop.start_daemon()
     for customer in ("outlasts-daemon", "passes-and-outlasts"):
         shop.end(customer, 13)
@@ -167,3 +178,17 @@ def test_nothing_is_overbilled(shop: Shop) -> None:
 
     shop.end("outlasts-all", 15)
     shop.bills_the_ledger("outlasts-all")
+
+
+def test_estimates_that_lapse_before_their_true_costs_come(shop: Shop) -> None:
+    program = ["node", NODE_APPS / "lapsing.js", shop.url]
+    with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
+        try:
+            shop.has("in-doubt", Row(8, abandoned=ESTIMATE))
+            shop.has("late", Row(0, abandoned=ESTIMATE))
+            assert node.communicate(timeout=60)[0] == "true true\n"
+        finally:
+            node.kill()
+    eventually(lambda: shop.row("late").used == 30)
+    for customer in ("in-doubt", "late"):
+        eventually(lambda name=customer: shop.row(name, "requests")[:2] == (1, 0))

@@ -25,7 +25,7 @@ export async function correct(means: Means, decision: Decision, to: Correction, 
   if (to === "refund" && !receipt && !isCharged(decision)) return { isConfirmed: call !== undefined };
   // A report has ids of its own, so the check's makes a second settlement harmless.
   const terms = { id: request.id, url, mayRepeat: mayRepeat(decision) };
-  const instead = (): Report => new Report(means, request, differenceOf(chargeOf(decision, call), to), terms);
+  const instead = (): Report => new Report(means, request, differenceOf(request, chargeOf(decision, call), to), terms);
   const truth = to === "refund" ? { cost: 0, costs: request.costs && mapCosts(request.costs, () => 0) } : { costs: to };
   const message = receipt
     ? new Settlement(means, request, { receipt, ...truth }, { ...terms, instead, isOnlyOne: call !== undefined })
@@ -48,10 +48,10 @@ export function amountsOf({ cost = 1, costs }: Request): Amounts {
   return { cost, costs };
 }
 
-/** What turns a charge into the true costs. A cost that those leave out stays. */
-export function differenceOf({ cost, costs }: Amounts, to: Correction): Amounts {
+/** What turns the charge of a request into its true costs. A named cost that those leave out stays. */
+export function differenceOf(request: Request, { cost, costs }: Amounts, to: Correction): Amounts {
   if (to === "refund") return { cost: -cost, costs: costs && mapCosts(costs, (charged) => -charged) };
-  return { cost: 0, costs: mapCosts(to, (truth, name) => truth - (costs?.[name] ?? 0)) };
+  return { cost: amountsOf(request).cost - cost, costs: mapCosts(to, (truth, name) => truth - (costs?.[name] ?? 0)) };
 }
 
 export function throwIfRefused({ answer }: Pick<Outcome, "answer">): void {
@@ -60,10 +60,12 @@ export function throwIfRefused({ answer }: Pick<Outcome, "answer">): void {
 
 /** What stays of an admission that is not settled by its receipt. */
 function chargeOf(decision: Decision, call?: Knowledge): Amounts {
-  if (!isCharged(decision)) return { cost: 0 };
   const { cost, costs } = amountsOf(decision.request);
-  const hasLapsed = decision.openMs !== undefined && decision.receipt !== undefined;
-  return { cost, costs: hasLapsed ? (call?.told ?? {}) : costs };
+  // A region that has admitted a request without counting it is told only the named costs.
+  if (!isCharged(decision)) return { cost: decision.decided ? cost : 0 };
+  if (decision.openMs === undefined || decision.receipt === undefined) return { cost, costs };
+  // The estimate has lapsed.
+  return call?.told ? { cost, costs: call.told } : { cost: 0 };
 }
 
 /**

@@ -56,6 +56,7 @@ export abstract class Message implements Entry {
   /** The last answer. */
   #answer?: Answer;
   #isTaken = false;
+  #isRefused = false;
   #isUnremembered = false;
 
   constructor(means: Means, { domain, attributes }: Subject, { url, mayRepeat = true }: Terms) {
@@ -77,8 +78,7 @@ export abstract class Message implements Entry {
 
   /** Whether it has counted or may yet, and the region would count a repeat too. */
   get isUnrepeatable(): boolean {
-    const isRefused = this.#answer !== undefined && !isPassing(this.#answer) && this.route.arrivals === 0;
-    return this.#isUnremembered || (!this.mayRepeat && !isRefused);
+    return this.#isUnremembered || (!this.mayRepeat && !this.#isRefused);
   }
 
   async attempt(): Promise<Outcome> {
@@ -87,11 +87,14 @@ export abstract class Message implements Entry {
     const body = JSON.stringify(this.body());
     const answer = await this.means.regions.postAlong(this.route, this.path, body, this.mayRepeat);
     this.attempts--;
+    // While Quorate is away, a proxy may answer for it with a 404. At first, that is more likely a wrong URL.
+    const isForeign = this.#answer !== undefined && answer.status !== 200 && answer.body.detail === undefined;
     this.#answer = answer;
-    if (isPassing(answer)) {
+    if (isPassing(answer) || isForeign) {
       const mayRetry = this.mayRepeat || this.route.arrivals === 0;
       return mayRetry ? { isConfirmed: false, answer, mayRetry } : this.#fail(MAY_HAVE_COUNTED, answer);
     }
+    this.#isRefused = answer.status !== 200 && this.route.arrivals === 0;
     this.#isUnremembered ||= answer.status === 200 && answer.body.remembered === false;
     const outcome = await this.read(answer);
     this.#isTaken ||= outcome.isConfirmed;

@@ -27,6 +27,8 @@ export interface Answer extends Reply {
     lease?: string;
     expires_ms?: number;
     open_ms?: number;
+    /** Each of Quorate's own refusals has one. */
+    detail?: string;
   };
 }
 

@@ -28,8 +28,8 @@ export interface Loss {
   onAdmitted(answer: Answer, askedAt: number): Decision;
 }
 
-/** What is known of the charge. With a decision, the region has it. */
-type Finding = Decision | "uncharged" | "lapses" | "unknown";
+/** What is known of the charge. With a decision, the region has it. An estimate that will lapse is `uncharged`. */
+type Finding = Decision | "uncharged" | "unknown";
 
 /** A caller may repeat a call with its own id for 60 s. Until then, a report could count beside that repeat. */
 const OWN_ID_MS = 65_000;
@@ -122,7 +122,7 @@ export class Undecided implements Entry {
   /** Stops asking. */
   warn(): void {
     const isEstimate = this.#loss.decision.request.estimate;
-    this.#find(this.#route.arrivals === 0 ? "uncharged" : isEstimate ? "lapses" : "unknown");
+    this.#find(isEstimate || !isTied(this.#route) ? "uncharged" : "unknown");
   }
 
   /** Like `correct` for a decision. It rejects only if the call has been settled with other costs. */
@@ -164,7 +164,7 @@ export class Undecided implements Entry {
   /** The region knows the id, and no longer repeats its answer. */
   #chargedWithoutReceipt(): Finding {
     const { decision } = this.#loss;
-    if (decision.request.estimate) return "lapses";
+    if (decision.request.estimate) return "uncharged";
     return { ...decision, allowed: true, decided: true, url: this.#route.url };
   }
 
@@ -181,11 +181,9 @@ export class Undecided implements Entry {
     if (typeof finding === "object") return correct(this.#means, finding, to, call);
     if (request.estimate) {
       if (to === "refund") return { isConfirmed: true };
-      // An estimate that lapses keeps its unnamed cost.
-      const cost = finding === "lapses" ? 0 : amountsOf(request).cost;
-      return this.#send({ cost, costs: { ...request.costs, ...to } }, this.#idOf("passed"));
+      return this.#send({ ...amountsOf(request), costs: { ...request.costs, ...to } }, this.#idOf("passed"));
     }
-    const difference = differenceOf(amountsOf(request), to);
+    const difference = differenceOf(request, amountsOf(request), to);
     if (finding === "uncharged") return this.#send(difference, this.#idOf("corrected"));
     if (!isNothing(difference)) this.#means.outbox.keep(this.#reportOf(difference, { doubt: NOT_CORRECTED }));
     return { isConfirmed: false };

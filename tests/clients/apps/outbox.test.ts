@@ -104,13 +104,15 @@ test("what can no longer count gets one warning, with the request", async (conte
   assert.match(world.losses[1], /"customer":"acme"/);
 });
 
-test("a refusal is not tried again, and a proxy's 429 is", async (context) => {
+test("a refusal is not tried again, and a proxy's 429 or 404 is", async (context) => {
   const world = new Simulation(context);
   world.fate = answer(429, {});
   assert.equal(await world.quorate.report("llm", acme, { costs }), false);
+  world.fate = answer(404, {});
+  await world.pass(300);
   world.fate = answer(400, { detail: "no such cost" });
   await world.pass(MINUTE);
-  assert.deepEqual([world.attempts.length, world.losses.length], [2, 1]);
+  assert.deepEqual([world.attempts.length, world.losses.length], [3, 1]);
   assert.match(world.losses[0], /refused with 400.*no such cost/);
 });
 
@@ -284,7 +286,7 @@ test("an estimate in doubt is left to lapse, and its true cost is reported", asy
   await world.pass(5 * MINUTE);
   world.fate = "answered";
   await world.pass(5 * SECOND);
-  assert.deepEqual([world.answered("acquire"), amounts(world.answered("report")), world.losses], [[], [[0, 8]], []]);
+  assert.deepEqual([world.answered("acquire"), amounts(world.answered("report")), world.losses], [[], [[1, 8]], []]);
 });
 
 test("permits that a repeat brings are released", async (context) => {
