@@ -28,7 +28,7 @@ export async function correct(means: Means, decision: Decision, to: Correction, 
   const instead = (): Report => new Report(means, request, differenceOf(request, chargeOf(decision, call), to), terms);
   const truth = to === "refund" ? { cost: 0, costs: request.costs && mapCosts(request.costs, () => 0) } : { costs: to };
   const message = receipt
-    ? new Settlement(means, request, { receipt, ...truth }, { ...terms, instead, isOnlyOne: call !== undefined })
+    ? new Settlement(means, request, { receipt, ...truth }, { ...terms, mayRepeat: true, instead, isOnlyOne: call !== undefined })
     : instead();
   const first = latest.get(request);
   if (first?.isUnrepeatable) return { isConfirmed: first.identity === message.identity && first.isConfirmed };

@@ -91,7 +91,7 @@ async fn the_estimates_of_a_dead_caller_are_given_back_down_to_what_it_has_confi
     has_rows(&member, "plan", &[[70, 0, 930]]).await;
     has_rows(&member, "credit", &[[0, 0, 1_900]]).await;
     eventually("the lapse is told", hang_or(DEADLINE), || async {
-        let (events, metrics) = (admin.get("/v1/events").await?.text, admin.get("/metrics").await?.text);
+        let (events, metrics) = (member.state().await?["events"].to_string(), admin.get("/metrics").await?.text);
         let is_named = |text: &str| ["acme", "midway", "1900"].iter().all(|part| text.contains(part));
         let is_counted =
             |line: &str| line.starts_with("quorate_estimates_lapsed_total") && line.ends_with(" 2");
@@ -176,7 +176,7 @@ async fn what_is_held_brings_a_short_wait_and_no_notice() {
     assert_eq!(wait(300).await, 5);
     has_rows(&member, "plan", &[[900, 900, 0]]).await;
     assert_eq!(send(&api, "check", "acme", 300, None).await.must_have("retry-after"), "5");
-    for notice in ["above=0.8", "left_below=200"] {
+    for notice in ["above=80%25", "left_below=200"] {
         assert_eq!(admin.get(&format!("/v1/usage?{notice}")).await.unwrap().json()["usage"], json!([]));
     }
 
@@ -186,7 +186,7 @@ async fn what_is_held_brings_a_short_wait_and_no_notice() {
 
     has_rows(&member, "plan", &[[880, 0, 0]]).await;
     assert!(wait(301).await > 86_400);
-    for notice in ["above=0.8", "left_below=200"] {
+    for notice in ["above=80%25", "left_below=200"] {
         lists(&admin, &format!("/v1/usage?{notice}"), ("usage", &["/used"]), json!([[880]])).await;
     }
 }
@@ -236,12 +236,14 @@ async fn the_statement_of_an_ended_month_adds_up_and_stays() {
     let (api, admin) = (member.api(), member.admin());
     put(&admin, "acme", json!({})).await;
     top_up(&admin, ("credit", "acme"), 1_000, "order").await;
+    spend(&api, 50).await;
+    has_rows(&member, "credit", &[[50, 0, 0]]).await;
     promote(&admin, 500, "2041-04-02").await;
     spend(&api, 200).await;
-    has_rows(&member, "credit", &[[200, 0, 0]]).await;
+    has_rows(&member, "credit", &[[250, 0, 0]]).await;
     go_to(&member, "2041-03-31T23:55Z").await;
     let across = open(&api, 900, "across").await;
-    has_rows(&member, "credit", &[[1_100, 900, 0]]).await;
+    has_rows(&member, "credit", &[[1_150, 900, 0]]).await;
     go_to(&member, "2041-04-01T00:05Z").await;
     let columns = [
         "/month",
@@ -257,21 +259,20 @@ async fn the_statement_of_an_ended_month_adds_up_and_stays() {
     let months = async |admin: &Api, expected| {
         lists(admin, "/v1/customers/acme/statement", ("statements", &columns), expected).await;
     };
-    let march = json!(["2041-03", 0, 1_000, 500, 200, 0, 0, 1_300, true]);
-    months(&admin, json!([march, ["2041-04", 1_300, 0, 0, 0, 0, 0, 1_300, false]])).await;
+    let march = json!(["2041-03", 0, 1_000, 500, 200, 50, 0, 1_250, true]);
+    months(&admin, json!([march, ["2041-04", 1_250, 0, 0, 0, 0, 0, 1_250, false]])).await;
 
     assert_eq!(tell(&api, "settle", &across, 120).await["settled"], true);
-    has_rows(&member, "credit", &[[320, 0, 0]]).await;
+    has_rows(&member, "credit", &[[370, 0, 0]]).await;
     go_to(&member, "2041-04-02T01:00Z").await;
     lists(&admin, "/v1/customers/acme/activity", ("balances", &["/expired"]), json!([[180]])).await;
-    spend(&api, 50).await;
     assert!(member.stop().await.success());
     member.spawn();
     member.ready().await;
 
-    months(&admin, json!([march, ["2041-04", 1_300, 0, 0, 120, 50, 180, 950, false]])).await;
+    months(&admin, json!([march, ["2041-04", 1_250, 0, 0, 120, 0, 180, 950, false]])).await;
     let csv = printed(&admin, "customers statement --month 2041-03 --csv").await;
-    assert!(csv.lines().count() == 2 && csv.contains(",2041-03,0,1000,500,0,200,200,0,0,1300,true"), "{csv}");
+    assert!(csv.lines().count() == 2 && csv.contains(",2041-03,0,1000,500,0,250,200,50,0,1250,true"), "{csv}");
     for (line, says) in [("acme --month March", "2027-03"), ("amce", "amce")] {
         let said = printed(&admin, &format!("customers statement {line}")).await;
         assert!(said.starts_with("error") && said.contains(says), "{said}");
@@ -283,7 +284,7 @@ async fn a_late_report_is_billed_once_and_in_its_own_window() {
     let policies = format!(
         "{SOLD}\npolicies:
   - {{ <<: *sold, name: hour, limit: {{ quota: 1000, per: hour }}, usage: {{ keep: 40d }}, mode: strict }}
-  - {{ <<: *sold, name: rate, limit: {{ rate: 600, per: minute }}, mode: strict }}"
+  - {{ <<: *sold, name: rate, limit: {{ rate: 600/m }}, mode: strict }}"
     );
     let (redis, clock) = (Redis::start_with_clock(0).await, Some(offset("2041-03-01T12:55Z")));
     let (more, env) = ("clock_hold: 0s\n".to_owned(), Plan::patient());
@@ -347,7 +348,7 @@ async fn an_estimate_is_settled_once_although_there_is_no_room_for_its_receipt()
 
 #[tokio::test]
 async fn an_estimate_is_refused_where_it_means_nothing() {
-    let (_redis, member) = start_with("name: rate, limit: { rate: 600, per: minute }, mode: strict").await;
+    let (_redis, member) = start_with("name: rate, limit: { rate: 600/m }, mode: strict").await;
     let api = member.api();
     let of_rate = estimate(&api, 10, "rate").await;
     assert!(of_rate.json()["receipt"].is_string() && of_rate.json().get("open_ms").is_none(), "{of_rate:?}");
