@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | none | compare all cases and a whole [plan] with the last release |
 //! | `-- --plan DAEMON` | compare only the plan, with this release build of the last release's daemon |
+//! | `-- --estimates` | compare the plan with open estimates and without |
 //! | `-- --against PROGRAM` | compare them with another build of this benchmark |
 //! | `-- --top grpc_memory` | show where one case spends its instructions |
 //!
@@ -57,13 +58,14 @@ fn main() -> anyhow::Result<ExitCode> {
         ["--top", case] => top(case_of(case)?),
         ["--against", program] => compare(Path::new(program)),
         ["--plan", daemon] => compare_plan(Path::new(daemon)),
+        ["--estimates"] => compare_estimates(),
         [] => {
             let (counts, daemon) = released::build()?;
             let are_good = [compare(&counts)?, compare_plan(&daemon)?] == [ExitCode::SUCCESS; 2];
             Ok(if are_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
         _ => bail!(
-            "want nothing, --plan DAEMON, --against PROGRAM, or --top CASE; cases: {}",
+            "want nothing, --plan DAEMON, --estimates, --against PROGRAM, or --top CASE; cases: {}",
             names().join(", ")
         ),
     }
@@ -96,7 +98,7 @@ fn compare(earlier: &Path) -> anyhow::Result<ExitCode> {
 }
 
 fn compare_plan(released: &Path) -> anyhow::Result<ExitCode> {
-    let [now, before] = plan::count([&support::daemon::binary(), released.as_os_str()])?;
+    let [now, before] = plan::count([(&support::daemon::binary(), false), (released.as_os_str(), false)])?;
     let rows = [("the daemon", now.daemon, before.daemon), ("Redis", now.redis, before.redis)];
     println!("\n| a plan in | instructions | before | ratio | at most |\n| --- | --- | --- | --- | --- |");
     let mut code = ExitCode::SUCCESS;
@@ -111,6 +113,15 @@ fn compare_plan(released: &Path) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(code)
+}
+
+fn compare_estimates() -> anyhow::Result<ExitCode> {
+    let daemon = support::daemon::binary();
+    let [with, without] = plan::count([(&daemon, true), (&daemon, false)])?;
+    println!("| a plan in | with `estimate` | without |\n| --- | --- | --- |");
+    println!("| the daemon | {} | {} |", with.daemon, without.daemon);
+    println!("| Redis | {} | {} |", with.redis, without.redis);
+    Ok(ExitCode::SUCCESS)
 }
 
 fn top(case: Case) -> anyhow::Result<ExitCode> {

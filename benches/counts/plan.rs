@@ -36,11 +36,11 @@ pub struct Counts {
     pub redis: u64,
 }
 
-/// The counts of two daemons.
+/// The counts of two daemons, and whether the requests to each are open estimates.
 ///
 /// A slow run adds heartbeats and reports, and patches fewer keys. So the daemons take turns with each wave,
 /// which gives both the same pace.
-pub fn count([first, second]: [&OsStr; 2]) -> anyhow::Result<[Counts; 2]> {
+pub fn count([first, second]: [(&OsStr, bool); 2]) -> anyhow::Result<[Counts; 2]> {
     let regions = [Region::start(first)?, Region::start(second)?];
     let control = |order| regions.iter().try_for_each(|region| region.control(order));
     ask(&regions, 0..FILLING);
@@ -58,11 +58,12 @@ struct Region {
     daemon: Counted,
     redis: Counted,
     http: SocketAddr,
+    gets_estimates: bool,
     _folder: TempDir,
 }
 
 impl Region {
-    fn start(program: &OsStr) -> anyhow::Result<Self> {
+    fn start((program, gets_estimates): (&OsStr, bool)) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         let [store, http, grpc, admin, peer] = [(); 5].map(|()| free_address());
         let region = serde_json::json!({
@@ -90,7 +91,7 @@ impl Region {
         until("the import", || import.current_dir(&folder).output().is_ok_and(|told| told.status.success()))?;
         // The region joins, and follows its customers.
         std::thread::sleep(Duration::from_secs(5));
-        Ok(Self { daemon, redis, http, _folder: folder })
+        Ok(Self { daemon, redis, http, gets_estimates, _folder: folder })
     }
 
     fn counts(&self) -> anyhow::Result<Counts> {
@@ -110,19 +111,23 @@ fn ask(regions: &[Region], waves: std::ops::Range<u32>) {
     let connect = |region: &Region| Vec::from_iter((0..CUSTOMERS).map(|_| Http::connect(region.http)));
     let mut callers_by_region = Vec::from_iter(regions.iter().map(connect));
     for wave in waves {
-        let requests = Vec::from_iter((0..CUSTOMERS).map(|caller| request(wave * CUSTOMERS + caller)));
-        for callers in &mut callers_by_region {
+        for (region, callers) in regions.iter().zip(&mut callers_by_region) {
+            let numbers = wave * CUSTOMERS..(wave + 1) * CUSTOMERS;
+            let requests = Vec::from_iter(numbers.map(|number| request(number, region.gets_estimates)));
             callers.iter_mut().zip(&requests).for_each(|(caller, request)| caller.send(request));
             callers.iter_mut().for_each(|caller| caller.receive("200"));
         }
     }
 }
 
-fn request(number: u32) -> Vec<u8> {
-    let body = serde_json::json!({
+fn request(number: u32, is_estimate: bool) -> Vec<u8> {
+    let mut body = serde_json::json!({
         "domain": "sold", "attributes": { "c": format!("c{}", number % CUSTOMERS) },
         "id": format!("request-{number}"), "costs": { "tokens": 100 },
     });
+    if is_estimate {
+        body["estimate"] = true.into();
+    }
     http_request(&body.to_string())
 }
 

@@ -124,10 +124,6 @@ async fn sell(admin: &Api, apis: &[Api]) {
     usage(admin, ("plan", NAME), &[900]).await;
     usage(admin, ("unsold", NAME), &[apis.len() as i64]).await;
     usage(admin, ("plan", "other"), &[30]).await;
-    // An open estimate has the name in its id.
-    let open = json!({"domain": "served", "attributes": {"customer": NAME}, "id": NAME, "estimate": true});
-    assert!(send(&apis[0], Method::POST, "/v1/check", &open, &[]).await.json()["open_ms"].is_u64());
-    lists(admin, "/v1/usage?policy=served", ("usage", &["/held"]), json!([[1]])).await;
 }
 
 #[tokio::test]
@@ -137,6 +133,10 @@ async fn three_regions_keep_no_copy_of_the_name_although_one_was_down() {
     let leader = cluster.agreed_leader(HANG, &[0, 1, 2]).await;
     let (down, admin, apis) = ((leader + 1) % 3, cluster.daemons[leader].admin(), cluster.apis());
     sell(&admin, &apis).await;
+    // An open estimate has the name in its id.
+    let open = json!({"domain": "served", "attributes": {"customer": NAME}, "id": NAME, "estimate": true});
+    assert!(send(&apis[0], Method::POST, "/v1/check", &open, &[]).await.json()["open_ms"].is_u64());
+    lists(&admin, "/v1/usage?policy=served", ("usage", &["/held"]), json!([[1]])).await;
     let reset = json!({ "reason": NOTE });
     for policy in ["rate", "unsold"] {
         let path = format!("/v1/buckets/{policy}/reset?customer={NAME}");

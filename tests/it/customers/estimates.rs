@@ -91,7 +91,8 @@ async fn the_estimates_of_a_dead_caller_are_given_back_down_to_what_it_has_confi
     has_rows(&member, "plan", &[[70, 0, 930]]).await;
     has_rows(&member, "credit", &[[0, 0, 1_900]]).await;
     eventually("the lapse is told", hang_or(DEADLINE), || async {
-        let (events, metrics) = (member.state().await?["events"].to_string(), admin.get("/metrics").await?.text);
+        let (events, metrics) =
+            (member.state().await?["events"].to_string(), admin.get("/metrics").await?.text);
         let is_named = |text: &str| ["acme", "midway", "1900"].iter().all(|part| text.contains(part));
         let is_counted =
             |line: &str| line.starts_with("quorate_estimates_lapsed_total") && line.ends_with(" 2");
@@ -272,10 +273,13 @@ async fn the_statement_of_an_ended_month_adds_up_and_stays() {
 
     months(&admin, json!([march, ["2041-04", 1_250, 0, 0, 120, 0, 180, 950, false]])).await;
     let csv = printed(&admin, "customers statement --month 2041-03 --csv").await;
-    assert!(csv.lines().count() == 2 && csv.contains(",2041-03,0,1000,500,0,250,200,50,0,1250,true"), "{csv}");
+    assert!(
+        csv.lines().count() == 2 && csv.contains(",2041-03,0,1000,500,0,250,200,50,0,1250,true"),
+        "{csv}"
+    );
     for (line, says) in [("acme --month March", "2027-03"), ("amce", "amce")] {
         let said = printed(&admin, &format!("customers statement {line}")).await;
-        assert!(said.starts_with("error") && said.contains(says), "{said}");
+        assert!(said.starts_with("quorate:") && said.contains(says), "{said}");
     }
 }
 
@@ -286,10 +290,7 @@ async fn a_late_report_is_billed_once_and_in_its_own_window() {
   - {{ <<: *sold, name: hour, limit: {{ quota: 1000, per: hour }}, usage: {{ keep: 40d }}, mode: strict }}
   - {{ <<: *sold, name: rate, limit: {{ rate: 600/m }}, mode: strict }}"
     );
-    let (redis, clock) = (Redis::start_with_clock(0).await, Some(offset("2041-03-01T12:55Z")));
-    let (more, env) = ("clock_hold: 0s\n".to_owned(), Plan::patient());
-    let member =
-        Daemon::start(Settings { clock, more, env, ..Settings::alone(&redis.url(), &policies) }).await;
+    let (_redis, member) = alone_at("2041-03-01T12:55Z", &policies).await;
     let api = member.api();
     go_to(&member, "2041-03-01T13:04Z").await;
     let report = async |id: &str, age_ms: u64| {
@@ -306,11 +307,22 @@ async fn a_late_report_is_billed_once_and_in_its_own_window() {
     has_rows(&member, "hour", &[[500, 0, 0], [590, 0, 0]]).await;
     let refused = report("old", 3 * 86_400_000).await;
     assert!(refused.status == 400 && refused.text.contains("age_ms"), "{refused:?}");
-    // The receipt has long gone by then.
-    redis.set_clock(3 * 3_600);
-    assert_eq!(report("job", 320_000).await.status, 200);
-    assert_eq!(send(&api, "report", "acme", 1, None).await.status, 200);
-    has_rows(&member, "hour", &[[500, 0, 0], [591, 0, 0]]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn the_id_of_a_report_outlasts_its_receipt() {
+    let (redis, more) = (Redis::start().await, "receipts: { ttl: 1m }\n".to_owned());
+    let settings = Settings { more, env: Plan::patient(), ..Settings::alone(&redis.url(), POLICIES) };
+    let member = Daemon::start(settings).await;
+    assert_eq!(send(&member.api(), "report", "acme", 90, Some("job")).await.status, 200);
+    tokio::time::sleep(std::time::Duration::from_secs(65)).await;
+
+    for (tokens, id, status) in [(90, "job", 200), (91, "job", 409), (1, "next", 200)] {
+        assert_eq!(send(&member.api(), "report", "acme", tokens, Some(id)).await.status, status);
+    }
+
+    has_rows(&member, "plan", &[[91, 0, 0]]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,7 +5,7 @@ use crate::Pool;
 use crate::customers::CustomerEventKind;
 use crate::entry::{Applied, ChangeNote, PolicyOutcome, ResetNote, SAFE_DEFAULTS, SetBucket};
 use crate::histories::{Corrected, HistoryChange};
-use crate::usage::Owner;
+use crate::usage::{Owner, REPAID};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
@@ -80,7 +80,7 @@ impl Pool {
         let ((_, policy), book) = (self.policy_named(&label.period.policy)?, self.customers());
         let owner = Owner { tenant: book.tenant(policy, label.bucket), is_meter: false };
         let limit = quota_of(book, policy, label.bucket);
-        self.usage.add_repaid(label.clone(), (owner, limit), 0);
+        self.usage.add_from_pool(label.clone(), (owner, limit), (REPAID, 0));
         Some(())
     }
 

@@ -247,16 +247,27 @@ fn gaps_match_their_sample() {
 #[test]
 fn books_match_their_sample() {
     let shop = quorate_fixtures::books::shop_with_books();
-    let frozen = sample("pool-14.snapshot", || written(&shop, 18));
-    assert_eq!(frozen[MAGIC.len()], FORMAT);
-    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 18)), (shop, frozen));
+    assert_is_sample(&shop, "pool-14.snapshot", 14, 18);
 }
 
 #[test]
 fn mixes_and_pauses_match_their_sample() {
-    let pool = quorate_fixtures::sharing::pool_in_use();
-    let frozen = sample("pool-14-sharing.snapshot", || written(&pool, 19));
-    assert_eq!((decode(&frozen).unwrap().1, written(&pool, 19)), (pool, frozen));
+    assert_is_sample(&quorate_fixtures::sharing::pool_in_use(), "pool-14-sharing.snapshot", 14, 19);
+}
+
+#[test]
+fn the_last_release_can_read_a_snapshot_until_the_upgrade_is_finished() {
+    let (now, frozen) =
+        (written(&quorate_fixtures::books::shop_with_books(), 18), older_sample("pool-14.snapshot", 14));
+    assert!(now.starts_with(&frozen[..frozen.len() - CHECKSUM_BYTES]));
+}
+
+#[test]
+fn estimates_statements_and_erasures_match_their_sample() {
+    let shop = quorate_fixtures::estimates::shop_with_estimates();
+    let frozen = sample("pool-15.snapshot", || written(&shop, 20));
+    assert_eq!(frozen[MAGIC.len()], FORMAT);
+    assert_eq!((decode(&frozen).unwrap().1, written(&shop, 20)), (shop, frozen));
 }
 
 #[test]
