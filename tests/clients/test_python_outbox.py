@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from types import SimpleNamespace
 from typing import Any
 
@@ -329,6 +330,28 @@ def test_a_silent_call_gives_signs_of_life_for_as_long_as_they_count(
     call.add({"tokens": 8})
     time.sleep(0.3)
     assert len(region.got("progress")) == 6
+
+
+def test_an_outage_stops_only_the_calls_that_may_hold_permits(region: ScriptedRegion) -> None:
+    others: list[Json] = [{"full_ms": 0}, {"used": 0}, {"paid": 0}, {"mode": "unlimited"}, {"mode": "exempt"}]
+    admission = {"allowed": True, "lease": "handle", "receipt": "receipt", "expires_ms": 200}
+    region.answers["renew"] = lose
+    region.start()
+
+    async def hold(client: Client, other: AsyncClient) -> None:
+        async with other, AsyncExitStack() as stack:
+            works = []
+            for limits in [], others, [*others, {"mode": "split"}]:
+                region.answers["acquire"] = lambda _, limits=limits: (200, admission | {"limits": limits})
+                works.append(stack.enter_context(client.begin("llm", ACME, costs=ESTIMATE)))
+                works.append(stack.enter_context(client.hold("llm", ACME)))
+                works.append(await stack.enter_async_context(other.hold("llm", ACME)))
+            await asyncio.sleep(0.3)
+            assert [work.held for work in works] == [True] * 6 + [False] * 3
+        assert not any(work.held for work in works)
+
+    with Client(region.url, on_failure="closed") as client:
+        asyncio.run(hold(client, AsyncClient(region.url, on_failure="closed")))
 
 
 def test_open_calls_have_no_thread_or_task_of_their_own(region: ScriptedRegion) -> None:

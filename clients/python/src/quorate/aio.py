@@ -251,7 +251,7 @@ class AsyncClient:
             raise
 
     async def _renew(self, permit: Permit, done: asyncio.Event) -> None:
-        while permit.held and not done.is_set():
+        while permit.needs_renewal and permit.held and not done.is_set():
             try:
                 await asyncio.wait_for(done.wait(), permit.renew_in())
             except TimeoutError:

@@ -133,7 +133,10 @@ class Permit:
     def __init__(self, decision: Decision, asked_at: float) -> None:
         self.decision = decision
         self.handle: str = decision.answer.get("lease", "")
+        #: Every admission has a handle. Work that holds no permits must not be stopped for losing them.
+        self.needs_renewal = bool(self.handle) and any(map(_may_be_concurrent, decision.answer.get("limits", [{}])))
         self._ends_at: float = asked_at + decision.answer.get("expires_ms", 0) / 1000
+        self._is_released = False
 
     @property
     def seconds_left(self) -> float:
@@ -142,7 +145,8 @@ class Permit:
     @property
     def held(self) -> bool:
         """False once the permits may be another's, because no renewal came in time. Stop the work then."""
-        return self.decision.allowed and (not self.handle or time.monotonic() < self._ends_at)
+        is_lost = self.needs_renewal and time.monotonic() >= self._ends_at
+        return self.decision.allowed and not (is_lost or self._is_released)
 
     def renew_in(self) -> float:
         return max(self.seconds_left / 3, 0.05)
@@ -154,7 +158,13 @@ class Permit:
             self._ends_at = asked_at
 
     def released(self) -> None:
-        self._ends_at = 0
+        self._ends_at, self._is_released = 0, True
+
+
+def _may_be_concurrent(limit: Json) -> bool:
+    """An answer does not name a limit's kind, but these fields and modes belong only to the other kinds."""
+    has_amounts = any(limit.get(name) is not None for name in ("full_ms", "used", "paid"))
+    return not has_amounts and limit.get("mode") not in ("unlimited", "exempt")
 
 
 class Unmatched:

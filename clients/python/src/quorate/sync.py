@@ -186,7 +186,8 @@ class Client:
             yield permit
             return
         done = threading.Event()
-        threading.Thread(target=self._renew, args=(permit, done), daemon=True).start()
+        if permit.needs_renewal:
+            threading.Thread(target=self._renew, args=(permit, done), daemon=True).start()
         try:
             yield permit
         finally:
