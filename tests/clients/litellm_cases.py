@@ -188,7 +188,7 @@ CASES |= {
     for name in ("chat-cheap", "responses", "messages", "gemini")
     for way, case in _fallbacks(APIS[name]).items()
 }
-#: LiteLLM tells nothing of such a stream before its first chunk, so its estimate stays.
+#: LiteLLM tells nothing of such a stream before its first chunk, so its estimate lapses.
 UNTOLD = {name: CASES.pop(name) for name in ("own-vllm-left-early", "own-azure-left-early")}
 #: The first word of a name chooses a second hook.
 CASES |= {

@@ -4,6 +4,7 @@ import random
 
 import pytest
 from quorate import estimate
+from quorate.written import Written
 
 WORDS, BYTES = "cat " * 20_000, "QUJD" * 50_000
 
@@ -86,3 +87,11 @@ def test_no_request_and_no_tokenizer_fails_it() -> None:
     for _ in range(1000):
         most = estimate.of(fields(3), "acompletion", 100, int)
         assert 0 <= most.input <= estimate.TOKENS_MAX and 0 < most.output <= estimate.TOKENS_MAX
+
+
+def test_a_stream_without_events_tells_its_usage_in_its_tail() -> None:
+    part = '{"text": "\\"usage\\": {\\"input_tokens\\": 99}", "usageMetadata": {\n"promptTokenCount": 4, %s}}'
+    stream, written = f"""[{part % '"a": 1'},{" " * 50_000}{part % '"candidatesTokenCount": 7'}]""".encode(), Written()
+    for start in range(0, len(stream), 7):
+        written.note(stream[start : start + 7])
+    assert not written.is_readable and written.usage_in_the_tail() == (4, 7, 0, 0)

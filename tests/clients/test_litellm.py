@@ -17,6 +17,7 @@ import httpx
 import openai
 import pytest
 import websockets.sync.client
+from both_clients import by_hand
 from litellm_cases import APIS, CASES, CHAT, IS_NEW, OWN_ANTHROPIC, OWN_OPENAI, RESPONSES, ROUTED, TEXT, UNTOLD, Case
 from processes import HTTP, eventually, free_ports
 from provider import PATIENCE, WORDS, Provider
@@ -362,11 +363,53 @@ def test_what_uses_no_model_costs_nothing(proxy: Proxy, customer: str) -> None:
     assert proxy.rows("by-model", customer) == {"gpt": 3612, "cheap": 3612}
 
 
-@pytest.mark.parametrize("case", [Case(RESPONSES, "gpt", fields={"background": True}), *UNTOLD.values()])
-def test_an_estimate_stays_if_nothing_tells_the_usage(proxy: Proxy, customer: str, case: Case) -> None:
-    assert proxy.call(case, customer) == 200
-    time.sleep(2.5)
-    eventually(lambda: 4400 < proxy.rows("by-model", customer).get(case.model, 0) < 4600 and proxy.micros(customer))
+BACKGROUND = {"background": True}
+UNSEEN = {
+    "background": Case(RESPONSES, "gpt", fields=BACKGROUND),
+    "background-stream": Case(RESPONSES, "gpt", stream=True, fields=BACKGROUND),
+    "background-nested": Case(RESPONSES, "gpt", fields={"extra_body": BACKGROUND}),
+    "background-own": Case(f"/openai_passthrough{RESPONSES}", "gpt-4o", fields=BACKGROUND),
+    "background-fallback": Case(RESPONSES, "broken", fields={"fallbacks": [{"model": "gpt"} | BACKGROUND]}),
+    "background-rule": Case(RESPONSES, "broken", fields={"fallbacks": [{"broken": [{"model": "gpt"} | BACKGROUND]}]}),
+    "several-streams": Case(CHAT, "cheap,dear", stream=True),
+}
+
+
+@pytest.mark.parametrize("name", UNSEEN)
+def test_a_call_that_would_never_tell_its_usage_is_refused(proxy: Proxy, customer: str, name: str) -> None:
+    # This hook does not count the model `broken`.
+    case, account = UNSEEN[name], f"strict-apart-{customer}"
+    answer = proxy.send(case.path, case.body(account) | case.fields, account)
+    assert answer.status_code == 403 and "cannot be billed" in answer.text and account not in proxy.provider.begun
+
+
+def test_the_background_of_a_picture_is_not_refused(proxy: Proxy, customer: str) -> None:
+    assert proxy.call(Case("/v1/images/generations", "image", "", fields={"background": "opaque"}), customer) == 200
+    proxy.bills_what_was_served(customer)
+
+
+def left_to_lapse(proxy: Proxy, account: str) -> dict[str, int]:
+    """The costs of a call that has ended, and whose estimate is still open."""
+    eventually(lambda: HTTP.get(f"{proxy.url}/has-ended/{account}").json(), PATIENCE)
+    rows = HTTP.get(f"{proxy.regions.admins[0]}/v1/usage", params={"customer": account}).json()["usage"]
+    spent = [row for row in rows if row["policy"] in ("dollar", "second")]
+    assert spent and all(row["used"] == row["held"] > 0 for row in spent)
+    return cost_so_far(proxy, account)
+
+
+@pytest.mark.parametrize("name", UNTOLD)
+def test_an_estimate_is_left_to_lapse_if_nothing_tells_the_usage(proxy: Proxy, customer: str, name: str) -> None:
+    assert proxy.call(UNTOLD[name], customer) == 200
+    known = left_to_lapse(proxy, customer)
+    # The provider has read 412 tokens.
+    assert 200 < known["tokens"] <= 412 and 0 < known["usd_micros"] <= 412 * 2
+    assert f"calls to {UNTOLD[name].model!r} end without their usage" in proxy.log.read_text()
+
+
+def test_an_allowed_call_in_the_background_is_left_to_lapse_at_nothing(proxy: Proxy, customer: str) -> None:
+    account = f"lenient-apart-{customer}"
+    assert proxy.call(UNSEEN["background"], account) == 200
+    assert left_to_lapse(proxy, account) == {"tokens": 0, "usd_micros": 0}
 
 
 @pytest.mark.parametrize("case", [Case(CHAT, "gpt"), Case(TEXT, "gpt"), APIS["own-openai"]])
@@ -653,12 +696,20 @@ def test_a_429_that_pauses_nothing_is_warned_of_once(proxy: Proxy, pausing: str,
     assert proxy.log.read_text().count(warning) == 1
 
 
-def test_a_proxy_that_shuts_down_settles_its_last_calls(proxies: list[Proxy], regions: Regions, customer: str) -> None:
+def test_a_proxy_that_shuts_down_settles_its_last_calls_or_warns(
+    proxies: list[Proxy], regions: Regions, customer: str
+) -> None:
     """It must be the last test: the second proxy stays down."""
-    proxy = proxies[1]
-    with Case(CHAT, "dear", "Pause", stream=True).open(proxy.url, customer) as answer:
+    proxy, case, cut_off = proxies[1], Case(CHAT, "dear", "Pause", stream=True), f"linked-apart-{customer}"
+    with case.open(proxy.url, customer) as answer, case.open(proxy.url, cut_off) as other:
+        regions.links[1].is_down = True
         proxy.process.send_signal(signal.SIGTERM)
         eventually(lambda: "Shutting down" in proxy.log.read_text())
         read_on(answer, proxy.provider, customer)
+        read_on(other, proxy.provider, cut_off)
     proxy.process.wait(PATIENCE)
     proxy.bills_what_was_served(customer)
+    ((url, body),) = by_hand("\n".join(line for line in proxy.log.read_text().splitlines() if cut_off in line))
+    regions.links[1].is_down = False
+    assert HTTP.post(url, json=body).is_success
+    proxy.bills_what_was_served(cut_off, policy="second")

@@ -1,13 +1,14 @@
 """Metered calls that outlast a frozen Redis, and their receipts."""
 
+import asyncio
 import subprocess
 import time
 from collections.abc import Iterator
 
 import pytest
 from processes import HTTP, eventually
-from quorate import Client
-from servers import NODE_APPS, one_region
+from quorate import AsyncClient, BackOffice, Client, metering
+from servers import NODE_APPS, admin_of, one_region
 
 
 @pytest.fixture(scope="module")
@@ -45,3 +46,18 @@ def test_a_call_that_outlasts_its_receipt_reports_the_difference(region: tuple[s
             time.sleep(3)
         assert call.end() and node.communicate(timeout=60)[0] == "true\n"
         assert [tokens_used(client, name) for name in (customer, other)] == [8, 8]
+
+
+def test_a_call_that_is_left_to_lapse_is_billed_what_is_known(region: tuple[str, int], customer: str) -> None:
+    async def lapse() -> None:
+        async with AsyncClient(region[0], on_failure="closed", timeout=30) as client:
+            call = await client.begin("chat", {"customer": customer}, costs={"tokens": 4000})
+            call.add({"tokens": 8})
+            assert await metering.let_lapse(call)
+
+    def bill() -> dict[str, tuple[int, int, int]]:
+        return {row.policy: (row.used, row.held, row.abandoned) for row in office.usage(customer=customer)}
+
+    asyncio.run(lapse())
+    with BackOffice(admin_of(region[0])) as office:
+        eventually(lambda: bill() == {"chats": (1, 0, 0), "sent": (8, 0, 3992)}, 180)

@@ -22,6 +22,7 @@ from quorate import (
     Client,
     QuorateError,
     corrections,
+    metering,
     outbox,
     outbox_entry,
     regions,
@@ -330,6 +331,25 @@ def test_a_silent_call_gives_signs_of_life_for_as_long_as_they_count(
     call.add({"tokens": 8})
     time.sleep(0.3)
     assert len(region.got("progress")) == 6
+
+
+@pytest.mark.parametrize("open_ms, late, settled", [(900, 0, []), (900, 2, [10]), (0, 0, [8])])
+def test_a_call_that_is_left_to_lapse_is_settled_only_if_more_is_known_or_it_is_not_open(
+    region: ScriptedRegion, open_ms: int, late: int, settled: list[int]
+) -> None:
+    async def lapse() -> None:
+        async with AsyncClient(region.url, on_failure="closed") as client:
+            call = await client.begin("llm", ACME, costs=ESTIMATE)
+            call.add({"tokens": 8})
+            assert not await metering.let_lapse(call)
+            call.add({"tokens": late})
+            region.answers["progress"] = lambda _: (200, {"open_ms": open_ms})
+
+    region.answers["progress"] = lose
+    region.start()
+    asyncio.run(lapse())
+    assert amounts(region.got("progress"))[-1] == (1, {"tokens": 8}) and not region.got("report")
+    assert [body["costs"]["tokens"] for body in region.got("settle")] == settled
 
 
 def test_an_outage_stops_only_the_calls_that_may_hold_permits(region: ScriptedRegion) -> None:

@@ -13,7 +13,7 @@ from litellm.integrations.custom_logger import CustomLogger
 from litellm.proxy import proxy_server
 from litellm.proxy._types import LiteLLMRoutes, UserAPIKeyAuth
 from litellm.proxy.common_utils.proxy_rate_limit_error import ProxyRateLimitError
-from quorate import AsyncClient, AsyncMeteredCall
+from quorate import AsyncClient, AsyncMeteredCall, metering
 from quorate.litellm import QuorateHook, by_owner_and_model
 
 
@@ -52,13 +52,15 @@ class Busy(CustomLogger):
 
 
 class Recorder(AsyncClient):
-    """Keeps each customer's last metered call in the domain `money`."""
+    """Keeps each customer's last metered call in the domain `money`, or that of the hook `lenient`."""
 
-    calls: dict[str, AsyncMeteredCall] = {}
+    # LiteLLM runs this module anew for each hook.
+    calls: dict[str, AsyncMeteredCall] = getattr(proxy_server.app.state, "calls", {})
+    proxy_server.app.state.calls = calls
 
     async def begin(self, domain: str, attributes: Any, **options: Any) -> AsyncMeteredCall:
         call = await super().begin(domain, attributes, **options)
-        if domain == "money":
+        if domain == "money" or attributes["customer"].startswith("lenient"):
             self.calls[attributes["customer"]] = call
         return call
 
@@ -66,6 +68,11 @@ class Recorder(AsyncClient):
 @proxy_server.app.get("/cost-so-far/{customer}")
 async def cost_so_far(customer: str) -> dict[str, int]:
     return dict(Recorder.calls[customer].used)
+
+
+@proxy_server.app.get("/has-ended/{customer}")
+async def has_ended(customer: str) -> bool:
+    return metering.has_ended(Recorder.calls[customer])
 
 
 @proxy_server.app.post("/v1/novelty")

@@ -292,6 +292,11 @@ class AsyncClient:
         return reply
 
 
+def give_up(client: AsyncClient) -> None:
+    """For a process that will not wait for `close`."""
+    client._background.give_up()
+
+
 async def _outlasting(outcome: Outcome) -> bool:
     """For a task of the client's own, which only the end of its loop cancels."""
     try:

@@ -87,6 +87,12 @@ class Background:
         """Ends the metered calls whose owner `is_ours`, and blocks until the outbox is empty or given up."""
         _close([self], is_ours)
 
+    def give_up(self) -> None:
+        """The process ends now. It ends every metered call, and warns of all that is not confirmed."""
+        for close in self.calls.copy():
+            close()
+        self.outbox.give_up()
+
 
 _ALL: weakref.WeakSet[Background] = weakref.WeakSet()
 

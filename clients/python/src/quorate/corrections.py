@@ -26,6 +26,8 @@ class Correction:
         #: The notes that have it as their first.
         self._first_in: list[Json] = []
         self.outcome = Outcome()
+        #: Whether it was sent only as the cost so far, so that a settlement may follow.
+        self.is_left_open = False
         #: Gets the last answer, or `None` if there will be none.
         self.done = Future[Reply | None]()
 
@@ -44,6 +46,22 @@ class Correction:
             return
         entry = self._outbox.send(entry, self.outcome.delay)
         entry.done.add_done_callback(partial(self._note_answer, decision, entry))
+
+    def leave_open(self, decision: Decision) -> None:
+        """Tells the costs as a last sign of life. The estimate lapses at them. One that is not open is settled."""
+        if not decision.answer.get("open_ms"):
+            return self.send(decision)
+
+        def note(done: Future[Reply | None]) -> None:
+            reply = done.result()
+            if reply and reply.status == HTTPStatus.OK and not reply.body.get("open_ms"):
+                return self.send(decision)
+            self.is_left_open = True
+            self.end(reply)
+
+        body, request, at = protocol.progress(decision, self.costs or {}), decision.request, self._checked_at
+        entry = Entry("the cost so far", "/v1/progress", body, request, decision.url, AGE_MAX, at)
+        self._outbox.send(entry, self.outcome.delay).done.add_done_callback(note)
 
     def is_first(self, decision: Decision) -> bool:
         """If it is not, it ends with what is known of the first."""

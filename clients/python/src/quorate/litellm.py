@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import inspect
 import re
+import time
 import uuid
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
@@ -17,9 +18,9 @@ from litellm.integrations.custom_logger import CustomLogger
 from litellm.proxy import proxy_server
 
 from . import estimate, litellm_requests, litellm_routes
-from .aio import AsyncClient
+from .aio import AsyncClient, give_up
 from .litellm_bill import NOTHING, Bill
-from .litellm_call import Call
+from .litellm_call import LOG_PATIENCE, Call
 from .litellm_disclosure import expose_usage
 from .litellm_evidence import Evidence, count
 from .litellm_models import Model
@@ -28,7 +29,7 @@ from .litellm_prices import NAME_MAX, Prices
 from .litellm_requests import places
 from .litellm_streams import Stream
 from .protocol import LOG, Attributes, Decision, Json, QuorateError, why_denied
-from .tasks import in_background
+from .tasks import in_background, is_idle
 from .usage import field
 
 __all__ = ["QuorateHook", "by_owner", "by_owner_and_model"]
@@ -44,6 +45,8 @@ NOT_INHERITED = (
     "async_post_call_streaming_iterator_hook",
 )
 CALLER_HAS_LEFT = 499
+#: The seconds for which a shutdown waits for the bills of the last calls, and those between two looks at them.
+LAST_CALLS_MAX, LAST_CALLS_POLL = 2 * LOG_PATIENCE, 0.01
 #: Older ones miscount some streams.
 OLDEST_LITELLM = (1, 108)
 #: LiteLLM hashes its own keys and JWTs, but not the others that a `custom_auth` accepts.
@@ -70,7 +73,9 @@ class QuorateHook(CustomLogger):
 
     Work whose usage LiteLLM never sees gets 403 too, unless you set `refuse_unpriced=False` and `report` it yourself:
 
-    - Batches, fine-tuning and realtime sessions that go straight to the provider, if a matching policy has either cost.
+    - Batches, fine-tuning, calls with `background`, streams from several models at once, and realtime sessions that go
+      straight to the provider, if a matching policy has either cost. If you allow `background`, a stream is still
+      billed what it shows, so report only the rest.
     - Runs of assistants, `/live/sessions`, `/rag/ingest`, `/usage/ai/chat` and drafts on `/policy/templates`. LiteLLM
       asks no hook there, so every caller is refused.
     - Routes of LiteLLM's API for models that the hook does not know, such as the WebSocket `/realtime/translations` and
@@ -78,6 +83,9 @@ class QuorateHook(CustomLogger):
 
     Providers tell of hidden reasoning only at a stream's end. So the hook reads on after a caller has left, and bills
     the whole answer. With `finish_streams=False` the model stops, and the stream is billed as one that is cut short.
+
+    When the proxy shuts down, the hook closes its client, which sends what it keeps and warns of the rest. LiteLLM
+    1.117 gives that 5 s.
 
     If the proxy dies, a call is billed the last cost that Quorate was told. For a stream that has begun, that is the
     least it can have cost: the tokens that the provider has told, or else half of those that the hook counts in the
@@ -106,8 +114,9 @@ class QuorateHook(CustomLogger):
       unless the provider is Anthropic and the API is not Gemini's.
     - If the provider has not told such a stream's tokens, the bill has LiteLLM's count of the text, and 800 tokens for
       each picture, sound or file.
-    - The estimate stays for a call with `background`, a stream from several models at once, and a stream on `/vllm` or
-      `/azure` whose caller leaves before the first chunk.
+    - A call may end without any usage: a stream on `/vllm` or `/azure` whose caller leaves before the first chunk, or
+      an answer in a format that neither knows. It is billed half of its prompt, priced as cached, and the hook warns
+      once for each model. Its estimate stays held until it lapses, and the row's `abandoned` then has the rest.
     - A call that LiteLLM gives up on, as after a timeout or with `fastest_response`, is not billed.
     - A call can exceed its estimate, and so the budget, if it has no `max_tokens`, or if its cost depends on a sound's
       length, a document's pages, a fallback's own fields or the provider's tools.
@@ -147,6 +156,21 @@ class QuorateHook(CustomLogger):
         #: By the task of each running request. One that is passed through loses its records before its answer.
         self._latest: dict[object, Call] = {}
         litellm_routes.watch(_refuses_unseen_work, _goes_on_alone)
+        _close_hooks_at_shutdown()
+
+    async def async_close_proxy(self) -> None:
+        """A proxy that a signal has stopped ends without the client's handler for the exit."""
+        if next((hook for hook in _hooks() if hook._client is self._client), self) is not self:
+            return
+        try:
+            end = time.monotonic() + LAST_CALLS_MAX
+            while (any(hook._running for hook in _hooks()) or not is_idle()) and time.monotonic() < end:
+                await asyncio.sleep(LAST_CALLS_POLL)
+            await self._client.close()
+        except asyncio.CancelledError:
+            # LiteLLM waits only a few seconds.
+            give_up(self._client)
+            raise
 
     async def async_pre_call_hook(self, user_api_key_dict: Any, cache: Any, data: Json, call_type: str) -> Json:
         await self._begin(user_api_key_dict, data, call_type)
@@ -254,7 +278,7 @@ class QuorateHook(CustomLogger):
 
     async def _refuse_unbillable(self, call: Call, models: list[Model], job: str | None) -> None:
         """Only where a policy would miss the cost. A `job` goes on at the provider, unseen by LiteLLM."""
-        if job and self._refuses_unseen_work and await _counted_costs(call, call.attributes):
+        if job and self._refuses_unseen_work and await _counts_any_cost(call, models):
             self._prices.warn(litellm_routes.REFUSED % job)
             raise HTTPException(403, litellm_routes.UNBILLABLE % job)
         for model in {model.name: model for model in models if self._prices.lacks(model)}.values():
@@ -298,6 +322,22 @@ class QuorateHook(CustomLogger):
 def _hooks() -> list[QuorateHook]:
     """A module may make hooks that the proxy's configuration does not list."""
     return [hook for hook in litellm.callbacks if isinstance(hook, QuorateHook)]
+
+
+def _close_hooks_at_shutdown() -> None:
+    """Only for a LiteLLM that does not call `async_close_proxy` itself, such as 1.108."""
+    if hasattr(CustomLogger, "async_close_proxy") or getattr(proxy_server.app.state, "quorate_closes_hooks", False):
+        return
+    shut_down = proxy_server.proxy_shutdown_event
+
+    async def close_and_shut_down(*arguments: Any, **options: Any) -> None:
+        try:
+            await asyncio.gather(*(hook.async_close_proxy() for hook in _hooks()))
+        finally:
+            await shut_down(*arguments, **options)
+
+    proxy_server.proxy_shutdown_event = close_and_shut_down
+    proxy_server.app.state.quorate_closes_hooks = True
 
 
 def _refuses_unseen_work() -> bool:
@@ -344,6 +384,17 @@ def _pass_over_if_denied(call: Call, deployment: Json, asked: str | None = None)
         # LiteLLM would otherwise wait, and ask for the same model again.
         error.num_retries = 0
         raise error
+
+
+async def _counts_any_cost(call: Call, models: list[Model]) -> bool:
+    """For the request's model, or for one of its fallbacks."""
+    asked: list[Attributes | None] = []
+    for model in None, *models:
+        if (attributes := await call.attributes_of(model)) not in asked:
+            asked.append(attributes)
+            if await _counted_costs(call, attributes):
+                return True
+    return False
 
 
 async def _counted_costs(call: Call, attributes: Attributes | None) -> set[str]:

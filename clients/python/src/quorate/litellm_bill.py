@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 from .aio import AsyncClient
-from .metering import AsyncMeteredCall
+from .metering import AsyncMeteredCall, let_lapse
 from .protocol import COST_MAX, Attributes, Costs, Decision, QuorateError
 
 NOTHING: Costs = {"tokens": 0, "usd_micros": 0}
@@ -48,8 +48,13 @@ class Bill:
         for account, costs in self._totals(items).items():
             await self._report(account, costs, cost=0)
 
-    async def settle(self, items: Items) -> None:
-        """Ends the call. Repeated with all its items, it bills the difference."""
+    async def settle(self, items: Items, *, is_whole: bool) -> None:
+        """Ends the call. Repeated with all its items, it bills the difference.
+
+        Unless the items are its whole cost, the estimate is left to lapse at them, so that the seller sees the rest.
+        """
+        if self._is_settled and not is_whole:
+            return
         totals = self._totals(items)
         owes_request = not self._is_settled and bool(totals) and self._account not in totals
         self._is_settled, is_moved, own = True, False, Counter(NOTHING)
@@ -65,7 +70,7 @@ class Bill:
             await self.withdraw()
         elif self.metered:
             self.metered.set({name: min(cost, COST_MAX) for name, cost in own.items()})
-            await self.metered.end()
+            await (self.metered.end() if is_whole else let_lapse(self.metered))
 
     async def withdraw(self) -> None:
         """Refunds the estimate and the request."""

@@ -10,10 +10,11 @@ from .estimate import PASSES_THROUGH, SAMPLES
 from .litellm_bill import NOTHING, Bill
 from .litellm_evidence import Evidence, count
 from .litellm_models import Model
-from .litellm_prices import LEAST_MICROS, Prices
+from .litellm_prices import Prices
 from .litellm_requests import brings_own_key
 from .litellm_streams import Stream
 from .protocol import LOG, Attributes, Costs, Decision, Json
+from .usage import Usage
 
 #: The seconds for which the end of a call waits for LiteLLM's log. A later log corrects the bill.
 LOG_PATIENCE = 1
@@ -91,8 +92,7 @@ class Call:
         while True:
             model = evidence.model()
             attributes, usage = await self.attributes_of(model), evidence.least_usage(prompt, counter)
-            costs = self._prices.at_least(model, usage, self._service_tier) if usage.total else NOTHING
-            self.bill.note_progress(attributes, costs)
+            self.bill.note_progress(attributes, self._at_least(model, usage))
             await asyncio.sleep(PROGRESS_EVERY)
 
     def note_log(self, details: Json) -> bool:
@@ -122,19 +122,24 @@ class Call:
     async def settle(self) -> None:
         async with self._billing:
             has_ended, items = self._has_ended, []
-            for model, costs in await asyncio.to_thread(self._costs):
+            known, is_whole = await asyncio.to_thread(self._costs)
+            for model, costs in known:
                 if (attributes := await self.attributes_of(model)) is not None:
                     items.append((attributes, costs))
-            await (self.bill.settle if has_ended else self.bill.report)(items)
+            await (self.bill.settle(items, is_whole=is_whole) if has_ended else self.bill.report(items))
 
-    def _costs(self) -> list[tuple[Model | None, Costs]]:
+    def _costs(self) -> tuple[list[tuple[Model | None, Costs]], bool]:
+        """Those that are known, and whether they are all."""
         if not self.evidence:
-            return []
-        if (answers := self.evidence.answers()) is None:
-            if self.estimate["usd_micros"] <= LEAST_MICROS:
-                self._prices.warn_if_free(self.evidence.model())
-            return [(self.evidence.model(), self.estimate)]
-        return [(answer.model, self._prices.costs(*answer, self._service_tier)) for answer in answers]
+            return [], True
+        if (answers := self.evidence.answers()) is not None:
+            return [(answer.model, self._prices.costs(*answer, self._service_tier)) for answer in answers], True
+        model = self.evidence.model()
+        self._prices.warn_of_untold_usage(model)
+        return [(model, self._at_least(model, self.evidence.least_untold_usage()))], False
+
+    def _at_least(self, model: Model | None, usage: Usage) -> Costs:
+        return self._prices.at_least(model, usage, self._service_tier) if usage.total else NOTHING
 
     async def attributes_of(self, model: Model | None) -> Attributes | None:
         """Those that the request would have had, if it had named this model."""

@@ -5,8 +5,8 @@ from contextlib import suppress
 import litellm
 from litellm.proxy import proxy_server
 
-from .litellm_models import FALLBACKS, Model
-from .litellm_requests import METADATA
+from .litellm_models import Model
+from .litellm_requests import HAVE_FALLBACKS, METADATA
 from .protocol import Json
 
 STREAMING = ("stream", "stream_options")
@@ -14,9 +14,7 @@ STREAMING = ("stream", "stream_options")
 OVERRIDES = ("model", *STREAMING)
 #: The first version of Azure's API that takes `stream_options`.
 AZURE_TELLS_USAGE = "2024-09"
-#: A fallback may have fields of its own, which then replace the request's.
-HAVE_FALLBACKS = (*FALLBACKS, "router_settings_override")
-#: It must not replace these. LiteLLM guards its records and prices only at the top of a request.
+#: A fallback must not replace these. LiteLLM guards its records and prices only at the top of a request.
 RESERVED = (*STREAMING, *METADATA, "litellm_logging_obj", "fallback_depth", "model_info", "base_model", "mock_response")
 
 

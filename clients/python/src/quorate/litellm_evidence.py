@@ -10,7 +10,7 @@ from litellm import token_counter
 from . import estimate, litellm_models
 from .estimate import Estimate, model_count
 from .litellm_models import Model
-from .litellm_requests import places
+from .litellm_requests import is_background, places
 from .protocol import Json
 from .usage import Usage, field
 from .written import Written
@@ -34,7 +34,7 @@ class Evidence:
 
     def __init__(self, request: Json, call_type: str, models: list[Model], most: Estimate) -> None:
         self._models, self._most = models, most
-        self._has_several, self._is_background = model_count(request, call_type) > 1, bool(request.get("background"))
+        self._has_several, self._is_background = model_count(request, call_type) > 1, is_background(request)
         self._has_several &= not request.get("fastest_response")
         self.is_socket = call_type in SOCKETS
         self._request, self._logging = request, request.get("litellm_logging_obj")
@@ -138,6 +138,8 @@ class Evidence:
             return [streamed]
         if logged:
             return logged
+        if self.written and (usage := self.written.usage_in_the_tail()).total:
+            return [Answer(self.model(), usage)]
         if self.has_left:
             return [Answer(self.model(), Usage(self._prompt_tokens()))]
         is_refused = self.written and self.written.has_error and self.written.is_empty
@@ -166,6 +168,15 @@ class Evidence:
         # Most providers tell only at the end how much of the prompt came from their cache.
         cached = told.cache_read if told.cache_read or told.cache_written else prompt
         return Usage(prompt, output, cached, told.cache_written)
+
+    def least_untold_usage(self) -> Usage:
+        """For a call that has ended without `answers`. A model that was asked has read the prompt. It takes time."""
+        prompt = max(self.prompt_text_tokens(), 0)
+        seen, was_asked = self.least_usage(prompt, count), self._asked or self.has_answered
+        # The operator reports what is used in the background.
+        if seen.total or not was_asked or self._is_background or self._is_from_cache():
+            return seen
+        return Usage(prompt // MISCOUNT, 0, prompt // MISCOUNT)
 
     def _streamed(self, logged: list[Answer]) -> Answer | None:
         """What the stream itself shows, unless the log is as good."""

@@ -56,6 +56,10 @@ class Prices:
             name = model.name[:NAME_MAX]
             self.warn(f"LiteLLM has no price for some calls to {name!r}, which tell no usage. Report their costs")
 
+    def warn_of_untold_usage(self, model: Model | None) -> None:
+        name = model.name[:NAME_MAX] if model else ""
+        self.warn(f"Some calls to {name!r} end without their usage, so their estimates lapse. Look at `abandoned`")
+
     def lacks(self, model: Model) -> bool:
         return not model.prices and self.usd_per_million is None
 

@@ -2,7 +2,7 @@
 
 import re
 
-from .estimate import MANAGES, PASSES_THROUGH, model_count
+from .estimate import MANAGES, NESTS, PASSES_THROUGH, model_count
 from .litellm_models import FALLBACKS, Model, by_name, candidates, fallbacks_after_an_error
 from .protocol import Json
 
@@ -21,8 +21,12 @@ JOBS = {
     "runs": r"create_run$|/runs$",
     "direct realtime sessions": r"realtime_\w+$|/realtime/[\w/]+$|/live/sessions$",
 }
+#: What a provider may take for true. Other values of `background` describe a picture.
+TRUTHS = ("true", "t", "yes", "y", "on", "1", "1.0")
 #: The fields that LiteLLM adds to a request on a provider's own route, beside those with its prefix.
 ADDED = ("is_streaming_request", "metadata", "proxy_server_request")
+#: A fallback may have fields of its own, which then replace the request's.
+HAVE_FALLBACKS = (*FALLBACKS, "router_settings_override")
 #: The fields and headers with a key for the provider, and the fields of a request that may hold those.
 KEYS = ("api_key", "api-key", "authorization", "x-api-key", "x-goog-api-key")
 HOLD_KEYS = ("headers", "extra_headers", "provider_specific_header", *FALLBACKS)
@@ -57,8 +61,30 @@ def is_free(call_type: str, route: str) -> bool:
     return bool(MANAGES.search(call_type) or PASSES_THROUGH.search(call_type) and FREE_ROUTE.fullmatch(route))
 
 
+def is_background(request: Json) -> bool:
+    """Whether the model may go on after its answer has ended. A fallback may have fields of its own."""
+    unseen: list[tuple[object, bool]] = [(request, False)]
+    while unseen:
+        match unseen.pop():
+            case list(items), is_rule:
+                unseen += ((item, is_rule) for item in items)
+            case dict(rules), True if not isinstance(rules.get("model"), str):
+                unseen += [(rules, False), *((fallbacks, True) for fallbacks in rules.values())]
+            case dict(fields), _:
+                if str(fields.get("background")).lower() in TRUTHS:
+                    return True
+                unseen += ((fields.get(name), False) for name in NESTS)
+                unseen += ((fields.get(name), True) for name in HAVE_FALLBACKS)
+    return False
+
+
 def job_of(request: Json, call_type: str, route: str) -> str | None:
-    """LiteLLM 1.108 does not tell the method on a provider's own route, but a request that only reads has no body."""
+    """The kind of work whose usage LiteLLM would never see."""
+    if is_background(request):
+        return "calls with `background`"
+    if request.get("stream") and model_count(request, call_type) > 1 and not request.get("fastest_response"):
+        return "streams from several models"
+    # LiteLLM 1.108 does not tell the method on a provider's own route, but a request that only reads has no body.
     has_body = any(not name.startswith(("litellm_", "_")) and name not in ADDED for name in request)
     # A realtime session can be opened without a body.
     subject = route if PASSES_THROUGH.search(call_type) and (has_body or "/realtime/" in route) else call_type

@@ -95,6 +95,12 @@ def has_ended(call: AsyncMeteredCall) -> bool:
     return call._tally.outcome.done()
 
 
+async def let_lapse(call: AsyncMeteredCall) -> bool:
+    """Like `end`, for a call whose whole cost is not known. The rest of its estimate becomes `abandoned`."""
+    call._tally.finish(refunds=False, lapses=True)
+    return await asyncio.wrap_future(call._tally.outcome)
+
+
 async def end_all(calls: Iterable[AsyncMeteredCall], *, refunds: bool) -> bool:
     """Every end begins before the first `await`, at which a cancelled task may stop."""
     tallies = [call._tally for call in calls]

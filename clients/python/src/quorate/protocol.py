@@ -304,6 +304,11 @@ def settlement(decision: Decision, costs: Costs) -> tuple[str, Json]:
     return "/v1/report", difference(decision.request, _charged(decision), costs)
 
 
+def progress(decision: Decision, costs: Costs) -> Json:
+    """The body of a sign of life. With `cost`, an estimate that lapses still counts as a request."""
+    return {"receipt": decision.answer["receipt"], "cost": decision.request["cost"], "costs": dict(costs)}
+
+
 def refund(decision: Decision) -> tuple[str, Json] | None:
     """A settlement of every cost with 0, also of the one without a name. `None` if no charge is known."""
     request = decision.request

@@ -43,13 +43,13 @@ class Tally:
         self._told = dict(self._used)
         #: What has been sent, or is on its way. `None` before the end.
         self._billed: dict[str, int] | None = None
-        self._is_admitted = self._refunds = self._has_late_costs = False
+        self._is_admitted = self._refunds = self._lapses = self._has_late_costs = False
         self.is_over = False
         #: As the region knows it. After a lost answer, that may be later than the application, or never.
         self._charged = Future[Permit | None]()
         self._undecided: Undecided | None = None
-        #: Done when the end has its answer, or will get none.
-        self._ended = Future[None]()
+        #: Done when the end has its answer, or will get none. It says whether the estimate is left open.
+        self._ended = Future[bool]()
 
     def admit(self, decision: Decision, call: Call) -> None:
         self.permit, self._asked_at = Permit(decision, call.first_asked_at), call.first_asked_at
@@ -88,12 +88,15 @@ class Tally:
             self._background.calls[self.close] = self._owner
         self._background.scheduler.after(LATE_DELAY, self._report_after_the_end)
 
-    def finish(self, *, refunds: bool) -> bool:
-        """Returns whether it was still open. The garbage collector may call it."""
+    def finish(self, *, refunds: bool, lapses: bool = False) -> bool:
+        """Returns whether it was still open. The garbage collector may call it.
+
+        If it `lapses`, its costs are only those that are known, and its estimate is not settled unless more come.
+        """
         with self._lock:
             if self.is_over:
                 return False
-            self._refunds, self.is_over, is_admitted = refunds, True, self._is_admitted
+            self._refunds, self._lapses, self.is_over, is_admitted = refunds, lapses, True, self._is_admitted
         if is_admitted:
             self._background.scheduler.after(0, self._end)
         return True
@@ -159,8 +162,7 @@ class Tally:
             if self.is_over:
                 return
             costs = self._told = dict(self._used)
-        body = {"receipt": decision.answer["receipt"], "cost": self._request["cost"], "costs": costs}
-        asked_at, reply = time.monotonic(), self._post(decision, "/v1/progress", body)
+        asked_at, reply = time.monotonic(), self._post(decision, "/v1/progress", protocol.progress(decision, costs))
         if reply.status != HTTPStatus.OK:
             self._tell_later(decision, costs, asked_at)
         elif open_ms := reply.body.get("open_ms"):
@@ -178,9 +180,12 @@ class Tally:
         true = None if self._refunds else costs
         correction = Correction(self._background.outbox, true, checked_at=self._asked_at, told=self._told)
         correction.outcome.add_done_callback(self._release)
-        correction.done.add_done_callback(lambda _: self._ended.set_result(None))
+        ended = self._ended
+        correction.done.add_done_callback(lambda _: ended.set_result(correction.is_left_open))
         if self._undecided:
             self._undecided.correct(correction)
+        elif self._lapses:
+            correction.leave_open(self.permit.decision)
         else:
             correction.send(self.permit.decision)
         self._leave()
@@ -194,7 +199,23 @@ class Tally:
 
     def _report_after_the_end(self) -> None:
         """A lower cost is a refund, which must not overtake the settlement."""
-        self._ended.add_done_callback(lambda _: self._report_late_costs())
+        self._ended.add_done_callback(self._bill_late_costs)
+
+    def _bill_late_costs(self, ended: Future[bool]) -> None:
+        with self._lock:
+            is_outdated = ended is not self._ended
+            if settles := not is_outdated and ended.result() and self._has_late_costs:
+                told, self._billed, self._has_late_costs = self._billed, dict(self._used), False
+                correction = Correction(self._background.outbox, self._billed, checked_at=self._asked_at, told=told)
+                settled = self._ended = Future[bool]()
+        if is_outdated:
+            self._report_after_the_end()
+        elif settles:
+            correction.done.add_done_callback(lambda _: settled.set_result(False))
+            correction.send(self.permit.decision)
+            self._leave()
+        else:
+            self._report_late_costs()
 
     def _report_late_costs(self) -> None:
         with self._lock:

@@ -22,6 +22,10 @@ def in_background(work: Coroutine[None, None, None]) -> None:
     task.add_done_callback(_RUNNING.discard)
 
 
+def is_idle() -> bool:
+    return not _RUNNING
+
+
 async def outlast(task: asyncio.Task[Any]) -> None:
     """Waits for `task`, however often the waiting is cancelled. For code that is already on its way out."""
     while not task.done():

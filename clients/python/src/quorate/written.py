@@ -1,6 +1,7 @@
 """The usage and the text that a stream has carried so far, in any provider's format. No chunk makes this fail."""
 
 import json
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -16,6 +17,9 @@ FIELDS = (
 #: Of a longer text, the beginning is counted and stands for the rest.
 KEPT_MAX = estimate.SAMPLES * estimate.SAMPLE_LENGTH
 LINE_MAX = 1024 * 1024
+#: The last bytes that are kept of a stream without server-sent events.
+TAIL_MAX = 16 * 1024
+USAGE_KEY = re.compile(r'"(usage|usageMetadata)"\s*:\s*(?={)')
 
 
 class Written:
@@ -29,6 +33,7 @@ class Written:
         self._kept_length = self._length = 0
         #: Of server-sent events, which may be cut anywhere.
         self._open_line = b""
+        self._tail = b""
 
     @property
     def is_readable(self) -> bool:
@@ -44,6 +49,7 @@ class Written:
         if not isinstance(chunk, bytes | str):
             return self._note_event(chunk)
         data = chunk if isinstance(chunk, bytes) else chunk.encode(errors="replace")
+        self._tail = b"" if self._has_events else (self._tail + data)[-TAIL_MAX:]
         *lines, rest = (self._open_line + data).split(b"\n")
         self._open_line = rest[-LINE_MAX:]
         for line in lines:
@@ -55,6 +61,14 @@ class Written:
         """The tokens that the stream has told, and those of the text that came afterwards."""
         later = estimate.text_tokens("".join(self._kept), count) * self._length // max(self._kept_length, 1)
         return self.usage.output + later
+
+    def usage_in_the_tail(self) -> Usage:
+        """Of a stream in another format, such as Gemini's list without `alt=sse`."""
+        usage, text = Usage(), self._tail.decode(errors="replace")
+        for found in USAGE_KEY.finditer(text):
+            with suppress(ValueError, RecursionError):
+                usage = usage.merged(Usage.of({found[1]: json.JSONDecoder().raw_decode(text, found.end())[0]}))
+        return usage
 
     def _note_event(self, event: object) -> None:
         fields = _fields_of(event)
