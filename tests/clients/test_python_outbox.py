@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,6 +22,7 @@ from quorate import (
     Client,
     QuorateError,
     corrections,
+    metering,
     outbox,
     outbox_entry,
     regions,
@@ -329,6 +331,47 @@ def test_a_silent_call_gives_signs_of_life_for_as_long_as_they_count(
     call.add({"tokens": 8})
     time.sleep(0.3)
     assert len(region.got("progress")) == 6
+
+
+@pytest.mark.parametrize("open_ms, late, settled", [(900, 0, []), (900, 2, [10]), (0, 0, [8])])
+def test_a_call_that_is_left_to_lapse_is_settled_only_if_more_is_known_or_it_is_not_open(
+    region: ScriptedRegion, open_ms: int, late: int, settled: list[int]
+) -> None:
+    async def lapse() -> None:
+        async with AsyncClient(region.url, on_failure="closed") as client:
+            call = await client.begin("llm", ACME, costs=ESTIMATE)
+            call.add({"tokens": 8})
+            assert not await metering.let_lapse(call)
+            call.add({"tokens": late})
+            region.answers["progress"] = lambda _: (200, {"open_ms": open_ms})
+
+    region.answers["progress"] = lose
+    region.start()
+    asyncio.run(lapse())
+    assert amounts(region.got("progress"))[-1] == (1, {"tokens": 8}) and not region.got("report")
+    assert [body["costs"]["tokens"] for body in region.got("settle")] == settled
+
+
+def test_an_outage_stops_only_the_calls_that_may_hold_permits(region: ScriptedRegion) -> None:
+    others: list[Json] = [{"full_ms": 0}, {"used": 0}, {"paid": 0}, {"mode": "unlimited"}, {"mode": "exempt"}]
+    admission = {"allowed": True, "lease": "handle", "receipt": "receipt", "expires_ms": 200}
+    region.answers["renew"] = lose
+    region.start()
+
+    async def hold(client: Client, other: AsyncClient) -> None:
+        async with other, AsyncExitStack() as stack:
+            works = []
+            for limits in [], others, [*others, {"mode": "split"}]:
+                region.answers["acquire"] = lambda _, limits=limits: (200, admission | {"limits": limits})
+                works.append(stack.enter_context(client.begin("llm", ACME, costs=ESTIMATE)))
+                works.append(stack.enter_context(client.hold("llm", ACME)))
+                works.append(await stack.enter_async_context(other.hold("llm", ACME)))
+            await asyncio.sleep(0.3)
+            assert [work.held for work in works] == [True] * 6 + [False] * 3
+        assert not any(work.held for work in works)
+
+    with Client(region.url, on_failure="closed") as client:
+        asyncio.run(hold(client, AsyncClient(region.url, on_failure="closed")))
 
 
 def test_open_calls_have_no_thread_or_task_of_their_own(region: ScriptedRegion) -> None:

@@ -251,7 +251,7 @@ class AsyncClient:
             raise
 
     async def _renew(self, permit: Permit, done: asyncio.Event) -> None:
-        while permit.held and not done.is_set():
+        while permit.needs_renewal and permit.held and not done.is_set():
             try:
                 await asyncio.wait_for(done.wait(), permit.renew_in())
             except TimeoutError:
@@ -290,6 +290,11 @@ class AsyncClient:
         reply = await self._http.send(attempt, "POST", path, content)
         self._regions.note(attempt.region, reply)
         return reply
+
+
+def give_up(client: AsyncClient) -> None:
+    """For a process that will not wait for `close`."""
+    client._background.give_up()
 
 
 async def _outlasting(outcome: Outcome) -> bool:
