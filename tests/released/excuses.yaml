@@ -21,3 +21,9 @@
 - reason: The meaning stays. The console's files have changed.
   answers:
     - "console: headers.etag"
+- reason: The meaning stays. A request can have more fields.
+  answers:
+    - "unknown-field: body.errors.0.detail"
+- reason: The release was wrong. A customer's history lacked the import that had registered it.
+  answers:
+    - "customer-suspend: stdout.history"

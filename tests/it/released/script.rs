@@ -220,7 +220,7 @@ impl Step {
         match self.reads {
             Reading::JsonOrLines => match serde_json::from_str(text) {
                 Ok(json) => facts.add(path, &json),
-                Err(_) => facts.add_lines(path, text, true),
+                Err(_) => facts.add_lines(path, &without_added_columns(text), true),
             },
             Reading::Words => facts.add_lines(path, text, false),
             Reading::Yaml => facts.add(path, &serde_saphyr::from_str(text).unwrap_or_else(|_| json!(text))),
@@ -287,4 +287,11 @@ fn metadata(fields: &protobuf::Struct) -> Value {
         other => json!(format!("{other:?}")),
     };
     fields.fields.iter().map(|(name, value)| (name.clone(), plain(value))).collect()
+}
+
+/// Columns at the end of CSV that the last release lacks are no difference, like added fields.
+fn without_added_columns(text: &str) -> String {
+    let has_them = text.lines().next().is_some_and(|header| header.ends_with(",held,abandoned"));
+    let kept = text.lines().filter_map(|line| line.rsplitn(3, ',').last());
+    if has_them { Vec::from_iter(kept).join("\n") } else { text.to_owned() }
 }

@@ -16,7 +16,10 @@ from . import descriptors, wire
 from .crowd import Crowd, Place
 from .protocol import Reply
 from .regions import Attempt, Region
+from .scheduler import THREADS_MAX
 
+#: The connections that a loop keeps idle. The threads that settle in the background keep the others.
+IDLE_MAX = descriptors.IDLE_MAX - THREADS_MAX
 #: How many calls of the back office a loop sends at once. They may be slow, so they have a queue of their own.
 BACK_OFFICE_MAX = 32
 #: The seconds for which a name's addresses are kept, and after which the next of them is tried too (RFC 8305).
@@ -99,7 +102,7 @@ class _Pool:
         else:
             self._drop(connection)
         # One stays for each call, or a crowd whose answers come together would connect again and again.
-        while len(self._open) > descriptors.IDLE_MAX + self.crowd.places_wanted:
+        while len(self._open) > IDLE_MAX + self.crowd.places_wanted:
             self._idle = {origin: idle for origin, idle in self._idle.items() if idle}
             if not self._idle:
                 break
