@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub const EVENTS_MAX: usize = 256;
-/// The most events about lapsed estimates at a time, so that a crash of one application leaves room for others.
+/// The most events about lapsed estimates at a time, so that one crash leaves room for other events.
 const LAPSES_MAX: usize = 16;
 
 /// The most recent events.
