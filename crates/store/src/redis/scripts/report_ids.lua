@@ -1,6 +1,7 @@
 -- Keeps the ids of reports for a day. Must match `store::receipt::report_ids`. Follows receipts.lua.
 --
 -- KEYS     A page's key is the tally's, followed by 'day', the number of such pages, ':' and its own.
+--          The key that ends with 'day' is a second tally, which counts these pages.
 -- ARGV[7]  If any step keeps its id, the steps are followed by '<I4', the number of pages, and a byte for
 --          each step: 1 if it does.
 --
@@ -19,6 +20,17 @@ if step_count > 0 and #ARGV[7] > HEAD_BYTES + step_count * STEP_BYTES then
   ---@return number
   local function issued_at(place)
     return unpack_at('<I4', page, place + 11) * 1000000
+  end
+
+  -- Counts the current page from now on, so that it is not taken for a bucket.
+  local function count_page()
+    local tally_key = keys[last_count + 1] .. 'day'
+    local own_tally = load_tally(call('GET', tally_key), DAY)
+    if #page > 0 then
+      own_tally.add(issued_at(#page - ID_BYTES + 1), 0, -1)
+    end
+    own_tally.add(now, 0, 1)
+    own_tally.save(tally_key)
   end
 
   function begin_step()
@@ -52,9 +64,12 @@ if step_count > 0 and #ARGV[7] > HEAD_BYTES + step_count * STEP_BYTES then
       while from < #page and issued_at(from) + DAY <= now do
         from = from + ID_BYTES
       end
+      count_page()
       put(key, now + DAY, string.sub(page, from) .. pack('<c7c4I4', mark, digest, floor(now / 1000000)))
     elseif not is_skipped and action == REVOKE and at then
-      put(key, now + DAY, string.sub(page, 1, at - 1) .. string.sub(page, at + ID_BYTES))
+      -- The record keeps its time, by which the tally knows the page.
+      local without_mark = string.sub(page, 1, at - 1) .. string.rep('\0', #mark) .. string.sub(page, at + #mark)
+      put(key, issued_at(#page - ID_BYTES + 1) + DAY, without_mark)
     end
   end
 end

@@ -260,7 +260,8 @@ impl SessionKeys {
     }
 
     pub fn contains(&self, time_range: TimeRange, buckets: &[BucketId]) -> ScriptCall {
-        let keys = buckets.iter().map(|id| self.bucket(id)).chain([self.receipt_tally()]);
+        let keys =
+            buckets.iter().map(|id| self.bucket(id)).chain([self.receipt_tally(), self.report_id_tally()]);
         self.call_on_keys(time_range, keys.collect(), Vec::new())
     }
 

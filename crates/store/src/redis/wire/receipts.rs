@@ -88,6 +88,7 @@ impl ReceiptSteps {
         let Some(pages) = self.limits.map(ReceiptLimits::pages_of_report_ids) else { return };
         let numbers = self.lasting.iter().map(|step| page_selector(self.ids[*step]) % pages);
         keys.extend(numbers.map(|number| Key::from(format!("{}idsday{pages}:{number}", session.prefix))));
+        keys.extend((!self.lasting.is_empty()).then(|| session.report_id_tally()));
     }
 
     pub fn into_arg(mut self) -> Vec<u8> {
@@ -110,6 +111,11 @@ impl SessionKeys {
     /// See `tally.lua`.
     pub(super) fn receipt_tally(&self) -> Key {
         Key::from(format!("{}ids", self.prefix))
+    }
+
+    /// See `report_ids.lua`.
+    pub(super) fn report_id_tally(&self) -> Key {
+        Key::from(format!("{}idsday", self.prefix))
     }
 
     /// A call of `receipt_room.lua`.
