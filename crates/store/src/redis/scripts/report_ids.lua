@@ -22,14 +22,22 @@ if step_count > 0 and #ARGV[7] > HEAD_BYTES + step_count * STEP_BYTES then
     return unpack_at('<I4', page, place + 11) * 1000000
   end
 
-  -- Counts the current page from now on, so that it is not taken for a bucket.
-  local function count_page()
+  -- Replaces the current page. It lasts as long as its newest record, and counts in the tally until then.
+  ---@param records string
+  local function write_page(records)
     local tally_key = keys[last_count + 1] .. 'day'
     local own_tally = load_tally(call('GET', tally_key), DAY)
     if #page > 0 then
       own_tally.add(issued_at(#page - ID_BYTES + 1), 0, -1)
     end
-    own_tally.add(now, 0, 1)
+    page = records
+    local newest = #page > 0 and issued_at(#page - ID_BYTES + 1) or now - DAY
+    if now < newest + DAY then
+      own_tally.add(newest, 0, 1)
+      put(key, newest + DAY, page)
+    else
+      call('DEL', key)
+    end
     own_tally.save(tally_key)
   end
 
@@ -64,12 +72,9 @@ if step_count > 0 and #ARGV[7] > HEAD_BYTES + step_count * STEP_BYTES then
       while from < #page and issued_at(from) + DAY <= now do
         from = from + ID_BYTES
       end
-      count_page()
-      put(key, now + DAY, string.sub(page, from) .. pack('<c7c4I4', mark, digest, floor(now / 1000000)))
+      write_page(string.sub(page, from) .. pack('<c7c4I4', mark, digest, floor(now / 1000000)))
     elseif not is_skipped and action == REVOKE and at then
-      -- The record keeps its time, by which the tally knows the page.
-      local without_mark = string.sub(page, 1, at - 1) .. string.rep('\0', #mark) .. string.sub(page, at + #mark)
-      put(key, issued_at(#page - ID_BYTES + 1) + DAY, without_mark)
+      write_page(string.sub(page, 1, at - 1) .. string.sub(page, at + ID_BYTES))
     end
   end
 end
