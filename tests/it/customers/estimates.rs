@@ -139,8 +139,10 @@ async fn a_long_call_keeps_its_row_open_and_a_later_settlement_goes_into_the_run
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn a_lapse_frees_a_split_budget_and_outlives_a_kill_and_a_loss_of_data() {
-    let split = "name: split, limit: { quota: 1000, per: year }, usage: { keep: 40d }, mode: split";
-    let (mut redis, mut member) = start_with(split).await;
+    let split = "policies:
+  - { name: split, domain: llm, match: [{ key: customer }], customer_key: customer, cost: tokens, mode: split,
+      limit: { quota: 1000, per: year }, usage: { keep: 40d } }";
+    let (mut redis, mut member) = alone_at("2041-03-01T12:00Z", split).await;
     let api = member.api();
     open(&api, 800, "first").await;
     has_rows(&member, "split", &[[800, 800, 0]]).await;
