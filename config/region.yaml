@@ -123,13 +123,15 @@ receipts:
   ttl: 15m
   memory_mib: 256
 
-# The rate limit headers of responses: RateLimit, X-RateLimit, all or none.
+# The rate limit headers of responses: RateLimit, X-RateLimit, RateLimit-Limit, a list of these, all or none.
 limit_headers:
-  http: all
+  http: [RateLimit, X-RateLimit]
   # Use RateLimit or none with Envoy's `enable_x_ratelimit_headers`, to avoid duplicates.
-  grpc: all
+  grpc: [RateLimit, X-RateLimit]
   # X-RateLimit-* describe the first of these policies that a request matches, or else its tightest limit.
   x_ratelimit_of: []
+  # X-RateLimit-Reset and RateLimit-Reset: seconds from now, or epoch for a Unix time.
+  reset: seconds
 
 # Descriptor keys whose values appear only as keyed hashes. The same in every region.
 redact: []

@@ -34,7 +34,8 @@ async fn of_all_listeners(daemon: &Daemon, cost: i64) -> [Headers; 3] {
     let added: Headers =
         grpc.response_headers_to_add.into_iter().map(|header| (header.key, header.value)).collect();
     // Envoy can make headers of a status that has a limit.
-    assert_eq!(grpc.statuses[0].current_limit.is_some(), added.contains_key("ratelimit"), "{added:?}");
+    let is_counted = added.keys().any(|name| name.ends_with("-remaining"));
+    assert_eq!(grpc.statuses[0].current_limit.is_some(), is_counted, "{added:?}");
     [of_http(&check), of_http(&forwarded), added]
 }
 
@@ -84,4 +85,35 @@ async fn x_ratelimit_stays_with_the_chosen_policy() {
     assert!(denied["x-ratelimit-remaining"] == "999988" && denied.contains_key("retry-after"), "{denied:?}");
     let other = daemon.api().check("strict", &[("customer", "a")], 1).await;
     assert_eq!(other.must_have("x-ratelimit-limit"), "900");
+}
+
+#[tokio::test]
+async fn the_older_family_is_sent_only_if_chosen() {
+    let (_redis, daemon) = region("").await;
+    for headers in of_all_listeners(&daemon, 1).await {
+        assert!(!headers.contains_key("ratelimit-limit"), "{headers:?}");
+    }
+    let (_redis, daemon) =
+        region("limit_headers: { http: RateLimit-Limit, grpc: [RateLimit-Limit] }\n").await;
+    for (headers, left) in of_all_listeners(&daemon, 1).await.iter().zip(["19", "18", "17"]) {
+        let names = Vec::from_iter(headers.keys());
+        assert_eq!(names, ["ratelimit-limit", "ratelimit-remaining", "ratelimit-reset"]);
+        assert_eq!([&headers["ratelimit-limit"], &headers["ratelimit-remaining"]], ["20", left]);
+        assert!((1..=86_400).contains(&headers["ratelimit-reset"].parse::<u64>().unwrap()), "{headers:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_reset_since_the_epoch_is_the_end_of_the_window() {
+    let chosen = "limit_headers: { http: all, grpc: all, reset: epoch, x_ratelimit_of: [month] }\n";
+    let (_redis, daemon) = region(chosen).await;
+    let now = jiff::Timestamp::now().in_tz("UTC").unwrap();
+    let new_year = jiff::civil::date(now.year() + 1, 1, 1).in_tz("UTC").unwrap();
+    let end = new_year.timestamp().as_second().to_string();
+    for headers in of_all_listeners(&daemon, 1).await {
+        assert_eq!([&headers["x-ratelimit-reset"], &headers["ratelimit-reset"]], [&end; 2]);
+    }
+    let denied = of_http(&daemon.api().check("api", &[("customer", "a")], 18).await);
+    assert!(denied["retry-after"].parse::<u64>().unwrap() <= 86_400, "it stays relative: {denied:?}");
+    assert!(denied["ratelimit"].contains(&format!(";t={};", denied["retry-after"])), "{denied:?}");
 }

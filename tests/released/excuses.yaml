@@ -27,3 +27,6 @@
 - reason: The release was wrong. A customer's history lacked the import that had registered it.
   answers:
     - "customer-suspend: stdout.history"
+- reason: The meaning stays. `limit_headers` takes another family, and lists.
+  answers:
+    - "region-schema: stdout.properties.limit_headers.properties.*.enum*"

@@ -5,7 +5,7 @@ import type { Decision } from "./client.js";
 export const PROBLEM_TYPE = "application/problem+json";
 
 /** The headers that describe one limit together. */
-const TIGHTEST = ["x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset"];
+const TIGHTEST = ["limit", "remaining", "reset"].flatMap((name) => [`x-ratelimit-${name}`, `ratelimit-${name}`]);
 
 /** What end users are told, by the reason of a denial. The first that applies counts. */
 const DENIALS = [
@@ -35,14 +35,15 @@ export function tightestHeaders(request: object, decision: Decision): Record<str
 
 function isTighter(one: Decision, other: Decision): boolean {
   if (one.allowed !== other.allowed) return other.allowed;
-  const reset = ({ headers }: Decision): number => Number(headers["x-ratelimit-reset"]);
+  const reset = ({ headers }: Decision): number => Number(headers["x-ratelimit-reset"] ?? headers["ratelimit-reset"]);
   return left(one) === left(other) ? reset(one) > reset(other) : left(one) < left(other);
 }
 
 /** While Redis is away, it may be unknown. */
 function left({ headers, limits }: Decision): number {
   const known = limits.filter(({ reason }) => reason !== "store_unavailable");
-  return Number(headers["x-ratelimit-remaining"] ?? Math.min(...known.map(({ remaining }) => remaining ?? Infinity)));
+  const told = headers["x-ratelimit-remaining"] ?? headers["ratelimit-remaining"];
+  return Number(told ?? Math.min(...known.map(({ remaining }) => remaining ?? Infinity)));
 }
 
 /** A denial's body. It is for end users, so it names no region or cause, and only a policy that has `explain`. */

@@ -4,7 +4,7 @@ use super::gateway::{Gateway, RatelimitOptions};
 use super::secrets::Secret;
 use super::url::{PeerUrl, RedisUrl};
 use quorate_quota::policy::{RegionName, STANDBY_SUFFIX};
-use quorate_quota::verdict::{HeaderChoice, HeaderFamilies};
+use quorate_quota::verdict::{HeaderChoice, HeaderFamilies, ResetFormat};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -345,13 +345,14 @@ pub struct LimitHeaders {
     pub grpc: HeaderFamilies,
     /// The policies that `X-RateLimit-*` describe in place of the tightest: the first that a request matches.
     pub x_ratelimit_of: Arc<[Arc<str>]>,
+    pub reset: ResetFormat,
 }
 
 impl LimitHeaders {
     /// For HTTP, and for gRPC.
     #[must_use]
     pub fn choices(&self) -> [HeaderChoice; 2] {
-        let choice = |families| HeaderChoice { families, x_ratelimit_of: Arc::clone(&self.x_ratelimit_of) };
+        let choice = |families| HeaderChoice { families, x_ratelimit_of: Arc::clone(&self.x_ratelimit_of), reset: self.reset };
         [self.http, self.grpc].map(choice)
     }
 }

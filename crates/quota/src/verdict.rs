@@ -6,7 +6,7 @@ mod per_limit;
 mod reported;
 
 pub use explanation::Explanation;
-pub use headers::{HeaderChoice, HeaderFamilies, HeaderFields};
+pub use headers::{HeaderChoice, HeaderFamilies, HeaderFields, ResetFormat};
 pub use per_limit::{LimitVerdict, Payment, RETRY_HINT, Reason};
 pub use reported::{ReportedLimit, ReportedQuota};
 
@@ -144,20 +144,11 @@ impl Verdict {
         self.binding().filter(|l| !l.unlimited).map(HeaderFields::new)
     }
 
-    /// The same, but `X-RateLimit-*` describe the first of these `policies` that limits the request.
-    #[must_use]
-    pub fn header_fields_of(&self, policies: &[Arc<str>]) -> Option<HeaderFields> {
-        // Several descriptors may match one policy.
-        let tightest_of = |name: &Arc<str>| {
-            let named = self.limits.iter().enumerate().filter(|(_, limit)| limit.policy == *name);
-            let limits = named.filter_map(|(at, _)| self.in_use_for(at)).filter(|limit| !limit.unlimited);
-            limits.reduce(|most, next| if next.binds_more_than(most) { next } else { most })
-        };
-        let mut fields = self.header_fields()?;
-        if let Some(chosen) = policies.iter().find_map(tightest_of) {
-            fields.describe_informally(chosen);
-        }
-        Some(fields)
+    /// The most restrictive limit of one `policy`, which several descriptors may match.
+    fn tightest_of(&self, policy: &Arc<str>) -> Option<&LimitVerdict> {
+        let named = self.limits.iter().enumerate().filter(|(_, limit)| limit.policy == *policy);
+        let limits = named.filter_map(|(at, _)| self.in_use_for(at)).filter(|limit| !limit.unlimited);
+        limits.reduce(|most, next| if next.binds_more_than(most) { next } else { most })
     }
 
     /// The limit with this index. If it shares a cost and is not in use, the one that is: the credit behind a

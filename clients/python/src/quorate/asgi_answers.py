@@ -10,7 +10,7 @@ from .protocol import Decision, Json, why_denied
 #: The headers that may be repeated.
 LISTS = (b"ratelimit", b"ratelimit-policy")
 #: The headers that describe one limit together.
-TIGHTEST = "x-ratelimit-"
+TIGHTEST = ("x-ratelimit-", "ratelimit-limit", "ratelimit-remaining", "ratelimit-reset")
 
 
 def problem(scope: Scope, decision: Decision) -> App:
@@ -46,8 +46,9 @@ def with_limits(start: Message, decision: Decision, decisions: list[Decision]) -
 
 def _room(decision: Decision) -> tuple[bool, float, int]:
     """A denial has the least. While Redis is away, what is left may be unknown."""
-    left = _number(decision, "x-ratelimit-remaining")
-    return decision.allowed, math.inf if left is None else left, -(_number(decision, "x-ratelimit-reset") or 0)
+    family = "x-ratelimit" if "x-ratelimit-limit" in decision.headers else "ratelimit"
+    left = _number(decision, f"{family}-remaining")
+    return decision.allowed, math.inf if left is None else left, -(_number(decision, f"{family}-reset") or 0)
 
 
 def _number(decision: Decision, header: str) -> int | None:

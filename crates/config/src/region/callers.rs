@@ -4,8 +4,8 @@ use crate::decode::{self, Mapping, ValueError, choice};
 use crate::error::Diagnostics;
 use crate::policies::policy_name;
 use crate::settings::{CallerLimits, LimitHeaders, Receipts};
-use crate::yaml::YamlNode;
-use quorate_quota::verdict::HeaderFamilies;
+use crate::yaml::{Value, YamlNode};
+use quorate_quota::verdict::{HeaderFamilies, ResetFormat};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +24,15 @@ const RECEIPTS: &[&str] = &["ttl", "memory_mib"];
 /// A receipt must outlast the retries of its request.
 const RECEIPT_TTL_MIN: Duration = Duration::from_secs(60);
 const RECEIPT_TTL_MAX: Duration = Duration::from_secs(86_400);
-const LIMIT_HEADERS: &[&str] = &["http", "grpc", "x_ratelimit_of"];
+const LIMIT_HEADERS: &[&str] = &["http", "grpc", "x_ratelimit_of", "reset"];
+const FAMILIES: [(&str, HeaderFamilies); 5] = [
+    ("all", HeaderFamilies::ALL),
+    ("RateLimit", HeaderFamilies { ratelimit: true, ..HeaderFamilies::NONE }),
+    ("X-RateLimit", HeaderFamilies { x_ratelimit: true, ..HeaderFamilies::NONE }),
+    ("RateLimit-Limit", HeaderFamilies { ratelimit_limit: true, ..HeaderFamilies::NONE }),
+    ("none", HeaderFamilies::NONE),
+];
+const RESETS: [(&str, ResetFormat); 2] = [("seconds", ResetFormat::Seconds), ("epoch", ResetFormat::Epoch)];
 /// Each answer searches the list.
 const HEADER_POLICIES_MAX: usize = 64;
 
@@ -73,19 +81,22 @@ pub(super) fn receipts(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Re
 pub(super) fn limit_headers(top: &Mapping<'_>, errors: &mut Diagnostics) -> Option<LimitHeaders> {
     let Some(node) = top.get("limit_headers") else { return Some(LimitHeaders::default()) };
     let fields = Mapping::of(node, "limit_headers", LIMIT_HEADERS, errors)?;
-    let families = |ratelimit, x_ratelimit| HeaderFamilies { ratelimit, x_ratelimit };
-    let choices = [
-        ("all", families(true, true)),
-        ("RateLimit", families(true, false)),
-        ("X-RateLimit", families(false, true)),
-        ("none", families(false, false)),
-    ];
-    let mut read =
-        |key| fields.read_or(key, HeaderFamilies::default(), errors, |text| choice(text, &choices));
-    let (http, grpc) = (read("http"), read("grpc"));
+    let (http, grpc) = (families(&fields, "http", errors), families(&fields, "grpc", errors));
+    let reset = fields.read_or("reset", ResetFormat::default(), errors, |text| choice(text, &RESETS));
     let x_ratelimit_of =
         fields.get("x_ratelimit_of").map_or(Some(Arc::default()), |list| policy_names(list, errors));
-    Some(LimitHeaders { http: http?, grpc: grpc?, x_ratelimit_of: x_ratelimit_of? })
+    Some(LimitHeaders { http: http?, grpc: grpc?, x_ratelimit_of: x_ratelimit_of?, reset: reset? })
+}
+
+/// Reads one family of headers, or a list of them.
+fn families(fields: &Mapping<'_>, key: &str, errors: &mut Diagnostics) -> Option<HeaderFamilies> {
+    let parse = |text: &str| choice(text, &FAMILIES);
+    let Some(Value::List(items)) = fields.get(key).map(|node| &node.value) else {
+        return fields.read_or(key, HeaderFamilies::default(), errors, parse);
+    };
+    let name = format!("limit_headers.{key}");
+    let each: Vec<_> = items.iter().map(|item| decode::read(item, &name, errors, parse)).collect();
+    each.into_iter().try_fold(HeaderFamilies::NONE, |all, one| Some(all.with(one?)))
 }
 
 fn policy_names(list: &YamlNode, errors: &mut Diagnostics) -> Option<Arc<[Arc<str>]>> {

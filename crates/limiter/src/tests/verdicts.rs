@@ -282,6 +282,26 @@ fn the_reset_of_a_denial_that_a_fault_has_caused_is_its_retry() {
 }
 
 #[test]
+fn a_reset_since_the_epoch_is_never_early_and_exact_for_a_window() {
+    let choice = HeaderChoice { reset: ResetFormat::Epoch, ..HeaderChoice::default() };
+    let reset = |limit: LimitVerdict| {
+        let fields = choice.fields(&Verdict::new(vec![limit], 1, true), || Micros::millis(1_000_300));
+        fields.unwrap().remaining_and_reset.unwrap().1
+    };
+    let p = policy("p", limit(1, Unit::Second, 1));
+    let after = |ms| LimitVerdict { reset: Micros::millis(ms), ..verdict_for(&p, 0, 1, 1) };
+    assert_eq!([0, 700, 701].map(after).map(reset), [1_001, 1_001, 1_002]);
+    let ending = |ms| LimitVerdict {
+        window: Some(Micros::seconds(60)),
+        until_full: Some(Micros::millis(ms)),
+        ..after(ms)
+    };
+    assert_eq!([19_600, 19_700, 19_800].map(ending).map(reset), [1_020; 3]);
+    let denied = LimitVerdict { allowed: false, retry_after: Some(Micros::millis(1)), ..ending(1) };
+    assert_eq!(reset(denied), 1_001, "a denial's reset is in the future");
+}
+
+#[test]
 fn shadow_policies_never_deny() {
     let bucket = limit(1, Unit::Second, 1);
     let p = Policy { shadow: true, ..policy("p", bucket) };

@@ -1,5 +1,6 @@
 //! The names and formats of all rate limit header fields, in one place because their draft still changes.
 
+use super::Verdict;
 use super::per_limit::{LimitVerdict, Reason};
 use crate::amount::Micros;
 use crate::limit::Period;
@@ -13,20 +14,67 @@ pub struct HeaderFamilies {
     pub ratelimit: bool,
     /// [`HeaderFields::X_LIMIT`], [`HeaderFields::X_REMAINING`] and [`HeaderFields::X_RESET`].
     pub x_ratelimit: bool,
+    /// [`HeaderFields::LIMIT`], [`HeaderFields::REMAINING`] and [`HeaderFields::RESET`].
+    pub ratelimit_limit: bool,
+}
+
+impl HeaderFamilies {
+    pub const NONE: Self = Self { ratelimit: false, x_ratelimit: false, ratelimit_limit: false };
+    pub const ALL: Self = Self { ratelimit: true, x_ratelimit: true, ratelimit_limit: true };
+
+    /// The families of both.
+    #[must_use]
+    pub const fn with(self, other: Self) -> Self {
+        Self {
+            ratelimit: self.ratelimit || other.ratelimit,
+            x_ratelimit: self.x_ratelimit || other.x_ratelimit,
+            ratelimit_limit: self.ratelimit_limit || other.ratelimit_limit,
+        }
+    }
 }
 
 impl Default for HeaderFamilies {
     fn default() -> Self {
-        Self { ratelimit: true, x_ratelimit: true }
+        Self { ratelimit_limit: false, ..Self::ALL }
     }
+}
+
+/// How [`HeaderFields::X_RESET`] and [`HeaderFields::RESET`] state their time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ResetFormat {
+    /// Seconds from now.
+    #[default]
+    Seconds,
+    /// Seconds since the Unix epoch.
+    Epoch,
 }
 
 /// What a listener's answers say in their header fields.
 #[derive(Clone, Debug, Default)]
 pub struct HeaderChoice {
     pub families: HeaderFamilies,
-    /// See [`Verdict::header_fields_of`](super::Verdict::header_fields_of).
+    /// The fields with a single number describe the first of these policies that limits the request, in
+    /// place of its most restrictive limit.
     pub x_ratelimit_of: Arc<[Arc<str>]>,
+    pub reset: ResetFormat,
+}
+
+impl HeaderChoice {
+    /// The fields of a `verdict`, or `None` if no policy with a limit matched. `wall` reads the time since
+    /// the Unix epoch.
+    #[must_use]
+    pub fn fields(&self, verdict: &Verdict, wall: fn() -> Micros) -> Option<HeaderFields> {
+        let binding = verdict.binding().filter(|limit| !limit.unlimited)?;
+        let mut fields = HeaderFields::new(binding);
+        let chosen = self.x_ratelimit_of.iter().find_map(|policy| verdict.tightest_of(policy));
+        if let Some(chosen) = chosen {
+            (fields.limit, fields.remaining_and_reset) = (chosen.limit, remaining_and_reset(chosen));
+        }
+        if let (ResetFormat::Epoch, Some((_, reset))) = (self.reset, &mut fields.remaining_and_reset) {
+            *reset = reset_at(chosen.unwrap_or(binding), wall());
+        }
+        Some(fields)
+    }
 }
 
 /// The header fields that report the most restrictive limit.
@@ -39,7 +87,8 @@ pub struct HeaderChoice {
 /// Draft 12 calls the same two numbers `a` and `w`. They follow, and a client of draft 10 takes them for
 /// comments.
 ///
-/// `X-RateLimit-*` are the older, informal fields. `Retry-After` follows RFC 9110, section 10.2.3.
+/// `X-RateLimit-*` are the older, informal fields. `RateLimit-Limit`, `-Remaining` and `-Reset` have the same
+/// values, under the names of the early drafts. `Retry-After` follows RFC 9110, section 10.2.3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeaderFields {
     /// [`Self::POLICY`].
@@ -64,8 +113,14 @@ impl HeaderFields {
     pub const X_LIMIT: &'static str = "x-ratelimit-limit";
     /// The remaining whole tokens.
     pub const X_REMAINING: &'static str = "x-ratelimit-remaining";
-    /// Seconds until more tokens are available.
+    /// When more tokens are available, in the chosen [`ResetFormat`].
     pub const X_RESET: &'static str = "x-ratelimit-reset";
+    /// Like [`Self::X_LIMIT`].
+    pub const LIMIT: &'static str = "ratelimit-limit";
+    /// Like [`Self::X_REMAINING`].
+    pub const REMAINING: &'static str = "ratelimit-remaining";
+    /// Like [`Self::X_RESET`].
+    pub const RESET: &'static str = "ratelimit-reset";
     /// Seconds until the same request can succeed.
     pub const RETRY_AFTER: &'static str = "retry-after";
 
@@ -103,15 +158,26 @@ impl HeaderFields {
         let retry_after = limit.retry_after.map(|t| whole_seconds(t).max(1));
         Self { policy, state, limit: limit.limit, remaining_and_reset, retry_after }
     }
-
-    /// Makes the `X-RateLimit-*` fields describe another `limit`.
-    pub(super) fn describe_informally(&mut self, limit: &LimitVerdict) {
-        (self.limit, self.remaining_and_reset) = (limit.limit, remaining_and_reset(limit));
-    }
 }
 
 fn remaining_and_reset(limit: &LimitVerdict) -> Option<(u64, u64)> {
-    let reset = match limit.retry_after {
+    // A denial with a reset of 0 seconds would invite an immediate retry.
+    let seconds = whole_seconds(until_reset(limit)).max(u64::from(!limit.allowed));
+    (!limit.is_count_unknown).then_some((limit.remaining, seconds))
+}
+
+/// The reset in seconds since the Unix epoch. That of a denial is always after `now`.
+fn reset_at(limit: &LimitVerdict, now: Micros) -> u64 {
+    let reset = until_reset(limit);
+    // A window ends on a whole second. Rounding up would add one whenever `now` was read a little later.
+    let is_window_end = limit.window.is_some() && limit.until_full == Some(reset);
+    let slack = if is_window_end { Micros::millis(500) } else { Micros::ZERO };
+    let soonest = if limit.allowed { Micros::ZERO } else { now + Micros(1) };
+    whole_seconds((now + reset - slack).max(soonest))
+}
+
+fn until_reset(limit: &LimitVerdict) -> Micros {
+    match limit.retry_after {
         // A large cost may fit only long after the next token has come.
         Some(retry) if limit.reason == Reason::OverLimit && limit.reset.is_positive() => {
             retry.min(limit.reset)
@@ -119,9 +185,7 @@ fn remaining_and_reset(limit: &LimitVerdict) -> Option<(u64, u64)> {
         // `Retry-After` must not come before the reset, and a fault may end long before the window does.
         Some(retry) => retry,
         None => limit.reset,
-    };
-    // A denial with a reset of 0 seconds would invite an immediate retry.
-    (!limit.is_count_unknown).then(|| (limit.remaining, whole_seconds(reset).max(u64::from(!limit.allowed))))
+    }
 }
 
 fn whole_seconds(time: Micros) -> u64 {

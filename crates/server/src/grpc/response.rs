@@ -133,7 +133,7 @@ fn headers(out: &mut Vec<u8>, verdict: &Verdict, choice: &HeaderChoice) {
             text(out, 2, value);
         });
     };
-    if let Some(fields) = verdict.header_fields_of(&choice.x_ratelimit_of) {
+    if let Some(fields) = choice.fields(verdict, quorate_clock::wall) {
         let mut digits = itoa::Buffer::new();
         if choice.families.ratelimit {
             header(HeaderFields::POLICY, &fields.policy);
@@ -141,12 +141,18 @@ fn headers(out: &mut Vec<u8>, verdict: &Verdict, choice: &HeaderChoice) {
                 header(HeaderFields::STATE, state);
             }
         }
-        if choice.families.x_ratelimit {
-            header(HeaderFields::X_LIMIT, digits.format(fields.limit));
-            if let Some((remaining, reset)) = fields.remaining_and_reset {
-                header(HeaderFields::X_REMAINING, digits.format(remaining));
-                header(HeaderFields::X_RESET, digits.format(reset));
+        let mut numbers = |limit, remaining, reset| {
+            header(limit, digits.format(fields.limit));
+            if let Some((left, seconds)) = fields.remaining_and_reset {
+                header(remaining, digits.format(left));
+                header(reset, digits.format(seconds));
             }
+        };
+        if choice.families.x_ratelimit {
+            numbers(HeaderFields::X_LIMIT, HeaderFields::X_REMAINING, HeaderFields::X_RESET);
+        }
+        if choice.families.ratelimit_limit {
+            numbers(HeaderFields::LIMIT, HeaderFields::REMAINING, HeaderFields::RESET);
         }
         if let Some(seconds) = fields.retry_after {
             header(HeaderFields::RETRY_AFTER, digits.format(seconds));
@@ -318,7 +324,7 @@ mod tests {
     fn only_configured_headers_are_sent() {
         let verdict = Verdict::new(vec![limit("a", 0, false)], 1, true);
         let sent = |ratelimit, x_ratelimit| -> Vec<String> {
-            let families = HeaderFamilies { ratelimit, x_ratelimit };
+            let families = HeaderFamilies { ratelimit, x_ratelimit, ..HeaderFamilies::NONE };
             let bytes = encode(&verdict, 1, &HeaderChoice { families, ..HeaderChoice::default() });
             let read = RateLimitResponse::decode(&bytes[PREFIX..]).unwrap();
             read.response_headers_to_add.into_iter().map(|header| header.key).collect()

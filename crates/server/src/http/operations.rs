@@ -15,7 +15,7 @@ const NO_DECISION: &str = "No decision: the region is starting, or its Redis did
 const ID_IN_USE: (u16, &str) = (409, "The id belongs to another request, or is too old to be repeated.");
 const NO_HANDLE: (u16, &str) = (404, "The handle has expired, was released, or is another region's.");
 const SEND_AGAIN: (u16, &str) = (503, "The outcome is unknown. Send the request again.");
-const LIMIT_HEADERS: [((&str, &str), &str); 5] = [
+const LIMIT_HEADERS: [((&str, &str), &str); 8] = [
     (("RateLimit-Policy", "string"), "The tightest limit and its window in seconds."),
     (
         ("RateLimit", "string"),
@@ -23,7 +23,10 @@ const LIMIT_HEADERS: [((&str, &str), &str); 5] = [
     ),
     (("X-RateLimit-Limit", "integer"), "The tightest limit, or the one that the region has chosen."),
     (("X-RateLimit-Remaining", "integer"), "What is left of it. Absent if that is unknown."),
-    (("X-RateLimit-Reset", "integer"), "The seconds until there is more. Absent if that is unknown."),
+    (("X-RateLimit-Reset", "integer"), "The seconds until there is more, or since the epoch if the region chooses. Absent if that is unknown."),
+    (("RateLimit-Limit", "integer"), "Like `X-RateLimit-Limit`, if the region chooses this family."),
+    (("RateLimit-Remaining", "integer"), "Like `X-RateLimit-Remaining`."),
+    (("RateLimit-Reset", "integer"), "Like `X-RateLimit-Reset`."),
 ];
 
 pub static DOCUMENT: LazyLock<String> = LazyLock::new(|| {

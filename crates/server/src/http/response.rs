@@ -84,7 +84,7 @@ pub fn verdict_head(verdict: &Verdict, choice: &HeaderChoice) -> Response<Full<B
         StatusCode::from_u16(verdict.status().code()).unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
     let headers = response.headers_mut();
     headers.reserve(6);
-    if let Some(fields) = verdict.header_fields_of(&choice.x_ratelimit_of) {
+    if let Some(fields) = choice.fields(verdict, quorate_clock::wall) {
         // All values share one allocation.
         let state_length = fields.state.as_ref().map_or(0, String::len);
         let mut values = BytesMut::with_capacity(fields.policy.len() + state_length + 4 * u64::MAX_STR_LEN);
@@ -106,6 +106,13 @@ pub fn verdict_head(verdict: &Verdict, choice: &HeaderChoice) -> Response<Full<B
             if let Some((remaining, reset)) = fields.remaining_and_reset {
                 number(const { HeaderName::from_static(HeaderFields::X_REMAINING) }, remaining);
                 number(const { HeaderName::from_static(HeaderFields::X_RESET) }, reset);
+            }
+        }
+        if choice.families.ratelimit_limit {
+            number(const { HeaderName::from_static(HeaderFields::LIMIT) }, fields.limit);
+            if let Some((remaining, reset)) = fields.remaining_and_reset {
+                number(const { HeaderName::from_static(HeaderFields::REMAINING) }, remaining);
+                number(const { HeaderName::from_static(HeaderFields::RESET) }, reset);
             }
         }
         if let Some(seconds) = fields.retry_after {

@@ -45,7 +45,7 @@ async fn an_allowed_request_gets_headers_and_a_verdict() {
 /// Each family can be turned off; `Retry-After` is always sent.
 #[tokio::test]
 async fn only_configured_headers_are_sent() {
-    let families = |ratelimit, x_ratelimit| HeaderFamilies { ratelimit, x_ratelimit };
+    let families = |ratelimit, x_ratelimit| HeaderFamilies { ratelimit, x_ratelimit, ..HeaderFamilies::NONE };
     let cases: [(HeaderFamilies, &[&str]); 3] = [
         (families(true, false), &["ratelimit", "ratelimit-policy", "retry-after"]),
         (
