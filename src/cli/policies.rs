@@ -131,7 +131,7 @@ pub(super) fn as_json(yaml: &str) -> anyhow::Result<Value> {
     file.get("policies").cloned().context("the policies in force are no policy file")
 }
 
-/// Compares the parsed policies, so formatting does not matter, and prints those that only one side has.
+/// Compares the parsed policies, whatever their format and order, and prints those that only one side has.
 async fn diff(
     admin: &client::AdminArgs,
     in_force: &str,
@@ -155,26 +155,33 @@ async fn diff(
     }
     let removed: Vec<&String> = old.iter().filter(|policy| !new.contains(policy)).collect();
     let added: Vec<&String> = new.iter().filter(|policy| !old.contains(policy)).collect();
+    let is_same = removed.is_empty() && added.is_empty();
     let preview = if added.is_empty() { Ok(Default::default()) } else { change::preview(admin, text).await };
     if json {
-        let mut answer = json!({ "same": old == new, "only_in_force": removed, "only_in_file": added });
+        let mut answer = json!({ "same": is_same, "only_in_force": removed, "only_in_file": added });
         if let Some(preview) = preview.as_ref().ok().filter(|preview| !preview.withheld.is_empty()) {
             answer["withheld"] = json!(preview.withheld);
         }
         if let Some(preview) = preview.as_ref().ok().filter(|preview| !preview.layout_changes.is_empty()) {
             answer["layout_changes"] = json!(preview.layout_changes);
         }
+        if let Some(preview) = preview.as_ref().ok().filter(|preview| !preview.changes.is_empty()) {
+            answer["changes"] = json!(preview.changes);
+        }
         outln!("{answer:#}");
     } else {
         removed.iter().for_each(|removed| outln!("- {removed}"));
         added.iter().for_each(|added| outln!("+ {added}"));
+        preview.iter().flat_map(change::effects).for_each(|line| outln!("{line}"));
     }
     match preview {
         Ok(preview) => {
             preview.withheld.iter().for_each(|withheld| errln!("warning: {withheld}"));
             preview.layout_changes.iter().for_each(|change| errln!("warning: {change}"));
         }
-        Err(error) => errln!("note: cannot tell whether this would withhold part of a quota: {error:#}"),
+        Err(error) => errln!(
+            "note: cannot tell whom this would deny, or whether it would withhold part of a quota: {error:#}"
+        ),
     }
-    Ok(ExitCode::from(if old == new { 0 } else { EXIT_NO }))
+    Ok(ExitCode::from(if is_same { 0 } else { EXIT_NO }))
 }

@@ -9,6 +9,7 @@ mod differences;
 mod erasure;
 mod fail_open;
 mod history;
+mod impact;
 mod known;
 mod money;
 mod own_limits;

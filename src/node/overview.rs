@@ -3,6 +3,7 @@
 //! It only informs operators. No decision or lease depends on it.
 
 mod decisions;
+pub mod demand;
 pub mod event_file;
 pub mod history;
 pub mod journal;
@@ -40,6 +41,7 @@ pub struct OverviewData {
     pub history: History,
     pub journal: EventLog,
     pub rates: report::SmoothedRates,
+    pub demand: demand::RecentDemand,
 }
 
 impl Overview {
@@ -60,6 +62,12 @@ impl Overview {
         let mut events: Vec<Event> = data.journal.events().rev().take(most).cloned().collect();
         events.reverse();
         (events, data.history.state())
+    }
+
+    /// What the busiest buckets of these `policies` have lately asked of this region.
+    pub fn demand(&self, policies: &[String]) -> demand::RegionDemand {
+        let data = self.data();
+        data.demand.of(policies, &data.descriptions)
     }
 
     /// The description of one of this region's busiest buckets; empty for any other bucket.

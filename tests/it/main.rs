@@ -6,6 +6,7 @@
 mod access;
 mod accidents;
 mod alone;
+mod applying;
 mod audit;
 mod backups;
 mod bench;

@@ -20,18 +20,18 @@ policies:
 ";
 
 /// Runs a command against a daemon, checks its exit code, and returns its output and its errors.
-async fn run(daemon: &Daemon, command: &str, code: i32) -> (String, String) {
+pub async fn run(daemon: &Daemon, command: &str, code: i32) -> (String, String) {
     let line = format!("{command} --admin {}", daemon.admin().url());
     let output = quorate(&line.split(' ').collect::<Vec<_>>()).await;
     assert_eq!(output.status.code(), Some(code), "{command}: {output:?}");
     [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("text")).into()
 }
 
-async fn json_of(daemon: &Daemon, command: &str) -> Value {
+pub async fn json_of(daemon: &Daemon, command: &str) -> Value {
     serde_json::from_str(&run(daemon, &format!("{command} --json"), 0).await.0).expect("one JSON document")
 }
 
-fn file(daemon: &Daemon, text: &str) -> String {
+pub fn file(daemon: &Daemon, text: &str) -> String {
     let path = daemon.config_file().with_file_name("next.yaml");
     std::fs::write(&path, text).expect("the file is written");
     path.display().to_string()

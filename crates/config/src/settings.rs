@@ -352,7 +352,11 @@ impl LimitHeaders {
     /// For HTTP, and for gRPC.
     #[must_use]
     pub fn choices(&self) -> [HeaderChoice; 2] {
-        let choice = |families| HeaderChoice { families, x_ratelimit_of: Arc::clone(&self.x_ratelimit_of), reset: self.reset };
+        let choice = |families| HeaderChoice {
+            families,
+            x_ratelimit_of: Arc::clone(&self.x_ratelimit_of),
+            reset: self.reset,
+        };
         [self.http, self.grpc].map(choice)
     }
 }

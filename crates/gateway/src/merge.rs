@@ -86,10 +86,12 @@ fn merge(
             // A first sighting is no change, so a new region with an old configuration rolls nothing back.
             let known = previous.and_then(|config| config.digests.get(&policy.name));
             let has_changed = known.is_some_and(|known| *known != digest(policy));
-            let is_backed = next.get(&*policy.name).map(|p| digest(p)).is_some_and(|in_force| {
+            let in_force = next.get(&*policy.name).map(|p| digest(p));
+            let is_backed = in_force.is_some_and(|in_force| {
                 all.iter().any(|config| config.digests.get(&policy.name) == Some(&in_force))
             });
-            if has_changed || !is_backed {
+            // Another region may have had this change first.
+            if (has_changed || !is_backed) && in_force != Some(digest(policy)) {
                 next.insert(&policy.name, policy);
             }
         }
@@ -171,6 +173,16 @@ mod tests {
         step(&mut recorded, 0, &[source(&[5])]);
         Arc::make_mut(&mut recorded.policies[0]).calendar = Some(Arc::default());
         assert!(!step(&mut recorded, 0, &[source(&[5])]));
+    }
+
+    #[test]
+    fn a_change_that_another_region_has_made_makes_no_version() {
+        let mut recorded = Recorded::default();
+        step(&mut recorded, 0, &[source(&[5])]);
+        step(&mut recorded, 1, &[source(&[5])]);
+        step(&mut recorded, 0, &[source(&[6])]);
+        Arc::make_mut(&mut recorded.policies[0]).calendar = Some(Arc::default());
+        assert_eq!(propose(&recorded, &"1".into(), &[source(&[6])]).unwrap().policies, None);
     }
 
     proptest! {

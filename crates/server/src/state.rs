@@ -13,6 +13,7 @@ mod erasure;
 mod fail_open;
 mod gateway;
 mod history;
+mod impact;
 mod layouts;
 mod money;
 mod sharing;
@@ -39,6 +40,7 @@ pub use erasure::CustomerErased;
 pub use fail_open::{FailOpenOrder, FailOpenState};
 pub use gateway::GatewayState;
 pub use history::{HistoryEntry, PolicyHistory, rfc3339};
+pub use impact::Impact;
 pub use layouts::LayoutChangeState;
 pub use money::MoneyState;
 pub use sharing::{PauseList, PauseState, TenantState};
@@ -299,10 +301,13 @@ impl State {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AppliedPolicies {
-    /// The new version; for a dry run, the version that the change would create.
+    /// The version that is now in force. For a dry run, always the one after that.
     pub version: u64,
     /// True if the policies were only checked.
     pub dry_run: bool,
+    /// True if these policies were in force already. Applying them makes no version.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
     /// The policies that differ.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<PolicyChangeState>,
@@ -374,6 +379,13 @@ pub struct PolicyChangeState {
     pub guaranteed_before: Option<String>,
     /// The new policy's [`PolicyState::guarantee`].
     pub guarantees_after: Option<String>,
+    /// The old limit for people to read, with the plans that differ; `None` if the policy is added.
+    pub limit_before: Option<String>,
+    /// The same of the new limit; `None` if the policy is removed.
+    pub limit_after: Option<String>,
+    /// Whom the new limit would deny. Only a dry run has it, if the limit or its requests change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub impact: Option<Impact>,
 }
 
 /// `GET /readyz`.

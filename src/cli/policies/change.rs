@@ -85,6 +85,9 @@ pub async fn run(
         Err(code) => return Ok(code),
     };
     outln!("{}", if args.json { serde_json::to_string(&done)? } else { summary(&done) });
+    if done.dry_run && !args.json {
+        effects(&done).iter().for_each(|line| outln!("{line}"));
+    }
     warn(&done);
     Ok(ExitCode::SUCCESS)
 }
@@ -112,6 +115,7 @@ fn is_interactive() -> bool {
 
 fn confirm(plan: &AppliedPolicies) -> anyhow::Result<bool> {
     errln!("{}", summary(plan));
+    effects(plan).iter().for_each(|line| errln!("{line}"));
     warn(plan);
     errln!("Apply this in every region? [y/N]");
     let mut answer = String::new();
@@ -185,6 +189,15 @@ pub fn names(all: &[String]) -> Option<String> {
 
 /// Summarizes the new version and its changes, so that an operator notices an accidental removal.
 fn summary(done: &AppliedPolicies) -> String {
+    if done.unchanged {
+        return match done.dry_run {
+            true => format!("would stay version {}; nothing is different", done.version.saturating_sub(1)),
+            false => format!(
+                "policies are in force: version {}; nothing is different, so nothing was changed",
+                done.version
+            ),
+        };
+    }
     let mut line = if done.dry_run { "would become" } else { "policies are in force:" }.to_owned();
     line.push_str(&format!(" version {}", done.version));
     let kinds = [("new", false, true), ("changed", true, true), ("removed", true, false)];
@@ -198,6 +211,23 @@ fn summary(done: &AppliedPolicies) -> String {
         line.push_str("; nothing is different");
     }
     line
+}
+
+/// For each policy of a dry run: its former and its new limit, and whom that would deny.
+pub fn effects(plan: &AppliedPolicies) -> Vec<String> {
+    let mut lines = Vec::new();
+    for change in &plan.changes {
+        let limits = match (&change.limit_before, &change.limit_after) {
+            (Some(before), Some(after)) if before == after => format!("stays {before}"),
+            (Some(before), Some(after)) => format!("{before} -> {after}"),
+            (None, Some(after)) => format!("no limit -> {after}"),
+            (Some(before), None) => format!("{before} -> no limit"),
+            (None, None) => continue,
+        };
+        lines.push(format!("  {}: {limits}", change.name));
+        lines.extend(change.impact.iter().map(|impact| format!("    {}", impact.text)));
+    }
+    lines
 }
 
 /// The daemon's reasons for refusing a file, one per line.
@@ -240,6 +270,8 @@ mod tests {
         assert!(all.ends_with("d and 2 more"), "{all}");
         let same = AppliedPolicies { version: 6, ..AppliedPolicies::default() };
         assert_eq!(summary(&same), "policies are in force: version 6; nothing is different");
+        let dry = AppliedPolicies { unchanged: true, dry_run: true, ..same };
+        assert_eq!(summary(&dry), "would stay version 5; nothing is different");
     }
 
     #[test]

@@ -14,6 +14,8 @@ use std::sync::Arc;
 /// Removing this many policies is a large removal, however many remain.
 const LARGE_REMOVAL: usize = 10;
 const WARNINGS_MAX: usize = 20;
+/// The most plans that the text of a limit names.
+const PLANS_NAMED_MAX: usize = 8;
 
 /// The policies that differ, before and after: removed ones first, then the others in their new order.
 pub struct Differences<'a>(pub Vec<(Option<&'a Policy>, Option<&'a Policy>)>);
@@ -49,6 +51,9 @@ impl<'a> Differences<'a> {
             after: new.map(config::print::policy),
             guaranteed_before: old.map(guarantee_text),
             guarantees_after: new.map(guarantee_text),
+            limit_before: old.map(|old| limit_text(old, new)),
+            limit_after: new.map(|new| limit_text(new, old)),
+            impact: None,
         });
         states.collect()
     }
@@ -120,6 +125,22 @@ impl<'a> Differences<'a> {
         }
         warnings
     }
+}
+
+/// A policy's limit, with those of its plans that its `other` version lacks or has in another size.
+fn limit_text(policy: &Policy, other: Option<&Policy>) -> String {
+    let others = other.and_then(|other| other.plans.as_ref());
+    let plans = policy.plans.iter().flat_map(|plans| &plans.amounts);
+    let differing =
+        plans.filter(|(plan, amount)| others.and_then(|of| of.amounts.get(*plan)) != Some(amount));
+    let mut texts = differing.filter_map(|(plan, amount)| {
+        Some(format!("; {plan}: {}", policy.text_of(&policy.limit.resized(*amount, policy.mode)?)))
+    });
+    let mut text = policy.limit_text();
+    text.extend(policy.shadow.then_some(", in shadow"));
+    text.extend(texts.by_ref().take(PLANS_NAMED_MAX));
+    text.extend(texts.next().map(|_| "; and more plans"));
+    text
 }
 
 /// What the first rows of a policy lack that gets `usage`. `money` tells of one that loses it.

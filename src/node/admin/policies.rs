@@ -2,9 +2,10 @@
 
 use super::differences::Differences;
 use super::history::InForce;
+use super::impact;
 use super::money::{self, Accounts};
 use super::own_limits;
-use super::proposal::{apply_error, catch_up, check_level, note};
+use super::proposal::{COMMIT_TIMEOUT, apply_error, catch_up, check_level, note};
 use crate::node::eviction;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::STALE_AFTER;
@@ -38,9 +39,26 @@ pub async fn apply_policies(
     change: PolicyChange,
 ) -> Result<AppliedPolicies, ApplyError> {
     reach(daemon, change.expected.unwrap_or(0)).await;
+    match attempt(daemon, &change).await {
+        // Another region's sync loop may just have applied the same file.
+        Err(ApplyError::Conflict(version)) if change.expected.is_none() => {
+            reach(daemon, version).await;
+            let in_force = InForce::read(daemon);
+            let own = requested(&in_force, &change, &region_names(daemon))?;
+            let is_same = with_followed(&in_force, own)
+                .is_ok_and(|policies| Differences::between(&in_force.policies, &policies).0.is_empty());
+            if !is_same || in_force.version < version {
+                return Err(ApplyError::Conflict(version));
+            }
+            Ok(AppliedPolicies { version: in_force.version, unchanged: true, ..AppliedPolicies::default() })
+        }
+        outcome => outcome,
+    }
+}
+
+async fn attempt(daemon: &MemberDaemon, change: &PolicyChange) -> Result<AppliedPolicies, ApplyError> {
     let in_force = InForce::read(daemon);
-    let regions = region_names(daemon);
-    let own = requested(&in_force, &change, &regions)?;
+    let own = requested(&in_force, change, &region_names(daemon))?;
     if let Some(expected) = change.expected.filter(|expected| *expected != in_force.version) {
         quorate_logging::debug!(expected, version = in_force.version, "a change of policies came too late");
         return Err(ApplyError::Conflict(in_force.version));
@@ -52,6 +70,9 @@ pub async fn apply_policies(
         return Err(ApplyError::Refused(needed.to_string()));
     }
     let differences = Differences::between(&in_force.policies, &policies);
+    if differences.0.is_empty() && in_force.version > 0 {
+        return leave_unchanged(daemon, in_force.version, change.dry_run).await;
+    }
     check_stores(daemon, &differences).map_err(ApplyError::Refused)?;
     let total = in_force.policies.iter().filter(|policy| !in_force.is_followed(policy)).count();
     let written: Vec<Policy> = policies.iter().map(|policy| policy.as_written()).collect();
@@ -65,10 +86,16 @@ pub async fn apply_policies(
     if !change.dry_run && MoneyState::exceed(&money, change.max_at_stake) {
         return Err(ApplyError::Refused(refusal_of(&money)));
     }
+    let mut changes = differences.states();
+    if change.dry_run {
+        let impacts = impact::of_changes(daemon, &in_force.policies, &differences).await?;
+        changes.iter_mut().zip(impacts).for_each(|(change, impact)| change.impact = impact);
+    }
     let answer = AppliedPolicies {
         version: in_force.version.saturating_add(1),
         dry_run: change.dry_run,
-        changes: differences.states(),
+        unchanged: false,
+        changes,
         warnings,
         large_removal: differences.large_removal(total),
         money,
@@ -78,7 +105,7 @@ pub async fn apply_policies(
     // Always expect the version that was compared, so that concurrent changes cannot overwrite each other.
     let set = SetPolicies { expected: Some(in_force.version), policies: written };
     let PolicyChange { by, reason, restores, .. } = change;
-    let note = ChangeNote { restores, ..note(daemon, by.clone(), reason.clone()) };
+    let note = ChangeNote { restores: *restores, ..note(daemon, by.clone(), reason.clone()) };
     let op = Op::ChangePolicies(set, Box::new(note));
     if answer.dry_run {
         return check_level(daemon, &op).map(|()| answer);
@@ -93,6 +120,34 @@ pub async fn apply_policies(
             Ok(answer)
         }
         Some(PolicyOutcome::Conflict(version)) => Err(ApplyError::Conflict(version)),
+        _ => Err(ApplyError::Refused(REFUSED.into())),
+    }
+}
+
+/// Answers a request for the policies that this member has in force, as `version`.
+///
+/// The member may be cut off and have missed a change, so the log must confirm that version. It refuses a
+/// change that expects an impossible one, and names its own.
+async fn leave_unchanged(
+    daemon: &MemberDaemon,
+    version: u64,
+    dry_run: bool,
+) -> Result<AppliedPolicies, ApplyError> {
+    let answer = AppliedPolicies { version, dry_run, unchanged: true, ..AppliedPolicies::default() };
+    if dry_run {
+        // Clients take the version before this one for their `If-Match`.
+        return Ok(AppliedPolicies { version: version.saturating_add(1), ..answer });
+    }
+    let probe = SetPolicies { expected: Some(u64::MAX), policies: Vec::new() };
+    let probe = Op::ChangePolicies(probe, Box::default());
+    let applied = daemon.raft().propose(vec![probe], Instant::now() + COMMIT_TIMEOUT).await;
+    let applied = applied.map_err(|error| match apply_error(error) {
+        ApplyError::Unknown(why) => ApplyError::Unavailable(why),
+        other => other,
+    })?;
+    match applied.policies {
+        Some(PolicyOutcome::Conflict(newest)) if newest == version => Ok(answer),
+        Some(PolicyOutcome::Conflict(newest)) => Err(ApplyError::Conflict(newest)),
         _ => Err(ApplyError::Refused(REFUSED.into())),
     }
 }

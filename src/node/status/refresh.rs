@@ -119,6 +119,7 @@ async fn answer_query(daemon: &MemberDaemon, query: &[u8]) -> Option<Vec<u8>> {
         StatusQuery::MostDeniedRequests => {
             serde_json::to_vec(&denials::most_requests_here(daemon).await?).ok()
         }
+        StatusQuery::Demand { policies } => serde_json::to_vec(&daemon.overview().demand(&policies)).ok(),
         StatusQuery::Books { buckets } => serde_json::to_vec(&books::answer(daemon, &buckets).await?).ok(),
     }
 }
@@ -135,6 +136,7 @@ async fn measure(daemon: &MemberDaemon, time: Micros) {
     let mut data = daemon.overview().data();
     data.rates.add_outcomes(outcomes, time);
     let active = daemon.core().active();
+    data.demand.add(&reading, time, &active);
     let name = |id: u32| active.policy(id).map(|policy| policy.policy.name.to_string());
     data.own_report = report::report(&mut data.rates, &reading, &held, region, time, name);
     data.own_report.requests = Some(data.rates.requests(daemon.core().metrics().requests(), time, &replicas));

@@ -62,6 +62,9 @@ async fn looks_up_buckets_and_changes_nothing_until_that_is_allowed() {
     browser.shows(".change .gone", "{ rate: 40/s, burst: 40 }", SOON).await;
     browser.shows(".change .come", "{ rate: 80/s, burst: 40 }", SOON).await;
     browser.shows(".change .come", "40 + 80 T", SOON).await;
+    browser
+        .shows(".change .impact", "based on the requests of the busiest tenants of `requests`", SOON)
+        .await;
     assert_eq!(browser.texts(".change").await.len(), 1, "nothing else changes");
     fixture.pictures("change-diff").await;
     let version = |region: usize| {

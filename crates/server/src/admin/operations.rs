@@ -172,8 +172,8 @@ fn of_version(operation: Operation<'_>) -> Operation<'_> {
 
 fn applies(operation: Operation<'_>) {
     if_match(with_stake(operation))
-        .answers::<AppliedPolicies>(200, "Applied, or only checked in a dry run.")
-        .sends(200, ("ETag", "string"), "The new version.");
+        .answers::<AppliedPolicies>(200, "Applied, in force already, or only checked in a dry run.")
+        .sends(200, ("ETag", "string"), "The answer's `version`.");
 }
 
 fn buckets(api: &mut Section<'_>) {

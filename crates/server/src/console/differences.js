@@ -8,7 +8,7 @@ import { badge, bound } from "./parts.js";
 /**
  * @typedef {import("./office.js").Drawing} Drawing
  * @typedef {import("./money.js").Unit} Unit
- * @typedef {{ name: string, before: string | null, after: string | null, guaranteed_before: string | null, guarantees_after: string | null }} Change
+ * @typedef {{ name: string, before: string | null, after: string | null, guaranteed_before: string | null, guarantees_after: string | null, impact?: { denied: number, denied_before: number, denied_later: number, text: string } }} Change
  * @typedef {{ version: number, changes?: Change[], large_removal?: string | null, money?: { policy: string, text: string }[], warnings?: string[] }} Plan The answer to a dry run.
  */
 
@@ -104,7 +104,18 @@ export function changeCard(change) {
       h("thead", {}, h("tr", {}, ["Key", "Before", "After"].map((text) => h("th", { scope: "col" }, text)))),
       h("tbody", {}, differing.map((row) => h("tr", { key: row.key }, h("th", { scope: "row" }, row.key), cell("gone", row.old), cell("come", row.now)))),
     ),
+    impactNote(change),
   );
+}
+
+/**
+ * @param {Change} change
+ * @returns {Drawing} Whom the new limit would deny, if a dry run has said so.
+ */
+export function impactNote({ name, impact }) {
+  if (!impact) return "";
+  const isWorse = impact.denied + impact.denied_later > impact.denied_before;
+  return h("p", { class: "note impact" }, isWorse && badge("warn", "denies more"), ` ${name}: ${impact.text}.`);
 }
 
 /**

@@ -6,7 +6,7 @@ import * as f from "./format.js";
 import { badge, empty, warningList } from "./parts.js";
 import { confirm, reasonField } from "./dialog.js";
 import { report } from "./notice.js";
-import { changeCard, confirmed, stakesOf, warningsOf } from "./differences.js";
+import { changeCard, confirmed, impactNote, stakesOf, warningsOf } from "./differences.js";
 
 const SHOWN_MAX = 10;
 const RETRY_MS = 2_000;
@@ -85,5 +85,5 @@ async function rollBack(version) {
     return report(`Policies version ${answer.json.version} is in force.`, warningsOf(answer.json));
   };
   const text = `In every region, this ${names(effects) || "changes nothing"}.${stakesOf(plan).length > 0 ? " That changes what customers pay or have paid for." : ""}`;
-  await confirm({ title: `Roll back to version ${version}`, text, button: "Roll back", kind: "danger", fields: [warningList(warningsOf(plan)), reasonField()], act });
+  await confirm({ title: `Roll back to version ${version}`, text, button: "Roll back", kind: "danger", fields: [warningList(warningsOf(plan)), ...(plan.changes ?? []).slice(0, SHOWN_MAX).map(impactNote), reasonField()], act });
 }

@@ -23,7 +23,10 @@ const LIMIT_HEADERS: [((&str, &str), &str); 8] = [
     ),
     (("X-RateLimit-Limit", "integer"), "The tightest limit, or the one that the region has chosen."),
     (("X-RateLimit-Remaining", "integer"), "What is left of it. Absent if that is unknown."),
-    (("X-RateLimit-Reset", "integer"), "The seconds until there is more, or since the epoch if the region chooses. Absent if that is unknown."),
+    (
+        ("X-RateLimit-Reset", "integer"),
+        "The seconds until there is more, or since the epoch if the region chooses. Absent if that is unknown.",
+    ),
     (("RateLimit-Limit", "integer"), "Like `X-RateLimit-Limit`, if the region chooses this family."),
     (("RateLimit-Remaining", "integer"), "Like `X-RateLimit-Remaining`."),
     (("RateLimit-Reset", "integer"), "Like `X-RateLimit-Reset`."),

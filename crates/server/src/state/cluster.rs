@@ -343,6 +343,8 @@ pub enum StatusQuery {
     },
     /// Requests the busiest tenants of a shared bucket, by its policy's id and its own in hex.
     Tenants { policy: u32, bucket: String },
+    /// Requests the recent demand of the busiest buckets of the policies with these names.
+    Demand { policies: Vec<String> },
 }
 
 /// A region's status and traffic, which its peers fetch once a second.

@@ -1,0 +1,260 @@
+//! Estimates for a dry run whom a changed limit would deny.
+//!
+//! It knows the [recent demand](crate::node::overview::demand) of each region's busiest buckets, and the rows
+//! of usage. Both come from a policy in force that counts the same requests: the changed one, or another.
+
+mod replay;
+
+use super::differences::{Differences, counts_alike};
+use crate::node::member::MemberDaemon;
+use crate::node::overview::demand::{BucketDemand, KEPT_FOR, RegionDemand};
+use crate::node::status::bucket::ask_peers;
+use quorate_clock as clock;
+use quorate_gateway::blocking;
+use quorate_pool::{MemberPhase, Usage, UsageRow};
+use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::Book;
+use quorate_quota::limit::{Algorithm, Limit};
+use quorate_quota::policy::{Mode, Policy, STANDBY_SUFFIX};
+use quorate_server::admin::ApplyError;
+use quorate_server::state::{Impact, StatusQuery};
+use replay::Outcome;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Each estimate may read all rows of usage.
+const ESTIMATES_MAX: usize = 32;
+const EXAMPLES_MAX: usize = 3;
+
+/// One policy's change, and the policy in force whose buckets tell of its requests.
+struct Question {
+    old: Option<Policy>,
+    new: Policy,
+    source: Policy,
+}
+
+/// What the cluster knows of its tenants, at the cluster time `now`.
+#[derive(Default)]
+struct Evidence {
+    /// By tenant, added up over the regions.
+    demand: BTreeMap<BucketId, BucketDemand>,
+    observed: Micros,
+    missing_regions: Vec<String>,
+    book: Book,
+    usage: Usage,
+    now: Micros,
+}
+
+/// The impact of each of the `differences`, in their order.
+pub(super) async fn of_changes(
+    daemon: &MemberDaemon,
+    in_force: &[Arc<Policy>],
+    differences: &Differences<'_>,
+) -> Result<Vec<Option<Impact>>, ApplyError> {
+    let (mut impacts, mut questions) = (Vec::new(), Vec::new());
+    for (at, &(old, new)) in differences.0.iter().enumerate() {
+        let new = new.filter(|new| new.limit.amount().is_some() && old.is_none_or(|old| matters(old, new)));
+        let question = new.map(|new| match questions.len() < ESTIMATES_MAX {
+            true => Question::of(old, new, in_force),
+            false => Err("a dry run estimates that for only so many policies"),
+        });
+        impacts.push(match question {
+            Some(Ok(question)) => {
+                questions.push((at, question));
+                None
+            }
+            Some(Err(why)) => Some(unknown(why)),
+            None => None,
+        });
+    }
+    if questions.is_empty() {
+        return Ok(impacts);
+    }
+    let sources = questions.iter().map(|(_, question)| question.source.name.to_string());
+    let evidence = Evidence::gather(daemon, sources.collect()).await;
+    let answer = move || {
+        for (at, question) in questions {
+            impacts[at] = Some(evidence.impact(&question));
+        }
+        Ok(impacts)
+    };
+    blocking(answer).await.map_err(ApplyError::Refused)
+}
+
+/// Whether the change can alter who is denied, in a region that is well.
+fn matters(old: &Policy, new: &Policy) -> bool {
+    (&old.limit, &old.plans, old.shadow) != (&new.limit, &new.plans, new.shadow) || !charges_alike(old, new)
+}
+
+/// Whether both policies charge the same requests the same costs, and divide them among buckets alike.
+fn charges_alike(one: &Policy, other: &Policy) -> bool {
+    (&one.domain, &one.matches, &one.cost) == (&other.domain, &other.matches, &other.cost)
+}
+
+fn unknown(why: &str) -> Impact {
+    Impact { text: format!("whom it would deny is not known: {why}"), ..Impact::default() }
+}
+
+impl Question {
+    /// Fails with the reason why nothing can be known.
+    fn of(old: Option<&Policy>, new: &Policy, in_force: &[Arc<Policy>]) -> Result<Self, &'static str> {
+        if new.permits().is_some() {
+            return Err("nothing records how many permits a tenant holds at once");
+        }
+        if new.is_prepaid() {
+            return Err("that depends on each customer's credit");
+        }
+        let tells = |source: &&Policy| {
+            // Credit sees only what its quotas leave, and a bucket's id has its customer only under that key.
+            let is_metered = source.limit.amount().is_some() && !source.is_prepaid();
+            let has_customers = new.customer_key().is_none_or(|key| source.customer_key() == Some(key));
+            is_metered && has_customers && charges_alike(source, new)
+        };
+        let source = old.into_iter().chain(in_force.iter().map(|policy| &**policy)).find(tells);
+        let source =
+            source.ok_or("no limit in force counts these requests; `shadow: true` would find out")?;
+        Ok(Self { old: old.cloned(), new: new.clone(), source: source.clone() })
+    }
+
+    /// Whether the new quota goes on from what its tenants have used of the running windows.
+    fn keeps_counts(&self) -> bool {
+        let is_fixed = matches!(self.new.limit, Limit::Quota(of) if of.algorithm == Algorithm::FixedWindow);
+        is_fixed && self.source.name == self.new.name && counts_alike(&self.source, &self.new)
+    }
+
+    fn reads_usage(&self) -> bool {
+        self.keeps_counts() && self.source.keeps_usage.is_some()
+    }
+}
+
+impl Evidence {
+    async fn gather(daemon: &MemberDaemon, policies: Vec<String>) -> Self {
+        let mine = daemon.overview().demand(&policies);
+        let mut answers = ask_peers::<RegionDemand>(daemon, &StatusQuery::Demand { policies }).await;
+        answers.insert(daemon.config().region.clone(), mine);
+        let has_answered = |region: &str| {
+            answers.keys().any(|node| node.strip_suffix(STANDBY_SUFFIX).unwrap_or(node) == region)
+        };
+        let now = daemon.core().time().now().unwrap_or_else(clock::wall);
+        let mut evidence = {
+            let pool = daemon.raft().pool();
+            let pool = pool.read();
+            let serving = pool.members().filter(|of| of.phase == MemberPhase::Active && !of.witness);
+            let missing = serving.filter(|of| !has_answered(&of.name)).map(|of| of.name.to_string());
+            let (book, usage) = (pool.customers().clone(), pool.usage().clone());
+            Self { missing_regions: missing.collect(), book, usage, now, ..Self::default() }
+        };
+        answers.into_values().for_each(|answer| evidence.add(answer));
+        evidence
+    }
+
+    fn add(&mut self, region: RegionDemand) {
+        self.observed = self.observed.max(region.observed);
+        for told in region.buckets {
+            let all = self.demand.entry(told.tenant).or_default();
+            let age = |of: &BucketDemand| of.samples.last().map_or(Micros::MAX, |last| last.age);
+            if age(&told) < age(all) {
+                (all.bucket, all.remaining) = (told.bucket, told.remaining);
+            }
+            if all.label.is_empty() {
+                all.label = told.label;
+            }
+            all.policy = told.policy;
+            all.samples.extend(told.samples);
+            all.samples.sort_by_key(|sample| std::cmp::Reverse(sample.age));
+        }
+    }
+
+    fn impact(&self, question: &Question) -> Impact {
+        let Question { old, new, source } = question;
+        let mut impact = Impact { missing_regions: self.missing_regions.clone(), ..Impact::default() };
+        let enforced = old.as_ref().filter(|old| !old.shadow && charges_alike(old, source));
+        let mut count = |bucket: BucketId, samples: &[_], used: Option<u64>, label: &dyn Fn() -> String| {
+            let outcome = |policy: &Policy| {
+                let window = |age| self.book.window_at(policy, bucket, self.now - age);
+                replay::outcome(&self.limit(policy, bucket), samples, used, window)
+            };
+            impact.tenants += 1;
+            impact.denied_before += u64::from(enforced.is_some_and(|old| outcome(old) == Outcome::Denied));
+            match outcome(new) {
+                Outcome::Fits => return,
+                Outcome::DeniedLater => impact.denied_later += 1,
+                Outcome::Denied => impact.denied += 1,
+            }
+            if impact.examples.len() < EXAMPLES_MAX {
+                impact
+                    .examples
+                    .extend(Some(label().replace(char::is_control, " ")).filter(|label| !label.is_empty()));
+            }
+        };
+        let busy = self.demand.values().filter(|of| *of.policy == *source.name);
+        let mut busy: BTreeMap<_, _> = busy.map(|of| (of.bucket, of)).collect();
+        let rows = self.usage.rows(None, None).take_while(|_| question.reads_usage());
+        for row in rows.filter(|row| row.used > 0 && self.is_running(source, row)) {
+            let samples = busy.remove(&row.bucket).map_or(&[][..], |of| &of.samples);
+            count(row.bucket, samples, Some(row.used.unsigned_abs()), &|| {
+                Vec::from_iter(row.values.entries().map(|(key, value)| format!("{key}={value}"))).join(", ")
+            });
+        }
+        for (bucket, of) in busy {
+            let used = self.used(source, bucket, of).filter(|_| question.keeps_counts());
+            count(bucket, &of.samples, used, &|| of.label.clone());
+        }
+        Impact { text: self.describe(question, &impact), ..impact }
+    }
+
+    /// The limit of one bucket, with its customer's plan and top-ups.
+    fn limit(&self, policy: &Policy, bucket: BucketId) -> Limit {
+        self.book.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone())
+    }
+
+    fn is_running(&self, policy: &Policy, row: &UsageRow<'_>) -> bool {
+        row.period.policy == policy.name
+            && row.values.entries().map(|(key, _)| key).eq(policy.matches.iter().map(|rule| &*rule.key))
+            && self.book.window_at(policy, row.bucket, self.now) == Some(row.period.window)
+    }
+
+    /// What a tenant has used of a quota's running window, by what its last caller was told. Under `split`
+    /// that is one region's remainder, which says too little.
+    fn used(&self, policy: &Policy, bucket: BucketId, demand: &BucketDemand) -> Option<u64> {
+        let (last, window) = (demand.samples.last()?, self.book.window_at(policy, bucket, self.now)?);
+        let Limit::Quota(quota) = self.limit(policy, bucket) else { return None };
+        let is_current = self.now - last.age - last.span >= window.start;
+        let remaining = demand.remaining.filter(|_| is_current && policy.written_mode() != Mode::Split)?;
+        Some(quota.quota.saturating_sub(remaining))
+    }
+
+    fn describe(&self, question: &Question, impact: &Impact) -> String {
+        let Impact { tenants, denied, denied_before, denied_later, examples, missing_regions, .. } = impact;
+        let Question { new, source, .. } = question;
+        let time = match self.observed < KEPT_FOR {
+            true => format!("{} s", self.observed.ceil_seconds()),
+            false => format!("{} minutes", KEPT_FOR.ceil_seconds() / 60),
+        };
+        let without = match missing_regions.is_empty() {
+            true => String::new(),
+            false => format!(", without those in {}", missing_regions.join(", ")),
+        };
+        if *tenants == 0 {
+            return unknown(&format!("`{}` has had no requests in the last {time}{without}", source.name))
+                .text;
+        }
+        let verb = match (new.shadow, &new.then) {
+            (true, _) => "if it were enforced, it would deny",
+            (false, Some(_)) => "it would send to their credit, or deny,",
+            (false, None) => "it would deny",
+        };
+        let plural = if *tenants == 1 { "" } else { "s" };
+        let mut text = format!("{verb} {denied} of {tenants} known tenant{plural} ({denied_before} now)");
+        text.extend(
+            (*denied_later > 0).then(|| format!(", and {denied_later} more if they keep their pace")),
+        );
+        text.extend((!examples.is_empty()).then(|| format!(", such as {}", examples.join(" and "))));
+        let usage = if question.reads_usage() { "the usage of the running windows, and " } else { "" };
+        format!(
+            "{text}; based on {usage}the requests of the busiest tenants of `{}` in the last {time}{without}",
+            source.name
+        )
+    }
+}
