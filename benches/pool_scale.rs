@@ -92,6 +92,7 @@ impl World {
             pooling: Default::default(),
             sharing: None,
             wording: None,
+            scope: None,
             on_partition: None,
         };
         let regions: Vec<RegionName> = ["a", "b", "c"].map(RegionName::from).to_vec();

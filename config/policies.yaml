@@ -1,6 +1,7 @@
 # An example of each kind of policy. docs/reference/policies.md describes every key and its default.
 # docs/failures.md says how to choose `on_fault`, or `on_partition` and `on_store_failure`.
 # `quorate validate policies.yaml` checks the file and prints what each policy guarantees.
+# `quorate test policies.test.yaml` runs its tests.
 
 policies:
   # strict: all regions together never admit more than the limit, whatever fails.
@@ -18,6 +19,10 @@ policies:
     match:
       - { key: tenant }
       - { key: op, value: search }
+    # only: { method: [GET, POST], path: { route: "/v1/{index}/search" } }  # which of those requests it counts
+    # except: { ip: { network: 10.0.0.0/8 } }
+    # prices: [{ for: { method: POST }, cost: 5 }]
+    # replaces: [tenant-requests]  # that policy then leaves these requests out
     limit:
       rate: 500/s                # per s, m, h or d
       burst: 1000                # what a full bucket holds

@@ -40,6 +40,7 @@ pub mod snapshot;
 mod spoken;
 pub mod status;
 mod table;
+pub mod test;
 pub mod top;
 pub mod upgrade;
 pub mod usage;

@@ -34,6 +34,38 @@ pub fn policies(data: &[u8]) {
     }
 }
 
+/// Takes each line as a route and as a path. The index must find just the routes that accept a path in its
+/// own or its loose form.
+pub fn routes(data: &[u8]) {
+    use quorate_quota::matching::Subject;
+    use quorate_quota::policy::{Clause, Condition, Pattern, Route, Scope, loose_path};
+    let text = String::from_utf8_lossy(data);
+    let lines = Vec::from_iter(text.lines().take(20));
+    let routes = Vec::from_iter(lines.iter().filter_map(|line| line.parse::<Route>().ok()));
+    let only = |route: &Route| {
+        let only = vec![Condition(vec![Clause {
+            key: "path".into(),
+            patterns: vec![Pattern::Route(route.clone())],
+        }])];
+        let scope = Some(Arc::new(Scope { only, ..Scope::default() }));
+        Some(Policy { scope, ..Policy::clone(EXAMPLES.0.first()?) })
+    };
+    let policies = Vec::from_iter(routes.iter().filter_map(only));
+    let matcher = Matcher::new((0..).zip(&policies));
+    assert!(routes.iter().all(|route| route.accepts(&route.example())));
+    for path in lines.iter().map(|line| (*line).to_owned()).chain(routes.iter().map(Route::example)) {
+        let subject = Subject::Attributes(&[("tenant", "7"), ("path", &path)]);
+        let matched = matcher.charges(&Request { domain: "api", subject, cost: 1 }).unwrap_or_default();
+        let mut found = Vec::from_iter(matched.charges.iter().filter_map(|charge| charge.policy()));
+        found.sort_unstable();
+        let accepts = |route: &Route| {
+            route.accepts(&path) || loose_path(&path).is_some_and(|loose| route.loosened().accepts(&loose))
+        };
+        let expected = (0..).zip(&routes).filter(|(_, route)| accepts(route)).map(|(id, _)| id);
+        assert_eq!(found, Vec::<u32>::from_iter(expected), "{path}");
+    }
+}
+
 /// Parses a region file.
 pub fn region(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
@@ -140,8 +172,9 @@ mod tests {
     /// A fuzz target's name and entry point.
     type Target = (&'static str, fn(&[u8]));
 
-    const TARGETS: [Target; 10] = [
+    const TARGETS: [Target; 11] = [
         ("policies", policies),
+        ("routes", routes),
         ("region", region),
         ("http", http),
         ("ratelimit", ratelimit),

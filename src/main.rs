@@ -32,6 +32,7 @@ fn main() -> ExitCode {
         Command::Check(args) => cli::check::run(&args),
         Command::Bench(args) => cli::bench::run(&args),
         Command::Validate(args) => return cli::validate::run(&args),
+        Command::Test(args) => cli::test::run(&args),
         Command::Policies(args) => cli::policies::run(&args),
         Command::Bucket(args) => cli::bucket::run(&args),
         Command::Customers(args) => cli::customers::run(&args),

@@ -39,6 +39,7 @@ policies:
   - { name: allotted, domain: allotted, match: [ { key: tenant } ], limit: { quota: 1000000, per: year }, mode: strict, reserve: 0% }
 "#;
 const OTHERS: usize = 20;
+const ROUTES: usize = 1_000;
 
 /// One line of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +66,13 @@ pub enum Case {
     GrpcRedis,
     /// Envoy's service with Redis, sixteen requests at a time.
     GrpcRedisBatch,
+    /// Attributes that meet one policy with a route, which is the only one. The last release has no such
+    /// case.
+    OneRoute,
+    /// The same among [`ROUTES`] policies.
+    ManyRoutes,
+    /// The same, if one policy has that many prices.
+    ManyPrices,
 }
 
 impl Case {
@@ -82,6 +90,8 @@ impl Case {
         Self::GrpcRedisBatch,
     ];
 
+    pub const OF_ROUTES: [Self; 3] = [Self::OneRoute, Self::ManyRoutes, Self::ManyPrices];
+
     pub fn name(self) -> &'static str {
         match self {
             Self::Limiter => "limiter",
@@ -95,6 +105,9 @@ impl Case {
             Self::HttpMemory => "http_memory",
             Self::GrpcRedis => "grpc_redis",
             Self::GrpcRedisBatch => "grpc_redis_batch",
+            Self::OneRoute => "one_route",
+            Self::ManyRoutes => "many_routes",
+            Self::ManyPrices => "many_prices",
         }
     }
 
@@ -124,7 +137,7 @@ pub fn run(case: Case, decisions: u32) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let redis = if case.has_redis() { Some(Redis::start().await) } else { None };
-        let (core, store) = region(redis.as_ref()).await;
+        let (core, store) = region(redis.as_ref(), case).await;
         let decisions = usize::try_from(decisions).expect("a number of times");
         match case {
             Case::Limiter | Case::LimiterDenied | Case::LimiterUncached => {
@@ -135,6 +148,9 @@ pub fn run(case: Case, decisions: u32) {
                 descriptors(case, &core, store, decisions).await;
             }
             Case::LimiterThree => attributes(&Limiter::new(store, core), decisions).await,
+            Case::OneRoute | Case::ManyRoutes | Case::ManyPrices => {
+                routes(&Limiter::new(store, core), decisions).await;
+            }
             Case::GrpcMemory
             | Case::GrpcDenied
             | Case::HttpMemory
@@ -156,7 +172,7 @@ pub fn run(case: Case, decisions: u32) {
 }
 
 /// A region that has the `split` limits to itself, and shares the others with two more.
-async fn region(redis: Option<&Redis>) -> (Arc<Core>, AnyStore) {
+async fn region(redis: Option<&Redis>, case: Case) -> (Arc<Core>, AnyStore) {
     let store = match redis {
         None => AnyStore::Memory(memory()),
         Some(redis) => AnyStore::Redis(connect(redis)),
@@ -167,7 +183,7 @@ async fn region(redis: Option<&Redis>) -> (Arc<Core>, AnyStore) {
     drop(attached);
     store.mark_full(session).await.expect("the store is new");
     let metrics = Arc::new(Metrics::new("here"));
-    let mut text = POLICIES.to_owned();
+    let mut text = POLICIES.to_owned() + &route_policies(case);
     for n in 0..OTHERS {
         text.push_str(&format!(
             "  - {{ name: other-{n}, domain: api, match: [ {{ key: plan, value: p{n} }}, {{ key: tenant }} ], limit: {{ rate: 10/s, burst: 20 }}, mode: split }}\n"
@@ -185,6 +201,33 @@ async fn region(redis: Option<&Redis>) -> (Arc<Core>, AnyStore) {
     // One second's allowance exceeds all requests of a run.
     let core = core.with_new_buckets(NewBucketConfig { per_second: 1_000_000, ..NewBucketConfig::default() });
     (Arc::new(core), store)
+}
+
+fn route_policies(case: Case) -> String {
+    let rest = "domain: routes, match: [{ key: tenant }], limit: { rate: 1000000/s, burst: 4000000000 }, mode: split";
+    let route =
+        |n: usize| format!("{{ method: [POST, PUT], path: {{ route: '/v1/kind{}/{{id}}/op{n}' }} }}", n % 40);
+    let policy = |n: usize| format!("  - {{ name: route-{n}, only: {}, {rest} }}\n", route(n));
+    match case {
+        Case::OneRoute => policy(0),
+        Case::ManyRoutes => (0..ROUTES).rev().map(policy).collect(),
+        Case::ManyPrices => {
+            let prices =
+                Vec::from_iter((0..ROUTES).rev().map(|n| format!("{{ for: {}, cost: 2 }}", route(n))));
+            format!("  - {{ name: priced, prices: [{}], {rest} }}\n", prices.join(", "))
+        }
+        _ => String::new(),
+    }
+}
+
+async fn routes(limiter: &Limiter<AnyStore>, decisions: usize) {
+    for tenant in tenants().iter().cycle().take(decisions) {
+        let attributes = [("method", "PUT"), ("path", "/v1/kind0/4711/op0"), ("tenant", tenant)];
+        let request = Request { domain: "routes", subject: Subject::Attributes(&attributes), cost: 1 };
+        let verdict = limiter.call(&request, Call::CHECK).await.expect("a good request").verdict;
+        assert!(verdict.allowed && verdict.limits.len() == 1);
+        assert!(std::hint::black_box(verdict.header_fields()).is_some());
+    }
 }
 
 fn memory() -> MemoryStore {

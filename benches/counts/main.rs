@@ -10,6 +10,7 @@
 //! | none | compare all cases and a whole [plan] with the last release |
 //! | `-- --plan DAEMON` | compare only the plan, with this release build of the last release's daemon |
 //! | `-- --estimates` | compare the plan with open estimates and without |
+//! | `-- --routes` | compare a decision among 1,000 routes with one that has a single route |
 //! | `-- --against PROGRAM` | compare them with another build of this benchmark |
 //! | `-- --top grpc_memory` | show where one case spends its instructions |
 //!
@@ -42,6 +43,8 @@ const WARM_UP: u32 = 600;
 const TOLERANCE_PERCENT: u64 = 4;
 /// The most that a plan may take of the last release's instructions, in the daemon and in Redis.
 const PLAN_PERCENT: [u64; 2] = [103, 103];
+/// The most that a decision among many routes may take of one with a single route.
+const ROUTES_PERCENT: u64 = 120;
 /// How many lines `--top` shows.
 const TOP: usize = 60;
 
@@ -59,24 +62,25 @@ fn main() -> anyhow::Result<ExitCode> {
         ["--against", program] => compare(Path::new(program)),
         ["--plan", daemon] => compare_plan(Path::new(daemon)),
         ["--estimates"] => compare_estimates(),
+        ["--routes"] => compare_routes(),
         [] => {
             let (counts, daemon) = released::build()?;
             let are_good = [compare(&counts)?, compare_plan(&daemon)?] == [ExitCode::SUCCESS; 2];
             Ok(if are_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
         _ => bail!(
-            "want nothing, --plan DAEMON, --estimates, --against PROGRAM, or --top CASE; cases: {}",
+            "want nothing, --plan DAEMON, --estimates, --routes, --against PROGRAM, or --top CASE; cases: {}",
             names().join(", ")
         ),
     }
 }
 
 fn names() -> Vec<&'static str> {
-    Case::ALL.map(Case::name).to_vec()
+    Case::ALL.into_iter().chain(Case::OF_ROUTES).map(Case::name).collect()
 }
 
 fn case_of(name: &str) -> anyhow::Result<Case> {
-    let case = Case::ALL.into_iter().find(|case| case.name() == name);
+    let case = Case::ALL.into_iter().chain(Case::OF_ROUTES).find(|case| case.name() == name);
     case.with_context(|| format!("no case `{name}`; there are {}", names().join(", ")))
 }
 
@@ -122,6 +126,18 @@ fn compare_estimates() -> anyhow::Result<ExitCode> {
     println!("| the daemon | {} | {} |", with.daemon, without.daemon);
     println!("| Redis | {} | {} |", with.redis, without.redis);
     Ok(ExitCode::SUCCESS)
+}
+
+fn compare_routes() -> anyhow::Result<ExitCode> {
+    let this = std::env::current_exe()?;
+    let counts: Vec<u64> =
+        Case::OF_ROUTES.iter().map(|case| count(&this, *case)).collect::<Result<_, _>>()?;
+    println!("| case | instructions | ratio |\n| --- | --- | --- |");
+    for (case, count) in Case::OF_ROUTES.iter().zip(&counts) {
+        println!("| `{}` | {count} | {:.3} |", case.name(), *count as f64 / counts[0] as f64);
+    }
+    let is_flat = counts.iter().all(|count| count * 100 <= counts[0] * ROUTES_PERCENT);
+    Ok(if is_flat { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn top(case: Case) -> anyhow::Result<ExitCode> {

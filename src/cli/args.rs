@@ -36,6 +36,8 @@ pub enum Command {
     Bench(bench::Args),
     /// Check region and policy files, and print each policy's guarantee
     Validate(validate::Args),
+    /// Run the tests of policy files, without a daemon
+    Test(super::test::Args),
     /// Show or change the policies of a running cluster
     Policies(policies::Args),
     /// Show a bucket, refill it, top it up, or set its remaining tokens
@@ -62,7 +64,7 @@ pub enum Command {
     Snapshot(snapshot::Args),
     /// Write a policy file from another rate limiter's configuration
     Import(import::Args),
-    /// Print the JSON Schema of region or policy files, for editors
+    /// Print the JSON Schema of region, policy or test files, for editors
     Schema(schema::Args),
     /// Print a shell's completion script
     Completions(completions::Args),

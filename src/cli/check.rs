@@ -28,6 +28,9 @@ pub struct Args {
     /// Report usage that has already happened: charge the cost even if it exceeds the remaining tokens
     #[arg(long)]
     pub report: bool,
+    /// Also say why each policy of the domain applies, or why not
+    #[arg(long)]
+    pub explain: bool,
     /// A region's HTTP listener
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:8080", env = "QUORATE_ADDR")]
     pub addr: String,
@@ -47,6 +50,18 @@ struct Answer {
     allowed: bool,
     limits: Vec<LimitAnswer>,
     explanation: Option<Explanation>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Reasons {
+    policies: Vec<Reason>,
+}
+
+#[derive(Debug, Deserialize, serde::Serialize)]
+struct Reason {
+    policy: String,
+    applies: bool,
+    why: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -81,17 +96,31 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         json!({ "domain": args.domain, "attributes": attributes(&args.attributes)?, "cost": args.cost });
     let base = client::base("--addr", &args.addr)?;
     let path = if args.report { "/v1/report" } else { "/v1/check" };
-    let request = client::http_client(args.ca.as_deref())?.post(format!("{base}{path}"));
-    let request = client::with_token(request, args.token_file.as_deref())?;
-    let text = client::block_on(send(&base, request, &body))?;
+    let ask = |path: &str| {
+        let request = client::http_client(args.ca.as_deref())?.post(format!("{base}{path}"));
+        client::block_on(send(&base, client::with_token(request, args.token_file.as_deref())?, &body))
+    };
+    // It is asked first, so that its failure leaves nothing charged.
+    let reasons: Option<Reasons> = match args.explain {
+        true => {
+            serde_json::from_str(&ask("/v1/explain")?).with_context(|| format!("{base} gave no reasons"))?
+        }
+        false => None,
+    };
+    let text = ask(path)?;
     let answer: Answer =
         serde_json::from_str(&text).with_context(|| format!("{base} did not answer with a decision"))?;
-    if args.json {
+    if let Some(reasons) = reasons.as_ref().filter(|_| args.json) {
+        let mut whole: Map<String, Value> = serde_json::from_str(&text)?;
+        whole.insert("policies".into(), json!(reasons.policies));
+        outln!("{}", Value::Object(whole));
+    } else if args.json {
         outln!("{text}");
     } else {
         let why = answer.explanation.as_ref().map(|why| format!(": {}", why.detail)).unwrap_or_default();
         outln!("{}{why}", headline(args.report, answer.allowed));
         print(&answer);
+        reasons.iter().for_each(|reasons| print_reasons(&args.domain, reasons));
     }
     Ok(ExitCode::from(if answer.allowed { 0 } else { EXIT_NO }))
 }
@@ -134,6 +163,16 @@ fn headline(reported: bool, allowed: bool) -> &'static str {
         (false, false) => "denied",
         (true, true) => "reported; a request would be allowed now",
         (true, false) => "reported; a request would be denied now",
+    }
+}
+
+fn print_reasons(domain: &str, Reasons { policies }: &Reasons) {
+    match policies.is_empty() {
+        true => outln!("no policy has the domain {domain:?}"),
+        false => outln!("the policies of the domain {domain:?}:"),
+    }
+    for Reason { policy, why, .. } in policies {
+        outln!("  {policy} {why}");
     }
 }
 

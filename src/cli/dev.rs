@@ -347,8 +347,9 @@ impl Dev {
         if let Some(more @ 1..) = policies.len().checked_sub(POLICIES_SHOWN) {
             out += &format!("  {dim}and {more} more{plain}\n");
         }
+        let without_only = policies.iter().find(|policy| policy.scope().only.is_empty());
         let me = std::env::args().next().unwrap_or_else(|| "quorate".into());
-        if let (Some(first), Some(policy)) = (self.configs.first(), policies.first()) {
+        if let (Some(first), Some(policy)) = (self.configs.first(), without_only.or(policies.first())) {
             let (http, admin) = (&first.listen.http, first.listen.admin);
             let values: Vec<String> = policy.matches.iter().map(example).collect();
             let values = values.join(" ");
@@ -427,6 +428,7 @@ fn example(key: &KeyMatch) -> String {
         ValueMatch::Exact(value) => format!("{}={value}", key.key),
         ValueMatch::Prefix(prefix) | ValueMatch::Shared(prefix) => format!("{}={prefix}42", key.key),
         ValueMatch::Any => format!("{}=42", key.key),
+        ValueMatch::Grouped(_) => format!("{}=192.0.2.42", key.key),
         ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => {
             format!("{}={}", key.key, network.net().addr())
         }

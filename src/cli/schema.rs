@@ -23,6 +23,9 @@ pub enum File {
     Region,
     /// policies.yaml
     Policies,
+    /// A file for `quorate test`
+    #[value(alias = "test")]
+    Tests,
 }
 
 impl File {
@@ -32,6 +35,7 @@ impl File {
         match self {
             Self::Region => quorate_config::REGION_SCHEMA,
             Self::Policies => quorate_config::POLICIES_SCHEMA,
+            Self::Tests => quorate_config::TESTS_SCHEMA,
         }
     }
 }

@@ -98,7 +98,8 @@ pub fn check(args: &Args, out: &mut impl Write, err: &mut impl Write) -> io::Res
     }
     let texts: Vec<Source<'_>> = args.files.iter().map(|file| Source::open(file)).collect();
     let topology = find_topology(&args.regions, &texts);
-    let checked: Vec<Checked> = texts.into_iter().map(|source| source.check(&topology)).collect();
+    let mut checked: Vec<Checked> = texts.into_iter().map(|source| source.check(&topology)).collect();
+    warn_of_unsent_keys(&mut checked);
     let outcome = checked.iter().map(Checked::outcome).max().unwrap_or(Outcome::Valid);
     if args.json {
         let files: Vec<Json> = checked.iter().map(|c| c.json(&topology)).collect();
@@ -143,9 +144,27 @@ impl<'a> Source<'a> {
                 warnings::warn_of_missing_files(&root, config, &mut warnings);
                 former_defaults::warn(&root, config, node::is_upgrading(&config.data_dir), &mut warnings);
             }
+            if let Ok(Content::Policies(policies)) = &content {
+                warnings::warn_of_unreachable_limits(&root, policies, &mut warnings);
+            }
             content.map_err(ConfigError::Invalid)
         });
         Checked { file, result, warnings }
+    }
+}
+
+/// Holds each region's forward-auth against the policy files among those `checked`, or else against its own.
+fn warn_of_unsent_keys(checked: &mut [Checked]) {
+    let given = checked.iter().filter_map(|file| match &file.result {
+        Ok(Content::Policies(policies)) => Some(policies.clone()),
+        _ => None,
+    });
+    let given = given.reduce(|all, more| [all, more].concat());
+    for Checked { result, warnings, .. } in checked {
+        let Ok(Content::Region(region)) = result else { continue };
+        let Some(forward_auth) = &region.forward_auth else { continue };
+        let policies = given.as_ref().unwrap_or(&region.policies);
+        warnings::warn_of_unsent_keys((&region.root, forward_auth), policies.iter(), warnings);
     }
 }
 
@@ -153,8 +172,10 @@ impl<'a> Source<'a> {
 fn with_policies(file: &Path, root: &YamlNode, config: Config) -> Result<Content, Diagnostics> {
     let mut errors = Diagnostics::new(file);
     let mark = root.get("policies").map_or(Mark::START, |node| node.mark.clone());
+    let mut policies = Vec::new();
     match config.policies.as_deref().map(|named| policies::load(named, Some(&config.cluster.serving()))) {
-        None | Some(Ok(_)) => {}
+        None => {}
+        Some(Ok(named)) => policies = named,
         Some(Err(ConfigError::Unreadable { file, error })) => {
             let problem = format!("`policies` names a file that cannot be read: {}: {error}", file.display());
             errors.push(&mark, problem, "check the path, which is relative to this file");
@@ -169,7 +190,7 @@ fn with_policies(file: &Path, root: &YamlNode, config: Config) -> Result<Content
     {
         errors.push(&mark, "`policies` names a file that cannot be used", problem);
     }
-    errors.into_result(Some(Content::Region(Box::new(config))))
+    errors.into_result(Some(Content::Region(Box::new(Region { config, root: root.clone(), policies }))))
 }
 
 enum Kind {
@@ -190,6 +211,7 @@ fn kind_of(root: &YamlNode) -> Kind {
     };
     let only_policies = entries.iter().all(|(k, _)| k.name == "policies");
     match entries.iter().filter(of_region).count() {
+        _ if root.get("tests").is_some() => Kind::Neither,
         0 if list || only_policies && !entries.is_empty() => Kind::Policies,
         0 => Kind::Neither,
         _ => Kind::Region,
@@ -201,6 +223,8 @@ fn neither(file: &Path, root: &YamlNode) -> Diagnostics {
     let what = "this is neither a region file (`store`, `cluster`, …) nor a policy file (`policies`)";
     let hint = if root.get("descriptors").is_some() {
         "convert it with `quorate import envoy-ratelimit`"
+    } else if root.get("tests").is_some() {
+        "run it with `quorate test`"
     } else if root.get("kind").is_some() {
         "give the file inside this manifest; `quorate import envoy-ratelimit` reads that service's ConfigMap"
     } else {
@@ -232,8 +256,23 @@ fn find_topology(named: &[String], sources: &[Source<'_>]) -> Topology {
     Topology { regions: known.clone().unwrap_or_else(placeholders), known, rtt }
 }
 
+/// A region file, with its tree and the policies of the file that it names.
+struct Region {
+    config: Config,
+    root: YamlNode,
+    policies: Vec<Policy>,
+}
+
+impl std::ops::Deref for Region {
+    type Target = Config;
+
+    fn deref(&self) -> &Config {
+        &self.config
+    }
+}
+
 enum Content {
-    Region(Box<Config>),
+    Region(Box<Region>),
     Policies(Vec<Policy>),
 }
 

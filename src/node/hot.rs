@@ -239,6 +239,7 @@ mod tests {
             pooling: Default::default(),
             sharing: None,
             wording: None,
+            scope: None,
             on_partition: None,
         };
         let division = policy.divide(&["r".into()]);

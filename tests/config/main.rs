@@ -1,6 +1,7 @@
 //! Tests of region files, policy files, matching, and the commands that need no daemon.
 
 mod arguments;
+mod conditions;
 mod envoy_ratelimit;
 mod files;
 mod first_files;
@@ -8,6 +9,7 @@ mod gateway;
 mod habits;
 mod matching;
 mod networks;
+mod policy_tests;
 mod properties;
 mod schema;
 mod validate;

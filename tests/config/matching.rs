@@ -347,7 +347,7 @@ fn fits(rule: &ValueMatch, value: &str) -> bool {
         ValueMatch::Exact(text) => **text == *value,
         ValueMatch::Prefix(text) | ValueMatch::Shared(text) => value.starts_with(&**text),
         ValueMatch::Any => true,
-        ValueMatch::Network(_) | ValueMatch::SharedNetwork(_) => unreachable!("`networks` tests these"),
+        _ => unreachable!("`networks` and `conditions` test the others"),
     }
 }
 
@@ -358,7 +358,7 @@ fn rank(rule: &ValueMatch) -> (u8, usize) {
         ValueMatch::Shared(text) if text.is_empty() => (2, 0),
         ValueMatch::Prefix(text) | ValueMatch::Shared(text) => (1, usize::MAX - text.len()),
         ValueMatch::Any => (2, 0),
-        ValueMatch::Network(_) | ValueMatch::SharedNetwork(_) => unreachable!("`networks` tests these"),
+        _ => unreachable!("`networks` and `conditions` test the others"),
     }
 }
 

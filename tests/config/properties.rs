@@ -118,6 +118,7 @@ fn policy() -> impl Strategy<Value = Policy> {
             let failure =
                 if quota && failure == OnStoreFailure::Local { OnStoreFailure::Allow } else { failure };
             Policy {
+                scope: None,
                 name: name.into(),
                 domain: domain.into(),
                 matches: matches

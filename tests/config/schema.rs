@@ -2,7 +2,7 @@
 
 use boon::{Compiler, Schemas};
 use quorate::cli::schema::File;
-use quorate_config::{policies, region};
+use quorate_config::{policies, policy_tests, region};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 const BEYOND_SCHEMA: &[&str] = &[
     "policies-key-twice.yaml",
     "policies-not-yaml.yaml",
+    "policies-replaces-in-a-circle.yaml",
+    "policies-replaces.yaml",
     "policies-twice.yaml",
     "policies-weights.yaml",
     "region-admin-open.yaml",
@@ -56,10 +58,20 @@ fn in_folder(folder: &str, extension: &str) -> Vec<PathBuf> {
 
 #[test]
 fn schemas_accept_every_example() {
-    let examples = [(File::Region, "config/region.yaml"), (File::Policies, "config/policies.yaml")];
+    let examples = [
+        (File::Region, "config/region.yaml"),
+        (File::Policies, "config/policies.yaml"),
+        (File::Tests, "config/policies.test.yaml"),
+    ];
     for (kind, name) in examples {
         let file = json(&read(&repository(name))).unwrap();
         assert_eq!(schema_error(kind, &file), None, "{name}");
+    }
+    for path in in_folder("tests/config/policy_tests", "yaml") {
+        let file = json(&read(&path)).unwrap();
+        assert_eq!(schema_error(File::Tests, &file), None, "{}", path.display());
+        let policies = serde_json::json!({ "policies": file["policies"] });
+        assert_eq!(schema_error(File::Policies, &policies), None, "{}", path.display());
     }
     for path in in_folder("tests/config/envoy_ratelimit", "out") {
         let file = json(&read(&path)).unwrap();
@@ -104,4 +116,6 @@ fn schemas_and_parsers_have_the_same_keys() {
     };
     assert_eq!(keys(File::Region, "/properties"), sorted(region::KEYS));
     assert_eq!(keys(File::Policies, "/definitions/policy/properties"), sorted(policies::KEYS));
+    assert_eq!(keys(File::Tests, "/properties"), sorted(policy_tests::KEYS));
+    assert_eq!(keys(File::Tests, "/definitions/step/properties"), sorted(policy_tests::STEP_KEYS));
 }

@@ -12,6 +12,7 @@ mod backups;
 mod bench;
 mod changes;
 mod cluster;
+mod conditions;
 mod connections;
 mod console;
 mod costs;

@@ -26,10 +26,12 @@ const IMPURE: &[&str] = &[
 ];
 /// The only dependencies that they may use.
 const PURE_CRATES: &[&str] = &[
+    "ahash",
     "blake3",
     "immutable_chunkmap",
     "ipnet",
     "miniz_oxide",
+    "percent_encoding",
     "postcard",
     "quorate_bugs",
     "quorate_pool",

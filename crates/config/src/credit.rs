@@ -2,7 +2,7 @@
 
 use super::error::{Diagnostics, did_you_mean, excerpt};
 use super::yaml::YamlNode;
-use quorate_quota::policy::{Mode, Policy};
+use quorate_quota::policy::{Mode, Policy, Scope};
 use quorate_quota::usage::PLAN_QUOTAS_MAX;
 use std::collections::HashMap;
 
@@ -14,7 +14,7 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
     let by_name: HashMap<&str, &Policy> = policies.iter().flatten().map(|p| (&*p.name, p)).collect();
     // A policy with an error of its own may be the one that is meant.
     let knows_all = policies.iter().all(Option::is_some);
-    let mut named_by = HashMap::<_, usize>::new();
+    let mut named_by = HashMap::<_, (usize, &Policy)>::new();
     for (node, quota) in nodes.iter().zip(policies) {
         let Some((quota, name)) = quota.as_ref().and_then(|quota| Some((quota, quota.then.as_deref()?)))
         else {
@@ -22,7 +22,11 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
         };
         let fault = of_quota(quota).or_else(|| match by_name.get(name) {
             Some(credit) => of_pair(quota, credit).or_else(|| {
-                let quotas = named_by.entry(name).or_default();
+                let (quotas, first) = named_by.entry(name).or_insert((0, quota));
+                if !quota.scope().charges_like(first.scope()) {
+                    let problem = format!("`then` names `{name}`, which also pays for `{}`", first.name);
+                    return Some((problem, "give both quotas the same `only`, `except` and `prices`".into()));
+                }
                 *quotas += 1;
                 (*quotas > PLAN_QUOTAS_MAX).then(|| {
                     let problem =
@@ -88,6 +92,10 @@ fn of_pair(quota: &Policy, credit: &Policy) -> Option<Fault> {
     if credit.pause_max().is_some() {
         let problem = format!("`then` names `{name}`, which has `pause_max` and does not apply by itself");
         return Some((problem, "move `pause_max` to the quota, whose pause stops both".into()));
+    }
+    if !credit.scope().charges_like(Scope::ALL) && !credit.scope().charges_like(quota.scope()) {
+        let problem = format!("`then` names `{name}`, which has another `only`, `except` or `prices`");
+        return Some((problem, format!("remove them from `{name}`: credit has those of its quota")));
     }
     let differences = [
         ("domain", quota.domain != credit.domain),

@@ -18,9 +18,11 @@ mod limits;
 mod plans;
 pub mod policies;
 mod policy_set;
+pub mod policy_tests;
 pub mod print;
 pub mod ratelimit_env;
 pub mod region;
+mod scope;
 mod secrets;
 mod settings;
 mod sharing;
@@ -50,6 +52,8 @@ use std::time::Duration;
 pub const REGION_SCHEMA: &str = include_str!("schema/region.json");
 /// The same of a policy file.
 pub const POLICIES_SCHEMA: &str = include_str!("schema/policies.json");
+/// The same of a file of tests.
+pub const TESTS_SCHEMA: &str = include_str!("schema/tests.json");
 
 /// Parses a command-line duration in the files' syntax (`20ms`, `10s`, `1m`).
 ///

@@ -115,7 +115,9 @@ fn prepaid(fields: &Mapping<'_>, policy: &Policy, errors: &mut Diagnostics) -> O
 
 fn customer_key(text: &str, policy: &Policy) -> Result<Arc<str>, ValueError> {
     match policy.matches.iter().filter(|m| *m.key == *text).collect::<Vec<_>>()[..] {
-        [only] if only.value.shared_as().is_none() => Ok(Arc::clone(&only.key)),
+        [only] if only.value.shared_as().is_none() && only.value.group().is_none() => {
+            Ok(Arc::clone(&only.key))
+        }
         [] => {
             let keys: Vec<&str> = policy.matches.iter().map(|m| &*m.key).collect();
             Err(ValueError::new(
@@ -125,7 +127,7 @@ fn customer_key(text: &str, policy: &Policy) -> Result<Arc<str>, ValueError> {
         }
         _ => Err(ValueError::new(
             format!("names {}, whose values share a bucket or occur twice", excerpt(text)),
-            "name a key that `match` has once, without `shared: true`",
+            "name a key that `match` has once, without `shared: true` or `group`",
         )),
     }
 }

@@ -4,13 +4,13 @@ use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
 use super::error::{ConfigError, Diagnostics, Mark, did_you_mean, excerpt};
 use super::settings::REGIONS_MAX;
 use super::yaml::{self, Value, YamlNode};
-use super::{faults, file, limits, plans, sharing, wording};
+use super::{faults, file, limits, plans, scope, sharing, wording};
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::{DOMAIN_BYTES_MAX, ENTRIES_MAX};
 use quorate_quota::policy::{
-    Charging, Fraction, KeyMatch, LimitOverride, Mode, NetworkError, OVERSHOOT_MAX, OnStoreFailure, Policy,
-    RegionName, Reserve, ValueMatch,
+    Charging, Fraction, Group, KeyMatch, LimitOverride, Mode, NetworkError, OVERSHOOT_MAX, OnStoreFailure,
+    Policy, RegionName, Reserve, ValueMatch,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -29,6 +29,10 @@ pub const KEYS: &[&str] = &[
     "name",
     "domain",
     "match",
+    "only",
+    "except",
+    "replaces",
+    "prices",
     "customer_key",
     "cost",
     "limit",
@@ -54,7 +58,7 @@ pub const KEYS: &[&str] = &[
     "unit",
     "explain",
 ];
-const MATCH: &[&str] = &["key", "value", "network", "shared"];
+const MATCH: &[&str] = &["key", "value", "network", "shared", "group"];
 /// Keys that are valid only in a policy with a limit.
 const LIMIT_ONLY_KEYS: &[&str] = &[
     "customer_key",
@@ -149,6 +153,7 @@ impl PolicyReader<'_> {
         let policies: Vec<Option<Policy>> = items.iter().map(|item| self.policy(item)).collect();
         self.check_unique_names(items, &policies);
         super::policy_set::check(items, &policies, self.errors);
+        scope::together::check(items, &policies, self.errors);
         super::credit::check(items, &policies, self.errors);
         plans::check_spelling(items, self.errors);
         policies.into_iter().collect()
@@ -156,6 +161,11 @@ impl PolicyReader<'_> {
 
     fn policy(&mut self, node: &YamlNode) -> Option<Policy> {
         let fields = Mapping::of(node, "", KEYS, self.errors)?;
+        let policy = self.without_scope(&fields);
+        scope::read(&fields, policy, self.errors)
+    }
+
+    fn without_scope(&mut self, fields: &Mapping<'_>) -> Option<Policy> {
         let name = fields
             .require("name", "give the policy a name, such as `name: tenant-requests`", self.errors)
             .and_then(|_| fields.read("name", self.errors, policy_name));
@@ -163,17 +173,17 @@ impl PolicyReader<'_> {
             fields.require("domain", "name the domain of its descriptors", self.errors).and_then(|_| {
                 fields.read("domain", self.errors, |t| decode::plain(t, DOMAIN_BYTES_MAX).map(Arc::from))
             });
-        let matches = self.matches(&fields);
+        let matches = self.matches(fields);
         if fields.is_misspelt("unlimited") || fields.is_misspelt("exempt") {
             return None;
         }
         let is_meter = fields.get("usage").is_some();
         let mut flag = |key| fields.read_or(key, false, self.errors, decode::boolean);
         let policy = match (flag("unlimited")?, flag("exempt")?) {
-            (false, false) => wording::read(&fields, self.limited(&fields), self.errors),
-            (true, false) if is_meter => wording::read(&fields, self.meter(&fields), self.errors),
-            (true, false) => Some(self.without_limit(&fields, ("unlimited", Limit::Unlimited), &[])),
-            (false, true) => Some(self.without_limit(&fields, ("exempt", Limit::Exempt), &[])),
+            (false, false) => wording::read(fields, self.limited(fields), self.errors),
+            (true, false) if is_meter => wording::read(fields, self.meter(fields), self.errors),
+            (true, false) => Some(self.without_limit(fields, ("unlimited", Limit::Unlimited), &[])),
+            (false, true) => Some(self.without_limit(fields, ("exempt", Limit::Exempt), &[])),
             (true, true) => {
                 let mark = fields.key_mark("unlimited").unwrap_or(fields.mark());
                 let problem = "`unlimited: true` means nothing beside `exempt: true`";
@@ -183,9 +193,9 @@ impl PolicyReader<'_> {
         };
         let policy = Policy { name: name?, domain: domain?, matches: matches?, ..policy? };
         match policy.limit {
-            Limit::Unlimited if is_meter => plans::read_meter(&fields, policy, self.errors),
+            Limit::Unlimited if is_meter => plans::read_meter(fields, policy, self.errors),
             Limit::Unlimited | Limit::Exempt => Some(policy),
-            _ => plans::read(&fields, sharing::read(&fields, policy, self.errors)?, self.errors),
+            _ => plans::read(fields, sharing::read(fields, policy, self.errors)?, self.errors),
         }
     }
 
@@ -286,11 +296,12 @@ impl PolicyReader<'_> {
         });
         let shared = fields.read_or("shared", false, self.errors, decode::boolean);
         let value = match (network?.or(value)?, shared?) {
+            _ if fields.get("group").is_some() => ValueMatch::Grouped(self.group(&fields)?),
             (value, false) => value,
             (ValueMatch::Network(network) | ValueMatch::SharedNetwork(network), true) => {
                 ValueMatch::SharedNetwork(network)
             }
-            (ValueMatch::Any, true) => ValueMatch::Shared("".into()),
+            (ValueMatch::Any | ValueMatch::Grouped(_), true) => ValueMatch::Shared("".into()),
             (ValueMatch::Prefix(start), true) => ValueMatch::Shared(start),
             (value @ (ValueMatch::Exact(_) | ValueMatch::Shared(_)), true) => {
                 let mark = fields.key_mark("shared").unwrap_or(&node.mark);
@@ -300,6 +311,24 @@ impl PolicyReader<'_> {
             }
         };
         Some(KeyMatch { key: key?, value })
+    }
+
+    /// Reads the `group` of one key of `match`.
+    fn group(&mut self, key: &Mapping<'_>) -> Option<Group> {
+        if let Some(other) = ["value", "network", "shared"].into_iter().find(|other| key.get(other).is_some())
+        {
+            let hint = "remove one of them; `only` can say which addresses the policy counts";
+            self.errors.push(key.key_mark(other)?, format!("`{other}` stands beside `group`"), hint);
+            return None;
+        }
+        let node = key.get("group")?;
+        let lengths = Mapping::of(node, "match.group", &["v4", "v6"], self.errors)?;
+        let mut length = |family, default: u8, max| {
+            let parse = |text: &str| decode::whole(text.strip_prefix('/').unwrap_or(text), max);
+            u8::try_from(lengths.read_or(family, default.into(), self.errors, parse)?).ok()
+        };
+        let (v4, v6) = (length("v4", Group::SUBSCRIBER.v4, 32), length("v6", Group::SUBSCRIBER.v6, 128));
+        Some(Group { v4: v4?, v6: v6? })
     }
 
     fn mode(&mut self, fields: &Mapping<'_>) -> Option<Mode> {
@@ -482,6 +511,7 @@ pub(super) fn default_policy(limit: Limit, mode: Mode) -> Policy {
         pooling: Default::default(),
         sharing: None,
         wording: None,
+        scope: None,
         on_partition: None,
     }
 }
@@ -506,7 +536,7 @@ fn cost_name(text: &str) -> Result<Arc<str>, ValueError> {
     policy_name(text)
 }
 
-fn network(text: &str) -> Result<ValueMatch, ValueError> {
+pub(super) fn network(text: &str) -> Result<ValueMatch, ValueError> {
     text.parse().map(ValueMatch::Network).map_err(|error: NetworkError| {
         let hint = match error {
             NetworkError::Malformed => "write one such as `198.51.100.16/28` or `2001:db8::/32`".to_owned(),

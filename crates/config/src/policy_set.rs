@@ -15,7 +15,7 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
     for (node, policy) in nodes.iter().zip(policies) {
         let Some(policy) = policy else { continue };
         let matches: Vec<_> = policy.matches.iter().map(|m| (&m.key, pattern(&m.value))).collect();
-        let count: &mut usize = counts.entry((&policy.domain, matches)).or_default();
+        let count: &mut usize = counts.entry((&policy.domain, matches, &policy.scope().only)).or_default();
         *count += 1;
         if *count == CHARGES_MAX + 1 {
             let problem = format!(
@@ -43,6 +43,7 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
 fn pattern(value: &ValueMatch) -> ValueMatch {
     match value {
         ValueMatch::Shared(text) if text.is_empty() => ValueMatch::Any,
+        ValueMatch::Grouped(_) => ValueMatch::Any,
         ValueMatch::Shared(text) => ValueMatch::Prefix(text.clone()),
         ValueMatch::SharedNetwork(network) => ValueMatch::Network(network.clone()),
         ValueMatch::Exact(_) | ValueMatch::Prefix(_) | ValueMatch::Any | ValueMatch::Network(_) => {

@@ -9,7 +9,8 @@ use super::policies::WAIT_DEFAULT;
 use quorate_quota::amount::Micros;
 use quorate_quota::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota, TokenBucket, Unit};
 use quorate_quota::policy::{
-    Charging, Denomination, KeyMatch, Mode, OnStoreFailure, Policy, Reserve, Sharing, ValueMatch, Yield,
+    Charging, Clause, Condition, Denomination, Group, KeyMatch, Mode, OnStoreFailure, Pattern, Policy, Price,
+    Reserve, Scope, Sharing, ValueMatch, Yield,
 };
 use std::fmt::{self, Display, Formatter, Write};
 
@@ -60,6 +61,7 @@ fn fields(policy: &Policy) -> Vec<(&'static str, String)> {
         ("domain", Quoted(&policy.domain).to_string()),
         ("match", format!("[{}]", matches.join(", "))),
     ];
+    push_scope_fields(policy.scope(), &mut fields);
     match limit(&policy.limit) {
         // The key, `unlimited` or `exempt`, equals the reported mode.
         None => fields.push((policy.mode_name(), "true".to_owned())),
@@ -76,6 +78,55 @@ fn fields(policy: &Policy) -> Vec<(&'static str, String)> {
     }
     fields.extend(policy.explains().then(|| ("explain", "true".to_owned())));
     fields
+}
+
+fn push_scope_fields(
+    Scope { only, except, replaces, prices }: &Scope,
+    fields: &mut Vec<(&'static str, String)>,
+) {
+    let price = |Price { when, cost }: &Price| format!("{{ for: {}, cost: {cost} }}", conditions(when));
+    fields.extend((!only.is_empty()).then(|| ("only", conditions(only))));
+    fields.extend((!except.is_empty()).then(|| ("except", conditions(except))));
+    fields
+        .extend((!replaces.is_empty()).then(|| ("replaces", list(replaces.iter().map(|name| Quoted(name))))));
+    fields.extend((!prices.is_empty()).then(|| ("prices", list(prices.iter().map(price)))));
+}
+
+pub(super) fn list(items: impl Iterator<Item: Display>) -> String {
+    format!("[{}]", Vec::from_iter(items.map(|item| item.to_string())).join(", "))
+}
+
+/// A single item stands without brackets.
+fn one_or_list<T>(items: &[T], print: impl Fn(&T) -> String) -> String {
+    if let [only] = items { print(only) } else { list(items.iter().map(print)) }
+}
+
+fn conditions(any_of: &[Condition]) -> String {
+    let clause =
+        |Clause { key, patterns }: &Clause| format!("{}: {}", Quoted(key), one_or_list(patterns, pattern));
+    one_or_list(any_of, |Condition(all)| {
+        format!("{{ {} }}", Vec::from_iter(all.iter().map(clause)).join(", "))
+    })
+}
+
+fn pattern(pattern: &Pattern) -> String {
+    match pattern {
+        Pattern::Absent => "{ absent: true }".into(),
+        Pattern::Route(route) => format!("{{ route: {} }}", Quoted(route.as_str())),
+        Pattern::Value(ValueMatch::Exact(text)) => Quoted(&exact(text)).to_string(),
+        Pattern::Value(ValueMatch::Prefix(text) | ValueMatch::Shared(text)) => {
+            Quoted(&format!("{text}*")).to_string()
+        }
+        Pattern::Value(ValueMatch::Any | ValueMatch::Grouped(_)) => "{ absent: false }".into(),
+        Pattern::Value(ValueMatch::Network(network) | ValueMatch::SharedNetwork(network)) => {
+            format!("{{ network: {} }}", Quoted(network.as_str()))
+        }
+    }
+}
+
+/// Escapes a star at the end, which would make the value a prefix.
+fn exact(text: &str) -> String {
+    text.strip_suffix('*').map_or_else(|| text.to_owned(), |start| format!("{start}\\*"))
 }
 
 fn push_sharing_fields(sharing: &Sharing, fields: &mut Vec<(&'static str, String)>) {
@@ -104,10 +155,10 @@ pub(super) fn key_match(KeyMatch { key, value }: &KeyMatch) -> String {
             return format!("{{ key: {key}, network: {}, shared: true }}", Quoted(network.as_str()));
         }
         ValueMatch::Prefix(text) => format!("{text}*"),
-        ValueMatch::Exact(text) => match text.strip_suffix('*') {
-            Some(start) => format!("{start}\\*"),
-            None => text.to_string(),
-        },
+        ValueMatch::Exact(text) => exact(text),
+        ValueMatch::Grouped(Group { v4, v6 }) => {
+            return format!("{{ key: {key}, group: {{ v4: {v4}, v6: {v6} }} }}");
+        }
     };
     format!("{{ key: {key}, value: {} }}", Quoted(&pattern))
 }

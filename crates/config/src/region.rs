@@ -16,8 +16,8 @@ use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError, choice};
 use super::error::{ConfigError, Diagnostics, Mark, excerpt, one_of};
 use super::secrets::{Secret, caller_tokens, read_secret, token};
 use super::settings::{
-    AdminTls, CallerTls, Cluster, Config, Listen, PeerTls, Placement, REGION_DEFAULT, RedisConfig, RedisTls,
-    ReplaceInstallation, Role, StoreConfig, Unmatched,
+    AdminTls, CallerTls, Cluster, Config, ForwardAuth, Listen, PeerTls, Placement, REGION_DEFAULT,
+    RedisConfig, RedisTls, ReplaceInstallation, Role, StoreConfig, Unmatched,
 };
 use super::url::RedisUrl;
 use super::yaml::{self, Value, YamlNode};
@@ -182,9 +182,7 @@ impl RegionReader<'_> {
         let followed = top.get("policies").filter(|node| matches!(node.value, Value::Map(_)));
         let gateway = followed.map(|node| gateway::read(node, self.folder, self.errors));
         let policies = if followed.is_some() { Some(None) } else { self.optional(&top, "policies", path) };
-        let unmatched = top.read_or("unmatched", Unmatched::Allow, self.errors, |text| {
-            choice(text, &[("allow", Unmatched::Allow), ("deny", Unmatched::Deny)])
-        });
+        let unmatched = top.read_or("unmatched", Unmatched::Allow, self.errors, unmatched);
         let admin_token = self.admin_token(&top, listen.as_ref().filter(|_| !is_replica));
         let admin_token_file =
             secret_source(&top, "admin_token").and_then(|secret_source| match secret_source {
@@ -524,4 +522,21 @@ fn transpose<T>(value: Option<Option<T>>) -> Option<Option<T>> {
         Some(Some(value)) => Some(Some(value)),
         None => Some(None),
     }
+}
+
+fn unmatched(text: &str) -> Result<Unmatched, ValueError> {
+    choice(text, &[("allow", Unmatched::Allow), ("deny", Unmatched::Deny)])
+}
+
+/// Reads only the keys that decide what a request matches, so that the file's secrets need not be at hand.
+pub(super) fn read_matching(
+    file: &Path,
+    root: &YamlNode,
+) -> Result<(Option<ForwardAuth>, Unmatched), Diagnostics> {
+    let mut errors = Diagnostics::new(file);
+    let read = Mapping::of(root, "", KEYS, &mut errors).and_then(|top| {
+        let forward_auth = top.get("forward_auth").map(|node| forward_auth::read(node, &mut errors));
+        transpose(forward_auth).zip(top.read_or("unmatched", Unmatched::Allow, &mut errors, unmatched))
+    });
+    errors.into_result(read)
 }

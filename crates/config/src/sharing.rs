@@ -68,7 +68,8 @@ fn one_yield(node: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Opti
 /// A key whose value can differ between the requests of one bucket.
 fn free_key(text: &str, policy: &Policy) -> Result<Arc<str>, ValueError> {
     let key = decode::plain(text, KEY_BYTES_MAX)?;
-    if policy.matches.iter().any(|matched| *matched.key == *key && matched.value.shared_as().is_none()) {
+    let shares = |value: &ValueMatch| value.shared_as().is_some() || value.group().is_some();
+    if policy.matches.iter().any(|matched| *matched.key == *key && !shares(&matched.value)) {
         let problem = format!("is `{key}`, which is in `match`, so no two of its values share a bucket");
         return Err(ValueError::new(problem, "remove it from `match`, or give it `shared: true` there"));
     }

@@ -1,5 +1,9 @@
 //! Finds what is valid in a file, but probably not what its author meant.
 
+mod reach;
+
+pub use reach::{warn_of_unreachable_limits, warn_of_unsent_keys};
+
 use super::env;
 use super::error::{Diagnostics, Mark, excerpt};
 use super::settings::{AdminTls, CallerTls, Config, PeerTls, RedisConfig, RedisTls, StoreConfig};
@@ -45,6 +49,15 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
             check(entry.get("value"), |text| {
                 pasted(text).or_else(|| pattern(text)).or_else(|| address(text))
             });
+        }
+        let prices =
+            policy.get("prices").map_or(&[][..], YamlNode::one_or_more).iter().map(|price| price.get("for"));
+        let conditions = [policy.get("only"), policy.get("except")].into_iter().chain(prices).flatten();
+        for condition in conditions.flat_map(YamlNode::one_or_more) {
+            let Value::Map(clauses) = &condition.value else { continue };
+            for value in clauses.iter().flat_map(|(_, values)| values.one_or_more()) {
+                check(Some(value), |text| pasted(text).or_else(|| in_condition(text)));
+            }
         }
     }
     items(root, "redact").iter().for_each(|key| check(Some(key), pasted));
@@ -181,6 +194,16 @@ fn is_slip(a: &str, b: &str) -> bool {
 
 fn items<'n>(node: &'n YamlNode, key: &str) -> &'n [YamlNode] {
     node.get(key).map_or(&[], YamlNode::items)
+}
+
+/// A value of a condition that is probably meant as a route, a list or a network.
+fn in_condition(text: &str) -> Option<Suspicion> {
+    let as_pattern = |(what, _)| (what, "write a list of values, or a `{ route: \"/users/{id}\" }`");
+    let as_network = |(what, _)| (what, "write `{ network: … }`");
+    let is_list = text.contains(',') && text.chars().all(|c| c.is_ascii_uppercase() || ", ".contains(c));
+    let list =
+        is_list.then_some(("has a comma, which is compared as text", "put the values into `[` and `]`"));
+    pattern(text).map(as_pattern).or_else(|| address(text).map(as_network)).or(list)
 }
 
 /// What is odd about a value, and a hint.

@@ -66,6 +66,12 @@ impl YamlNode {
     pub fn items(&self) -> &[Self] {
         if let Value::List(items) = &self.value { items } else { &[] }
     }
+
+    /// The items of a list, and any other value as the only one.
+    #[must_use]
+    pub fn one_or_more(&self) -> &[Self] {
+        if let Value::List(items) = &self.value { items } else { std::slice::from_ref(self) }
+    }
 }
 
 impl Value {

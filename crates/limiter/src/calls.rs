@@ -140,9 +140,9 @@ pub struct PausedLimit {
     pub left: Micros,
 }
 
-/// Why nothing was paused.
+/// Why a request was not matched, for a pause or an explanation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PauseError {
+pub enum MatchError {
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error(

@@ -9,11 +9,12 @@ use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::{BucketId, ReserveShape};
 use quorate_quota::calendar::Window;
 use quorate_quota::counted::{CountAction, CountKind};
-use quorate_quota::matching::{ChargeLimit, MatchedCharge, Request, Subject, bucket_of};
+use quorate_quota::matching::{ChargeLimit, MatchedCharge, Request, bucket_of};
 use quorate_quota::policy::{GatewayRule, OnStoreFailure, Share};
 use quorate_quota::redaction::Redaction;
 use quorate_quota::usage::PaidFor;
 use quorate_quota::verdict::ReportedLimit;
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -286,22 +287,19 @@ impl<'a> LineCharge<'a> {
     pub fn entries<'r>(
         &'r self,
         request: &Request<'r>,
-        redaction: &Redaction,
+        redaction: &'r Redaction,
     ) -> impl Iterator<Item = MatchedEntry<'r>> + use<'r> {
-        let all = match request.subject {
-            Subject::Attributes(attributes) => attributes,
-            Subject::Readings(all) => all
-                .iter()
-                .find(|reading| bucket_of(redaction, &self.policy.policy, reading) == Some(self.name))
-                .map_or(&[][..], Vec::as_slice),
-            Subject::Descriptors(all) => all.get(self.matched.descriptor).map_or(&[][..], |d| d.entries),
-        };
-        let value = |key: &str| all.iter().find(|(k, _)| *k == key).map(|(_, value)| *value);
-        self.policy.policy.matches.iter().filter_map(move |m| {
-            Some(match m.value.shared_as() {
-                Some(all) => MatchedEntry { key: &m.key, value: all, shared: true },
-                None => MatchedEntry { key: &m.key, value: value(&m.key)?, shared: false },
-            })
+        let (request, policy, name, descriptor) =
+            (*request, &*self.policy.policy, self.name, self.matched.descriptor);
+        // Most callers never read them.
+        let all = LazyCell::new(move || {
+            request.entries(descriptor, |reading| bucket_of(redaction, policy, reading) == Some(name))
+        });
+        policy.matches.iter().filter_map(move |m| {
+            let shared = m.value.shared_as();
+            let value =
+                shared.or_else(|| all.iter().find(|(key, _)| *key == &*m.key).map(|(_, value)| *value))?;
+            Some(MatchedEntry { key: &m.key, value: m.value.bucket_value(value), shared: shared.is_some() })
         })
     }
 }

@@ -1,7 +1,7 @@
 //! The entry point of the decision path.
 
 use super::calls::{
-    Answer, Call, CallError, IdConflict, Operation, PauseError, PausedLimit, PermitError, PermitHandle,
+    Answer, Call, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError, PermitHandle,
 };
 use super::catch_up::{self, BacklogFile};
 use super::course::{Course, Next};
@@ -24,7 +24,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::boxed;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::counted::PermitId;
-use quorate_quota::matching::{Request, RequestError};
+use quorate_quota::matching::{Audience, PolicyReason, Request, RequestError};
 use quorate_quota::verdict::{LimitVerdict, Reason, Verdict};
 use quorate_store::{Store, StoreError};
 use std::future::Future;
@@ -91,9 +91,18 @@ pub trait Decide: Clone + Send + Sync + 'static {
     /// Stops the buckets that a `request` matches for this `length`, as far as their `pause_max` allows.
     ///
     /// # Errors
-    /// See [`PauseError`].
-    fn pause(&self, request: &Request<'_>, length: Micros) -> Result<Vec<PausedLimit>, PauseError> {
+    /// See [`MatchError`].
+    fn pause(&self, request: &Request<'_>, length: Micros) -> Result<Vec<PausedLimit>, MatchError> {
         let _ = (request, length);
+        Ok(Vec::new())
+    }
+
+    /// Says for each policy of the `request`'s domain why it applies, or why not. Nothing is charged.
+    ///
+    /// # Errors
+    /// See [`MatchError`].
+    fn explain(&self, request: &Request<'_>, audience: Audience) -> Result<Vec<PolicyReason>, MatchError> {
+        let _ = (request, audience);
         Ok(Vec::new())
     }
 
@@ -314,7 +323,8 @@ fn conclude(
     waited: &[BucketId],
 ) -> Verdict {
     let limits = answer::limits(core, order, sights);
-    let mut verdict = answer::verdict(order, limits, request.descriptors(), active.unmatched_allowed);
+    let allow_unmatched = active.unmatched_allowed || order.is_all_matched;
+    let mut verdict = answer::verdict(order, limits, request.descriptors(), allow_unmatched);
     if let Some(tab) = &mut tab {
         tab.note(order);
     }
@@ -348,6 +358,13 @@ fn conclude(
 }
 
 impl<S: Store> Decide for Limiter<S> {
+    fn explain(&self, request: &Request<'_>, audience: Audience) -> Result<Vec<PolicyReason>, MatchError> {
+        let active = self.core.active();
+        let policies = Vec::from_iter(active.in_order().map(|policy| (policy.id, &*policy.policy)));
+        let reasons = active.matcher.explain(&policies, request, audience)?;
+        if active.is_known() { Ok(reasons) } else { Err(MatchError::Undecided) }
+    }
+
     /// Not `async`, which would keep `call` in the future of every request.
     fn call(
         &self,
@@ -383,7 +400,7 @@ impl<S: Store> Decide for Limiter<S> {
         permits::release(&self.core, &self.store, token).await
     }
 
-    fn pause(&self, request: &Request<'_>, length: Micros) -> Result<Vec<PausedLimit>, PauseError> {
+    fn pause(&self, request: &Request<'_>, length: Micros) -> Result<Vec<PausedLimit>, MatchError> {
         pause::pause(&self.core, request, length)
     }
 

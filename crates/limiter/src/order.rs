@@ -27,6 +27,8 @@ pub struct Order<'a> {
     pub is_shared: bool,
     /// The cache of denials has answered, and the store has not been asked since.
     pub is_from_memory: bool,
+    /// Each descriptor has matched a policy, although another may have replaced that.
+    pub is_all_matched: bool,
 }
 
 /// What an order does with its receipt, and with its open estimate. It reads as the former.
@@ -103,6 +105,7 @@ impl<'a> Order<'a> {
             asking: None,
             is_shared: false,
             is_from_memory: false,
+            is_all_matched: false,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Stops buckets for a time, at a caller's word. It needs no store.
 
-use super::calls::{PauseError, PausedLimit};
+use super::calls::{MatchError, PausedLimit};
 use super::state::{Core, meter};
 use super::steps::matching;
 use quorate_quota::amount::Micros;
@@ -8,10 +8,10 @@ use quorate_quota::matching::Request;
 use quorate_quota::pauses::{PAUSE_VALUES_MAX, Pause};
 
 /// See [`Decide::pause`](super::Decide::pause).
-pub fn pause(core: &Core, request: &Request<'_>, length: Micros) -> Result<Vec<PausedLimit>, PauseError> {
+pub fn pause(core: &Core, request: &Request<'_>, length: Micros) -> Result<Vec<PausedLimit>, MatchError> {
     let active = core.active();
     let matched = active.matcher.charges(request)?;
-    let now = core.time().now().filter(|_| active.is_known()).ok_or(PauseError::Undecided)?;
+    let now = core.time().now().filter(|_| active.is_known()).ok_or(MatchError::Undecided)?;
     let mut paused = Vec::new();
     for charge in matched.charges.into_iter().filter_map(|matched| matching::resolve(core, &active, matched))
     {

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::matching::{CHARGES_MAX, RequestError, Subject, UnknownCost};
+use quorate_quota::matching::{CHARGES_MAX, RequestError, Subject, UnknownCost, priced};
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_quota::verdict::Verdict;
 use quorate_store::{ReceiptHome, ReceiptId};
@@ -36,6 +36,8 @@ const CREDIT_POLICY: u32 = u32::MAX - 4;
 const QUOTA_POLICY: u32 = u32::MAX - 5;
 /// An entry under this id says that the receipt [is open](Receipt::is_open).
 const OPEN_POLICY: u32 = u32::MAX - 6;
+/// An estimate's `price` follows it under this id, as a cost.
+const PRICE_POLICY: u32 = u32::MAX - 7;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
@@ -69,6 +71,9 @@ pub(super) struct Estimate {
     /// since it is dated to a whole second and takes a while to reach the region.
     #[serde(skip)]
     pub(super) window_start: Option<Micros>,
+    /// The entry of the policy's `prices` that the request met. It multiplies the true cost too.
+    #[serde(skip)]
+    pub(super) price: Option<u32>,
 }
 
 /// Whether an estimate shares its cost with others.
@@ -109,7 +114,7 @@ impl ActualCosts<'_> {
     /// What replaces an `estimate` of this `policy`, if anything.
     pub(super) fn of(&self, policy: &Policy, estimate: &Estimate) -> Option<i64> {
         let named = policy.cost.as_ref().and_then(|name| cost_of(self.costs, name));
-        named.or(self.cost.filter(|_| !estimate.is_named))
+        named.or(self.cost.filter(|_| !estimate.is_named).map(|cost| priced(cost, estimate.price)))
     }
 }
 
@@ -157,7 +162,8 @@ impl Receipt {
                 _ => None,
             };
             let start = estimate.window_start.map(|start| (WINDOW_POLICY, start.ceil_seconds()));
-            let notes = start.into_iter().chain(role);
+            let price = estimate.price.map(|price| (PRICE_POLICY, price.into()));
+            let notes = start.into_iter().chain(price).chain(role);
             once(*estimate).chain(notes.map(|(policy, cost)| Estimate {
                 policy,
                 cost,
@@ -205,6 +211,8 @@ impl Receipt {
                 let start = Some(Micros::seconds(entry.cost))
                     .filter(|start| (Micros::ZERO..=receipt.windows_at).contains(start));
                 receipt.estimates.last_mut()?.window_start = Some(start?);
+            } else if entry.policy == PRICE_POLICY {
+                receipt.estimates.last_mut()?.price = Some(entry.cost.try_into().ok()?);
             } else if entry.policy == CREDIT_POLICY {
                 let [quota, credit] = receipt.estimates.last_chunk_mut()?;
                 (quota.role, credit.role) = (Role::Quota { size: entry.cost }, Role::Credit);
@@ -291,9 +299,10 @@ pub(super) fn digest(
         of(&attributes)
     };
     let parts: SmallVec<[[u8; 16]; 1]> = match subject {
-        Some(Subject::Attributes(attributes)) => smallvec![sorted(attributes)],
+        Some(Subject::Attributes(attributes) | Subject::Readings(attributes)) => {
+            smallvec![sorted(attributes)]
+        }
         Some(Subject::Descriptors(all)) => all.iter().map(|descriptor| of(descriptor.entries)).collect(),
-        Some(Subject::Readings(all)) => all.iter().map(|reading| sorted(reading)).collect(),
         None => SmallVec::new(),
     };
     let mut costs = costs.map(SmallVec::<[_; 4]>::from_slice);

@@ -13,7 +13,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::counted::PermitId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::limit::Limit;
-use quorate_quota::matching::{CHARGES_MAX, Matched, Request, RequestError, bucket_id};
+use quorate_quota::matching::{CHARGES_MAX, Matched, MatchedPrice, Request, RequestError, bucket_id};
 use quorate_store::{
     FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptOutcome, ReceiptStep,
 };
@@ -27,6 +27,7 @@ pub struct Tab<'a> {
     /// `None` for a report without an id.
     step: Option<ReceiptStep>,
     unknown_costs: Vec<String>,
+    prices: Vec<MatchedPrice>,
     /// `None` if the caller gets no receipt.
     estimates: Option<Vec<Estimate>>,
     /// The store is asked to keep the cost as an open estimate.
@@ -55,7 +56,17 @@ impl<'a> Tab<'a> {
             limits: core.receipt_limits(),
         });
         let (unknown_costs, estimates, is_open, needs_store, is_store_down, outcome) = Default::default();
-        Self { call, step, unknown_costs, estimates, is_open, needs_store, is_store_down, outcome }
+        Self {
+            call,
+            step,
+            unknown_costs,
+            prices: Vec::new(),
+            estimates,
+            is_open,
+            needs_store,
+            is_store_down,
+            outcome,
+        }
     }
 
     pub fn has_id(&self) -> bool {
@@ -90,6 +101,7 @@ impl<'a> Tab<'a> {
         domain: &str,
         matched: &mut Matched,
     ) -> Result<(), RequestError> {
+        self.prices = std::mem::take(&mut matched.prices);
         let Some(costs) = self.call.costs else { return Ok(()) };
         let mut unknown: Vec<&str> = costs.iter().map(|(name, _)| *name).collect();
         for charge in &mut matched.charges {
@@ -171,6 +183,7 @@ impl<'a> Tab<'a> {
                 && !line.fits()
                 && !line.passes(),
             role: role(line),
+            price: self.prices.iter().find_map(|price| price.of_charge(&line.matched)),
             window_start: line
                 .counted_window()
                 .filter(|_| line.policy.policy.plans.is_some())

@@ -211,6 +211,7 @@ pub fn policy(name: &str, mode: Mode, wait: Micros) -> Policy {
         pooling: Default::default(),
         sharing: None,
         wording: None,
+        scope: None,
         on_partition: None,
     }
 }

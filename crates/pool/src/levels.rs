@@ -54,7 +54,8 @@ pub(super) fn level_of_all(policies: &[Policy]) -> u32 {
 
 /// The feature level that a member needs to enforce this policy.
 fn feature_level_of(policy: &Policy) -> u32 {
-    if policy.limit_override == Some(LimitOverride::Regional) {
+    let has_groups = policy.matches.iter().any(|key| key.value.group().is_some());
+    if policy.limit_override == Some(LimitOverride::Regional) || policy.scope.is_some() || has_groups {
         return SAFE_DEFAULTS;
     }
     if policy.sharing.is_some() || policy.wording.is_some() {

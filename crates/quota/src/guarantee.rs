@@ -222,6 +222,7 @@ mod tests {
             pooling: Default::default(),
             sharing: None,
             wording: None,
+            scope: None,
             on_partition: None,
         }
     }

@@ -6,39 +6,55 @@
 //! - A **descriptor** is an ordered list of entries. It matches policies whose `match` has the same keys in
 //!   the same order. The most specific `match` wins, position by position: an exact value, then the smallest
 //!   network, then the longest prefix, then any value. All policies with that `match` apply, such as a rate
-//!   and a quota on one key. A descriptor may end with further entries that tell its class and tenant.
+//!   and a quota on one key. A descriptor may end with further entries that conditions, `yield` and
+//!   `fair_by` read.
 //! - A more specific policy **displaces** only those of its own `Role`: a shadow none, a meter only meters,
 //!   and a limit one that counts money only if it does so itself.
 //! - **Attributes** are a flat map. They match every policy whose keys are all present with matching values.
-//!   A policy that repeats a key matches only descriptors.
+//!   A policy that repeats a key matches only descriptors. A descriptor that begins with [`WHOLE_REQUEST`]
+//!   holds attributes too.
+//! - A policy whose **conditions** do not hold is left out, and displaces nothing. Beside a descriptor, they
+//!   read the keys that it lacks from the other descriptors.
+//! - A policy that is left **replaces** those that it names, in all descriptors. A shadow replaces nothing.
+//! - An **ambiguous** request is charged for each reading, and is exempt or replaced only if all agree.
 //! - A **gateway's** policies match descriptors by their own rules, and apply beside the others.
 //! - If a matching policy **exempts** requests, no other policy applies to any part of the request.
 
+mod charges;
+mod conditions;
+mod explain;
 mod gateway;
 mod ids;
 mod index;
+mod readings;
 mod request;
 mod role;
+mod rule;
 mod validate;
+mod values;
 
+pub use explain::{Audience, PolicyReason};
 pub use gateway::wildcard_matches;
 pub use ids::{bucket_id, bucket_of, window_bucket};
+pub use readings::READINGS_MAX;
 pub use request::{
     ATTRIBUTES_MAX, CHARGES_MAX, COST_MAX, ChargeLimit, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor,
-    ENTRIES_MAX, Matched, MatchedCharge, Request, Subject,
+    ENTRIES_MAX, Matched, MatchedCharge, MatchedPrice, Request, Subject, WHOLE_REQUEST,
 };
+pub use rule::priced;
 pub use validate::{RequestError, RequestPart, UnknownCost};
 
 use super::policy::Policy;
 use super::redaction::Redaction;
+use ahash::AHashMap;
+use charges::Charges;
 use index::DomainIndex;
-use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Policies, compiled for matching.
 #[derive(Clone, Debug, Default)]
 pub struct Matcher {
-    domains: HashMap<Arc<str>, DomainIndex>,
+    domains: AHashMap<Arc<str>, DomainIndex>,
     redaction: Redaction,
 }
 
@@ -46,9 +62,18 @@ impl Matcher {
     /// Compiles policies, each with its id.
     #[must_use]
     pub fn new<'p>(policies: impl IntoIterator<Item = (u32, &'p Policy)>) -> Self {
-        let mut domains: HashMap<Arc<str>, DomainIndex> = HashMap::new();
-        for (id, policy) in policies {
-            domains.entry(Arc::clone(&policy.domain)).or_default().add(id, policy);
+        let all = Vec::from_iter(policies);
+        let by_name: AHashMap<&str, (u32, &Policy)> = all.iter().map(|&of| (&*of.1.name, of)).collect();
+        let named = |name: &Arc<str>| by_name.get(&**name).copied();
+        let mut domains = AHashMap::<Arc<str>, DomainIndex>::new();
+        for &(id, policy) in &all {
+            let replaced = policy.scope().replaces.iter().filter(|_| !policy.shadow).filter_map(named);
+            // Credit goes with its quotas.
+            let with_credit =
+                |(id, of): (u32, &Policy)| [Some(id), of.then.as_ref().and_then(named).map(|of| of.0)];
+            let replaces = replaced.flat_map(with_credit).flatten().collect();
+            let domain = domains.entry(Arc::clone(&policy.domain)).or_default();
+            domain.add((id, policy), selecting(policy, &all).scope(), replaces);
         }
         Self { domains, redaction: Redaction::default() }
     }
@@ -83,42 +108,19 @@ impl Matcher {
     /// The request is malformed or too large: see [`RequestError`].
     pub fn charges(&self, request: &Request<'_>) -> Result<Matched, RequestError> {
         validate::check(request)?;
-        let domain = self.domains.get(request.domain);
-        let mut matched = Matched { domain_known: domain.is_some(), ..Matched::default() };
-        if let Some(charge) = domain.and_then(|domain| domain.exemption(request, &self.redaction)) {
-            matched.charges.push(charge);
-            return Ok(matched);
+        match self.domains.get(request.domain) {
+            Some(domain) => Charges::of(domain, &self.redaction, request),
+            None => Ok(Matched { unmatched: (0..request.descriptors()).collect(), ..Matched::default() }),
         }
-        match request.subject {
-            Subject::Descriptors(descriptors) => {
-                matched.charges.reserve_exact(descriptors.len());
-                for (index, descriptor) in descriptors.iter().enumerate() {
-                    let before = matched.charges.len();
-                    if let Some(domain) = domain {
-                        domain.charge(request, (index, descriptor), &self.redaction, &mut matched);
-                    }
-                    if matched.charges.len() == before {
-                        matched.unmatched.push(index);
-                    } else if matched.charges.len() > CHARGES_MAX {
-                        return Err(RequestError::TooManyCharges);
-                    }
-                }
-            }
-            Subject::Readings(readings) => {
-                if let Some(domain) = domain {
-                    matched.charges = domain.charge_readings(request.cost, readings, &self.redaction)?;
-                }
-                matched.unmatched.extend(matched.charges.is_empty().then_some(0));
-            }
-            Subject::Attributes(attributes) => {
-                if let Some(domain) = domain {
-                    matched.charges = domain.charge_attributes(request.cost, attributes, &self.redaction)?;
-                }
-                if matched.charges.is_empty() {
-                    matched.unmatched.push(0);
-                }
-            }
-        }
-        Ok(matched)
     }
+}
+
+/// The policy whose conditions and prices this one has: credit has those of the quotas that it pays for,
+/// which all agree.
+fn selecting<'p>(policy: &'p Policy, all: &[(u32, &'p Policy)]) -> &'p Policy {
+    let quotas = if policy.is_prepaid() { all } else { &[] };
+    quotas
+        .iter()
+        .find(|(_, quota)| quota.then.as_ref() == Some(&policy.name))
+        .map_or(policy, |(_, quota)| quota)
 }

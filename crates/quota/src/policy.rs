@@ -7,7 +7,9 @@ mod division;
 mod gateway;
 mod layout;
 mod network;
+mod route;
 mod schedule;
+mod scope;
 mod sharing;
 mod succession;
 mod wire;
@@ -15,7 +17,9 @@ mod wording;
 
 pub use division::{Division, Fraction, Share, advance, empty_burst_max, unleased_lack_max};
 pub use gateway::{GatewayLevel, GatewayRule};
-pub use network::{Network, NetworkError};
+pub use network::{Group, Network, NetworkError};
+pub use route::{Route, RouteError, loose_path};
+pub use scope::{Clause, Condition, Pattern, Price, Scope};
 
 use super::amount::{Micros, Rate, Scale, Tokens};
 use super::bucket::Slide;
@@ -32,6 +36,7 @@ pub use wording::{Denomination, Wording, money};
 
 use division::{shares_of, whole_shares};
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::WirePolicy;
@@ -116,6 +121,8 @@ pub struct Policy {
     pub sharing: Option<Arc<Sharing>>,
     /// Set if it has a `unit`, or explains its denials.
     pub wording: Option<Arc<Wording>>,
+    /// Set if it has `only`, `except`, `replaces` or `prices`.
+    pub scope: Option<Arc<Scope>>,
 }
 
 /// Whether a token bucket has the pool that its written mode gives it.
@@ -183,6 +190,8 @@ pub enum ValueMatch {
     Network(Network),
     /// `network: x` with `shared: true`: one bucket for all of them.
     SharedNetwork(Network),
+    /// `group: x`: a bucket for each network of that size, and one for each value that is no address.
+    Grouped(Group),
 }
 
 impl ValueMatch {
@@ -191,7 +200,7 @@ impl ValueMatch {
         match self {
             Self::Exact(text) => **text == *value,
             Self::Prefix(text) | Self::Shared(text) => value.starts_with(&**text),
-            Self::Any => true,
+            Self::Any | Self::Grouped(_) => true,
             Self::Network(network) | Self::SharedNetwork(network) => network.contains(value),
         }
     }
@@ -202,8 +211,26 @@ impl ValueMatch {
         match self {
             Self::Shared(prefix) => Some(prefix),
             Self::SharedNetwork(network) => Some(network.as_str()),
-            Self::Exact(_) | Self::Prefix(_) | Self::Any | Self::Network(_) => None,
+            Self::Exact(_) | Self::Prefix(_) | Self::Any | Self::Network(_) | Self::Grouped(_) => None,
         }
+    }
+
+    /// What stands for this `value` in its bucket's id.
+    #[must_use]
+    pub fn bucket_value<'a>(&'a self, value: &'a str) -> Cow<'a, str> {
+        let of_group = self.group().and_then(|group| group.name_of_value(value));
+        of_group.map_or_else(|| self.shared_as().unwrap_or(value).into(), Cow::Owned)
+    }
+
+    #[must_use]
+    pub fn group(&self) -> Option<Group> {
+        if let Self::Grouped(group) = self { Some(*group) } else { None }
+    }
+
+    /// Whether its values have more than one bucket.
+    #[must_use]
+    pub fn has_many_buckets(&self) -> bool {
+        matches!(self, Self::Any | Self::Prefix(_) | Self::Network(_) | Self::Grouped(_))
     }
 
     #[must_use]
@@ -222,6 +249,7 @@ impl std::fmt::Display for KeyMatch {
             ValueMatch::Shared(prefix) => write!(f, "{}={prefix}* (shared)", self.key),
             ValueMatch::Network(network) => write!(f, "{} in {}", self.key, network.as_str()),
             ValueMatch::SharedNetwork(network) => write!(f, "{} in {} (shared)", self.key, network.as_str()),
+            ValueMatch::Grouped(Group { v4, v6 }) => write!(f, "{}=* (by /{v4} and /{v6})", self.key),
         }
     }
 }
@@ -431,12 +459,27 @@ impl Policy {
         limit.text(|tokens| self.amount_text(tokens))
     }
 
-    /// True if both policies are equal apart from their [`Wording`].
+    /// Which of the matching requests it counts.
+    #[must_use]
+    pub fn scope(&self) -> &Scope {
+        self.scope.as_deref().unwrap_or(Scope::ALL)
+    }
+
+    /// The keys of its `match`, and then its conditions, for people to read.
+    #[must_use]
+    pub fn requests_text(&self) -> String {
+        let keys = Vec::from_iter(self.matches.iter().map(ToString::to_string)).join(", ");
+        self.scope.as_ref().map_or_else(|| keys.clone(), |scope| format!("{keys}; {scope}"))
+    }
+
+    /// True if both policies are equal apart from their [`Wording`] and [`Scope`], which no bucket depends
+    /// on.
     #[must_use]
     pub fn decides_like(&self, other: &Self) -> bool {
         self == other
-            || self.wording != other.wording
-                && Self { wording: other.wording.clone(), ..self.clone() } == *other
+            || (&self.wording, &self.scope) != (&other.wording, &other.scope)
+                && Self { wording: other.wording.clone(), scope: other.scope.clone(), ..self.clone() }
+                    == *other
     }
 
     /// The limit for people to read, with its time zone.

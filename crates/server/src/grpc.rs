@@ -265,7 +265,10 @@ impl<D: Decide> Decisions<D> {
             Err(status) => return unary::reply(Err(status)),
         };
         let began = Instant::now();
-        let result = self.decide(&message, deadline).await;
+        let result = match request::read_whole_requests(&mut message) {
+            Ok(()) => self.decide(&message, deadline).await,
+            Err(why) => Ok(self.deny_oversized(message.descriptors.len().min(DESCRIPTORS_MAX), why)),
+        };
         let answer = match &result {
             Ok(verdict) if verdict.allowed => RequestOutcome::Allowed,
             Ok(_) => {
@@ -323,6 +326,7 @@ impl<D: Decide> Decisions<D> {
             Ok(answer) => answer.verdict,
             Err(CallError::Request(
                 error @ (RequestError::TooManyCharges
+                | RequestError::TooManyReadings
                 | RequestError::TooManyDescriptors { .. }
                 | RequestError::TooManyEntries { .. }),
             )) => self.deny_oversized(wire.len().min(DESCRIPTORS_MAX), &error.to_string()),

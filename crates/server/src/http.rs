@@ -1,10 +1,12 @@
 //! The HTTP front end: `POST /v1/check`, `/v1/report`, `/v1/progress`, `/v1/settle`, `/v1/acquire`,
-//! `/v1/renew`, `/v1/release` and `/v1/pause`, `/v1/forward-auth` for proxies, and their OpenAPI document.
+//! `/v1/renew`, `/v1/release`, `/v1/pause` and `/v1/explain`, `/v1/forward-auth` for proxies, and their
+//! OpenAPI document.
 //!
 //! Every body is parsed as JSON regardless of its content type, so that a plain `curl -d` works.
 
 mod answer;
-mod forward_auth;
+pub(crate) mod forward_auth;
+pub mod offline;
 mod operations;
 mod path;
 mod request;
@@ -29,7 +31,7 @@ use quorate_limiter::calls::{Call, Operation};
 use quorate_limiter::new_buckets::Caller;
 use quorate_limiter::permits::PermitError;
 use quorate_quota::boxed;
-use quorate_quota::matching::{Request, Subject};
+use quorate_quota::matching::{Audience, Request, Subject};
 use quorate_quota::verdict::{HeaderChoice, Verdict};
 use quorate_telemetry::metrics::{Protocol, RequestOutcome};
 use quorate_telemetry::trace_span;
@@ -193,9 +195,10 @@ impl<D: Decide> Endpoints<D> {
             ("/v1/renew", &Method::POST) => self.renew(request).await,
             ("/v1/release", &Method::POST) => self.release(request).await,
             ("/v1/pause", &Method::POST) => self.pause(request).await,
+            ("/v1/explain", &Method::POST) => Box::pin(self.explain(request)).await,
             (
                 "/v1/check" | "/v1/report" | "/v1/progress" | "/v1/settle" | "/v1/acquire" | "/v1/renew"
-                | "/v1/release" | "/v1/pause",
+                | "/v1/release" | "/v1/pause" | "/v1/explain",
                 _,
             ) => {
                 return not_allowed("POST", "use POST with a JSON body");
@@ -305,6 +308,13 @@ impl<D: Decide> Endpoints<D> {
         Ok(json(Response::default(), paused_json(&paused)))
     }
 
+    /// `POST /v1/explain`: says why each policy applies to a request, or why not.
+    async fn explain(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
+        let bytes = self.read_body(request).await?;
+        let reasons = parse::<DecisionBody<'_>>(&bytes)?.explain(&self.decide, Audience::Caller)?;
+        Ok(json(Response::default(), response::reasons_json(&reasons)))
+    }
+
     /// Does not read the body, because nginx announces one but never sends it.
     async fn forward_auth(&self, headers: &HeaderMap) -> Result<Response<Full<Bytes>>, Problem> {
         let began = Instant::now();
@@ -316,12 +326,8 @@ impl<D: Decide> Endpoints<D> {
             ));
         };
         let attributes = forward_auth::attributes(config, headers, self.peer)?;
-        let readings = forward_auth::readings(&attributes)?;
-        let subject = match &readings[..] {
-            [only] => Subject::Attributes(only),
-            several => Subject::Readings(several),
-        };
-        let request = Request { domain: &config.domain, subject, cost: 1 };
+        let entries = forward_auth::entries(&attributes);
+        let request = Request { domain: &config.domain, subject: Subject::Readings(&entries), cost: 1 };
         let decided = pin!(self.decide.call(&request, Call::CHECK));
         let decided =
             decided.map(|decided| decided.map_err(|f| Problem::new(StatusCode::BAD_REQUEST, f.to_string())));

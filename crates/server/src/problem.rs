@@ -66,6 +66,12 @@ impl Problem {
         self.status
     }
 
+    /// The error and how to fix it.
+    #[must_use]
+    pub fn detail(&self) -> &str {
+        &self.detail
+    }
+
     /// Renders the HTTP response.
     #[must_use]
     pub fn response(&self) -> Response<Full<Bytes>> {

@@ -59,9 +59,11 @@ pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
 
 fn matches(policy: &Policy) -> String {
     let keys: Vec<_> = policy.matches.iter().map(ToString::to_string).collect();
+    let scope = policy.scope.as_ref().map(|scope| format!("; {}", scope.to_string().escape_debug()));
     let cost =
         policy.cost.as_ref().map(|name| format!(", and charges the cost `{name}`")).unwrap_or_default();
-    format!("matches {} in domain {}{cost}", keys.join(", ").escape_debug(), policy.domain.escape_debug())
+    let (keys, domain) = (keys.join(", "), policy.domain.escape_debug());
+    format!("matches {} in domain {domain}{cost}{}", keys.escape_debug(), scope.unwrap_or_default())
 }
 
 /// The most that all regions together admit.

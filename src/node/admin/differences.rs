@@ -191,6 +191,6 @@ pub(super) fn counts_alike(old: &Policy, new: &Policy) -> bool {
 }
 
 /// What a bucket's id has of a match, apart from the request's value.
-fn in_ids(key: &KeyMatch) -> (&str, Option<&str>) {
-    (&key.key, key.value.shared_as())
+fn in_ids(key: &KeyMatch) -> (&str, Option<&str>, Option<quorate_quota::policy::Group>) {
+    (&key.key, key.value.shared_as(), key.value.group())
 }

@@ -58,6 +58,7 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
     for old in before.iter().filter(|old| is_billed(old)) {
         let kept = by_name.get(&*old.name).copied();
         stakes.extend(kept.and_then(|new| other_cost(old, new)));
+        stakes.extend(kept.and_then(|new| other_requests((old, new), (before, next))));
         stakes.extend(kept.and_then(|new| lowered_limit(accounts, old, new)));
         stakes.extend(unbilled(accounts, old, kept, &added_any));
         if !is_sold(old) {
@@ -115,7 +116,9 @@ fn unbilled(
 
 /// Whether the `new` version lacks requests of the `old`: it needs a further key, or other values.
 fn narrows(old: &Policy, new: &Policy) -> bool {
-    let is_any = |value: &ValueMatch| *value == ValueMatch::Any || value.shared_as() == Some("");
+    let is_any = |value: &ValueMatch| {
+        matches!(value, ValueMatch::Any | ValueMatch::Grouped(_)) || value.shared_as() == Some("")
+    };
     let covers = |new: &KeyMatch, old: &KeyMatch| match (&new.value, &old.value) {
         _ if new.key != old.key => false,
         (ValueMatch::Prefix(_), ValueMatch::Exact(text) | ValueMatch::Prefix(text)) => {
@@ -195,6 +198,30 @@ fn lost_top_ups(before: &Balances, old: &Policy, after: Option<&Balances>) -> Op
 /// Nothing tells what requests will cost instead, so there is no sum to name.
 fn other_cost(old: &Policy, new: &Policy) -> Option<MoneyState> {
     Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, cost_warning(old, new)?))
+}
+
+/// Nothing tells how many requests another condition or price concerns, so there is no sum to name.
+fn other_requests(
+    (old, new): (&Policy, &Policy),
+    (before, next): (&[Arc<Policy>], &[Arc<Policy>]),
+) -> Option<MoneyState> {
+    let replaces_it = |other: &&Arc<Policy>| !other.shadow && other.scope().replaces.contains(&old.name);
+    let did_before = |other: &Policy| {
+        let mut alike = before.iter().filter(replaces_it).filter(|was| was.matches == other.matches);
+        alike.any(|was| was.scope().selects_like(other.scope()))
+    };
+    let effect = if !old.scope().selects_like(new.scope()) {
+        "has another `only` or `except`, so other requests are billed".into()
+    } else if old.scope().prices != new.scope().prices {
+        "has other `prices`, so the same requests are billed differently".into()
+    } else if let Some(other) = next.iter().filter(replaces_it).find(|other| !did_before(other)) {
+        format!("is replaced by `{}` for requests that it bills today", other.name)
+    } else if next.iter().filter(replaces_it).count() < before.iter().filter(replaces_it).count() {
+        "bills requests for which another policy replaces it today".into()
+    } else {
+        return None;
+    };
+    Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
 /// A lower limit applies at once. Only registered customers can have paid for theirs.

@@ -107,7 +107,7 @@ fn usage_row(
     let (mut unused, mut entries) = (Vec::from_iter(values), Vec::new());
     for rule in &policy.matches {
         let (key, value) = unused.remove(unused.iter().position(|(key, _)| **key == *rule.key)?);
-        let shown = || daemon.core().redaction().display(key, value);
+        let shown = || daemon.core().redaction().display(key, &rule.value.bucket_value(value)).into_owned();
         entries.push((&**key, rule.value.shared_as().map_or_else(shown, Into::into)));
     }
     let period = UsagePeriod { policy: Arc::clone(&policy.name), window, keep: policy.keeps_usage? };

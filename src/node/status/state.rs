@@ -123,7 +123,7 @@ fn policy_states(daemon: &MemberDaemon, pool: &Pool) -> Vec<PolicyState> {
             PolicyState {
                 name: policy.name.to_string(),
                 domain: policy.domain.to_string(),
-                matches: policy.matches.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
+                matches: policy.requests_text(),
                 limit: policy.limit_text(),
                 mode: policy.mode_name().into(),
                 guarantee: guarantee_text(policy),

@@ -35,7 +35,8 @@ fn guess<'p>(domain: &str, policies: impl Iterator<Item = &'p Policy>) -> String
     for policy in policies {
         domains.insert(&*policy.domain);
         if *policy.domain == *domain {
-            matches.insert(Vec::from_iter(policy.matches.iter().map(ToString::to_string)).join(" "));
+            let keys = Vec::from_iter(policy.matches.iter().map(ToString::to_string)).join(" ");
+            matches.insert(if policy.scope().only.is_empty() { keys } else { keys + " with `only`" });
         }
     }
     if let Some(matches) = list(matches.iter().map(|text| excerpt(text))) {

@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::{Matcher, Request, Subject};
-use quorate_quota::policy::{KeyMatch, Policy, ValueMatch};
+use quorate_quota::policy::{Clause, KeyMatch, Pattern, Policy, ValueMatch};
 use std::collections::BTreeSet;
 
 /// More would overload one machine.
@@ -124,7 +124,7 @@ impl Offer {
 impl Route {
     fn to(policy: &Policy, all: &[Policy], matcher: &Matcher) -> Self {
         let takes_any = |key: &KeyMatch| match &key.value {
-            ValueMatch::Any => true,
+            ValueMatch::Any | ValueMatch::Grouped(_) => true,
             ValueMatch::Shared(prefix) => prefix.is_empty(),
             _ => false,
         };
@@ -133,7 +133,20 @@ impl Route {
                 && other.limit != Limit::Exempt
                 && other.matches.iter().all(takes_any)
         });
-        let (mut seen, mut keys) = (BTreeSet::new(), policy.matches.clone());
+        // The request fulfils the policy's first `only`, and leaves out the keys that must be absent.
+        let (mut seen, mut keys) = (BTreeSet::new(), Vec::new());
+        for Clause { key, patterns } in policy.scope().only.iter().take(1).flat_map(|all| &all.0) {
+            let value = match &patterns[0] {
+                Pattern::Value(value) => value.clone(),
+                Pattern::Route(route) => ValueMatch::Exact(route.example().into()),
+                Pattern::Absent => {
+                    seen.insert(key.clone());
+                    continue;
+                }
+            };
+            keys.push(KeyMatch { key: key.clone(), value });
+        }
+        keys.extend(policy.matches.iter().cloned());
         keys.extend(beside.flat_map(|other| &other.matches).cloned());
         // Each customer is a tenant of the limits that are shared fairly.
         let of_domain = all.iter().filter(|other| other.domain == policy.domain);
@@ -144,7 +157,9 @@ impl Route {
         let owned = route.attributes("customer");
         let attributes = Vec::from_iter(owned.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         let request = Request { domain: &route.domain, subject: Subject::Attributes(&attributes), cost: 1 };
-        let charges = matcher.charges(&request).unwrap_or_default().charges;
+        // The ledger takes a request's cost for what each limit is charged, so no request may meet a price.
+        let matched = matcher.charges(&request).ok().filter(|matched| matched.prices.is_empty());
+        let charges = matched.unwrap_or_default().charges;
         let matched =
             BTreeSet::from_iter(charges.iter().filter_map(|charge| Some(charge.policy()? as usize)));
         let counts = |policy: &usize| all[*policy].limit.amount().is_some() || all[*policy].meter.is_some();
@@ -157,7 +172,15 @@ impl Route {
         let names_caller = |key: &KeyMatch| {
             let sent = self.keys.iter().find(|sent| sent.key == key.key).map(|sent| &sent.value);
             key.value.shared_as().is_none()
-                && matches!(sent, Some(ValueMatch::Any | ValueMatch::Prefix(_) | ValueMatch::Shared(_)))
+                && matches!(
+                    sent,
+                    Some(
+                        ValueMatch::Any
+                            | ValueMatch::Grouped(_)
+                            | ValueMatch::Prefix(_)
+                            | ValueMatch::Shared(_)
+                    )
+                )
         };
         let is_own = move |policy: &Policy| {
             let mut keys = policy.matches.iter();
@@ -172,7 +195,7 @@ impl Route {
     pub fn attributes(&self, customer: &str) -> Vec<(String, String)> {
         let value = |matched: &ValueMatch| match matched {
             ValueMatch::Exact(value) => value.to_string(),
-            ValueMatch::Any => customer.to_owned(),
+            ValueMatch::Any | ValueMatch::Grouped(_) => customer.to_owned(),
             ValueMatch::Prefix(prefix) | ValueMatch::Shared(prefix) => format!("{prefix}{customer}"),
             ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => {
                 network.net().addr().to_string()
@@ -190,7 +213,10 @@ pub fn is_behind_quota(all: &[Policy], policy: &Policy) -> bool {
 
 /// Whether all of an application's customers have the same bucket under this policy.
 pub(super) fn is_shared(policy: &Policy) -> bool {
-    !policy.matches.iter().any(|key| matches!(key.value, ValueMatch::Any | ValueMatch::Prefix(_)))
+    !policy
+        .matches
+        .iter()
+        .any(|key| matches!(key.value, ValueMatch::Any | ValueMatch::Grouped(_) | ValueMatch::Prefix(_)))
 }
 
 #[cfg(test)]
@@ -204,6 +230,17 @@ mod tests {
         let names =
             |route: &Route| Vec::from_iter(route.policies.iter().map(|at| &*policies[*at].name)).join(" ");
         Ok(offer.routes.iter().map(names).collect())
+    }
+
+    #[test]
+    fn a_request_fulfils_the_conditions_of_its_policy() {
+        let yaml = "x-l: &l { domain: d, limit: { rate: 9/s }, mode: strict }
+policies:
+  - { <<: *l, name: anonymous, match: [{ key: ip, group: { v4: 24 } }], only: { api_key: { absent: true } } }
+  - { <<: *l, name: keys, match: [{ key: api_key }], prices: [{ for: { path: /search }, cost: 5 }] }
+  - { <<: *l, name: exports, match: [{ key: api_key }], only: { method: PUT, path: { route: '/{id}/x' } } }";
+        assert_eq!(routes(yaml, &["anonymous"]).unwrap(), ["anonymous"]);
+        assert_eq!(routes(yaml, &["exports"]).unwrap(), ["keys exports"]);
     }
 
     #[test]

@@ -64,6 +64,7 @@ pub fn base_policy(name: &str, limit: Limit, mode: Mode) -> Policy {
         pooling: Default::default(),
         sharing: None,
         wording: None,
+        scope: None,
         on_partition: Some(OnPartition::Reserve),
     }
 }

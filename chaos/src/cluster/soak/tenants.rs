@@ -124,13 +124,13 @@ impl Tenants {
 
 /// Whether each of any number of names has a bucket.
 fn is_open(value: &ValueMatch) -> bool {
-    matches!(value, ValueMatch::Any | ValueMatch::Prefix(_))
+    matches!(value, ValueMatch::Any | ValueMatch::Grouped(_) | ValueMatch::Prefix(_))
 }
 
 fn bucket(policy: &Policy, tenant: &str) -> Vec<(String, String)> {
     let value = |matched: &ValueMatch| match matched {
         ValueMatch::Exact(value) => value.to_string(),
-        ValueMatch::Any => tenant.to_owned(),
+        ValueMatch::Any | ValueMatch::Grouped(_) => tenant.to_owned(),
         ValueMatch::Prefix(prefix) | ValueMatch::Shared(prefix) => format!("{prefix}{tenant}"),
         ValueMatch::Network(network) | ValueMatch::SharedNetwork(network) => network.net().addr().to_string(),
     };

@@ -13,7 +13,7 @@ use crate::policies::POLICIES_MAX;
 use quorate_quota::limit::Unit;
 use quorate_quota::matching::ENTRIES_MAX;
 use quorate_quota::policy::{KeyMatch, ValueMatch};
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// The hint for a setting that works when the files are followed.
 const FOLLOW: &str = "to keep it, do not import this domain: write `policies: { envoy_ratelimit: FOLDER }` in \
@@ -56,6 +56,8 @@ pub(super) struct ConvertedLimit {
     pub(super) name: String,
     pub(super) matches: Vec<KeyMatch>,
     pub(super) kind: RuleKind,
+    /// The names of the policies that it replaces.
+    pub(super) replaces: Vec<String>,
     /// Comments to print above the policy.
     pub(super) notes: Vec<String>,
 }
@@ -86,9 +88,26 @@ pub(super) fn convert(domains: &[UpstreamDomain]) -> Converted {
         }
         converted.unsupported.append(&mut converter.unsupported);
         converted.unreachable.append(&mut converter.unreachable);
+        let upstream = Vec::from_iter(found.iter().map(PathRule::upstream_limit));
         converted.limits.extend(found.into_iter().map(|found| found.limit(domain, &mut names)));
+        resolve_replaces(&mut converted.limits[earlier..], &upstream);
     }
     converted
+}
+
+/// Fills in the `replaces` of one domain's `limits`. Several may have the name that an `upstream` limit
+/// gives.
+fn resolve_replaces(limits: &mut [ConvertedLimit], upstream: &[Option<&RateLimit>]) {
+    let mut policies = BTreeMap::<&str, Vec<String>>::new();
+    for (limit, name) in limits.iter().zip(upstream).filter_map(|(of, up)| Some((of, (*up)?.name.as_ref()?)))
+    {
+        policies.entry(name).or_default().push(limit.name.clone());
+    }
+    for (limit, upstream) in limits.iter_mut().zip(upstream) {
+        let names = upstream.iter().flat_map(|upstream| &upstream.replaces);
+        limit.replaces =
+            names.filter_map(|(name, _)| policies.get(name.as_str())).flatten().cloned().collect();
+    }
 }
 
 /// A rule found in a subtree of descriptors.
@@ -176,7 +195,7 @@ impl<'d> Converter<'d> {
             None if descriptor.descriptors.is_empty() => Some(RuleKind::Unlimited),
             None => None,
             Some(limit) => {
-                self.replaces(limit, &mut notes);
+                self.note_replaces(limit, descriptor.shadow, &mut notes);
                 Some(match limit.amount {
                     None => RuleKind::Unlimited,
                     Some((amount, unit)) => RuleKind::Limited { amount, unit, shadow: descriptor.shadow },
@@ -202,13 +221,13 @@ impl<'d> Converter<'d> {
         all
     }
 
-    fn replaces(&mut self, limit: &RateLimit, notes: &mut Vec<String>) {
+    fn note_replaces(&mut self, limit: &RateLimit, is_shadow: bool, notes: &mut Vec<String>) {
         for (name, location) in &limit.replaces {
-            if self.names.contains(name.as_str()) {
-                let problem = format!("`replaces: {name}`: here both limits hold");
-                self.report_unsupported(location, problem, FOLLOW.into());
-            } else {
+            if !self.names.contains(name.as_str()) {
                 notes.push(format!("it replaced `{name}`, a limit that these files do not have"));
+            } else if is_shadow && limit.amount.is_some() {
+                let problem = format!("`replaces: {name}`: here a shadow replaces nothing");
+                self.report_unsupported(location, problem, FOLLOW.into());
             }
         }
     }
@@ -250,15 +269,19 @@ impl<'d> Converter<'d> {
     }
 }
 
-impl PathRule<'_> {
+impl<'d> PathRule<'d> {
+    /// A mask has none.
+    fn upstream_limit(&self) -> Option<&'d RateLimit> {
+        self.descriptor.limit.as_ref().filter(|_| self.kind != RuleKind::Mask)
+    }
+
     fn order(&self) -> (LocationKey<'_>, bool) {
         (self.descriptor.location.key(), self.kind == RuleKind::Mask)
     }
 
     fn limit(self, domain: &UpstreamDomain, names: &mut PolicyNames) -> ConvertedLimit {
+        let own = self.upstream_limit().and_then(|limit| limit.name.as_deref());
         let PathRule { descriptor, path, kind, mut notes } = self;
-        let own = descriptor.limit.as_ref().and_then(|limit| limit.name.as_deref());
-        let own = own.filter(|_| kind != RuleKind::Mask);
         let name = names.unique(own.map_or_else(|| upstream_name(&domain.name, &path), str::to_owned));
         notes.extend(own.filter(|own| *own != name).map(|own| format!("there its name is `{own}`")));
         ConvertedLimit {
@@ -267,6 +290,7 @@ impl PathRule<'_> {
             name,
             matches: path,
             kind,
+            replaces: Vec::new(),
             notes,
         }
     }
@@ -373,7 +397,7 @@ fn prefix(value: &ValueMatch) -> Option<&str> {
     match value {
         ValueMatch::Exact(_) | ValueMatch::Network(_) | ValueMatch::SharedNetwork(_) => None,
         ValueMatch::Prefix(start) | ValueMatch::Shared(start) => Some(start),
-        ValueMatch::Any => Some(""),
+        ValueMatch::Any | ValueMatch::Grouped(_) => Some(""),
     }
 }
 
@@ -390,7 +414,9 @@ fn limit_names(descriptors: &[UpstreamDescriptor]) -> BTreeSet<&str> {
 /// The name that upstream's statistics give a limit: `domain.key_value.key`.
 fn upstream_name(domain: &str, path: &[KeyMatch]) -> String {
     path.iter().fold(domain.to_owned(), |name, KeyMatch { key, value }| match value {
-        ValueMatch::Any | ValueMatch::Network(_) | ValueMatch::SharedNetwork(_) => format!("{name}.{key}"),
+        ValueMatch::Any | ValueMatch::Grouped(_) | ValueMatch::Network(_) | ValueMatch::SharedNetwork(_) => {
+            format!("{name}.{key}")
+        }
         ValueMatch::Exact(value) => format!("{name}.{key}_{value}"),
         ValueMatch::Prefix(start) | ValueMatch::Shared(start) => format!("{name}.{key}_{start}"),
     })

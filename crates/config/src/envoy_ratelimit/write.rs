@@ -123,6 +123,13 @@ fn policy(text: &mut String, limit: &ConvertedLimit, style: Style) {
     let _ = writeln!(text, "    domain: {}", Quoted(&limit.domain));
     let matches: Vec<String> = limit.matches.iter().map(key_match).collect();
     let _ = writeln!(text, "    match: [{}]", matches.join(", "));
+    if !limit.replaces.is_empty() {
+        let _ = writeln!(
+            text,
+            "    replaces: {}",
+            crate::print::list(limit.replaces.iter().map(|name| Quoted(name)))
+        );
+    }
     let RuleKind::Limited { amount, unit, shadow } = limit.kind else {
         let why = if limit.kind == RuleKind::Mask { " # out of reach of less exact limits" } else { "" };
         let _ = writeln!(text, "    unlimited: true{why}");

@@ -284,6 +284,7 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         pooling: Default::default(),
         sharing: None,
         wording: None,
+        scope: None,
         on_partition: None,
     };
     let mut policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);

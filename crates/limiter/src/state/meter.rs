@@ -81,12 +81,12 @@ impl std::ops::AddAssign for Decisions {
 }
 
 /// A descriptor entry that selected a bucket.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct MatchedEntry<'e> {
     /// The descriptor key.
     pub key: &'e str,
-    /// The descriptor value, or a prefix if `shared`.
-    pub value: &'e str,
+    /// The descriptor value, its group, or a prefix if `shared`.
+    pub value: std::borrow::Cow<'e, str>,
     /// All values with this prefix share the bucket.
     pub shared: bool,
 }
@@ -274,10 +274,10 @@ impl Meter {
             label.push_str(truncate(key, VALUE_BYTES_MAX));
             label.push('=');
             if shared {
-                push_truncated(&mut label, value, VALUE_BYTES_MAX);
+                push_truncated(&mut label, &value, VALUE_BYTES_MAX);
                 label.push('*');
             } else {
-                push_truncated(&mut label, &self.redaction.display(key, value), VALUE_BYTES_MAX);
+                push_truncated(&mut label, &self.redaction.display(key, &value), VALUE_BYTES_MAX);
             }
             if label.len() > LABEL_BYTES_MAX {
                 let whole = label;
@@ -409,7 +409,7 @@ mod tests {
     }
 
     fn matched<'e>(entries: &'e [(&'e str, &'e str)]) -> impl Iterator<Item = MatchedEntry<'e>> {
-        entries.iter().map(|(key, value)| MatchedEntry { key, value, shared: false })
+        entries.iter().map(|(key, value)| MatchedEntry { key, value: (*value).into(), shared: false })
     }
 
     fn count(meter: &Meter, n: u32, cost: i64, fits: bool, admitted: bool) {
@@ -490,7 +490,7 @@ mod tests {
         assert!(label.starts_with(&*again), "the same value has the same hash");
         let many: Vec<(&str, &str)> = (0..32).map(|_| ("key", "value")).collect();
         assert!(meter.describe(matched(&many)).len() <= LABEL_BYTES_MAX + '…'.len_utf8());
-        let shared = MatchedEntry { key: "path", value: "/api/", shared: true };
+        let shared = MatchedEntry { key: "path", value: "/api/".into(), shared: true };
         assert_eq!(&*meter.describe([shared].into_iter()), "path=/api/*");
     }
 

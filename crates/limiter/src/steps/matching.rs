@@ -115,11 +115,12 @@ pub fn order<'a>(
     if !matched.unmatched.is_empty() {
         core.metrics().unmatched(request.domain);
         // A gateway sends descriptors for routes without a limit too.
-        if matched.charges.is_empty() && !active.matcher.follows_gateway(request.domain) {
+        let is_meant = matched.is_excepted && active.unmatched_allowed;
+        if matched.charges.is_empty() && !is_meant && !active.matcher.follows_gateway(request.domain) {
             core.metrics().unmatched_requests.count(request, active.version);
         }
     }
-    let mut order = Order { step, ..Order::of(charges) };
+    let mut order = Order { step, is_all_matched: matched.unmatched.is_empty(), ..Order::of(charges) };
     if let Some(paused) = paused {
         sharing::place(core, request, &mut order, (&paused, is_void));
     }

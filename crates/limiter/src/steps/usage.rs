@@ -24,8 +24,8 @@ pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>],
     for charge in counted.filter(|charge| charge.cost() != Tokens::ZERO || has_receipt) {
         let encode = || {
             let entries = charge.entries(request, redaction).map(|entry| match entry.shared {
-                true => (entry.key, entry.value.into()),
-                false => (entry.key, redaction.display(entry.key, entry.value)),
+                true => (entry.key, entry.value),
+                false => (entry.key, redaction.display(entry.key, &entry.value).into_owned().into()),
             });
             label_of(charge, Values::of(entries)).unwrap_or_default()
         };

@@ -39,6 +39,7 @@ fn policy(name: &str, bucket: TokenBucket) -> Policy {
         pooling: Default::default(),
         sharing: None,
         wording: None,
+        scope: None,
         on_partition: None,
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Book, CustomerId};
 use crate::bucket::BucketId;
-use crate::policy::{KeyMatch, Policy, ValueMatch};
+use crate::policy::{KeyMatch, Policy};
 
 /// Caps exist because callers can invent names. Customers cannot be invented, but their further keys can.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,10 +18,7 @@ pub enum Tenant {
 impl Book {
     #[must_use]
     pub fn tenant(&self, policy: &Policy, bucket: BucketId) -> Tenant {
-        let is_further = |m: &KeyMatch| {
-            let is_open = matches!(m.value, ValueMatch::Any | ValueMatch::Prefix(_) | ValueMatch::Network(_));
-            is_open && Some(&*m.key) != policy.customer_key()
-        };
+        let is_further = |m: &KeyMatch| m.value.has_many_buckets() && Some(&*m.key) != policy.customer_key();
         match self.terms_of(policy, bucket) {
             None => Tenant::Stranger,
             Some(_) if policy.matches.iter().any(is_further) => {

@@ -87,6 +87,7 @@ mod tests {
             pooling: Default::default(),
             sharing: None,
             wording: None,
+            scope: None,
             on_partition: None,
         };
         let regions: Vec<RegionName> = ["a", "b"].map(Into::into).to_vec();

@@ -9,6 +9,7 @@ use crate::framed_hasher::FramedHasher;
 use crate::limit::{Period, TokenBucket, Unit};
 use crate::policy::{KeyMatch, Policy, ValueMatch};
 use crate::redaction::Redaction;
+use smallvec::SmallVec;
 
 /// The id of a policy's bucket for `entries`, which follow the order of the policy's `match`.
 ///
@@ -78,13 +79,26 @@ pub fn bucket_of(redaction: &Redaction, policy: &Policy, values: &[(&str, &str)]
             m.value.accepts(entry.1).then_some(entry)
         })
         .collect();
-    Some(policy_bucket_id(
+    let names = (&*policy.bucket_name(), policy.customer_key());
+    Some(grouped_bucket_id(redaction, names, &policy.matches, entries?.into_iter()))
+}
+
+/// Like [`policy_bucket_id`], for a policy that may [group](ValueMatch::Grouped) addresses.
+pub(super) fn grouped_bucket_id<'a>(
+    redaction: &Redaction,
+    names: (&str, Option<&str>),
+    matches: &'a [KeyMatch],
+    entries: impl Iterator<Item = (&'a str, &'a str)>,
+) -> BucketId {
+    let grouped = matches.iter().zip(entries).map(|(m, (key, value))| (key, m.value.bucket_value(value)));
+    let grouped: SmallVec<[_; 4]> = grouped.collect();
+    policy_bucket_id(
         redaction,
-        (&policy.bucket_name(), policy.customer_key()),
-        &policy.matches,
-        entries?.into_iter(),
+        names,
+        matches,
+        grouped.iter().map(|(key, value)| (*key, &**value)),
         &mut None,
-    ))
+    )
 }
 
 /// The customer that a request has last named, with that key and value. Its limits mostly name the same.

@@ -1,9 +1,11 @@
 //! A caller's request, its size limits, and the charges that matching derives from it.
 
+use super::readings;
 use crate::amount::{QUOTA_MAX, Tokens};
 use crate::bucket::BucketId;
 use crate::limit::TokenBucket;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 
 /// The most descriptors in one request. Envoy sends one for each of a route's rules that the client meets.
 pub const DESCRIPTORS_MAX: usize = 1_024;
@@ -17,6 +19,8 @@ pub const DOMAIN_BYTES_MAX: usize = 1_024;
 pub const CHARGES_MAX: usize = 64;
 /// The largest cost or refund of one request. It exceeds every limit, including its overshoot.
 pub const COST_MAX: i64 = 2 * QUOTA_MAX + 1;
+/// The first entry of a descriptor whose other entries are all that a proxy knows of a request.
+pub const WHOLE_REQUEST: (&str, &str) = ("quorate", "request");
 
 /// A caller's request for a decision.
 #[derive(Clone, Copy, Debug)]
@@ -36,13 +40,35 @@ impl<'a> Request<'a> {
         key: &'k str,
         descriptor: usize,
     ) -> impl Iterator<Item = &'a str> + use<'a, 'k> {
-        let (own, descriptors, readings): (&[_], &[Descriptor<'a>], &[Vec<_>]) = match self.subject {
-            Subject::Attributes(attributes) => (attributes, &[], &[]),
-            Subject::Descriptors(all) => (all.get(descriptor).map_or(&[], |own| own.entries), all, &[]),
-            Subject::Readings(all) => (&[], &[], all),
+        let (own, descriptors): (&[_], &[Descriptor<'a>]) = match self.subject {
+            Subject::Attributes(entries) | Subject::Readings(entries) => (entries, &[]),
+            Subject::Descriptors(all) => (all.get(descriptor).map_or(&[], |own| own.entries), all),
         };
-        let others = descriptors.iter().flat_map(|other| other.entries).chain(readings.iter().flatten());
+        let others = descriptors.iter().flat_map(|other| other.entries);
         own.iter().chain(others).filter(move |entry| entry.0 == key).map(|entry| entry.1)
+    }
+
+    /// The entries of the attributes, or of the descriptor with this index. If they are ambiguous, those of
+    /// the reading that `is_meant`.
+    pub fn entries(
+        &self,
+        descriptor: usize,
+        is_meant: impl Fn(&[(&'a str, &'a str)]) -> bool,
+    ) -> Cow<'a, [(&'a str, &'a str)]> {
+        let entries = match self.subject {
+            Subject::Attributes(entries) => return entries.into(),
+            Subject::Readings(entries) => entries,
+            Subject::Descriptors(all) => {
+                match all.get(descriptor).map(|own| (own.whole_request(), own.entries)) {
+                    Some((Some(entries), _)) => entries,
+                    own => return own.map_or(&[][..], |(_, entries)| entries).into(),
+                }
+            }
+        };
+        match readings::count(entries) {
+            1 => entries.into(),
+            _ => readings::each(entries).find(|reading| is_meant(reading)).unwrap_or_default().into(),
+        }
     }
 
     /// Whether any descriptor brings its own limit.
@@ -68,9 +94,9 @@ pub enum Subject<'a> {
     Descriptors(&'a [Descriptor<'a>]),
     /// A flat map with unique keys. Every matching policy applies, and an empty map matches none.
     Attributes(&'a [(&'a str, &'a str)]),
-    /// The possible attributes of an ambiguous request. Every bucket that one of them matches is charged
-    /// once, and the request is exempt only if all of them are.
-    Readings(&'a [Vec<(&'a str, &'a str)>]),
+    /// Attributes that may be ambiguous: a key stands once for each value that it may have, in a row. Every
+    /// bucket that one combination matches is charged once, and the request is exempt only if all are.
+    Readings(&'a [(&'a str, &'a str)]),
 }
 
 /// An ordered list of keys and values.
@@ -81,6 +107,19 @@ pub struct Descriptor<'a> {
     pub cost: Option<i64>,
     /// Envoy's limit override, which replaces the policy's limit.
     pub limit: Option<TokenBucket>,
+}
+
+impl<'a> Descriptor<'a> {
+    /// The entries after [`WHOLE_REQUEST`], if it begins so. They match as [readings](Subject::Readings) do,
+    /// and its own limit is ignored.
+    #[must_use]
+    pub fn whole_request(&self) -> Option<&'a [(&'a str, &'a str)]> {
+        self.entries.strip_prefix(&[WHOLE_REQUEST])
+    }
+}
+
+pub(super) fn value_of<'a>(entries: &[(&str, &'a str)], key: &str) -> Option<&'a str> {
+    entries.iter().find(|(k, _)| *k == key).map(|(_, value)| *value)
 }
 
 /// The result of matching a request.
@@ -98,6 +137,30 @@ pub struct Matched {
     pub replaced: Vec<MatchedCharge>,
     /// A policy that has not [given way](crate::policy::Policy::gives_way) to a descriptor's own limit.
     pub unreplaced: Option<u32>,
+    /// The prices by which charges were multiplied. A settlement multiplies the true cost likewise.
+    pub prices: Vec<MatchedPrice>,
+    /// An unmatched descriptor has a policy whose `except` leaves it out, so it is no mistake.
+    pub is_excepted: bool,
+}
+
+/// The price of one charge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MatchedPrice {
+    /// The policy's id, and the descriptor's index.
+    charge: (Option<u32>, usize),
+    price: u32,
+}
+
+impl MatchedPrice {
+    pub(super) fn new(charge: (Option<u32>, usize), price: u32) -> Self {
+        Self { charge, price }
+    }
+
+    /// The price, if it is that of this `charge`.
+    #[must_use]
+    pub fn of_charge(&self, charge: &MatchedCharge) -> Option<u32> {
+        (self.charge == (charge.policy(), charge.descriptor)).then_some(self.price)
+    }
 }
 
 /// One charge against one bucket. A member may keep it on disk, so its layout is a stored format.

@@ -1,5 +1,6 @@
 //! Rejects malformed and oversized requests.
 
+use super::readings::{self, READINGS_MAX};
 use super::request::{
     ATTRIBUTES_MAX, CHARGES_MAX, COST_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX,
     Request, Subject,
@@ -14,8 +15,12 @@ pub(super) fn check(request: &Request<'_>) -> Result<(), RequestError> {
     match request.subject {
         Subject::Descriptors(descriptors) => check_descriptors(descriptors),
         Subject::Attributes(attributes) => check_attributes(attributes),
-        Subject::Readings(readings) => readings.iter().try_for_each(|reading| check_attributes(reading)),
+        Subject::Readings(entries) => check_readings(entries),
     }
+}
+
+fn check_readings(entries: &[(&str, &str)]) -> Result<(), RequestError> {
+    if readings::count(entries) > READINGS_MAX { Err(RequestError::TooManyReadings) } else { Ok(()) }
 }
 
 fn check_domain(domain: &str) -> Result<(), RequestError> {
@@ -47,6 +52,7 @@ fn check_descriptors(descriptors: &[Descriptor<'_>]) -> Result<(), RequestError>
             count => return Err(RequestError::TooManyEntries { place, count, max: ENTRIES_MAX }),
         }
         check_entries(descriptor.entries, place)?;
+        descriptor.whole_request().map_or(Ok(()), check_readings)?;
         check_cost(descriptor.cost.unwrap_or(0), place)?;
     }
     Ok(())
@@ -131,6 +137,8 @@ pub enum RequestError {
     CostTooLarge { place: RequestPart },
     #[error("the request matches more than {CHARGES_MAX} policies; send fewer attributes or merge policies")]
     TooManyCharges,
+    #[error("the request repeats too many cookies or query parameters; send each of them once")]
+    TooManyReadings,
     #[error(transparent)]
     UnknownCost(Box<UnknownCost>),
 }

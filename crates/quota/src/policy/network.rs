@@ -1,6 +1,6 @@
-//! An IPv4 or IPv6 network that a policy matches.
+//! The IPv4 and IPv6 networks that a policy matches, or groups addresses into.
 
-use core::net::IpAddr;
+use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
@@ -79,5 +79,48 @@ impl TryFrom<String> for Network {
 impl From<Network> for String {
     fn from(network: Network) -> Self {
         network.text.to_string()
+    }
+}
+
+/// The lengths of the networks whose addresses count as one caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Group {
+    pub v4: u8,
+    pub v6: u8,
+}
+
+impl Group {
+    /// One subscriber has one IPv4 address, or at least this much of IPv6.
+    pub const SUBSCRIBER: Self = Self { v4: 32, v6: 64 };
+
+    /// The group of an address or a smaller network, however it is spelt. `None` for any other value.
+    #[must_use]
+    pub fn name_of_value(self, value: &str) -> Option<String> {
+        let value = value.trim();
+        let with_port = || value.parse::<SocketAddr>().ok().map(|socket| socket.ip());
+        let in_brackets = || value.strip_prefix('[')?.strip_suffix(']')?.parse().ok();
+        let net = Network::of_value(value).or_else(|| with_port().or_else(in_brackets).map(IpNet::from))?;
+        Some(self.name_of(net))
+    }
+
+    /// The group's network, or its only address.
+    #[must_use]
+    pub fn name_of(self, net: IpNet) -> String {
+        let net = embedded_ipv4(net).map_or(net, |address| IpNet::from(IpAddr::V4(address)));
+        let length = net.prefix_len().min(if net.addr().is_ipv4() { self.v4 } else { self.v6 });
+        match IpNet::new(net.addr(), length) {
+            Ok(group) if length < group.max_prefix_len() => group.trunc().to_string(),
+            _ => net.addr().to_string(),
+        }
+    }
+}
+
+/// The IPv4 client behind one IPv6 address: a mapped one, or one of NAT64 (RFC 6052).
+fn embedded_ipv4(net: IpNet) -> Option<Ipv4Addr> {
+    let IpNet::V6(net) = net else { return None };
+    match net.addr().octets() {
+        _ if net.prefix_len() < net.max_prefix_len() => None,
+        [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0, a, b, c, d] => Some(Ipv4Addr::new(a, b, c, d)),
+        _ => net.addr().to_ipv4_mapped(),
     }
 }

@@ -31,6 +31,7 @@ fn policy(mode: Mode) -> Policy {
         pooling: Default::default(),
         sharing: None,
         wording: None,
+        scope: None,
         on_partition: None,
     }
 }
@@ -139,6 +140,7 @@ fn policy_with_flags(shadow: bool, charge: Charging) -> Policy {
         pooling: Default::default(),
         sharing: None,
         wording: None,
+        scope: None,
         on_partition: None,
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     Charging, GatewayRule, KeyMatch, LimitOverride, Mode, OnPartition, OnStoreFailure, Plans, Policy,
-    Pooling, RegionName, Reserve, Sharing, Wording,
+    Pooling, RegionName, Reserve, Scope, Sharing, Wording,
 };
 use crate::amount::{Micros, Scale};
 use crate::limit::{Limit, Period};
@@ -40,6 +40,8 @@ enum Tail {
     Worded(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Option<Arc<Sharing>>, Arc<Wording>),
     /// A policy that says `limit_override: regional`.
     Regional(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Extras),
+    /// A policy with a scope. The last flag says `limit_override: regional`.
+    Scoped(bool, Extension, Metering, Option<OnPartition>, u32, Selling, Extras, Arc<Scope>, bool),
 }
 
 type Extras = (Option<Arc<Sharing>>, Option<Arc<Wording>>);
@@ -81,21 +83,25 @@ impl From<Policy> for WirePolicy {
         let extension = Extension { charge, calendar, gateway };
         let metering = Metering { cost, plans, keeps_usage, scale, takes_overrides, counted_as };
         let selling = Selling { then: policy.then, meter: policy.meter, pooling: policy.pooling };
-        let tail = match (policy.on_partition, (policy.sharing, policy.wording)) {
-            (chosen, extras) if policy.limit_override == Some(LimitOverride::Regional) => {
-                Tail::Regional(shadow, extension, metering, chosen, policy.moves, selling, extras)
+        let (moves, is_regional) = (policy.moves, policy.limit_override == Some(LimitOverride::Regional));
+        let tail = match (policy.on_partition, (policy.sharing, policy.wording), policy.scope) {
+            (chosen, extras, Some(scope)) => {
+                Tail::Scoped(shadow, extension, metering, chosen, moves, selling, extras, scope, is_regional)
             }
-            (chosen, (sharing, Some(wording))) => {
-                Tail::Worded(shadow, extension, metering, chosen, policy.moves, selling, sharing, wording)
+            (chosen, extras, _) if is_regional => {
+                Tail::Regional(shadow, extension, metering, chosen, moves, selling, extras)
             }
-            (chosen, (Some(sharing), _)) => {
-                Tail::Shared(shadow, extension, metering, chosen, policy.moves, selling, sharing)
+            (chosen, (sharing, Some(wording)), _) => {
+                Tail::Worded(shadow, extension, metering, chosen, moves, selling, sharing, wording)
             }
-            (chosen, _) if selling != Selling::default() => {
-                Tail::Sold(shadow, extension, metering, chosen, policy.moves, selling)
+            (chosen, (Some(sharing), _), _) => {
+                Tail::Shared(shadow, extension, metering, chosen, moves, selling, sharing)
             }
-            (chosen, _) if policy.moves > 0 => Tail::Moved(shadow, extension, metering, chosen, policy.moves),
-            (Some(on_partition), _) => Tail::Partitioned(shadow, extension, metering, on_partition),
+            (chosen, ..) if selling != Selling::default() => {
+                Tail::Sold(shadow, extension, metering, chosen, moves, selling)
+            }
+            (chosen, ..) if moves > 0 => Tail::Moved(shadow, extension, metering, chosen, moves),
+            (Some(on_partition), ..) => Tail::Partitioned(shadow, extension, metering, on_partition),
             _ if metering != Metering::default() => Tail::Metered(shadow, extension, metering),
             _ if extension != Extension::default() => Tail::Extended(shadow, extension),
             _ if shadow => Tail::Shadow,
@@ -109,8 +115,9 @@ impl From<WirePolicy> for Policy {
     fn from(wire: WirePolicy) -> Self {
         let WirePolicy { name, domain, matches, limit, mode, reserve, weights, wait, on_store_failure, tail } =
             wire;
-        let (mut moves, mut selling, mut sharing, mut wording) = Default::default();
-        let regional = matches!(tail, Tail::Regional(..)).then_some(LimitOverride::Regional);
+        let (mut moves, mut selling, mut sharing, mut wording, mut scope) = Default::default();
+        let regional =
+            matches!(tail, Tail::Regional(..) | Tail::Scoped(.., true)).then_some(LimitOverride::Regional);
         let (shadow, extension, metering, on_partition) = match tail {
             Tail::Enforced => (false, Extension::default(), Metering::default(), None),
             Tail::Shadow => (true, Extension::default(), Metering::default(), None),
@@ -137,6 +144,10 @@ impl From<WirePolicy> for Policy {
             }
             Tail::Regional(shadow, extension, metering, chosen, count, sold, extras) => {
                 (moves, selling, (sharing, wording)) = (count, sold, extras);
+                (shadow, extension, metering, chosen)
+            }
+            Tail::Scoped(shadow, extension, metering, chosen, count, sold, extras, scoped, _) => {
+                (moves, selling, (sharing, wording), scope) = (count, sold, extras, Some(scoped));
                 (shadow, extension, metering, chosen)
             }
         };
@@ -170,6 +181,7 @@ impl From<WirePolicy> for Policy {
             pooling,
             sharing,
             wording,
+            scope,
         }
     }
 }

@@ -95,6 +95,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-limits", &propose(limits()));
     samples.check("propose-sold", &propose(sold()));
     samples.check("propose-metering", &propose(metering()));
+    samples.check("propose-scopes", &propose(scopes()));
     samples.check("propose-customers", &propose(customers::ops()));
     samples.check("propose-witnesses", &propose(witnesses()));
     samples.check("propose-loans", &propose(loans()));
@@ -416,6 +417,25 @@ fn limits() -> Vec<Op> {
     vec![Op::SetPolicies(SetPolicies { expected: Some(9), policies })]
 }
 
+/// A policy with a group and one with a scope, each of which needs feature level 11.
+fn scopes() -> Vec<Op> {
+    use quorate_quota::policy::{Clause, Condition, Group, Pattern, Price, Scope};
+    let when = |pattern| vec![Condition(vec![Clause { key: "path".into(), patterns: vec![pattern] }])];
+    let scope = Scope {
+        only: when(Pattern::Route("/users/{id}".parse().unwrap())),
+        except: when(Pattern::Absent),
+        replaces: vec!["other".into()],
+        prices: vec![Price { when: when(Pattern::Value(ValueMatch::Prefix("/a".into()))), cost: 5 }],
+    };
+    let grouped = vec![KeyMatch { key: "ip".into(), value: ValueMatch::Grouped(Group { v4: 24, v6: 56 }) }];
+    let plain = policies().remove(0);
+    let policies =
+        [Policy { matches: grouped, ..plain.clone() }, Policy { scope: Some(scope.into()), ..plain }];
+    let ops = policies.map(|policy| Op::SetPolicies(SetPolicies { expected: None, policies: vec![policy] }));
+    assert_eq!(ops.each_ref().map(Op::feature_level), [11; 2]);
+    ops.into()
+}
+
 /// Policies with a named cost, networks and a quarter, each of which needs feature level 6.
 fn metering() -> Vec<Op> {
     let (plain, network) = (policies().remove(0), |text: &str| text.parse().unwrap());
@@ -477,6 +497,7 @@ fn policies() -> Vec<Policy> {
         pooling: Default::default(),
         sharing: None,
         wording: None,
+        scope: None,
         on_partition: None,
     };
     let max_overshoot = Fraction::percent(10);

@@ -2,6 +2,7 @@
 //!
 //! Envoy copies header values into protobuf strings unchecked, so a client can make them invalid UTF-8.
 
+use crate::http::forward_auth;
 use crate::text;
 use bytes::Bytes;
 use envoy_types::pb::envoy::extensions::common::ratelimit::v3::RateLimitDescriptor;
@@ -11,6 +12,7 @@ use envoy_types::pb::envoy::extensions::common::ratelimit::v3::rate_limit_descri
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitRequest;
 use envoy_types::pb::google::protobuf::UInt64Value;
 use prost::Message;
+use quorate_quota::matching::WHOLE_REQUEST;
 use tonic::Status;
 
 /// Decodes a message without its prefix.
@@ -18,6 +20,24 @@ pub fn decode(bytes: &[u8]) -> Result<RateLimitRequest, Status> {
     RateLimitRequest::decode(bytes)
         .or_else(|_| RawRequest::decode(bytes).map(RawRequest::into_text))
         .map_err(|error| Status::invalid_argument(format!("the message cannot be read: {error}")))
+}
+
+/// Gives the entries of each [`WHOLE_REQUEST`] the values that forward-auth would: one for each reading.
+///
+/// # Errors
+/// A path is too ambiguous to decide.
+pub fn read_whole_requests(message: &mut RateLimitRequest) -> Result<(), &'static str> {
+    let is_whole = |first: &Entry| (first.key.as_str(), first.value.as_str()) == WHOLE_REQUEST;
+    for descriptor in message.descriptors.iter_mut().filter(|one| one.entries.first().is_some_and(is_whole)) {
+        for Entry { key, value } in descriptor.entries.split_off(1) {
+            let (key, mut values) =
+                forward_auth::of_envoy(key, value).map_err(|_| "its path is ambiguous")?;
+            let last = values.pop();
+            descriptor.entries.extend(values.into_iter().map(|value| Entry { key: key.clone(), value }));
+            descriptor.entries.extend(last.map(|value| Entry { key, value }));
+        }
+    }
+    Ok(())
 }
 
 /// [`RateLimitRequest`], with bytes for the entries' strings.

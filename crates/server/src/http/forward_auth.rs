@@ -1,4 +1,4 @@
-//! Extracts request attributes for `ANY /v1/forward-auth`.
+//! Extracts request attributes for `ANY /v1/forward-auth`, and reads Envoy's in the same way.
 //!
 //! A proxy calls that endpoint before it forwards a request (nginx `auth_request`, Traefik `forwardAuth`,
 //! Caddy `forward_auth`). It describes the request in headers; [`ForwardAuth`] configures which of them are
@@ -10,22 +10,20 @@
 use super::path;
 use crate::problem::Problem;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use quorate_config::{AttributeSource, ForwardAuth};
+use quorate_config::{AttributeSource, ForwardAuth, IPV6_PREFIX};
+use quorate_quota::policy::Group;
 use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 /// Headers with the original URI: the name that Traefik and Caddy use, then the nginx convention.
 const URI: [&str; 2] = ["x-forwarded-uri", "x-original-uri"];
 const METHOD: [&str; 2] = ["x-forwarded-method", "x-original-method"];
 const HOST: [&str; 1] = ["x-forwarded-host"];
 const FORWARDED_FOR: &str = "x-forwarded-for";
-/// The most readings of one request.
-const READINGS_MAX: usize = 32;
 
 /// The distinct values that a service may see in one attribute.
 type Values = SmallVec<[String; 1]>;
-type Reading<'a> = Vec<(&'a str, &'a str)>;
 
 /// The attributes of the original request, omitting those without a value. `peer` is the proxy's address.
 ///
@@ -45,48 +43,55 @@ pub fn attributes<'c>(
             AttributeSource::ClientIp { ipv6_prefix } => {
                 Some(smallvec![network(client(headers, peer, config.trusted_proxies), *ipv6_prefix)])
             }
-            AttributeSource::Method => unique_value(headers, &METHOD)?.map(|method| {
-                let is_lower = method.bytes().any(|byte| byte.is_ascii_lowercase());
-                is_lower
-                    .then(|| method.to_ascii_uppercase())
-                    .into_iter()
-                    .chain([method.into_owned()])
-                    .collect()
-            }),
+            AttributeSource::Method => {
+                unique_value(headers, &METHOD)?.map(|method| methods(method.into_owned()))
+            }
             AttributeSource::Host => unique_value(headers, &HOST)?.map(|host| smallvec![host_name(&host)]),
             AttributeSource::Path => unique_value(headers, &URI)?.map(|uri| paths(&uri)).transpose()?,
             AttributeSource::Query(name) => unique_value(headers, &URI)?
                 .and_then(|uri| Some(query_parameter(path_and_query(&uri).1?, name))),
             AttributeSource::Cookie(name) => Some(cookie(headers, name)),
         };
-        if let Some(mut values) = values.filter(|values| !values.is_empty()) {
-            values.dedup();
+        if let Some(values) = values.map(distinct).filter(|values| !values.is_empty()) {
             found.push((&**key, values));
         }
     }
     Ok(found)
 }
 
-/// Every combination of the attributes' values. Nearly all requests have one.
+/// Each key with each of its values, as [readings](quorate_quota::matching::Subject::Readings).
+pub fn entries<'a>(attributes: &'a [(&'a str, Values)]) -> SmallVec<[(&'a str, &'a str); 8]> {
+    attributes.iter().flat_map(|(key, values)| values.iter().map(|value| (*key, value.as_str()))).collect()
+}
+
+/// An entry of Envoy's [whole request](quorate_quota::matching::WHOLE_REQUEST), as forward-auth would have
+/// it.
 ///
 /// # Errors
-/// There are more than [`READINGS_MAX`].
-pub fn readings<'a>(attributes: &'a [(&'a str, Values)]) -> Result<SmallVec<[Reading<'a>; 1]>, Problem> {
-    let count = attributes.iter().fold(1, |count: usize, (_, values)| count.saturating_mul(values.len()));
-    if count > READINGS_MAX {
-        let detail = "the request repeats too many cookies or query parameters; send each of them once";
-        return Err(Problem::new(StatusCode::BAD_REQUEST, detail));
-    }
-    // The number of a reading has one digit for each attribute, which selects its value.
-    let reading = |mut number: usize| -> Reading<'a> {
-        let entry = |(key, values): &'a (&'a str, Values)| {
-            let value = &values[number % values.len()];
-            number /= values.len();
-            (*key, value.as_str())
-        };
-        attributes.iter().map(entry).collect()
+/// The path is too ambiguous.
+pub fn of_envoy(key: String, value: String) -> Result<(String, Values), Problem> {
+    let (key, values) = match key.as_str() {
+        "path" => (key, paths(&value)?),
+        "method" => (key, methods(value)),
+        "host" => (key, smallvec![host_name(&value)]),
+        "remote_address" => {
+            let named = address(&value).map_or(value, |address| network(address, IPV6_PREFIX));
+            ("ip".to_owned(), smallvec![named])
+        }
+        _ => (key, smallvec![value]),
     };
-    Ok((0..count).map(reading).collect())
+    Ok((key, distinct(values)))
+}
+
+/// Some proxies drop an empty header and others pass it on, so an empty value counts as none.
+fn distinct(mut values: Values) -> Values {
+    values.dedup();
+    if values.iter().all(String::is_empty) { Values::new() } else { values }
+}
+
+fn methods(sent: String) -> Values {
+    let is_lower = sent.bytes().any(|byte| byte.is_ascii_lowercase());
+    is_lower.then(|| sent.to_ascii_uppercase()).into_iter().chain([sent]).collect()
 }
 
 /// The value of the headers with these names, which must all agree.
@@ -122,20 +127,7 @@ fn client(headers: &HeaderMap, peer: IpAddr, trusted: usize) -> IpAddr {
 
 /// A client's key: its IPv4 address, or its IPv6 network of `ipv6_prefix` bits.
 fn network(address: IpAddr, ipv6_prefix: u8) -> String {
-    let address = match address.to_canonical() {
-        IpAddr::V4(v4) => return v4.to_string(),
-        IpAddr::V6(v6) => v6,
-    };
-    if let [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0, a, b, c, d] = address.octets() {
-        // NAT64 embeds the client's IPv4 address under this prefix (RFC 6052).
-        return Ipv4Addr::new(a, b, c, d).to_string();
-    }
-    let host_bits = 128_u32.saturating_sub(ipv6_prefix.into());
-    if host_bits == 0 {
-        return address.to_string();
-    }
-    let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
-    format!("{}/{ipv6_prefix}", Ipv6Addr::from_bits(address.to_bits() & mask))
+    Group { v4: 32, v6: ipv6_prefix }.name_of(address.into())
 }
 
 /// `192.0.2.1`, `2001:db8::1` or `[2001:db8::1]`; some proxies add a port.
@@ -284,15 +276,5 @@ mod tests {
         assert_eq!(cookie(&with, "b")[..], ["2"]);
         assert_eq!(cookie(&with, "a")[..], ["1", "3"]);
         assert!(cookie(&with, "c").is_empty());
-    }
-
-    #[test]
-    fn readings_are_all_combinations_up_to_a_limit() {
-        let attribute = ("k", Values::from_iter(["1".to_owned(), "2".to_owned()]));
-        let attributes = vec![attribute; 6];
-        let distinct: std::collections::HashSet<_> =
-            readings(&attributes[..5]).unwrap().into_iter().collect();
-        assert_eq!(distinct.len(), READINGS_MAX);
-        assert!(readings(&attributes).is_err());
     }
 }

@@ -43,6 +43,10 @@ pub static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
         )
         .answers::<Paused<'_>>(200, "Paused, as far as the policies have `pause_max`.")
         .fails(&[(503, "The region is starting.")]);
+    post(&mut api, "explain", "Say why each policy applies to a request or not, and charge nothing")
+        .takes::<DecisionBody<'_>>(json!({ "domain": "api", "attributes": { "tenant": "7" } }))
+        .answers::<super::response::Reasons<'_>>(200, "The reasons.")
+        .fails(&[(503, "The region is starting.")]);
     forward_auth(&mut api);
     api.operation("GET /v1/openapi.json", "getOpenApi", "Get this document")
         .answers_as(200, "This document.", (JSON, json!({ "type": "object" })))

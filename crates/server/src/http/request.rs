@@ -5,12 +5,12 @@ use crate::json::{Object, Whole};
 use crate::problem::{Problem, child, push_escaped};
 use http::StatusCode;
 use quorate_limiter::Decide;
-use quorate_limiter::calls::{Answer, Call, CallError, Operation, PauseError, PausedLimit, ReceiptWanted};
+use quorate_limiter::calls::{Answer, Call, CallError, MatchError, Operation, PausedLimit, ReceiptWanted};
 use quorate_limiter::receipt::{ActualCosts, SettleError, Settlement};
 use quorate_quota::amount::{Micros, QUOTA_MAX};
 use quorate_quota::matching::{
-    ATTRIBUTES_MAX, CHARGES_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX, Request,
-    RequestError, RequestPart, Subject,
+    ATTRIBUTES_MAX, Audience, CHARGES_MAX, DESCRIPTORS_MAX, DOMAIN_BYTES_MAX, Descriptor, ENTRIES_MAX,
+    PolicyReason, Request, RequestError, RequestPart, Subject,
 };
 use schemars::{JsonSchema, Schema};
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
@@ -124,6 +124,12 @@ impl DecisionBody<'_> {
             CallError::Conflict(_) => Problem::new(StatusCode::CONFLICT, error.to_string()),
             CallError::Permits(error) => permit_problem(error),
         })
+    }
+
+    pub fn explain(&self, decide: &impl Decide, audience: Audience) -> Result<Vec<PolicyReason>, Problem> {
+        let (domain, mut entries, mut descriptors) = (self.domain(), Vec::new(), Vec::new());
+        let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
+        decide.explain(&Request { domain, subject, cost: 0 }, audience).map_err(|error| not_matched(&error))
     }
 
     /// Says whether the `call`'s usage is still to come, or past.
@@ -275,10 +281,14 @@ impl PauseBody<'_> {
         let (mut entries, mut descriptors) = (Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
         let length = Micros::millis(*millis);
-        decide.pause(&Request { domain, subject, cost: 0 }, length).map_err(|error| match &error {
-            PauseError::Request(invalid) => invalid_request(invalid),
-            PauseError::Undecided => Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-        })
+        decide.pause(&Request { domain, subject, cost: 0 }, length).map_err(|error| not_matched(&error))
+    }
+}
+
+fn not_matched(error: &MatchError) -> Problem {
+    match error {
+        MatchError::Request(invalid) => invalid_request(invalid),
+        MatchError::Undecided => Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }
 }
 
@@ -406,7 +416,7 @@ fn error_pointer(error: &RequestError) -> String {
                 RequestPart::Attributes | RequestPart::Request => of(place),
             }
         }
-        RequestError::TooManyCharges => "#".into(),
+        RequestError::TooManyCharges | RequestError::TooManyReadings => "#".into(),
         RequestError::UnknownCost(_) => "#/costs".into(),
     }
 }

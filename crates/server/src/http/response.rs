@@ -142,6 +142,26 @@ pub fn paused_json(paused: &[PausedLimit]) -> Vec<u8> {
     serde_json::to_vec(&Paused { paused: !paused.is_empty(), limits }).unwrap_or_default()
 }
 
+/// The policies of a request's domain, in the order of their file.
+#[derive(Serialize, JsonSchema)]
+pub struct Reasons<'a> {
+    policies: Vec<ReasonJson<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "PolicyReason")]
+struct ReasonJson<'a> {
+    policy: &'a str,
+    applies: bool,
+    /// For people to read. It continues a sentence that begins with the policy's name.
+    why: &'a str,
+}
+
+pub fn reasons_json(reasons: &[quorate_quota::matching::PolicyReason]) -> Vec<u8> {
+    let all = reasons.iter().map(|of| ReasonJson { policy: &of.policy, applies: of.applies, why: &of.text });
+    serde_json::to_vec(&Reasons { policies: all.collect() }).unwrap_or_default()
+}
+
 pub fn permit_problem(error: &PermitError) -> Problem {
     let status = match error {
         PermitError::Unknown | PermitError::OtherRegion { .. } => StatusCode::NOT_FOUND,

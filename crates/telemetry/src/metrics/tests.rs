@@ -88,6 +88,7 @@ fn decisions_are_counted_by_reason() {
         pooling: Default::default(),
         sharing: None,
         wording: None,
+        scope: None,
         on_partition: None,
     };
     let metrics = Metrics::new("r");

@@ -122,9 +122,8 @@ impl Kinds {
 fn for_each_key<'r>(request: &Request<'r>, mut visit: impl FnMut(&'r str)) {
     let mut all = |entries: &[(&'r str, &str)]| entries.iter().for_each(|(key, _)| visit(key));
     match request.subject {
-        Subject::Attributes(entries) => all(entries),
+        Subject::Attributes(entries) | Subject::Readings(entries) => all(entries),
         Subject::Descriptors(descriptors) => descriptors.iter().for_each(|one| all(one.entries)),
-        Subject::Readings(readings) => readings.iter().take(1).for_each(|entries| all(entries)),
     }
 }
 

@@ -11,7 +11,9 @@ pub(super) fn spread(
     mark: &Mark,
     errors: &mut Diagnostics,
 ) -> Option<Vec<Load>> {
-    let is_open = |value: &ValueMatch| matches!(value, ValueMatch::Any | ValueMatch::Prefix(_));
+    let is_open = |value: &ValueMatch| {
+        matches!(value, ValueMatch::Any | ValueMatch::Grouped(_) | ValueMatch::Prefix(_))
+    };
     let Some(key) = policy.matches.iter().rposition(|key| is_open(&key.value)) else {
         let what = format!("`{}` has no bucket for each new tenant", policy.name);
         errors.push(mark, what, "name a policy with a key that takes any value");

@@ -1,0 +1,234 @@
+//! Turns the rules that apply to each part of a request into its charges.
+
+use super::index::DomainIndex;
+use super::readings;
+use super::request::{
+    CHARGES_MAX, ChargeLimit, Descriptor, Matched, MatchedCharge, MatchedPrice, Request, Subject, value_of,
+};
+use super::role::Role;
+use super::rule::{Choice, Chosen, Rule, priced};
+use super::validate::RequestError;
+use crate::amount::Scale;
+use crate::limit::TokenBucket;
+use crate::redaction::Redaction;
+use std::ops::ControlFlow;
+
+/// A request on its way through a domain's rules.
+pub(super) struct Charges<'a> {
+    domain: &'a DomainIndex,
+    redaction: &'a Redaction,
+    request: &'a Request<'a>,
+    matched: Matched,
+    /// The rules that replace others, in whichever descriptor those have matched.
+    replacing: Vec<&'a Rule>,
+}
+
+/// It breaks with the single charge of an exempt request.
+type Step = ControlFlow<MatchedCharge>;
+/// The cost of a descriptor or of attributes, and its index.
+type Part = (i64, usize);
+
+impl<'a> Charges<'a> {
+    #[inline]
+    pub(super) fn of(
+        domain: &'a DomainIndex,
+        redaction: &'a Redaction,
+        request: &'a Request<'a>,
+    ) -> Result<Matched, RequestError> {
+        let matched = Matched { domain_known: true, ..Matched::default() };
+        let mut this = Self { domain, redaction, request, matched, replacing: Vec::new() };
+        let step = match request.subject {
+            Subject::Descriptors(descriptors) => this.add_descriptors(descriptors),
+            Subject::Attributes(attributes) => this.add_attributes(attributes, (request.cost, 0)),
+            Subject::Readings(entries) => this.add_readings(entries, (request.cost, 0)),
+        };
+        match step {
+            Step::Break(charge) => {
+                Ok(Matched { charges: vec![charge], domain_known: true, ..Matched::default() })
+            }
+            _ if this.matched.charges.len() > CHARGES_MAX => Err(RequestError::TooManyCharges),
+            _ => Ok(this.matched),
+        }
+    }
+
+    /// If several policies exempt the request, the first descriptor wins, then the first policy.
+    fn add_descriptors(&mut self, descriptors: &'a [Descriptor<'a>]) -> Step {
+        let (request, keys) = (self.request, self.domain.condition_keys());
+        let of_others = Vec::from_iter(keys.filter_map(|key| Some((key, request.values_of(key, 0).next()?))));
+        self.matched.charges.reserve_exact(descriptors.len());
+        for (index, descriptor) in descriptors.iter().enumerate() {
+            let part = (descriptor.cost.unwrap_or(request.cost), index);
+            match descriptor.whole_request() {
+                Some(entries) => self.add_readings(entries, part)?,
+                None => self.add_descriptor(descriptor, &of_others, part)?,
+            }
+        }
+        if !self.replacing.is_empty() {
+            let is_replaced = |id: u32| self.replacing.iter().any(|rule| rule.replaces(id));
+            let stays = |charge: &MatchedCharge| {
+                matches!(charge.limit, ChargeLimit::Override { .. })
+                    || !charge.policy().is_some_and(is_replaced)
+            };
+            self.matched.charges.retain(stays);
+            self.matched.replaced.retain(stays);
+        }
+        Step::Continue(())
+    }
+
+    /// A condition reads a key that the descriptor lacks from `of_others`.
+    #[inline]
+    fn add_descriptor(
+        &mut self,
+        descriptor: &Descriptor<'a>,
+        of_others: &[(&str, &str)],
+        part: Part,
+    ) -> Step {
+        let (Descriptor { entries, limit, .. }, redaction) = (*descriptor, self.redaction);
+        let value = |key: &str| value_of(entries, key).or_else(|| value_of(of_others, key));
+        let choice = self.domain.for_descriptor(entries, value);
+        let charge = |(rule, price): Chosen<'a>| {
+            rule.charge(&mut None, entries.iter().copied(), (priced(part.0, price), part.1), redaction)
+        };
+        if let Some(rule) = choice.exempting {
+            return Step::Break(charge((rule, None)));
+        }
+        let (before, of_gateway) = (self.matched.charges.len(), self.domain.of_gateway(entries));
+        if before > CHARGES_MAX {
+            // The request is refused, unless a later descriptor exempts it.
+            return Step::Continue(());
+        }
+        let rules = choice.rules.iter().copied().chain(of_gateway.map(|rule| (rule, None)));
+        if let Some(limit) = limit {
+            let regional = |replaced: Option<Chosen<'a>>| {
+                let (policy, price) =
+                    (replaced.map(|(rule, _)| rule.id), replaced.and_then(|(_, price)| price));
+                let bucket = redaction.override_bucket_id(self.request.domain, entries, limit.per);
+                let former = redaction.former_override_bucket_id(self.request.domain, entries, &limit);
+                let limit = ChargeLimit::Override { limit, policy, former };
+                MatchedCharge {
+                    limit,
+                    bucket,
+                    cost: Scale::Micro.tokens(priced(part.0, price)),
+                    descriptor: part.1,
+                }
+            };
+            charge_override(limit, (&choice.rules, of_gateway), (charge, regional), &mut self.matched);
+            let prices =
+                rules.filter_map(|(rule, price)| Some(MatchedPrice::new((Some(rule.id), part.1), price?)));
+            self.matched.prices.extend(prices);
+        } else {
+            rules.for_each(|chosen| self.push(charge(chosen), chosen.1));
+        }
+        self.end_part(choice, before, part);
+        Step::Continue(())
+    }
+
+    #[inline]
+    fn add_attributes(&mut self, attributes: &[(&'a str, &'a str)], (cost, index): Part) -> Step {
+        let (choice, before) = (self.domain.for_attributes(attributes), self.matched.charges.len());
+        if let Some(rule) = choice.exempting {
+            return Step::Break(rule.charge(
+                &mut None,
+                rule.entries(attributes),
+                (cost, index),
+                self.redaction,
+            ));
+        }
+        let (mut customer, room) = (None, CHARGES_MAX.saturating_add(1).saturating_sub(before));
+        self.matched.charges.reserve_exact(choice.rules.len().min(room));
+        for &(rule, price) in choice.rules.iter().take(room) {
+            let part = (priced(cost, price), index);
+            self.push(rule.charge(&mut customer, rule.entries(attributes), part, self.redaction), price);
+        }
+        self.end_part(choice, before, (cost, index));
+        Step::Continue(())
+    }
+
+    /// Charges each bucket that any reading matches once, at its highest price.
+    fn add_readings(&mut self, entries: &[(&'a str, &'a str)], (cost, index): Part) -> Step {
+        if readings::count(entries) == 1 {
+            return self.add_attributes(entries, (cost, index));
+        }
+        let (mut common, mut found) = (None::<Choice<'a>>, Vec::<(MatchedCharge, Option<u32>)>::new());
+        let mut exemption = None;
+        for reading in readings::each(entries) {
+            let choice = self.domain.for_attributes(&reading);
+            let charge = |(rule, price): Chosen<'a>| {
+                rule.charge(&mut None, rule.entries(&reading), (priced(cost, price), index), self.redaction)
+            };
+            exemption = exemption.or_else(|| Some(charge((choice.exempting?, None))));
+            for &(rule, price) in choice.rules.iter().take(CHARGES_MAX.saturating_add(1)) {
+                let new = charge((rule, price));
+                match found.iter_mut().find(|(old, _)| (old.limit, old.bucket) == (new.limit, new.bucket)) {
+                    Some(old) if priced(1, old.1) < priced(1, price) => *old = (new, price),
+                    Some(_) => {}
+                    None => found.push((new, price)),
+                }
+            }
+            match &mut common {
+                Some(common) => common.keep_common(&choice),
+                None => common = Some(choice),
+            }
+        }
+        let (common, before) = (common.unwrap_or_default(), self.matched.charges.len());
+        if let Some(charge) = common.exempting.and(exemption) {
+            return Step::Break(charge);
+        }
+        found.into_iter().for_each(|(charge, price)| self.push(charge, price));
+        self.end_part(common, before, (cost, index));
+        Step::Continue(())
+    }
+
+    #[inline]
+    fn push(&mut self, charge: MatchedCharge, price: Option<u32>) {
+        if let Some(price) = price {
+            self.matched.prices.push(MatchedPrice::new((charge.policy(), charge.descriptor), price));
+        }
+        self.matched.charges.push(charge);
+    }
+
+    /// `before` is the number of charges that the earlier parts have.
+    #[inline]
+    fn end_part(&mut self, choice: Choice<'a>, before: usize, (_, index): Part) {
+        if self.matched.charges.len() == before {
+            self.matched.unmatched.push(index);
+            self.matched.is_excepted |= choice.is_excepted;
+        }
+        if !choice.replacing.is_empty() {
+            self.replacing.extend(choice.replacing);
+        }
+    }
+}
+
+/// Adds the charges for a descriptor with its own `limit`, which replaces the `rules` that give way, and a
+/// gateway's. If only others limit the descriptor, it is ignored.
+#[cold]
+fn charge_override<'r>(
+    limit: TokenBucket,
+    (rules, of_gateway): (&[Chosen<'r>], Option<&'r Rule>),
+    (charge, regional): (impl Fn(Chosen<'r>) -> MatchedCharge, impl Fn(Option<Chosen<'r>>) -> MatchedCharge),
+    matched: &mut Matched,
+) {
+    let resized = |chosen: Chosen<'r>| MatchedCharge {
+        limit: ChargeLimit::Resized { policy: chosen.0.id, quota: limit.amount },
+        ..charge(chosen)
+    };
+    let (replaced, staying): (Vec<Chosen<'r>>, Vec<Chosen<'r>>) =
+        rules.iter().copied().partition(|(rule, _)| rule.gives_way);
+    let unreplaced = staying.iter().find(|(rule, _)| rule.role.is_enforced()).map(|(rule, _)| rule.id);
+    let mut takers = replaced.iter().copied().chain(of_gateway.map(|rule| (rule, None)));
+    let taker = takers.find(|(rule, _)| rule.takes(limit));
+    if let Some(chosen) = taker {
+        matched.charges.push(resized(chosen));
+    } else if unreplaced.is_none() || !replaced.is_empty() || of_gateway.is_some() {
+        matched.charges.push(regional(replaced.first().copied()));
+    }
+    let own = |chosen: Chosen<'r>| if chosen.0.takes(limit) { resized(chosen) } else { charge(chosen) };
+    matched.charges.extend(staying.into_iter().map(own));
+    let still_counts = |(rule, _): &Chosen<'r>| {
+        (rule.role == Role::Billing || rule.customer_key.is_some())
+            && taker.is_none_or(|(taker, _)| taker.id != rule.id)
+    };
+    matched.replaced.extend(replaced.into_iter().filter(still_counts).map(&charge));
+    matched.unreplaced = matched.unreplaced.or(unreplaced);
+}

@@ -1,0 +1,132 @@
+//! Evaluates all conditions of a domain at once.
+//!
+//! Each distinct [`Clause`] gets a number. A request's values are looked up once, which gives its *facts*:
+//! the numbers of the clauses that hold. A [`Table`] then finds the conditions that those fulfil.
+
+use super::values::{RouteIndex, ValueIndex};
+use crate::policy::{Clause, Condition, Pattern, loose_path};
+use ahash::AHashMap;
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(super) type ClauseId = usize;
+pub(super) type Facts = SmallVec<[ClauseId; 8]>;
+
+/// The clauses of one domain.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Clauses {
+    ids: AHashMap<Clause, ClauseId>,
+    by_key: BTreeMap<Arc<str>, KeyClauses>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct KeyClauses {
+    absent: Vec<ClauseId>,
+    exact: Patterns,
+    /// The patterns of paths, for their [loose form](loose_path).
+    loose: Patterns,
+    /// A pattern differs from its loose form.
+    has_loosened: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Patterns {
+    values: ValueIndex<Vec<ClauseId>>,
+    routes: RouteIndex<ClauseId>,
+}
+
+impl Patterns {
+    fn add(&mut self, pattern: &Pattern, id: ClauseId) {
+        match pattern {
+            Pattern::Value(value) => self.values.slot(value).push(id),
+            Pattern::Route(route) => self.routes.insert(route, id),
+            Pattern::Absent => {}
+        }
+    }
+
+    fn visit(&self, value: &str, mut each: impl FnMut(&ClauseId)) {
+        self.values.matching(value).flatten().for_each(&mut each);
+        self.routes.visit(value, &mut each);
+    }
+}
+
+impl Clauses {
+    pub(super) fn is_empty(&self) -> bool {
+        self.ids.is_empty()
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &str> {
+        self.by_key.keys().map(|key| &**key)
+    }
+
+    fn id(&mut self, clause: &Clause) -> ClauseId {
+        if let Some(id) = self.ids.get(clause) {
+            return *id;
+        }
+        let (id, of_key) = (self.ids.len(), self.by_key.entry(Arc::clone(&clause.key)).or_default());
+        for pattern in &clause.patterns {
+            of_key.absent.extend((*pattern == Pattern::Absent).then_some(id));
+            of_key.exact.add(pattern, id);
+            if let Some(loose) = pattern.loosened() {
+                of_key.has_loosened |= loose != *pattern;
+                of_key.loose.add(&loose, id);
+            }
+        }
+        self.ids.insert(clause.clone(), id);
+        id
+    }
+
+    /// The facts of a request as it is spelt. If paths in their loose form give more, also those facts with
+    /// the further ones.
+    pub(super) fn facts<'v>(&self, value_of: impl Fn(&str) -> Option<&'v str>) -> (Facts, Option<Facts>) {
+        let (mut exact, mut further) = (Facts::new(), Facts::new());
+        for (key, clauses) in &self.by_key {
+            let Some(value) = value_of(key).filter(|value| !value.is_empty()) else {
+                exact.extend_from_slice(&clauses.absent);
+                continue;
+            };
+            clauses.exact.visit(value, |id| exact.push(*id));
+            if let Some(path) = loose_path(value).filter(|path| clauses.has_loosened || path != value) {
+                clauses.loose.visit(&path, |id| further.push(*id));
+            }
+        }
+        let sorted = |mut facts: Facts| {
+            facts.sort_unstable();
+            facts.dedup();
+            facts
+        };
+        let exact = sorted(exact);
+        further.retain(|id| exact.binary_search(id).is_err());
+        let loose = (!further.is_empty()).then(|| sorted(exact.iter().copied().chain(further).collect()));
+        (exact, loose)
+    }
+}
+
+/// A map from conditions to `T`. Each is filed under one of its clauses.
+#[derive(Clone, Debug)]
+pub(super) struct Table<T>(AHashMap<ClauseId, Vec<(Box<[ClauseId]>, T)>>);
+
+impl<T> Default for Table<T> {
+    fn default() -> Self {
+        Self(AHashMap::new())
+    }
+}
+
+impl<T: Copy> Table<T> {
+    pub(super) fn insert(&mut self, clauses: &mut Clauses, any_of: &[Condition], value: T) {
+        for Condition(all) in any_of {
+            let ids: Box<[ClauseId]> = all.iter().map(|clause| clauses.id(clause)).collect();
+            // The shortest list keeps many routes with one method apart, and many methods of one route.
+            if let Some(id) = ids.iter().copied().min_by_key(|id| self.0.get(id).map_or(0, Vec::len)) {
+                self.0.entry(id).or_default().push((ids, value));
+            }
+        }
+    }
+
+    /// The values of the conditions that hold, in any order and with repeats. The `facts` are sorted.
+    pub(super) fn holding<'s>(&'s self, facts: &'s [ClauseId]) -> impl Iterator<Item = T> {
+        let filed = facts.iter().filter_map(|id| self.0.get(id)).flatten();
+        filed.filter(|(all, _)| all.iter().all(|id| facts.binary_search(id).is_ok())).map(|(_, value)| *value)
+    }
+}

@@ -1,0 +1,158 @@
+//! Which of the requests that a policy matches it counts, and at what price: `only`, `except`, `replaces` and
+//! `prices`. None of them is part of a bucket's id, so a change keeps all counts.
+
+use super::ValueMatch;
+use super::route::{Route, fold, loose_path};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::sync::Arc;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scope {
+    /// Unless it is empty, one of these must hold.
+    pub only: Vec<Condition>,
+    /// None of these may hold.
+    pub except: Vec<Condition>,
+    /// The policies that do not apply to this one's requests.
+    pub replaces: Vec<Arc<str>>,
+    /// The first that fits multiplies the request's cost.
+    pub prices: Vec<Price>,
+}
+
+/// It holds if all its clauses do. They are sorted by their keys, and there is at least one.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Condition(pub Vec<Clause>);
+
+/// It holds if the value of its key fits any of the patterns.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Clause {
+    pub key: Arc<str>,
+    pub patterns: Vec<Pattern>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Pattern {
+    /// An exact value, a prefix, a network, or any value.
+    Value(ValueMatch),
+    Route(Route),
+    /// The key is missing or its value is empty. Proxies differ in which of the two they send.
+    Absent,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Price {
+    /// One of these must hold.
+    pub when: Vec<Condition>,
+    pub cost: u32,
+}
+
+impl Scope {
+    /// The scope of a policy that has none of the keys.
+    pub const ALL: &'static Self =
+        &Self { only: Vec::new(), except: Vec::new(), replaces: Vec::new(), prices: Vec::new() };
+
+    /// The keys that its conditions read, with repeats.
+    pub fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
+        let prices = self.prices.iter().flat_map(|price| &price.when);
+        self.only.iter().chain(&self.except).chain(prices).flat_map(|all| &all.0).map(|clause| &clause.key)
+    }
+
+    /// Whether both have the same `only` and `except`.
+    #[must_use]
+    pub fn selects_like(&self, other: &Self) -> bool {
+        (&self.only, &self.except) == (&other.only, &other.except)
+    }
+
+    /// Whether both have the same `prices` too.
+    #[must_use]
+    pub fn charges_like(&self, other: &Self) -> bool {
+        self.selects_like(other) && self.prices == other.prices
+    }
+}
+
+impl Clause {
+    /// Whether it holds for this value as it is spelt.
+    #[must_use]
+    pub fn accepts(&self, value: Option<&str>) -> bool {
+        let value = value.filter(|value| !value.is_empty());
+        self.patterns.iter().any(|pattern| match (pattern, value) {
+            (Pattern::Value(wanted), Some(value)) => wanted.accepts(value),
+            (Pattern::Route(route), Some(value)) => route.accepts(value),
+            (pattern, _) => value.is_none() && *pattern == Pattern::Absent,
+        })
+    }
+}
+
+impl Pattern {
+    /// The pattern for paths in their [loose form](loose_path), if this one is for paths.
+    #[must_use]
+    pub fn loosened(&self) -> Option<Self> {
+        match self {
+            Self::Route(route) => Some(Self::Route(route.loosened())),
+            // The loose form has no query, so it would accept other queries too.
+            Self::Value(ValueMatch::Exact(text) | ValueMatch::Prefix(text)) if text.contains('?') => None,
+            Self::Value(ValueMatch::Exact(path)) => {
+                Some(Self::Value(ValueMatch::Exact(loose_path(path)?.into())))
+            }
+            Self::Value(ValueMatch::Prefix(start)) if start.starts_with('/') => {
+                Some(Self::Value(ValueMatch::Prefix(fold(start).into())))
+            }
+            Self::Value(_) | Self::Absent => None,
+        }
+    }
+}
+
+impl fmt::Display for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Absent => f.write_str("absent"),
+            Self::Route(route) => f.write_str(route.as_str()),
+            Self::Value(ValueMatch::Exact(value)) => f.write_str(value),
+            Self::Value(ValueMatch::Prefix(start) | ValueMatch::Shared(start)) => write!(f, "{start}*"),
+            Self::Value(ValueMatch::Any | ValueMatch::Grouped(_)) => f.write_str("present"),
+            Self::Value(ValueMatch::Network(network) | ValueMatch::SharedNetwork(network)) => {
+                write!(f, "in {}", network.as_str())
+            }
+        }
+    }
+}
+
+impl fmt::Display for Clause {
+    /// Formats as `method is POST or PUT`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} is {}", self.key, some_of(&self.patterns, " or "))
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&some_of(&self.0, " and "))
+    }
+}
+
+impl fmt::Display for Scope {
+    /// Formats as `only if method is POST; replaces anonymous`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            ("only if", some_of(&self.only, ", or ")),
+            ("except if", some_of(&self.except, ", or ")),
+            ("replaces", some_of(&self.replaces, ", ")),
+            ("costs", some_of(&self.prices, "; ")),
+        ];
+        let parts = parts.iter().filter(|(_, text)| !text.is_empty());
+        f.write_str(&Vec::from_iter(parts.map(|(word, text)| format!("{word} {text}"))).join("; "))
+    }
+}
+
+impl fmt::Display for Price {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} if {}", self.cost, some_of(&self.when, ", or "))
+    }
+}
+
+/// Joins the first few `items`, and counts the others.
+fn some_of(items: &[impl fmt::Display], separator: &str) -> String {
+    const SHOWN: usize = 4;
+    let more = items.len().checked_sub(SHOWN).filter(|more| *more > 0).map(|more| format!("{more} more"));
+    Vec::from_iter(items.iter().take(SHOWN).map(ToString::to_string).chain(more)).join(separator)
+}

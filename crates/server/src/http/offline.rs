@@ -1,0 +1,62 @@
+//! What the listener does with a request, without a connection. `quorate test` calls this.
+
+use super::forward_auth;
+use super::request::{DecisionBody, parse};
+use crate::problem::Problem;
+use http::{HeaderMap, StatusCode};
+use quorate_config::ForwardAuth;
+use quorate_limiter::Decide;
+use quorate_limiter::calls::{Answer, Call, Operation};
+use quorate_quota::matching::{Audience, PolicyReason, Request, Subject};
+use std::net::IpAddr;
+
+/// A request as a listener would get it.
+#[derive(Clone, Copy, Debug)]
+pub enum Asked<'a> {
+    /// The JSON body of a check, a report or an acquisition.
+    Body(Operation, &'a [u8]),
+    /// A proxy's headers, and its address.
+    Forwarded(&'a ForwardAuth, &'a HeaderMap, IpAddr),
+}
+
+impl Asked<'_> {
+    /// Decides it.
+    ///
+    /// # Errors
+    /// The listener would refuse it.
+    pub async fn decide(self, decide: &impl Decide) -> Result<Answer, Problem> {
+        match self {
+            Self::Body(operation, body) => {
+                parse::<DecisionBody<'_>>(body)?.decide(decide, operation, Call::CHECK.receipt).await
+            }
+            Self::Forwarded(config, headers, peer) => {
+                let attributes = forward_auth::attributes(config, headers, peer)?;
+                let entries = forward_auth::entries(&attributes);
+                decide.call(&forwarded(config, &entries), Call::CHECK).await.map_err(refused)
+            }
+        }
+    }
+
+    /// Why each policy applies to it, or why not.
+    ///
+    /// # Errors
+    /// The listener would refuse it.
+    pub fn explain(self, decide: &impl Decide) -> Result<Vec<PolicyReason>, Problem> {
+        match self {
+            Self::Body(_, body) => parse::<DecisionBody<'_>>(body)?.explain(decide, Audience::Operator),
+            Self::Forwarded(config, headers, peer) => {
+                let attributes = forward_auth::attributes(config, headers, peer)?;
+                let entries = forward_auth::entries(&attributes);
+                decide.explain(&forwarded(config, &entries), Audience::Operator).map_err(refused)
+            }
+        }
+    }
+}
+
+fn forwarded<'a>(config: &'a ForwardAuth, entries: &'a [(&'a str, &'a str)]) -> Request<'a> {
+    Request { domain: &config.domain, subject: Subject::Readings(entries), cost: 1 }
+}
+
+fn refused(error: impl std::error::Error) -> Problem {
+    Problem::new(StatusCode::BAD_REQUEST, error.to_string())
+}
