@@ -269,6 +269,35 @@ def test_a_refusal_of_what_was_kept_is_logged(
         client.report("llm", ACME)
 
 
+def test_what_is_kept_outlasts_a_proxy_that_has_lost_its_route(
+    make: Make, region: ScriptedRegion, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(outbox, "PAUSE_MAX", 0.01)
+    assert not (client := make()).report("llm", ACME, cost=5)
+    region.answers["check"] = region.answers["report"] = lambda _: (404, {})
+    region.start()
+    eventually(lambda: len(region.requests) > 5 or caplog.messages)
+    region.answers.clear()
+    region.requests.clear()
+    client.close()
+    assert amounts(region.got("report"))[-1:] == [(5, None)] and not caplog.messages
+
+
+@pytest.mark.parametrize("ids", [(None, None), ("job", "undone")])
+def test_a_refund_does_not_overtake_a_report_that_is_kept(
+    make: Make, region: ScriptedRegion, clock: SimpleNamespace, ids: tuple[str | None, str | None]
+) -> None:
+    assert not (client := make()).report("llm", ACME, cost=100, id=ids[0])
+    region.answers["report"] = lambda body: (503, {}) if body["cost"] == 100 else (200, {})
+    region.start()
+    clock.time = lambda: 119.0
+    assert not client.report("llm", ACME, cost=-30, id=ids[1])
+    assert client.report("llm", {"customer": "other"}, cost=-1)
+    assert -30 not in [body["cost"] for body in region.got("report")]
+    region.answers.clear()
+    eventually(lambda: region.got("report")[-1]["cost"] == -30)
+
+
 def test_a_refund_does_not_overtake_a_settlement_that_is_kept(make: Make, region: ScriptedRegion) -> None:
     region.answers["settle"] = lose
     region.start()

@@ -24,7 +24,7 @@ export async function correct(means: Means, decision: Decision, to: Correction, 
   // There is nothing to give back. Only a metered call takes that for a success.
   if (to === "refund" && !receipt && !isCharged(decision)) return { isConfirmed: call !== undefined };
   // A report has ids of its own, so the check's makes a second settlement harmless.
-  const terms = { id: request.id, url, mayRepeat: mayRepeat(decision) };
+  const terms = { id: request.id, after: request, url, mayRepeat: mayRepeat(decision) };
   const instead = (): Report => new Report(means, request, differenceOf(request, chargeOf(decision, call), to), terms);
   const truth = to === "refund" ? { cost: 0, costs: request.costs && mapCosts(request.costs, () => 0) } : { costs: to };
   const message = receipt

@@ -153,6 +153,7 @@ export class Report extends Message {
   protected readonly path = "report";
   readonly #id: string;
   readonly #isSum: boolean;
+  readonly #isOfCall: boolean;
   readonly #doubt?: string;
   #amounts: Amounts;
   #at: Moment;
@@ -163,9 +164,9 @@ export class Report extends Message {
   constructor(means: Means, subject: Subject, { cost, costs }: Amounts, terms: ReportTerms = {}) {
     super(means, subject, terms);
     const { domain, attributes } = subject;
-    const { id, after = id === undefined ? undefined : { domain, id }, at = this.madeAt, doubt } = terms;
+    const { id, after, at = this.madeAt, doubt } = terms;
     [this.#id, this.#amounts, this.#at, this.#doubt] = [id ?? crypto.randomUUID(), { cost, costs }, at, doubt];
-    this.#isSum = after === undefined;
+    [this.#isSum, this.#isOfCall] = [after === undefined && id === undefined, after !== undefined];
     this.key = after ? keyOfCall(after) : JSON.stringify([domain, Object.entries(attributes).sort(), doubt]);
     const content = JSON.stringify([id, this.subject, this.#amounts]);
     if (id !== undefined) this.identity = content;
@@ -174,7 +175,7 @@ export class Report extends Message {
 
   /** A refund that came before its charge would find nothing to give back. */
   get keepsOrder(): boolean {
-    return !this.#isSum || hasRefund(this.#amounts);
+    return this.#isOfCall || hasRefund(this.#amounts);
   }
 
   override get url(): string | undefined {
@@ -198,7 +199,7 @@ export class Report extends Message {
   }
 
   absorb(other: Entry, acrossMinutes: boolean): boolean {
-    if (!(other instanceof Report && (acrossMinutes || other.#at.minute === this.#at.minute))) return false;
+    if (!(this.#isSum && other instanceof Report && (acrossMinutes || other.#at.minute === this.#at.minute))) return false;
     const [ours, theirs] = [this.#amounts, other.#amounts];
     if (!this.#isOpen || !other.#isOpen || namesOf(ours) !== namesOf(theirs)) return false;
     const costs = ours.costs && mapCosts(ours.costs, (cost, name) => cost + (theirs.costs?.[name] ?? 0));

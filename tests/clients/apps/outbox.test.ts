@@ -203,6 +203,17 @@ test("a check that has passed can be settled and refunded before it is reported"
   assert.deepEqual(amounts(world.answered("report")), [[1, 8]]);
 });
 
+test("a refund does not overtake a kept report with another id", async (context) => {
+  const world = new Simulation(context);
+  world.fate = ({ body }) => (Number(body.cost) > 0 ? "lost" : "answered");
+  await world.during(world.quorate.report("llm", acme, { cost: 100, id: "job" }));
+  assert.equal(await world.during(world.quorate.report("llm", acme, { cost: -30, id: "undone" })), false);
+  await world.pass(MINUTE);
+  world.fate = "answered";
+  await world.pass(10 * SECOND);
+  assert.deepEqual(world.answered("report").map(({ body }) => body.cost), [100, -30]);
+});
+
 test("a refund does not overtake what it corrects", async (context) => {
   const world = new Simulation(context);
   const decided = await world.quorate.check("llm", acme, { costs });

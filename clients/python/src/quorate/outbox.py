@@ -2,6 +2,7 @@
 
 - An entry leaves only with an answer, as part of another entry, or with a warning.
 - An entry that may have counted stays with its region, and is sent again as it was.
+- A refund waits for the earlier reports of its buckets, without which it would find nothing to give back.
 - Entries wait in a queue for each region, and in one for any region. After a failure, a free check must get an answer
   before the queue's entries are sent. So an outage puts no more of them in doubt, and sums go on growing.
 """
@@ -17,7 +18,7 @@ from http import HTTPStatus
 from itertools import islice
 
 from . import protocol
-from .outbox_entry import Entry, is_free
+from .outbox_entry import Entry, has_charge, is_free
 from .protocol import LOG, Json, QuorateError, Reply
 from .regions import Call
 from .scheduler import Scheduler
@@ -61,6 +62,8 @@ class Outbox:
         #: Those that count against the limits, by their identity.
         self._kept: dict[Hashable, Entry] = {}
         self._bytes = 0
+        #: The same by their subject, in the order in which they were kept.
+        self._by_subject: dict[str, dict[Entry, None]] = {}
         #: By kind, and then by minute.
         self._sums: dict[Hashable, dict[float, Entry]] = {}
         #: By URL.
@@ -162,6 +165,7 @@ class Outbox:
             if load > (0.5 if entry.is_replay else 1):
                 return f"the client can keep no more, and {entry.failure}"
             self._kept[entry.identity] = entry
+            self._by_subject.setdefault(entry.subject, {})[entry] = None
             self._bytes += entry.size
         if entry.is_open_sum:
             self._sums.setdefault(entry.kind, {})[entry.minute] = entry
@@ -200,6 +204,9 @@ class Outbox:
             self._take(entry)
             if self._kept.get(entry.identity) is entry:
                 del self._kept[entry.identity]
+                del (others := self._by_subject[entry.subject])[entry]
+                if not others:
+                    del self._by_subject[entry.subject]
                 self._bytes -= entry.size
             self._ending += 1
         try:
@@ -222,7 +229,9 @@ class Outbox:
             self._end(entry, Reply(entry.url, HTTPStatus.OK, "its costs add up to nothing"))
             return True
         call = entry.call = self._call(entry)
-        if time.monotonic() < min(begin_by, entry.expires_at, self.attempts_end_at):
+        if self._awaits_charge(entry):
+            entry.failure = "an earlier report, which it may refund, is not confirmed"
+        elif time.monotonic() < min(begin_by, entry.expires_at, self.attempts_end_at):
             try:
                 reply = self._sender.post(call, entry.path, entry.body_now())
             except QuorateError as refusal:
@@ -243,6 +252,13 @@ class Outbox:
         for on_delay in waiting:
             on_delay()
         return False
+
+    def _awaits_charge(self, entry: Entry) -> bool:
+        if not entry.is_refund:
+            return False
+        with self._lock:
+            others = self._by_subject.get(entry.subject, ())
+            return any(entry.follows(other) and has_charge(other.body) for other in others)
 
     def _call(self, entry: Entry) -> Call:
         return self._regions.only(entry.url, may_repeat=entry.may_repeat) if entry.url else self._regions.anywhere()
@@ -291,7 +307,7 @@ class Outbox:
                 return False
         call = self._regions.only(queue.url) if queue.url else self._regions.anywhere(charges=False)
         reply = self._sender.post(call, "/v1/check", protocol.probe(first.request))
-        if reply.is_final or "allowed" in reply.body:
+        if (reply.is_final and reply.is_from_quorate) or "allowed" in reply.body:
             return True
         LOG.info("Quorate does not answer, so the client keeps %d requests for it: %r", len(self._kept), reply.text)
         return False

@@ -6,6 +6,7 @@ from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from http import HTTPStatus
+from typing import Self
 
 from . import protocol
 from .protocol import COST_MAX, Json, Reply
@@ -68,7 +69,21 @@ class Entry:
     def kind(self) -> Hashable:
         """Reports that agree in this can be added up."""
         names = sorted(map(str, self.body["costs"])) if "costs" in self.body else None
-        return self.url, repr((self.body["domain"], sorted(map(repr, self.body["attributes"].items())), names))
+        return self.url, self.subject, repr(names)
+
+    @property
+    def subject(self) -> str:
+        """Requests that agree in this have the same buckets."""
+        return repr((self.request["domain"], sorted(map(repr, self.request["attributes"].items()))))
+
+    @property
+    def is_refund(self) -> bool:
+        return self.path == "/v1/report" and _are_amounts(_amounts(self.body)) and has_refund(self.body)
+
+    def follows(self, other: Self) -> bool:
+        """Whether `other`, which has its subject, may be the charge that this refund is for."""
+        may_meet = self.url == other.url or not (self.url and other.url)
+        return may_meet and other.happened_at < self.happened_at and other.path == self.path
 
     @property
     def is_open_sum(self) -> bool:
@@ -97,7 +112,9 @@ class Entry:
         return {**self.body, "age_ms": int(min(age, AGE_MAX) * 1000)}
 
     def is_answered_by(self, reply: Reply) -> bool:
-        """A proxy may answer 408 or 429."""
+        """A proxy may answer 408 or 429, and 404 while Quorate is away. At first, that is more likely a wrong URL."""
+        if self.was_kept and not reply.is_from_quorate:
+            return False
         if reply.status == HTTPStatus.TOO_MANY_REQUESTS:
             return self.is_replay and "allowed" in reply.body
         return reply.is_final and reply.status != HTTPStatus.REQUEST_TIMEOUT
@@ -117,6 +134,10 @@ def is_free(request: Json) -> bool:
 
 def has_refund(report: Json) -> bool:
     return any(amount < 0 for amount in _amounts(report).values())
+
+
+def has_charge(report: Json) -> bool:
+    return any(isinstance(amount, int) and amount > 0 for amount in _amounts(report).values())
 
 
 def _amounts(request: Json) -> dict[str | None, int]:

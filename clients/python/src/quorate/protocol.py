@@ -80,6 +80,11 @@ class Reply:
         return self.status < 500
 
     @property
+    def is_from_quorate(self) -> bool:
+        """And not from a proxy in its place. Each of Quorate's own refusals has a `detail`."""
+        return self.status == 200 or "allowed" in self.body or "detail" in self.body
+
+    @property
     def shows_a_fault(self) -> bool:
         """Also if `on_store_failure` has admitted the request: another region could count the next one."""
         return not self.is_final or lacks_store(self.body)
