@@ -56,7 +56,15 @@ impl Seat {
 
     /// What the tenant's next request must leave.
     pub fn mark(&self, sharing: &Sharing) -> Mark {
-        sharing.mark(self.sharer.class, self.bucket.take(self.who(), Tokens::ZERO), self.bucket.limit)
+        self.take(sharing, Tokens::ZERO)
+    }
+
+    /// Counts a `cost` as taken, unless an attempt that has failed did. Returns what its request must leave.
+    pub fn take(&self, sharing: &Sharing, cost: Tokens) -> Mark {
+        let (counted, new) = if self.is_taking { (cost, Tokens::ZERO) } else { (Tokens::ZERO, cost) };
+        let (lately, largest) = self.bucket.take_behind(self.who(), new);
+        let mark = sharing.mark(self.sharer.class, lately - counted, self.bucket.limit);
+        if sharing.fair_by.is_some() { mark.behind(largest) } else { mark }
     }
 }
 

@@ -207,7 +207,9 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         let shared = core.shares().get_or_insert(report.policy, report.bucket, limit);
         shared.add_report(report);
         let totals = sharing.fair_by.as_ref().map(|_| shared.totals(core.replicas().alive() + 1))?;
-        self.unsent.entry(replica).or_default().totals.push((report.policy, report.bucket, totals));
+        let unsent = self.unsent.entry(replica).or_default();
+        unsent.overloads.push(totals.overloads.clone());
+        unsent.totals.push((report.policy, report.bucket, totals));
         Some(())
     }
 

@@ -13,7 +13,7 @@ use quorate_limiter::demand::DemandSample;
 use quorate_limiter::denial_log::{Handover, Particulars};
 use quorate_limiter::faults::{Losses, Openings};
 use quorate_limiter::meter::{Decisions, MeterReading};
-use quorate_limiter::shares::{ShareReport, Totals};
+use quorate_limiter::shares::{Overloads, ShareReport, Totals};
 use quorate_pool::{Details, Reach, Resize, SlotProspect, Turn, Unleased};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -236,6 +236,9 @@ pub(super) struct NewsBatch {
     /// What is `held` and `settled` of each, by the same type. A member of 0.7.0 leaves it out.
     #[serde(deserialize_with = "if_present")]
     pub estimated: Vec<(i64, i64)>,
+    /// The [`Totals::overloads`] of each of `totals`. The same holds.
+    #[serde(deserialize_with = "if_present")]
+    pub overloads: Vec<Overloads>,
 }
 
 /// See [`BucketDemand`](quorate_limiter::demand::BucketDemand).

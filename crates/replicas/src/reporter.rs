@@ -157,9 +157,11 @@ impl<S: ReplicaLink> Reporter<'_, S> {
         if news.has_published || self.pool.member_is_away() {
             self.published.notify_one();
         }
+        let mut overloads = news.overloads.iter().cloned();
         for (policy, bucket, totals) in &news.totals {
-            let shared = self.core.shares().get(*policy, bucket);
-            shared.inspect(|shared| shared.set_totals(totals, self.core.replicas().alive() + 1));
+            let (shared, mut totals) = (self.core.shares().get(*policy, bucket), (**totals).clone());
+            totals.overloads = overloads.next().unwrap_or_default();
+            shared.inspect(|shared| shared.set_totals(&totals, self.core.replicas().alive() + 1));
         }
         let mut unleased = news.unleased.iter().copied();
         let (mut levels, mut reaches, mut turns) = (Vec::new(), news.reaches.iter(), news.turns.iter());

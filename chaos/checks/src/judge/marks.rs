@@ -5,7 +5,7 @@ use super::history::{Action, Call, Change, Request, Span};
 use crate::marks;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::{Limit, TokenBucket};
-use quorate_quota::policy::{Fraction, Sharing};
+use quorate_quota::policy::{Fraction, Mode, Sharing};
 use quorate_quota::verdict::Reason;
 
 /// A daemon may forget a bucket's users after a minute without a request.
@@ -46,6 +46,8 @@ impl Bucket<'_> {
         let [most, most_next] = [&own, &and_this].map(|calls| self.most_use(call, calls, limit));
         let [fixed, least, most, most_next] = [0.0, self.least_use(call, &own, limit), most, most_next]
             .map(|lately| marks::part(sharing, leave, lately));
+        let [most, most_next] =
+            [most, most_next].map(|part| (part + self.most_behind(call, sharing, limit)).min(1.0));
         // A request that is denied regardless only reads the bucket.
         let is_void = call.is_told(Reason::Suspended) || call.is_told(Reason::Paused);
         if is_void {
@@ -53,6 +55,26 @@ impl Bucket<'_> {
         } else {
             Mark { fixed, least, most, most_next }
         }
+    }
+
+    /// In bursts, the most that a call may leave for larger costs. It does so only under `fair_by`, once a
+    /// bucket with several users has denied a request.
+    fn most_behind(&self, call: &Call, sharing: &Sharing, limit: TokenBucket) -> f64 {
+        let earlier = || {
+            self.calls.iter().filter(|other| other.number != call.number && other.span.from <= call.span.to)
+        };
+        let who = |call: &Call| (leave(sharing, call), call.sender.user);
+        let is_shared = earlier().any(|other| who(other) != who(call));
+        if sharing.fair_by.is_none() || !is_shared || earlier().all(Call::is_allowed) {
+            return 0.0;
+        }
+        let cost = |call: &Call| match call.request {
+            Request::Check(cost) | Request::Acquire(cost) | Request::Report(cost) => cost,
+            _ => 0,
+        };
+        let larger = Tokens::whole(earlier().map(cost).max().unwrap_or(0) - cost(call)).or_zero();
+        let parts = if self.policy.mode == Mode::Split { self.history.regions.len() } else { 1 };
+        parts as f64 * marks::lately(limit, larger, Micros::ZERO)
     }
 
     /// In bursts, what the call's daemon must count of its user's `own` earlier calls.

@@ -186,6 +186,70 @@ fn large_live_requests_pass_beside_small_batch() {
     cases.assert_all_met();
 }
 
+/// Tenants in the `floods`' regions ask for 200 times 50 a second each. Another in this `region` asks for a
+/// `cost` at this `period`. Returns the percentages of its requests that pass, and of the rate that is used.
+fn large_beside_floods(
+    sim: &mut Script,
+    floods: &[usize],
+    (region, cost, period): (usize, i64, Micros),
+    time: Micros,
+) -> [f64; 2] {
+    let rng = SimRng::new(7);
+    let [_, measured] = [s(6), time].map(|time| {
+        let (from, end) = (sim.now(), sim.now() + time);
+        let sender = live(region, "large", 0).costing(cost).sender;
+        let times = std::iter::successors(Some(from), |at| Some(*at + period)).take_while(|at| *at < end);
+        let mut arrivals = Vec::from_iter(times.map(|at| (at, sender.clone())));
+        for (region, number) in floods.iter().zip(1..) {
+            let sender = Sender { number, ..live(*region, &format!("flood-{number}"), 0).costing(50).sender };
+            arrivals
+                .extend(random_times(&rng, per_second(&[200])[0], from, end).map(|at| (at, sender.clone())));
+        }
+        let calls = sim.play_as(arrivals, end);
+        let passed = count(calls, |call| call.sender == 0 && call.admitted) as f64;
+        let asked = count(calls, |call| call.sender == 0 && call.answered.is_some()) as f64;
+        let used = passed * cost as f64 + 50.0 * count(calls, |call| call.sender > 0 && call.admitted) as f64;
+        [100.0 * passed / asked, used / 10.0 / time.to_duration().as_secs_f64()]
+    });
+    measured
+}
+
+fn thousand(wait: Micros) -> Policy {
+    sharing(false, true, waiting(wait, strict(1_000, Second, 1_000)))
+}
+
+#[test]
+fn a_tenant_with_large_costs_gets_what_it_wants_beside_a_flood_of_small_ones() {
+    let mut sim = start(&thousand(Micros::ZERO), &apart(1, 80), 1);
+    let [passed, used] = large_beside_floods(&mut sim, &[0], (0, 400, s(1)), s(10));
+    assert!(passed == 100.0 && used >= 95.0, "{passed}% pass, {used}% used");
+}
+
+#[test]
+#[ignore = "long"]
+fn large_costs_pass_beside_floods_in_any_region() {
+    let mut cases = Cases::default();
+    for (wait, has_replicas) in [(Micros::ZERO, false), (s(1), false), (s(1), true)] {
+        for (regions, floods, large) in [
+            (1, &[0][..], (0, 400, s(1))),
+            (1, &[0], (0, 700, s(2))),
+            (1, &[0, 0, 0], (0, 400, s(2))),
+            (3, &[1], (1, 400, s(1))),
+            (3, &[1], (2, 400, s(1))),
+            (3, &[0, 1, 2], (2, 400, s(2))),
+        ] {
+            let start = if has_replicas { Script::with_replicas } else { Script::start };
+            let mut sim = start(thousand(wait), &apart(regions, 80), 1).expect("the simulation starts");
+            let [passed, used] = large_beside_floods(&mut sim, floods, large, s(30));
+            let case =
+                format!("wait {wait:?}, replicas: {has_replicas}, {regions} regions, {floods:?}, {large:?}");
+            cases
+                .check(passed >= 95.0 && used >= 90.0, format!("{case}: {passed:.0}% pass, {used:.0}% used"));
+        }
+    }
+    cases.assert_all_met();
+}
+
 #[test]
 #[ignore = "long"]
 fn quiet_tenants_pass_beside_a_flood_with_replicas() {

@@ -1,10 +1,12 @@
 //! The buckets with `yield` or `fair_by` that this daemon has served lately. All of it is advisory.
 
 mod bucket;
+mod overload;
 mod room;
 mod tenants;
 
 pub use bucket::{ShareReport, SharedBucket, Surroundings};
+pub use overload::Overloads;
 pub use tenants::{Counts, TenantRates, Totals};
 
 use crate::lock;

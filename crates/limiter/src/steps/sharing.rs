@@ -78,12 +78,7 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[Terms]>) 
     for (index, line) in order.lines.iter_mut().enumerate() {
         let Some((seat, sharing)) = line.seat().zip(line.policy.policy.marks()) else { continue };
         let (cost, source) = (line.cost_to_take(), terms.map_or(line.terms, |terms| terms[index]).source);
-        // An attempt that has failed still counts.
-        let lately = match seat.is_taking {
-            true => seat.bucket.take(seat.who(), Tokens::ZERO) - cost,
-            false => seat.bucket.take(seat.who(), cost),
-        };
-        let mark = sharing.mark(seat.sharer.class, lately, seat.bucket.limit);
+        let mark = seat.take(sharing, cost);
         let kept_back = (line.rule != ChargeRule::Reported && cost >= Tokens::ZERO).then(|| {
             let (size, in_pool, whole_size) = surroundings(core, line, seat, (source, is_fallback));
             KeptBack { mark, cost, size, in_pool, whole_size }

@@ -17,6 +17,8 @@ pub const LEAVE_DEFAULT: Fraction = Fraction::percent(30);
 /// A tenant's use counts for half after this part of the time in which the bucket fills: ln 2 / 2. One that
 /// takes all of the rate then has half of the burst as its recent use.
 const HALF_LIFE_PER_FILL: Fraction = Fraction(346_574);
+/// The most of a bucket that is kept for a large request. A flood that waited for a full one would lose rate.
+const LARGEST_KEPT: Fraction = Fraction::percent(80);
 
 /// A policy's `yield`, `fair_by` and `pause_max`. At least one is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +64,8 @@ pub struct Mark {
     /// The most of that which counts. A tenant beyond it keeps this mark for a while.
     room: Fraction,
     half_life: Micros,
+    /// See [`Self::behind`].
+    largest: Tokens,
 }
 
 impl Sharing {
@@ -109,7 +113,7 @@ impl Sharing {
         let room = Fraction(next.0.saturating_sub(fixed.0));
         let lately = if self.fair_by.is_some() { lately.or_zero() } else { Tokens::ZERO };
         let recent = Tokens(room.0.into()).mul_div(lately.0, limit.burst().0).0;
-        Mark { fixed, recent, room, half_life: Self::half_life(limit) }
+        Mark { fixed, recent, room, half_life: Self::half_life(limit), largest: Tokens::ZERO }
     }
 
     /// The time after which what a tenant has taken of this `limit` counts for half.
@@ -124,7 +128,20 @@ impl Mark {
     /// The tokens that a request of this `cost` must leave in a bucket of this `size`. A full one admits it.
     #[must_use]
     pub fn tokens(self, size: Tokens, cost: Tokens) -> Tokens {
-        (self.fixed.of_tokens(size) + self.for_tenants().of_tokens(size)).min(size - cost).or_zero()
+        let own = self.fixed.of_tokens(size) + self.for_tenants().of_tokens(size);
+        let largest = self.largest.min(LARGEST_KEPT.of_tokens(size));
+        // Marks keep their order in the room above the largest cost, without filling it.
+        let squeezed = (size - largest).mul_div((size + own).0, size.0).percent(50);
+        let behind =
+            if cost.is_positive() && cost < largest { largest - cost + own.min(squeezed) } else { own };
+        own.max(behind).min(size - cost).or_zero()
+    }
+
+    /// The same for a request that passes only where one of the `largest` cost would. Otherwise small
+    /// requests take each token before a large one with a lower mark finds enough.
+    #[must_use]
+    pub fn behind(self, largest: Tokens) -> Self {
+        Self { largest, ..self }
     }
 
     /// The part for tenants that have lately taken less.
@@ -184,6 +201,18 @@ mod tests {
         assert_eq!([leaves(0, 0), leaves(0, 50), leaves(0, 900)], [0, 10, 20]);
         assert_eq!([leaves(1, 0), leaves(1, 50), leaves(1, 900)], [20, 40, 60]);
         assert_eq!([leaves(2, 0), leaves(2, 50), leaves(2, 900)], [60, 80, 99]);
+    }
+
+    #[test]
+    fn behind_a_large_cost_marks_keep_their_order_and_need_no_full_bucket() {
+        let fair = Sharing { yields: Vec::new(), ..sharing() };
+        let leaves = |lately, largest| {
+            let mark = fair.mark(Class::LIVE, Tokens::whole(lately), LIMIT).behind(Tokens::whole(largest));
+            mark.tokens(LIMIT.burst(), Tokens::whole(5)).floor()
+        };
+        assert_eq!([0, 30, 60].map(|lately| leaves(lately, 5)), [0, 30, 60]);
+        assert_eq!([0, 30, 60].map(|lately| leaves(lately, 40)), [35, 65, 83]);
+        assert_eq!([0, 30, 60].map(|lately| leaves(lately, 100)), [75, 88, 91]);
     }
 
     #[test]

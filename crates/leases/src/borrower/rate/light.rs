@@ -19,6 +19,10 @@ const FULL_PERCENT: i64 = 85;
 const CLUSTER_REQUESTS: i64 = 3;
 const CLUSTER_FACTOR: i64 = 4;
 const CLUSTER_PERCENT: i64 = 25;
+/// With `yield` or `fair_by`, a lease holds one large request for this long after the last, and within this
+/// part of the pool. The first few show no rate.
+const ONE_REQUEST_FOR: Micros = Micros::seconds(2);
+const ONE_REQUEST_PERCENT: i64 = 50;
 /// A smaller part of the lease is not worth giving back.
 const TRIM_PERCENT: i64 = 3;
 /// No event tells that the bucket has filled, so the region looks this often.
@@ -33,7 +37,12 @@ impl Planner<'_> {
         // The first requests show too little of their rate.
         let most = if o.denial_times.is_some() { Rate::MAX } else { o.demand.mul_div(CLUSTER_FACTOR, 1) };
         let floor = for_cluster.min(most).max(to_hold(self.room()));
-        let floor = floor.min(rate.percent(CLUSTER_PERCENT));
+        // Beside a flood that leaves no spare tokens, a lease that cannot hold one request serves none.
+        let for_one = to_hold(o.largest_cost.percent(IF_HALF_PERCENT) - s.share.burst);
+        let is_expected = s.queued.is_positive() || s.now < o.last_demand + ONE_REQUEST_FOR;
+        let is_worth_it = o.mix.is_some() && is_expected && for_one <= rate.percent(ONE_REQUEST_PERCENT);
+        let floor =
+            floor.min(rate.percent(CLUSTER_PERCENT)).max(if is_worth_it { for_one } else { Rate::ZERO });
         let [least, most, if_empty] = [IF_FULL_PERCENT, IF_HALF_PERCENT, IF_EMPTY_PERCENT]
             .map(|part| o.steady_demand.percent(part).max(floor));
         if s.level < self.half() {

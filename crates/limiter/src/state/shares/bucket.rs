@@ -110,6 +110,17 @@ impl SharedBucket {
         self.update(|state, now| state.tenants.take((sharer, name), tokens, now))
     }
 
+    /// The same for a request that is about to be judged, with the cost that it must leave room for.
+    pub(crate) fn take_behind(
+        &self,
+        (sharer, name): (Sharer, &Arc<str>),
+        tokens: Tokens,
+    ) -> (Tokens, Tokens) {
+        self.update(|state, now| {
+            (state.tenants.take((sharer, name), tokens, now), state.tenants.largest_for(sharer, now))
+        })
+    }
+
     /// Counts a request of this daemon. A replica keeps it for its next report too. Returns whether it is the
     /// first since [`Self::rank`].
     pub(crate) fn count(

@@ -4,6 +4,7 @@
 //! its *spread*: what the tenant asks for in all daemons and regions, divided by what it asks for here. That
 //! holds whether a tenant's connections stay with one daemon or not.
 
+use super::overload::{Asker, Overloads};
 use quorate_pool::{MixPart, Tenants};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::policy::{Class, Fraction, Sharer};
@@ -44,6 +45,9 @@ pub struct Totals {
     busiest: BTreeMap<Sharer, Tokens>,
     /// All others together, in this region.
     rest: Tokens,
+    /// Messages have it apart, behind what earlier releases read.
+    #[serde(skip)]
+    pub overloads: Overloads,
 }
 
 /// A tenant's recent requests of one class, for operators.
@@ -65,6 +69,8 @@ pub(super) struct TenantTable {
     /// That of the tenants which [`Totals`] does not name.
     usual_spread: f64,
     parts_here: BTreeMap<Sharer, Fraction>,
+    /// With the time until which they count. Only requests bring newer ones.
+    overloads: (Overloads, Micros),
 }
 
 #[derive(Debug, Default)]
@@ -79,12 +85,21 @@ struct Tenant {
     admitted: f64,
     yielded: f64,
     spread: Option<f64>,
+    /// Its largest cost, and when it last came.
+    largest: (Tokens, Micros),
 }
 
 impl Counts {
     pub(super) fn add(&mut self, more: Self) {
         (self.asked, self.largest) = (self.asked + more.asked, self.largest.max(more.largest));
         (self.admitted, self.yielded) = (self.admitted + more.admitted, self.yielded + more.yielded);
+    }
+}
+
+impl Tenant {
+    /// Its largest cost within this `lifetime`.
+    fn largest(&self, lifetime: Micros, now: Micros) -> Tokens {
+        if now < self.largest.1 + lifetime { self.largest.0 } else { Tokens::ZERO }
     }
 }
 
@@ -96,8 +111,8 @@ fn faded(time: Micros, half_life: Micros) -> f64 {
 impl TenantTable {
     pub(super) fn new(half_life: Micros) -> Self {
         let of_demand = half_life.mul_div(DEMAND_SLOWER, 1).clamp(DEMAND_HALF_LIFE.0, DEMAND_HALF_LIFE.1);
-        let (all, parts_here) = Default::default();
-        Self { all, half_lives: (half_life, of_demand), usual_spread: 1.0, parts_here }
+        let (all, parts_here, overloads) = Default::default();
+        Self { all, half_lives: (half_life, of_demand), usual_spread: 1.0, parts_here, overloads }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -131,11 +146,29 @@ impl TenantTable {
     }
 
     pub(super) fn count(&mut self, who: (Sharer, &Arc<str>), counts: Counts, is_here: bool, now: Micros) {
+        let lifetime = self.lifetime();
         let tenant = self.current(who, now);
+        if counts.largest.is_positive() && counts.largest >= tenant.largest(lifetime, now) {
+            tenant.largest = (counts.largest, now);
+        }
         tenant.asked += counts.asked.0 as f64;
         tenant.admitted += counts.admitted.0 as f64;
         tenant.yielded += counts.yielded.0 as f64;
         tenant.asked_here += if is_here { counts.asked.0 as f64 } else { 0.0 };
+    }
+
+    /// For how long a tenant's last request counts.
+    fn lifetime(&self) -> Micros {
+        self.half_lives.0.max(self.half_lives.1).mul_div(FORGOTTEN_AFTER, 1)
+    }
+
+    /// The cost that a tenant's requests must leave room for. Call this just after [`Self::take`].
+    pub(super) fn largest_for(&self, sharer: Sharer, now: Micros) -> Tokens {
+        if now >= self.overloads.1 {
+            return Tokens::ZERO;
+        }
+        let asked = self.all.get(&sharer).map(|of| of.asked_here * of.spread.unwrap_or(self.usual_spread));
+        self.overloads.0.largest_for(sharer.class, asked.unwrap_or_default())
     }
 
     /// All tenants with what they ask for, the most first.
@@ -151,7 +184,7 @@ impl TenantTable {
     pub(super) fn make_room(&mut self, is_full: bool, now: Micros) {
         // Looking only at each doubling keeps a new tenant cheap.
         if self.len().is_power_of_two() {
-            let lifetime = self.half_lives.0.max(self.half_lives.1).mul_div(FORGOTTEN_AFTER, 1);
+            let lifetime = self.lifetime();
             self.all.retain(|_, tenant| now < tenant.at + lifetime);
         }
         if self.len() > if is_full { TENANTS_IF_FULL } else { TENANTS_MAX } {
@@ -173,7 +206,13 @@ impl TenantTable {
             (sharer, Tokens(asked as i64).mul_div(Fraction::ALL.0.into(), here.0.into()))
         };
         let rest = Tokens(rest.iter().map(|(_, asked)| asked).sum::<f64>() as i64);
-        Totals { busiest: busiest.iter().map(everywhere).collect(), rest }
+        let asker = |(sharer, of): (&Sharer, &Tenant)| {
+            let (left, largest) = (faded(now - of.at, self.half_lives.1), of.largest(self.lifetime(), now));
+            let (asked, admitted) = (of.asked * left, of.admitted * left);
+            largest.is_positive().then_some(Asker { class: sharer.class, asked, admitted, largest })
+        };
+        let overloads = self.overloads.0.next(self.all.iter().filter_map(asker).collect());
+        Totals { busiest: busiest.iter().map(everywhere).collect(), rest, overloads }
     }
 
     /// Works out each tenant's spread, in a region with so many `daemons`.
@@ -187,6 +226,7 @@ impl TenantTable {
             rest_here += if total.is_none() { here } else { 0.0 };
         }
         self.usual_spread = spread(totals.rest, rest_here).min(daemons as f64);
+        self.overloads = (totals.overloads.clone(), now + self.half_lives.1);
     }
 
     /// Each class's demand by tenant: the busiest by name, and the others in groups that ask for about the
