@@ -17,8 +17,17 @@ const STEPS: usize = 16;
 /// In milliseconds.
 const PAUSES: [i64; 6] = [0, 20, 300, 1_500, 3_000, 9_000];
 
-/// Tokens may be on their way from other regions, so the closing asks this often.
-const TRIES: usize = 3;
+/// Whether a `check` passes within a few tries. Tokens may be on their way from other regions.
+pub async fn passes_soon(mut check: impl AsyncFnMut() -> Option<Answer>) -> bool {
+    for _ in 0..3 {
+        match check().await {
+            Some(answer) if answer.verdict.allowed => return true,
+            Some(_) => sleep(Micros::seconds(2)).await,
+            None => {}
+        }
+    }
+    false
+}
 
 pub struct Caller<'a> {
     pub conditions: &'a Conditions,
@@ -72,15 +81,12 @@ impl<'a> Caller<'a> {
     pub async fn spend(&mut self, cost: i64) -> bool {
         let regions = &self.conditions.world.regions;
         let region = &regions[self.rng.index(regions.len())];
-        for _ in 0..if cost > 0 { TRIES } else { return true } {
-            let Some(answer) = self.send(region, cost, Call::CHECK).await else { continue };
+        let check = async || {
+            let answer = self.send(region, cost, Call::CHECK).await?;
             self.note(region, Kind::Check, cost, &answer.verdict);
-            if answer.verdict.allowed {
-                return true;
-            }
-            sleep(Micros::seconds(2)).await;
-        }
-        false
+            Some(answer)
+        };
+        cost <= 0 || passes_soon(check).await
     }
 
     async fn settle_one(&mut self) -> Option<()> {

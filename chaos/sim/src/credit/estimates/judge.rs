@@ -8,12 +8,12 @@
 //! - O7: promotions pay for the calls before their dates, at their true cost, and for no others.
 //! - X2, X8 and X9 of the [closing](super::super::closing), for a sole quota.
 
+use super::super::caller::passes_soon;
 use super::super::closing::{Row, row};
 use super::super::offer::{NEVER_REACHED, TURN};
 use super::super::{Conditions, HOUR, KEY, POLICIES};
 use super::Customer;
 use super::call::Call;
-use crate::machine::sleep;
 use quorate_limiter::calls;
 use quorate_pool::DatedCredit;
 use quorate_quota::amount::Micros;
@@ -40,6 +40,7 @@ pub async fn close(conditions: &Conditions, customer: &Customer<'_>) -> Option<S
     let expired = dated.as_ref().map_or(0, DatedCredit::expired);
     let is_abandoned_right = |tokens: &i64| (abandoned[0]..=abandoned[1]).contains(tokens);
     let left = |size: i64, row: Row| (size - row.used - row.withheld.max(0)).max(0);
+    let rest = left(offer.quota, quota) + left(offer.bought, credit);
     let rule = if let Some(rule) = calls.iter().find_map(|call| call.failure) {
         rule
     } else if rows.iter().any(|row| row.held != 0) {
@@ -58,7 +59,9 @@ pub async fn close(conditions: &Conditions, customer: &Customer<'_>) -> Option<S
         return None;
     } else if credit.used > 0 && !quota.is_full(offer.quota) {
         "X2: credit has paid although the quota has room"
-    } else if !spend(conditions, name, left(offer.quota, quota) + left(offer.bought, credit)).await {
+    } else if rest > 0
+        && !passes_soon(async || world.regions[0].call((KEY, name), rest, calls::Call::CHECK).await).await
+    {
         "X9: what is left cannot be spent"
     } else {
         return None;
@@ -83,16 +86,4 @@ fn are_dates_kept(Customer { offer, calls, .. }: &Customer<'_>, expired: i64) ->
     let debt =
         calls.iter().map(|call| call.confirmed[1]).sum::<i64>() - offer.credit_at(NEVER_REACHED - NEAR);
     (least..=most.max(debt)).contains(&(past().map(|of| of.amount).sum::<i64>() - expired))
-}
-
-/// Whether one check of this `cost` passes. Tokens may be on their way from other regions.
-async fn spend(conditions: &Conditions, customer: &str, cost: i64) -> bool {
-    for _ in 0..if cost > 0 { 3 } else { return true } {
-        let answer = conditions.world.regions[0].call((KEY, customer), cost, calls::Call::CHECK).await;
-        if answer.is_some_and(|answer| answer.verdict.allowed) {
-            return true;
-        }
-        sleep(Micros::seconds(2)).await;
-    }
-    false
 }
