@@ -1,5 +1,6 @@
 //! The event journal: the differences between successive observations of the cluster, as messages.
 
+use quorate_quota::customers::CustomerId;
 use quorate_server::state::{Event, rfc3339};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -14,11 +15,12 @@ const LAPSES_MAX: usize = 16;
 pub struct EventLog {
     events: VecDeque<Event>,
     last_id: u64,
+    /// The [`Lapse::names`] of those that tell of a lapse, by their ids.
+    names: BTreeMap<u64, BTreeSet<CustomerId>>,
     /// The newest policy version and reset with an event. Replaying the log after a restart repeats neither.
     pub seen_version: u64,
     pub seen_reset: u64,
-    /// The same for the revision of the customers. Their changes are only logged, because events need no
-    /// token.
+    /// The same for the revision of the customers. Their changes are only logged, and have no events.
     pub seen_customers: u64,
     /// The number of the last erasure whose events are gone.
     pub seen_erasure: u64,
@@ -48,7 +50,7 @@ pub struct Observed {
     /// The same after [`EventLog::seen_customers`].
     pub customers: BTreeMap<u64, String>,
     /// The same for this region's estimates that have lapsed, after [`EventLog::seen_booking`].
-    pub lapses: BTreeMap<u64, String>,
+    pub lapses: BTreeMap<u64, Lapse>,
     /// The number of the last booking of an estimate.
     pub last_booking: u64,
     /// A digest of the settings for redacted values.
@@ -56,6 +58,14 @@ pub struct Observed {
     pub regions: BTreeMap<String, ObservedRegion>,
     /// Where requests fall back to `on_store_failure`: the region, the policy and the setting's value.
     pub fallbacks: BTreeSet<(String, String, &'static str)>,
+}
+
+/// An estimate that has lapsed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lapse {
+    pub text: String,
+    /// Its customer is among these, since the text may have shortened the name. Empty if nothing tells.
+    pub names: BTreeSet<CustomerId>,
 }
 
 /// One observation of a region.
@@ -81,6 +91,8 @@ struct Draft {
     level: &'static str,
     region: Option<String>,
     text: String,
+    /// Set for a lapse.
+    names: Option<BTreeSet<CustomerId>>,
 }
 
 impl EventLog {
@@ -100,8 +112,9 @@ impl EventLog {
         let further = now.lapses.len().checked_sub(LAPSES_MAX).filter(|further| *further > 0);
         let further =
             further.map(|count| format!("{count} more estimates were never settled; the log names them"));
-        let lapses = now.lapses.values().take(LAPSES_MAX).cloned().chain(further);
-        drafts.extend(lapses.map(|text| draft("estimate", "warn", None, text)));
+        let lapses = now.lapses.values().take(LAPSES_MAX).cloned().map(|of| (of.text, Some(of.names)));
+        let lapses = lapses.chain(further.map(|text| (text, None)));
+        drafts.extend(lapses.map(|(text, names)| Draft { names, ..draft("estimate", "warn", None, text) }));
         self.seen_booking = self.seen_booking.max(now.last_booking);
 
         if let Some(before) = &self.previous {
@@ -118,9 +131,21 @@ impl EventLog {
         drafts.into_iter().map(|draft| self.add(draft, at_ms)).collect()
     }
 
-    /// Drops the events whose text `is_erased`, for the erasures up to this `number`.
-    pub fn erase(&mut self, number: u64, is_erased: impl Fn(&str) -> bool) {
-        self.events.retain(|event| !is_erased(&event.text));
+    /// For the erasures up to this `number`: drops the lapses whose customer `is_erased` or unknown, and the
+    /// resets whose text `has_name`.
+    pub fn erase(
+        &mut self,
+        number: u64,
+        is_erased: impl Fn(CustomerId) -> bool,
+        has_name: impl Fn(&str) -> bool,
+    ) {
+        let may_be_erased = |names: &BTreeSet<_>| names.is_empty() || names.iter().copied().any(&is_erased);
+        self.events.retain(|event| match &*event.kind {
+            "estimate" => !self.names.get(&event.id).is_some_and(may_be_erased),
+            "reset" => !has_name(&event.text),
+            _ => true,
+        });
+        self.names.retain(|_, names| !may_be_erased(names));
         self.seen_erasure = number;
     }
 
@@ -131,7 +156,8 @@ impl EventLog {
 
     fn add(&mut self, draft: Draft, at_ms: u64) -> Event {
         self.last_id = self.last_id.saturating_add(1);
-        let Draft { kind, level, region, text } = draft;
+        let Draft { kind, level, region, text, names } = draft;
+        self.names.extend(names.map(|names| (self.last_id, names)));
         let event = Event {
             id: self.last_id,
             at_ms,
@@ -141,8 +167,10 @@ impl EventLog {
             region,
             text,
         };
-        if self.events.len() >= EVENTS_MAX {
-            self.events.pop_front();
+        if self.events.len() >= EVENTS_MAX
+            && let Some(oldest) = self.events.pop_front()
+        {
+            self.names.remove(&oldest.id);
         }
         self.events.push_back(event.clone());
         event
@@ -150,7 +178,7 @@ impl EventLog {
 }
 
 fn draft(kind: &'static str, level: &'static str, region: Option<&str>, text: String) -> Draft {
-    Draft { kind, level, region: region.map(str::to_owned), text }
+    Draft { kind, level, region: region.map(str::to_owned), text, names: None }
 }
 
 fn differences(before: &Observed, now: &Observed) -> Vec<Draft> {

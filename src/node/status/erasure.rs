@@ -1,7 +1,6 @@
 //! Keeps erased names out of the events and the busiest buckets.
 
 use super::bucket::parse_bucket_id;
-use super::lapses::is_lapse;
 use super::state::describe;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::STALE_AFTER;
@@ -22,7 +21,7 @@ pub fn erase_events(daemon: &MemberDaemon) {
         (pool.erasures().last(), pool.erasures().after(seen).collect::<ErasedNames>())
     };
     if last > seen {
-        daemon.overview().data().journal.erase(last, |text| is_about(text, &names) || is_lapse(text));
+        daemon.overview().data().journal.erase(last, |id| names.contains(id), |text| is_about(text, &names));
         let feed = &daemon.overview().feed;
         feed.publish(quorate_server::admin::document(&describe(daemon)));
         feed.drop_messages();

@@ -1,24 +1,28 @@
 //! Describes the estimates that have lapsed, for the log and the event journal.
 
+use crate::node::overview::journal::Lapse;
 use quorate_config::error::excerpt;
 use quorate_pool::{BookedChange, EstimateBooking, Pool};
 use quorate_quota::customers::CustomerId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-const BEGINNING: &str = "an estimate";
-
-/// Whether this is such a message. It may have shortened its customer's name, so an erasure drops them all.
-pub fn is_lapse(text: &str) -> bool {
-    text.starts_with(BEGINNING)
-}
-
-/// A message for each lapse in this `region` that follows the booking with the number `seen`.
-pub fn lapses_after(pool: &Pool, region: &str, seen: u64) -> BTreeMap<u64, String> {
+/// Each lapse in this `region` that follows the booking with the number `seen`.
+pub fn lapses_after(pool: &Pool, region: &str, seen: u64) -> BTreeMap<u64, Lapse> {
     let is_own = |of: &EstimateBooking| {
         pool.regions().get(usize::from(of.region.0)).is_some_and(|name| **name == *region)
     };
     let lapses = pool.estimate_bookings(seen).filter(|(_, of)| of.is_lapse && is_own(of));
-    lapses.map(|(number, booking)| (number, describe(pool, booking))).collect()
+    lapses.map(|(number, of)| (number, Lapse { text: describe(pool, of), names: names(pool, of) })).collect()
+}
+
+/// The hashes of all that may name a booking's customer. A policy without a `customer_key` has the name only
+/// among a row's values.
+fn names(pool: &Pool, EstimateBooking { estimate, changes, .. }: &EstimateBooking) -> BTreeSet<CustomerId> {
+    let owners = changes.iter().map(|change| CustomerId::in_bucket(change.name));
+    let rows = changes.iter().filter_map(|change| pool.usage().row(change.payer.bucket));
+    let values = rows.flat_map(|row| row.values.entries()).map(|(_, value)| CustomerId::of(value));
+    let registered = Some(CustomerId::in_bucket(*estimate)).filter(|id| pool.customers().get(*id).is_some());
+    owners.chain(values).chain(registered).collect()
 }
 
 fn describe(pool: &Pool, EstimateBooking { request_id, changes, .. }: &EstimateBooking) -> String {
@@ -44,7 +48,7 @@ fn describe(pool: &Pool, EstimateBooking { request_id, changes, .. }: &EstimateB
     });
     let sums = Some(Vec::from_iter(sums).join(", ")).filter(|sums| !sums.is_empty());
     format!(
-        "{BEGINNING}{}{} was never settled: {}",
+        "an estimate{}{} was never settled: {}",
         whose.map(|whose| format!(" of {whose}")).unwrap_or_default(),
         if request_id.is_empty() { String::new() } else { format!(" with the id {}", excerpt(request_id)) },
         sums.as_deref().unwrap_or("its caller had confirmed that much"),

@@ -179,7 +179,7 @@ fn update_journal(daemon: &MemberDaemon) {
     for (revision, what) in &observed.customers {
         quorate_logging::info!(revision, what, "audit: customer change");
     }
-    for what in observed.lapses.values() {
+    for what in observed.lapses.values().map(|lapse| &lapse.text) {
         quorate_logging::warn!(what, "an estimate has lapsed");
     }
     let new = daemon.overview().data().journal.record(observed, now_ms());
