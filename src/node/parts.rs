@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 const KEY_COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// Once its last receipt has expired, a window becomes final and loses its keys within about this time.
 const FINAL_WITHIN: Micros = Micros::seconds(120);
-/// How long a daemon that stops waits for its store to take deferred charges.
+/// How long a daemon that stops waits for its store to take deferred charges, and credit its part of them.
 const DEFERRED_GRACE: Duration = Duration::from_secs(4);
 const PARTITION_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -165,10 +165,11 @@ impl Parts {
         }
     }
 
-    /// Waits briefly for the store to take what `allow_and_count` holds.
+    /// Waits briefly for the store to take what `allow_and_count` holds, and for credit to take over what has
+    /// passed beyond its plans.
     pub async fn await_deferred(&self) {
         let (deferred, until) = (&self.core.metrics().deferred_charges, Instant::now() + DEFERRED_GRACE);
-        while deferred.get() > 0 && Instant::now() < until {
+        while (deferred.get() > 0 || self.core.first_window_in_debt().is_some()) && Instant::now() < until {
             sleep(DEFERRED_GRACE / 100).await;
         }
     }

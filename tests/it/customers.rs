@@ -7,6 +7,7 @@ mod corrections;
 mod credit;
 mod erasure;
 pub mod estimates;
+mod excess;
 mod expiry;
 pub mod explanations;
 pub mod fixture;

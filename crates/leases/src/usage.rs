@@ -377,7 +377,8 @@ impl UsageReports {
             (is_whole && !self.awaits_deferred(core, is_meant, now)).then_some(cluster_time - backlog)
         };
         let complete_until = spent_until(|_| true)
-            .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - LATE_MAX);
+            .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - LATE_MAX)
+            .min(core.first_window_in_debt().map_or(Micros::MAX, |end| end - Micros(1)));
         let counted = spent_until(Policy::is_prepaid).filter(|until| region.pool().awaits_count(me, *until));
         let heard = spent_until(|_| true).filter(|_| !self.resumed.is_within(estimates::HEARD_WITHIN, now));
         let heard =

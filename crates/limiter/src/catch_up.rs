@@ -13,6 +13,7 @@ use super::relief::lost_receipts::{self, Sender};
 use super::state::Core;
 use super::state::backlog::Report;
 use super::state::deferred_cost::DeferredCost;
+use super::state::plan_debts::PlanDebt;
 use super::steps::{matching, usage};
 use super::{attempt, settle_lost};
 use futures::future::join_all;
@@ -197,10 +198,18 @@ async fn deliver(
     if lacks_charges(core, store, report).await? && may_wait(report) {
         return Ok(Delivery::Waiting);
     }
-    let mut outcome = send(core, store, &report.costs, report.step).await?;
+    let (for_pool, costs): (Vec<_>, Vec<_>) =
+        report.costs.iter().cloned().partition(DeferredCost::is_for_pool);
+    let mut outcome = send(core, store, &costs, report.step).await?;
     if outcome == Some(ReceiptOutcome::Absent) {
         if may_wait(report) {
             return Ok(Delivery::Waiting);
+        }
+        if !for_pool.is_empty() {
+            // Only the pool knows whether lost data has settled this estimate.
+            send(core, store, &for_pool, ReceiptStep { home: report.step.home, ..core.new_receipt() })
+                .await?;
+            return Ok(Delivery::Done);
         }
         let active = core.active();
         let lines = Order::of(as_reports(core, &active, &report.costs)?).lines;
@@ -248,8 +257,8 @@ fn as_reports<'a>(
         return Err(StoreError::Unavailable);
     }
     let (now, mut charges) = (clock::now(), Vec::with_capacity(costs.len()));
-    for cost in costs.iter().filter(|cost| cost.charge.policy().is_none_or(|id| active.policy(id).is_some()))
-    {
+    let costs = costs.iter().filter(|cost| cost.plan.is_none());
+    for cost in costs.filter(|cost| cost.charge.policy().is_none_or(|id| active.policy(id).is_some())) {
         let charge = matching::resolve(core, active, cost.charge).ok_or(StoreError::Unavailable)?;
         let mut charge = LineCharge { rule: ChargeRule::Reported, counter: cost.counter.clone(), ..charge };
         charge.matched.cost = match cost.owed(now) {
@@ -274,6 +283,9 @@ async fn send(
 ) -> Result<Option<ReceiptOutcome>, StoreError> {
     let active = core.active();
     let order = attempt::report(core, store, as_reports(core, &active, costs)?, step).await?;
-    super::redivide::note_deferred_debts(core, &order, costs);
+    for cost in costs.iter().filter(|_| !order.is_skipped()) {
+        let debt = cost.plan.clone().map(|plan| PlanDebt::deferred(*plan, cost.charge.cost));
+        debt.into_iter().for_each(|debt| core.plan_debts().add(debt));
+    }
     Ok(order.receipt)
 }

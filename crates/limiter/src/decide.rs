@@ -18,7 +18,7 @@ use super::state::new_buckets::Caller;
 use super::steps::matching::{self, Intent};
 use super::steps::{answer, denial, record, resize, restart, screen, sources, take};
 use super::tab::Tab;
-use super::{attempt, look, pause, permits, redivide, settle};
+use super::{attempt, look, pause, permits, redivide, settle, take_over};
 use futures::FutureExt as _;
 use quorate_quota::amount::Micros;
 use quorate_quota::boxed;
@@ -131,16 +131,17 @@ impl<S: Store> Limiter<S> {
 
     /// Charges the store with what `on_store_failure: allow_and_count` and `local` admit, and credit with
     /// what its quotas prove to lack. Each daemon that serves callers runs this once, until `stop` is ready.
-    pub async fn catch_up(self, file: BacklogFile, stop: impl Future) {
-        let (core, store) = (&self.core, &self.store);
+    pub async fn catch_up(self, mut file: BacklogFile, stop: impl Future) {
+        let (core, store, debts) = (&self.core, &self.store, std::mem::take(&mut file.debts));
         tokio::select! {
             biased;
             () = catch_up::run(core, store, file, stop) => {}
             never = repayment::run(core, store) => match never {},
             never = unsent_permits::run(core, store) => match never {},
-            never = redivide::move_debts(core, store) => match never {},
+            never = take_over::run(core, store) => match never {},
             never = settled_before::run(core, store) => match never {},
         }
+        debts.close(core).await;
     }
 
     /// Decides a request with an id or named costs.

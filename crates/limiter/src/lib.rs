@@ -16,7 +16,7 @@
 //! | `look` | reads the pool, debts and faults for the judge |
 //! | `steps` | match, past, sources, estimates, sharing, screen, take, demand, wait, answer, denial, record |
 //! | `relief` | the exceptions, which return other terms |
-//! | `attempt` `course` `credit` `redivide` `decide` `settle` `settle_lost` `open_estimates` `permits` `pause` `catch_up` | all control flow |
+//! | `attempt` `course` `credit` `redivide` `take_over` `decide` `settle` `settle_lost` `open_estimates` `permits` `pause` `catch_up` | all control flow |
 
 mod attempt;
 pub mod calls;
@@ -43,6 +43,7 @@ mod settle_lost;
 mod state;
 mod steps;
 mod tab;
+mod take_over;
 
 pub use catch_up::BacklogFile;
 pub use decide::{Decide, Limiter};

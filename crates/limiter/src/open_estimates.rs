@@ -4,11 +4,13 @@
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, Receipt, SettleError, Settlement, parts, shares_cost};
 use super::state::Core;
+use super::state::counter::Counter;
 use super::state::deferred_cost::DeferredCost;
 use super::steps::estimates::count_id;
 use quorate_pool::{BookedChange, EstimateBooking};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
+use quorate_quota::calendar::Window;
 use quorate_quota::estimates::{EstimateLabel, OPEN_MAX, SETTLE_WITHIN, ToldCost};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
 use quorate_quota::usage::REPORT_WITHIN;
@@ -41,7 +43,7 @@ pub async fn keep_open(
     let until = (age + lifetime).min(OPEN_MAX);
     let told =
         ToldCost { until: Some(receipt.windows_at + until), costs: costs(&active, &receipt, so_far, false) };
-    send(store, &active, &receipt, (&age.0.to_le_bytes(), told), lifetime + lifetime).await?;
+    send(store, &active, count(&receipt, (&age.0.to_le_bytes(), told), lifetime + lifetime)).await?;
     Ok((until - age).or_zero())
 }
 
@@ -57,8 +59,7 @@ pub async fn settle(
 ) -> Result<Settlement, SettleError> {
     let (active, is_settled) = (core.active(), age(core, receipt)?.is_some_and(|age| age < SETTLE_WITHIN));
     if is_settled {
-        let told = ToldCost { until: None, costs: costs(&active, receipt, actual, true) };
-        send(store, &active, receipt, (b"settled", told), REPORT_WITHIN).await?;
+        send(store, &active, final_count(&active, receipt, actual)).await?;
     }
     let (verdict, unknown_costs) =
         (Verdict::new(Vec::new(), 1, true), receipt.unknown_costs(&active, actual.costs));
@@ -85,17 +86,23 @@ fn costs(
     costs
 }
 
-/// Leaves what was `told` in the store for the time `ttl`, as a count whose id has this `purpose`.
-async fn send(
-    store: &impl Store,
-    active: &ActivePolicies,
-    receipt: &Receipt,
-    (purpose, told): (&[u8], ToldCost),
-    ttl: Micros,
-) -> Result<(), SettleError> {
+/// The count that tells the pool the `actual` cost.
+pub fn final_count(active: &ActivePolicies, receipt: &Receipt, actual: ActualCosts<'_>) -> Counter {
+    let told = ToldCost { until: None, costs: costs(active, receipt, actual, true) };
+    count(receipt, (b"settled", told), REPORT_WITHIN)
+}
+
+/// What was `told`, as a count that lasts for the time `ttl`, and whose id has this `purpose`.
+fn count(receipt: &Receipt, (purpose, told): (&[u8], ToldCost), ttl: Micros) -> Counter {
     let id = |purpose| count_id((receipt.id, receipt.home), receipt.windows_at, purpose);
-    let (label, refund) = (EstimateLabel::Told(id(&[]), told).encode().into(), UsageRefund::Whole);
-    let count = UsageCharge { bucket: id(purpose), cost: 1, is_unconditional: true, refund, ttl, label };
+    let window = Window { start: receipt.windows_at, end: Micros::MAX };
+    Counter { bucket: id(purpose), window, ttl, label: EstimateLabel::Told(id(&[]), told).encode().into() }
+}
+
+/// Leaves such a count in the store.
+async fn send(store: &impl Store, active: &ActivePolicies, count: Counter) -> Result<(), SettleError> {
+    let (Counter { bucket, ttl, label, .. }, refund) = (count, UsageRefund::Whole);
+    let count = UsageCharge { bucket, cost: 1, is_unconditional: true, refund, ttl, label };
     let take = Take { usage: [count].into(), edition: active.overrides.edition, ..Take::default() };
     store.take(take).await.map(drop).map_err(|_| SettleError::Unavailable)
 }
@@ -113,7 +120,7 @@ pub fn follow_booking(core: &Core, booking: &EstimateBooking) {
             counter: None,
             scale,
             refill: None,
-            plan: Vec::new(),
+            plan: None,
         })
     };
     let costs = Vec::from_iter(booking.changes.iter().filter(|change| change.is_for_store).filter_map(cost));

@@ -2,6 +2,7 @@
 
 use super::charge::{ChargeRule, LineCharge};
 use super::line::Line;
+use super::state::counter::Counter;
 use super::state::last_use::Asking;
 use quorate_quota::amount::Micros;
 use quorate_store::{ReceiptAction, ReceiptOutcome, ReceiptStep, StoreError, Taken};
@@ -42,7 +43,8 @@ pub struct Step {
 pub enum EstimateStep {
     /// With the caller's id of the request, which may be empty.
     Open(Box<str>),
-    Close,
+    /// While the store is down: the count that tells the pool the true cost, should the receipt be lost.
+    Close(Option<Box<Counter>>),
 }
 
 impl Step {

@@ -62,7 +62,7 @@ pub async fn settle<S: Store>(
         kept: ReceiptKept::AsUsual,
         limits: core.receipt_limits(),
     };
-    let estimate = receipt.is_open.then_some(EstimateStep::Close);
+    let estimate = receipt.is_open.then_some(EstimateStep::Close(None));
     let mut order = Order {
         step: Some(Box::new(Step { receipt: step, estimate })),
         ..Order::of(charges.ok_or(SettleError::Unavailable)?)
@@ -70,6 +70,10 @@ pub async fn settle<S: Store>(
     take(core, store, caller, &active, &mut order).await?;
     if receipt.is_open && order.receipt == Some(ReceiptOutcome::Absent) {
         return open_estimates::settle(core, store, &receipt, actual).await;
+    }
+    if receipt.is_open && order.is_store_down() {
+        let told = Box::new(open_estimates::final_count(&active, &receipt, actual));
+        order.step = Some(Box::new(Step { receipt: step, estimate: Some(EstimateStep::Close(Some(told))) }));
     }
     sources::note_debts(core, &order);
     let found = count(core, store, &mut order, step).await?;

@@ -239,6 +239,12 @@ impl Core {
         self.backlog.update(|backlog| backlog.len()) > 0
     }
 
+    /// The end of the first window whose excess credit may yet take over, in cluster time.
+    #[must_use]
+    pub fn first_window_in_debt(&self) -> Option<Micros> {
+        self.plan_debts.first_end()
+    }
+
     /// Whether a member's disk does not take the costs that wait for the store.
     pub fn has_unsaved_backlog(&self) -> bool {
         self.backlog().is_unsaved.load(std::sync::atomic::Ordering::Relaxed)

@@ -44,6 +44,16 @@ pub(super) async fn send(api: &Api, what: &str, customer: &str, tokens: i64, id:
     api.post(&format!("/v1/{what}"), &body).await.expect("an answer")
 }
 
+/// Waits until one check of these `tokens` passes, after which nothing does.
+pub(super) async fn has_exactly(api: &Api, customer: &str, tokens: i64) {
+    eventually(&format!("{customer} can spend {tokens}"), hang_or(DEADLINE), || async {
+        let answer = send(api, "check", customer, tokens, None).await;
+        hold(answer.status == 200, || answer.text)
+    })
+    .await;
+    assert_eq!(send(api, "check", customer, 1, None).await.status, 429);
+}
+
 /// Eight estimates of 320 at once, all of which must pass. One whose lease is late is sent again.
 pub(super) async fn open_estimates(api: &Api) -> Vec<Answer> {
     let estimate = async |id: u8| {

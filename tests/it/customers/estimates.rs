@@ -1,6 +1,7 @@
 //! Open estimates, late reports and statements, on real daemons.
 
-use super::credit::{POLICIES, assert_paid, buy, send, settle};
+use super::credit::{POLICIES, assert_paid, buy, has_exactly, send, settle};
+use super::expiry::promote;
 use super::fixture::{self, DEADLINE, put, top_up};
 use super::support::{alone_at, lists, offset, printed};
 use crate::support::client::{Answer, Api};
@@ -42,29 +43,19 @@ pub async fn open(api: &Api, tokens: i64, id: &str) -> Answer {
 }
 
 /// Sends a sign of life or a settlement until the daemon takes it.
-async fn tell(api: &Api, what: &str, admitted: &Answer, tokens: i64) -> Value {
+pub async fn tell(api: &Api, what: &str, admitted: &Answer, tokens: i64) -> Value {
     let body = json!({ "receipt": admitted.json()["receipt"], "costs": { "tokens": tokens } });
     fixture::send(api, Method::POST, &format!("/v1/{what}"), &body, &[]).await.json()
 }
 
 /// Waits until a policy's rows have these `used`, `held` and `abandoned`.
-async fn has_rows(member: &Daemon, policy: &str, rows: &[[i64; 3]]) -> Value {
+pub async fn has_rows(member: &Daemon, policy: &str, rows: &[[i64; 3]]) -> Value {
     let fields = ("usage", &["/used", "/held", "/abandoned"][..]);
     lists(&member.admin(), &format!("/v1/usage?policy={policy}"), fields, json!(rows)).await
 }
 
-/// Waits until one check of these `tokens` passes, after which nothing does.
-async fn has_exactly(api: &Api, tokens: i64) {
-    eventually(&format!("{tokens} can be spent"), hang_or(DEADLINE), || async {
-        let answer = send(api, "check", "acme", tokens, None).await;
-        hold(answer.status == 200, || answer.text)
-    })
-    .await;
-    assert_eq!(send(api, "check", "acme", 1, None).await.status, 429);
-}
-
 /// Sets the clock, and waits until the cluster's time has followed.
-async fn go_to(member: &Daemon, time: &str) {
+pub async fn go_to(member: &Daemon, time: &str) {
     member.set_clock(offset(time));
     let time = time.parse::<jiff::Timestamp>().unwrap().as_millisecond();
     eventually("the time has come", hang_or(DEADLINE), || async {
@@ -107,8 +98,33 @@ async fn the_estimates_of_a_dead_caller_are_given_back_down_to_what_it_has_confi
         has_rows(&member, "plan", &[[1_000, 0, 30]]).await;
         has_rows(&member, "credit", &[[270, 0, 1_900]]).await;
     }
-    has_exactly(&api, 4_730).await;
+    has_exactly(&api, "acme", 4_730).await;
     assert!(printed(&admin, "audit").await.contains("the books balance"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_erasure_drops_only_its_own_customer_s_lapses() {
+    let (_redis, member) =
+        start_with("name: plan, limit: { quota: 1000, per: year }, usage: { keep: 40d }, mode: strict").await;
+    let (api, admin, erased) = (member.api(), member.admin(), "initech-".repeat(20));
+    open(&api, 10, "stays").await;
+    let mut other = body(10);
+    (other["attributes"]["customer"], other["estimate"]) = (json!(erased), json!(true));
+    assert_eq!(fixture::send(&api, Method::POST, "/v1/check", &other, &[]).await.status, 200);
+    has_rows(&member, "plan", &[[10, 10, 0]; 2]).await;
+    let tell_of = async |names: [bool; 2]| {
+        eventually("the events have these lapses", hang_or(DEADLINE), || async {
+            let events = member.state().await?["events"].to_string();
+            hold(["acme", "initech"].map(|name| events.contains(name)) == names, || events)
+        })
+        .await;
+    };
+    go_to(&member, "2041-03-01T12:20Z").await;
+    tell_of([true, true]).await;
+
+    printed(&admin, &format!("customers erase {erased} --yes")).await;
+
+    tell_of([true, false]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -130,7 +146,7 @@ async fn a_long_call_keeps_its_row_open_and_a_later_settlement_goes_into_the_run
     assert_eq!(tell(&api, "settle", &lost, 25).await["settled"], true);
 
     has_rows(&member, "hour", &[[40, 0, 300], [25, 0, 0]]).await;
-    has_exactly(&api, 975).await;
+    has_exactly(&api, "acme", 975).await;
     go_to(&member, "2041-03-03T13:00Z").await;
     assert_eq!(tell(&api, "progress", &lost, 30).await["open_ms"], 0);
     assert_eq!(tell(&api, "settle", &lost, 30).await["settled"], false);
@@ -166,6 +182,27 @@ async fn a_lapse_frees_a_split_budget_and_outlives_a_kill_and_a_loss_of_data() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_settlement_that_is_repeated_while_redis_loses_its_data_counts_once() {
+    let (mut redis, mut member) = start(5_000).await;
+    let api = member.api();
+    let (repeated, late) = (open(&api, 260, "repeated").await, open(&api, 500, "late").await);
+    tell(&api, "settle", &repeated, 325).await;
+    has_rows(&member, "plan", &[[825, 500, 0]]).await;
+    // The next daemon does not know what this one has settled.
+    member.kill();
+    member.spawn();
+    member.ready().await;
+    redis.kill();
+
+    for (admitted, tokens) in [(&repeated, 325), (&late, 40)] {
+        assert_eq!(tell(&api, "settle", admitted, tokens).await["settled"], true);
+    }
+    redis.up().await;
+
+    has_rows(&member, "plan", &[[365, 0, 0]]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_held_brings_a_short_wait_and_no_notice() {
     let plan = "name: plan, limit: { quota: 1000, per: year }, usage: { keep: 40d }, mode: strict";
     let (_redis, member) = start_with(plan).await;
@@ -194,12 +231,6 @@ async fn what_is_held_brings_a_short_wait_and_no_notice() {
     }
 }
 
-async fn promote(admin: &Api, amount: i64, expires: &str) {
-    let body = json!({ "amount": amount, "id": expires, "expires": expires });
-    let answer = fixture::send(admin, Method::POST, "/v1/buckets/credit/add?customer=acme", &body, &[]).await;
-    assert_eq!(answer.status, 200, "{answer:?}");
-}
-
 const CREDIT: &str = "name: credit, limit: { quota: 0, per: never }, usage: { keep: 40d }, mode: strict";
 
 /// Waits until a check of these `tokens` passes.
@@ -220,7 +251,7 @@ async fn a_refunded_estimate_does_not_undo_what_a_promotion_has_paid() {
     spend(&api, 1).await;
     let refunded = open(&api, 1_000, "refunded").await;
     has_rows(&member, "credit", &[[1_001, 1_000, 0]]).await;
-    promote(&admin, 500, "2041-03-02").await;
+    assert_eq!(promote(&admin, "credit", 500, "2041-03-02").await.status, 200);
     spend(&api, 500).await;
     has_rows(&member, "credit", &[[1_501, 1_000, 0]]).await;
     settle(&api, &refunded, 0).await;
@@ -230,7 +261,7 @@ async fn a_refunded_estimate_does_not_undo_what_a_promotion_has_paid() {
 
     let fields = ("balances", &["/remaining", "/expired", "/expiring"][..]);
     lists(&admin, "/v1/customers/acme/activity", fields, json!([[1_000, 0, []]])).await;
-    has_exactly(&api, 1_000).await;
+    has_exactly(&api, "acme", 1_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -241,7 +272,7 @@ async fn the_statement_of_an_ended_month_adds_up_and_stays() {
     top_up(&admin, ("credit", "acme"), 1_000, "order").await;
     spend(&api, 50).await;
     has_rows(&member, "credit", &[[50, 0, 0]]).await;
-    promote(&admin, 500, "2041-04-02").await;
+    assert_eq!(promote(&admin, "credit", 500, "2041-04-02").await.status, 200);
     spend(&api, 200).await;
     has_rows(&member, "credit", &[[250, 0, 0]]).await;
     go_to(&member, "2041-03-31T23:55Z").await;
@@ -328,25 +359,6 @@ async fn the_id_of_a_report_outlasts_its_receipt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn credit_pays_for_what_has_passed_beyond_the_plan_while_redis_was_away() {
-    let (mut redis, member) = start(50_000).await;
-    let api = member.api();
-    assert_eq!(send(&api, "report", "acme", 1_000, None).await.status, 200);
-    has_rows(&member, "plan", &[[1_000, 0, 0]]).await;
-    // It closes the connection without an answer.
-    _ = redis.try_cli(&["SHUTDOWN", "SAVE"]).await;
-    redis.kill();
-
-    for _ in 0..5 {
-        assert_eq!(send(&api, "report", "acme", 1_000, None).await.status, 200);
-    }
-    redis.up().await;
-
-    has_rows(&member, "credit", &[[5_000, 0, 0]]).await;
-    has_rows(&member, "plan", &[[1_000, 0, 0]]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_estimate_is_settled_once_although_there_is_no_room_for_its_receipt() {
     let (redis, more) = (Redis::start().await, "receipts: { memory_mib: 0 }\n".to_owned());
     let settings = Settings { more, env: Plan::patient(), ..Settings::alone(&redis.url(), POLICIES) };
@@ -357,7 +369,7 @@ async fn an_estimate_is_settled_once_although_there_is_no_room_for_its_receipt()
         assert_eq!(tell(&member.api(), "settle", &admitted, 30).await["settled"], true);
         has_rows(&member, "plan", &[[30, 0, 0]]).await;
     }
-    has_exactly(&member.api(), 970).await;
+    has_exactly(&member.api(), "acme", 970).await;
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ policies:
   - { <<: *sold, name: month, domain: other, limit: { quota: 9, per: month }, usage: { keep: 40d } }
 ";
 
-async fn promote(admin: &Api, policy: &str, amount: i64, expires: &str) -> Answer {
+pub(super) async fn promote(admin: &Api, policy: &str, amount: i64, expires: &str) -> Answer {
     let body = json!({ "amount": amount, "id": format!("{amount}-{expires}"), "expires": expires });
     fixture::send(admin, Method::POST, &format!("/v1/buckets/{policy}/add?customer=acme"), &body, &[]).await
 }

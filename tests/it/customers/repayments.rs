@@ -1,13 +1,12 @@
 //! Credit advances and the quota repays, on real daemons. A settlement after data loss is whole.
 
-use super::credit::{POLICIES, assert_paid, buy, open_estimates, send, settle, start};
+use super::credit::{POLICIES, assert_paid, buy, has_exactly, open_estimates, send, settle, start};
 use super::fixture::{self, DEADLINE, put, top_up, usage};
 use super::support::{alone_at, go_to};
 use crate::support::client::{Answer, Api};
 use crate::support::cluster::{Cluster, Plan};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::masters::Masters;
-use crate::support::patience::hang_or;
 use crate::support::redis::Redis;
 use crate::support::{eventually, hold};
 use crate::withheld::give_back;
@@ -37,16 +36,6 @@ async fn billed_together(member: &Daemon, customer: &str, policies: [&str; 2], t
         hold(first.iter().chain(&second).sum::<i64>() == tokens, || answer.text).map(|()| first)
     })
     .await
-}
-
-/// Waits until one check of these `tokens` passes, after which nothing does.
-async fn has_exactly(api: &Api, customer: &str, tokens: i64) {
-    eventually(&format!("{customer} can spend {tokens}"), hang_or(DEADLINE), || async {
-        let answer = send(api, "check", customer, tokens, None).await;
-        hold(answer.status == 200, || answer.text)
-    })
-    .await;
-    assert_eq!(send(api, "check", customer, 1, None).await.status, 429);
 }
 
 fn strict() -> String {

@@ -13,6 +13,7 @@
 
 use crate::state::Core;
 use crate::state::backlog::Saved;
+use crate::take_over::DebtFile;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_store::{Content, DataFile, ReceiptId, Written};
@@ -36,6 +37,7 @@ pub struct BacklogFile {
     /// The earliest time to begin sending again. A store that takes only some costs would keep the disk busy.
     next_sending: Micros,
     inherited: Option<Inherited>,
+    pub(crate) debts: DebtFile,
 }
 
 /// The reports that an earlier daemon may have sent.
@@ -87,7 +89,13 @@ impl BacklogFile {
             );
             core.gaps().add();
         }
-        Self { file: Some(file), on_disk, inherited, ..Self::default() }
+        Self {
+            file: Some(file),
+            on_disk,
+            inherited,
+            debts: DebtFile::open(core, data_dir),
+            ..Self::default()
+        }
     }
 
     pub(super) fn exists(&self) -> bool {

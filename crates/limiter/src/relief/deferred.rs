@@ -6,7 +6,7 @@
 use super::recovery;
 use crate::charge::ChargeRule;
 use crate::line::Line;
-use crate::order::{Order, Payers};
+use crate::order::{EstimateStep, Order, Payers};
 use crate::state::Core;
 use crate::state::backlog::Deferral;
 use crate::state::deferred_cost::{DeferredCost, LimitRefill};
@@ -102,8 +102,11 @@ pub fn defer<'c, 'p: 'c>(
     step: Option<ReceiptStep>,
 ) -> Deferral {
     let now = clock::now();
-    let mut costs: Vec<_> = lines.clone().flat_map(|line| costs_of(order, line, now)).collect();
-    costs.extend(step.and(lines.clone().next()).and_then(|line| of_estimate(order, line, now)));
+    let mut costs: Vec<_> = lines.clone().flat_map(|line| costs_of(line, now)).collect();
+    costs.extend(
+        order.with_credit().into_iter().filter_map(|of| of_plan(core, (order, of), lines.clone(), now)),
+    );
+    costs.extend(step.and(lines.clone().next()).into_iter().flat_map(|line| of_estimate(order, line, now)));
     if costs.is_empty() {
         return Deferral::None;
     }
@@ -124,25 +127,44 @@ pub fn defer<'c, 'p: 'c>(
 }
 
 /// An advance waits as a cost of which only the usage changes.
-fn costs_of(order: &Order<'_>, line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> + use<> {
-    let is_own = |payers: &Payers| order.lines[payers.quotas()].iter().any(|quota| quota.name == line.name);
-    let payers =
-        order.with_credit().into_iter().find(is_own).into_iter().flat_map(|of| &order.lines[of.all()]);
-    let plan = payers.map(|payer| MatchedCharge { bucket: payer.name, cost: Tokens::ZERO, ..payer.matched });
-    let cost = DeferredCost { plan: plan.collect(), ..cost_of(line, now) };
+fn costs_of(line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> + use<> {
+    let cost = cost_of(line, now);
     let advance = line.advance.clone().filter(|_| !cost.is_zero());
     let advance =
         advance.map(|counter| DeferredCost { bucket: None, counter: Some(counter), ..cost.clone() });
     std::iter::once(cost).chain(advance)
 }
 
-/// So does the count of an order's open estimate, under the policy of any `line` that waits.
-fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Option<DeferredCost> {
+/// So do the counts of an order's open estimate, under the policy of any `line` that waits.
+fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Vec<DeferredCost> {
+    let Some(step) = order.step.as_deref() else { return Vec::new() };
     let waiting = order.lines.iter().filter(|line| line.is_deferrable() || line.is_idle());
-    let (counter, count) = estimates::counter(order.step.as_ref()?, waiting)?;
-    let mut cost = cost_of(line, now);
-    cost.charge.cost = line.scale().tokens(count);
-    Some(DeferredCost { bucket: None, counter: Some(Box::new(counter)), refill: None, ..cost })
+    let told = match &step.estimate {
+        Some(EstimateStep::Close(Some(told))) => Some(((**told).clone(), 1)),
+        _ => None,
+    };
+    let as_cost = |(counter, count)| {
+        let mut cost = cost_of(line, now);
+        cost.charge.cost = line.scale().tokens(count);
+        DeferredCost { bucket: None, counter: Some(Box::new(counter)), refill: None, ..cost }
+    };
+    estimates::counter(step, waiting).into_iter().chain(told).map(as_cost).collect()
+}
+
+/// What these `payers`' quotas are charged, if one is among the `lines` that wait. Credit may have to take it
+/// over. A move between the two has no whole cost.
+fn of_plan<'c, 'p: 'c>(
+    core: &Core,
+    (order, payers): (&Order<'p>, Payers),
+    mut lines: impl Iterator<Item = &'c Line<'p>>,
+    now: Micros,
+) -> Option<DeferredCost> {
+    let quota =
+        lines.find(|line| order.lines[payers.quotas()].iter().any(|quota| quota.name == line.name))?;
+    let cost =
+        Some(cost_of(quota, now)).filter(|cost| !cost.is_zero() && quota.whole_cost() != Tokens::ZERO)?;
+    let plan = sources::charged_plan(core, order, payers)?;
+    Some(DeferredCost { bucket: None, counter: None, plan: Some(Box::new(plan)), ..cost })
 }
 
 fn cost_of(line: &Line<'_>, now: Micros) -> DeferredCost {
@@ -151,7 +173,7 @@ fn cost_of(line: &Line<'_>, now: Micros) -> DeferredCost {
         bucket: line.is_limited().then(|| line.bucket()),
         counter: line.counter.clone(),
         scale: line.scale(),
-        plan: Vec::new(),
+        plan: None,
         refill: line.policy.policy.window_period().is_none().then(|| LimitRefill::of(&line.policy, now)),
     }
 }

@@ -43,7 +43,6 @@ pub fn rest_of<'a>(line: &Line<'a>, sender: Sender, has_refunded: bool) -> Optio
             (line.cost().is_positive() && line.counted_window().is_some()).then_some(charge)
         }
         (Sender::Backlog, Some(counter)) if counter.is_advance() => None,
-        (Sender::Backlog, Some(counter)) if counter.is_of_estimate() => Some(charge),
         // The pool returns these. In the bucket they would take the room of other requests' refunds.
         (Sender::Backlog, Some(_)) if has_refunded => {
             (!line.policy.shared.pooled).then_some(LineCharge { counter: None, ..charge })
@@ -66,7 +65,7 @@ pub async fn refund(
     }
     let (mut take, mut elsewhere) = (Take::default(), 0);
     for line in lines.iter().filter(|line| line.cost().0 < 0) {
-        let Some(counted) = line.counter.as_ref().filter(|of| !of.is_of_estimate()) else { continue };
+        let Some(counted) = line.counter.as_ref() else { continue };
         if counted.is_advance() {
             // From the backlog it comes as a line of its own, after its credit's.
             take.usage.extend(

@@ -1,9 +1,11 @@
 //! A cost that the store has yet to be charged.
 
 use super::counter::Counter;
+use super::plan_debts::ChargedPlan;
 use crate::policy::active::ActivePolicy;
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::matching::MatchedCharge;
 
 /// The memory of a cost without its label, with its place in the backlog.
@@ -19,8 +21,8 @@ pub struct DeferredCost {
     pub scale: Scale,
     /// Set unless the limit is a fixed-window quota.
     pub refill: Option<LimitRefill>,
-    /// For a quota with credit behind it: the quotas that name that credit, and then the credit.
-    pub plan: Vec<MatchedCharge>,
+    /// Set if this charges nothing, and only says what other costs charge a plan that has credit behind it.
+    pub plan: Option<Box<ChargedPlan>>,
 }
 
 /// How a limit makes up for a cost as time passes.
@@ -53,7 +55,8 @@ impl LimitRefill {
 impl DeferredCost {
     /// Costs with the same key can be summed.
     pub fn key(&self) -> BucketId {
-        self.bucket.or(self.counter.as_ref().map(|counter| counter.bucket)).unwrap_or(self.charge.bucket)
+        let own = self.bucket.or(self.counter.as_ref().map(|counter| counter.bucket));
+        own.or_else(|| self.plan.as_ref().map(|plan| plan.id())).unwrap_or(self.charge.bucket)
     }
 
     pub fn refills(&self) -> bool {
@@ -64,17 +67,25 @@ impl DeferredCost {
         self.counter.as_ref().is_some_and(|counter| counter.is_of_estimate())
     }
 
+    /// Whether it tells the pool an open estimate's true cost, in place of the other costs of its settlement.
+    pub fn is_for_pool(&self) -> bool {
+        let label = self.counter.as_ref().and_then(|counter| EstimateLabel::decode(&counter.label));
+        matches!(label, Some(EstimateLabel::Told(..)))
+    }
+
     pub fn is_zero(&self) -> bool {
         self.charge.cost == Tokens::ZERO
     }
 
     pub fn bytes(&self) -> usize {
-        COST_BYTES + size_of_val(&*self.plan) + self.counter.as_ref().map_or(0, |counter| counter.label.len())
+        let label = self.counter.as_ref().map_or(0, |counter| counter.label.len());
+        COST_BYTES + label + self.plan.as_ref().map_or(0, |plan| plan.bytes())
     }
 
     pub fn add(&mut self, later: &Self, now: Micros) {
         self.charge = MatchedCharge { cost: self.owed(now) + later.charge.cost, ..later.charge };
         self.refill = later.refill;
+        self.plan.iter_mut().zip(&later.plan).for_each(|(plan, later)| plan.join(later));
     }
 
     pub fn owed(&self, now: Micros) -> Tokens {

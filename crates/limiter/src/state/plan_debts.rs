@@ -1,69 +1,160 @@
-//! The debts that reports and settlements have left on quotas with credit behind them, in bounded memory.
+//! The debts that quotas with credit behind them may have, in bounded memory.
+//!
+//! A member keeps these types on its disk, so they are a stored format.
 
-use super::counter::Counter;
 use crate::lock;
-use quorate_quota::amount::{Micros, Tokens};
+use quorate_clock as clock;
+use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::MatchedCharge;
+use quorate_quota::usage::PaidFor;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
 /// The most plans. Further debts stay with their quotas.
 const DEBTS_MAX: usize = 100_000;
+/// A lease that can pay a debt has normally come after this time.
+const LEASED_WITHIN: Micros = Micros::seconds(1);
 
 /// One source of a cost, as its request found it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DebtPayer {
     /// Has no cost, and the bucket's name without a window.
     pub matched: MatchedCharge,
-    pub bucket: BucketId,
-    pub size: Tokens,
-    pub counter: Option<Box<Counter>>,
+    pub found: PaidFor,
+    /// What resets and corrections had added to the window.
+    pub corrected: Tokens,
+    pub scale: Scale,
+    /// That of its count of usage.
+    pub label: Vec<u8>,
 }
 
-#[derive(Clone, Debug)]
-pub struct PlanDebt {
+/// A plan that has been charged unconditionally.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChargedPlan {
     /// The quotas, and then their credit.
     pub payers: Vec<DebtPayer>,
-    /// The sum of this daemon's charges that have left a debt, and the largest debt after any of them.
+    /// The cluster time until which a receipt that is no open estimate may refund the charge.
+    pub refundable_until: Micros,
+}
+
+impl ChargedPlan {
+    /// Names the quotas' windows at their sizes.
+    pub fn id(&self) -> BucketId {
+        let (mut id, mut hasher) = (BucketId::default(), blake3::Hasher::new());
+        for PaidFor { payer, size, .. } in self.quotas().iter().map(|quota| &quota.found) {
+            hasher.update(&payer.bucket.0).update(&size.to_le_bytes());
+        }
+        hasher.finalize_xof().fill(&mut id.0);
+        id
+    }
+
+    pub fn quotas(&self) -> &[DebtPayer] {
+        self.payers.split_last().map_or(&[], |(_, quotas)| quotas)
+    }
+
+    pub fn customer(&self) -> Option<CustomerId> {
+        self.payers.last().map(|credit| CustomerId::in_bucket(credit.matched.bucket))
+    }
+
+    /// The cluster time at which the first of its windows ends.
+    pub fn end(&self) -> Micros {
+        self.quotas().iter().map(|quota| quota.found.window.end).min().unwrap_or(Micros::MAX)
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.payers.iter().map(|payer| size_of::<DebtPayer>() + payer.label.len()).sum()
+    }
+
+    /// Takes on what a further charge with the same [id](Self::id) has found.
+    pub fn join(&mut self, other: &Self) {
+        self.refundable_until = self.refundable_until.max(other.refundable_until);
+        for (own, other) in self.payers.iter_mut().zip(&other.payers) {
+            own.corrected = own.corrected.max(other.corrected);
+        }
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PlanDebt {
+    pub plan: ChargedPlan,
+    /// The sum of this daemon's charges that may have left a debt, and the largest debt after any of them.
     pub charged: Tokens,
     pub peak: Tokens,
-    /// When to look at it, on the daemon's clock.
-    pub due: Micros,
+    /// Some of the charges have passed while the store was away.
+    pub is_deferred: bool,
+    /// When the store got the last of them, and when to look at it, on the daemon's clock.
+    #[serde(skip)]
+    pub noted: Micros,
+    #[serde(skip)]
+    due: Micros,
 }
 
 impl PlanDebt {
+    /// The store has answered a charge with this `peak`.
+    pub fn seen(plan: ChargedPlan, charged: Tokens, peak: Tokens) -> Self {
+        Self { plan, charged, peak, is_deferred: false, noted: clock::now(), due: Micros::ZERO }
+    }
+
+    /// The store has taken a charge from the backlog, whatever that has left.
+    pub fn deferred(plan: ChargedPlan, charged: Tokens) -> Self {
+        Self { is_deferred: true, ..Self::seen(plan, charged, Tokens::MAX) }
+    }
+
     /// The most that credit takes over.
     pub fn tokens(&self) -> Tokens {
         self.charged.min(self.peak)
+    }
+
+    /// The same with only these `tokens` left.
+    pub fn rest(&self, tokens: Tokens) -> Self {
+        Self { charged: tokens, peak: tokens, ..self.clone() }
     }
 }
 
 #[derive(Debug, Default)]
 pub struct PlanDebts {
-    /// By each quota's bucket and size.
-    debts: Mutex<BTreeMap<Vec<(BucketId, Tokens)>, PlanDebt>>,
+    state: Mutex<State>,
     has_grown: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// By their plans' ids.
+    waiting: BTreeMap<BucketId, PlanDebt>,
+    /// The first end of a window among those that are being moved.
+    lent: Option<Micros>,
 }
 
 impl PlanDebts {
     /// Resolves once there is a debt.
     pub async fn any(&self) {
-        while lock(&self.debts).is_empty() {
+        while lock(&self.state).waiting.is_empty() {
             self.has_grown.notified().await;
         }
     }
 
-    /// Adds a `debt` to the plan's earlier one.
+    /// The first end of a window that has a debt.
+    pub fn first_end(&self) -> Option<Micros> {
+        let state = lock(&self.state);
+        state.waiting.values().map(|debt| debt.plan.end()).chain(state.lent).min()
+    }
+
+    /// Adds a `debt` to the plan's earlier one. It is due once a lease has had the time to pay it.
     pub fn add(&self, mut debt: PlanDebt) {
-        let quotas = debt.payers.iter().rev().skip(1);
-        let (plan, mut debts) = (quotas.map(|quota| (quota.bucket, quota.size)).collect(), lock(&self.debts));
-        if let Some(earlier) = debts.remove(&plan) {
+        let (id, debts) = (debt.plan.id(), &mut lock(&self.state).waiting);
+        debt.due = clock::now() + LEASED_WITHIN;
+        if let Some(earlier) = debts.remove(&id) {
+            debt.plan.join(&earlier.plan);
             (debt.charged, debt.peak) = (debt.charged + earlier.charged, debt.peak.max(earlier.peak));
+            debt.is_deferred |= earlier.is_deferred;
+            debt.noted = debt.noted.max(earlier.noted);
         }
         if debts.len() < DEBTS_MAX {
-            debts.insert(plan, debt);
+            debts.insert(id, debt);
             self.has_grown.notify_one();
         } else {
             quorate_logging::warn!(
@@ -72,14 +163,25 @@ impl PlanDebts {
         }
     }
 
-    /// Removes the debts that are due by `now`.
-    pub fn take_due(&self, now: Micros) -> Vec<PlanDebt> {
-        let mut due = Vec::new();
-        lock(&self.debts).retain(|_, debt| {
+    /// Lets all debts count as noted `now`.
+    pub fn renew(&self, now: Micros) {
+        lock(&self.state).waiting.values_mut().for_each(|debt| debt.noted = now);
+    }
+
+    /// Removes the debts that are due by `now`. They count for [`Self::first_end`] until [`Self::done`].
+    pub fn lend(&self, now: Micros) -> Vec<PlanDebt> {
+        let (mut state, mut due) = (lock(&self.state), Vec::new());
+        state.waiting.retain(|_, debt| {
             due.extend((debt.due <= now).then(|| debt.clone()));
             debt.due > now
         });
+        state.lent = due.iter().map(|debt| debt.plan.end()).min();
         due
+    }
+
+    /// Call this once what is left of the lent debts has been added again.
+    pub fn done(&self) {
+        lock(&self.state).lent = None;
     }
 }
 
@@ -87,18 +189,19 @@ impl PlanDebts {
 mod tests {
     use super::*;
 
-    fn debt(charged: i64, peak: i64, due: i64) -> PlanDebt {
-        PlanDebt { payers: Vec::new(), charged: Tokens(charged), peak: Tokens(peak), due: Micros(due) }
-    }
-
-    #[test]
-    fn charges_add_up_in_whatever_order_their_answers_come() {
+    #[tokio::test(start_paused = true)]
+    async fn charges_add_up_in_whatever_order_their_answers_come() {
         for peaks in [[200, 500, 800], [800, 200, 500], [500, 800, 200]] {
             let debts = PlanDebts::default();
-            peaks.into_iter().zip(1..).for_each(|(peak, due)| debts.add(debt(300, peak, due)));
-            assert!(debts.take_due(Micros(2)).is_empty());
-            assert_eq!(Vec::from_iter(debts.take_due(Micros(3)).iter().map(PlanDebt::tokens)), [Tokens(800)]);
-            assert!(debts.take_due(Micros(3)).is_empty());
+            for peak in peaks {
+                debts.add(PlanDebt::seen(ChargedPlan::default(), Tokens(300), Tokens(peak)));
+            }
+            assert!(debts.lend(clock::now()).is_empty());
+            let due = debts.lend(clock::now() + LEASED_WITHIN);
+            assert_eq!(Vec::from_iter(due.iter().map(PlanDebt::tokens)), [Tokens(800)]);
+            assert!(debts.first_end().is_some());
+            debts.done();
+            assert!(debts.first_end().is_none());
         }
     }
 }

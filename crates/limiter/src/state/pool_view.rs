@@ -211,6 +211,11 @@ impl PoolView {
         pool.usage(&bucket)
     }
 
+    /// Whether the bucket has a row of usage that is final. A replica never knows.
+    pub(crate) fn is_final(&self, bucket: BucketId) -> bool {
+        self.usage.load().0.row(bucket).is_some_and(|row| row.is_final)
+    }
+
     /// Keeps a copy of the pool's `usage`. The region's store has this `dataset`.
     pub fn set_usage(&self, usage: &pool::Usage, dataset: Option<(pool::RegionId, u64)>) {
         let (known, of) = &**self.usage.load();

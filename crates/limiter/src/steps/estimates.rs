@@ -34,7 +34,7 @@ pub fn count_id((id, home): (ReceiptId, ReceiptHome), at: Micros, purpose: &[u8]
 pub fn counter<'c, 'a: 'c>(step: &Step, lines: impl Iterator<Item = &'c Line<'a>>) -> Option<(Counter, i64)> {
     let at = step.windows_at;
     let (label, ttl, cost) = match step.estimate.as_ref()? {
-        EstimateStep::Close => (EstimateLabel::Closed, CLOSED_FOR, -1),
+        EstimateStep::Close(_) => (EstimateLabel::Closed, CLOSED_FOR, -1),
         EstimateStep::Open(request_id) => {
             let (until, request_id) = (at + step.limits.lifetime, request_id.clone());
             (

@@ -8,23 +8,21 @@ use crate::order::{Order, Payers};
 use crate::policy::active::ActivePolicies;
 use crate::state::Core;
 use crate::state::counter::Counter;
-use crate::state::plan_debts::{DebtPayer, PlanDebt};
+use crate::state::plan_debts::{ChargedPlan, DebtPayer, PlanDebt};
 use quorate_bugs::{Bug, planted};
-use quorate_clock as clock;
+use quorate_pool::Known;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::MatchedCharge;
 use quorate_quota::usage::{AdvanceLabel, Label, PaidFor, Payer, REPORT_WITHIN, joint_id};
 use quorate_quota::verdict::{LimitVerdict, Payment};
-use quorate_store::{ReceiptStep, StoreError, UsageCharge, UsageRefund};
+use quorate_store::{ReceiptKept, ReceiptStep, StoreError, UsageCharge, UsageRefund};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// A local count outlasts its use by this much.
 const COUNT_MARGIN: Micros = Micros::seconds(15);
-/// A lease that can pay a debt has normally come after this time.
-pub const LEASED_WITHIN: Micros = Micros::seconds(1);
 
 /// Puts each credit behind its quotas, which pay all. A credit of 0 is left out unless the request is a
 /// refund, because the credit may have paid before it expired. A caller may send the request with this
@@ -224,20 +222,34 @@ pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
 /// Call this only once the request will move nothing to credit by itself. A second move of the same tokens
 /// would charge credit for a refund that the quota has no room for.
 pub fn note_debts(core: &Core, order: &Order<'_>) {
-    let found = |line: &Line<'_>| DebtPayer {
-        matched: MatchedCharge { bucket: line.name, cost: Tokens::ZERO, ..line.matched },
-        bucket: line.bucket(),
-        size: line.size(),
-        counter: line.counter.clone(),
-    };
     for payers in order.backed_plans() {
         let peak = order.lines[payers.quotas()].iter().map(debt_of).fold(Tokens::ZERO, Tokens::max);
         if peak.is_positive() && order.is_answered() && !order.is_skipped() {
-            let (charged, due) = (order.lines[payers.first].cost(), clock::now() + LEASED_WITHIN);
-            let payers = order.lines[payers.all()].iter().map(found).collect();
-            core.plan_debts().add(PlanDebt { payers, charged, peak, due });
+            let Some(plan) = charged_plan(core, order, payers) else { continue };
+            core.plan_debts().add(PlanDebt::seen(plan, order.lines[payers.first].cost(), peak));
         }
     }
+}
+
+/// These `payers` as the `order` has found them.
+pub fn charged_plan(core: &Core, order: &Order<'_>, payers: Payers) -> Option<ChargedPlan> {
+    let found = |line: &Line<'_>| {
+        let news = || core.pool().news(line.policy.id, line.bucket(), Known::only(line.window()));
+        let news = (line.is_limited() && !line.is_credit()).then(news).flatten();
+        Some(DebtPayer {
+            matched: MatchedCharge { bucket: line.name, cost: Tokens::ZERO, ..line.matched },
+            found: paid_for(line)?,
+            corrected: news.map_or(Tokens::ZERO, |news| news.reach.details().corrected),
+            scale: line.scale(),
+            label: line.counter.as_ref().map(|counter| counter.label.to_vec()).unwrap_or_default(),
+        })
+    };
+    let step = order.step.as_ref().filter(|step| step.kept == ReceiptKept::AsUsual && !order.is_report());
+    let receipt = step.filter(|step| step.estimate.is_none()).zip(core.time().now());
+    Some(ChargedPlan {
+        payers: order.lines[payers.all()].iter().map(found).collect::<Option<_>>()?,
+        refundable_until: receipt.map_or(Micros::ZERO, |(step, now)| now + step.limits.lifetime),
+    })
 }
 
 /// What the region has spent of a `quota` beyond its own tokens, by the store's last answer.

@@ -3,6 +3,7 @@
 use super::{Backlog, Report, key_of};
 use crate::state::counter::Counter;
 use crate::state::deferred_cost::{DeferredCost, LimitRefill};
+use crate::state::plan_debts::ChargedPlan;
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -32,7 +33,7 @@ pub struct Saved {
     kept: Vec<ReceiptKept>,
     /// The [`DeferredCost::plan`] of each of `sums`, and then of each cost of `reports`.
     #[serde(deserialize_with = "none_at_the_end")]
-    plans: Vec<Vec<MatchedCharge>>,
+    plans: Vec<Option<Box<ChargedPlan>>>,
 }
 
 fn none_at_the_end<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
@@ -85,7 +86,7 @@ impl Cost {
         }
     }
 
-    fn restore(self, saved_at: Micros, plan: Option<Vec<MatchedCharge>>) -> DeferredCost {
+    fn restore(self, saved_at: Micros, plan: Option<Box<ChargedPlan>>) -> DeferredCost {
         let counter = |(bucket, window, ttl, label): (_, _, _, Vec<u8>)| {
             Box::new(Counter { bucket, window, ttl, label: label.into() })
         };
@@ -94,7 +95,7 @@ impl Cost {
             bucket: self.bucket,
             counter: self.counter.map(counter),
             scale: self.scale,
-            plan: plan.unwrap_or_default(),
+            plan,
             refill: self.refill.map(|(rate, cap, age)| LimitRefill { rate, cap, since: saved_at - age }),
         }
     }
@@ -130,7 +131,7 @@ impl Backlog {
     pub fn restore(&mut self, saved: Saved, limits: ReceiptLimits) {
         let saved_at = clock::now() - (clock::wall() - saved.at).or_zero();
         let (mut plans, mut kept) = (saved.plans.into_iter(), saved.kept.into_iter());
-        for sum in saved.sums.into_iter().map(|sum| sum.restore(saved_at, plans.next())) {
+        for sum in saved.sums.into_iter().map(|sum| sum.restore(saved_at, plans.next().flatten())) {
             self.bytes += sum.bytes();
             self.sums.insert(sum.key(), sum);
         }
@@ -140,7 +141,8 @@ impl Backlog {
             let kept =
                 kept.next().unwrap_or(if is_brief { ReceiptKept::Briefly } else { ReceiptKept::AsUsual });
             let step = ReceiptStep { id, home, action, digest, windows_at, kept, limits };
-            let costs = costs.into_iter().map(|cost| cost.restore(saved_at, plans.next())).collect();
+            let costs =
+                costs.into_iter().map(|cost| cost.restore(saved_at, plans.next().flatten())).collect();
             self.push(step, costs, call_age.map(|age| saved_at - age));
         }
     }

@@ -1,0 +1,240 @@
+//! Lets credit take over what unconditional charges have left a plan in debt: those that have overlapped, and
+//! those that have passed while the store was away.
+//!
+//! | the quota's window | its debt is |
+//! | --- | --- |
+//! | runs | what its store lacks, as far as no lease can pay that |
+//! | has ended | its usage beyond its size. A member keeps the row from becoming final meanwhile. |
+//!
+//! No settlement can tell what has moved from an ended window. So an estimate moves only once it is settled,
+//! unless its window runs and its debt is fresh.
+//!
+//! What credit takes over is an advance. So the plan repays if that was too much, as when two regions see the
+//! same excess.
+
+use super::charge::{ChargeRule, LineCharge};
+use super::credit;
+use super::judge::Sight;
+use super::order::{Order, Payers, Step};
+use super::policy::active::ActivePolicies;
+use super::redivide::{own_step, report_or_defer};
+use super::state::Core;
+use super::state::link::Link;
+use super::state::plan_debts::{DebtPayer, PlanDebt};
+use super::steps::{matching, past, sources, usage};
+use futures::future::join_all;
+use quorate_bugs::{Bug, planted};
+use quorate_clock as clock;
+use quorate_quota::amount::{Micros, Tokens};
+use quorate_quota::usage::PaidFor;
+use quorate_store::{Content, DataFile, Store, Written};
+use std::convert::Infallible;
+use std::path::Path;
+use std::time::Duration;
+
+/// The most customers whose debts are in flight.
+const PAGE: usize = 64;
+/// The pause before each pass over the debts.
+const PAUSE: Duration = Duration::from_millis(250);
+/// The log has what other regions have charged at the same time as a debt after this long.
+const LOGGED_WITHIN: Micros = Micros::seconds(5);
+/// No row is final sooner than this after the last receipt of its window has expired, or after a charge from
+/// the backlog.
+const OPEN_AFTER_RECEIPTS: Micros = Micros::seconds(5);
+const OPEN_AFTER_CHARGE: Micros = Micros::seconds(30);
+
+/// Moves to credit the debts that no lease has paid in time. Runs until it is dropped.
+pub async fn run(core: &Core, store: &impl Store) -> Infallible {
+    let debts = core.plan_debts();
+    loop {
+        debts.any().await;
+        tokio::time::sleep(PAUSE).await;
+        // Only the pool knows whether the plan has room.
+        let is_cut_off = core.link() != Link::Up;
+        if (is_cut_off || core.has_backlog()) && !core.pool().is_replica() {
+            debts.renew(clock::now());
+        }
+        if is_cut_off || planted(Bug::PlanKeepsDebt) {
+            continue;
+        }
+        let mut due = debts.lend(clock::now());
+        due.sort_by_key(|debt| (debt.plan.customer(), debt.plan.end()));
+        // One customer's debts share a balance, and may share a window.
+        let by_customer = Vec::from_iter(due.chunk_by(|a, b| a.plan.customer() == b.plan.customer()));
+        for page in by_customer.chunks(PAGE) {
+            join_all(page.iter().map(|own| move_in_turn(core, store, own))).await;
+            tokio::task::yield_now().await;
+        }
+        debts.done();
+    }
+}
+
+async fn move_in_turn(core: &Core, store: &impl Store, debts: &[PlanDebt]) {
+    for debt in debts.iter().filter(|debt| debt.tokens().is_positive()) {
+        let rest = move_debt(core, store, debt).await;
+        if rest.is_positive() {
+            core.plan_debts().add(debt.rest(rest));
+        }
+    }
+}
+
+/// Lets credit pay what the plan lacks of a `debt`, as far as its balance reaches. Returns the part to look
+/// at again.
+async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
+    let active = core.active();
+    let Some(now) = core.time().now().filter(|_| active.is_known()) else { return debt.tokens() };
+    let has_ended = debt.plan.end() <= now;
+    if has_ended && may_be_final(core, debt, now) {
+        return Tokens::ZERO;
+    }
+    // The backlog may have further charges of the plan, or their refunds.
+    if debt.is_deferred && core.has_backlog() || has_ended && now < debt.plan.refundable_until {
+        return debt.tokens();
+    }
+    let Some((mut order, payers)) = order_for(core, &active, debt, now) else { return Tokens::ZERO };
+    for quota in order.lines[payers.quotas()].iter().filter(|_| has_ended || debt.is_deferred) {
+        core.pool().refresh(quota.policy.id, quota.bucket(), Micros::ZERO).await;
+    }
+    let Ok((reading, _, sights)) = credit::read_balances(core, store, &order, payers).await else {
+        return debt.tokens();
+    };
+    let lacks = payers.quotas().map(|at| lack_of(core, (&reading, &sights), at, (debt, has_ended)));
+    let Lack { sure, most } =
+        lacks.fold(Lack::default(), |a, b| Lack { sure: a.sure.max(b.sure), most: a.most.max(b.most) });
+    let moved = sure.min(credit::left(&reading, &sights, payers.credit));
+    if moved.is_positive() {
+        let step = own_step(core, &order.lines[payers.credit]);
+        order.step = Some(Step::of(step));
+        sources::divide(&mut order, payers, -moved);
+        let mut charges = Vec::from_iter(order.lines.iter().map(|line| LineCharge::clone(line)));
+        charges.iter_mut().for_each(usage::label_anew);
+        report_or_defer(core, store, charges, step).await;
+    }
+    most - sure
+}
+
+/// Whether a row of the `debt` may be final before it hears of a move at cluster time `now`. Credit would
+/// then pay for what the row keeps.
+fn may_be_final(core: &Core, debt: &PlanDebt, now: Micros) -> bool {
+    let is_late = now >= debt.plan.end() + core.receipt_limits().lifetime + OPEN_AFTER_RECEIPTS;
+    is_late && clock::now() >= debt.noted + OPEN_AFTER_CHARGE
+        || debt.plan.quotas().iter().any(|quota| core.pool().is_final(quota.found.payer.bucket))
+}
+
+/// A quota's part of a debt.
+#[derive(Clone, Copy, Default)]
+struct Lack {
+    sure: Tokens,
+    /// With what depends on a lease, a settlement, or news from the log.
+    most: Tokens,
+}
+
+/// What the quota `at` lacks of a `debt`, by a `reading` of its plan. One of the plan's windows `has_ended`.
+fn lack_of(
+    core: &Core,
+    (reading, sights): (&Order<'_>, &[Sight]),
+    at: usize,
+    (debt, has_ended): (&PlanDebt, bool),
+) -> Lack {
+    let (quota, payer, tokens) = (&reading.lines[at], &debt.plan.payers[at], debt.tokens());
+    let (scale, logged) = (quota.scale(), core.pool().usage_elsewhere(quota.bucket()));
+    let used = reading.used_of(at).zip(logged).map(|(here, logged)| here.saturating_add(logged.used));
+    let size = sources::paid_for(quota).map_or(Tokens::ZERO, |found| scale.tokens(found.size));
+    let (lacking, open) = if quota.is_limited() {
+        let (owed, left) = (sources::debt_of(quota).min(tokens), credit::left(reading, sights, at));
+        // What a smaller plan has taken since is not these charges' debt.
+        let shrunk = (scale.tokens(payer.found.size) - size).or_zero();
+        (owed.min(-left - shrunk), owed - owed.min(-left).or_zero())
+    } else if quota.counter.is_none() {
+        (tokens - size - payer.corrected, Tokens::ZERO)
+    } else {
+        let excess = used.map(|used| scale.tokens(used) - size - payer.corrected);
+        let may_grow = excess.is_none() || clock::now() < debt.noted + LOGGED_WITHIN;
+        (excess.unwrap_or_default(), if may_grow { tokens } else { Tokens::ZERO })
+    };
+    // Usage that the log lacks may be an estimate too.
+    let unsettled = logged
+        .filter(|_| has_ended || debt.is_deferred)
+        .map_or(0, |logged| used.map_or(0, |used| used.saturating_sub(logged.settled)).max(logged.held));
+    let sure = (lacking - scale.tokens(unsettled)).min(tokens).or_zero();
+    Lack { sure, most: (lacking.or_zero() + open).min(tokens) }
+}
+
+/// The plan and its credit without a cost, in the `debt`'s windows. `None` if they are no longer one plan.
+fn order_for<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    debt: &PlanDebt,
+    now: Micros,
+) -> Option<(Order<'a>, Payers)> {
+    let resolved = debt.plan.payers.iter().map(|payer| resolve(core, active, payer, now));
+    let (mut charges, ended): (Vec<_>, Vec<_>) = resolved.collect::<Option<_>>()?;
+    let (credit, quotas) = charges.split_last_mut()?;
+    quotas.iter().all(|quota| active.credit_of(quota.policy.id) == Some(credit.policy.id)).then_some(())?;
+    sources::join(quotas, credit, None);
+    for (portion, ended) in quotas.iter_mut().flat_map(|quota| &mut quota.portion).zip(ended) {
+        portion.ended = ended.map(Box::new);
+    }
+    let payers = Payers { first: 0, credit: quotas.len() };
+    Some((Order::of(charges), payers))
+}
+
+/// The `payer`'s charge, and its window if that has ended by cluster time `now`. `None` if its policy counts
+/// otherwise by now, or a restart of the customer has cut the window short.
+fn resolve<'a>(
+    core: &Core,
+    active: &'a ActivePolicies,
+    payer: &DebtPayer,
+    now: Micros,
+) -> Option<(LineCharge<'a>, Option<PaidFor>)> {
+    let DebtPayer { matched, found, scale, label, .. } = payer;
+    let (window, bucket, mut ended) = (found.window, found.payer.bucket, None);
+    let mut charge = matching::resolve(core, active, *matched)
+        .filter(|charge| charge.window().is_some() && charge.scale() == *scale)?;
+    if charge.bucket() != bucket {
+        (past::window_at(active, &charge, window.start)? == (window, bucket)).then_some(())?;
+        // The plan may have grown after the charge, and have been used up to that size.
+        let size = active.sized(charge.policy.shared, bucket, Some(window.start), matched.quota());
+        let size = LineCharge { policy: size, ..charge.clone() }.size();
+        ended = Some(PaidFor { size: found.size.max(scale.count(size)), ..found.clone() });
+        past::move_to(&mut charge, (window, bucket), now);
+        charge.matched.bucket = bucket;
+    }
+    charge.counter.iter_mut().for_each(|counter| counter.label = label.clone().into());
+    Some((LineCharge { rule: ChargeRule::Reported, ..charge }, ended))
+}
+
+/// Where a member that stops leaves its debts to the next one. The default is that of a daemon without a
+/// disk.
+#[derive(Debug, Default)]
+pub struct DebtFile(Option<DataFile>);
+
+impl DebtFile {
+    /// Gives `core` what the last daemon has left.
+    pub fn open(core: &Core, data_dir: &Path) -> Self {
+        let file = DataFile::new(data_dir, "plan-debts");
+        if let Content::Value(debts) = file.read::<Vec<PlanDebt>>()
+            && file.write_now(&Content::Absent) == Written::Durably
+        {
+            debts.into_iter().for_each(|debt| core.plan_debts().add(debt));
+            core.plan_debts().renew(clock::now());
+        }
+        Self(Some(file))
+    }
+
+    /// Call this once [`run`] has been dropped.
+    pub async fn close(self, core: &Core) {
+        let debts = core.plan_debts().lend(Micros::MAX);
+        let is_saved = match &self.0 {
+            _ if debts.is_empty() => true,
+            Some(file) => file.write(Content::of(&debts)).await == Written::Durably,
+            None => false,
+        };
+        if !is_saved {
+            quorate_logging::warn!(
+                plans = debts.len(),
+                "this daemon stops before it knows whether some plans were exceeded, so they keep any excess"
+            );
+        }
+    }
+}
