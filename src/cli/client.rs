@@ -216,6 +216,18 @@ pub fn with_json(request: reqwest::RequestBuilder, body: &Value) -> reqwest::Req
     request.header("content-type", "application/json").body(body.to_string())
 }
 
+/// Reads a terminal's answer to a question that ends in `[y/N]`.
+///
+/// # Errors
+/// Standard input is unreadable.
+pub fn is_confirmed() -> anyhow::Result<bool> {
+    let mut answer = String::new();
+    std::io::stdin()
+        .read_line(&mut answer)
+        .context("cannot read the answer; give --yes to skip the question")?;
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+}
+
 /// Splits arguments of the form `KEY=VALUE`.
 ///
 /// # Errors

@@ -5,6 +5,8 @@ mod erase;
 mod file;
 mod import;
 pub mod offline;
+mod prune;
+mod scheduled;
 mod statement;
 
 use super::client::{self, Admin};
@@ -36,7 +38,9 @@ pub struct Args {
 pub enum Action {
     /// Register a customer, or change what the flags name
     Set(Set),
-    /// Show a customer, its balances, its denials of the last hour and its history
+    /// Cancel scheduled changes. One that has begun is then not taken back
+    Cancel(scheduled::Cancel),
+    /// Show a customer, its scheduled changes, its balances, its denials of the last hour and its history
     Show {
         /// The value of the policies' `customer_key`
         name: String,
@@ -103,7 +107,10 @@ pub enum Action {
         /// The columns to read.
         #[command(flatten)]
         columns: file::Choice,
-        /// Only check the file
+        /// What to do about customers that the file lacks.
+        #[command(flatten)]
+        prune: prune::Args,
+        /// Only check the file, and list whom --prune would remove
         #[arg(long)]
         dry_run: bool,
         /// The reason, for the audit trail
@@ -132,6 +139,12 @@ pub struct Set {
     /// End its suspension
     #[arg(long)]
     pub resume: bool,
+    /// Make the change later: at a time such as 2026-04-01, or at period-end
+    #[arg(long, value_name = "TIME")]
+    pub at: Option<String>,
+    /// Take the change back at a time such as 2026-04-01T18:00, or at period-end
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<String>,
     /// The reason, for the audit trail
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,
@@ -149,6 +162,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     client::block_on(async {
         match &args.action {
             Action::Set(set) => change(&admin, set).await?,
+            Action::Cancel(args) => return scheduled::cancel(&admin, args).await,
             Action::Show { name, json } => show(&admin, name, *json, None).await?,
             Action::Activity { name, from, to, json } => {
                 let range = [("from", from), ("to", to)].into_iter();
@@ -186,14 +200,17 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
             Action::List { plan, json } => list(&admin, plan.as_deref(), *json).await?,
             Action::Remove { name, reason } => {
                 let query = [("reason", reason.as_deref().unwrap_or_default())];
-                admin.send::<CustomersChanged>(admin.request(Method::DELETE, &path(name), &query)).await?;
+                let request = admin.request(Method::DELETE, &path(name), &query);
+                let (_, CustomersChanged { cancelled, .. }) = admin.send(request).await?;
                 outln!("{} is removed", escaped(name));
+                scheduled::warn_of(cancelled, false);
             }
             Action::Erase(args) => return erase::run(&admin, args).await,
-            Action::Import { file, encoding, columns, dry_run, reason } => {
+            Action::Import { file, encoding, columns, prune, dry_run, reason } => {
                 return import::run(
                     &admin,
                     (file, *encoding, columns),
+                    prune,
                     *dry_run,
                     reason.as_deref().unwrap_or_default(),
                 )
@@ -225,6 +242,8 @@ async fn change(admin: &Admin, set: &Set) -> anyhow::Result<()> {
         ("anchor", set.anchor.as_deref().map(value)),
         ("suspended", (set.suspend || set.resume).then_some(set.suspend.into())),
         ("limits", Some(limits.into())),
+        ("at", set.at.as_deref().map(Into::into)),
+        ("until", set.until.as_deref().map(Into::into)),
     ];
     let fields: Map<_, _> =
         fields.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
@@ -242,6 +261,7 @@ async fn change(admin: &Admin, set: &Set) -> anyhow::Result<()> {
     } else if changed.unchanged > 0 {
         tell(set.json, &format!("nothing was changed: {} has these settings already", escaped(&set.name)));
     }
+    scheduled::warn_of(changed.cancelled, false);
     show(admin, &set.name, set.json, None).await
 }
 
@@ -257,13 +277,16 @@ pub(super) async fn is_unknown(admin: &Admin, name: &str) -> anyhow::Result<bool
 }
 
 fn history(entries: &[CustomerHistoryEntry]) -> String {
-    let line = |entry: &CustomerHistoryEntry| {
-        let reason = if entry.reason.is_empty() { String::new() } else { format!(": {}", entry.reason) };
-        let by = if entry.by.is_empty() { String::new() } else { format!(", by {}", entry.by) };
-        let at = entry.at.as_deref().unwrap_or_default();
-        format!("  {at} {}\n", escaped(&format!("{}{by}{reason}", entry.change)))
+    let line = |CustomerHistoryEntry { at, change, by, reason, .. }: &CustomerHistoryEntry| {
+        format!("  {} {}\n", at.as_deref().unwrap_or_default(), attributed(change, by, reason))
     };
     entries.iter().map(line).collect()
+}
+
+fn attributed(change: &str, by: &str, reason: &str) -> String {
+    let parts =
+        [("", change), (", by ", by), (": ", reason)].into_iter().filter(|(_, text)| !text.is_empty());
+    escaped(&String::from_iter(parts.flat_map(|(lead, text)| [lead, text])))
 }
 
 /// After a restart, the JSON also says whether that was `repeated`.
@@ -285,7 +308,7 @@ async fn show(admin: &Admin, name: &str, json: bool, repeated: Option<bool>) -> 
             limit_text(amount, balance.and_then(|balance| balance.unit.as_ref()))
         );
     }
-    out!("{}", history(&customer.history));
+    out!("{}{}", scheduled::describe(&customer.scheduled), history(&customer.history));
     if let CustomerState {
         balances: Some(balances),
         denials: Some(denials),
@@ -299,13 +322,24 @@ async fn show(admin: &Admin, name: &str, json: bool, repeated: Option<bool>) -> 
     Ok(())
 }
 
-async fn list(admin: &Admin, plan: Option<&str>, json: bool) -> anyhow::Result<()> {
+/// Reads the registered customers page by page.
+async fn pages(admin: &Admin, plan: Option<&str>, mut read: impl FnMut(CustomerPage)) -> anyhow::Result<()> {
     let mut after: Option<String> = None;
     loop {
         let query = [("limit", Some("10000")), ("plan", plan), ("after", after.as_deref())];
         let query: Vec<_> = query.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
-        let (_, CustomerPage { customers, next, units }) =
+        let (_, page): (_, CustomerPage) =
             admin.send(admin.request(Method::GET, "customers", &query)).await?;
+        after.clone_from(&page.next);
+        read(page);
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+async fn list(admin: &Admin, plan: Option<&str>, json: bool) -> anyhow::Result<()> {
+    let print = |CustomerPage { customers, units, .. }| {
         if json {
             out!(
                 "{}",
@@ -323,11 +357,8 @@ async fn list(admin: &Admin, plan: Option<&str>, json: bool) -> anyhow::Result<(
                 )
             );
         }
-        after = next;
-        if after.is_none() {
-            return Ok(());
-        }
-    }
+    };
+    pages(admin, plan, print).await
 }
 
 fn cells(customer: &CustomerState, units: &BTreeMap<String, UnitState>) -> [String; 5] {

@@ -18,6 +18,7 @@ mod proposal;
 mod recovery;
 mod regions;
 mod resets;
+mod scheduled;
 mod search;
 mod set_back;
 mod staleness;

@@ -169,6 +169,26 @@ def test_a_change_keeps_what_it_leaves_out(office: Any, customer: str) -> None:
     assert (third.plan, third.anchor, third.suspended, third.limits) == (None, None, False, {})
 
 
+def test_a_change_with_a_date_is_listed_until_it_is_cancelled(office: Any, customer: str) -> None:
+    end = this_year()["end"]
+    office.set_customer(customer, plan="pro", until=end.date() + timedelta(days=9), reason="trial")
+    for _ in range(2):
+        office.set_customer(customer, limits={"teams": 7}, at="period-end")
+    trial, later = office.customer(customer).scheduled
+    assert (trial.at, trial.until, trial.reason) == (None, end + timedelta(days=9), "trial")
+    assert (later.at, later.until, later.period_end) == (end, None, True)
+    assert later.set == {"limits": {"teams": {"quota": 7}}}
+    assert [office.cancel_change(customer, later.id, reason="stays") for _ in range(2)] == [True, False]
+    now = office.customer(customer)
+    assert (now.plan, now.limits, now.scheduled, now.history[0].reason) == ("pro", {}, (trial,), "stays")
+    with pytest.raises(QuorateError, match="400: set_customer at .*at: has passed"):
+        office.set_customer(customer, plan=None, at=datetime(2020, 1, 1, tzinfo=UTC))
+    with pytest.raises(ValueError, match="until has no time zone"):
+        office.set_customer(customer, plan=None, until=datetime(2099, 1, 1))
+    with pytest.raises(ValueError, match="id is None"):
+        office.cancel_change(customer, None)
+
+
 def test_a_top_up_counts_once_and_can_be_taken_back(office: Any, customer: str) -> None:
     values = {"team": customer, "above": "x"}
     first = office.top_up("teams", values, amount=50, id=7)

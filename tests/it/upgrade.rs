@@ -188,12 +188,19 @@ async fn goes_back_until_it_is_finished(member: &mut Daemon, history: &History) 
     member.ready().await;
     every_region_admits(history).await;
     member.upgrade().await;
+    let dated = ["customers", "set", "trial", "--plan", "pro", "--until", "2099-01-01"];
+    eventually("a change with a date waits for the upgrade's end", DEADLINE, || async {
+        let told = command(member, &dated).await.1;
+        hold(told.contains("`quorate upgrade finish`") == HAS_NEW_FEATURES, || told)
+    })
+    .await;
     eventually("the upgrade is finished", DEADLINE, || async {
         let (code, told) = command(member, &["upgrade", "finish"]).await;
         hold(code == Some(0), || told)
     })
     .await;
     assert!(!command(member, &["status"]).await.1.contains(REMINDER));
+    assert_eq!(command(member, &dated).await.0, Some(0));
 }
 
 async fn released_replicas(cluster: &Cluster) -> Vec<Daemon> {

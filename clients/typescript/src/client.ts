@@ -15,7 +15,7 @@ export { UnavailableError } from "./listener.js";
 export { BackOffice } from "./office.js";
 export type { BackOfficeOptions, CustomerOptions, Name, StatementQuery, TopUpOptions, UsageQuery } from "./office.js";
 export type { Amount, Balance, Change, Customer, Expiring, Gap, Statement, TopUp } from "./records.js";
-export type { UsageRow, UsageRows } from "./records.js";
+export type { ScheduledChange, UsageRow, UsageRows } from "./records.js";
 
 export type Attributes = Record<string, string>;
 /** A missing value is left out. If all are missing, they count as empty. */

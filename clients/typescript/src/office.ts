@@ -61,6 +61,13 @@ export interface CustomerOptions {
   suspended?: boolean;
   /** The customer's own, by policy: an `Amount`, a number, or text such as `10/s, burst 20`. The others stay. */
   limits?: Record<string, Amount | number | bigint | string | null> | null;
+  /**
+   * Makes the change later. Text is a time in RFC 3339, a date in the policies' time zone, or `"period-end"`. A time
+   * that has passed is refused with 400.
+   */
+  at?: Date | string;
+  /** Takes the change back then. It is written like `at`. */
+  until?: Date | string;
   /** For the audit trail. */
   reason?: string;
 }
@@ -143,24 +150,43 @@ export class BackOffice {
   async customer(name: Name): Promise<Customer | null> {
     const read = (body: Partial<Customer>): Customer | undefined => {
       const { name, plan = null, anchor = null, suspended = false, revision } = body;
-      const { limits = {}, in_force = {}, history = [] } = body;
+      const { limits = {}, in_force = {}, history = [], scheduled = [] } = body;
       if (name === undefined || revision === undefined) return undefined;
-      return { name, plan, anchor, suspended, limits, in_force, revision, history };
+      return { name, plan, anchor, suspended, limits, in_force, revision, history, scheduled };
     };
     const path = `/v1/customers/${segment("name", name)}`;
     return this.#listener.ask<Customer, Customer | null>({ call: "customer", path, read, unregistered: null });
   }
 
-  /** Changes a customer, and registers it if it is new. Of two changes of one field at once, either may stay. */
-  async setCustomer(name: Name, { reason, anchor, ...others }: CustomerOptions = {}): Promise<void> {
+  /**
+   * Changes a customer, and registers it if it is new. Of two changes of one field at once, either may stay.
+   *
+   * Without `at` and `until`, each field that you give cancels what was scheduled for it, even if its value stays.
+   */
+  async setCustomer(name: Name, { reason, anchor, at, until, ...others }: CustomerOptions = {}): Promise<void> {
+    const times = { anchor: time("anchor", anchor), at: time("at", at), until: time("until", until) };
     // A batch of one is the only request that both registers a customer and keeps its other fields.
-    const change = { ...exact("", others), anchor: time("anchor", anchor), name: nameOf("name", name) };
+    const change = { ...exact("", others), ...times, name: nameOf("name", name) };
     await this.#listener.ask<{ added: number }, number>({
       call: "setCustomer",
       path: "/v1/customers",
       query: reason ? [["reason", reason]] : [],
       body: encode({ customers: [change] }),
       read: ({ added }) => added,
+    });
+  }
+
+  /**
+   * Cancels one of a customer's `scheduled`. One that has begun is then not taken back, and so stays for good.
+   *
+   * False means that it was made or cancelled before, maybe by the client's own first attempt.
+   */
+  async cancelChange(name: Name, id: number, options: { reason?: string } = {}): Promise<boolean> {
+    return this.#listener.ask<{ cancelled: number }, boolean>({
+      call: "cancelChange",
+      path: `/v1/customers/${segment("name", name)}/scheduled/${segment("id", id)}/cancel`,
+      body: encode(options),
+      read: ({ cancelled }) => (cancelled === undefined ? undefined : cancelled > 0),
     });
   }
 

@@ -54,6 +54,24 @@ export interface Change {
   change: string;
 }
 
+/** A change of a customer that has yet to begin, or to be taken back. */
+export interface ScheduledChange {
+  /** Names it in `cancelChange`. */
+  id: number;
+  /** When it begins. Null if it has begun. */
+  at: string | null;
+  /** When it is taken back. Null if it stays. */
+  until: string | null;
+  /** The first of these times is the end of the running period, so a restart brings it forward. */
+  period_end: boolean;
+  /** The fields that it sets. */
+  set: { plan?: string | null; anchor?: string | null; suspended?: boolean; limits?: Record<string, Amount | null> };
+  /** What it does, for people to read. */
+  change: string;
+  by: string;
+  reason: string;
+}
+
 /** A registered customer. */
 export interface Customer {
   name: string;
@@ -69,6 +87,8 @@ export interface Customer {
   revision: number;
   /** Its latest changes and top-ups, newest first. */
   history: Change[];
+  /** What is to come, in the order in which it was scheduled. */
+  scheduled: ScheduledChange[];
 }
 
 /** A quota after a top-up. */

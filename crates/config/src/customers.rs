@@ -1,5 +1,9 @@
 //! A customer's terms as JSON, in both directions.
 
+mod scheduled;
+
+pub use scheduled::{Intent, Outlook, Reader, has_dates, settings_to_json};
+
 use super::decode::{self, ValueError};
 use super::error::{did_you_mean, excerpt};
 use super::print;
@@ -19,9 +23,10 @@ use std::sync::Arc;
 /// The fields that a client may set.
 const FIELDS: &[&str] = &["plan", "anchor", "suspended", "limits"];
 /// The others of an answer, which may be sent back as it is.
-const READ_ONLY: &[&str] = &["name", "revision", "in_force", "history", "balances", "denials", "incomplete"];
+const READ_ONLY: &[&str] =
+    &["name", "revision", "in_force", "history", "scheduled", "balances", "denials", "incomplete"];
 
-/// Stands for what [`patched`] reads, in a JSON Schema.
+/// Stands for what a [`Reader`] reads, in a JSON Schema.
 #[derive(Debug)]
 pub struct Fields;
 
@@ -50,6 +55,11 @@ impl JsonSchema for Fields {
                 "description": "Its own limits by policy, each as in `plans`, or as a number or `10/s, burst 20`.",
                 "additionalProperties": true,
             },
+            "at": {
+                "type": ["string", "null"],
+                "description": "Makes the change later: at a date in the policies' time zone, a time in RFC 3339, or `period-end`.",
+            },
+            "until": { "type": ["string", "null"], "description": "Takes the change back then. It is written like `at`." },
         });
         for name in READ_ONLY {
             properties[name] = json!({ "description": "An answer has this, and may be sent back as it is." });
@@ -122,7 +132,12 @@ pub fn patched(
 fn anchor(text: &str, before: Option<&Terms>, catalogue: &Catalogue) -> Result<Micros, ValueError> {
     let in_utc = time(text)?;
     let is_kept = before.is_some_and(|terms| terms.anchor == Some(in_utc));
-    Ok(if has_offset(text) || is_kept { in_utc } else { catalogue.zone.first_shows(in_utc).or_zero() })
+    if is_kept { Ok(in_utc) } else { in_zone(text, catalogue) }
+}
+
+/// A time without an offset is in the policies' zone.
+fn in_zone(text: &str, catalogue: &Catalogue) -> Result<Micros, ValueError> {
+    time(text).map(|time| if has_offset(text) { time } else { catalogue.zone.first_shows(time).or_zero() })
 }
 
 /// A customer's own limits, by policy.

@@ -4,6 +4,7 @@ use super::pace::{Last, RETRY_INTERVAL};
 use super::region::Region;
 use quorate_pool::{FEATURE_LEVEL, Op};
 use quorate_quota::amount::Micros;
+use quorate_quota::customers::CustomerId;
 use quorate_raft::Log;
 use quorate_store::RegionStore;
 
@@ -11,6 +12,9 @@ use quorate_store::RegionStore;
 pub(super) struct Leader {
     ticked: Last,
     raised_level: Last,
+    /// The first change that was due at the last proposal to make some, and when that was.
+    due: Option<(Micros, CustomerId)>,
+    made_changes: Last,
 }
 
 impl Leader {
@@ -18,12 +22,33 @@ impl Leader {
     /// [`Pool::needs_ticks`](quorate_pool::Pool::needs_ticks).
     pub(super) fn ticks(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
         // An election loses the Raft time since the last entry. Regions notice that only from a new stamp.
-        // Until they report their clocks again, the pool may refuse requests for the current window.
-        let has_lost_time = || region.raft().is_clock_new() && region.core().active().has_windows;
+        // Until they report their clocks again, the pool may refuse requests for the current window, and
+        // scheduled changes are late.
+        let needs_time = || region.core().active().has_windows || region.pool().scheduled().count() > 0;
+        let has_lost_time = || region.raft().is_clock_new() && needs_time();
         !self.ticked.is_within(RETRY_INTERVAL, now)
             && (has_lost_time() || region.pool().needs_ticks())
             && region.raft().is_leader()
             && self.ticked.retry(now)
+    }
+
+    /// Has the pool make the scheduled changes of customers that are due. One operation makes only some, so
+    /// the next follows as soon as it has taken effect.
+    pub(super) fn make_due_changes(
+        &mut self,
+        region: &Region<impl Log, impl RegionStore>,
+        now: Micros,
+    ) -> Option<Op> {
+        let due = {
+            let pool = region.pool();
+            (pool.scheduled().count() > 0).then_some(())?;
+            pool.scheduled().due_by(pool.cluster().time(region.raft_time(&pool, now))?).next()?
+        };
+        let is_awaited = self.due == Some(due) && self.made_changes.is_within(RETRY_INTERVAL, now);
+        (!is_awaited && region.raft().is_leader()).then_some(())?;
+        self.due = Some(due);
+        self.made_changes.set(now);
+        Some(Op::MakeDueChanges)
     }
 
     /// Finishes the upgrade of a log that is too old for leases, once every member supports this release's

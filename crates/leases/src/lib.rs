@@ -35,7 +35,7 @@
 //! | `give_back.rs` | gives back what data loss has taken from policies with `allow_and_count`, and what usage proves unspent |
 //! | `books.rs` | checks that each bucket's books balance |
 //! | `usage.rs` | reports usage, and the gaps in it |
-//! | `leader.rs` | advances Raft time and raises the feature level, on the leader |
+//! | `leader.rs` | advances Raft time, raises the feature level and makes scheduled changes, on the leader |
 //! | `handover.rs` | resumes the previous daemon's leases, and renews them for the next |
 //! | `drain.rs` | returns the other leases at shutdown |
 //! | `standby.rs` | ends a standby's takeover |

@@ -427,6 +427,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
         ops.extend(Some(region.core().resizes().take()).filter(|due| !due.is_empty()).map(Op::Resize));
         ops.extend(self.pauses.next(region));
+        ops.extend(self.leader.make_due_changes(region, now));
         let probes = self.proposals.contact().needs_probe(now);
         if self.leader.ticks(region, now) || probes || !ops.is_empty() {
             self.proposals.send(region, Round::of(ops));

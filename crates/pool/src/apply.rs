@@ -17,6 +17,7 @@ mod leases;
 mod pauses;
 mod reconcile;
 mod repay;
+mod scheduled;
 mod set_back;
 mod slots;
 mod standing;
@@ -37,6 +38,7 @@ use super::members::MemberPhase;
 use super::usage::USAGE_ROWS_MAX;
 use super::walks::Scope;
 use quorate_bugs::{Bug, planted};
+use std::collections::BTreeMap;
 
 /// The most operations applied from one entry. The pool ignores the rest, and their proposers retry.
 pub const APPLIED_OPS_MAX: usize = 16_384;
@@ -185,12 +187,14 @@ impl Pool {
                 applied.policies = Some(reset_outcome(self.reset_bucket(reset, applied)))
             }
             Op::SetCustomers(set) => {
-                let outcome = self.set_customers(set);
-                if outcome.is_ok() {
-                    self.pool_for_slow_limits(&set.changes, applied);
-                }
+                let outcome = self.set_customers(set, &BTreeMap::new(), applied);
                 applied.note_customers(outcome);
             }
+            Op::ScheduleCustomers(set, scheduled) => {
+                let outcome = self.set_customers(set, scheduled, applied);
+                applied.note_customers(outcome);
+            }
+            Op::MakeDueChanges => self.make_due_changes(applied),
             Op::TopUp(top_up) => applied.note_once(self.top_up(top_up, Direction::Add, None)),
             Op::TakeBack(top_up) => applied.note_once(self.top_up(top_up, Direction::TakeBack, None)),
             Op::DatedTopUp(dated) => {

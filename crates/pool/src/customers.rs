@@ -6,7 +6,9 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::customers::{Adjustment, Book, Change, Customer, CustomerId, Keeper, SharedMap, Terms};
+use quorate_quota::customers::{
+    Adjustment, Book, Change, Customer, CustomerId, Keeper, ScheduledChange, SharedMap, Terms,
+};
 use quorate_quota::matching::bucket_id;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -91,6 +93,9 @@ pub enum CustomerEventKind {
     Expired {
         policy: Arc<str>,
     },
+    Scheduled(Box<ScheduledChange>),
+    /// It has the settings that were taken from the change, which may have had more.
+    Cancelled(Box<ScheduledChange>),
 }
 
 /// What a [`TopUp`] does with its amount.

@@ -23,6 +23,7 @@ use super::mix::Mix;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, Incarnation, Part};
+use quorate_quota::customers::{CustomerId, Scheduled};
 use quorate_quota::pauses::Pause;
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_quota::usage::Label;
@@ -60,7 +61,7 @@ impl Entry {
         use Op::{AckKept, DatedTopUp, Restart, SetCustomers, TakeBack, TopUp};
         let is_irrevocable = |op: &Op| {
             matches!(op, SetCustomers(_) | Restart(_) | TopUp(_) | DatedTopUp(_) | TakeBack(_) | AckKept(_))
-                || matches!(op, Op::Erase(_))
+                || matches!(op, Op::Erase(_) | Op::ScheduleCustomers(..) | Op::MakeDueChanges)
         };
         self.ops.iter().any(is_irrevocable) && !planted(Bug::CustomersForgotten)
     }
@@ -199,6 +200,11 @@ pub enum Op {
     AddUsageRow(Box<Label>),
     /// A region states which estimates it has opened and settled, and what their callers have told.
     ReportEstimates(Box<EstimateReport>),
+    /// A [`Self::SetCustomers`] that also replaces the scheduled changes of some of its customers. Each of
+    /// those needs an `expected` revision.
+    ScheduleCustomers(Box<SetCustomers>, BTreeMap<CustomerId, Scheduled>),
+    /// The leader has found that scheduled changes are due. The pool goes by its own time.
+    MakeDueChanges,
 }
 
 impl Op {
@@ -219,6 +225,7 @@ impl Op {
                 | Self::ResetBucket(_)
                 | Self::SetBucket(_)
                 | Self::SetCustomers(_)
+                | Self::ScheduleCustomers(..)
                 | Self::TopUp(_)
                 | Self::TakeBack(_)
                 | Self::DatedTopUp(_)
@@ -339,6 +346,8 @@ pub(super) const SHARES_LIMITS: u32 = 10;
 pub const SAFE_DEFAULTS: u32 = 11;
 /// From this feature level on, the pool knows open estimates, and keeps statements of credit.
 pub const HOLDS_ESTIMATES: u32 = 11;
+/// From this feature level on, a change of a customer can have a date.
+pub(super) const SCHEDULES_CHANGES: u32 = 11;
 
 /// Founds a cluster that has witnesses. Ignored once the cluster has members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

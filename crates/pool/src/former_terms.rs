@@ -112,6 +112,11 @@ impl FormerTerms {
         }
     }
 
+    /// The time of the customer's last change that is kept, or zero.
+    pub(super) fn last_change(&self, customer: CustomerId) -> Micros {
+        self.of(customer).last().map_or(Micros::ZERO, |(_, former)| former.until)
+    }
+
     /// The customer in a window that has ended at `end`, if it has changed since.
     pub(super) fn at(&self, customer: CustomerId, end: Micros) -> Option<&Former> {
         self.of(customer).map(|(_, former)| former).find(|former| end <= former.until)

@@ -3,7 +3,8 @@
 use super::compression::expand;
 use super::entry::{
     COUNTS_EXACTLY, HOLDS_ESTIMATES, KEEPS_BOOKS, LEASES_SLOTS, NAMES_INCARNATIONS, OVERSHOOTS_BY_DEFAULT,
-    Op, REPORTS_GAPS, SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SHARES_LIMITS, SUBSCRIPTIONS, TAKES_TURNS,
+    Op, REPORTS_GAPS, SAFE_DEFAULTS, SCHEDULES_CHANGES, SERVES_THROUGH_FAULTS, SHARES_LIMITS, SUBSCRIPTIONS,
+    TAKES_TURNS,
 };
 use super::legacy::declared::released_level_of;
 use quorate_quota::policy::{LimitOverride, Mode, OnStoreFailure, Policy};
@@ -41,6 +42,7 @@ pub(super) fn later_level(op: &Op) -> u32 {
         Op::RequestShare(..) | Op::Pause(_) => SHARES_LIMITS,
         Op::Erase(_) | Op::ConfirmErasures(_) | Op::AddUsageRow(_) => SAFE_DEFAULTS,
         Op::ReportEstimates(_) => HOLDS_ESTIMATES,
+        Op::ScheduleCustomers(..) | Op::MakeDueChanges => SCHEDULES_CHANGES,
         _ => COUNTS_EXACTLY,
     }
 }

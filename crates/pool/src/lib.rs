@@ -63,6 +63,7 @@ mod record;
 mod resets;
 mod restore;
 mod retired;
+mod scheduled;
 mod schedules;
 mod set_backs;
 mod sole;
@@ -131,6 +132,7 @@ pub use record::{
 };
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
+pub use scheduled::{ALL_SCHEDULED_MAX, AllScheduled, NotedChanges};
 pub use set_backs::{SetBacks, WrongTime};
 pub use sole::Stock;
 pub use trail::{CHANGES_KEPT, RecordedChange, Trail};
@@ -176,25 +178,33 @@ pub struct Pool {
     erasures: Erasures,
     histories: Histories,
     split_corrections: SplitCorrections,
+    scheduled: AllScheduled,
 }
 
 type Stored = (PoolV14, OfMoney, OfCustomers);
 type OfMoney = (SharedMap<BucketId, usage::Estimated>, estimates::Estimates, CreditStatements);
-type OfCustomers = (Erasures, Histories, SplitCorrections);
+type OfCustomers = (Erasures, Histories, SplitCorrections, AllScheduled);
 
 impl Serialize for Pool {
     fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
         let of_money = (&self.usage.estimated, &self.estimates, &self.credit_statements);
-        let of_customers = (&self.erasures, &self.histories, &self.split_corrections);
+        let of_customers = (&self.erasures, &self.histories, &self.split_corrections, &self.scheduled);
         (self.v14_fields(), of_money, of_customers).serialize(output)
     }
 }
 
 impl From<Stored> for Pool {
-    fn from((v14, of_money, (erasures, histories, split_corrections)): Stored) -> Self {
+    fn from((v14, of_money, (erasures, histories, split_corrections, scheduled)): Stored) -> Self {
         let (estimated, estimates, credit_statements) = of_money;
-        let mut pool =
-            Self { estimates, credit_statements, erasures, histories, split_corrections, ..v14.into() };
+        let mut pool = Self {
+            estimates,
+            credit_statements,
+            erasures,
+            histories,
+            split_corrections,
+            scheduled,
+            ..v14.into()
+        };
         pool.usage.estimated = estimated;
         pool
     }

@@ -75,9 +75,12 @@ impl Pool {
     }
 
     /// Call this after these `changes` of customers.
-    pub(super) fn pool_for_slow_limits(&mut self, changes: &[CustomerChange], applied: &mut Applied) {
-        let slow: BTreeSet<&str> =
-            changes.iter().flat_map(|change| &change.terms).flat_map(slow_in).collect();
+    pub(super) fn pool_for_slow_limits<'a>(
+        &mut self,
+        changes: impl Iterator<Item = &'a CustomerChange>,
+        applied: &mut Applied,
+    ) {
+        let slow: BTreeSet<&str> = changes.flat_map(|change| &change.terms).flat_map(slow_in).collect();
         if !slow.is_empty() {
             self.pool_again(|policy| slow.contains(&*policy.name), Returning::Resumes, applied);
         }

@@ -7,12 +7,14 @@ mod credits;
 #[cfg(test)]
 mod map_tests;
 mod pieces;
+mod scheduled;
 mod tenant;
 mod terms;
 mod windows;
 
 pub use credits::{Keeper, KeptCredits, Plan, starting_credit};
 pub use pieces::{Cut, Outline, Piece};
+pub use scheduled::{SCHEDULED_MAX, Scheduled, ScheduledChange, Setting};
 pub use tenant::Tenant;
 pub use terms::{Catalogue, NAME_BYTES_MAX, Terms, TermsError};
 

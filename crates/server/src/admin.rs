@@ -18,6 +18,7 @@ mod operations;
 mod policies;
 mod recovery;
 mod regions;
+mod removals;
 mod search;
 mod source;
 mod statements;
@@ -27,8 +28,8 @@ mod usage;
 pub use access::Access;
 pub use audit::AuditQuery;
 pub use customers::{
-    BATCH_MAX, CustomerEdit, CustomerError, CustomerSource, Expected, TimeRange, TopUpRequest, WriteOptions,
-    routes as customer_routes,
+    BATCH_MAX, CustomerEdit, CustomerError, CustomerSource, EditAction, Expected, IMPORT_HEADER, TimeRange,
+    TopUpRequest, WriteOptions, routes as customer_routes,
 };
 pub use erasure::EraseRequest;
 pub use events::document;
@@ -37,6 +38,7 @@ pub use feed::{Feed, STREAMS_MAX};
 pub use handler::OPERATOR_HEADER;
 pub use health::router;
 pub use policies::POLICIES_MAX;
+pub use removals::RemovalRequest;
 pub use search::{CustomerSearch, SearchOrder, SearchWalk};
 pub use source::{
     AdminSource, ApplyError, BucketError, EndGapsRequest, GiveBackRequest, HealthSource, MetricsFormat,

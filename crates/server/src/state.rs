@@ -33,8 +33,8 @@ pub use cluster::{
 };
 pub use customers::{
     Balance, CustomerActivity, CustomerHistoryEntry, CustomerMatch, CustomerMatches, CustomerPage,
-    CustomerState, CustomersChanged, DenialCount, Expiring, GapsEnded, QuotaUse, ToppedUp, UsageGap,
-    UsagePage, UsageState,
+    CustomerState, CustomersChanged, CustomersRemoved, DenialCount, Expiring, GapsEnded, QuotaUse,
+    ScheduledState, ToppedUp, UsageGap, UsagePage, UsageState,
 };
 pub use erasure::CustomerErased;
 pub use fail_open::{FailOpenOrder, FailOpenState};

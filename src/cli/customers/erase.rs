@@ -1,8 +1,7 @@
 //! `quorate customers erase`.
 
-use crate::cli::client::Admin;
+use crate::cli::client::{self, Admin};
 use crate::cli::table::escaped;
-use anyhow::Context as _;
 use quorate_server::state::CustomerErased;
 use reqwest::Method;
 use std::io::{self, IsTerminal as _};
@@ -38,11 +37,7 @@ pub(super) async fn run(admin: &Admin, args: &Erase) -> anyhow::Result<ExitCode>
     if asks {
         let (_, plan) = send(true, false).await?;
         errln!("{}Erase {name} for good, in every region? [y/N]", losses(&plan));
-        let mut answer = String::new();
-        io::stdin()
-            .read_line(&mut answer)
-            .context("cannot read the answer; give --yes to skip the question")?;
-        if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        if !client::is_confirmed()? {
             errln!("nothing was erased");
             return Ok(ExitCode::FAILURE);
         }

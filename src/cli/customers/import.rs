@@ -2,13 +2,15 @@
 //! repeat.
 
 use super::file::{self, Fault, Row};
+use super::prune::{self, Pruning};
+use super::scheduled;
 use crate::cli::EXIT_NO;
 use crate::cli::client::{self, Admin};
 use crate::cli::table::escaped;
 use anyhow::{Context as _, bail, ensure};
 use encoding_rs::Encoding;
 use futures::{StreamExt as _, stream};
-use quorate_server::admin::BATCH_MAX;
+use quorate_server::admin::{BATCH_MAX, IMPORT_HEADER};
 use quorate_server::state::{CustomersChanged, State};
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
@@ -29,6 +31,7 @@ pub(super) const FAULTS_MAX: usize = 20;
 pub(super) async fn run(
     admin: &Admin,
     (path, encoding, choice): (&Path, &'static Encoding, &file::Choice),
+    prune: &prune::Args,
     dry_run: bool,
     reason: &str,
 ) -> anyhow::Result<ExitCode> {
@@ -62,14 +65,27 @@ pub(super) async fn run(
             total.room
         );
     }
-    if !dry_run {
+    let pruning = match prune.prune {
+        true => Pruning::find(admin, &rows, std::mem::take(&mut total.redacted)).await?,
+        false => Pruning::default(),
+    };
+    let removed = if dry_run {
+        out!("{}", pruning.describe(usize::MAX));
+        pruning.objection(prune).inspect(|objection| errln!("warning: {objection}"));
+        pruning.expected
+    } else if let Some(most) = pruning.accepted(prune)? {
         total = apply(admin, &batches, reason).await?;
-    }
-    let CustomersChanged { added, changed, unchanged, .. } = total;
+        pruning.apply(admin, reason, most).await?
+    } else {
+        return Ok(refuse(path, Vec::new()));
+    };
+    let CustomersChanged { added, changed, unchanged, cancelled, .. } = total;
     outln!(
-        "{added} added, {changed} changed, {unchanged} unchanged{}",
+        "{added} added, {changed} changed, {unchanged} unchanged{}{}",
+        if prune.prune { format!(", {} removed", removed.removed) } else { String::new() },
         if dry_run { " (a dry run)" } else { "" }
     );
+    scheduled::warn_of(cancelled + removed.cancelled, dry_run);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -101,9 +117,12 @@ async fn apply(admin: &Admin, batches: &[&[Row]], reason: &str) -> anyhow::Resul
 }
 
 fn add(total: &mut CustomersChanged, more: CustomersChanged) {
-    let (added, changed, unchanged) =
-        (total.added + more.added, total.changed + more.changed, total.unchanged + more.unchanged);
-    *total = CustomersChanged { added, changed, unchanged, ..more };
+    total.added += more.added;
+    total.changed += more.changed;
+    total.unchanged += more.unchanged;
+    total.cancelled += more.cancelled;
+    total.redacted.extend(more.redacted);
+    total.room = more.room;
 }
 
 pub(super) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
@@ -148,7 +167,7 @@ async fn send(
         format!(r#"{{"customers":[{}]}}"#, batch.iter().map(|row| &*row.json).collect::<Vec<_>>().join(","));
     let request =
         admin.request(Method::POST, "customers", &[parameter]).header("content-type", "application/json");
-    let answer = admin.answer(request.body(body)).await?;
+    let answer = admin.answer(request.header(IMPORT_HEADER, "1").body(body)).await?;
     if answer.status() != StatusCode::BAD_REQUEST {
         return Ok(Ok(admin.read(answer).await?.1));
     }

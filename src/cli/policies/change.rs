@@ -118,9 +118,7 @@ fn confirm(plan: &AppliedPolicies) -> anyhow::Result<bool> {
     effects(plan).iter().for_each(|line| errln!("{line}"));
     warn(plan);
     errln!("Apply this in every region? [y/N]");
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).context("cannot read the answer; give --yes to skip the question")?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+    client::is_confirmed()
 }
 
 fn warn(change: &AppliedPolicies) {

@@ -1,10 +1,9 @@
 //! A customer's history, in words.
 
 use super::customers::time_text;
-use super::dated;
-use quorate_config::customers::to_text;
+use super::{dated, scheduled};
 use quorate_pool::{ChangeNote, Corrected, CustomerEventKind, HISTORY_MAX, HistoryChange, Pool};
-use quorate_quota::customers::CustomerId;
+use quorate_quota::customers::{CustomerId, Setting, Terms};
 use quorate_server::state::{CustomerHistoryEntry, UnitState, amount_text, rfc3339};
 
 /// Newest first.
@@ -28,9 +27,12 @@ fn entry(change: String, note: &ChangeNote) -> CustomerHistoryEntry {
     CustomerHistoryEntry { at: note.at_ms().map(rfc3339), by, region, reason, change }
 }
 
+fn unit(pool: &Pool, policy: &str) -> Option<UnitState> {
+    UnitState::of(pool.policies().find(|of| *of.policy.name == *policy)?.policy)
+}
+
 fn shown(pool: &Pool, policy: &str, tokens: u64) -> String {
-    let unit = pool.policies().find(|of| *of.policy.name == *policy).and_then(|of| UnitState::of(of.policy));
-    amount_text(unit.as_ref(), tokens)
+    amount_text(unit(pool, policy).as_ref(), tokens)
 }
 
 fn describe(pool: &Pool, change: &HistoryChange) -> Option<String> {
@@ -59,6 +61,7 @@ fn describe(pool: &Pool, change: &HistoryChange) -> Option<String> {
 /// `None` for an expiry, which [`dated::history`] tells with its amount.
 fn made(pool: &Pool, change: &CustomerEventKind) -> Option<String> {
     let shown = |policy: &str, tokens: u64| shown(pool, policy, tokens);
+    let units = &|policy: &str| unit(pool, policy);
     Some(match change {
         CustomerEventKind::Expired { .. } => return None,
         CustomerEventKind::DatedTopUp { policy, amount, id, expires } => {
@@ -78,17 +81,12 @@ fn made(pool: &Pool, change: &CustomerEventKind) -> Option<String> {
         }
         CustomerEventKind::Restarted { id } => format!("restarted, with the id {id}"),
         CustomerEventKind::Set(terms) => {
-            let plan = terms.plan.as_ref().map_or("no plan".into(), |plan| format!("plan {plan}"));
-            let anchor = terms.anchor.map(|anchor| format!("anchor {}", time_text(anchor)));
-            let limits = terms.limits.iter().map(|(policy, amount)| {
-                format!("{policy}: {}", to_text(*amount, |tokens| shown(policy, tokens)))
-            });
-            let parts = [plan]
-                .into_iter()
-                .chain(anchor)
-                .chain(terms.is_suspended.then(|| "suspended".into()))
-                .chain(limits);
-            parts.collect::<Vec<_>>().join(", ")
+            scheduled::words(&terms.settings(&Terms::default(), &[Setting::Plan(None)]), units)
         }
+        CustomerEventKind::Scheduled(change) => format!("scheduled: {}", scheduled::describe(change, units)),
+        CustomerEventKind::Cancelled(change) if change.is_running() => {
+            format!("cancelled: the end of {}", scheduled::describe(change, units))
+        }
+        CustomerEventKind::Cancelled(change) => format!("cancelled: {}", scheduled::describe(change, units)),
     })
 }

@@ -1,19 +1,24 @@
 //! Shows and changes customers through the log.
 
-use super::proposal::{CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, catch_up, note};
+use super::money::{self, Accounts};
+use super::proposal::{
+    CATCH_UP_TIMEOUT, COMMIT_TIMEOUT, POLL_INTERVAL, apply_error, catch_up, check_level, note,
+};
 use super::search::Directory;
 use super::usage::Selection;
-use super::{activity, customer_history, erasure, known, subscriptions};
+use super::{activity, customer_history, erasure, known, scheduled, subscriptions};
 use crate::node::member::MemberDaemon;
 use crate::node::status::denials;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use quorate_config::ValueError;
-use quorate_config::customers::{FieldError, patched, to_json};
+use quorate_config::customers::{FieldError, Intent, Outlook, Reader, has_dates, to_json};
 use quorate_config::error::excerpt;
-use quorate_pool::{CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, SetCustomers};
+use quorate_pool::{
+    AllScheduled, CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, SetCustomers,
+};
 use quorate_quota::amount::Micros;
-use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Terms};
+use quorate_quota::customers::{Book, Catalogue, Customer, CustomerId, Plan, Scheduled, Terms};
 use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
@@ -21,10 +26,10 @@ use quorate_server::admin::{
     ApplyError, AuditQuery, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, EraseRequest,
     Expected, ResetError, SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
 };
-use quorate_server::admin::{StatementQuery, StatementScan};
+use quorate_server::admin::{EditAction, RemovalRequest, StatementQuery, StatementScan};
 use quorate_server::state::{
-    AuditPage, CustomerActivity, CustomerErased, CustomerPage, CustomerState, CustomersChanged, ToppedUp,
-    UnitState, rfc3339,
+    AuditPage, CustomerActivity, CustomerErased, CustomerPage, CustomerState, CustomersChanged,
+    CustomersRemoved, MoneyState, ToppedUp, UnitState, rfc3339,
 };
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -36,6 +41,7 @@ const FAULTS_MAX: usize = 100;
 /// The customers and the policies with a `customer_key`, at one log index.
 struct Shop<'a> {
     book: Book,
+    scheduled: AllScheduled,
     policies: Vec<Arc<Policy>>,
     redaction: &'a Redaction,
 }
@@ -48,6 +54,7 @@ impl<'a> Shop<'a> {
             pool.policies().filter(|view| view.policy.plans.is_some()).map(|view| Arc::clone(view.policy));
         Self {
             book: pool.customers().clone(),
+            scheduled: pool.scheduled().clone(),
             policies: policies.collect(),
             redaction: daemon.core().redaction(),
         }
@@ -86,20 +93,23 @@ impl<'a> Shop<'a> {
         Some((known, known.terms.as_ref()?))
     }
 
-    /// The changes that `edits` ask for, and how many are of which kind.
-    fn plan(
-        &self,
-        edits: &[CustomerEdit],
-        anchor_of_restart: impl Fn(CustomerId) -> Option<Micros>,
-    ) -> Result<(Vec<CustomerChange>, CustomersChanged), CustomerError> {
+    fn outlook(&self, name: &str) -> Option<(u64, Outlook)> {
+        let (known, terms) = self.find(name)?;
+        let scheduled = self.scheduled.of(CustomerId::of(name)).map(|noted| noted.scheduled.clone());
+        Some((known.revision, Outlook { terms: terms.clone(), scheduled: scheduled.unwrap_or_default() }))
+    }
+
+    /// What `edits` ask for.
+    fn plan(&self, daemon: &MemberDaemon, edits: &[CustomerEdit]) -> Result<Planned, CustomerError> {
         let catalogue = Catalogue::of(self.policies.iter().map(|policy| &**policy));
-        let room = u64::try_from(CUSTOMERS_MAX.saturating_sub(self.book.size())).unwrap_or(0);
-        let mut counts = CustomersChanged { room, ..CustomersChanged::default() };
-        let (mut changes, mut faults, mut names) = (Vec::new(), Vec::new(), HashSet::new());
+        let (pool, now, mut planned) = (daemon.raft().pool(), daemon.core().time().now(), Planned::default());
+        let now = now.or_else(|| Some(pool.read()).and_then(|pool| pool.cluster().time(pool.raft_time())));
+        planned.counts.room = u64::try_from(CUSTOMERS_MAX.saturating_sub(self.book.size())).unwrap_or(0);
+        let (mut faults, mut names) = (Vec::new(), HashSet::new());
         for (index, edit) in edits.iter().enumerate() {
             let name = self.stored_name(&edit.name).map_err(CustomerError::Apply)?;
-            let (revision, before) =
-                self.find(&name).map_or((0, None), |(known, terms)| (known.revision, Some(terms)));
+            let (revision, before) = self.outlook(&name).unzip();
+            let (revision, mut is_blind) = (revision.unwrap_or(0), false);
             match edit.expected {
                 Expected::Revision(expected) if expected != revision => {
                     return Err(CustomerError::Changed(revision));
@@ -107,34 +117,99 @@ impl<'a> Shop<'a> {
                 Expected::Present if before.is_none() => return Err(CustomerError::Apply(unknown(&name))),
                 _ => {}
             }
-            let mut base = before.filter(|_| edit.keeps_others).cloned().unwrap_or_default();
-            // The sender of a replacement cannot know the anchor that a restart has set.
-            let lacks_anchor = edit.fields.as_ref().is_some_and(|fields| fields.get("anchor").is_none());
-            if lacks_anchor && !edit.keeps_others {
-                base.anchor = anchor_of_restart(CustomerId::of(&name));
-            }
-            let terms =
-                edit.fields.as_ref().map(|fields| patched((&edit.name, before), base, fields, &catalogue));
-            match terms.transpose() {
+            let next = match &edit.action {
+                EditAction::Remove => Ok(None),
+                EditAction::Cancel(id) => Ok(before.clone().map(|mut next| {
+                    next.scheduled.cancel(*id, &next.terms);
+                    next
+                })),
+                EditAction::Set(fields, _) if now.is_none() && has_dates(fields) => {
+                    return Err(CustomerError::Apply(refused(CustomerRefusal::NoTime)));
+                }
+                EditAction::Set(fields, intent) => {
+                    let kept = before.as_ref().filter(|_| *intent != Intent::Replace);
+                    let mut base = kept.map(|kept| kept.terms.clone()).unwrap_or_default();
+                    if *intent == Intent::Replace && fields.get("anchor").is_none() {
+                        // The sender of a replacement cannot know the anchor that a restart has set.
+                        base.anchor = pool.read().anchor_of_restart(CustomerId::of(&name));
+                    } else {
+                        is_blind = *intent == Intent::Replace && edit.expected == Expected::Any;
+                    }
+                    if *intent == Intent::Import && name != edit.name {
+                        planned.counts.redacted.push(name.clone());
+                    }
+                    let (before, catalogue, now) = (before.as_ref(), &catalogue, now.unwrap_or_default());
+                    let period_end = &|terms: &Terms, wall| pool.read().period_end((&name, terms), now, wall);
+                    let reader = Reader { name: &edit.name, before, catalogue, now, period_end };
+                    reader.read(base, fields, *intent).map(Some)
+                }
+            };
+            match next {
                 Err(fault) => faults.push((index, fault)),
                 Ok(_) if !names.insert(name.clone()) => {
                     let error = ValueError::new("is there twice", "give each customer once");
                     faults.push((index, FieldError { path: vec!["name".into()], error }));
                 }
-                Ok(terms) => {
-                    *match before {
-                        None => &mut counts.added,
-                        _ if before == terms.as_ref() => &mut counts.unchanged,
-                        Some(_) => &mut counts.changed,
-                    } += 1;
-                    // Even an unchanged one goes through the log, because this copy may lag.
-                    let is_blind = !edit.keeps_others && !lacks_anchor && edit.expected == Expected::Any;
-                    changes.push(CustomerChange { name, expected: (!is_blind).then_some(revision), terms });
-                }
+                Ok(next) => planned.add(name, (revision, is_blind), before, next),
             }
         }
         faults.truncate(FAULTS_MAX);
-        if faults.is_empty() { Ok((changes, counts)) } else { Err(CustomerError::Invalid(faults)) }
+        if faults.is_empty() { Ok(planned) } else { Err(CustomerError::Invalid(faults)) }
+    }
+
+    fn state(&self, customer: &Customer, terms: &Terms) -> CustomerState {
+        let noted = self.scheduled.of(CustomerId::of(&customer.name));
+        let unit = |name: &str| UnitState::of(self.policies.iter().find(|policy| *policy.name == *name)?);
+        let limits = terms.limits.iter().map(|(policy, amount)| (policy.to_string(), to_json(*amount)));
+        CustomerState {
+            name: customer.name.to_string(),
+            plan: terms.plan.as_deref().map(str::to_owned),
+            anchor: terms.anchor.map(time_text),
+            suspended: terms.is_suspended,
+            limits: limits.collect(),
+            revision: customer.revision,
+            scheduled: noted.map(|noted| scheduled::states(noted, terms, &unit)).unwrap_or_default(),
+            ..CustomerState::default()
+        }
+    }
+}
+
+/// The parts of an operation, and how many of its changes are of which kind.
+#[derive(Default)]
+struct Planned {
+    changes: Vec<CustomerChange>,
+    scheduled: BTreeMap<CustomerId, Scheduled>,
+    counts: CustomersChanged,
+}
+
+impl Planned {
+    /// A change that `is_blind` does not build on the customer as it was `before`, with this `revision`.
+    fn add(
+        &mut self,
+        name: String,
+        (revision, is_blind): (u64, bool),
+        before: Option<Outlook>,
+        next: Option<Outlook>,
+    ) {
+        *match before {
+            None => &mut self.counts.added,
+            _ if before == next => &mut self.counts.unchanged,
+            Some(_) => &mut self.counts.changed,
+        } += 1;
+        let (mut before, mut expected) = (before.unwrap_or_default(), (!is_blind).then_some(revision));
+        let (terms, scheduled) = next.map(|next| (next.terms, next.scheduled)).unzip();
+        let scheduled = scheduled.unwrap_or_default();
+        self.counts.cancelled += before.scheduled.lost_in(&scheduled).count() as u64;
+        if let Some(terms) = &terms {
+            // The pool does this much by itself.
+            before.scheduled.overrule(&terms.settings(&before.terms, &[]));
+            if before.scheduled != scheduled {
+                self.scheduled.insert(CustomerId::of(&name), scheduled);
+                expected = Some(revision);
+            }
+        }
+        // Even an unchanged one goes through the log, because this copy may lag.
+        self.changes.push(CustomerChange { name, expected, terms });
     }
 }
 
@@ -153,7 +228,7 @@ impl CustomerSource for MemberDaemon {
         Ok(CustomerState {
             in_force: shop.policies.iter().filter_map(in_force).collect(),
             history,
-            ..state(known, terms)
+            ..shop.state(known, terms)
         })
     }
 
@@ -175,7 +250,8 @@ impl CustomerSource for MemberDaemon {
             present.filter(|(.., terms)| wanted.as_ref().is_none_or(|plan| terms.plan == *plan));
         let page: Vec<_> = selected.by_ref().take(limit).collect();
         let next = selected.next().and(page.last()).map(|(id, ..)| format!("{:016x}", id.0));
-        let mut customers: Vec<_> = page.into_iter().map(|(_, known, terms)| state(known, terms)).collect();
+        let mut customers: Vec<_> =
+            page.into_iter().map(|(_, known, terms)| shop.state(known, terms)).collect();
         customers.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(CustomerPage { customers, next, units: shop.units() })
     }
@@ -208,6 +284,10 @@ impl CustomerSource for MemberDaemon {
         options: WriteOptions,
     ) -> BoxFuture<'_, Result<CustomersChanged, CustomerError>> {
         edit(self, edits, options).boxed()
+    }
+
+    fn remove(&self, request: RemovalRequest) -> BoxFuture<'_, Result<CustomersRemoved, ApplyError>> {
+        remove(self, request).boxed()
     }
 
     fn top_up(&self, request: TopUpRequest) -> BoxFuture<'_, Result<ToppedUp, ResetError>> {
@@ -286,13 +366,15 @@ async fn edit(
         reach(daemon, revision).await;
     }
     loop {
-        let anchor_of_restart = |id| daemon.raft().pool().read().anchor_of_restart(id);
-        let (changes, counts) = Shop::of(daemon).plan(&edits, anchor_of_restart)?;
-        if dry_run || changes.is_empty() {
+        let Planned { changes, scheduled, counts } = Shop::of(daemon).plan(daemon, &edits)?;
+        let set = Box::new(SetCustomers { changes, note: note(daemon, by.clone(), reason.clone()) });
+        let op =
+            if scheduled.is_empty() { Op::SetCustomers(set) } else { Op::ScheduleCustomers(set, scheduled) };
+        if dry_run || edits.is_empty() {
+            check_level(daemon, &op).map_err(CustomerError::Apply)?;
             return Ok(CustomersChanged { dry_run, ..counts });
         }
-        let set = SetCustomers { changes, note: note(daemon, by.clone(), reason.clone()) };
-        match commit(daemon, Op::SetCustomers(Box::new(set)), deadline).await.map_err(CustomerError::Apply)? {
+        match commit(daemon, op, deadline).await.map_err(CustomerError::Apply)? {
             Ok(_) => {
                 quorate_logging::info!(
                     counts.added,
@@ -301,13 +383,39 @@ async fn edit(
                     reason,
                     "customers were changed through the admin listener"
                 );
-                return Ok(counts);
+                return Ok(CustomersChanged { redacted: Vec::new(), ..counts });
             }
             Err(CustomerRefusal::Conflict) if Instant::now() + CATCH_UP_TIMEOUT < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await
             }
             Err(refusal) => return Err(CustomerError::Apply(refused(refusal))),
         }
+    }
+}
+
+async fn remove(daemon: &MemberDaemon, request: RemovalRequest) -> Result<CustomersRemoved, ApplyError> {
+    let (RemovalRequest { names, max_at_stake, options }, shop) = (request, Shop::of(daemon));
+    let mut names = names.iter().map(|name| shop.stored_name(name)).collect::<Result<BTreeSet<_>, _>>()?;
+    names.retain(|name| shop.find(name).is_some());
+    let (accounts, ids) =
+        (Accounts::of(daemon), Vec::from_iter(names.iter().map(|name| CustomerId::of(name))));
+    let money = tokio::task::spawn_blocking(move || money::of_removal(&accounts, &shop.policies, &ids)).await;
+    let money =
+        money.map_err(|_| ApplyError::Unavailable("the daemon is stopping; ask another region".into()))?;
+    if !options.dry_run && MoneyState::exceed(&money, max_at_stake) {
+        let stakes = Vec::from_iter(money.iter().map(|stake| &*stake.text)).join("; ");
+        return Err(ApplyError::Refused(format!(
+            "these customers were not removed, because money is at stake: {stakes}. Accept that with --yes or \
+             --max-at-stake, or with `max_at_stake` in the API"
+        )));
+    }
+    let removal = |name| CustomerEdit { name, action: EditAction::Remove, expected: Expected::Any };
+    match edit(daemon, names.into_iter().map(removal).collect(), options).await {
+        Ok(CustomersChanged { changed, cancelled, dry_run, .. }) => {
+            Ok(CustomersRemoved { removed: changed, cancelled, money, dry_run })
+        }
+        Err(CustomerError::Apply(error)) => Err(error),
+        Err(CustomerError::Invalid(_) | CustomerError::Changed(_)) => Err(refused(CustomerRefusal::Invalid)),
     }
 }
 
@@ -359,16 +467,4 @@ pub(super) fn unknown(name: &str) -> ApplyError {
 
 pub(super) fn time_text(time: Micros) -> String {
     rfc3339(u64::try_from(time.ceil_millis()).unwrap_or(0))
-}
-
-fn state(customer: &Customer, terms: &Terms) -> CustomerState {
-    CustomerState {
-        name: customer.name.to_string(),
-        plan: terms.plan.as_deref().map(str::to_owned),
-        anchor: terms.anchor.map(time_text),
-        suspended: terms.is_suspended,
-        limits: terms.limits.iter().map(|(policy, amount)| (policy.to_string(), to_json(*amount))).collect(),
-        revision: customer.revision,
-        ..CustomerState::default()
-    }
 }

@@ -4,12 +4,17 @@
 //! It reads all customers and rows of a policy, but only if the change gives that other buckets, other
 //! amounts, or no quota to follow.
 
+mod removal;
+
+pub(super) use removal::of_removal;
+
 use super::activity::only_bucket;
 use super::differences::{cost_warning, counts_alike, is_billed};
-use quorate_pool::Usage;
+use crate::node::member::MemberDaemon;
+use quorate_pool::{Usage, UsageRow};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, CustomerId, Plan, starting_credit};
+use quorate_quota::customers::{Book, Customer, CustomerId, Plan, starting_credit};
 use quorate_quota::limit::{Amount, Limit};
 use quorate_quota::policy::{KeyMatch, Policy, ValueMatch};
 use quorate_quota::redaction::Redaction;
@@ -313,20 +318,36 @@ fn lost_quota(
 }
 
 impl Accounts {
+    pub(super) fn of(daemon: &MemberDaemon) -> Self {
+        let (core, pool) = (daemon.core(), daemon.raft().pool());
+        let (now, pool) = (core.time().now().unwrap_or_else(quorate_clock::wall), pool.read());
+        let (book, usage) = (pool.customers().clone(), pool.usage().clone());
+        Self { book, usage, redaction: core.redaction().clone(), now }
+    }
+
     fn balances(&self, policy: &Policy) -> Balances {
         self.balances_in(&self.buckets(policy), policy)
     }
 
     fn buckets(&self, policy: &Policy) -> Buckets {
+        self.buckets_among(policy, self.book.after(None), self.usage.rows(None, None))
+    }
+
+    fn buckets_among<'a>(
+        &self,
+        policy: &Policy,
+        customers: impl Iterator<Item = (CustomerId, &'a Customer)>,
+        rows: impl Iterator<Item = UsageRow<'a>>,
+    ) -> Buckets {
         let running = |id: CustomerId| self.book.window_at(policy, id.mark(BucketId::default()), self.now);
         let (mut buckets, mut are_exact) = (BTreeMap::new(), policy.keeps_usage.is_some());
-        for (id, customer) in self.book.after(None) {
+        for (id, customer) in customers {
             let name = only_bucket(&self.redaction, policy, (&customer.name, id));
             let bucket = name.zip(running(id)).and_then(|(name, at)| policy.window_bucket(name, at.start));
             are_exact &= bucket.is_some();
             buckets.extend(bucket.map(|bucket| (bucket, 0)));
         }
-        for row in self.usage.rows(None, None).filter(|row| row.period.policy == policy.name) {
+        for row in rows.filter(|row| row.period.policy == policy.name) {
             // The policy may have had other keys or windows.
             let keys = row.values.entries().map(|(key, _)| key);
             if keys.eq(policy.matches.iter().map(|rule| &*rule.key))

@@ -193,13 +193,7 @@ async fn for_customers(
     before: Vec<Arc<Policy>>,
     next: Vec<Arc<Policy>>,
 ) -> Result<(Vec<MoneyState>, Vec<String>), ApplyError> {
-    let (book, usage) = {
-        let pool = daemon.raft().pool();
-        let pool = pool.read();
-        (pool.customers().clone(), pool.usage().clone())
-    };
-    let now = daemon.core().time().now().unwrap_or_else(clock::wall);
-    let accounts = Accounts { book, usage, redaction: daemon.core().redaction().clone(), now };
+    let accounts = Accounts::of(daemon);
     let effects = move || {
         Ok((money::at_stake(&accounts, &before, &next), own_limits::warnings(&accounts.book, &before, &next)))
     };

@@ -39,6 +39,8 @@ pub fn customer_changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
             CustomerEventKind::Expired { .. } => format!("and {} more had credit expire", count - 1),
             _ if *count > 1 => format!("and {} more were changed", count - 1),
             CustomerEventKind::Set(_) => "was changed".into(),
+            CustomerEventKind::Scheduled(_) => "had a change scheduled".into(),
+            CustomerEventKind::Cancelled(_) => "had a scheduled change cancelled".into(),
             CustomerEventKind::Removed => "was removed".into(),
             CustomerEventKind::TopUp { policy, .. }
             | CustomerEventKind::DatedTopUp { policy, amount: 1.., .. } => {

@@ -72,6 +72,21 @@ test("balances show the quota and the credit", async () => {
   await becomes(async () => (await balance(customer, "credit"))?.remaining, 300);
 });
 
+test("a change with a date is listed until it is cancelled", async () => {
+  const name = crypto.randomUUID();
+  await office.setCustomer(name, { plan: "pro", until: new Date("2099-03-17"), reason: "trial" });
+  await office.setCustomer(name, { limits: { teams: 7 }, at: "period-end" });
+  const [trial, later] = (await office.customer(name))?.scheduled ?? [];
+  assert.deepEqual([trial.at, trial.until, trial.reason], [null, "2099-03-17T00:00:00Z", "trial"]);
+  assert.deepEqual([later.at, later.period_end, later.set], [end, true, { limits: { teams: { quota: 7 } } }]);
+  assert.equal(await office.cancelChange(name, later.id, { reason: "stays" }), true);
+  assert.equal(await office.cancelChange(name, later.id), false);
+  const now = await office.customer(name);
+  assert.deepEqual([now?.plan, now?.limits, now?.scheduled, now?.history[0].reason], ["pro", {}, [trial], "stays"]);
+  await assert.rejects(office.setCustomer(name, { plan: null, at: "2020-01-01" }), /at: has passed/);
+  await assert.rejects(office.setCustomer(name, { plan: null, until: new Date("soon") }), /until is an invalid date/);
+});
+
 test("balances and rows show what open estimates hold", async () => {
   const customer = crypto.randomUUID();
   const amounts = async (): Promise<unknown[]> => {

@@ -122,6 +122,16 @@ async fn the_back_office_registers_a_customer_tops_it_up_and_sees_its_usage() {
     browser.resize(1280, 800).await;
     fill("Top up strict", &[("amount", "-200"), ("id", "chargeback-7")]).await;
     browser.shows(".balance", "1,179", SOON).await;
+    fill("Resume", &[("until", "2099-01-01")]).await;
+    browser.shows("td", "active until 2099-01-01T00:00:00Z, then suspended", SOON).await;
+    fill("Edit", &[("limit strict", "0"), ("at", "period-end")]).await;
+    browser.shows("main button", "Cancel change 2", SOON).await;
+    browser.picture("customer-scheduled").await;
+    fill("Edit", &[("limit split", "70")]).await;
+    browser.shows("td", "split: 70", SOON).await;
+    fill("Cancel change 2", &[("reason", "stays")]).await;
+    browser.shows("td", "cancelled: strict: ", SOON).await;
+    browser.shows("main button", "Cancel change 1", SOON).await;
     fill("Restart", &[("id", "sub-81")]).await;
     browser.shows("td", "restarted, with the id sub-81", SOON).await;
     fill("Restart", &[("id", "sub-81")]).await;

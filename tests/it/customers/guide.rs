@@ -30,7 +30,7 @@ async fn the_commands_of_the_guide_lead_to_its_invoice() {
         let lines = shown.lines().filter(|line| !line.starts_with("requests"));
         let mut words: Vec<_> = lines
             .flat_map(str::split_whitespace)
-            .filter(|word| !word.ends_with('Z'))
+            .filter(|word| !word.trim_end_matches(',').ends_with('Z'))
             .map(Into::into)
             .collect();
         words.sort();

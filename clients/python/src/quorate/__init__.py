@@ -5,7 +5,7 @@ from .metering import AsyncMeteredCall, MeteredCall
 from .office import AsyncBackOffice, AsyncUsageRows, BackOffice, UsageRows
 from .office_protocol import UnavailableError
 from .protocol import Decision, Permit, QuorateError
-from .records import Balance, Change, Customer, Expiring, Gap, Statement, TopUp, UsageRow
+from .records import Balance, Change, Customer, Expiring, Gap, ScheduledChange, Statement, TopUp, UsageRow
 from .sync import Client
 
 __all__ = [
@@ -24,6 +24,7 @@ __all__ = [
     "MeteredCall",
     "Permit",
     "QuorateError",
+    "ScheduledChange",
     "Statement",
     "TopUp",
     "UnavailableError",

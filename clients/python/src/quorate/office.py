@@ -124,6 +124,8 @@ class BackOffice:
         anchor: Time | None | EllipsisType = ...,
         suspended: bool | EllipsisType = ...,
         limits: Mapping[str, OwnLimit] | None | EllipsisType = ...,
+        at: Time | None = None,
+        until: Time | None = None,
         reason: str = "",
     ) -> None:
         """Changes a customer, and registers it if it is new. What you leave out stays, and `None` removes.
@@ -131,8 +133,20 @@ class BackOffice:
         That is so for each of `limits` too, which are the customer's own, by policy: `{"tokens-month": 70_000_000}`.
         The plan `"free"` means none, unless a policy has such a plan. `reason` is for the audit trail.
         Of two changes of one field at the same time, either may stay.
+
+        `at` makes the change later, and `until` takes it back then. Each is a time, a date in the policies' time zone,
+        or `"period-end"`. A time that has passed is refused with 400. Without them, each field that you give cancels
+        what was scheduled for it, even if its value stays.
         """
-        self._ask(office_protocol.set_customer(name, plan, anchor, suspended, limits, reason))
+        dates = {"at": at, "until": until}
+        self._ask(office_protocol.set_customer(name, plan, anchor, suspended, limits, dates, reason))
+
+    def cancel_change(self, name: Name, id: int, *, reason: str = "") -> bool:
+        """Cancels one of `Customer.scheduled`. One that has begun is then not taken back, and so stays for good.
+
+        `False` means that it was made or cancelled before, maybe by the client's own first attempt.
+        """
+        return self._ask(office_protocol.cancel_change(name, id, reason))
 
     def top_up(
         self,
@@ -228,10 +242,17 @@ class AsyncBackOffice:
         anchor: Time | None | EllipsisType = ...,
         suspended: bool | EllipsisType = ...,
         limits: Mapping[str, OwnLimit] | None | EllipsisType = ...,
+        at: Time | None = None,
+        until: Time | None = None,
         reason: str = "",
     ) -> None:
         """Changes a customer, and registers it if it is new. What you leave out stays, and `None` removes."""
-        await self._ask(office_protocol.set_customer(name, plan, anchor, suspended, limits, reason))
+        dates = {"at": at, "until": until}
+        await self._ask(office_protocol.set_customer(name, plan, anchor, suspended, limits, dates, reason))
+
+    async def cancel_change(self, name: Name, id: int, *, reason: str = "") -> bool:
+        """Cancels one of `Customer.scheduled`. One that has begun is then not taken back, and so stays for good."""
+        return await self._ask(office_protocol.cancel_change(name, id, reason))
 
     async def top_up(
         self,

@@ -13,7 +13,7 @@ from urllib.parse import quote, urlencode
 
 from . import protocol
 from .protocol import Json, QuorateError, Reply
-from .records import Balance, Change, Customer, Expiring, Gap, Statement, TopUp, UsageRow
+from .records import Balance, Change, Customer, Expiring, Gap, ScheduledChange, Statement, TopUp, UsageRow
 from .regions import Attempt, Region
 
 T = TypeVar("T")
@@ -161,7 +161,8 @@ def balances(customer: Name) -> Request[list[Balance]]:
 def customer(name: Name) -> Request[Customer | None]:
     def read(body: Json) -> Customer:
         history = [_record(Change, change) for change in body.get("history", ())]
-        return _record(Customer, body, history=history, in_force=body.get("in_force", {}))
+        scheduled = [_record(ScheduledChange, change) for change in body.get("scheduled", ())]
+        return _record(Customer, body, history=history, scheduled=scheduled, in_force=body.get("in_force", {}))
 
     return Request("customer", _target(f"/v1/customers/{_segment('name', name)}", {}), read, unregistered=lambda: None)
 
@@ -178,6 +179,7 @@ def set_customer(
     anchor: Time | None | EllipsisType,
     suspended: bool | EllipsisType,
     limits: Mapping[str, OwnLimit] | None | EllipsisType,
+    dates: Mapping[str, Time | None],
     reason: str,
 ) -> Request[bool]:
     """A batch of one is the only request that both registers a customer and keeps its other fields."""
@@ -185,9 +187,17 @@ def set_customer(
     if anchor is not ... and anchor is not None:
         change["anchor"] = _time("anchor", anchor)
     change["limits"] = _plain(limits)
+    change |= {key: _time(key, value) for key, value in dates.items() if value is not None}
     content = protocol.encode({"customers": [{key: value for key, value in change.items() if value is not ...}]})
     target = _target("/v1/customers", {"reason": reason or None})
     return Request("set_customer", target, lambda body: bool(body["added"]), content)
+
+
+def cancel_change(name: Name, id: int, reason: str) -> Request[bool]:
+    if not isinstance(id, int) or isinstance(id, bool):
+        raise ValueError(f"id is {id!r}; give the id of one of the customer's scheduled changes")
+    target = _target(f"/v1/customers/{_segment('name', name)}/scheduled/{id}/cancel", {})
+    return Request("cancel_change", target, lambda body: body["cancelled"] > 0, protocol.encode({"reason": reason}))
 
 
 def top_up(

@@ -58,6 +58,26 @@ class Change:
 
 
 @dataclass(frozen=True, kw_only=True)
+class ScheduledChange:
+    """A change of a customer that has yet to begin, or to be taken back."""
+
+    #: Names it in `cancel_change`.
+    id: int
+    #: When it begins. `None` if it has begun.
+    at: datetime | None
+    #: When it is taken back. `None` if it stays.
+    until: datetime | None
+    #: The first of these times is the end of the running period, so a restart brings it forward.
+    period_end: bool
+    #: The fields that it sets: `{"plan": "pro"}`.
+    set: Mapping[str, object]
+    #: What it does, for people to read.
+    change: str
+    by: str
+    reason: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class Customer:
     """A registered customer."""
 
@@ -74,6 +94,8 @@ class Customer:
     revision: int
     #: Its latest changes and top-ups, newest first.
     history: tuple[Change, ...] = ()
+    #: What is to come, in the order in which it was scheduled.
+    scheduled: tuple[ScheduledChange, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

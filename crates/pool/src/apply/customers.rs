@@ -4,8 +4,8 @@ use crate::Pool;
 use crate::credit_statements::Payment;
 use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, Direction, OVERRIDES_MAX};
 use crate::entry::{
-    Applied, CustomerChange, CustomerRefusal, KEEPS_ROOM, PolicyOutcome, Resize, SAFE_DEFAULTS, SetCustomers,
-    TopUp, UsageReport,
+    Applied, ChangeNote, CustomerChange, CustomerRefusal, KEEPS_ROOM, PolicyOutcome, Resize, SAFE_DEFAULTS,
+    SetCustomers, TopUp, UsageReport,
 };
 use crate::gaps::{End, GapCause};
 use crate::histories::HistoryChange;
@@ -13,39 +13,91 @@ use crate::resets::RESET_TEXT_MAX;
 use crate::usage::{NO_LIMIT, Owner, Room};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Adjustment, Book, Catalogue, Customer, CustomerId, is_unpaid, limit_of};
+use quorate_quota::customers::{
+    Adjustment, Book, Catalogue, Customer, CustomerId, Scheduled, Terms, is_unpaid, limit_of,
+};
 use quorate_quota::limit::{Limit, Period};
 use quorate_quota::policy::Policy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// A change of a customer that has been checked.
+pub(super) struct Edit {
+    pub change: CustomerChange,
+    pub note: Arc<ChangeNote>,
+    /// When it was to be made, if it was scheduled.
+    pub due: Option<Micros>,
+    /// If the customer's scheduled changes have changed with it, the entries for its history.
+    pub rescheduled: Option<Vec<CustomerEventKind>>,
+}
+
 impl Pool {
-    /// Returns the customers' revision.
-    pub(super) fn set_customers(&mut self, set: &SetCustomers) -> Result<u64, CustomerRefusal> {
+    /// Returns the customers' revision. `scheduled` replaces what is to come for some of them.
+    pub(super) fn set_customers(
+        &mut self,
+        set: &SetCustomers,
+        scheduled: &BTreeMap<CustomerId, Scheduled>,
+        applied: &mut Applied,
+    ) -> Result<u64, CustomerRefusal> {
         let (policies, now) = (self.sold_policies(), self.cluster.caught_up_time());
-        self.check_changes(&set.changes, &policies, now)?;
-        let reductions = self.customer_reductions();
-        let has_changed =
-            |change: &&CustomerChange| self.change_customer(change, &policies, now.unwrap_or_default());
-        let made = Vec::from_iter(set.changes.iter().filter(has_changed));
-        if self.customer_reductions() != reductions {
-            let changed = BTreeSet::from_iter(set.changes.iter().map(|change| CustomerId::of(&change.name)));
-            self.open_overdrawn_windows(|name| changed.contains(&CustomerId::in_bucket(name)));
-        }
-        if let Some(first) = made.first() {
-            let kind = |of: &CustomerChange| {
-                of.terms.clone().map_or(CustomerEventKind::Removed, CustomerEventKind::Set)
-            };
-            let entries = made.iter().map(|of| (CustomerId::of(&of.name), HistoryChange::Made(kind(of))));
-            self.add_to_histories(entries, &set.note);
-            let count = made.len().try_into().unwrap_or(u64::MAX);
-            self.limits.customers.record(&first.name, count, kind(first), &set.note);
-        }
+        let catalogue = Catalogue::of(policies.iter().map(|policy| &**policy));
+        self.check_changes(&set.changes, (&policies, &catalogue), now)?;
+        self.check_scheduled(&set.changes, scheduled, &catalogue)?;
+        let note = Arc::new(crate::trail::bounded(&set.note));
+        let edit = |change: &CustomerChange| {
+            let given = scheduled.get(&CustomerId::of(&change.name));
+            let events = self.reschedule(change, given, &note);
+            let rescheduled = (given.is_some() || !events.is_empty()).then_some(events);
+            Edit { change: change.clone(), note: Arc::clone(&note), due: None, rescheduled }
+        };
+        let edits = Vec::from_iter(set.changes.iter().map(edit));
+        self.make_edits(&edits, now.unwrap_or_default(), applied);
         Ok(self.customers().revision())
     }
 
+    /// Each of the `edits` has another customer. `now` is the cluster time.
+    pub(super) fn make_edits(&mut self, edits: &[Edit], now: Micros, applied: &mut Applied) {
+        let (policies, reductions) = (self.sold_policies(), self.customer_reductions());
+        for together in edits.chunk_by(|a, b| a.note == b.note) {
+            let made = together.iter().map(|edit| (edit, self.make_edit(edit, &policies, now)));
+            let made = Vec::from_iter(made.filter(|(_, events)| !events.is_empty()));
+            let Some((first, [event, ..])) = made.first().map(|(edit, events)| (edit, &events[..])) else {
+                continue;
+            };
+            let entries = made.iter().flat_map(|(edit, events)| {
+                let id = CustomerId::of(&edit.change.name);
+                events.iter().map(move |event| (id, HistoryChange::Made(event.clone())))
+            });
+            self.add_to_histories(entries, &first.note);
+            let count = made.len().try_into().unwrap_or(u64::MAX);
+            self.limits.customers.record(&first.change.name, count, event.clone(), &first.note);
+        }
+        let changes = || edits.iter().map(|edit| &edit.change);
+        if self.customer_reductions() != reductions {
+            let changed = BTreeSet::from_iter(changes().map(|change| CustomerId::of(&change.name)));
+            self.open_overdrawn_windows(|name| changed.contains(&CustomerId::in_bucket(name)));
+        }
+        self.pool_for_slow_limits(changes(), applied);
+        applied.acknowledged |= !edits.is_empty();
+    }
+
+    /// Returns the entries for the customer's history.
+    fn make_edit(&mut self, edit: &Edit, policies: &[Arc<Policy>], now: Micros) -> Vec<CustomerEventKind> {
+        let Edit { change, due, rescheduled, .. } = edit;
+        let is_changed = self.change_customer(change, policies, now, *due);
+        if !is_changed
+            && rescheduled.is_some()
+            && let Some(same) = self.customers().get(CustomerId::of(&change.name)).cloned()
+        {
+            // A new revision makes a proposal fail that builds on the former scheduled changes.
+            self.limits.customers.put(same);
+        }
+        let kind = || change.terms.clone().map_or(CustomerEventKind::Removed, CustomerEventKind::Set);
+        is_changed.then(kind).into_iter().chain(rescheduled.iter().flatten().cloned()).collect()
+    }
+
     /// The policies with a `customer_key`.
-    pub(super) fn sold_policies(&self) -> Vec<Arc<Policy>> {
+    pub(crate) fn sold_policies(&self) -> Vec<Arc<Policy>> {
         let sold = self.limits.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
         sold.map(|(_, policy, _)| Arc::clone(policy)).collect()
     }
@@ -53,11 +105,10 @@ impl Pool {
     fn check_changes(
         &self,
         changes: &[CustomerChange],
-        policies: &[Arc<Policy>],
+        (policies, catalogue): (&[Arc<Policy>], &Catalogue),
         now: Option<Micros>,
     ) -> Result<(), CustomerRefusal> {
-        let (book, catalogue) =
-            (self.limits.customers.book(), Catalogue::of(policies.iter().map(|policy| &**policy)));
+        let book = self.limits.customers.book();
         let (mut named, mut size) = (BTreeSet::new(), book.size());
         let has_windows = policies.iter().any(|policy| policy.window_period().is_some());
         for CustomerChange { name, expected, terms } in changes {
@@ -82,13 +133,14 @@ impl Pool {
         if size > CUSTOMERS_MAX { Err(CustomerRefusal::TooManyCustomers) } else { Ok(()) }
     }
 
-    /// Returns whether anything changed.
-    fn change_customer(&mut self, change: &CustomerChange, policies: &[Arc<Policy>], now: Micros) -> bool {
-        let (id, unknown) = (CustomerId::of(&change.name), Customer::unknown(&change.name));
-        let before = self.customers().get(id).unwrap_or(&unknown);
-        if before.terms == change.terms {
-            return false;
-        }
+    /// The customer as it would be with these `terms` from cluster time `now`.
+    pub(crate) fn customer_with(
+        &self,
+        (name, terms): (&str, Option<Terms>),
+        policies: &[Arc<Policy>],
+        now: Micros,
+    ) -> Customer {
+        let (id, unknown) = (CustomerId::of(name), Customer::unknown(name));
         // Only counted usage can show that a new customer has no running window to keep.
         let is_running = |policy: &&Policy| {
             let mut rows = self.usage.rows(Some(id), None);
@@ -97,7 +149,23 @@ impl Pool {
                 || rows.any(|row| row.period.policy == policy.name && now < row.period.window.end)
         };
         let running = policies.iter().map(|policy| &**policy).filter(is_running);
-        let next = before.changed(change.terms.clone(), running, now);
+        self.customers().get(id).unwrap_or(&unknown).changed(terms, running, now)
+    }
+
+    /// Returns whether anything changed. Rows of usage go by the time when it was `due`, if there is one.
+    fn change_customer(
+        &mut self,
+        change: &CustomerChange,
+        policies: &[Arc<Policy>],
+        now: Micros,
+        due: Option<Micros>,
+    ) -> bool {
+        let id = CustomerId::of(&change.name);
+        if self.customers().get(id).and_then(|known| known.terms.as_ref()) == change.terms.as_ref() {
+            return false;
+        }
+        let next = self.customer_with((&change.name, change.terms.clone()), policies, now);
+        let due = due.map(|due| due.max(self.former_terms.last_change(id)));
         let falls = |policy: &Arc<Policy>| {
             let (new, old) = (limit_of(next.terms.as_ref(), policy), self.customers().base_limit(policy, id));
             is_unpaid(next.terms.as_ref(), policy)
@@ -116,11 +184,11 @@ impl Pool {
             self.note_restart_anchor(id, of_restart);
         }
         self.keep_own_credits(&next, policies);
-        self.keep_former_terms(id, next.terms.as_ref(), policies);
+        self.keep_former_terms(id, next.terms.as_ref(), policies, due);
         self.update_statements_of(id, policies);
         self.limits.customers.put(next);
         self.update_statements_of(id, policies);
-        self.renew_usage_limits(id, policies, now);
+        self.renew_usage_limits(id, policies, due.unwrap_or(now));
         true
     }
 

@@ -61,6 +61,7 @@ impl Pool {
         self.expiries.erase(customer);
         self.limits.customers.erase(customer);
         self.histories.erase(customer);
+        self.scheduled.erase(customer);
         self.former_terms.erase(customer);
         self.gaps.forget_customer(customer);
         let resets = self.trail.erase_resets(|reset| names.in_text(reset.bucket, &reset.values));

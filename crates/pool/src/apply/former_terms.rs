@@ -11,8 +11,14 @@ use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
 impl Pool {
-    /// Call this before the customer gets the `next` terms.
-    pub(super) fn keep_former_terms(&mut self, id: CustomerId, next: Option<&Terms>, sold: &[Arc<Policy>]) {
+    /// Call this before the customer gets the `next` terms, now or from the time when they were `due`.
+    pub(super) fn keep_former_terms(
+        &mut self,
+        id: CustomerId,
+        next: Option<&Terms>,
+        sold: &[Arc<Policy>],
+        due: Option<Micros>,
+    ) {
         let terms = self.customers().get(id).and_then(|known| known.terms.as_ref());
         let amounts = |terms: Option<&Terms>| {
             terms.map(|terms| (terms.plan.clone(), terms.limits.clone())).unwrap_or_default()
@@ -21,7 +27,7 @@ impl Pool {
         if !self.former_terms.has_begun() || !is_counted || amounts(terms) == amounts(next) {
             return;
         }
-        let until = self.cluster.caught_up_time().or(self.cluster.now()).unwrap_or_default();
+        let until = due.or(self.cluster.caught_up_time()).or(self.cluster.now()).unwrap_or_default();
         let former = Former { terms: terms.cloned(), until, used: self.used_on_calendar(id, sold, until) };
         for row in self.usage.rows(Some(id), None) {
             if (row.is_final || row.period.window.end <= until) && self.former_terms.follows_customer(&row) {

@@ -58,6 +58,7 @@ impl Pool {
         self.set_expiries_back(now);
         self.gaps.set_back(now);
         self.former_terms.set_back(now, &self.usage);
+        self.set_scheduled_back(now, &op.note, applied);
         self.set_backs.add(wrong, self.cluster.holders().map(|member| member.id));
         let what = format!("cluster time was set back {} s", op.by.ceil_seconds());
         let number = self.ledgers.resets.next_number();

@@ -46,6 +46,7 @@ impl Pool {
         }
         self.note_restart_anchor(id, Some(at));
         self.record_change(&restart.customer, event, &restart.note);
+        self.reschedule_after_restart(&restart.customer, at, &restart.note);
         Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
     }
 

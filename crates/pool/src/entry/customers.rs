@@ -124,6 +124,12 @@ pub enum CustomerRefusal {
         crate::ERASURES_MAX
     )]
     TooManyErasures,
+    #[error(
+        "a customer has up to {} scheduled changes, and a cluster {}; cancel some with `quorate customers cancel`",
+        quorate_quota::customers::SCHEDULED_MAX,
+        crate::ALL_SCHEDULED_MAX
+    )]
+    TooManyScheduled,
 }
 
 /// Counts are totals of one dataset, so a repeated report changes nothing.

@@ -12,7 +12,7 @@
 //! | 12 | customers' former terms |
 //! | 13 | gaps that name their policies; jumps and set-backs of cluster time |
 //! | 14 | what balances buckets' books, advances of credit, and pauses |
-//! | 15 | open estimates, statements of credit, erasures, customers' histories; this is [`Pool`] itself |
+//! | 15 | open estimates, statements, erasures, histories, scheduled changes; this is [`Pool`] itself |
 //!
 //! Postcard writes fields in order and without framing, so nested structs and tuples encode like their
 //! flattened fields.

@@ -6,11 +6,12 @@ use crate::entry::RegionId;
 use crate::former_terms::FormerTerms;
 use crate::gaps::UsageGaps;
 use crate::policies::slot::PolicySlot;
+use crate::scheduled::AllScheduled;
 use crate::usage::Usage;
 use quorate_quota::amount::Micros;
 use quorate_quota::amount::{Scale, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, Catalogue};
+use quorate_quota::customers::{Book, Catalogue, Terms};
 use quorate_quota::policy::{Division, Policy, Share};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -27,12 +28,30 @@ pub enum NeededByCustomers {
         "the time zone of `{0}` would move the windows of customers with an anchor; keep it, or add a policy with another name"
     )]
     Zone(Arc<str>),
+    #[error(
+        "no policy would have the plan `{plan}`, which a scheduled change will give {customer:?}; keep it, or cancel that change first"
+    )]
+    ScheduledPlan { plan: Arc<str>, customer: Box<str> },
 }
 
 impl Pool {
     #[must_use]
     pub fn customers(&self) -> &Book {
         self.limits.customers.book()
+    }
+
+    #[must_use]
+    pub fn scheduled(&self) -> &AllScheduled {
+        &self.scheduled
+    }
+
+    /// The [end of the period](quorate_quota::customers::Customer::period_end) that contains `wall`, if the
+    /// customer got these `terms` at cluster time `now`.
+    #[must_use]
+    pub fn period_end(&self, (name, terms): (&str, &Terms), now: Micros, wall: Micros) -> Option<Micros> {
+        let policies = self.sold_policies();
+        let customer = self.customer_with((name, Some(terms.clone())), &policies, now);
+        customer.period_end(policies.iter().map(|policy| &**policy), wall)
     }
 
     /// The last changes of customers, newest first.
@@ -76,6 +95,12 @@ impl Pool {
         let gone = self.limits.customers.subscribers().iter().find(|(plan, _)| !offered.contains(*plan));
         if let Some((plan, customers)) = gone {
             return Some(NeededByCustomers::Plan { plan: Arc::clone(plan), customers: *customers });
+        }
+        for (id, scheduled) in self.scheduled.all() {
+            if let Some(plan) = scheduled.plans().find(|plan| !offered.contains(*plan)) {
+                let customer = self.customers().get(id).map(|known| known.name.clone()).unwrap_or_default();
+                return Some(NeededByCustomers::ScheduledPlan { plan: Arc::clone(plan), customer });
+            }
         }
         let is_anchored = |policy: &&Policy| {
             self.limits.customers.has_anchors()

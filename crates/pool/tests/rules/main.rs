@@ -29,6 +29,7 @@ mod restarts;
 mod restore;
 mod room;
 mod rules;
+mod scheduled;
 mod schedules;
 mod set_backs;
 mod sharing;

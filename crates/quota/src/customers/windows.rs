@@ -3,7 +3,7 @@
 use super::{Customer, Terms};
 use crate::amount::Micros;
 use crate::calendar::Window;
-use crate::limit::Period;
+use crate::limit::{Period, Unit};
 use crate::policy::Policy;
 use crate::zone::NOTICE;
 use quorate_bugs::{Bug, planted};
@@ -117,6 +117,19 @@ impl Customer {
             (Some(anchor), None) => Some(period.window_from(anchor, wall)),
             (None, _) => policy.window_at(wall),
         }
+    }
+
+    /// The end of its billing period that contains `wall`. That is its month if one of the `policies` counts
+    /// months, and otherwise the longest of their windows, those of the calendar first.
+    #[must_use]
+    pub fn period_end<'a>(&self, policies: impl Iterator<Item = &'a Policy>, wall: Micros) -> Option<Micros> {
+        let periods = policies.filter_map(|policy| Some((policy, policy.window_period()?)));
+        let (policy, _) =
+            periods.filter(|(_, period)| *period != Period::Never).max_by_key(|(of, period)| {
+                let is_month = *period == Period::Calendar(Unit::Month);
+                (is_month, period.follows_anchors(), period.shortest(), of.meter.is_none())
+            })?;
+        Some(self.window_at(policy, wall)?.end)
     }
 
     fn cut_over_to(&self, next: &Self, policy: &Policy, at: Micros) -> Option<Bridge> {

@@ -124,6 +124,7 @@ fn proposals_match_their_samples() {
     samples.check("propose-gap-reports", &propose(quorate_fixtures::gaps::ops()));
     samples.check("propose-books", &propose(quorate_fixtures::books::ops()));
     samples.check("propose-estimates", &propose(quorate_fixtures::estimates::ops()));
+    samples.check("propose-scheduled", &propose(quorate_fixtures::scheduled::ops()));
     samples.check("propose-sharing", &propose(quorate_fixtures::sharing::ops()));
     samples.check("propose-wording", &propose(quorate_fixtures::sharing::worded_ops()));
     samples.check("propose-gateways", &propose(gateways()));

@@ -3,14 +3,18 @@
 use super::access::Access;
 use super::audit::{self, AuditQuery};
 use super::erasure::{self, EraseRequest};
-use super::handler::{bad_request, checked_reason, expected_version, flag, read, refusal, requester};
+use super::handler::{
+    bad_request, checked_reason, expected_version, flag, max_at_stake, read, refusal, requester,
+};
+use super::removals::{self, RemovalRequest};
 use super::search::{self, CustomerSearch, SearchWalk};
 use super::source::{ApplyError, ResetError};
 use super::subscriptions;
 use super::usage::{self, UsageQuery, UsageScan};
 use crate::problem::{BodyError, Problem, child};
 use crate::state::{
-    AuditPage, CustomerActivity, CustomerErased, CustomerPage, CustomerState, CustomersChanged, ToppedUp,
+    AuditPage, CustomerActivity, CustomerErased, CustomerPage, CustomerState, CustomersChanged,
+    CustomersRemoved, ToppedUp,
 };
 use axum::extract::{ConnectInfo, Path, Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
@@ -19,7 +23,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_config::customers::{FieldError, Fields, time};
+use quorate_config::customers::{FieldError, Fields, Intent, time};
 use quorate_config::error::{did_you_mean, excerpt};
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::NAME_BYTES_MAX;
@@ -32,6 +36,8 @@ use tokio::sync::Semaphore;
 
 /// The most customers in one request.
 pub const BATCH_MAX: usize = 2_000;
+/// Marks the customers of a request as [rows of a file](Intent::Import).
+pub const IMPORT_HEADER: &str = "quorate-import";
 pub(super) const PAGE_DEFAULT: usize = 1_000;
 pub(super) const PAGE_MAX: usize = 10_000;
 /// How many walks over a whole table may run at once. Each takes a core.
@@ -63,6 +69,9 @@ pub trait CustomerSource: Send + Sync + 'static {
         edits: Vec<CustomerEdit>,
         options: WriteOptions,
     ) -> BoxFuture<'_, Result<CustomersChanged, CustomerError>>;
+
+    /// Removes those of the names that are registered, all or none.
+    fn remove(&self, request: RemovalRequest) -> BoxFuture<'_, Result<CustomersRemoved, ApplyError>>;
 
     fn top_up(&self, request: TopUpRequest) -> BoxFuture<'_, Result<ToppedUp, ResetError>>;
 
@@ -134,11 +143,17 @@ impl TimeRange {
 #[derive(Clone, Debug)]
 pub struct CustomerEdit {
     pub name: String,
-    /// The fields to set. `None` removes the customer.
-    pub fields: Option<Value>,
-    /// The other fields stay as they are.
-    pub keeps_others: bool,
+    pub action: EditAction,
     pub expected: Expected,
+}
+
+#[derive(Clone, Debug)]
+pub enum EditAction {
+    /// Sets these fields.
+    Set(Value, Intent),
+    /// Cancels the scheduled change with this id, if it is still there.
+    Cancel(u64),
+    Remove,
 }
 
 /// The state in which a customer must be for a change.
@@ -209,9 +224,11 @@ pub fn routes(source: Arc<dyn CustomerSource>, access: Access) -> Router {
     Router::new()
         .route("/v1/customers", get(list).post(change_many))
         .route("/v1/customer-search", get(search::find))
+        .route("/v1/customer-removals", post(removals::remove))
         .route("/v1/customers/{name}", get(show).put(change).patch(change).delete(change))
         .route("/v1/customers/{name}/activity", get(activity))
         .route("/v1/customers/{name}/restart", post(subscriptions::restart))
+        .route("/v1/customers/{name}/scheduled/{id}/cancel", post(cancel))
         .route("/v1/customers/{name}/erase", post(erasure::erase))
         .route("/v1/buckets/{policy}/add", post(subscriptions::top_up))
         .route("/v1/customers/{name}/statement", get(super::statements::of_customer))
@@ -247,6 +264,20 @@ impl BackOffice {
             parameter(query, "reason").filter(|reason| !reason.trim().is_empty()).map(checked_reason);
         let (by, reason) = (requester(&self.access, peer, headers), reason.transpose()?.unwrap_or_default());
         Ok(WriteOptions { by, reason, dry_run: flag(&flags, "dry_run")? })
+    }
+
+    /// Like [`Self::write_options`], with the parameter `max_at_stake`.
+    pub(super) fn options_with_stake(
+        &self,
+        peer: SocketAddr,
+        mut query: Vec<(String, String)>,
+        headers: &HeaderMap,
+    ) -> Result<(WriteOptions, u64), Problem> {
+        self.access.check_back_office(peer.ip(), headers)?;
+        only(&query, &["dry_run", "max_at_stake", "reason"])?;
+        let most = max_at_stake(parameter(&query, "max_at_stake"))?;
+        query.retain(|(key, _)| key != "max_at_stake");
+        Ok((self.write_options(peer, &query, headers)?, most))
     }
 }
 
@@ -326,14 +357,18 @@ async fn change(
     body: Bytes,
 ) -> Result<Response, Problem> {
     let options = office.write_options(peer, &query, &headers)?;
-    let fields = (method != Method::DELETE).then(|| read(&body, r#"{"plan": "pro"}"#)).transpose()?;
+    let intent = if method == Method::PATCH { Intent::Patch } else { Intent::Replace };
+    let action = match method {
+        Method::DELETE => EditAction::Remove,
+        _ => EditAction::Set(read(&body, r#"{"plan": "pro"}"#)?, intent),
+    };
     let expected = match expected_version(&headers, "/v1/customers/NAME")? {
         Some(revision) => Expected::Revision(revision),
         None if headers.get(header::IF_NONE_MATCH).is_some_and(|tag| tag == "*") => Expected::Revision(0),
         None if method != Method::PUT || headers.contains_key(header::IF_MATCH) => Expected::Present,
         None => Expected::Any,
     };
-    let edit = CustomerEdit { name: name.clone(), fields, keeps_others: method == Method::PATCH, expected };
+    let edit = CustomerEdit { name: name.clone(), action, expected };
     let changed =
         office.source.edit(vec![edit], options).await.map_err(|error| problem(error, |_| "#".into()))?;
     // A region that lags behind the log cannot show the customer yet.
@@ -350,18 +385,37 @@ async fn change_many(
 ) -> Result<Json<CustomersChanged>, Problem> {
     let options = office.write_options(peer, &query, &headers)?;
     let Batch { customers } = read(&body, r#"{"customers": [{"name": "acme", "plan": "pro"}]}"#)?;
-    if customers.len() > BATCH_MAX {
-        return Err(Problem::at(
-            "#/customers",
-            format!("has {}; send at most {BATCH_MAX} at a time", customers.len()),
-        ));
-    }
+    check_batch("#/customers", customers.len())?;
+    let intent = if headers.contains_key(IMPORT_HEADER) { Intent::Import } else { Intent::Patch };
     let edit = |fields: Value| {
         let name = fields.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
-        CustomerEdit { name, fields: Some(fields), keeps_others: true, expected: Expected::Any }
+        CustomerEdit { name, action: EditAction::Set(fields, intent), expected: Expected::Any }
     };
     let changed = office.source.edit(customers.into_iter().map(edit).collect(), options).await;
     changed.map(Json).map_err(|error| problem(error, |index| format!("#/customers/{index}")))
+}
+
+pub(super) fn check_batch(pointer: &str, size: usize) -> Result<(), Problem> {
+    if size > BATCH_MAX {
+        return Err(Problem::at(pointer, format!("has {size}; send at most {BATCH_MAX} at a time")));
+    }
+    Ok(())
+}
+
+async fn cancel(
+    State(office): State<BackOffice>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Path((name, id)): Path<(String, String)>,
+    Query(query): Parameters,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<CustomersChanged>, Problem> {
+    let options = subscriptions::with_reason_in(&body, office.write_options(peer, &query, &headers)?)?;
+    let no_id = |_| bad_request("id: is no number; give an `id` of the customer's `scheduled`".into());
+    let action = EditAction::Cancel(id.parse().map_err(no_id)?);
+    let changed =
+        office.source.edit(vec![CustomerEdit { name, action, expected: Expected::Present }], options);
+    changed.await.map(Json).map_err(|error| problem(error, |_| "#".into()))
 }
 
 /// `pointer` leads to the edit with an index.

@@ -6,13 +6,14 @@ use super::fail_open::{BeginFailOpen, EndFailOpen};
 use super::recovery::{EndGaps, GiveBack, SetBack};
 
 use super::regions::{NewRegion, SetUrl};
+use super::removals::Removals;
 use super::subscriptions::{Restart, TopUp};
 use crate::openapi::{Document, JSON, Operation};
 use crate::state::{
     AppliedPolicies, AuditPage, BucketReset, BucketView, CustomerActivity, CustomerErased, CustomerMatches,
-    CustomerPage, CustomerState, CustomersChanged, FailOpenState, GapsEnded, GivenBack, PauseList,
-    PolicyHistory, PolicyVersion, Readiness, RegionStep, RegionsState, State, TimeSetBack, ToppedUp,
-    UpgradeStep, UsagePage, WithheldList,
+    CustomerPage, CustomerState, CustomersChanged, CustomersRemoved, FailOpenState, GapsEnded, GivenBack,
+    PauseList, PolicyHistory, PolicyVersion, Readiness, RegionStep, RegionsState, State, TimeSetBack,
+    ToppedUp, UpgradeStep, UsagePage, WithheldList,
 };
 use quorate_config::customers::Fields;
 use schemars::JsonSchema;
@@ -41,6 +42,8 @@ const SELECT_BY: &str = "Which windows `from` and `to` select: those that `end` 
 const RANGE: &str = "See `select_by`. A date or time without an offset is in each policy's time zone.";
 const MAX_AT_STAKE: &str = "Accepts that the change puts this many tokens of customers at stake, or `any`. With 0, \
                             the default, a change whose dry run has `money` gets 409.";
+const IMPORT: &str = "With any value, the customers are rows of a file. A field then cancels no scheduled change \
+                      unless it has a new value, and a row's `scheduled` replaces the customer's.";
 const TEXT: &str = "text/plain";
 const YAML: &str = "application/yaml";
 const INVALID: (u16, &str) = (400, "The request is invalid. `detail` says how to fix it.");
@@ -231,8 +234,12 @@ fn customers(api: &mut Section<'_>) {
         .parameter(("query", "plan"), text(), "Only those with this plan.")
         .answers::<CustomerPage>(200, "One page.");
     with_reason(api.change("POST /v1/customers", "changeCustomers", "Register or patch many, all or none"))
+        .parameter(("header", "Quorate-Import"), text(), IMPORT)
         .takes::<Batch>(json!({ "customers": [{ "name": "acme", "plan": "pro" }] }))
         .answers::<CustomersChanged>(200, "Changed, or only checked in a dry run.");
+    with_stake(api.change("POST /v1/customer-removals", "removeCustomers", "Remove many, all or none"))
+        .takes::<Removals>(json!({ "names": ["acme"] }))
+        .answers::<CustomersRemoved>(200, "Removed, or only described in a dry run.");
     let orders = json!({ "type": "string", "enum": ["name", "used", "denied"], "default": "name" });
     paged(api.read("GET /v1/customer-search", "searchCustomers", "Find customers and free users"))
         .parameter(("query", "name"), text(), "Only names with this part, in any case.")
@@ -272,6 +279,14 @@ fn customers(api: &mut Section<'_>) {
     .takes::<Restart>(json!({ "id": "sub-81" }))
     .answers::<CustomerState>(200, "Restarted, now or earlier. After a dry run, the customer as it is.")
     .sends(200, ("ETag", "string"), "Its revision.");
+    let id = json!({ "type": "integer", "format": "int64", "minimum": 0 });
+    with_reason(of_customer(api.change(
+        "POST /v1/customers/{name}/scheduled/{id}/cancel",
+        "cancelScheduledChange",
+        "Cancel a scheduled change; one that has begun then stays for good",
+    )))
+    .parameter(("path", "id"), id, "From the customer's `scheduled`.")
+    .answers::<CustomersChanged>(200, "`cancelled` is 0 if the change was made or cancelled before.");
     with_stake(of_customer(api.change(
         "POST /v1/customers/{name}/erase",
         "eraseCustomer",

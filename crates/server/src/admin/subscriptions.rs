@@ -1,7 +1,7 @@
 //! Top-ups and restarts: what happens to a customer once for each id.
 
 use super::buckets::bucket_problem;
-use super::customers::{BackOffice, Parameters, TopUpRequest, with_etag};
+use super::customers::{BackOffice, Parameters, TopUpRequest, WriteOptions, with_etag};
 use super::handler::{REASON_MAX, bad_request, checked_reason, flag, read_fields, refusal, requester};
 use super::source::ResetError;
 use crate::json::Whole;
@@ -103,6 +103,18 @@ fn checked_id(id: String, example: &str) -> Result<String, Problem> {
     Err(Problem::at("#/id", format!("is empty or too long, or has a control character; {mend}")))
 }
 
-pub(super) fn optional_reason(reason: &str) -> Result<Option<String>, Problem> {
+/// Top-ups and restarts take their reason in a `body`, so the actions that need none do too.
+pub(super) fn with_reason_in(body: &[u8], options: WriteOptions) -> Result<WriteOptions, Problem> {
+    #[derive(Default, Deserialize)]
+    #[serde(deny_unknown_fields, default)]
+    struct Body {
+        reason: String,
+    }
+    let Body { reason } =
+        if body.is_empty() { Body::default() } else { read_fields(body, r#"{"reason": "why"}"#)? };
+    Ok(WriteOptions { reason: optional_reason(&reason)?.unwrap_or(options.reason), ..options })
+}
+
+fn optional_reason(reason: &str) -> Result<Option<String>, Problem> {
     (!reason.trim().is_empty()).then(|| checked_reason(reason)).transpose()
 }

@@ -6,7 +6,7 @@ import { changed, model } from "./model.js";
 import * as f from "./format.js";
 import { badge, empty, policyLink, warningList } from "./parts.js";
 import { Listing, Reading, choice, customerLink, exact, field, policies, query, shortTime, submitted, table } from "./office.js";
-import { amountText, customerPath, edit, plans, remove, restart, suspend, topUp } from "./terms.js";
+import { amountText, cancel, customerPath, edit, plans, remove, restart, suspend, topUp } from "./terms.js";
 import { balanceCards, denialList, lastDenial } from "./activity.js";
 import { SEARCH, matchTable, standing } from "./matches.js";
 import { statementTable } from "./statement.js";
@@ -165,6 +165,7 @@ function customerPage(name) {
   if (isUnknown && (rows || !usage.problem)) return [head, rows ? unknownName(name) : usage.notice()];
   return [
     head,
+    customer?.scheduled && h("section", { key: "scheduled" }, h("h2", {}, "Scheduled changes"), scheduledTable(customer)),
     known.balances.length > 0 && h("section", { key: "balances" }, h("h2", {}, "Balances"), balanceCards(known)),
     h("section", { key: "timeline" }, timeline(name, known)),
     h("section", { key: "denials" }, h("h2", {}, "When and why it was denied"), denialList(known)),
@@ -224,6 +225,22 @@ function limitTable(customer) {
     return [h("tr", { key: policy.name }, h("th", { scope: "row" }, link), h("td", {}, amountText(amount, policy.unit)), h("td", { class: "window" }, source), h("td", {}, add))];
   });
   return table("Limits in force", ["Policy", "Limit without top-ups", "From", "Actions"], rows);
+}
+
+/**
+ * @param {Customer} customer
+ * @returns {Drawing}
+ */
+function scheduledTable(customer) {
+  /** @type {(change: import("./terms.js").Scheduled) => string} */
+  const due = ({ at, until }) => at ?? until ?? "";
+  const rows = [...(customer.scheduled ?? [])]
+    .sort((a, b) => due(a).localeCompare(due(b)))
+    .map((one) => {
+      const cells = [f.dateTime(due(one)), one.change, one.by, one.reason].map((text) => h("td", { class: "bucket" }, text));
+      return h("tr", { key: String(one.id) }, cells, h("td", {}, action(`Cancel change ${one.id}…`, () => cancel(customer, one))));
+    });
+  return table("Scheduled changes, the next first", ["Due", "Change", "By", "Reason", "Actions"], rows);
 }
 
 /**

@@ -11,7 +11,8 @@ import { choice, customerLink, exact, field, policies, query, sumText, valuesTex
  * @typedef {import("./money.js").Unit} Unit
  * @typedef {{ quota?: number, concurrent?: number, rate?: string, burst?: number }} Amount
  * @typedef {{ at: string | null, by: string, reason: string, change: string }} Change
- * @typedef {{ name: string, plan: string | null, anchor: string | null, suspended: boolean, limits: Record<string, Amount>, revision: number, in_force?: Record<string, Amount>, history?: Change[] }} Customer
+ * @typedef {{ id: number, at: string | null, until: string | null, period_end: boolean, change: string, by: string, reason: string }} Scheduled
+ * @typedef {{ name: string, plan: string | null, anchor: string | null, suspended: boolean, limits: Record<string, Amount>, revision: number, scheduled?: Scheduled[], in_force?: Record<string, Amount>, history?: Change[] }} Customer
  * @typedef {import("./office.js").Policy} Policy
  * @typedef {import("./activity.js").Balance} Balance
  * @typedef {() => Balance[]} Balances As the page shows them now.
@@ -114,6 +115,33 @@ function limitChange(customer, policy, plan, own) {
   return `Its limit under ${policy.name} ${was ? `goes from ${amountText(was, policy.unit)} to` : "becomes"} ${next}.`;
 }
 
+/** @returns {import("./office.js").Drawing} */
+function dateFields() {
+  return [
+    field("From, such as 2026-04-01 or period-end (empty: now)", "at", ""),
+    field("Until, such as 2026-04-01T18:00 or period-end (empty: for good)", "until", ""),
+  ];
+}
+
+/**
+ * @param {import("./dialog.js").Typed} typed
+ * @returns {{ at?: string, until?: string }}
+ */
+function dates(typed) {
+  return { at: typed("at").trim() || undefined, until: typed("until").trim() || undefined };
+}
+
+/**
+ * @param {Customer | undefined} customer
+ * @param {import("./dialog.js").Typed} typed
+ * @returns {(string | false | undefined)[]} What the dates mean, or the lack of them.
+ */
+function dateStakes(customer, typed) {
+  const { at, until } = dates(typed);
+  const overrules = !at && !until && Boolean(customer?.scheduled);
+  return [at && `Nothing changes before ${at}.`, until && `The change is taken back at ${until}.`, overrules && "This cancels what is scheduled for the fields that it changes."];
+}
+
 /** @returns {Policy[]} */
 function sold() {
   return policies().filter((policy) => policy.customer_key && policy.mode !== "unlimited");
@@ -127,35 +155,38 @@ function sold() {
  */
 export function edit(customer, name) {
   const limited = sold();
-  const own = limited.map((policy) => {
-    const amount = customer?.limits[policy.name];
-    return field(`Own limit under ${policy.name}, in ${unitName(policy)} (empty: its plan's)`, `limit ${policy.name}`, amount ? amountText(amount, policy.unit, decimal) : "");
-  });
+  /** @type {(policy: Policy) => string} */
+  const shown = ({ name, unit }) => (customer?.limits[name] ? amountText(customer.limits[name], unit, decimal) : "");
+  const own = limited.map((policy) => field(`Own limit under ${policy.name}, in ${unitName(policy)} (empty: its plan's)`, `limit ${policy.name}`, shown(policy)));
   const fields = [
     !name && field("Name", "name", "", { required: true }),
     // A plan that the policies have lost stays, unless the user chooses another.
     choice("Plan", "plan", customer?.plan ?? "", [...new Set([...plans(), ...(customer?.plan ? [customer.plan] : [])])], "none"),
     field("Anchor, such as 2026-03-17 (empty: the calendar's windows)", "anchor", customer?.anchor ?? ""),
     own,
+    dateFields(),
   ];
   /** @type {Question} */
   const question = {
     title: customer ? "Edit the customer" : "New customer",
-    text: `What ${name || "it"} has used stays counted. The change is in force within seconds.`,
+    text: `What ${name || "it"} has used stays counted. A change without a date is in force within seconds.`,
     button: "Save",
     fields,
-    stakes: (typed) => limited.map((policy) => limitChange(customer, policy, typed("plan"), typed(`limit ${policy.name}`).trim())),
+    stakes: (typed) => [...limited.map((policy) => limitChange(customer, policy, typed("plan"), typed(`limit ${policy.name}`).trim())), ...dateStakes(customer, typed)],
   };
   return dialog(question, (typed) => {
     const given = name || typed("name").trim();
-    const limits = Object.fromEntries(limited.map((policy) => [policy.name, ownLimit(typed(`limit ${policy.name}`).trim(), policy)]));
+    // A field that is sent overrules its scheduled changes, so the untouched ones stay out.
+    const touched = limited.filter((policy) => typed(`limit ${policy.name}`).trim() !== shown(policy));
+    const limits = Object.fromEntries(touched.map((policy) => [policy.name, ownLimit(typed(`limit ${policy.name}`).trim(), policy)]));
+    const [plan, anchor] = [typed("plan") || null, typed("anchor").trim() || null];
     return {
       path: `${customerPath(given)}?${query({ reason: typed("reason") })}`,
       method: customer ? "PATCH" : "PUT",
       headers: { [customer ? "if-match" : "if-none-match"]: customer ? `"${customer.revision}"` : "*" },
-      body: { plan: typed("plan") || null, anchor: typed("anchor").trim() || null, limits },
+      body: { ...(plan !== (customer?.plan ?? null) && { plan }), ...(anchor !== (customer?.anchor ?? null) && { anchor }), limits, ...dates(typed) },
       conflict: customer ? `Nothing was saved: somebody has changed ${given} meanwhile. Cancel, and edit it again.` : `Nothing was saved: ${given} is registered already. Edit it on its page, or give another name.`,
-      done: () => `${given} was saved.`,
+      done: () => (dates(typed).at ? `The change of ${given} is scheduled.` : `${given} was saved.`),
       next: customerLink(given),
     };
   });
@@ -166,13 +197,29 @@ export function edit(customer, name) {
  * @param {Customer} customer
  * @returns {Promise<boolean>}
  */
-export function suspend({ name, suspended }) {
+export function suspend(customer) {
+  const { name, suspended } = customer;
   const [verb, effect] = suspended ? ["Resume", "decided by its limits again"] : ["Suspend", "denied in every region"];
-  return dialog({ title: `${verb} the customer`, text: `The checks of ${name} will be ${effect}.`, button: verb }, (typed) => ({
+  return dialog({ title: `${verb} the customer`, text: `The checks of ${name} will be ${effect}.`, button: verb, fields: dateFields(), stakes: (typed) => dateStakes(customer, typed) }, (typed) => ({
     path: `${customerPath(name)}?${query({ reason: typed("reason") })}`,
     method: "PATCH",
-    body: { suspended: !suspended },
-    done: () => `${name} is ${suspended ? "active" : "suspended"}.`,
+    body: { suspended: !suspended, ...dates(typed) },
+    done: () => `${name} ${dates(typed).at ? "will be" : "is"} ${suspended ? "active" : "suspended"}.`,
+  }));
+}
+
+/**
+ * @param {Customer} customer
+ * @param {Scheduled} scheduled
+ * @returns {Promise<boolean>}
+ */
+export function cancel({ name }, { id, at, change }) {
+  const [effect, button] = at ? ["will not be made", "Drop it"] : ["has begun. It will not be taken back, and so stays for good", "Keep it for good"];
+  return dialog({ title: "Cancel the scheduled change", text: `This change of ${name} ${effect}: ${change}.`, button }, (typed) => ({
+    path: `${customerPath(name)}/scheduled/${id}/cancel`,
+    method: "POST",
+    body: { reason: typed("reason") },
+    done: ({ cancelled }) => (cancelled > 0 ? `The scheduled change of ${name} was cancelled.` : "Nothing was cancelled: the change was made or cancelled meanwhile."),
   }));
 }
 
@@ -181,8 +228,9 @@ export function suspend({ name, suspended }) {
  * @param {Balances} balances
  * @returns {Promise<boolean>}
  */
-export function restart({ name }, balances) {
-  const text = `The running days, weeks, months, quarters and years of ${name} end, with their top-ups, and full ones begin now. The same id restarts only once.`;
+export function restart({ name, scheduled }, balances) {
+  const due = scheduled?.some((change) => change.period_end) ? " What is scheduled for the period's end happens now." : "";
+  const text = `The running days, weeks, months, quarters and years of ${name} end, with their top-ups, and full ones begin now.${due} The same id restarts only once.`;
   const stakes = () =>
     withPolicies(balances)
       .filter(({ of, end }) => end && /\bper (day|week|month|quarter|year)\b/.test(of.limit))
@@ -212,7 +260,7 @@ export function remove(customer, balances) {
       .filter(({ of, limit, remaining }) => of.prepaid && (remaining ?? limit) > 0)
       .map(({ title, sum, limit, remaining }) => `${title}: ${remaining === null ? `up to ${sum(limit)}` : sum(remaining)} of prepaid credit stops working, until the name is registered again.`);
   const stakes = () => [...credit(), ...sold().map((policy) => !policy.prepaid && limitChange(customer, policy, "", ""))];
-  const text = `${name} keeps its counts, and becomes a free user with the policies' own limits.${customer.suspended ? " Its suspension ends." : ""}`;
+  const text = `${name} keeps its counts, and becomes a free user with the policies' own limits.${customer.suspended ? " Its suspension ends." : ""}${customer.scheduled ? " Its scheduled changes are cancelled." : ""}`;
   return dialog({ title: "Remove the customer", text, button: "Remove", kind: "danger", stakes }, (typed) => ({
     path: `${customerPath(name)}?${query({ reason: typed("reason") })}`,
     method: "DELETE",

@@ -18,6 +18,9 @@ pub struct CustomerState {
     pub limits: BTreeMap<String, Value>,
     /// The ETag.
     pub revision: u64,
+    /// The changes that have yet to begin or to end, in the order in which they were made. Left out if empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub scheduled: Vec<ScheduledState>,
     /// Its limit under each policy with a `customer_key`, without top-ups. Lists leave it out.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub in_force: BTreeMap<String, Value>,
@@ -34,6 +37,29 @@ pub struct CustomerState {
     /// Only in the answer to a restart. True if its id was used before, so that nothing has changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repeated: Option<bool>,
+}
+
+/// A change of a customer that has a date.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ScheduledState {
+    /// Names it in a cancellation.
+    pub id: u64,
+    /// When it begins. Null if it has begun.
+    pub at: Option<String>,
+    /// When it is taken back. Null if it stays.
+    pub until: Option<String>,
+    /// The first of these times is the end of the running period, so a restart brings it forward.
+    pub period_end: bool,
+    /// The fields that it sets, as in a `PATCH`.
+    pub set: BTreeMap<String, Value>,
+    /// Once it has begun, the same fields as they would be without the changes that have an `until`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub before: BTreeMap<String, Value>,
+    /// What it does, for people to read.
+    pub change: String,
+    pub by: String,
+    pub reason: String,
 }
 
 /// `GET /v1/customers/{name}/activity`, which names that are not registered have too.
@@ -203,7 +229,7 @@ pub struct QuotaUse {
 }
 
 /// `POST /v1/customers`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct CustomersChanged {
     pub added: u64,
@@ -211,6 +237,24 @@ pub struct CustomersChanged {
     pub unchanged: u64,
     /// How many more customers the cluster could hold before.
     pub room: u64,
+    pub dry_run: bool,
+    /// The scheduled changes that were cancelled, wholly or in some fields.
+    pub cancelled: u64,
+    /// Only in a dry run of an import: the hashes under which its redacted names are stored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub redacted: Vec<String>,
+}
+
+/// `POST /v1/customer-removals`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct CustomersRemoved {
+    /// Names that are not registered do not count.
+    pub removed: u64,
+    /// The scheduled changes that went with them.
+    pub cancelled: u64,
+    /// What they lose or are given.
+    pub money: Vec<super::MoneyState>,
     pub dry_run: bool,
 }
 

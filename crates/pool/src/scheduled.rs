@@ -1,0 +1,114 @@
+//! The customers' scheduled changes, and who is due next.
+
+use super::entry::ChangeNote;
+use quorate_quota::amount::Micros;
+use quorate_quota::customers::{CustomerId, Scheduled, ScheduledChange, SharedMap, Terms};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The most scheduled changes of all customers together.
+pub const ALL_SCHEDULED_MAX: usize = 2_000_000;
+
+/// One customer's scheduled changes, with who made each and why.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NotedChanges {
+    pub scheduled: Scheduled,
+    /// By the change's id.
+    pub notes: BTreeMap<u64, Arc<ChangeNote>>,
+}
+
+/// Empty below feature level 11. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllScheduled {
+    /// Every key is a registered customer.
+    of: SharedMap<CustomerId, Arc<NotedChanges>>,
+    /// Each of them under the time of its next change.
+    due: SharedMap<(Micros, CustomerId), ()>,
+    count: usize,
+    last_id: u64,
+    /// Customers whose changes came due by a cluster time that was in doubt.
+    early: SharedMap<CustomerId, Arc<Early>>,
+}
+
+/// A customer before changes that a wrong clock may have brought on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Early {
+    pub terms: Terms,
+    pub changes: Arc<NotedChanges>,
+    /// When the last of them was due.
+    pub last_due: Micros,
+}
+
+impl AllScheduled {
+    #[must_use]
+    pub fn of(&self, customer: CustomerId) -> Option<&Arc<NotedChanges>> {
+        self.of.get(&customer)
+    }
+
+    /// The number of all customers' changes.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    /// The customers with a change that is due by `now`, and its time. The earliest comes first.
+    pub fn due_by(&self, now: Micros) -> impl Iterator<Item = (Micros, CustomerId)> {
+        self.due.into_iter().map(|(key, ())| *key).take_while(move |(due, _)| *due <= now)
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = (CustomerId, &Scheduled)> {
+        self.of.into_iter().map(|(customer, noted)| (*customer, &noted.scheduled))
+    }
+
+    /// Replaces a customer's changes. Returns the new ones, which get their ids and this `note`.
+    pub(super) fn replace(
+        &mut self,
+        customer: CustomerId,
+        mut scheduled: Scheduled,
+        note: &Arc<ChangeNote>,
+    ) -> Vec<ScheduledChange> {
+        let (added, known) = (scheduled.number(&mut self.last_id), self.of(customer));
+        let note_of = |id| Arc::clone(known.and_then(|known| known.notes.get(&id)).unwrap_or(note));
+        let notes = scheduled.changes().iter().map(|change| (change.id, note_of(change.id))).collect();
+        self.put(customer, Arc::new(NotedChanges { scheduled, notes }));
+        added
+    }
+
+    pub(super) fn put(&mut self, customer: CustomerId, noted: Arc<NotedChanges>) {
+        if let Some(before) = self.of.remove_cow(&customer) {
+            self.due.remove_cow(&(before.scheduled.due().unwrap_or_default(), customer));
+            self.count = self.count.saturating_sub(before.scheduled.changes().len());
+        }
+        if let Some(due) = noted.scheduled.due() {
+            self.due.insert_cow((due, customer), ());
+            self.count = self.count.saturating_add(noted.scheduled.changes().len());
+            self.of.insert_cow(customer, noted);
+        }
+    }
+
+    /// Call this before a change that is `due` at a time in doubt, with the customer's `terms`.
+    pub(super) fn note_early(&mut self, customer: CustomerId, terms: &Terms, due: Micros) {
+        let first = self.early.get(&customer).map(|first| (&first.terms, &first.changes));
+        if let Some((terms, changes)) = first.or(self.of(customer).map(|changes| (terms, changes))) {
+            let early = Early { terms: terms.clone(), changes: Arc::clone(changes), last_due: due };
+            self.early.insert_cow(customer, Arc::new(early));
+        }
+    }
+
+    /// Call this when somebody changes the customer, which a set-back must not undo.
+    pub(super) fn forget_early(&mut self, customer: CustomerId) {
+        if self.early.get(&customer).is_some() {
+            self.early.remove_cow(&customer);
+        }
+    }
+
+    pub(super) fn take_early(&mut self) -> SharedMap<CustomerId, Arc<Early>> {
+        std::mem::take(&mut self.early)
+    }
+
+    pub(super) fn erase(&mut self, customer: CustomerId) {
+        self.put(customer, Arc::default());
+        self.forget_early(customer);
+    }
+}

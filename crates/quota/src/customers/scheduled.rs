@@ -1,0 +1,308 @@
+//! Changes of one customer that have a date.
+//!
+//! A change sets some fields, now or later, and for good or until a time. The customer has its *lasting*
+//! terms, with the *running* changes on top: those that have begun, and will be taken back. Where two changes
+//! meet in a field, the one that was made later wins:
+//!
+//! | the later one is | the earlier one |
+//! | --- | --- |
+//! | made at once and for good | loses the field |
+//! | running | is hidden until that ends. If it comes due meanwhile, it changes what that goes back to. |
+//! | due, and for good | loses the field if it is running, and otherwise still comes |
+
+use super::{Plan, Terms};
+use crate::amount::Micros;
+use crate::limit::Amount;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The most scheduled changes of one customer.
+pub const SCHEDULED_MAX: usize = 16;
+
+/// A field of [`Terms`] with its value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Setting {
+    Plan(Plan),
+    Anchor(Option<Micros>),
+    Suspended(bool),
+    /// The customer's own limit under this policy.
+    Limit(Arc<str>, Option<Amount>),
+}
+
+impl Setting {
+    /// Identifies the field, and orders it among the others.
+    fn field(&self) -> (u8, &str) {
+        match self {
+            Self::Plan(_) => (0, ""),
+            Self::Anchor(_) => (1, ""),
+            Self::Suspended(_) => (2, ""),
+            Self::Limit(policy, _) => (3, policy),
+        }
+    }
+
+    /// Whether one of the `settings` has its field.
+    #[must_use]
+    pub fn is_among(&self, settings: &[Self]) -> bool {
+        settings.iter().any(|other| other.field() == self.field())
+    }
+
+    /// The same field with the value that it has in these `terms`.
+    #[must_use]
+    pub fn value_in(&self, terms: &Terms) -> Self {
+        match self {
+            Self::Plan(_) => Self::Plan(terms.plan.clone()),
+            Self::Anchor(_) => Self::Anchor(terms.anchor),
+            Self::Suspended(_) => Self::Suspended(terms.is_suspended),
+            Self::Limit(policy, _) => {
+                let own = terms.limits.iter().find(|(name, _)| name == policy);
+                Self::Limit(Arc::clone(policy), own.map(|(_, amount)| *amount))
+            }
+        }
+    }
+
+    pub fn apply(&self, terms: &mut Terms) {
+        match self {
+            Self::Plan(plan) => terms.plan.clone_from(plan),
+            Self::Anchor(anchor) => terms.anchor = *anchor,
+            Self::Suspended(is_suspended) => terms.is_suspended = *is_suspended,
+            Self::Limit(policy, amount) => {
+                let others = terms.limits.iter().filter(|(name, _)| name != policy).cloned();
+                let own = amount.map(|amount| (Arc::clone(policy), amount));
+                terms.limits = BTreeMap::from_iter(others.chain(own)).into_iter().collect();
+            }
+        }
+    }
+}
+
+impl Terms {
+    /// What it has in the fields in which it differs from the terms `before`, and in the `named` ones.
+    #[must_use]
+    pub fn settings(&self, before: &Self, named: &[Setting]) -> Vec<Setting> {
+        let limits = self.limits.iter().chain(&before.limits);
+        let limits = limits.map(|(policy, _)| Setting::Limit(Arc::clone(policy), None));
+        let all = [Setting::Plan(None), Setting::Anchor(None), Setting::Suspended(false)].into_iter();
+        let changed = all.chain(limits).filter(|field| field.value_in(self) != field.value_in(before));
+        sorted(changed.chain(named.iter().cloned()).map(|field| field.value_in(self)).collect())
+    }
+}
+
+/// Keeps the first of each field.
+fn sorted(mut settings: Vec<Setting>) -> Vec<Setting> {
+    settings.sort_by(|a, b| a.field().cmp(&b.field()));
+    settings.dedup_by(|a, b| a.field() == b.field());
+    settings
+}
+
+/// Its times are cluster times, and it has at least one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledChange {
+    /// 0 until the pool has numbered it.
+    pub id: u64,
+    /// When it begins. `None` while it is running.
+    pub at: Option<Micros>,
+    /// When it is taken back.
+    pub until: Option<Micros>,
+    /// The first of its times is the end of the customer's running period, which a restart brings forward.
+    pub awaits_period_end: bool,
+    /// In the order of [`Terms::settings`].
+    pub settings: Vec<Setting>,
+}
+
+impl ScheduledChange {
+    /// When it next begins or ends.
+    #[must_use]
+    pub fn due(&self) -> Micros {
+        self.at.or(self.until).unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.at.is_none()
+    }
+
+    fn is_like(&self, other: &Self) -> bool {
+        (self.at, self.until, &self.settings) == (other.at, other.until, &other.settings)
+    }
+}
+
+/// All that is to come for one customer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scheduled {
+    /// In the order in which they were made.
+    changes: Vec<ScheduledChange>,
+    /// The lasting values of the fields that running changes hide.
+    hidden: Vec<Setting>,
+}
+
+impl Scheduled {
+    /// These `changes` in this order. The running ones alter the lasting `terms`.
+    #[must_use]
+    pub fn of(changes: Vec<ScheduledChange>, terms: &mut Terms) -> Self {
+        let mut scheduled = Self { changes, hidden: Vec::new() };
+        *terms = scheduled.cover(std::mem::take(terms));
+        scheduled
+    }
+
+    /// In the order in which they were made.
+    #[must_use]
+    pub fn changes(&self) -> &[ScheduledChange] {
+        &self.changes
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// When the next change begins or ends.
+    #[must_use]
+    pub fn due(&self) -> Option<Micros> {
+        self.changes.iter().map(ScheduledChange::due).min()
+    }
+
+    /// The plans that the customer may get.
+    pub fn plans(&self) -> impl Iterator<Item = &Arc<str>> {
+        let settings = self.changes.iter().flat_map(|change| &change.settings).chain(&self.hidden);
+        settings.filter_map(|setting| if let Setting::Plan(plan) = setting { plan.as_ref() } else { None })
+    }
+
+    /// The customer's `terms` without the running changes.
+    #[must_use]
+    pub fn lasting(&self, terms: &Terms) -> Terms {
+        let mut lasting = terms.clone();
+        self.hidden.iter().for_each(|setting| setting.apply(&mut lasting));
+        lasting
+    }
+
+    /// What its changes have that those of `next` no longer have.
+    pub fn lost_in<'a>(&'a self, next: &'a Self) -> impl Iterator<Item = ScheduledChange> + 'a {
+        self.changes.iter().filter_map(|change| {
+            let (mut lost, kept) = (change.clone(), next.changes.iter().find(|kept| kept.id == change.id));
+            lost.settings.retain(|setting| kept.is_none_or(|kept| !kept.settings.contains(setting)));
+            (!lost.settings.is_empty()).then_some(lost)
+        })
+    }
+
+    /// The fields of the change with this `id` just after its end, unless another change overtakes it.
+    #[must_use]
+    pub fn after_end_of(&self, id: u64, terms: &Terms) -> Option<Vec<Setting>> {
+        let (mut future, mut terms) = (self.clone(), terms.clone());
+        let until = self.changes.iter().find(|change| change.id == id)?.until?;
+        let mut steps = std::iter::from_fn(|| future.step(&mut terms, until));
+        let ended = steps.find(|made| made.id == id && made.is_running())?;
+        Some(ended.settings.iter().map(|field| field.value_in(&terms)).collect())
+    }
+
+    /// Call this when these `settings` are made at once and for good.
+    pub fn overrule(&mut self, settings: &[Setting]) {
+        for change in &mut self.changes {
+            change.settings.retain(|own| !own.is_among(settings));
+        }
+        self.tidy();
+    }
+
+    /// Adds a change, which alters the `terms` unless it has an `at`. Repeating it changes nothing.
+    pub fn add(&mut self, change: ScheduledChange, terms: &mut Terms) {
+        let meets = |old: &&ScheduledChange| old.settings.iter().any(|own| own.is_among(&change.settings));
+        if self.changes.iter().rfind(meets).is_some_and(|last| last.is_like(&change)) {
+            return;
+        }
+        let lasting = self.lasting(terms);
+        for old in &mut self.changes {
+            let both_run = old.is_running() && change.is_running();
+            let is_covered =
+                (old.at, old.until) == (change.at, change.until) || both_run && old.until <= change.until;
+            // The same value with another end moves that end, also to an earlier time.
+            old.settings.retain(|own| {
+                !(is_covered && own.is_among(&change.settings) || both_run && change.settings.contains(own))
+            });
+        }
+        self.changes.push(change);
+        *terms = self.cover(lasting);
+    }
+
+    /// Drops what is to come of a change, so a running one stays for good. Returns whether it was there.
+    pub fn cancel(&mut self, id: u64, terms: &Terms) -> bool {
+        let Some(index) = self.changes.iter().position(|change| change.id == id) else { return false };
+        let (mut lasting, change) = (self.lasting(terms), self.changes.remove(index));
+        if change.is_running() {
+            self.make_lasting(index, &change.settings, &mut lasting);
+        }
+        self.cover(lasting);
+        true
+    }
+
+    /// Begins or ends the first change that is due by `now`, and returns it as it was.
+    pub fn step(&mut self, terms: &mut Terms, now: Micros) -> Option<ScheduledChange> {
+        let mut lasting = self.lasting(terms);
+        // An end comes before a beginning at the same time.
+        let order = |(_, change): &(usize, &mut ScheduledChange)| (change.due(), !change.is_running());
+        let (index, change) = self.changes.iter_mut().enumerate().min_by_key(order)?;
+        let made = (change.due() <= now).then(|| change.clone())?;
+        if made.at.and(made.until).is_some() {
+            (change.at, change.awaits_period_end) = (None, false);
+        } else {
+            self.changes.remove(index);
+        }
+        if made.until.is_none() {
+            self.make_lasting(index, &made.settings, &mut lasting);
+        }
+        *terms = self.cover(lasting);
+        Some(made)
+    }
+
+    /// Call this when a restart has ended the customer's period at this time.
+    pub fn end_period(&mut self, end: Micros) {
+        for change in self.changes.iter_mut().filter(|change| change.awaits_period_end) {
+            let first = if change.is_running() { &mut change.until } else { &mut change.at };
+            *first = first.map(|due| due.min(end));
+        }
+    }
+
+    /// Takes the ids of the `known` changes that are like its own.
+    pub fn recognize(&mut self, known: &Self) {
+        let mut known = Vec::from_iter(&known.changes);
+        for change in &mut self.changes {
+            if let Some(index) = known.iter().position(|known| known.is_like(change)) {
+                change.id = known.remove(index).id;
+            }
+        }
+    }
+
+    /// Numbers the new changes after `last_id`, and returns them.
+    pub fn number(&mut self, last_id: &mut u64) -> Vec<ScheduledChange> {
+        let numbered = self.changes.iter_mut().filter(|change| change.id == 0).map(|change| {
+            *last_id = last_id.saturating_add(1);
+            change.id = *last_id;
+            change.clone()
+        });
+        numbered.collect()
+    }
+
+    /// Makes `settings` last, and takes them from the running changes among the first so many.
+    fn make_lasting(&mut self, earlier: usize, settings: &[Setting], lasting: &mut Terms) {
+        settings.iter().for_each(|setting| setting.apply(lasting));
+        for change in self.changes.iter_mut().take(earlier).filter(|change| change.is_running()) {
+            change.settings.retain(|own| !own.is_among(settings));
+        }
+    }
+
+    /// Returns the terms that the running changes make of the `lasting` ones, and notes what they hide.
+    fn cover(&mut self, mut lasting: Terms) -> Terms {
+        self.hidden = sorted(self.running().map(|field| field.value_in(&lasting)).collect());
+        self.running().for_each(|setting| setting.apply(&mut lasting));
+        self.tidy();
+        lasting
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Setting> {
+        self.changes.iter().filter(|change| change.is_running()).flat_map(|change| &change.settings)
+    }
+
+    fn tidy(&mut self) {
+        self.changes.retain(|change| !change.settings.is_empty());
+        let running = Vec::from_iter(self.running().cloned());
+        self.hidden.retain(|setting| setting.is_among(&running));
+    }
+}

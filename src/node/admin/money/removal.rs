@@ -1,0 +1,89 @@
+//! What the removal of customers does to their money.
+
+use super::{Accounts, Balances, customers_text, is_sold, without_sum};
+use quorate_pool::UsageRow;
+use quorate_quota::customers::{CustomerId, limit_of};
+use quorate_quota::policy::Policy;
+use quorate_server::state::MoneyState;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// For the registered `customers`, under the `policies` that have a `customer_key`.
+pub(in crate::node::admin) fn of_removal(
+    accounts: &Accounts,
+    policies: &[Arc<Policy>],
+    customers: &[CustomerId],
+) -> Vec<MoneyState> {
+    let mut book = accounts.book.clone();
+    for mut customer in customers.iter().filter_map(|id| accounts.book.get(*id)).cloned() {
+        customer.terms = None;
+        book.put(customer);
+    }
+    let (usage, redaction) = (accounts.usage.clone(), accounts.redaction.clone());
+    let removal =
+        Removal { accounts, after: Accounts { book, usage, redaction, now: accounts.now }, customers };
+    let enforced = || policies.iter().filter(|policy| !policy.shadow && policy.meter.is_none());
+    let mut stakes =
+        Vec::from_iter(enforced().filter_map(|of| removal.voided(of).or_else(|| removal.lowered(of))));
+    stakes.extend(policies.iter().filter_map(|policy| removal.usage(policy)));
+    stakes.extend(enforced().next().and_then(|policy| removal.resumed(policy)));
+    stakes.sort_by_key(|stake| stake.amount == 0);
+    stakes
+}
+
+struct Removal<'a> {
+    accounts: &'a Accounts,
+    after: Accounts,
+    customers: &'a [CustomerId],
+}
+
+impl Removal<'_> {
+    /// The credit that stops working, or what a quota's running windows lose.
+    fn voided(&self, policy: &Policy) -> Option<MoneyState> {
+        let Self { accounts, after, customers } = self;
+        let known = customers.iter().filter_map(|id| Some((*id, accounts.book.get(*id)?)));
+        let rows = customers.iter().flat_map(|id| accounts.usage.rows(Some(*id), None));
+        let buckets = is_sold(policy).then(|| accounts.buckets_among(policy, known, rows))?;
+        let [before, after] = [*accounts, after].map(|accounts| accounts.balances_in(&buckets, policy));
+        let voided = customers.iter().map(|id| before.left(*id).saturating_sub(after.left(*id)));
+        before.stake(policy, MoneyState::VOIDED, voided, |sum, customers| match policy.is_prepaid() {
+            true => format!("sets aside {sum} of credit of {customers}, until they are registered again"),
+            false => format!("voids {sum} in the running windows of {customers}"),
+        })
+    }
+
+    fn lowered(&self, policy: &Policy) -> Option<MoneyState> {
+        let free = limit_of(None, policy).amount().filter(|_| !policy.is_prepaid())?;
+        let amounts =
+            self.customers.iter().filter_map(|id| self.accounts.book.base_limit(policy, *id).amount());
+        let count = amounts.filter(|own| free.is_below(*own)).count() as u64;
+        let text = format!("`{}` lowers the limit of {}", policy.name, customers_text(count));
+        (count > 0).then(|| without_sum(policy, MoneyState::LOWERED, count, text))
+    }
+
+    /// The rows stay, but whoever bills only customers would miss them. Of credit, only a debt is unpaid.
+    fn usage(&self, policy: &Policy) -> Option<MoneyState> {
+        let unpaid = |row: UsageRow<'_>| {
+            row.used.max(0).unsigned_abs().saturating_sub(if policy.is_prepaid() { row.limit } else { 0 })
+        };
+        let of_customer = |id: &CustomerId| {
+            let rows =
+                self.accounts.usage.rows(Some(*id), None).filter(|row| row.period.policy == policy.name);
+            rows.map(unpaid).fold(0, u64::saturating_add)
+        };
+        let (counted, amounts) =
+            (Balances { of: BTreeMap::new(), are_exact: true }, self.customers.iter().map(of_customer));
+        counted.stake(policy, MoneyState::GIVEN_AWAY, amounts, |sum, customers| {
+            let what = if policy.is_prepaid() { "debt" } else { "usage" };
+            format!("has {sum} of {what} of {customers}, who would be free users")
+        })
+    }
+
+    /// A removal ends a suspension under every policy, of which this is one.
+    fn resumed(&self, policy: &Policy) -> Option<MoneyState> {
+        let terms = self.customers.iter().filter_map(|id| self.accounts.book.get(*id)?.terms.as_ref());
+        let count = terms.filter(|terms| terms.is_suspended).count() as u64;
+        let text = format!("this ends the suspension of {}", customers_text(count));
+        (count > 0).then(|| without_sum(policy, MoneyState::GIVEN_AWAY, count, text))
+    }
+}
