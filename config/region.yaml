@@ -139,7 +139,7 @@ redact: []
 # redact_key_file: /run/secrets/quorate-redact-key
 # redact_key: …
 
-# Enables /v1/forward-auth for nginx, Traefik and Caddy. See the examples in deploy/.
+# Enables /v1/forward-auth for nginx, Caddy, Traefik and HAProxy. See docs/public-api.md.
 # forward_auth:
 #   domain: api
 #   # How many proxies append to X-Forwarded-For.

@@ -1,5 +1,7 @@
 # Envoy in front of a service, asking the Quorate daemon of its own region about every request.
 #
+# It passes on what it knows of a request, and the policies have the rules: see docs/public-api.md.
+#
 # Adjust the ports: 10000 (clients), 3000 (your service), 8081 (Quorate's `listen.grpc`).
 # tests/it/envoy.rs runs Envoy with this file. To try it with `quorate dev`, whose first gRPC port is 8001:
 #
@@ -23,6 +25,23 @@ static_resources:
                 merge_slashes: true
                 common_http_protocol_options: { headers_with_underscores_action: DROP_HEADER }
                 http_filters:
+                  # Envoy sends a header's first value, and your service may read its last. So refuse two that
+                  # differ, as Quorate does behind other proxies. Name each header of `rate_limits` below.
+                  - name: envoy.filters.http.lua
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
+                      default_source_code:
+                        inline_string: |
+                          function envoy_on_request(request)
+                            local headers = request:headers()
+                            for _, name in ipairs({ "x-tenant", "x-api-key" }) do
+                              for at = 1, headers:getNumValues(name) - 1 do
+                                if headers:getAtIndex(name, at) ~= headers:getAtIndex(name, 0) then
+                                  request:respond({ [":status"] = "400" }, name .. " has two values")
+                                end
+                              end
+                            end
+                          end
                   - name: envoy.filters.http.ratelimit
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimit
@@ -72,25 +91,19 @@ static_resources:
                       domains: ["*"]
                       routes:
                         - match: { prefix: / }
-                          # If a client repeats the header, your service sees only the value that was counted.
-                          request_headers_to_add:
-                            - header: { key: x-tenant, value: "%REQ(x-tenant)%" }
-                              append_action: OVERWRITE_IF_EXISTS
-                              keep_empty_value: true
                           route:
                             cluster: service
                             rate_limits:
-                              # One descriptor with one entry, `tenant`. A request without the header is not
-                              # limited, so set the header before this filter.
+                              # One descriptor with all that Envoy knows. Its first entry has the others
+                              # matched as attributes are, and `remote_address` as `ip`.
                               - actions:
-                                  - request_headers: { header_name: x-tenant, descriptor_key: tenant }
-                              # To exempt CORS preflights, send a second descriptor for them and add this
-                              # policy:
-                              # { name: preflights, domain: api, match: [{ key: header_match, value: preflight }], exempt: true }
-                              # - actions:
-                              #     - header_value_match:
-                              #         descriptor_value: preflight
-                              #         headers: [{ name: ":method", string_match: { exact: OPTIONS } }]
+                                  - generic_key: { descriptor_key: quorate, descriptor_value: request }
+                                  - remote_address: {}
+                                  - request_headers: { header_name: ":method", descriptor_key: method }
+                                  - request_headers: { header_name: ":authority", descriptor_key: host, skip_if_absent: true }
+                                  - request_headers: { header_name: ":path", descriptor_key: path, skip_if_absent: true }
+                                  - request_headers: { header_name: x-tenant, descriptor_key: tenant, skip_if_absent: true }
+                                  - request_headers: { header_name: x-api-key, descriptor_key: api_key, skip_if_absent: true }
   clusters:
     - name: service
       type: STATIC

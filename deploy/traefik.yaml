@@ -1,22 +1,13 @@
-# Traefik in front of a service, checking every request with its region's Quorate daemon. This is dynamic
-# configuration for the file provider (`--providers.file.filename=traefik.yaml`).
+# Traefik in front of a service, asking the Quorate daemon of its own region about every request.
 #
-# Adjust the ports: 3000 (your service), 8080 (Quorate's `listen.http`). Quorate's region file needs a section
-# like this:
+# It passes on what it knows of a request, and the policies have the rules: see docs/public-api.md, which also
+# has the section `forward_auth` that Quorate's region file needs.
 #
-#   forward_auth:
-#     domain: api
-#     trusted_proxies: 1
-#     attributes: { tenant: "header:x-tenant", ip: client-ip, method: method, path: path }
+# Adjust the ports: 3000 (your service), 8080 (Quorate's `listen.http`).
+# This is dynamic configuration for the file provider (`--providers.file.filename=traefik.yaml`).
 #
-# With `method` a policy can exempt CORS preflights from all limits:
-#
-#   - { name: preflights, domain: api, match: [{ key: method, value: OPTIONS }], exempt: true }
-#
-# A client that chooses its own X-Tenant chooses its own bucket: authenticate the header, and limit `ip` too.
-#
-# Traefik relays any response other than 2xx: 429 with Retry-After, or 503. A test starts a real Traefik with
-# this file (tests/it/escapes.rs).
+# Traefik relays any response other than 2xx: 429 with its headers, or 503. It cannot pass on the rate limit
+# headers of a request that is admitted.
 http:
   routers:
     service:
@@ -33,8 +24,11 @@ http:
           X-Forwarded-Uri: ""
           X-Original-Method: ""
           X-Original-URI: ""
-          # CGI, PHP and WSGI services would read this as X-Tenant.
+          # CGI, PHP and WSGI services would read these as X-Tenant and X-API-Key.
           X_Tenant: ""
+          X_API_Key: ""
+          X_API-Key: ""
+          X-API_Key: ""
     quorate:
       forwardAuth:
         address: http://127.0.0.1:8080/v1/forward-auth

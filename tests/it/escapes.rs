@@ -3,7 +3,7 @@
 use crate::support::client::{Grpc, descriptor, rls_request};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::envoy::Envoy;
-use crate::support::proxies::Proxy;
+use crate::support::proxies::{Proxy, replaced};
 use crate::support::{eventually, free_address, hold};
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use std::time::Duration;
@@ -87,8 +87,13 @@ impl Client {
     }
 
     async fn tries_forward_auth(&self) {
+        self.tries_with_fields(500).await;
+    }
+
+    /// The proxy must take so many header `fields`.
+    async fn tries_with_fields(&self, fields: usize) {
         self.tries_odd_headers().await;
-        self.gets(&[429], "/", &(padding(500, 1) + SPENT)).await;
+        self.gets(&[429], "/", &(padding(fields, 1) + SPENT)).await;
         self.passes_once("/v1/login", "").await;
         self.forges_headers("").await;
         self.gets(&[429], "/v1/login", "x-forwarded-for: 198.51.100.1\r\n").await;
@@ -118,7 +123,7 @@ impl Client {
             "x-original-method: OPTIONS",
             "x-forwarded-host: other.example",
             "connection: x-forwarded-uri, x-forwarded-host, x-forwarded-for",
-            "connection: upgrade\r\nupgrade: websocket",
+            "connection: upgrade\r\nupgrade: websocket\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==",
             "content-length: 0\r\nexpect: 100-continue",
         ] {
             let status = self.status("/v1/login", &format!("{headers}{forged}\r\n")).await;
@@ -129,11 +134,6 @@ impl Client {
 
 fn padding(fields: usize, bytes: usize) -> String {
     (0..fields).map(|n| format!("p{n}: {}\r\n", "x".repeat(bytes))).collect()
-}
-
-fn replaced(config: &str, old: &str, new: &str) -> String {
-    assert_eq!(config.matches(old).count(), 1, "the example has `{old}` once");
-    config.replace(old, new)
 }
 
 #[tokio::test]
@@ -162,8 +162,23 @@ async fn nginx_lets_nothing_escape_even_if_it_fails_open_and_a_server_is_down() 
 #[ignore = "long"]
 async fn caddy_lets_nothing_escape() {
     let daemon = Daemon::start(settings(1)).await;
-    let caddy = Proxy::caddy(daemon.http_address()).await;
+    let caddy = Proxy::caddy(daemon.http_address(), |config| config).await;
     Client(caddy.api().url()).tries_forward_auth().await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn haproxy_lets_nothing_escape() {
+    let daemon = Daemon::start(settings(1)).await;
+    let haproxy = Proxy::haproxy(daemon.http_address()).await;
+    let client = Client(haproxy.api().url());
+    client.tries_with_fields(80).await;
+    for fields in 80..110 {
+        client.gets(&[429, 431, 400], "/", &(padding(fields, 1) + SPENT)).await;
+    }
+    for bytes in (15_000..16_400).step_by(100) {
+        client.gets(&[429, 400, 503], "/", &(padding(1, bytes) + SPENT)).await;
+    }
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use crate::support::client::{Answer, Api};
 use crate::support::daemon::{Daemon, Settings};
+use crate::support::envoy::Envoy;
 use crate::support::proxies::{Proxy, with_ports};
 use std::net::SocketAddr;
 
@@ -45,12 +46,33 @@ async fn nginx_admits_up_to_the_limit_then_answers_429_with_headers() {
 #[ignore = "long"]
 async fn caddy_admits_up_to_the_limit_then_answers_429_with_headers() {
     let mut daemon = daemon().await;
-    let caddy = Proxy::caddy(daemon.http_address()).await;
+    let caddy = Proxy::caddy(daemon.http_address(), |config| config).await;
     limits_tenants(&caddy.api()).await;
     limits_addresses_whatever_the_client_says(&caddy.api()).await;
     daemon.kill();
     let answer = get(&caddy.api(), "/", &[]).await;
     assert_eq!(answer.status, 502, "without a daemon nothing passes: {answer:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn haproxy_admits_up_to_the_limit_then_answers_429_with_headers() {
+    let mut daemon = daemon().await;
+    let haproxy = Proxy::haproxy(daemon.http_address()).await;
+    limits_tenants(&haproxy.api()).await;
+    limits_addresses_whatever_the_client_says(&haproxy.api()).await;
+    daemon.kill();
+    let answer = get(&haproxy.api(), "/", &[]).await;
+    assert_eq!(answer.status, 503, "without a daemon nothing passes: {answer:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn envoy_has_the_same_policies_as_forward_auth() {
+    let daemon = daemon().await;
+    let envoy = Envoy::start(daemon.grpc_address()).await;
+    limits_tenants(&envoy.api()).await;
+    limits_addresses_whatever_the_client_says(&envoy.api()).await;
 }
 
 /// Traefik sends the request's own header fields, and with `trustForwardHeader: false` overwrites these.

@@ -44,6 +44,7 @@ mod permits_served;
 mod placement;
 mod plain_counter;
 mod production;
+mod public_api;
 mod quotas;
 mod receipts;
 mod region;

@@ -1,7 +1,7 @@
 //! Envoy sends its cluster's name as `:authority`, and that name need not be a host name.
 
 use super::pod::{Pod, mount};
-use crate::support::envoy::Envoy;
+use crate::support::envoy::{Envoy, TENANT, with_actions};
 use crate::support::redis::Redis;
 
 #[tokio::test]
@@ -25,7 +25,9 @@ async fn envoy_is_answered_under_any_cluster_name_and_header_table_size() {
         ];
         let envoy = Envoy::start_with(pod.grpc, |config| {
             assert!(!config.contains("authority:") && changes.iter().all(|(old, _)| config.contains(old)));
-            changes.iter().fold(config, |config, (old, new)| config.replace(old, new))
+            changes
+                .iter()
+                .fold(with_actions(&config, &[TENANT]), |config, (old, new)| config.replace(old, new))
         })
         .await;
         for request in 0..25 {

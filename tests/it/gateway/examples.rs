@@ -6,7 +6,7 @@ use super::pod::{Pod, SOON, certificate, mount};
 use super::resources::{AI_DOMAIN, LISTENER, ROUTE, ai_gateway, envoy_gateway};
 use super::xds::ManagementServer;
 use crate::support::daemon::{Daemon, Settings};
-use crate::support::envoy::Envoy;
+use crate::support::envoy::{Envoy, TENANT, with_actions};
 use crate::support::redis::Redis;
 use crate::support::tools::{file, yaml};
 use crate::support::{eventually, hold};
@@ -148,7 +148,10 @@ async fn gateways_with_a_config_map_are_limited_by_a_pod_and_then_by_a_replica()
 
     let member = member(&redis, "The others", &[(mounted, &local(mounted))]).await;
     let pod = replica(&redis, &member, &variables).await;
-    let plain = Envoy::start_with(pod.grpc, |config| config.replace("timeout: 6s", "timeout: 8s")).await;
+    let plain = Envoy::start_with(pod.grpc, |config| {
+        with_actions(&config, &[TENANT]).replace("timeout: 6s", "timeout: 8s")
+    })
+    .await;
     assert_eq!(statuses(&plain, "envoy").await, FIVE_PASS);
     assert_eq!(member.api().check_descriptors("api", &[&[("tenant", "envoy")]], 1).await.status, 429);
     assert!(redis.keys().await.iter().all(|key| key.starts_with("q2:")), "backing out relies on this");

@@ -6,7 +6,7 @@ use super::xds::ManagementServer;
 use crate::support::client::Api;
 use crate::support::cluster::{Cluster, Plan, REGIONS};
 use crate::support::daemon::{Daemon, quorate};
-use crate::support::envoy::Envoy;
+use crate::support::envoy::{Envoy, TENANT, with_actions};
 use crate::support::{eventually, hold};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,10 +17,9 @@ const OUTAGE: Duration = Duration::from_secs(60);
 
 /// Sends the descriptors of Envoy Gateway, and answers 500 to a request without a decision.
 fn as_envoy_gateway(config: String) -> String {
-    let route = format!("- generic_key: {{ descriptor_key: '{ROUTE}', descriptor_value: '{ROUTE}' }}");
-    config
+    let route = format!("{{ generic_key: {{ descriptor_key: '{ROUTE}', descriptor_value: '{ROUTE}' }} }}");
+    with_actions(&config, &[&route, TENANT])
         .replace("domain: api", &format!("domain: {LISTENER}"))
-        .replace("- request_headers:", &format!("{route}\n{:34}- request_headers:", ""))
         .replace("descriptor_key: tenant", "descriptor_key: rule-0-match-0")
         .replace("failure_mode_deny: false", "failure_mode_deny: true")
         .replace("timeout: 6s", "timeout: 8s")

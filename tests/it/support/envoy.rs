@@ -11,6 +11,9 @@ use tempfile::TempDir;
 
 const PER_ROUTE: &str =
     "    '@type': type.googleapis.com/envoy.extensions.filters.http.ratelimit.v3.RateLimitPerRoute";
+/// An action for [`with_actions`].
+#[allow(dead_code, reason = "not for the benches")]
+pub const TENANT: &str = "{ request_headers: { header_name: x-tenant, descriptor_key: tenant } }";
 /// The shipped timeouts after which Envoy may admit a request unchecked, and those of a short test.
 const PATIENT: [(&str, &str); 3] = [
     ("timeout: 6s", "timeout: 28s"),
@@ -95,11 +98,11 @@ impl Envoy {
         Api::new(self.address)
     }
 
-    /// Requests without a tenant are not limited, so they tell whether Envoy runs and nothing else.
+    /// A daemon that is not ready denies even a request without a tenant.
     async fn ready(&self) {
         eventually("Envoy answers", HANG, || async {
             let answer = self.api().get("/").await?;
-            hold(answer.status == 200, || format!("{} {}", answer.status, answer.text))
+            hold([200, 429, 500].contains(&answer.status), || format!("{} {}", answer.status, answer.text))
         })
         .await;
     }
@@ -109,6 +112,14 @@ impl Drop for Envoy {
     fn drop(&mut self) {
         self.service.abort();
     }
+}
+
+/// Has the shipped configuration send a plain descriptor with these `actions`, as a gateway does.
+#[allow(dead_code, reason = "not for the benches")]
+pub fn with_actions(config: &str, actions: &[&str]) -> String {
+    let (head, rest) = config.split_once("- actions:\n").expect("a descriptor");
+    let (_, tail) = rest.split_once("  clusters:\n").expect("clusters come next");
+    format!("{head}- actions: [{}]\n  clusters:\n{tail}", actions.join(", "))
 }
 
 /// `$ENVOY_BINARY`, or the one that `./tests/run` has put under `target/tools`.

@@ -2,12 +2,20 @@
 
 use super::client::Api;
 use super::envoy::serve_hello;
+use super::patience::patient_or;
 use super::process::Process;
 use super::{HANG, eventually, free_address, hold};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
+
+/// The shipped timeouts of a call to Quorate, and those of a short test.
+const PATIENT: [(&str, &str); 3] = [
+    ("proxy_connect_timeout 200ms", "proxy_connect_timeout 28s"),
+    ("proxy_read_timeout 1100ms", "proxy_read_timeout 28s"),
+    ("forward-auth 6000", "forward-auth 28000"),
+];
 
 /// A proxy between its callers and a service that answers 200 to everything.
 pub struct Proxy {
@@ -38,9 +46,7 @@ impl Proxy {
             );
             let main = folder.join("main.conf");
             std::fs::write(&main, whole).expect("nginx' configuration is written");
-            // Debian installs nginx outside a normal user's PATH.
-            let binary = ["/usr/sbin/nginx", "nginx"].into_iter().find(|path| Path::new(path).exists());
-            let mut command = Command::new(binary.unwrap_or("nginx"));
+            let mut command = system_program("nginx");
             command.arg("-p").arg(folder).arg("-e").arg("stderr").arg("-c").arg(main);
             command
         })
@@ -48,8 +54,8 @@ impl Proxy {
     }
 
     /// Caddy with `deploy/Caddyfile`.
-    pub async fn caddy(quorate: SocketAddr) -> Self {
-        Self::start("caddy", "Caddyfile", Some(8_091), quorate, std::convert::identity, |folder, file, _| {
+    pub async fn caddy(quorate: SocketAddr, change: impl FnOnce(String) -> String) -> Self {
+        Self::start("caddy", "Caddyfile", Some(8_091), quorate, change, |folder, file, _| {
             let mut command = Command::new(caddy());
             command.args(["run", "--adapter", "caddyfile", "--config"]).arg(file);
             command.env("HOME", folder).env("XDG_DATA_HOME", folder).env("XDG_CONFIG_HOME", folder);
@@ -71,6 +77,19 @@ impl Proxy {
         .await
     }
 
+    /// HAProxy with `deploy/haproxy.cfg`.
+    pub async fn haproxy(quorate: SocketAddr) -> Self {
+        let script = super::tools::root().join("deploy/haproxy.lua").display().to_string();
+        let change = |config: String| config.replace("/etc/haproxy/quorate.lua", &script);
+        Self::start("haproxy", "haproxy.cfg", Some(8_092), quorate, change, |_, file, _| {
+            let mut command = system_program("haproxy");
+            // Without a number, it sizes its tables by the limit on open files.
+            command.args(["-db", "-n", "256", "-f"]).arg(file);
+            command
+        })
+        .await
+    }
+
     async fn start(
         name: &str,
         example: &str,
@@ -85,7 +104,10 @@ impl Proxy {
         ports.extend(port.map(|port| (port, address)));
         let folder = tempfile::Builder::new().prefix("quorate-proxy-").tempdir().expect("a temporary folder");
         let file = folder.path().join(example);
-        std::fs::write(&file, change(with_ports(example, &ports))).expect("the configuration is written");
+        let config = change(with_ports(example, &ports));
+        let longer =
+            PATIENT.iter().fold(config.clone(), |config, (shipped, own)| config.replace(shipped, own));
+        std::fs::write(&file, patient_or(longer, config)).expect("the configuration is written");
         let process = Process::start(name, folder.path(), &mut command(folder.path(), &file, address));
         let proxy = Self { address, _process: process, _folder: folder, service };
         eventually(&format!("{name} answers"), HANG, || async {
@@ -127,6 +149,18 @@ pub fn with_ports(example: &str, ports: &[(u16, SocketAddr)]) -> String {
     }
     assert!(replaced.iter().all(|replaced| *replaced), "{example} has all of {ports:?}");
     lines.join("\n") + "\n"
+}
+
+/// Debian installs servers outside a normal user's `PATH`.
+fn system_program(name: &str) -> Command {
+    let installed = Path::new("/usr/sbin").join(name);
+    Command::new(if installed.exists() { &installed } else { Path::new(name) })
+}
+
+/// Edits an example, which must have the `old` text once.
+pub fn replaced(config: &str, old: &str, new: &str) -> String {
+    assert_eq!(config.matches(old).count(), 1, "the example has `{old}` once");
+    config.replace(old, new)
 }
 
 /// `$CADDY_BINARY`, or the one that `./tests/run` has put under `target/tools`.
