@@ -111,6 +111,8 @@ async fn a_dry_run_replays_the_requests_of_all_regions() {
     impact(here, &[PACE, &DAILY.replace("jobs", "api").replace("900", "8")], [2, 2, 0]).await;
     let text = dry_run(here, &[PACE, DAILY]).await["impact"]["text"].take();
     assert!(text.as_str().unwrap().contains("not known: no limit in force counts these requests"), "{text}");
+    let priced = PACE.replace("mode:", "prices: [{ for: { op: search }, cost: 5 }], mode:");
+    assert_eq!(dry_run(here, &[&priced]).await["impact"]["tenants"], 0, "its requests cost something else");
     assert_eq!(dry_run(here, &[&PACE.replace("split", "strict")]).await["impact"], Value::Null);
 
     let gone = there.state().await.unwrap()["region"].take();

@@ -239,7 +239,7 @@ async fn the_guide_s_commands_lead_from_tests_through_a_shadow_to_a_dry_run() {
     let commands = Vec::from_iter(guide.lines().filter_map(|line| line.strip_prefix("$ ")));
     let (dry_run, before) = commands.split_last().unwrap();
     let printed: String = before.iter().map(|line| run(line)).collect();
-    assert!(printed.contains("anonymous is replaced by `campus`"), "{printed}");
+    assert!(printed.contains("`campus` replaces it"), "{printed}");
     run("quorate test tests.yaml");
     for (key, cost) in [("scraper", 10), ("polite", 1)] {
         for _ in 0..cost {

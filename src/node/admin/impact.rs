@@ -90,6 +90,7 @@ fn matters(old: &Policy, new: &Policy) -> bool {
 /// Whether both policies charge the same requests the same costs, and divide them among buckets alike.
 fn charges_alike(one: &Policy, other: &Policy) -> bool {
     (&one.domain, &one.matches, &one.cost) == (&other.domain, &other.matches, &other.cost)
+        && one.scope().charges_like(other.scope())
 }
 
 fn unknown(why: &str) -> Impact {
