@@ -96,7 +96,7 @@ async fn send(proxy: &Api, line: &str, address: &str, keys: &str) -> Told {
     let mut next = async || tokio::time::timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap();
     let (status, mut headers) = (next().await[9..12].parse().unwrap(), BTreeMap::new());
     while let Some((name, value)) = next().await.to_lowercase().split_once(": ") {
-        if name.contains("ratelimit") || name == "retry-after" {
+        if name.trim_start_matches("x-").starts_with("ratelimit") || name == "retry-after" {
             assert_eq!(headers.insert(name.to_owned(), timeless(name, value)), None, "{name} is sent twice");
         }
     }
