@@ -169,7 +169,7 @@ mod tests {
             ),
             (
                 "quorate schema regions",
-                "invalid value 'regions' for '<OF>' [possible values: region, policies]; tip: a similar value exists: 'region'; for more, try '--help'",
+                "invalid value 'regions' for '<OF>' [possible values: region, policies, tests]; tip: a similar value exists: 'region'; for more, try '--help'",
             ),
             ("quorate a\n\nb", "unrecognized subcommand 'a; b'; for more, try '--help'"),
         ] {

@@ -83,6 +83,15 @@ async fn applying_what_is_in_force_leaves_no_trace() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn applying_what_is_in_force_is_quiet_while_customers_have_plans() {
+    let (_redis, daemon) = alone(&[PACE, SOLD]).await;
+    run(&daemon, "customers set acme --plan pro --limit sold=5 --until period-end", 0).await;
+    let same = file(&daemon, &policies(&[PACE, SOLD]));
+    let unchanged = json!({ "version": 1, "dry_run": false, "unchanged": true });
+    assert_eq!(json_of(&daemon, &format!("policies apply {same}")).await, unchanged);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dry_run_replays_the_requests_of_all_regions() {
     let mut cluster = cluster(&[PACE]).await;
     let [here, there, _] = &cluster.daemons[..] else { unreachable!() };

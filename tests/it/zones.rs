@@ -53,7 +53,7 @@ async fn days_turn_at_local_midnight_and_a_new_zone_gives_no_second_quota() {
     assert_eq!(exhaust(&apis, "moved").await, (0, 0), "the next day has begun only in Tokyo");
     let shown = admin.get("/v1/policies").await.expect("the policies").text;
     let again = admin.put_yaml("/v1/policies?dry_run=1", &shown).await.expect("an answer");
-    assert_eq!(again.json(), serde_json::json!({ "version": 3, "dry_run": true }));
+    assert_eq!(again.json(), serde_json::json!({ "version": 3, "dry_run": true, "unchanged": true }));
 
     cluster.daemons.iter().for_each(|daemon| daemon.set_clock(offset_s(25)));
     for api in &apis {

@@ -137,15 +137,13 @@ fn patterns(node: &YamlNode, path: &str, errors: &mut Diagnostics) -> Option<Vec
         }
         return None;
     };
-    let (path, parse): (_, fn(&str) -> Result<Pattern, ValueError>) = (
-        fields.name(key),
-        match key {
-            "network" => |text| network(text).map(Pattern::Value),
-            "route" => route,
-            "absent" => absent,
-            _ => value,
-        },
-    );
+    let path = fields.name(key);
+    let parse = |text: &str| match key {
+        "network" => network(text).map(Pattern::Value),
+        "route" => route(text),
+        "absent" => absent(text),
+        _ => value(text),
+    };
     one_or_more(node, &path, errors, |node, errors| decode::read(node, &path, errors, parse))
 }
 

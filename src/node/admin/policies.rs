@@ -71,7 +71,7 @@ async fn attempt(daemon: &MemberDaemon, change: &PolicyChange) -> Result<Applied
     }
     let differences = Differences::between(&in_force.policies, &policies);
     if differences.0.is_empty() && in_force.version > 0 {
-        return leave_unchanged(daemon, in_force.version, change.dry_run).await;
+        return leave_unchanged(daemon, &in_force, change.dry_run).await;
     }
     check_stores(daemon, &differences).map_err(ApplyError::Refused)?;
     let total = in_force.policies.iter().filter(|policy| !in_force.is_followed(policy)).count();
@@ -124,22 +124,27 @@ async fn attempt(daemon: &MemberDaemon, change: &PolicyChange) -> Result<Applied
     }
 }
 
-/// Answers a request for the policies that this member has in force, as `version`.
+/// Answers a request for the policies that this member has `in_force`.
 ///
-/// The member may be cut off and have missed a change, so the log must confirm that version. It refuses a
+/// The member may be cut off and have missed a change, so the log must confirm its version. It refuses a
 /// change that expects an impossible one, and names its own.
 async fn leave_unchanged(
     daemon: &MemberDaemon,
-    version: u64,
+    in_force: &InForce,
     dry_run: bool,
 ) -> Result<AppliedPolicies, ApplyError> {
+    let version = in_force.version;
     let answer = AppliedPolicies { version, dry_run, unchanged: true, ..AppliedPolicies::default() };
     if dry_run {
         // Clients take the version before this one for their `If-Match`.
         return Ok(AppliedPolicies { version: version.saturating_add(1), ..answer });
     }
-    let probe = SetPolicies { expected: Some(u64::MAX), policies: Vec::new() };
+    // Before it compares versions, the pool refuses a change that lacks what customers need.
+    let sold = in_force.policies.iter().filter(|policy| policy.plans.is_some());
+    let probe =
+        SetPolicies { expected: Some(u64::MAX), policies: sold.map(|policy| policy.as_written()).collect() };
     let probe = Op::ChangePolicies(probe, Box::default());
+    let probe = blocking(|| compress(probe, ENTRY_BYTES_MAX)).await.map_err(ApplyError::Refused)?;
     let applied = daemon.raft().propose(vec![probe], Instant::now() + COMMIT_TIMEOUT).await;
     let applied = applied.map_err(|error| match apply_error(error) {
         ApplyError::Unknown(why) => ApplyError::Unavailable(why),

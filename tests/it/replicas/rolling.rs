@@ -73,7 +73,9 @@ impl Region {
 fn for_replicas(config: &str, addresses: [Value; 3]) -> String {
     let mut config = yaml(config);
     let manager = &mut config["static_resources"]["listeners"][0]["filter_chains"][0]["filters"][0];
-    let filter = &mut manager["typed_config"]["http_filters"][0]["typed_config"];
+    let mut filters = manager["typed_config"]["http_filters"].as_array_mut().expect("a list").iter_mut();
+    let filter = filters.find(|filter| filter["name"] == "envoy.filters.http.ratelimit").expect("the filter");
+    let filter = &mut filter["typed_config"];
     (filter["failure_mode_deny"], filter["timeout"]) = (true.into(), patient_or("25s", "8s").into());
     for cluster in config["static_resources"]["clusters"].as_array_mut().expect("a list") {
         cluster["connect_timeout"] = patient_or("25s", "1s").into();

@@ -105,7 +105,10 @@ impl Clauses {
 
 /// A map from conditions to `T`. Each is filed under one of its clauses.
 #[derive(Clone, Debug)]
-pub(super) struct Table<T>(AHashMap<ClauseId, Vec<(Box<[ClauseId]>, T)>>);
+pub(super) struct Table<T>(AHashMap<ClauseId, Vec<Row<T>>>);
+
+/// All clauses of one condition, and its value.
+type Row<T> = (Box<[ClauseId]>, T);
 
 impl<T> Default for Table<T> {
     fn default() -> Self {

@@ -35,7 +35,7 @@ impl HeaderFamilies {
 
 impl Default for HeaderFamilies {
     fn default() -> Self {
-        Self { ratelimit_limit: false, ..Self::ALL }
+        Self { ratelimit: true, x_ratelimit: true, ratelimit_limit: false }
     }
 }
 
