@@ -11,9 +11,13 @@ async fn the_commands_of_the_guide_lead_to_its_invoice() {
     let reading = page.replace(r#"echo "notice: $1";"#, r#"echo "notice: $1$(cat)";"#);
     assert_ne!(reading, page);
     // An estimate that is open during one run, and is then lowered, is no reason for a notice.
-    let (next, spend) = ("$ spend 8000 hooli 8500000", "spend 8000 acme");
-    let estimate =
-        format!("$ {spend} 40000000 >/dev/null; sleep 3; notify; {spend} -40000000 >/dev/null\n{next}");
+    let next = "$ spend 8000 hooli 8500000";
+    let check =
+        r#"{"domain":"llm","attributes":{"customer":"acme"},"costs":{"tokens":40000000},"estimate":true}"#;
+    let open =
+        format!("curl -s localhost:8000/v1/check -d '{check}' | jq -c '{{receipt, costs: {{tokens: 0}}}}'");
+    let settle = "curl -s localhost:8000/v1/settle -d \"$settlement\" >/dev/null";
+    let estimate = format!("$ settlement=$({open}); sleep 3; notify; {settle}\n{next}");
     assert!(reading.contains(next));
     let printed = guide::follow(&reading.replace(next, &estimate)).await;
     let answers = printed.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
