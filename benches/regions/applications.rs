@@ -1,4 +1,4 @@
-//! Decisions as applications ask for them: over HTTP, with an id, a plan, usage and a settlement.
+//! Decisions as applications ask for them: over HTTP, with ids, plans, credit, permits and batches.
 //!
 //! Sites and cases take turns, so that a change in the machine's speed meets them all.
 
@@ -7,11 +7,11 @@ use crate::limitador::Limitador;
 use crate::setup::import_subscribers;
 use crate::support::daemon::{Daemon, Settings, binary, quorate};
 use crate::support::redis::Redis;
-use crate::{median, range};
+use crate::{median, mib, range};
 use futures::future::join_all;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -25,9 +25,13 @@ policies:
   - { <<: *all, name: rate, domain: sold, customer_key: tenant, limit: { rate: 100000/s }, plans: { pro: { rate: 200000/s } } }
   - { <<: *all, name: month, domain: sold, customer_key: tenant, cost: tokens, limit: { quota: 4000000000, per: month },
       plans: { pro: { quota: 9000000000 } }, usage: { keep: 40d } }
+  - { <<: *all, name: sliding, domain: sliding, limit: { quota: 6000000, per: minute, algorithm: sliding_window } }
+  - { <<: *all, name: used-up, domain: prepaid, customer_key: tenant, cost: tokens, limit: { quota: 1, per: month },
+      then: credit, usage: { keep: 40d } }
+  - { <<: *all, name: credit, domain: prepaid, customer_key: tenant, cost: tokens, limit: { quota: 4000000000, per: never },
+      usage: { keep: 40d } }
+  - { <<: *all, name: jobs, domain: jobs, limit: { concurrent: 1000, ttl: 60s } }
 ";
-/// Only for the builds that accept it.
-const SLIDING: &str = "  - { <<: *all, name: sliding, domain: sliding, limit: { quota: 6000000, per: minute, algorithm: sliding_window } }\n";
 /// Limitador's counterparts. The keys of a flood expire while its tail is measured, as Quorate's do.
 const WINDOWS: [(&str, u32, u32); 4] = [
     ("plain", 6_000_000, 60),
@@ -35,12 +39,18 @@ const WINDOWS: [(&str, u32, u32); 4] = [
     ("sold", 6_000_000, 60),
     ("sold", 4_000_000_000, 2_592_000),
 ];
-const MORE: &str = "caller_limits: { new_buckets_per_second: 1000000 }\n";
+const MORE: &str = "caller_limits: { new_buckets_per_second: 1000000 }
+forward_auth: { domain: plain, attributes: { tenant: 'header:x-tenant' } }
+";
+const REMEMBERED: &str = r#""remembered":true"#;
+const RELEASED: &str = "one region, released";
 const CUSTOMERS: u32 = 5_000;
 const CONNECTIONS: u32 = 64;
 /// Of each connection, in a round.
-const REQUESTS: u32 = 250;
+const REQUESTS: u32 = 256;
 const ROUNDS: usize = 5;
+/// The checks in one batch.
+const BATCH: u32 = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Case {
@@ -48,25 +58,47 @@ enum Case {
     OneLimit,
     WithId,
     Plan,
+    Batched,
     Settled,
+    Credit,
+    CreditSettled,
+    Permits,
     Sliding,
+    ForwardAuth,
     Grpc,
 }
 
-const CASES: [(Case, &str); 7] = [
+impl Case {
+    fn domain(self) -> &'static str {
+        match self {
+            Self::NoLimit => "free",
+            Self::OneLimit | Self::WithId | Self::ForwardAuth | Self::Grpc => "plain",
+            Self::Plan | Self::Batched | Self::Settled => "sold",
+            Self::Credit | Self::CreditSettled => "prepaid",
+            Self::Permits => "jobs",
+            Self::Sliding => "sliding",
+        }
+    }
+}
+
+const CASES: [(Case, &str); 12] = [
     (Case::NoLimit, "no limit matches"),
     (Case::OneLimit, "one limit"),
     (Case::WithId, "one limit and an id, as the middleware sends"),
     (Case::Plan, "a plan with usage, an id and costs"),
-    (Case::Settled, "the same, and its settlement"),
+    (Case::Batched, "the same, batched by 16"),
+    (Case::Settled, "a plan and its settlement"),
+    (Case::Credit, "credit pays"),
+    (Case::CreditSettled, "credit pays, and a settlement"),
+    (Case::Permits, "a permit and its release"),
     (Case::Sliding, "one sliding window"),
+    (Case::ForwardAuth, "one limit by forward-auth"),
     (Case::Grpc, "one limit over gRPC"),
 ];
 
 struct Site {
     name: &'static str,
     servers: Servers,
-    has_sliding: bool,
 }
 
 enum Servers {
@@ -79,11 +111,11 @@ enum Servers {
 async fn single_sites() -> Vec<Site> {
     let mut sites = vec![Site::alone("one region", binary()).await];
     if let Some(released) = std::env::var_os("RELEASED_BINARY") {
-        sites.push(Site::alone("one region, released", released).await);
+        sites.push(Site::alone(RELEASED, released).await);
     }
     if let Some(binary) = std::env::var_os("LIMITADOR_BINARY") {
         let servers = Servers::Limitador(Box::new(Limitador::start(&binary, &WINDOWS).await));
-        sites.push(Site { name: "limitador", servers, has_sliding: false });
+        sites.push(Site { name: "limitador", servers });
     }
     sites
 }
@@ -106,6 +138,16 @@ pub async fn compare() {
     for (_, name, site, rounds) in rows {
         let [rate, daemons, redis] = [0, 1, 2].map(|at| median(rounds[1..].iter().map(|round| round[at])));
         println!("| {name} | {} | {rate:.0} | {daemons:.0} + {redis:.0} µs |", site.name);
+    }
+}
+
+/// The daemon's resident memory under full load with one limit, once its memory of calls is full.
+pub async fn memory() {
+    println!("| site | decisions | memory, idle | under load |\n| --- | --- | --- | --- |");
+    for site in single_sites().await {
+        let idle = mib(site.memory());
+        let total = site.load_grpc(&format!("--domain plain --keys {CUSTOMERS} --duration 15s")).await;
+        println!("| {} | {} | {idle:.0} MiB | {:.0} MiB |", site.name, total["decided"], mib(site.memory()));
     }
 }
 
@@ -136,38 +178,23 @@ pub async fn flood() {
     }
 }
 
-/// The policies for a build, and whether they have the sliding window.
-fn policies_for(binary: &OsStr) -> (String, bool) {
-    let (file, all) =
-        (tempfile::NamedTempFile::new().expect("a temporary file"), [POLICIES, SLIDING].concat());
-    std::fs::write(&file, &all).expect("the file is writable");
-    let validated = std::process::Command::new(binary).arg("validate").arg(file.path()).output();
-    if validated.expect("the daemon runs").status.success() {
-        return (all, true);
-    }
-    println!("{} refuses a strict sliding window, so it skips that case.\n", binary.display());
-    (POLICIES.into(), false)
-}
-
 impl Site {
     async fn alone(name: &'static str, binary: OsString) -> Self {
-        let (policies, has_sliding) = policies_for(&binary);
         let (redis, env) =
             (Redis::start_as(&["--hz", "100"]).await, vec![("QUORATE_LOG".into(), "info".into())]);
         let mut daemon =
-            Daemon::down(Settings { more: MORE.into(), env, ..Settings::alone(&redis.url(), &policies) });
+            Daemon::down(Settings { more: MORE.into(), env, ..Settings::alone(&redis.url(), POLICIES) });
         daemon.binary = binary;
         daemon.spawn();
         daemon.ready().await;
         import_subscribers(&daemon, CUSTOMERS).await;
-        Self { name, servers: Servers::Alone(Box::new((daemon, redis))), has_sliding }
+        Self { name, servers: Servers::Alone(Box::new((daemon, redis))) }
     }
 
     async fn three() -> Self {
-        let (policies, has_sliding) = policies_for(&binary());
-        let regions = Box::new(Regions::with_policies(policies, MORE).await);
+        let regions = Box::new(Regions::with_policies(POLICIES.into(), MORE).await);
         import_subscribers(regions.home(), CUSTOMERS).await;
-        Self { name: "three regions", servers: Servers::Three(regions), has_sliding }
+        Self { name: "three regions", servers: Servers::Three(regions) }
     }
 
     fn is_limitador(&self) -> bool {
@@ -176,9 +203,9 @@ impl Site {
 
     fn serves(&self, case: Case) -> bool {
         match case {
-            Case::WithId | Case::Settled => !self.is_limitador(),
-            Case::Sliding => self.has_sliding,
             Case::NoLimit | Case::OneLimit | Case::Plan | Case::Grpc => true,
+            Case::Batched if self.name == RELEASED => false,
+            _ => !self.is_limitador(),
         }
     }
 
@@ -216,6 +243,15 @@ impl Site {
         }
     }
 
+    /// The resident bytes of the daemon that decides.
+    fn memory(&self) -> u64 {
+        match &self.servers {
+            Servers::Limitador(site) => site.process().memory(),
+            Servers::Alone(site) => site.0.memory(),
+            Servers::Three(regions) => regions.home().memory(),
+        }
+    }
+
     /// Returns the requests a second, and the microseconds of [`Self::cpu`] for each.
     async fn measure(&self, case: Case) -> [f64; 3] {
         let before = self.cpu();
@@ -250,10 +286,11 @@ impl Site {
     }
 
     async fn load_http(&self, case: Case) -> Duration {
+        let each = if case == Case::Batched { BATCH } else { 1 };
         let caller = async |_| {
             let (mut stream, mut served) = (self.connect().await, 0);
-            for _ in 0..REQUESTS {
-                served += u32::from(self.request(&mut stream, case).await.is_some());
+            for _ in 0..REQUESTS / each {
+                served += each * u32::from(self.request(&mut stream, case).await.is_some());
             }
             served
         };
@@ -275,28 +312,49 @@ impl Site {
 
     /// `None` unless it is admitted, remembered and settled, as far as the case asks for that.
     async fn request(&self, stream: &mut TcpStream, case: Case) -> Option<()> {
-        let domain = match case {
-            Case::Plan | Case::Settled => "sold",
-            Case::Sliding => "sliding",
-            Case::NoLimit => "free",
-            _ => "plain",
-        };
-        let (path, body) = self.plain_request(domain, rand::random_range(0..CUSTOMERS), 1);
-        if self.is_limitador() || matches!(case, Case::NoLimit | Case::OneLimit | Case::Sliding) {
-            return post(stream, path, &body).await.map(drop);
+        // Only every second customer is registered, and so has credit.
+        let step = if matches!(case, Case::Credit | Case::CreditSettled) { 2 } else { 1 };
+        let customer = || rand::random_range(0..CUSTOMERS / step) * step;
+        let plain = || self.plain_request(case.domain(), customer(), 1);
+        let with_id =
+            |more: &str| format!(r#"{{"id":"{:x}",{more}{}"#, rand::random::<u128>(), &plain().1[1..]);
+        let with_costs = || with_id(r#""costs":{"tokens":100},"#);
+        match case {
+            Case::Plan | Case::Credit if !self.is_limitador() => {
+                post(stream, "/v1/check", &with_costs()).await?.contains(REMEMBERED).then_some(())
+            }
+            Case::Settled | Case::CreditSettled => {
+                let answer = post(stream, "/v1/check", &with_costs()).await?;
+                let body =
+                    format!(r#"{{"receipt":"{}","costs":{{"tokens":60}}}}"#, field(&answer, "receipt")?);
+                post(stream, "/v1/settle", &body).await?.contains(r#""settled":true"#).then_some(())
+            }
+            Case::Batched => {
+                let checks = Vec::from_iter((0..BATCH).map(|_| with_costs())).join(",");
+                let answers = post(stream, "/v1/checks", &format!(r#"{{"checks":[{checks}]}}"#)).await?;
+                (answers.matches(REMEMBERED).count() == BATCH as usize).then_some(())
+            }
+            Case::WithId => post(stream, "/v1/acquire?receipt=named_costs", &with_id(""))
+                .await?
+                .contains(REMEMBERED)
+                .then_some(()),
+            Case::Permits => {
+                let answer = post(stream, "/v1/acquire?receipt=named_costs", &with_id("")).await?;
+                let lease = field(&answer, "lease").filter(|lease| !lease.is_empty())?;
+                post(stream, "/v1/release", &format!(r#"{{"lease":"{lease}"}}"#)).await.map(drop)
+            }
+            Case::ForwardAuth => {
+                let request = format!(
+                    "GET /v1/forward-auth HTTP/1.1\r\nhost: localhost\r\nx-tenant: c{}\r\n\r\n",
+                    customer()
+                );
+                exchange(stream, &request).await?.contains("x-ratelimit-remaining").then_some(())
+            }
+            _ => {
+                let (path, body) = plain();
+                post(stream, path, &body).await.map(drop)
+            }
         }
-        let (path, costs) = match case {
-            Case::WithId => ("/v1/acquire?receipt=named_costs", ""),
-            _ => (path, r#""costs":{"tokens":100},"#),
-        };
-        let body = format!(r#"{{"id":"{:x}",{costs}{}"#, rand::random::<u128>(), &body[1..]);
-        let answer = post(stream, path, &body).await?;
-        if case != Case::Settled {
-            return answer.contains(r#""remembered":true"#).then_some(());
-        }
-        let (receipt, _) = answer.split_once(r#""receipt":""#)?.1.split_once('"')?;
-        let body = format!(r#"{{"receipt":"{receipt}","costs":{{"tokens":60}}}}"#);
-        post(stream, "/v1/settle", &body).await?.contains(r#""settled":true"#).then_some(())
     }
 }
 
@@ -304,16 +362,29 @@ fn number(value: &Value) -> f64 {
     value.as_f64().expect("the report has this number")
 }
 
-/// The answer, if its status is 200. A full client would take as much CPU as the daemon.
+/// The first text with this name in an answer. It must have no escapes.
+fn field<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
+    Some(answer.split_once(&format!(r#""{name}":""#))?.1.split_once('"')?.0)
+}
+
 async fn post(stream: &mut TcpStream, path: &str, body: &str) -> Option<String> {
     let request = format!(
         "POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
+    exchange(stream, &request).await
+}
+
+/// The answer with its head, if its status is 200. A full client would take as much CPU as the daemon.
+async fn exchange(stream: &mut TcpStream, request: &str) -> Option<String> {
     stream.write_all(request.as_bytes()).await.expect("it takes requests");
-    let mut answer = Vec::with_capacity(2_048);
-    // All answers are small: a JSON object, or limitador's `null`.
-    while !answer.ends_with(b"}") && !answer.ends_with(b"\nnull") {
+    let is_whole = |answer: &[u8]| {
+        let (head, body) = str::from_utf8(answer).ok()?.split_once("\r\n\r\n")?;
+        let length = head.split_once("content-length: ")?.1.lines().next()?;
+        Some(length.parse() == Ok(body.len()))
+    };
+    let mut answer = Vec::with_capacity(16 * 1_024);
+    while is_whole(&answer) != Some(true) {
         assert!(stream.read_buf(&mut answer).await.expect("it answers") > 0, "it has hung up");
     }
     String::from_utf8(answer).ok().filter(|answer| answer.starts_with("HTTP/1.1 200 "))

@@ -3,7 +3,8 @@
 //! | arguments | measures | takes |
 //! | --- | --- | --- |
 //! | none, or `-- decisions [TENANTS]` | `strict`, `split` and limitador side by side | four minutes |
-//! | `-- applications` | ids, a plan, usage and settlements | four minutes |
+//! | `-- applications` | ids, plans, batches, credit, permits and forward-auth | six minutes |
+//! | `-- memory` | the daemon's memory under load | a minute |
 //! | `-- flood` | the tail after a flood of new keys | ten minutes |
 //! | `-- idle [TENANTS]` | what a million idle leases cost | up to ten minutes |
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
@@ -54,6 +55,7 @@ async fn main() -> anyhow::Result<()> {
         [] | ["decisions"] => decisions::compare(100_000).await,
         ["decisions", tenants] => decisions::compare(number(tenants)?).await,
         ["applications"] => applications::compare().await,
+        ["memory"] => applications::memory().await,
         ["flood"] => applications::flood().await,
         ["idle"] => idle::compare(1_000_000).await,
         ["idle", tenants] => idle::compare(number(tenants)?).await,
@@ -70,7 +72,7 @@ async fn main() -> anyhow::Result<()> {
         ["turn"] => size::turn(1_500_000).await,
         ["turn", tenants] => size::turn(number(tenants)?).await,
         _ => bail!(
-            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `shards`, `book [CUSTOMERS]`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]`, `size [CUSTOMERS]`, `turn [TENANTS]` or `customers [CUSTOMERS]`"
+            "want nothing, `decisions [TENANTS]`, `applications`, `memory`, `flood`, `shards`, `book [CUSTOMERS]`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]`, `size [CUSTOMERS]`, `turn [TENANTS]` or `customers [CUSTOMERS]`"
         ),
     }
     Ok(())

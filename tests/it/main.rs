@@ -9,6 +9,7 @@ mod alone;
 mod applying;
 mod audit;
 mod backups;
+mod batches;
 mod bench;
 mod changes;
 mod cluster;

@@ -1,10 +1,12 @@
 //! The call that decides a request, and its answer.
 
 use quorate_quota::amount::Micros;
+use quorate_quota::bucket::BucketId;
 use quorate_quota::matching::RequestError;
 use quorate_quota::policy::RegionName;
 use quorate_quota::verdict::Verdict;
 use quorate_store::ReceiptStep;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +15,9 @@ pub const REPEAT_WITHIN: Micros = ReceiptStep::BRIEF_LIFETIME;
 
 /// Whole tokens by the name that policies give in `cost`. Each name occurs once.
 pub type Costs<'a> = &'a [(&'a str, i64)];
+
+/// The buckets that a call may read or charge, by their ids without a window.
+pub type Buckets = SmallVec<[BucketId; 4]>;
 
 /// What a caller wants done with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,8 @@
 //! The entry point of the decision path.
 
 use super::calls::{
-    Answer, Call, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError, PermitHandle,
+    Answer, Buckets, Call, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError,
+    PermitHandle,
 };
 use super::catch_up::{self, BacklogFile};
 use super::course::{Course, Next};
@@ -9,7 +10,7 @@ use super::credit::{self, Findings};
 use super::judge::Sight;
 use super::order::{Order, Outcome};
 use super::policy::active::ActivePolicies;
-use super::receipt::{ActualCosts, SettleError, Settlement};
+use super::receipt::{ActualCosts, Receipt, SettleError, Settlement};
 use super::relief::{deferred, store_down, unsent_permits};
 use super::relief::{repayment, settled_before};
 use super::state::Core;
@@ -104,6 +105,18 @@ pub trait Decide: Clone + Send + Sync + 'static {
     fn explain(&self, request: &Request<'_>, audience: Audience) -> Result<Vec<PolicyReason>, MatchError> {
         let _ = (request, audience);
         Ok(Vec::new())
+    }
+
+    /// The buckets that the `request` matches. Calls that share none can be decided in any order.
+    fn buckets(&self, request: &Request<'_>) -> Buckets {
+        let _ = request;
+        Buckets::new()
+    }
+
+    /// The same for the settlement of a `receipt`.
+    fn buckets_of_receipt(&self, receipt: &str) -> Buckets {
+        let _ = receipt;
+        Buckets::new()
     }
 
     /// A clone that attributes new buckets to `caller`. The default implementation ignores the caller.
@@ -403,6 +416,16 @@ impl<S: Store> Decide for Limiter<S> {
 
     fn pause(&self, request: &Request<'_>, length: Micros) -> Result<Vec<PausedLimit>, MatchError> {
         pause::pause(&self.core, request, length)
+    }
+
+    fn buckets(&self, request: &Request<'_>) -> Buckets {
+        let matched = self.core.active().matcher.charges(request).unwrap_or_default();
+        matched.charges.iter().map(|charge| charge.bucket).collect()
+    }
+
+    fn buckets_of_receipt(&self, receipt: &str) -> Buckets {
+        let estimates = Receipt::read(&self.core, receipt).map(|receipt| receipt.estimates);
+        estimates.iter().flatten().map(|estimate| estimate.name).collect()
     }
 
     fn on_behalf_of(&self, caller: Caller) -> Self {

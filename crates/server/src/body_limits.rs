@@ -12,6 +12,9 @@ pub const MESSAGE_MAX: usize = 1024 * 1024;
 /// The largest body of an HTTP request, in bytes.
 pub const BODY_MAX: usize = 64 * 1024;
 
+/// The same for a batch of requests.
+pub const BATCH_BODY_MAX: usize = 1024 * 1024;
+
 /// The budget for all partial bodies together.
 pub const PARTIAL_BODIES_MAX_BYTES: usize = 32 * 1024 * 1024;
 

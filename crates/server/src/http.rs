@@ -1,10 +1,11 @@
 //! The HTTP front end: `POST /v1/check`, `/v1/report`, `/v1/progress`, `/v1/settle`, `/v1/acquire`,
-//! `/v1/renew`, `/v1/release`, `/v1/pause` and `/v1/explain`, `/v1/forward-auth` for proxies, and their
-//! OpenAPI document.
+//! `/v1/renew`, `/v1/release`, `/v1/pause` and `/v1/explain`, batches of them, `/v1/forward-auth` for
+//! proxies, and their OpenAPI document.
 //!
 //! Every body is parsed as JSON regardless of its content type, so that a plain `curl -d` works.
 
 mod answer;
+mod batch;
 pub(crate) mod forward_auth;
 pub mod offline;
 mod operations;
@@ -19,6 +20,7 @@ use super::openapi;
 use super::problem::Problem;
 use super::ratelimit::{self, Dialect};
 use super::span::record_verdict;
+use batch::Kind;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -27,11 +29,12 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
 use quorate_config::ForwardAuth;
 use quorate_limiter::Decide;
-use quorate_limiter::calls::{Call, Operation};
+use quorate_limiter::calls::{Answer, Call, Operation};
 use quorate_limiter::new_buckets::Caller;
 use quorate_limiter::permits::PermitError;
+use quorate_limiter::receipt::Settlement;
 use quorate_quota::boxed;
-use quorate_quota::matching::{Audience, Request, Subject};
+use quorate_quota::matching::Audience;
 use quorate_quota::verdict::{HeaderChoice, Verdict};
 use quorate_telemetry::metrics::{Protocol, RequestOutcome};
 use quorate_telemetry::trace_span;
@@ -54,9 +57,9 @@ use tracing::{Instrument as _, Span};
 pub(super) const FORWARDED_HEAD_MAX: usize = 128 * 1024;
 /// The most header fields in such a head.
 pub(super) const FORWARDED_FIELDS_MAX: usize = 1024;
-/// An oversized body is read and discarded up to this many bytes. Closing the connection while the caller
-/// still sends would lose the response.
-const DISCARD_MAX: usize = 16 * BODY_MAX;
+/// An oversized body is read and discarded up to this many times its limit. Closing the connection while the
+/// caller still sends would lose the response.
+const DISCARD_FACTOR: usize = 16;
 
 /// Serves the connections of the HTTP listener.
 #[derive(Clone, Debug)]
@@ -191,6 +194,18 @@ impl<D: Decide> Endpoints<D> {
                 let span = span(request.headers(), "POST /v1/settle");
                 Box::pin(self.settle(request)).instrument(span).await
             }
+            ("/v1/checks", &Method::POST) => {
+                self.traced_batch(request, Kind::Decisions(Operation::Check), "POST /v1/checks").await
+            }
+            ("/v1/reports", &Method::POST) => {
+                self.traced_batch(request, Kind::Decisions(Operation::Report), "POST /v1/reports").await
+            }
+            ("/v1/acquisitions", &Method::POST) => {
+                self.traced_batch(request, Kind::Decisions(Operation::Acquire), "POST /v1/acquisitions").await
+            }
+            ("/v1/settlements", &Method::POST) => {
+                self.traced_batch(request, Kind::Settlements, "POST /v1/settlements").await
+            }
             ("/v1/progress", &Method::POST) => Box::pin(self.progress(request)).await,
             ("/v1/renew", &Method::POST) => self.renew(request).await,
             ("/v1/release", &Method::POST) => self.release(request).await,
@@ -198,7 +213,8 @@ impl<D: Decide> Endpoints<D> {
             ("/v1/explain", &Method::POST) => Box::pin(self.explain(request)).await,
             (
                 "/v1/check" | "/v1/report" | "/v1/progress" | "/v1/settle" | "/v1/acquire" | "/v1/renew"
-                | "/v1/release" | "/v1/pause" | "/v1/explain",
+                | "/v1/release" | "/v1/pause" | "/v1/explain" | "/v1/checks" | "/v1/reports"
+                | "/v1/acquisitions" | "/v1/settlements",
                 _,
             ) => {
                 return not_allowed("POST", "use POST with a JSON body");
@@ -209,18 +225,32 @@ impl<D: Decide> Endpoints<D> {
             (openapi::PATH, _) => return not_allowed("GET", "use GET"),
             _ => Err(Problem::new(
                 StatusCode::NOT_FOUND,
-                "there is nothing here; decisions are at POST /v1/check and /v1/forward-auth, usage is reported to POST /v1/report, /v1/progress or /v1/settle, permits at POST /v1/acquire, \
+                "there is nothing here; decisions are at POST /v1/check, /v1/checks and /v1/forward-auth, usage is reported to POST /v1/report, /v1/progress or /v1/settle, permits at POST /v1/acquire, \
                  /v1/renew and /v1/release, and pauses at POST /v1/pause",
             )),
         };
-        result.unwrap_or_else(|problem| {
-            let lost = [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&problem.status());
-            if problem.status().is_client_error() && !lost {
-                self.metrics.bad_request(Protocol::Http);
-                self.metrics.decided(Protocol::Http, RequestOutcome::Refused, began.elapsed());
-            }
-            problem.response()
-        })
+        result.unwrap_or_else(|problem| self.refuse(&problem, began))
+    }
+
+    /// Counts a problem, and renders it.
+    fn refuse(&self, problem: &Problem, began: Instant) -> Response<Full<Bytes>> {
+        let lost = [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&problem.status());
+        if problem.status().is_client_error() && !lost {
+            self.metrics.bad_request(Protocol::Http);
+            self.metrics.decided(Protocol::Http, RequestOutcome::Refused, began.elapsed());
+        }
+        problem.response()
+    }
+
+    /// Boxed, because it would enlarge the future of every request.
+    fn traced_batch(
+        &self,
+        request: http::Request<Incoming>,
+        kind: Kind,
+        name: &'static str,
+    ) -> BoxFuture<'_, Result<Response<Full<Bytes>>, Problem>> {
+        let span = span(request.headers(), name);
+        self.batch(request, kind).instrument(span).boxed()
     }
 
     /// `POST /v1/check`, `/v1/report` and `/v1/acquire`.
@@ -235,8 +265,19 @@ impl<D: Decide> Endpoints<D> {
         let body: DecisionBody<'_> = parse(&bytes)?;
         // Pinned in place, because each wrapper would copy this large future.
         let answer = self.with_timeout(pin!(body.decide(&self.decide, operation, receipt))).await?;
+        self.decided(body.domain(), operation, &answer, began)
+    }
+
+    /// Counts a decision, and renders it.
+    fn decided(
+        &self,
+        domain: &str,
+        operation: Operation,
+        answer: &Answer,
+        began: Instant,
+    ) -> Result<Response<Full<Bytes>>, Problem> {
         let verdict = &answer.verdict;
-        record_verdict(body.domain(), verdict);
+        record_verdict(domain, verdict);
         let response = match (operation, &answer.permits) {
             (Operation::Acquire, _) if verdict.undecided => {
                 return Err(permit_problem(&PermitError::Undecided));
@@ -244,12 +285,12 @@ impl<D: Decide> Endpoints<D> {
             _ if verdict.undecided => return Err(undecided()),
             (Operation::Report, _) => {
                 self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
-                return Ok(report_response(&answer, &self.fields));
+                return Ok(report_response(answer, &self.fields));
             }
             (_, Some(permits)) if answer.is_remembered.is_none() => {
                 json(verdict_head(verdict, &self.fields), permit_json(&permits.token, permits.expires))
             }
-            _ => answer_response(&answer, &self.fields),
+            _ => answer_response(answer, &self.fields),
         };
         self.record_decision(verdict, began);
         Ok(response)
@@ -260,9 +301,13 @@ impl<D: Decide> Endpoints<D> {
         let bytes = self.read_body(request).await?;
         let began = Instant::now();
         let body: SettleBody<'_> = parse(&bytes)?;
-        let settlement = self.with_timeout(body.settle(&self.decide)).await?;
+        Ok(self.settled(&self.with_timeout(body.settle(&self.decide)).await?, began))
+    }
+
+    /// Counts a settlement, and renders it.
+    fn settled(&self, settlement: &Settlement, began: Instant) -> Response<Full<Bytes>> {
         self.metrics.decided(Protocol::Http, RequestOutcome::Allowed, began.elapsed());
-        Ok(settlement_response(&settlement))
+        settlement_response(settlement)
     }
 
     /// `POST /v1/progress`: keeps an estimate open, and notes its cost so far.
@@ -327,10 +372,9 @@ impl<D: Decide> Endpoints<D> {
         };
         let attributes = forward_auth::attributes(config, headers, self.peer)?;
         let entries = forward_auth::entries(&attributes);
-        let request = Request { domain: &config.domain, subject: Subject::Readings(&entries), cost: 1 };
+        let request = forward_auth::request(config, &entries);
         let decided = pin!(self.decide.call(&request, Call::CHECK));
-        let decided =
-            decided.map(|decided| decided.map_err(|f| Problem::new(StatusCode::BAD_REQUEST, f.to_string())));
+        let decided = decided.map(|decided| decided.map_err(forward_auth::refused));
         let verdict = match self.with_timeout(decided).await {
             Ok(answer) => answer.verdict,
             Err(problem) if problem.status() == StatusCode::SERVICE_UNAVAILABLE => {
@@ -353,21 +397,27 @@ impl<D: Decide> Endpoints<D> {
         &self,
         decided: impl Future<Output = Result<T, Problem>>,
     ) -> impl Future<Output = Result<T, Problem>> {
-        tokio::time::timeout(self.timeout, decided).map(|decided| {
-            decided.unwrap_or_else(|_| {
-                self.metrics.timed_out(Protocol::Http);
-                Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no decision in time; try again"))
-            })
-        })
+        tokio::time::timeout(self.timeout, decided)
+            .map(|decided| decided.unwrap_or_else(|_| Err(self.timed_out())))
     }
 
-    async fn read_body(&self, request: http::Request<Incoming>) -> Result<Bytes, Problem> {
+    /// Counts a decision that took too long, and returns its problem.
+    fn timed_out(&self) -> Problem {
+        self.metrics.timed_out(Protocol::Http);
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no decision in time; try again")
+    }
+
+    fn read_body(&self, request: http::Request<Incoming>) -> impl Future<Output = Result<Bytes, Problem>> {
+        self.read_up_to(request, BODY_MAX)
+    }
+
+    async fn read_up_to(&self, request: http::Request<Incoming>, limit: usize) -> Result<Bytes, Problem> {
         refuse_foreign_pages(request.headers())?;
         let expects_continue = request.headers().contains_key(header::EXPECT);
         let mut body = request.into_body();
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        if announced > DISCARD_MAX || (announced > BODY_MAX && expects_continue) {
-            return Err(too_large());
+        if announced > DISCARD_FACTOR * limit || (announced > limit && expects_continue) {
+            return Err(too_large(limit));
         }
         let all = async {
             let mut all = Vec::new();
@@ -377,10 +427,10 @@ impl<D: Decide> Endpoints<D> {
                 let broken = |_| Problem::new(StatusCode::BAD_REQUEST, "the body broke off");
                 let Ok(data) = frame.map_err(broken)?.into_data() else { continue };
                 length = length.saturating_add(data.len());
-                if length > DISCARD_MAX {
+                if length > DISCARD_FACTOR * limit {
                     break;
                 }
-                if length <= BODY_MAX {
+                if length <= limit {
                     if all.is_empty() && body.is_end_stream() {
                         return Ok(data);
                     }
@@ -393,7 +443,7 @@ impl<D: Decide> Endpoints<D> {
                     all.extend_from_slice(&data);
                 }
             }
-            if length > BODY_MAX { Err(too_large()) } else { Ok(Bytes::from(all)) }
+            if length > limit { Err(too_large(limit)) } else { Ok(Bytes::from(all)) }
         };
         tokio::time::timeout(self.timeout, all).await.unwrap_or_else(|_| {
             self.metrics.timed_out(Protocol::Http);
@@ -421,24 +471,28 @@ fn refuse_foreign_pages(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// The span of a request, if it is traced.
 fn span(headers: &HeaderMap, name: &'static str) -> Span {
-    trace::request(headers, || {
-        trace_span!(
-            "http",
-            "otel.name" = name,
-            "otel.kind" = "server",
-            "otel.status_code" = Empty,
-            domain = Empty,
-            allowed = Empty,
-            policy = Empty,
-            reason = Empty,
-        )
-    })
+    trace::request(headers, || verdict_span(name, "server"))
+}
+
+/// A span with the fields for [`record_verdict`]. `kind` is OpenTelemetry's.
+fn verdict_span(name: &'static str, kind: &'static str) -> Span {
+    trace_span!(
+        "http",
+        "otel.name" = name,
+        "otel.kind" = kind,
+        "otel.status_code" = Empty,
+        domain = Empty,
+        allowed = Empty,
+        policy = Empty,
+        reason = Empty,
+    )
 }
 
 /// Parses and decides an arbitrary body, for fuzzing.
 pub async fn read_any<D: Decide>(bytes: &[u8], decide: &D) -> Response<Full<Bytes>> {
     // The same bytes also serve as a forwarded path.
     drop(path::spellings(&super::text::from_bytes(bytes)));
+    batch::read_any(bytes, decide);
     drop(parse::<PauseBody<'_>>(bytes).and_then(|body| body.pause(decide)));
     let decided = match parse::<DecisionBody<'_>>(bytes) {
         Ok(body) => body.decide(decide, Operation::Check, Call::CHECK.receipt).await,

@@ -5,7 +5,7 @@
 
 mod plain;
 
-use super::problem::ProblemBody;
+use super::problem::{Problem, ProblemBody};
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -102,6 +102,18 @@ impl Operation<'_> {
         self.takes_as((JSON, schema.into()), example)
     }
 
+    /// The body is an object whose only field, `name`, is a list of up to `most` items.
+    pub fn takes_list<T: JsonSchema>(self, name: &str, most: usize, example_item: &Value) -> Self {
+        let items = self.schemas.requests.subschema_for::<T>();
+        let schema = json!({
+            "type": "object",
+            "properties": { name: { "type": "array", "items": items, "maxItems": most } },
+            "required": [name],
+            "additionalProperties": false,
+        });
+        self.takes_as((JSON, schema), json!({ name: [example_item] }))
+    }
+
     /// Lets the body have only what also fits `narrower`.
     pub fn narrowed(self, narrower: Value) -> Self {
         let schema = &mut self.fields["requestBody"]["content"][JSON]["schema"];
@@ -127,7 +139,7 @@ impl Operation<'_> {
     pub fn fails(self, problems: &[(u16, &str)]) -> Self {
         let schema: Value = self.schemas.answers.subschema_for::<ProblemBody<'_>>().into();
         problems.iter().fold(self, |operation, &(status, description)| {
-            operation.answers_as(status, description, ("application/problem+json", schema.clone()))
+            operation.answers_as(status, description, (Problem::CONTENT_TYPE, schema.clone()))
         })
     }
 

@@ -39,6 +39,8 @@ pub struct BodyError {
 }
 
 impl Problem {
+    pub const CONTENT_TYPE: &str = "application/problem+json";
+
     /// A client or server error. `detail` names the error and how to fix it.
     #[must_use]
     pub fn new(status: StatusCode, detail: impl Into<String>) -> Self {
@@ -58,6 +60,12 @@ impl Problem {
     pub fn with_errors(mut self, errors: Vec<BodyError>) -> Self {
         self.errors = errors;
         self
+    }
+
+    /// Adds how to fix it.
+    #[must_use]
+    pub fn with_hint(self, hint: &str) -> Self {
+        Self { detail: format!("{}; {hint}", self.detail), ..self }
     }
 
     /// The status code.
@@ -86,7 +94,7 @@ impl Problem {
         let text = serde_json::to_vec(&body).unwrap_or_default();
         let mut response = Response::new(Full::new(Bytes::from(text)));
         *response.status_mut() = self.status;
-        let json = HeaderValue::from_static("application/problem+json");
+        let json = HeaderValue::from_static(Self::CONTENT_TYPE);
         response.headers_mut().insert(header::CONTENT_TYPE, json);
         if self.status == StatusCode::SERVICE_UNAVAILABLE {
             // One retry per second is enough for every cause of unavailability.

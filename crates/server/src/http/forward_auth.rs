@@ -11,6 +11,7 @@ use super::path;
 use crate::problem::Problem;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use quorate_config::{AttributeSource, ForwardAuth, IPV6_PREFIX};
+use quorate_quota::matching::{Request, Subject};
 use quorate_quota::policy::Group;
 use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
@@ -62,6 +63,16 @@ pub fn attributes<'c>(
 /// Each key with each of its values, as [readings](quorate_quota::matching::Subject::Readings).
 pub fn entries<'a>(attributes: &'a [(&'a str, Values)]) -> SmallVec<[(&'a str, &'a str); 8]> {
     attributes.iter().flat_map(|(key, values)| values.iter().map(|value| (*key, value.as_str()))).collect()
+}
+
+/// The request that a proxy has described with these [`entries`].
+pub fn request<'a>(config: &'a ForwardAuth, entries: &'a [(&'a str, &'a str)]) -> Request<'a> {
+    Request { domain: &config.domain, subject: Subject::Readings(entries), cost: 1 }
+}
+
+/// The answer to a [`request`] that the limiter has refused.
+pub fn refused(error: impl std::error::Error) -> Problem {
+    Problem::new(StatusCode::BAD_REQUEST, error.to_string())
 }
 
 /// An entry of Envoy's [whole request](quorate_quota::matching::WHOLE_REQUEST), as forward-auth would have

@@ -3,11 +3,11 @@
 use super::forward_auth;
 use super::request::{DecisionBody, parse};
 use crate::problem::Problem;
-use http::{HeaderMap, StatusCode};
+use http::HeaderMap;
 use quorate_config::ForwardAuth;
 use quorate_limiter::Decide;
 use quorate_limiter::calls::{Answer, Call, Operation};
-use quorate_quota::matching::{Audience, PolicyReason, Request, Subject};
+use quorate_quota::matching::{Audience, PolicyReason};
 use std::net::IpAddr;
 
 /// A request as a listener would get it.
@@ -32,7 +32,10 @@ impl Asked<'_> {
             Self::Forwarded(config, headers, peer) => {
                 let attributes = forward_auth::attributes(config, headers, peer)?;
                 let entries = forward_auth::entries(&attributes);
-                decide.call(&forwarded(config, &entries), Call::CHECK).await.map_err(refused)
+                decide
+                    .call(&forward_auth::request(config, &entries), Call::CHECK)
+                    .await
+                    .map_err(forward_auth::refused)
             }
         }
     }
@@ -47,16 +50,10 @@ impl Asked<'_> {
             Self::Forwarded(config, headers, peer) => {
                 let attributes = forward_auth::attributes(config, headers, peer)?;
                 let entries = forward_auth::entries(&attributes);
-                decide.explain(&forwarded(config, &entries), Audience::Operator).map_err(refused)
+                decide
+                    .explain(&forward_auth::request(config, &entries), Audience::Operator)
+                    .map_err(forward_auth::refused)
             }
         }
     }
-}
-
-fn forwarded<'a>(config: &'a ForwardAuth, entries: &'a [(&'a str, &'a str)]) -> Request<'a> {
-    Request { domain: &config.domain, subject: Subject::Readings(entries), cost: 1 }
-}
-
-fn refused(error: impl std::error::Error) -> Problem {
-    Problem::new(StatusCode::BAD_REQUEST, error.to_string())
 }

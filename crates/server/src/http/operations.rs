@@ -1,11 +1,13 @@
 //! The OpenAPI document of the decision listener.
 
 use super::answer::AnswerJson;
+use super::batch::{AnswersJson, CALLS_MAX, Kind, STALL_MS_MAX};
 use super::request::{DecisionBody, PauseBody, PermitBody, SettleBody};
 use super::response::{Granted, Paused, Released};
 use crate::openapi::{Document, JSON, Operation};
+use quorate_limiter::calls;
 use schemars::JsonSchema;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::sync::LazyLock;
 
 const ABOUT: &str = "Asks a region whether a request may pass, on its `listen.http`. Ignore fields that you do \
@@ -37,6 +39,7 @@ pub static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     let mut api = Document::new("Quorate: decisions", ABOUT, &[token]);
     charges(&mut api);
     permits(&mut api);
+    batches(&mut api);
     post(&mut api, "pause", "Stop the matching buckets for a time, in all regions")
         .takes::<PauseBody<'_>>(
             json!({ "domain": "outbound", "attributes": { "provider": "llm" }, "for_ms": 30000 }),
@@ -110,6 +113,39 @@ fn permits(api: &mut Document) {
         .takes::<PermitBody<'_>>(handle)
         .answers::<Released>(200, "Released.")
         .fails(&[NO_HANDLE, SEND_AGAIN]);
+}
+
+fn batches(api: &mut Document) {
+    let charge = json!({ "domain": "api", "attributes": { "tenant": "7" } });
+    for (operation, single) in [
+        (calls::Operation::Check, "check"),
+        (calls::Operation::Acquire, "acquire"),
+        (calls::Operation::Report, "report"),
+    ] {
+        let batch = batch::<DecisionBody<'_>>(api, Kind::Decisions(operation), single, &charge);
+        if operation != calls::Operation::Report {
+            with_receipt(batch);
+        }
+    }
+    let settlement = json!({ "receipt": "from-the-check", "costs": { "tokens": 2650 } });
+    batch::<SettleBody<'_>>(api, Kind::Settlements, "settle", &settlement);
+}
+
+/// A batch of calls to `/v1/{single}`, each of which is a `T`.
+fn batch<'d, T: JsonSchema>(
+    api: &'d mut Document,
+    kind: Kind,
+    single: &str,
+    example: &Value,
+) -> Operation<'d> {
+    let stall = json!({ "type": "integer", "minimum": 1, "maximum": STALL_MS_MAX });
+    let about_stall = "Lets no call hold up another. They run in any order. Once some have ended, and no other \
+                       does for this long, the rest get 425 if all of them are safe to repeat.";
+    post(api, kind.name(), &format!("Make many calls of `/v1/{single}`, each by itself and in order"))
+        .takes_list::<T>(kind.name(), CALLS_MAX, example)
+        .parameter(("query", "stall_ms"), stall, about_stall)
+        .answers::<AnswersJson<'_>>(200, "Each call has its own status, also one that is invalid.")
+        .fails(&[(503, "Too many bodies arrive in pieces. Nothing is charged.")])
 }
 
 fn forward_auth(api: &mut Document) {

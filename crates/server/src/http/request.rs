@@ -5,7 +5,9 @@ use crate::json::{Object, Whole};
 use crate::problem::{Problem, child, push_escaped};
 use http::StatusCode;
 use quorate_limiter::Decide;
-use quorate_limiter::calls::{Answer, Call, CallError, MatchError, Operation, PausedLimit, ReceiptWanted};
+use quorate_limiter::calls::{
+    Answer, Buckets, Call, CallError, MatchError, Operation, PausedLimit, ReceiptWanted,
+};
 use quorate_limiter::receipt::{ActualCosts, SettleError, Settlement};
 use quorate_quota::amount::{Micros, QUOTA_MAX};
 use quorate_quota::matching::{
@@ -39,9 +41,14 @@ pub fn parse<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     })
 }
 
+/// The first value of `name` in a query.
+pub fn query_value<'q>(query: Option<&'q str>, name: &str) -> Option<&'q str> {
+    query?.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+}
+
 /// Reads the query's `receipt`.
 pub fn receipt_wanted(query: Option<&str>) -> Result<ReceiptWanted, Problem> {
-    match query.and_then(|query| query.split('&').find_map(|pair| pair.strip_prefix("receipt="))) {
+    match query_value(query, "receipt") {
         None | Some("always") => Ok(ReceiptWanted::Always),
         Some("named_costs") => Ok(ReceiptWanted::ForNamedCosts),
         Some("never") => Ok(ReceiptWanted::Never),
@@ -126,10 +133,24 @@ impl DecisionBody<'_> {
         })
     }
 
+    pub fn has_id(&self) -> bool {
+        self.id.is_some()
+    }
+
     pub fn explain(&self, decide: &impl Decide, audience: Audience) -> Result<Vec<PolicyReason>, Problem> {
+        self.without_cost(|request| decide.explain(request, audience))?.map_err(|error| not_matched(&error))
+    }
+
+    /// An invalid request has none.
+    pub fn buckets(&self, decide: &impl Decide) -> Buckets {
+        self.without_cost(|request| decide.buckets(request)).unwrap_or_default()
+    }
+
+    /// Lets `ask` see what the policies match.
+    fn without_cost<T>(&self, ask: impl FnOnce(&Request<'_>) -> T) -> Result<T, Problem> {
         let (domain, mut entries, mut descriptors) = (self.domain(), Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
-        decide.explain(&Request { domain, subject, cost: 0 }, audience).map_err(|error| not_matched(&error))
+        Ok(ask(&Request { domain, subject, cost: 0 }))
     }
 
     /// Says whether the `call`'s usage is still to come, or past.
@@ -324,6 +345,10 @@ impl SettleBody<'_> {
             .map_err(not_settled)
     }
 
+    pub fn buckets(&self, decide: &impl Decide) -> Buckets {
+        decide.buckets_of_receipt(self.receipt.as_str())
+    }
+
     fn plain_cost(&self) -> Result<Option<i64>, Problem> {
         self.cost
             .as_ref()
@@ -437,10 +462,10 @@ impl Cost {
 }
 
 /// A flat map in the order sent. It keeps duplicate keys, so that they can be rejected.
-struct Members<'a, T>(Vec<(Text<'a>, T)>);
+pub struct Members<'a, T>(pub Vec<(Text<'a>, T)>);
 
 /// The values of [`Members`].
-trait Member {
+pub trait Member {
     /// Describes a map of them in errors.
     const MAP: &'static str;
 }

@@ -1,7 +1,6 @@
 //! Renders verdicts, permit handles and errors as HTTP responses.
 
 use super::answer::{AnswerJson, ExplanationJson};
-use crate::body_limits::BODY_MAX;
 use crate::problem::Problem;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
@@ -65,7 +64,7 @@ pub fn forward_auth_response(verdict: &Verdict, fields: &HeaderChoice) -> Respon
     let title = status.canonical_reason();
     let body = Explained { title, status: status.as_u16(), retry_after, explanation: explanation.into() };
     let mut response = head.map(|_| Full::from(serde_json::to_vec(&body).unwrap_or_default()));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(Problem::CONTENT_TYPE));
     response
 }
 
@@ -176,8 +175,8 @@ pub fn undecided() -> Problem {
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
 }
 
-pub fn too_large() -> Problem {
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body is larger than {BODY_MAX} bytes"))
+pub fn too_large(limit: usize) -> Problem {
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body is larger than {limit} bytes"))
 }
 
 #[derive(Serialize)]

@@ -1,0 +1,241 @@
+//! Batches: many calls of one kind in one request, each with the answer that it would have got alone.
+//!
+//! This file has the wire format. [`schedule`] says when each call runs.
+
+mod schedule;
+
+use super::answer::AnswerJson;
+use super::request::{DecisionBody, Member, Members, SettleBody, parse, query_value, receipt_wanted};
+use super::response::{json, too_large};
+use super::{Endpoints, verdict_span};
+use crate::body_limits::{BATCH_BODY_MAX, BODY_MAX};
+use crate::problem::{BodyError, Problem, child};
+use bytes::Bytes;
+use http::{Response, StatusCode, header};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use quorate_limiter::Decide;
+use quorate_limiter::calls::{Buckets, Operation, ReceiptWanted};
+use quorate_telemetry::trace;
+use schedule::{Entry, Mode, Outcome};
+use schemars::{JsonSchema, Schema};
+use serde_json::value::RawValue;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::Instrument as _;
+
+/// The most calls in one batch.
+pub const CALLS_MAX: usize = 1_000;
+/// The largest `stall_ms`.
+pub const STALL_MS_MAX: u64 = 10_000;
+
+/// What all calls of a batch are.
+#[derive(Clone, Copy, Debug)]
+pub enum Kind {
+    Decisions(Operation),
+    Settlements,
+}
+
+impl Kind {
+    /// The end of the batch's path, and the key of its list.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Decisions(Operation::Check) => "checks",
+            Self::Decisions(Operation::Report) => "reports",
+            Self::Decisions(Operation::Acquire) => "acquisitions",
+            Self::Settlements => "settlements",
+        }
+    }
+}
+
+/// One call of a batch, parsed.
+enum Call<'b> {
+    Decision(DecisionBody<'b>, Operation, ReceiptWanted),
+    Settlement(SettleBody<'b>),
+    Invalid(Problem),
+}
+
+impl<'b> Call<'b> {
+    fn parse(kind: Kind, receipt: ReceiptWanted, text: &'b RawValue) -> Self {
+        let bytes = text.get().as_bytes();
+        let parsed = match kind {
+            _ if bytes.len() > BODY_MAX => Err(too_large(BODY_MAX)),
+            Kind::Decisions(operation) => parse(bytes).map(|body| Self::Decision(body, operation, receipt)),
+            Kind::Settlements => parse(bytes).map(Self::Settlement),
+        };
+        parsed.unwrap_or_else(Self::Invalid)
+    }
+
+    fn buckets(&self, decide: &impl Decide) -> Buckets {
+        match self {
+            Self::Decision(body, ..) => body.buckets(decide),
+            Self::Settlement(body) => body.buckets(decide),
+            Self::Invalid(_) => Buckets::new(),
+        }
+    }
+
+    fn is_safe_to_repeat(&self) -> bool {
+        match self {
+            Self::Decision(body, ..) => body.has_id(),
+            Self::Settlement(_) | Self::Invalid(_) => true,
+        }
+    }
+}
+
+impl<D: Decide> Endpoints<D> {
+    /// `POST /v1/checks`, `/v1/reports`, `/v1/acquisitions` and `/v1/settlements`.
+    pub(super) async fn batch(
+        &self,
+        request: http::Request<Incoming>,
+        kind: Kind,
+    ) -> Result<Response<Full<Bytes>>, Problem> {
+        let query = request.uri().query();
+        let (receipt, mode) = (receipt_wanted(query)?, mode(query)?);
+        let bytes = self.read_up_to(request, BATCH_BODY_MAX).await?;
+        let began = Instant::now();
+        let calls =
+            Vec::from_iter(list(kind, &bytes)?.into_iter().map(|text| Call::parse(kind, receipt, text)));
+        let entries = calls.iter().map(|call| Entry {
+            buckets: if mode == Mode::InOrder { call.buckets(&self.decide) } else { Buckets::new() },
+            is_safe_to_repeat: call.is_safe_to_repeat(),
+        });
+        let start = |index: usize| {
+            self.answer(&calls[index], began).instrument(trace::child(|| verdict_span("call", "internal")))
+        };
+        let outcomes = schedule::run(entries.collect(), mode, began + self.timeout, start).await;
+        let answers = outcomes.into_iter().map(|outcome| match outcome {
+            Outcome::Done(Ok(response)) => response,
+            Outcome::Done(Err(problem)) => self.refuse(&problem, began),
+            Outcome::Stalled => stalled().response(),
+            Outcome::TimedOut => self.timed_out().response(),
+        });
+        Ok(json(Response::default(), answers_json(answers)))
+    }
+
+    async fn answer(&self, call: &Call<'_>, began: Instant) -> Result<Response<Full<Bytes>>, Problem> {
+        match call {
+            Call::Decision(body, operation, receipt) => {
+                let answer = pin!(body.decide(&self.decide, *operation, *receipt)).await?;
+                self.decided(body.domain(), *operation, &answer, began)
+            }
+            // Boxed, because it would enlarge the future of every check.
+            Call::Settlement(body) => Ok(self.settled(&Box::pin(body.settle(&self.decide)).await?, began)),
+            Call::Invalid(problem) => Err(problem.clone()),
+        }
+    }
+}
+
+/// Reads the query's `stall_ms`.
+fn mode(query: Option<&str>) -> Result<Mode, Problem> {
+    match query_value(query, "stall_ms").map(str::parse) {
+        None => Ok(Mode::InOrder),
+        Some(Ok(millis @ 1..=STALL_MS_MAX)) => Ok(Mode::Independent { stall: Duration::from_millis(millis) }),
+        Some(_) => Err(Problem::new(
+            StatusCode::BAD_REQUEST,
+            format!("`stall_ms` in the query is invalid; use a whole number from 1 to {STALL_MS_MAX}"),
+        )),
+    }
+}
+
+impl Member for Vec<&RawValue> {
+    const MAP: &'static str = "an object with a list";
+}
+
+/// The calls of a batch. They stay text for now, so that a bad one spoils no other.
+fn list(kind: Kind, bytes: &[u8]) -> Result<Vec<&RawValue>, Problem> {
+    let name = kind.name();
+    let hint = || format!(r#"send {{"{name}": [...]}} with nothing beside it"#);
+    let Members::<'_, Vec<&RawValue>>(mut members) =
+        parse(bytes).map_err(|problem| problem.with_hint(&hint()))?;
+    match members.iter().enumerate().find(|(at, (key, _))| *at > 0 || key.as_str() != name) {
+        Some((_, (key, _))) => {
+            Err(Problem::at(child("#".into(), key.as_str()), format!("is unexpected; {}", hint())))
+        }
+        None => match members.pop() {
+            None => Err(Problem::at("#", format!("is empty; {}", hint()))),
+            Some((_, calls)) if calls.len() > CALLS_MAX => {
+                let error = format!("has {} calls; send at most {CALLS_MAX} in one batch", calls.len());
+                Err(Problem::at(child("#".into(), name), error))
+            }
+            Some((_, calls)) => Ok(calls),
+        },
+    }
+}
+
+fn stalled() -> Problem {
+    let detail = "it would have held up the batch, and may have been charged; \
+                  send it again alone, unchanged and to this region";
+    Problem::new(StatusCode::TOO_EARLY, detail)
+}
+
+/// Puts the status and the headers of each response into its JSON object.
+fn answers_json(responses: impl ExactSizeIterator<Item = Response<Full<Bytes>>>) -> Vec<u8> {
+    let mut out = Vec::with_capacity(16 + responses.len() * 768);
+    out.extend_from_slice(br#"{"answers":["#);
+    for (index, response) in responses.enumerate() {
+        let (head, body) = response.into_parts();
+        out.extend_from_slice(if index == 0 { b"{" } else { b",{" });
+        let is_problem =
+            head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == Problem::CONTENT_TYPE);
+        // A problem has its status already.
+        if !is_problem {
+            out.extend_from_slice(br#""status":"#);
+            out.extend_from_slice(head.status.as_str().as_bytes());
+            out.push(b',');
+        }
+        out.extend_from_slice(br#""headers":{"#);
+        let headers = head.headers.iter().filter(|(name, _)| *name != header::CONTENT_TYPE);
+        for (index, (name, value)) in headers.enumerate() {
+            out.extend_from_slice(if index == 0 { b"\"" } else { b",\"" });
+            out.extend_from_slice(name.as_str().as_bytes());
+            out.extend_from_slice(b"\":");
+            // Serializing a string to memory cannot fail.
+            let _ = serde_json::to_writer(&mut out, &String::from_utf8_lossy(value.as_bytes()));
+        }
+        out.extend_from_slice(b"},");
+        // Every body is an object with at least one field.
+        out.extend_from_slice(body.into_inner().unwrap_or_default().get(1..).unwrap_or_default());
+    }
+    out.extend_from_slice(b"]}");
+    out
+}
+
+/// One for each call of a batch, in its order.
+#[derive(JsonSchema)]
+#[schemars(rename = "Answers")]
+#[expect(dead_code, reason = "only its schema is used")]
+pub struct AnswersJson<'a> {
+    answers: Vec<BatchAnswerJson<'a>>,
+}
+
+/// What the call would have got alone: the fields of a decision, or else those of a problem.
+#[derive(JsonSchema)]
+#[schemars(rename = "BatchAnswer", transform = require_only_the_head)]
+#[expect(dead_code, reason = "only its schema is used")]
+struct BatchAnswerJson<'a> {
+    /// The call's own HTTP status, or 425 after `stall_ms`.
+    status: u16,
+    /// Its rate limit headers and `retry-after`, by their names in lower case.
+    headers: BTreeMap<String, String>,
+    #[serde(flatten)]
+    decision: AnswerJson<'a>,
+    /// For a problem: the error and how to fix it.
+    detail: &'a str,
+    /// For a problem. Each pointer begins at the call, and not at the batch.
+    errors: Vec<BodyError>,
+}
+
+fn require_only_the_head(schema: &mut Schema) {
+    schema.insert("required".into(), ["status", "headers"].into());
+}
+
+/// Splits an arbitrary body into calls and parses them, for fuzzing.
+pub(super) fn read_any(bytes: &[u8], decide: &impl Decide) {
+    for kind in [Kind::Decisions(Operation::Check), Kind::Settlements] {
+        for text in list(kind, bytes).unwrap_or_default() {
+            drop(Call::parse(kind, ReceiptWanted::Always, text).buckets(decide));
+        }
+    }
+}
