@@ -7,7 +7,7 @@ use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Few requests take more when packed.
+/// Few requests take more when serialized.
 const REQUEST_BYTES: usize = 320;
 
 /// The requests of one call, as they were sent.
@@ -19,10 +19,13 @@ pub(super) struct SentTakes {
     pub(super) clock_offset: Micros,
 }
 
-/// A call with its answer. The requests themselves would take three times the memory, in small pieces that
-/// have left the processor's cache by the time they are freed.
+/// A call with its answer, serialized and compressed. The requests of one call are much alike, so that takes
+/// a third of the memory.
 #[derive(Clone)]
-pub(super) struct PackedTakes(Arc<[u8]>);
+pub(super) struct PackedTakes {
+    compressed: Arc<[u8]>,
+    serialized_len: usize,
+}
 
 impl PackedTakes {
     pub(super) fn new(sent: &SentTakes, answer: &[u8]) -> Self {
@@ -30,15 +33,17 @@ impl PackedTakes {
         // Serializing to memory cannot fail.
         let mut bytes = postcard::to_extend(sent, room).unwrap_or_default();
         bytes.extend_from_slice(answer);
-        Self(bytes.into())
+        Self { compressed: lz4_flex::compress(&bytes).into(), serialized_len: bytes.len() }
     }
 
+    /// Its size before compression, so that the number of calls that a daemon remembers is predictable.
     pub(super) fn bytes(&self) -> usize {
-        self.0.len()
+        self.serialized_len
     }
 
     pub(super) fn unpack(&self) -> Option<(SentTakes, Bytes)> {
-        let (sent, answer) = postcard::take_from_bytes(&self.0).ok()?;
+        let bytes = lz4_flex::decompress(&self.compressed, self.serialized_len).ok()?;
+        let (sent, answer) = postcard::take_from_bytes(&bytes).ok()?;
         Some((sent, Bytes::copy_from_slice(answer)))
     }
 }
