@@ -15,6 +15,8 @@ policies:
   - { <<: *all, name: plan, domain: sold, limit: { quota: 5, per: year }, then: credit, usage: { keep: 1d } }
   - { <<: *all, name: credit, domain: sold, limit: { quota: 3, per: never }, usage: { keep: 1d } }
   - { <<: *all, name: large, domain: large, limit: { quota: 1000, per: year } }
+  - { <<: *all, name: costly, domain: tries, limit: { quota: 1000, per: year } }
+  - { <<: *all, name: tries, domain: tries, limit: { quota: 10000, per: year }, charge: always, mode: split }
 ";
 
 fn check(domain: &str, customer: &str, cost: i64) -> Value {
@@ -57,19 +59,19 @@ async fn a_check_that_waits_for_a_lease_keeps_its_place_or_is_handed_back() {
     let left = |answer: &Value| answer["limits"][0]["remaining"].as_u64().expect("a number");
     assert!(left(&in_order[1]) < 400, "{in_order:?}");
 
+    // Sent again, it would charge `tries` twice.
+    let checks = [check("tries", "acme", 600), check("large", "small", 1)];
+    assert_eq!(statuses(&answers(api, "/v1/checks?stall_ms=10", &checks).await), [200, 200]);
+
     // On a busy machine the lease may come before the daemon runs again.
     let large = eventually("the check that waits is handed back", HANG, || async {
         let customer = rand::random::<u64>().to_string();
-        let mut large = check("large", &customer, 600);
-        large["id"] = customer.as_str().into();
-        let checks = [large, check("large", &format!("small-{customer}"), 1)];
+        let checks = [check("large", &customer, 600), check("large", &format!("small-{customer}"), 1)];
         let got = statuses(&answers(api, "/v1/checks?stall_ms=10", &checks).await);
         hold(got == [425, 200], || format!("{got:?}")).map(|()| checks[0].clone())
     })
     .await;
     // A second charge would not fit.
-    for _ in 0..2 {
-        let alone = api.post("/v1/check", &large).await.expect("an answer");
-        assert_eq!(alone.status, 200, "{alone:?}");
-    }
+    let alone = api.post("/v1/check", &large).await.expect("an answer");
+    assert_eq!(alone.status, 200, "{alone:?}");
 }

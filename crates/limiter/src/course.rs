@@ -11,6 +11,7 @@ use super::state::Core;
 use super::steps::restart;
 use super::steps::take::Retake;
 use super::steps::wait::Wait;
+use super::uncharged::UnchargedWait;
 use quorate_quota::bucket::BucketId;
 use quorate_store::Store;
 use tokio::time::Instant;
@@ -67,6 +68,8 @@ pub struct Course<'c> {
     /// The policies under which the order was made.
     active: &'c ActivePolicies,
     deadline: Option<Instant>,
+    /// The request has charged nothing for as long as it is denied.
+    is_uncharged: bool,
     /// The remedies that are left, the next one last.
     remedies: Vec<Remedy>,
     wait: Option<Wait<'c>>,
@@ -79,12 +82,18 @@ pub struct Course<'c> {
 }
 
 impl<'c> Course<'c> {
-    pub fn new(core: &'c Core, active: &'c ActivePolicies, deadline: Option<Instant>) -> Self {
+    pub fn new(
+        core: &'c Core,
+        active: &'c ActivePolicies,
+        deadline: Option<Instant>,
+        is_uncharged: bool,
+    ) -> Self {
         let remedies = REMEDIES.into_iter().rev().collect();
         Self {
             core,
             active,
             deadline,
+            is_uncharged,
             remedies,
             wait: None,
             has_waited: false,
@@ -116,6 +125,7 @@ impl<'c> Course<'c> {
         }
         loop {
             if let Some(wait) = &mut self.wait {
+                let _counted = self.is_uncharged.then(UnchargedWait::begin);
                 if wait.pause(self.core, order).await {
                     return Next::Take(Retake::Same);
                 }

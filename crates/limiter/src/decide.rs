@@ -5,6 +5,7 @@ use super::calls::{
     PermitHandle,
 };
 use super::catch_up::{self, BacklogFile};
+use super::charge::ChargeRule;
 use super::course::{Course, Next};
 use super::credit::{self, Findings};
 use super::judge::Sight;
@@ -233,8 +234,15 @@ impl<S: Store> Limiter<S> {
             }
             let mut sights = Vec::new();
             if taken.is_err() || !is_plainly_admitted(core, &order) {
+                let is_uncharged = order.lines.iter().all(|line| line.rule == ChargeRule::Fitting);
                 // Boxed, because it would enlarge the future of every request.
-                match Box::pin(self.pursue((&active, &mut order), taken, deadline, &mut waited)).await {
+                let pursued = Box::pin(self.pursue(
+                    Course::new(core, &active, deadline, is_uncharged),
+                    &mut order,
+                    taken,
+                    &mut waited,
+                ));
+                match pursued.await {
                     Ok(seen) => sights = seen,
                     Err(until) => {
                         deadline = Some(match std::mem::take(&mut is_first_try) {
@@ -287,7 +295,8 @@ impl<S: Store> Limiter<S> {
         let taken = attempt::first(&self.core, &self.store, &mut order, *deadline).await;
         if taken.is_ok() && order.outcome == Outcome::Denied {
             // After a change of its limits nothing is moved, and the denial stands.
-            let _ = self.pursue((active, &mut order), taken, *deadline, waited).await;
+            let course = Course::new(&self.core, active, *deadline, false);
+            let _ = self.pursue(course, &mut order, taken, waited).await;
         }
         let has_moved = order.outcome == Outcome::Admitted;
         if has_moved {
@@ -303,13 +312,12 @@ impl<S: Store> Limiter<S> {
     /// The request must start again, and may wait until then.
     async fn pursue(
         &self,
-        (active, order): (&ActivePolicies, &mut Order<'_>),
+        mut course: Course<'_>,
+        order: &mut Order<'_>,
         mut taken: Result<(), StoreError>,
-        deadline: Option<Instant>,
         waited: &mut Vec<BucketId>,
     ) -> Result<Vec<Sight>, Instant> {
         let (core, store) = (&*self.core, &self.store);
-        let mut course = Course::new(core, active, deadline);
         loop {
             if let Err(error) = taken {
                 store_down::decide(core, order, error).await;

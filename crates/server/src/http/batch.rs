@@ -17,7 +17,7 @@ use hyper::body::Incoming;
 use quorate_limiter::Decide;
 use quorate_limiter::calls::{Buckets, Operation, ReceiptWanted};
 use quorate_telemetry::trace;
-use schedule::{Entry, Mode, Outcome};
+use schedule::Outcome;
 use schemars::{JsonSchema, Schema};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
@@ -75,13 +75,6 @@ impl<'b> Call<'b> {
             Self::Invalid(_) => Buckets::new(),
         }
     }
-
-    fn is_safe_to_repeat(&self) -> bool {
-        match self {
-            Self::Decision(body, ..) => body.has_id(),
-            Self::Settlement(_) | Self::Invalid(_) => true,
-        }
-    }
 }
 
 impl<D: Decide> Endpoints<D> {
@@ -92,19 +85,19 @@ impl<D: Decide> Endpoints<D> {
         kind: Kind,
     ) -> Result<Response<Full<Bytes>>, Problem> {
         let query = request.uri().query();
-        let (receipt, mode) = (receipt_wanted(query)?, mode(query)?);
+        let (receipt, stall) = (receipt_wanted(query)?, stall(query)?);
         let bytes = self.read_up_to(request, BATCH_BODY_MAX).await?;
         let began = Instant::now();
         let calls =
             Vec::from_iter(list(kind, &bytes)?.into_iter().map(|text| Call::parse(kind, receipt, text)));
-        let entries = calls.iter().map(|call| Entry {
-            buckets: if mode == Mode::InOrder { call.buckets(&self.decide) } else { Buckets::new() },
-            is_safe_to_repeat: call.is_safe_to_repeat(),
-        });
+        // A caller that asks for `stall_ms` has merged calls that have no order.
+        let buckets_of =
+            |call: &Call<'_>| if stall.is_none() { call.buckets(&self.decide) } else { Buckets::new() };
+        let buckets = Vec::from_iter(calls.iter().map(buckets_of));
         let start = |index: usize| {
             self.answer(&calls[index], began).instrument(trace::child(|| verdict_span("call", "internal")))
         };
-        let outcomes = schedule::run(entries.collect(), mode, began + self.timeout, start).await;
+        let outcomes = schedule::run(&buckets, stall, began + self.timeout, start).await;
         let answers = outcomes.into_iter().map(|outcome| match outcome {
             Outcome::Done(Ok(response)) => response,
             Outcome::Done(Err(problem)) => self.refuse(&problem, began),
@@ -128,10 +121,10 @@ impl<D: Decide> Endpoints<D> {
 }
 
 /// Reads the query's `stall_ms`.
-fn mode(query: Option<&str>) -> Result<Mode, Problem> {
+fn stall(query: Option<&str>) -> Result<Option<Duration>, Problem> {
     match query_value(query, "stall_ms").map(str::parse) {
-        None => Ok(Mode::InOrder),
-        Some(Ok(millis @ 1..=STALL_MS_MAX)) => Ok(Mode::Independent { stall: Duration::from_millis(millis) }),
+        None => Ok(None),
+        Some(Ok(millis @ 1..=STALL_MS_MAX)) => Ok(Some(Duration::from_millis(millis))),
         Some(_) => Err(Problem::new(
             StatusCode::BAD_REQUEST,
             format!("`stall_ms` in the query is invalid; use a whole number from 1 to {STALL_MS_MAX}"),
@@ -165,8 +158,7 @@ fn list(kind: Kind, bytes: &[u8]) -> Result<Vec<&RawValue>, Problem> {
 }
 
 fn stalled() -> Problem {
-    let detail = "it would have held up the batch, and may have been charged; \
-                  send it again alone, unchanged and to this region";
+    let detail = "its wait for a lease would hold up the batch; nothing is charged, so send it again alone";
     Problem::new(StatusCode::TOO_EARLY, detail)
 }
 

@@ -140,7 +140,7 @@ fn batch<'d, T: JsonSchema>(
 ) -> Operation<'d> {
     let stall = json!({ "type": "integer", "minimum": 1, "maximum": STALL_MS_MAX });
     let about_stall = "Lets no call hold up another. They run in any order. Once some have ended, and no other \
-                       does for this long, the rest get 425 if all of them are safe to repeat.";
+                       does for this long, those that only wait for a lease get 425, uncharged.";
     post(api, kind.name(), &format!("Make many calls of `/v1/{single}`, each by itself and in order"))
         .takes_list::<T>(kind.name(), CALLS_MAX, example)
         .parameter(("query", "stall_ms"), stall, about_stall)

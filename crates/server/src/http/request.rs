@@ -133,10 +133,6 @@ impl DecisionBody<'_> {
         })
     }
 
-    pub fn has_id(&self) -> bool {
-        self.id.is_some()
-    }
-
     pub fn explain(&self, decide: &impl Decide, audience: Audience) -> Result<Vec<PolicyReason>, Problem> {
         self.without_cost(|request| decide.explain(request, audience))?.map_err(|error| not_matched(&error))
     }

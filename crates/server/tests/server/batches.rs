@@ -148,7 +148,7 @@ async fn a_store_that_is_down_fails_each_call_as_it_would_alone() {
 #[tokio::test]
 async fn with_stall_ms_a_call_that_waits_is_handed_back() {
     let fixture = Fixture::new(Limiter::new(policies())).await;
-    let waiting = json!({"domain": "gated", "attributes": {"tenant": "7"}, "id": "a"});
+    let waiting = json!({"domain": "gated", "attributes": {"tenant": "7"}});
     let url = format!("http://{}/v1/checks?stall_ms=5", fixture.server.http());
     let body = json!({"checks": [check(1), waiting, check(2)]}).to_string();
     let batch = Answer::of(fixture.client.post(url).body(body).send().await.unwrap()).await;

@@ -3,6 +3,7 @@
 use quorate_limiter::Funds;
 use quorate_limiter::calls::{Answer, Call, CallError};
 use quorate_limiter::new_buckets::Caller;
+use quorate_limiter::uncharged::UnchargedWait;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::{Limit, TokenBucket, Unit};
@@ -148,6 +149,7 @@ impl Decide for Limiter {
             state.callers.push(self.1);
         }
         if request.domain == "gated" {
+            let _counted = UnchargedWait::begin();
             let permit = self.0.gate.acquire();
             match deadline {
                 // At the deadline, decide without the permit.

@@ -7,6 +7,7 @@
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_limiter::calls::Buckets;
+use quorate_limiter::uncharged::UnchargedWaits;
 use smallvec::SmallVec;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -15,61 +16,42 @@ use tokio::time::{Instant, timeout_at};
 /// The most calls of one batch that run at once. That fills one call of Redis, and leaves its queue to others.
 const RUNNING_MAX: usize = 128;
 
-/// How the calls of a batch depend on each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// The batch ends when all calls have.
-    InOrder,
-    /// The batch also ends if some calls have, and no other does for the time `stall`. Those that are left
-    /// must be safe to repeat.
-    Independent { stall: Duration },
-}
-
-/// What the schedule must know of a call.
-pub struct Entry {
-    /// It starts after all earlier calls that have one of these.
-    pub buckets: Buckets,
-    pub is_safe_to_repeat: bool,
-}
-
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome<T> {
     Done(T),
-    /// It was dropped, so that the others could be answered.
+    /// It was dropped, so that the others could be answered. It has charged nothing.
     Stalled,
     /// It was dropped at the deadline.
     TimedOut,
 }
 
-/// Runs `start` for the index of each entry. Returns the outcomes in the order of the entries.
+/// Runs `start` for the index of each call, after all earlier calls that share one of its `buckets`.
+///
+/// With `stall`, the batch ends early once some calls have, no other has for that time, and the rest only wait
+/// for leases.
 pub async fn run<F: Future>(
-    entries: Vec<Entry>,
-    mode: Mode,
+    buckets: &[Buckets],
+    stall: Option<Duration>,
     deadline: Instant,
     start: impl Fn(usize) -> F,
 ) -> Vec<Outcome<F::Output>> {
-    let (mut queue, mut running) = (Queue::new(&entries), FuturesUnordered::new());
-    let mut results = Vec::from_iter(entries.iter().map(|_| None));
-    let mut must_end = entries.iter().filter(|entry| !entry.is_safe_to_repeat).count();
-    let mut has_result = false;
+    let (mut queue, mut running) = (Queue::new(buckets), FuturesUnordered::new());
+    let mut results = Vec::from_iter(buckets.iter().map(|_| None));
+    let (waits, mut has_result) = (UnchargedWaits::default(), false);
     let has_stalled = loop {
         while running.len() < RUNNING_MAX
             && let Some(index) = queue.ready.pop_front()
         {
             running.push(start(index).map(move |result| (index, result)));
         }
-        let until = match mode {
-            Mode::Independent { stall } if has_result && must_end == 0 => {
-                deadline.min(Instant::now() + stall)
-            }
-            _ => deadline,
-        };
-        match timeout_at(until, running.next()).await {
+        let until =
+            stall.filter(|_| has_result).map_or(deadline, |stall| deadline.min(Instant::now() + stall));
+        match timeout_at(until, waits.scope(running.next())).await {
             Ok(Some((index, result))) => {
                 (results[index], has_result) = (Some(result), true);
-                must_end -= usize::from(!entries[index].is_safe_to_repeat);
                 queue.end(index);
             }
+            Err(_) if until < deadline && waits.count() < running.len() => {}
             Ok(None) | Err(_) => break until < deadline,
         }
     };
@@ -87,11 +69,11 @@ struct Queue {
 }
 
 impl Queue {
-    fn new(entries: &[Entry]) -> Self {
-        let (mut blockers, mut successors) = (vec![0; entries.len()], vec![SmallVec::new(); entries.len()]);
-        let mut last_calls = HashMap::with_capacity(entries.iter().map(|entry| entry.buckets.len()).sum());
-        for (index, entry) in entries.iter().enumerate() {
-            for bucket in &entry.buckets {
+    fn new(calls: &[Buckets]) -> Self {
+        let (mut blockers, mut successors) = (vec![0; calls.len()], vec![SmallVec::new(); calls.len()]);
+        let mut last_calls = HashMap::with_capacity(calls.iter().map(Buckets::len).sum());
+        for (index, buckets) in calls.iter().enumerate() {
+            for bucket in buckets {
                 // A call may charge one bucket twice.
                 if let Some(earlier) = last_calls.insert(bucket, index).filter(|earlier| *earlier != index) {
                     successors[earlier].push(index);
@@ -99,7 +81,7 @@ impl Queue {
                 }
             }
         }
-        let ready = (0..entries.len()).filter(|index| blockers[*index] == 0).collect();
+        let ready = (0..calls.len()).filter(|index| blockers[*index] == 0).collect();
         Self { ready, blockers, successors }
     }
 
@@ -117,60 +99,61 @@ impl Queue {
 mod tests {
     use super::Outcome::{Done, Stalled, TimedOut};
     use super::*;
+    use quorate_limiter::uncharged::UnchargedWait;
     use quorate_quota::bucket::BucketId;
 
-    const STALL: Mode = Mode::Independent { stall: Duration::from_millis(10) };
+    const STALL: Option<Duration> = Some(Duration::from_millis(10));
 
-    /// Each call has a letter for each bucket, `!` if it is unsafe to repeat, and the milliseconds that it
+    /// Each call has a letter for each bucket, `?` if it waits uncharged, and the milliseconds that it
     /// takes. Returns when each call has ended, and when the batch has.
-    async fn ends(mode: Mode, calls: &[(&str, u64)]) -> (Vec<Outcome<u128>>, u128) {
-        let entry = |(text, _): &(&str, u64)| Entry {
-            buckets: text.bytes().filter(u8::is_ascii_alphabetic).map(|name| BucketId([name; 16])).collect(),
-            is_safe_to_repeat: !text.contains('!'),
+    async fn ends(stall: Option<Duration>, calls: &[(&str, u64)]) -> (Vec<Outcome<u128>>, u128) {
+        let named = |text: &str| {
+            text.bytes().filter(u8::is_ascii_alphabetic).map(|name| BucketId([name; 16])).collect()
         };
+        let buckets: Vec<Buckets> = calls.iter().map(|(text, _)| named(text)).collect();
         let began = Instant::now();
         let start = |index: usize| async move {
+            let _counted = calls[index].0.contains('?').then(UnchargedWait::begin);
             tokio::time::sleep(Duration::from_millis(calls[index].1)).await;
             began.elapsed().as_millis()
         };
-        let outcomes =
-            run(calls.iter().map(entry).collect(), mode, began + Duration::from_secs(1), start).await;
+        let outcomes = run(&buckets, stall, began + Duration::from_secs(1), start).await;
         (outcomes, began.elapsed().as_millis())
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_call_waits_only_for_earlier_ones_on_its_buckets() {
-        let calls = [("a", 80), ("b", 1), ("ba", 1), ("c", 1), ("bb", 1), ("", 1)];
+        let calls = [("a?", 80), ("b", 1), ("ba", 1), ("c", 1), ("bb", 1), ("", 1)];
         let expected = [80, 1, 81, 1, 82, 1].map(Done);
-        assert_eq!(ends(Mode::InOrder, &calls).await, (expected.into(), 82));
-        assert_eq!(ends(Mode::InOrder, &[]).await, (vec![], 0));
+        assert_eq!(ends(None, &calls).await, (expected.into(), 82));
+        assert_eq!(ends(None, &[]).await, (vec![], 0));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_call_holds_up_the_others_only_for_the_stall() {
-        assert_eq!(ends(STALL, &[("", 500), ("", 1), ("", 8)]).await, (vec![Stalled, Done(1), Done(8)], 18));
+    async fn a_call_that_waits_holds_up_the_others_only_for_the_stall() {
+        assert_eq!(ends(STALL, &[("?", 500), ("", 1), ("", 8)]).await, (vec![Stalled, Done(1), Done(8)], 18));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_batch_that_is_slow_as_a_whole_does_not_stall() {
-        assert_eq!(ends(STALL, &[("", 300), ("", 305)]).await, (vec![Done(300), Done(305)], 305));
+    async fn a_batch_that_waits_as_a_whole_does_not_stall() {
+        assert_eq!(ends(STALL, &[("?", 300), ("?", 305)]).await, (vec![Done(300), Done(305)], 305));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_is_unsafe_to_repeat_is_waited_for() {
+    async fn a_call_that_may_have_charged_is_never_dropped_for_a_stall() {
         let expected = vec![Done(200), Done(1), Stalled];
-        assert_eq!(ends(STALL, &[("!", 200), ("", 1), ("", 500)]).await, (expected, 210));
+        assert_eq!(ends(STALL, &[("", 200), ("", 1), ("?", 500)]).await, (expected, 210));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_deadline_keeps_the_answers_that_are_ready() {
         let expected = vec![TimedOut, TimedOut, Done(1)];
-        assert_eq!(ends(Mode::InOrder, &[("a", 5_000), ("a", 1), ("b", 1)]).await, (expected, 1_000));
+        assert_eq!(ends(None, &[("a", 5_000), ("a", 1), ("b", 1)]).await, (expected, 1_000));
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_so_many_calls_run_at_once() {
-        let (outcomes, _) = ends(Mode::InOrder, &[("", 7); RUNNING_MAX + 1]).await;
+        let (outcomes, _) = ends(None, &[("", 7); RUNNING_MAX + 1]).await;
         assert_eq!(outcomes[RUNNING_MAX - 1..], [Done(7), Done(14)]);
     }
 }
