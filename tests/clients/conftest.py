@@ -28,7 +28,7 @@ def regions(cluster: Regions) -> Regions:
     # An application releases after it has answered, so the last test may still have a call to make.
     eventually(lambda: all(time.monotonic() > link.answered_at + 0.2 for link in cluster.links))
     for link in cluster.links:
-        link.calls, link.losses, link.delay, link.is_down, link.hides = 0, 0, 0, False, b""
+        link.calls, link.batches, link.losses, link.delay, link.is_down, link.hides = 0, 0, 0, 0, False, b""
     return cluster
 
 

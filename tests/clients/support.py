@@ -42,7 +42,7 @@ class Link(socketserver.ThreadingTCPServer):
         super().__init__(("127.0.0.1", 0), _Relay)
         self.target = ("127.0.0.1", httpx.URL(region).port)
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
-        self.calls = 0
+        self.calls = self.batches = 0
         self.answered_at = 0.0
         self.losses = 0
         self.delay = 0.0
@@ -72,6 +72,7 @@ class _Relay(socketserver.BaseRequestHandler):
             while call := self.request.recv(65536):
                 if call.startswith(b"POST "):
                     self.server.calls += 1
+                    self.server.batches += b"stall_ms=" in call.partition(b"\r\n")[0]
                 if self.server.is_down:
                     break
                 region.sendall(call)

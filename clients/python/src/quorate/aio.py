@@ -7,7 +7,8 @@ from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Self, TypeVar
 
-from . import protocol
+from . import batches, protocol
+from .aio_batches import Batcher
 from .aio_http import Connections
 from .background import Background
 from .metering import AsyncMeteredCall
@@ -23,9 +24,10 @@ T = TypeVar("T")
 class AsyncClient:
     """Like `Client`, for asyncio. Event loops may share it.
 
-    It sends at most half of `ulimit -n` calls at once. Those that it cannot send in time are denied even with `open`,
-    unless the calls that it did send got no answer either. A settlement, refund, report, pause or release that has
-    begun is still sent if its task is cancelled, or its event loop ends.
+    Checks and acquisitions that are made in the same turn of a loop travel in one request. A loop sends about half of
+    `ulimit -n` requests at once at most. Calls that it cannot send in time are denied even with `open`, unless those
+    that it did send got no answer either. A settlement, refund, report, pause or release that has begun is still sent
+    if its task is cancelled, or its event loop ends.
 
     Settlements, reports and all that a metered call sends after its admission go out from a few threads of the client.
     """
@@ -43,6 +45,7 @@ class AsyncClient:
         self._settings = protocol.Settings(on_failure, timeout, receipt)
         self._regions = Regions(url, token, tls, timeout)
         self._http = Connections()
+        self._batcher = Batcher(self._http)
         self._lines = Lines()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._background = Background(self._settings, self._regions)
@@ -144,17 +147,21 @@ class AsyncClient:
     ) -> AsyncIterator[Permit]:
         """Like `check`, and also takes permits, which it renews until the block ends or is cancelled."""
         request = protocol.charge(domain, attributes, cost, costs, id, estimate)
-        # Tasks of their own acquire and release, so that a cancellation at any point leaks nothing.
-        acquired = asyncio.create_task(self._acquire(request, has_own_id=id is not None))
+        # A task of its own acquires and releases, so that a cancellation at any point leaks nothing.
+        acquired: asyncio.Future[Permit] = asyncio.get_running_loop().create_future()
         done = asyncio.Event()
-        keeper = self._spawn(self._keep(acquired, done))
+        keeper = self._spawn(self._keep(request, id is not None, acquired, done))
+        keeper.add_done_callback(lambda _: acquired.cancel())
+        permit = None
         try:
-            yield await asyncio.shield(acquired)
+            yield (permit := await acquired)
         finally:
             done.set()
+            if permit and permit.handle:
+                permit.released()
             if not keeper.done():
                 self._owed.add(keeper)
-            await asyncio.shield(keeper)
+                await asyncio.shield(keeper)
 
     async def close(self) -> None:
         """Ends this loop's metered calls that are still open, sends all that is kept, and disconnects."""
@@ -232,13 +239,19 @@ class AsyncClient:
         turn.note(call, await self._charge("/v1/check", turn.request, turn.has_own_id, call))
         self._lines.dismiss_behind(turn)
 
-    async def _acquire(self, request: Json, *, has_own_id: bool) -> Permit:
+    async def _keep(
+        self, request: Json, has_own_id: bool, acquired: asyncio.Future[Permit], done: asyncio.Event
+    ) -> None:
         asked_at = time.monotonic()
-        return Permit(await self._charge("/v1/acquire", request, has_own_id), asked_at)
-
-    async def _keep(self, acquired: asyncio.Task[Permit], done: asyncio.Event) -> None:
-        await asyncio.wait([acquired])
-        if acquired.exception() or not (permit := acquired.result()).handle:
+        try:
+            permit = Permit(await self._charge("/v1/acquire", request, has_own_id), asked_at)
+        except Exception as error:
+            if not acquired.done():
+                acquired.set_exception(error)
+            return
+        if not acquired.done():
+            acquired.set_result(permit)
+        if not permit.has_permits:
             return
         try:
             await self._renew(permit, done)
@@ -251,9 +264,10 @@ class AsyncClient:
             raise
 
     async def _renew(self, permit: Permit, done: asyncio.Event) -> None:
-        while permit.needs_renewal and permit.held and not done.is_set():
+        while permit.held and not done.is_set():
             try:
-                await asyncio.wait_for(done.wait(), permit.renew_in())
+                async with asyncio.timeout(permit.renew_in()):
+                    await done.wait()
             except TimeoutError:
                 asked_at = time.monotonic()
                 permit.renewed(await self._post_handle("/v1/renew", permit), asked_at)
@@ -276,20 +290,23 @@ class AsyncClient:
 
     def _probe(self, request: Json) -> None:
         for probe in self._regions.due_probes():
-            self._spawn(self._send(probe, "/v1/check", protocol.encode(protocol.probe(request))))
+            self._spawn(self._send_probe(probe, protocol.encode(protocol.probe(request))))
+
+    async def _send_probe(self, probe: Attempt, content: bytes) -> None:
+        self._regions.note(probe.region, await self._http.send(probe, "POST", "/v1/check", content))
 
     async def _post(self, call: Call, path: str, body: Json) -> Reply:
         content = protocol.encode(body)
         for attempt in call.attempts():
             if attempt.pause:
                 await asyncio.sleep(attempt.pause)
-            call.note(attempt.region, await self._send(attempt, path, content))
+            if self._batcher.expects_company and batches.may_carry(attempt, path, body):
+                reply = await self._batcher.send(attempt, path, content)
+            else:
+                reply = await self._http.send(attempt, "POST", path, content)
+            self._regions.note(attempt.region, reply)
+            call.note(attempt.region, reply)
         return call.outcome()
-
-    async def _send(self, attempt: Attempt, path: str, content: bytes) -> Reply:
-        reply = await self._http.send(attempt, "POST", path, content)
-        self._regions.note(attempt.region, reply)
-        return reply
 
 
 def give_up(client: AsyncClient) -> None:

@@ -12,7 +12,7 @@ from typing import cast
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
-from . import descriptors, wire
+from . import batches, descriptors, wire
 from .crowd import Crowd, Place
 from .protocol import Reply
 from .regions import Attempt, Region
@@ -22,6 +22,8 @@ from .scheduler import THREADS_MAX
 IDLE_MAX = descriptors.IDLE_MAX - THREADS_MAX
 #: How many calls of the back office a loop sends at once. They may be slow, so they have a queue of their own.
 BACK_OFFICE_MAX = 32
+#: How many full batches a loop sends at once. More would time out in the region, and that could fail open.
+FULL_BATCHES_MAX = 16
 #: The seconds for which a name's addresses are kept, and after which the next of them is tried too (RFC 8305).
 ADDRESSES_TTL = 10
 NEXT_ADDRESS_DELAY = 0.25
@@ -36,12 +38,37 @@ class Connections:
     def __init__(self, *, is_back_office: bool = False) -> None:
         self._is_back_office = is_back_office
 
-    async def send(self, attempt: Attempt, method: str, path: str, content: bytes | None) -> Reply:
-        region, place = attempt.region, Place(attempt.timeout)
+    @property
+    def is_busy(self) -> bool:
+        """Whether this loop has a call on its way."""
+        pool = _POOLS.get(asyncio.get_running_loop())
+        return pool is not None and pool.crowd.places_wanted > 0
+
+    def note_stall(self) -> None:
+        """The loop was kept from its sockets for long, so the timeouts of the attempts on their way mean nothing."""
+        if pool := _POOLS.get(asyncio.get_running_loop()):
+            pool.crowd.note_stall()
+            pool.full_batches.note_stall()
+
+    async def send(
+        self,
+        attempt: Attempt,
+        method: str,
+        path: str,
+        content: bytes | None,
+        *,
+        asked_at: float | None = None,
+        is_full_batch: bool = False,
+    ) -> Reply:
+        """`asked_at` is for an attempt that has waited for its batch, while the loop may have stalled."""
+        region, now = attempt.region, time.monotonic()
+        if asked_at is not None and now >= attempt.deadline:
+            return Reply.missing(region.url, TimeoutError("the loop has stalled"), was_sent=False, is_our_fault=True)
+        place = Place(attempt.timeout, now if asked_at is None else asked_at)
         pool = _POOLS.get(asyncio.get_running_loop()) or await _new_pool()
         if self not in pool.users:
             pool.users.add(self)
-        crowd = pool.back_office if self._is_back_office else pool.crowd
+        crowd = pool.back_office if self._is_back_office else pool.full_batches if is_full_batch else pool.crowd
         # When the present step times out, unless the call ends first.
         connection, ends_at = None, attempt.deadline
         try:
@@ -78,6 +105,7 @@ class _Pool:
 
     def __init__(self) -> None:
         self.crowd, self.back_office = Crowd(descriptors.busy_max()), Crowd(BACK_OFFICE_MAX)
+        self.full_batches = Crowd(min(descriptors.busy_max() // batches.ITEMS_MAX or 1, FULL_BATCHES_MAX))
         self.users: weakref.WeakSet[Connections] = weakref.WeakSet()
         self.lifetime = self._live()
         self._loop = asyncio.get_running_loop()

@@ -75,7 +75,7 @@ class Background:
 
     def release(self, permit: Permit | None, then: Callable[[], object]) -> None:
         """Calls `then` after the first attempt. A permit expires by itself, so giving up needs no warning."""
-        if not permit or not permit.handle:
+        if not permit or not permit.has_permits:
             then()
             return
         decision, life = permit.decision, max(permit.seconds_left, self.settings.timeout)

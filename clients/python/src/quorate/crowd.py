@@ -14,9 +14,9 @@ LOSS_MAX = 0.25
 class Place:
     """One attempt's right to use a connection."""
 
-    def __init__(self, timeout: float) -> None:
+    def __init__(self, timeout: float, asked_at: float) -> None:
         self.loss_max = timeout * LOSS_MAX
-        self.asked_at = time.monotonic()
+        self.asked_at = asked_at
         self.taken_at = math.inf
 
     @property
@@ -57,6 +57,9 @@ class Crowd:
         has_queued = place.taken_at - place.asked_at > place.loss_max
         return self._stalled_at > place.taken_at or (has_queued and not is_whole)
 
+    def note_stall(self) -> None:
+        self._stalled_at = time.monotonic()
+
     async def _queue(self, place: Place) -> None:
         await self._places.acquire()
         try:
@@ -70,5 +73,5 @@ class Crowd:
         async with self._batch:
             before = time.monotonic()
             await asyncio.sleep(0)
-            if (now := time.monotonic()) - before > place.loss_max:
-                self._stalled_at = now
+            if time.monotonic() - before > place.loss_max:
+                self.note_stall()

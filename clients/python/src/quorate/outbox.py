@@ -18,11 +18,12 @@ from http import HTTPStatus
 from itertools import islice
 
 from . import protocol
+from .courier import Courier, Parcel
 from .outbox_entry import Entry, has_charge, is_free
 from .protocol import LOG, Json, QuorateError, Reply
 from .regions import Call
 from .scheduler import Scheduler
-from .sender import Sender
+from .sender import Post, Sender
 
 #: The most that is kept. The second half of either is only for what would otherwise be lost: replays get none of it,
 #: and reports are then added up across minutes.
@@ -32,7 +33,7 @@ BYTES_MAX = 32 * 2**20
 PAUSE_MIN = 0.25
 PAUSE_MAX = 4.0
 #: How many entries of a queue are sent at once.
-BATCH = 8
+ROUND_MAX = 32
 CLOSED = "the client has closed"
 
 
@@ -56,6 +57,7 @@ class Outbox:
         """It keeps its `owner` alive while it has work, so that a client that was dropped is still closed at exit."""
         self._owner = owner
         self._sender, self._regions, self._scheduler, self._timeout = sender, sender.regions, scheduler, timeout
+        self._courier = Courier(sender, scheduler)
         self._lock = threading.Lock()
         #: All that have not ended, also those on their first attempt.
         self._open: dict[Entry, None] = {}
@@ -219,10 +221,29 @@ class Outbox:
 
     def _send_soon(self, entry: Entry) -> None:
         """One that finds no free thread in time is kept without an attempt, so that few wait for a thread."""
-        self._scheduler.run(("send", entry.url), partial(self._attempt, entry, time.monotonic() + self._timeout))
+        pack = partial(self._pack, entry, time.monotonic() + self._timeout, lambda is_answered: None)
+        self._courier.send(("send", entry.url), entry.path, pack)
 
-    def _attempt(self, entry: Entry, begin_by: float) -> bool:
-        """Returns whether the entry has got its answer."""
+    def _pack(self, entry: Entry, begin_by: float, then: Callable[[bool], None]) -> Parcel | None:
+        """Begins an attempt. However that ends, `then` learns whether the entry has got its answer."""
+
+        def conclude(post: Post) -> None:
+            is_answered = False
+            try:
+                is_answered = self._conclude(entry, post.call, post.call.outcome())
+            finally:
+                then(is_answered)
+
+        begun: Post | bool = False
+        try:
+            begun = self._begin(entry, begin_by)
+        finally:
+            if isinstance(begun, bool):
+                then(begun)
+        return None if isinstance(begun, bool) else (begun, partial(conclude, begun))
+
+    def _begin(self, entry: Entry, begin_by: float) -> Post | bool:
+        """Returns what to send, or else whether the entry has got its answer without that."""
         if entry not in self._open:
             return False
         if entry.may_be_summed and entry.was_kept and is_free(entry.body):
@@ -233,9 +254,14 @@ class Outbox:
             entry.failure = "an earlier report, which it may refund, is not confirmed"
         elif time.monotonic() < min(begin_by, entry.expires_at, self.attempts_end_at):
             try:
-                reply = self._sender.post(call, entry.path, entry.body_now())
+                return Post(call, entry.path, entry.body_now())
             except QuorateError as refusal:
-                reply = Reply(call.reply.url, refusal.status, str(refusal))
+                return self._conclude(entry, call, Reply(call.reply.url, refusal.status, str(refusal)))
+        return self._conclude(entry, call, None)
+
+    def _conclude(self, entry: Entry, call: Call, reply: Reply | None) -> bool:
+        """Ends or keeps the entry, and returns whether it has got its answer. Without `reply`, it was not sent."""
+        if reply:
             if call.maybe_charged_in:
                 entry.note_doubt(call.first_asked_at)
             if entry.is_answered_by(reply):
@@ -286,14 +312,15 @@ class Outbox:
     def _round(self, queue: _Queue) -> None:
         may_send = not queue.has_failed or self._is_back(queue)
         with self._lock:
-            batch = list(islice(queue.entries, BATCH)) if may_send else []
+            batch = list(islice(queue.entries, ROUND_MAX)) if may_send else []
             for entry in batch:
                 self._take(entry)
             queue.sending, queue.has_failed = len(batch), True
             if not batch:
                 self._end_round(queue)
         for entry in batch:
-            self._scheduler.run(("retry", queue.url), partial(self._retry, queue, entry))
+            pack = partial(self._pack, entry, entry.expires_at, partial(self._note_retry, queue))
+            self._courier.send(("retry", queue.url), entry.path, pack)
 
     def _is_back(self, queue: _Queue) -> bool:
         """Gives up the entries that are too old, and asks whether a daemon answers."""
@@ -312,16 +339,12 @@ class Outbox:
         LOG.info("Quorate does not answer, so the client keeps %d requests for it: %r", len(self._kept), reply.text)
         return False
 
-    def _retry(self, queue: _Queue, entry: Entry) -> None:
-        is_answered = False
-        try:
-            is_answered = self._attempt(entry, entry.expires_at)
-        finally:
-            with self._lock:
-                queue.has_failed &= not is_answered
-                queue.sending -= 1
-                if not queue.sending:
-                    self._end_round(queue)
+    def _note_retry(self, queue: _Queue, is_answered: bool) -> None:
+        with self._lock:
+            queue.has_failed &= not is_answered
+            queue.sending -= 1
+            if not queue.sending:
+                self._end_round(queue)
 
     def _end_round(self, queue: _Queue) -> None:
         if not queue.entries:

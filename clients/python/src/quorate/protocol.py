@@ -3,6 +3,7 @@
 import json
 import logging
 import math
+import os
 import threading
 import time
 import uuid
@@ -19,6 +20,9 @@ Receipt = Literal["always", "named_costs", "never"]
 
 LOG = logging.getLogger("quorate")
 ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+STRICT_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
+#: How much of an answer is kept for errors and logs.
+TEXT_MAX = 500
 #: The most that Quorate reads.
 BODY_MAX = 64 * 1024
 #: The largest cost that Quorate takes.
@@ -61,6 +65,8 @@ class Reply:
     was_sent: bool = True
     #: It is missing because this process had no connection to spare. That says nothing about Quorate.
     is_our_fault: bool = False
+    #: Its batch has left the attempt undone, so it must be sent again alone. That is no fault of the region.
+    is_handed_back: bool = False
 
     @classmethod
     def read(cls, url: str, status: int, headers: Mapping[str, str], content: bytes) -> Self:
@@ -69,11 +75,15 @@ class Reply:
             body = json.loads(text)
         except ValueError:
             body = None
-        return cls(url, status, text[:500], headers, body if isinstance(body, dict) else {})
+        return cls(url, status, text[:TEXT_MAX], headers, body if isinstance(body, dict) else {})
 
     @classmethod
     def missing(cls, url: str, cause: Exception, *, was_sent: bool, is_our_fault: bool = False) -> Self:
         return cls(url, 503, f"{type(cause).__name__}: {cause}", was_sent=was_sent, is_our_fault=is_our_fault)
+
+    @classmethod
+    def handed_back(cls, url: str, *, was_sent: bool) -> Self:
+        return cls(url, 503, "its batch has left it undone", was_sent=was_sent, is_handed_back=True)
 
     @property
     def is_final(self) -> bool:
@@ -138,8 +148,8 @@ class Permit:
     def __init__(self, decision: Decision, asked_at: float) -> None:
         self.decision = decision
         self.handle: str = decision.answer.get("lease", "")
-        #: Every admission has a handle. Work that holds no permits must not be stopped for losing them.
-        self.needs_renewal = bool(self.handle) and any(map(_may_be_concurrent, decision.answer.get("limits", [{}])))
+        #: Every admission has a handle. Without permits it needs no renewal or release, and cannot be lost.
+        self.has_permits = bool(self.handle) and any(map(_may_be_concurrent, decision.answer.get("limits", [{}])))
         self._ends_at: float = asked_at + decision.answer.get("expires_ms", 0) / 1000
         self._is_released = False
 
@@ -150,7 +160,7 @@ class Permit:
     @property
     def held(self) -> bool:
         """False once the permits may be another's, because no renewal came in time. Stop the work then."""
-        is_lost = self.needs_renewal and time.monotonic() >= self._ends_at
+        is_lost = self.has_permits and time.monotonic() >= self._ends_at
         return self.decision.allowed and not (is_lost or self._is_released)
 
     def renew_in(self) -> float:
@@ -241,15 +251,21 @@ class Settings:
 
 
 def encode(body: Json) -> bytes:
-    """Refuses a huge body, on which Quorate would close the connection. That could fail open."""
-    content = ENCODER.encode(body).encode(errors="replace")
+    """Refuses a huge body, on which Quorate would close the connection. That could fail open.
+
+    It also refuses what is no JSON, such as a cost that is NaN, which would spoil a whole batch.
+    """
+    try:
+        content = STRICT_ENCODER.encode(body).encode(errors="replace")
+    except ValueError as error:
+        raise QuorateError(400, str(error)) from None
     if len(content) > BODY_MAX:
         raise QuorateError(413, f"the body is larger than {BODY_MAX} bytes")
     return content
 
 
 def new_id() -> str:
-    return str(uuid.uuid4())
+    return os.urandom(16).hex()
 
 
 def charge(

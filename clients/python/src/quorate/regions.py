@@ -50,6 +50,8 @@ class Region:
         #: Infinite while it works, and otherwise when it began to fail.
         self.worked_until = math.inf
         self.probed_at = -math.inf
+        #: Until then it gets only single calls.
+        self.batches_from = -math.inf
         self._answered_at = self._unanswered_at = -math.inf
         #: Whether an attempt that had a fair chance has failed since the last answer.
         self._has_failed = False
@@ -79,6 +81,8 @@ class Attempt(NamedTuple):
     connect_timeout: float
     #: When the call ends.
     deadline: float
+    #: Whether it may travel in a batch, from which it may come back undone.
+    may_merge: bool = False
 
 
 class Call:
@@ -89,7 +93,7 @@ class Call:
         #: Of the first call with this id that may have been charged.
         self.first_asked_at = self._began_at = time.monotonic()
         self._deadline = self._began_at + timeout
-        self._lacked_a_connection = False
+        self._lacked_a_connection = self._is_handed_back = False
         self._asked = choices[0]
         self.reply = Reply(choices[0].url, 503, "no time for an attempt", was_sent=False)
         self.maybe_charged_in: str | None = None
@@ -109,17 +113,22 @@ class Call:
                 if region in self._choices:
                     connect_timeout = timeout * 2 / 3 if len(self._choices) > 1 else timeout
                     self._asked = region
-                    yield Attempt(region, pause, timeout, connect_timeout, self._deadline)
+                    yield Attempt(region, pause, timeout, connect_timeout, self._deadline, self._may_repeat)
+                    if self._is_handed_back and (timeout := min(self._deadline - time.monotonic(), timeout)) > 0:
+                        yield Attempt(region, 0, timeout, min(connect_timeout, timeout), self._deadline)
                     if self.reply.is_final:
                         return
                     pause = 0
 
     def note(self, region: Region, reply: Reply) -> None:
+        if self._charges and not reply.is_final and reply.may_have_charged:
+            self._choices, self.maybe_charged_in = [region], region.url
+        self._is_handed_back = reply.is_handed_back
+        if reply.is_handed_back:
+            return
         self._lacked_a_connection |= reply.is_our_fault
         was_too_late = self._lacked_a_connection and time.monotonic() > self._deadline - TIMER_SLACK
         region.note(reply, was_fair=not (reply.is_our_fault or was_too_late))
-        if self._charges and not reply.is_final and reply.may_have_charged:
-            self._choices, self.maybe_charged_in = [region], region.url
         # A policy's denial outranks a later silence, which could fail open.
         if reply.is_final or "allowed" not in self.reply.body:
             self.reply = reply
@@ -180,10 +189,10 @@ class Regions:
                 yield Attempt(region, 0, self._timeout / 2, self._timeout / 2, now + self._timeout)
 
     def note(self, region: Region, reply: Reply) -> None:
-        if len(self._all) == 1 or reply.is_our_fault:
+        if len(self._all) == 1 or reply.is_our_fault or reply.is_handed_back:
             return
         if not reply.shows_a_fault:
             region.worked_until = math.inf
         elif region.worked_until == math.inf:
             region.worked_until = time.monotonic()
-            LOG.warning("%s fails, so other regions are asked first: %r", region.url, reply.text)
+            LOG.warning("%s fails, so other regions are asked first: %r", region.url, reply.text or reply.body)

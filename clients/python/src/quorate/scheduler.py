@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
+from typing import TypeVar
 
 from .protocol import LOG
 
@@ -15,6 +16,7 @@ THREADS_MAX = 32
 #: The seconds after which a thread without work ends.
 IDLE_SECONDS = 5.0
 
+T = TypeVar("T")
 Job = Callable[[], object]
 #: When it is due, and a number that keeps the order of equal times.
 Timer = tuple[float, int, Job]
@@ -46,7 +48,7 @@ class Scheduler:
         timers: list[Timer] = []
         while True:
             while timers and timers[0][0] <= time.monotonic():
-                _do(heapq.heappop(timers)[2])
+                do(heapq.heappop(timers)[2])
             try:
                 seconds = max(timers[0][0] - time.monotonic(), 0) if timers else IDLE_SECONDS
                 heapq.heappush(timers, self._new.get(timeout=seconds))
@@ -76,7 +78,7 @@ class _Pool:
     def _work(self, idle_seconds: float = IDLE_SECONDS) -> None:
         while True:
             try:
-                _do(self._jobs.get(timeout=idle_seconds))
+                do(self._jobs.get(timeout=idle_seconds))
             except Empty:
                 with self._lock:
                     if self._jobs.empty():
@@ -95,8 +97,10 @@ def _start(work: Job) -> bool:
     return False
 
 
-def _do(job: Job) -> None:
+def do(job: Callable[[], T]) -> T | None:
+    """A job that fails must not take the others of its thread with it."""
     try:
-        job()
+        return job()
     except Exception:
         LOG.exception("A job of Quorate's client has failed in the background")
+        return None

@@ -186,14 +186,15 @@ class Client:
             yield permit
             return
         done = threading.Event()
-        if permit.needs_renewal:
+        if permit.has_permits:
             threading.Thread(target=self._renew, args=(permit, done), daemon=True).start()
         try:
             yield permit
         finally:
             done.set()
             permit.released()
-            protocol.note_release(permit, self._post_handle("/v1/release", permit))
+            if permit.has_permits:
+                protocol.note_release(permit, self._post_handle("/v1/release", permit))
 
     def close(self) -> None:
         """Ends the metered calls that are still open, sends all that is kept, and closes the connections.

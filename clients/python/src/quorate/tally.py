@@ -123,7 +123,7 @@ class Tally:
     def _keep_alive(self, charged: Future[Permit | None]) -> None:
         if not (permit := charged.result()):
             return
-        if permit.needs_renewal:
+        if permit.has_permits:
             self._renew_later(permit)
         if open_ms := permit.decision.answer.get("open_ms"):
             self._tell_later(permit.decision, self._told, self._asked_at + open_ms / 3000)
