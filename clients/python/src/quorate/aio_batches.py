@@ -12,6 +12,9 @@ from .crowd import LOSS_MAX
 from .protocol import Reply
 from .regions import Attempt
 
+#: So many travel in two batches if nothing is on its way. The region then decides one while the loop reads the other.
+HALVED_FROM = 24
+
 
 class _Item(NamedTuple):
     attempt: Attempt
@@ -59,7 +62,9 @@ class Batcher:
         return await item.reply
 
     def _start(self, items: list[_Item], path: str, asked_at: float) -> None:
-        for batch in batches.of(item for item in items if not item.reply.cancelled()):
+        items = [item for item in items if not item.reply.cancelled()]
+        is_halved = len(items) >= HALVED_FROM and not self._http.is_busy
+        for batch in batches.of(items, (len(items) + 1) // 2 if is_halved else len(items)):
             request = batch.request(path)
             sending = self._http.send(batch.attempt, "POST", *request, asked_at=asked_at, is_full_batch=batch.is_full)
             self._tasks.add(task := asyncio.create_task(sending))

@@ -2,8 +2,8 @@
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 from .aio import AsyncClient
@@ -80,23 +80,25 @@ class QuorateMiddleware:
                 attributes = await attributes
             if attributes is None:
                 return await self._app(scope, receive, _with_headers(send, request))
-            async with AsyncExitStack() as held:
-                permit = await self._admit(held, attributes, Caller(scope, receive, send, is_watched=True))
+            holding = self._client.hold(self._domain, attributes)
+            if self._refunds_failures:
+                holding = self._refundable(holding, Caller(scope, receive, send, is_watched=True))
+            async with holding as permit:
                 request.decisions.append(permit.decision)
                 send = _with_headers(send, request, permit.decision)
                 if permit.decision.allowed:
                     request.show(scope, permit)
-                    caller = Caller(scope, receive, send, is_watched=self._refunds_failures)
+                    if not self._refunds_failures:
+                        return await self._app(scope, receive, send)
+                    caller = Caller(scope, receive, send, is_watched=True)
                     return await self._serve(scope, caller, request, permit.decision)
                 request.is_denied = True
                 if scope["type"] == "http" or (await receive())["type"] == "websocket.connect":
                     await _deny(scope, receive, send, permit.decision, self._on_denied)
 
-    async def _admit(self, held: AsyncExitStack, attributes: Attributes, caller: Caller) -> Permit:
-        holding = self._client.hold(self._domain, attributes)
-        if not self._refunds_failures:
-            return await held.enter_async_context(holding)
-        # A timeout may cancel the request before Quorate has answered.
+    @asynccontextmanager
+    async def _refundable(self, holding: AbstractAsyncContextManager[Permit], caller: Caller) -> AsyncIterator[Permit]:
+        """A timeout may cancel the request before Quorate has answered."""
         pending = AsyncExitStack()
         asking = asyncio.create_task(pending.enter_async_context(holding))
         try:
@@ -105,8 +107,8 @@ class QuorateMiddleware:
             await caller.note_cancellation()
             in_background(self._withdraw(pending, asking, refunds=caller.has_got_a_failure))
             raise
-        held.push_async_exit(pending)
-        return permit
+        async with pending:
+            yield permit
 
     async def _withdraw(self, held: AsyncExitStack, asking: Awaitable[Permit], *, refunds: bool) -> None:
         async with held:
@@ -117,7 +119,7 @@ class QuorateMiddleware:
         try:
             await caller.visit(lambda: self._app(scope, caller.receive, caller.send))
         finally:
-            if self._refunds_failures and (caller.has_got_a_failure or request.is_denied):
+            if caller.has_got_a_failure or request.is_denied:
                 # The client logs a refusal. After a conflict, the application's own settlement stands.
                 with suppress(QuorateError):
                     await self._client.refund(decision)

@@ -32,16 +32,20 @@ def problem(scope: Scope, decision: Decision) -> App:
 
 def with_limits(start: Message, decision: Decision, decisions: list[Decision]) -> Message:
     """Adds the headers of `decision`, and the `X-RateLimit-*` of the tightest of a request's `decisions`."""
-    limits = {name: value for name, value in decision.headers.items() if not name.startswith(TIGHTEST)}
-    described = [one for one in decisions if any(name.startswith(TIGHTEST) for name in one.headers)]
-    if tightest := min(reversed(described), key=_room, default=None):
-        limits |= {name: value for name, value in tightest.headers.items() if name.startswith(TIGHTEST)}
+    limits, others = decision.headers, []
+    if len(decisions) > 1 and (described := list(filter(_of_tightest, decisions))):
+        # The tightest may lack a header that another limit has put there.
+        others = [name.encode() for one in described for name in _of_tightest(one)]
+        tightest = _of_tightest(min(reversed(described), key=_room))
+        limits = {name: value for name, value in limits.items() if not name.startswith(TIGHTEST)} | tightest
     ours = {name.encode(): value.encode() for name, value in limits.items()}
-    # The tightest may lack a header that another limit has put there.
-    others = {name.encode() for one in described for name in one.headers if name.startswith(TIGHTEST)}
     replaced = {*ours, *others}.difference(LISTS)
     kept = [(name, value) for name, value in start.get("headers") or () if name.lower() not in replaced]
     return {**start, "headers": [*kept, *ours.items()]}
+
+
+def _of_tightest(decision: Decision) -> dict[str, str]:
+    return {name: value for name, value in decision.headers.items() if name.startswith(TIGHTEST)}
 
 
 def _room(decision: Decision) -> tuple[bool, float, int]:

@@ -18,6 +18,7 @@ from .outbox_entry import Entry
 from .outcome import Outcome
 from .protocol import Costs, Decision, Json, Permit, Reply, Settings
 from .regions import Call, Regions
+from .renewals import Renewals
 from .scheduler import Scheduler
 from .sender import Sender
 from .undecided import UNDECIDED, Undecided
@@ -37,6 +38,7 @@ class Background:
     def begin_anew(self) -> None:
         """A forked process has none of its parent's threads, and must not send what the parent owes."""
         self.scheduler = Scheduler()
+        self.renewals = Renewals(self.sender, self.scheduler)
         self.outbox = Outbox(self.sender, self.scheduler, self.settings.timeout, owner=self)
         #: For each metered call that has more to send: what makes it do so now, and the event loop that has begun it.
         self.calls: dict[Callable[[], None], object] = {}

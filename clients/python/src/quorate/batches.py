@@ -39,13 +39,13 @@ def may_carry(attempt: Attempt, path: str, body: Json) -> bool:
     return is_repeatable and exist_for(path) and attempt.region.batches_from <= time.monotonic()
 
 
-def of(items: Iterable[T]) -> Iterator["Batch[T]"]:
+def of(items: Iterable[T], size: int = ITEMS_MAX) -> Iterator["Batch[T]"]:
     """The items have one path. They keep their order within each batch."""
     filling: dict[object, Batch[T]] = {}
     for item in items:
         attempt = item.attempt
         batch = filling.get(kind := (attempt.region, attempt.timeout, attempt.connect_timeout))
-        if batch and not batch.is_full:
+        if batch and len(batch.items) < size and not batch.is_full:
             batch.add(item)
             continue
         if batch:

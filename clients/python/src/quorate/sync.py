@@ -11,7 +11,7 @@ from typing import Self
 from . import protocol
 from .background import Background
 from .metering import MeteredCall
-from .protocol import Attributes, Costs, Decision, Id, Json, OnFailure, Permit, Receipt, Reply
+from .protocol import Attributes, Costs, Decision, Id, Json, OnFailure, Permit, Receipt
 from .regions import Call, Regions
 from .tally import Tally
 from .turns import Lines, Turn
@@ -182,19 +182,15 @@ class Client:
         """Like `check`, and also takes permits, which it renews until the block ends."""
         request, asked_at = protocol.charge(domain, attributes, cost, costs, id, estimate), time.monotonic()
         permit = Permit(self._charge("/v1/acquire", request, id is not None), asked_at)
-        if not permit.handle:
-            yield permit
-            return
-        done = threading.Event()
-        if permit.has_permits:
-            threading.Thread(target=self._renew, args=(permit, done), daemon=True).start()
+        self._background.renewals.keep(permit)
         try:
             yield permit
         finally:
-            done.set()
-            permit.released()
+            if permit.handle:
+                permit.released()
             if permit.has_permits:
-                protocol.note_release(permit, self._post_handle("/v1/release", permit))
+                call = self._regions.only(permit.decision.url)
+                protocol.note_release(permit, self._sender.post(call, "/v1/release", {"lease": permit.handle}))
 
     def close(self) -> None:
         """Ends the metered calls that are still open, sends all that is kept, and closes the connections.
@@ -223,14 +219,6 @@ class Client:
         call = turn.next_call(self._regions)
         turn.note(call, self._charge("/v1/check", turn.request, turn.has_own_id, call))
         self._lines.dismiss_behind(turn)
-
-    def _renew(self, permit: Permit, done: threading.Event) -> None:
-        while not done.wait(permit.renew_in()) and permit.held:
-            asked_at = time.monotonic()
-            permit.renewed(self._post_handle("/v1/renew", permit), asked_at)
-
-    def _post_handle(self, path: str, permit: Permit) -> Reply:
-        return self._sender.post(self._regions.only(permit.decision.url), path, {"lease": permit.handle})
 
     def _charge(self, path: str, request: Json, has_own_id: bool, call: Call | None = None) -> Decision:
         self._probe(request)

@@ -13,7 +13,7 @@ from .background import Background
 from .corrections import Correction
 from .outbox_entry import Entry
 from .outcome import Outcome
-from .protocol import COST_MAX, LOG, Costs, Decision, Json, Permit, Reply
+from .protocol import COST_MAX, LOG, Costs, Decision, Json, Permit
 from .regions import Call
 from .undecided import Undecided
 
@@ -123,8 +123,7 @@ class Tally:
     def _keep_alive(self, charged: Future[Permit | None]) -> None:
         if not (permit := charged.result()):
             return
-        if permit.has_permits:
-            self._renew_later(permit)
+        self._background.renewals.keep(permit)
         if open_ms := permit.decision.answer.get("open_ms"):
             self._tell_later(permit.decision, self._told, self._asked_at + open_ms / 3000)
 
@@ -136,16 +135,6 @@ class Tally:
             self._background.scheduler.after(min(seconds, PROGRESS_INTERVAL), partial(self._at, moment, job))
         else:
             job()
-
-    def _renew_later(self, permit: Permit) -> None:
-        pool, job = ("renew", permit.decision.url), partial(self._renew, permit)
-        self._at(time.monotonic() + permit.renew_in(), partial(self._background.scheduler.run, pool, job))
-
-    def _renew(self, permit: Permit) -> None:
-        if permit.held and not self.is_over:
-            asked_at = time.monotonic()
-            permit.renewed(self._post(permit.decision, "/v1/renew", {"lease": permit.handle}), asked_at)
-            self._renew_later(permit)
 
     def _tell_later(self, decision: Decision, known: Costs, due_at: float) -> None:
         """The region has confirmed the costs `known`, and needs a sign of life by `due_at` even without new ones."""
@@ -162,15 +151,12 @@ class Tally:
             if self.is_over:
                 return
             costs = self._told = dict(self._used)
-        asked_at, reply = time.monotonic(), self._post(decision, "/v1/progress", protocol.progress(decision, costs))
+        sender, asked_at = self._background.sender, time.monotonic()
+        reply = sender.post(sender.regions.only(decision.url), "/v1/progress", protocol.progress(decision, costs))
         if reply.status != HTTPStatus.OK:
             self._tell_later(decision, costs, asked_at)
         elif open_ms := reply.body.get("open_ms"):
             self._tell_later(decision, costs, asked_at + open_ms / 3000)
-
-    def _post(self, decision: Decision, path: str, body: Json) -> Reply:
-        sender = self._background.sender
-        return sender.post(sender.regions.only(decision.url), path, body)
 
     def _end(self) -> None:
         with self._lock:
