@@ -1,5 +1,6 @@
 """Three regions, and a link that loses answers."""
 
+import json
 import socket
 import socketserver
 import time
@@ -30,9 +31,10 @@ def crowd(call: Callable[[int], int], count: int) -> int:
 
 
 class Link(socketserver.ThreadingTCPServer):
-    """Passes calls on to a region, and counts them. It closes the connection in place of the next `losses` answers.
+    """Passes calls on to a region, and counts them, also within batches.
 
-    While it `is_down`, calls do not reach the region. The answers lack the header that it `hides`.
+    It closes the connection in place of the next `losses` answers. While it `is_down`, calls do not reach the region.
+    The answers lack the header that it `hides`.
     """
 
     daemon_threads = True
@@ -68,15 +70,27 @@ class _Relay(socketserver.BaseRequestHandler):
             self.request.shutdown(socket.SHUT_RDWR)
 
     def forward(self, region: socket.socket) -> None:
+        batch = b""
         with suppress(OSError):
             while call := self.request.recv(65536):
                 if call.startswith(b"POST "):
                     self.server.calls += 1
-                    self.server.batches += b"stall_ms=" in call.partition(b"\r\n")[0]
+                if batch or b"stall_ms=" in call.partition(b"\r\n")[0]:
+                    batch = self.count_once_whole(batch + call)
                 if self.server.is_down:
                     break
                 region.sendall(call)
             region.shutdown(socket.SHUT_WR)
+
+    def count_once_whole(self, batch: bytes) -> bytes:
+        """Gives it back if more is to come. Its first call is counted already."""
+        try:
+            (items,) = json.loads(batch.partition(b"\r\n\r\n")[2]).values()
+        except ValueError:
+            return batch
+        self.server.calls += len(items) - 1
+        self.server.batches += 1
+        return b""
 
 
 class Regions:

@@ -58,7 +58,7 @@ async def until(holds: Callable[[], object]) -> None:
     await asyncio.to_thread(eventually, holds)
 
 
-def test_answers_are_those_of_single_calls_in_order(regions: Regions, customer: str) -> None:
+def test_answers_are_those_of_single_calls(regions: Regions, customer: str) -> None:
     async def work(client: AsyncClient) -> list[list[Decision]]:
         alone = [await client.check("three", {"customer": f"{customer}-alone"}) for _ in range(5)]
         together = [client.check("three", {"customer": customer}) for _ in range(5)]
@@ -69,8 +69,18 @@ def test_answers_are_those_of_single_calls_in_order(regions: Regions, customer: 
         return one.allowed, one.status, one.decided, left, set(one.headers), set(one.answer), set(one.limits[0])
 
     alone, together = run(regions.links[0].url, work)
+    together.sort(key=lambda one: (one.status, -one.limits[0]["remaining"]))
     assert [one.status for one in together] == [200, 200, 200, 429, 429] and regions.links[0].batches == 1
     assert list(map(essence, together)) == list(map(essence, alone))
+
+
+def test_each_call_gets_its_own_answer(regions: Regions, customer: str) -> None:
+    async def work(client: AsyncClient) -> list[Decision]:
+        return await asyncio.gather(*(client.check("crowd", {"customer": f"{customer}-{n}"}, cost=n) for n in costs))
+
+    costs = range(1, 100)
+    assert [one.limits[0]["used"] for one in run(regions.links[0].url, work)] == list(costs)
+    assert regions.links[0].batches >= 2
 
 
 def test_a_bad_call_spoils_no_other(regions: Regions, customer: str) -> None:
@@ -132,6 +142,16 @@ def test_batches_have_limits(region: ScriptedRegion) -> None:
     region.batches.clear()
     run(region.url, lambda client: asyncio.gather(*(client.check("llm", {"a": "a" * 60_000}) for _ in range(21))))
     assert [len(items) for _, items in region.batches] == [5] * 4
+
+
+def test_many_calls_on_a_quiet_loop_travel_in_two_halves(region: ScriptedRegion) -> None:
+    async def work(client: AsyncClient) -> None:
+        await checks(3)(client)
+        region.batches.clear()
+        await checks(32)(client)
+
+    run(region.url, work)
+    assert batched(region) == [list(range(16)), list(range(16, 32))]
 
 
 def test_a_flood_waits_in_its_own_process(region: ScriptedRegion, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -301,7 +321,7 @@ def queued(region: ScriptedRegion, monkeypatch: pytest.MonkeyPatch) -> Callable[
 
 
 async def settlements(client: AsyncClient) -> list[Awaitable[bool]]:
-    return [client.settle(decision, {"tokens": 12 + int(decision.request["id"])}) for decision in await checks(3)(client)]
+    return [client.settle(decision, {"tokens": 12 + number}) for number, decision in enumerate(await checks(3)(client))]
 
 
 def test_settlements_and_reports_that_are_queued_travel_together(region: ScriptedRegion, queued: Any) -> None:

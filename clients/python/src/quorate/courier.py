@@ -5,59 +5,58 @@ from collections.abc import Callable, Hashable
 from functools import partial
 
 from . import batches
-from .scheduler import Scheduler, do
+from .scheduler import Job, Scheduler, do
 from .sender import Post, Sender
 
-#: A call, and what to do once it is over.
-Parcel = tuple[Post, Callable[[], object]]
-#: Runs when a thread is free, so that the call's time begins only then. It gives `None` if there is nothing to send.
-Pack = Callable[[], Parcel | None]
+#: Gives a call and what to do once it is over, or `None` if there is nothing to send. It runs when a thread is free,
+#: so that the call's time begins only then.
+Prepare = Callable[[], tuple[Post, Job] | None]
 
 
 class Courier:
     def __init__(self, sender: Sender, scheduler: Scheduler) -> None:
         self._sender, self._scheduler = sender, scheduler
         self._lock = threading.Lock()
-        #: By pool and path: those for which a job is waiting.
-        self._queues: dict[tuple[Hashable, str], list[Pack]] = {}
+        #: By pool and path: the last calls, while they wait for a thread and have room for more.
+        self._queues: dict[tuple[Hashable, str], list[Prepare]] = {}
 
-    def send(self, pool: Hashable, path: str, pack: Pack) -> None:
+    def send(self, pool: Hashable, path: str, prepare: Prepare) -> None:
         with self._lock:
             queue = self._queues.get((pool, path))
             if queue and len(queue) < batches.ITEMS_MAX:
-                return queue.append(pack)
-            queue = [pack]
+                return queue.append(prepare)
+            queue = [prepare]
             if batches.exist_for(path):
                 self._queues[pool, path] = queue
-        self._scheduler.run(pool, partial(self._take, pool, path, queue))
+        self._scheduler.run(pool, partial(self._send_queue, pool, path, queue))
 
-    def _take(self, pool: Hashable, path: str, queue: list[Pack]) -> None:
+    def _send_queue(self, pool: Hashable, path: str, queue: list[Prepare]) -> None:
         with self._lock:
             if self._queues.get((pool, path)) is queue:
                 del self._queues[pool, path]
-        parcels = dict(filter(None, map(do, queue)))
-        jobs: list[Callable[[], None]] = []
+        sequels = dict(filter(None, map(do, queue)))
+        jobs: list[Job] = []
         merged = []
-        for post, then in parcels.items():
-            if len(parcels) > 1 and not post.is_over and batches.may_carry(post.attempt, path, post.body):
+        for post, then in sequels.items():
+            if len(sequels) > 1 and not post.is_over and batches.may_carry(post.attempt, path, post.body):
                 merged.append(post)
             else:
                 jobs.append(partial(self._finish, post, then))
-        jobs += [partial(self._send_batch, pool, batch, parcels) for batch in batches.of(merged)]
+        jobs += [partial(self._send_batch, pool, batch, sequels) for batch in batches.of(merged)]
         for job in jobs[1:]:
             self._scheduler.run(pool, job)
         if jobs:
             jobs[0]()
 
-    def _send_batch(self, pool: Hashable, batch: batches.Batch[Post], then: dict[Post, Callable[[], object]]) -> None:
+    def _send_batch(self, pool: Hashable, batch: batches.Batch[Post], sequels: dict[Post, Job]) -> None:
         """A call that needs another attempt goes on alone, and holds up no other."""
-        self._sender.send_batch(batch)
+        do(partial(self._sender.send_batch, batch))
         for post in batch.items:
             if post.is_over:
-                do(then[post])
+                do(sequels[post])
             else:
-                self._scheduler.run(pool, partial(self._finish, post, then[post]))
+                self._scheduler.run(pool, partial(self._finish, post, sequels[post]))
 
-    def _finish(self, post: Post, then: Callable[[], object]) -> None:
-        self._sender.finish(post)
+    def _finish(self, post: Post, then: Job) -> None:
+        do(partial(self._sender.finish, post))
         then()

@@ -18,11 +18,11 @@ from http import HTTPStatus
 from itertools import islice
 
 from . import protocol
-from .courier import Courier, Parcel
+from .courier import Courier
 from .outbox_entry import Entry, has_charge, is_free
 from .protocol import LOG, Json, QuorateError, Reply
 from .regions import Call
-from .scheduler import Scheduler
+from .scheduler import Job, Scheduler
 from .sender import Post, Sender
 
 #: The most that is kept. The second half of either is only for what would otherwise be lost: replays get none of it,
@@ -221,10 +221,10 @@ class Outbox:
 
     def _send_soon(self, entry: Entry) -> None:
         """One that finds no free thread in time is kept without an attempt, so that few wait for a thread."""
-        pack = partial(self._pack, entry, time.monotonic() + self._timeout, lambda is_answered: None)
-        self._courier.send(("send", entry.url), entry.path, pack)
+        prepare = partial(self._prepare, entry, time.monotonic() + self._timeout, lambda is_answered: None)
+        self._courier.send(("send", entry.url), entry.path, prepare)
 
-    def _pack(self, entry: Entry, begin_by: float, then: Callable[[bool], None]) -> Parcel | None:
+    def _prepare(self, entry: Entry, begin_by: float, then: Callable[[bool], None]) -> tuple[Post, Job] | None:
         """Begins an attempt. However that ends, `then` learns whether the entry has got its answer."""
 
         def conclude(post: Post) -> None:
@@ -319,8 +319,8 @@ class Outbox:
             if not batch:
                 self._end_round(queue)
         for entry in batch:
-            pack = partial(self._pack, entry, entry.expires_at, partial(self._note_retry, queue))
-            self._courier.send(("retry", queue.url), entry.path, pack)
+            prepare = partial(self._prepare, entry, entry.expires_at, partial(self._note_retry, queue))
+            self._courier.send(("retry", queue.url), entry.path, prepare)
 
     def _is_back(self, queue: _Queue) -> bool:
         """Gives up the entries that are too old, and asks whether a daemon answers."""
