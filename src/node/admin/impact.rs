@@ -6,6 +6,7 @@
 mod replay;
 
 use super::differences::{Differences, counts_alike};
+use super::usage::buckets_by_policy;
 use crate::node::member::MemberDaemon;
 use crate::node::overview::demand::{BucketDemand, KEPT_FOR, RegionDemand};
 use crate::node::status::bucket::ask_peers;
@@ -23,7 +24,7 @@ use replay::Outcome;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Each estimate may read all rows of usage.
+/// Each estimate may read all of its policy's rows of usage.
 const ESTIMATES_MAX: usize = 32;
 const EXAMPLES_MAX: usize = 3;
 
@@ -74,8 +75,11 @@ pub(super) async fn of_changes(
     let sources = questions.iter().map(|(_, question)| question.source.name.to_string());
     let evidence = Evidence::gather(daemon, sources.collect()).await;
     let answer = move || {
+        let reads_usage = questions.iter().any(|(_, question)| question.reads_usage());
+        let counted = buckets_by_policy(evidence.usage.rows(None, None).take_while(|_| reads_usage));
         for (at, question) in questions {
-            impacts[at] = Some(evidence.impact(&question));
+            let counted = counted.get(&*question.source.name).filter(|_| question.reads_usage());
+            impacts[at] = Some(evidence.impact(&question, counted.map_or(&[], Vec::as_slice)));
         }
         Ok(impacts)
     };
@@ -167,7 +171,8 @@ impl Evidence {
         }
     }
 
-    fn impact(&self, question: &Question) -> Impact {
+    /// `counted` are the buckets whose rows of usage tell of the question.
+    fn impact(&self, question: &Question, counted: &[BucketId]) -> Impact {
         let Question { old, new, source } = question;
         let mut impact = Impact { missing_regions: self.missing_regions.clone(), ..Impact::default() };
         let enforced = old.as_ref().filter(|old| !old.shadow && charges_alike(old, source));
@@ -191,7 +196,7 @@ impl Evidence {
         };
         let busy = self.demand.values().filter(|of| *of.policy == *source.name);
         let mut busy: BTreeMap<_, _> = busy.map(|of| (of.bucket, of)).collect();
-        let rows = self.usage.rows(None, None).take_while(|_| question.reads_usage());
+        let rows = counted.iter().filter_map(|bucket| self.usage.row(*bucket));
         for row in rows.filter(|row| row.used > 0 && self.is_running(source, row)) {
             let samples = busy.remove(&row.bucket).map_or(&[][..], |of| &of.samples);
             count(row.bucket, samples, Some(row.used.unsigned_abs()), &|| {
@@ -211,8 +216,7 @@ impl Evidence {
     }
 
     fn is_running(&self, policy: &Policy, row: &UsageRow<'_>) -> bool {
-        row.period.policy == policy.name
-            && row.values.entries().map(|(key, _)| key).eq(policy.matches.iter().map(|rule| &*rule.key))
+        row.values.entries().map(|(key, _)| key).eq(policy.matches.iter().map(|rule| &*rule.key))
             && self.book.window_at(policy, row.bucket, self.now) == Some(row.period.window)
     }
 

@@ -1,24 +1,29 @@
 //! Works out what a change of policies does to the customers' money: prepaid credit, and limits that are
 //! sold.
 //!
-//! It reads all customers and rows of a policy, but only if the change gives that other buckets, other
-//! amounts, or no quota to follow.
+//! It reads all customers and rows once, but only if the change gives a policy other buckets, other amounts,
+//! or no quota to follow.
 
+mod cohorts;
 mod removal;
+#[cfg(test)]
+mod tests;
 
 pub(super) use removal::of_removal;
 
 use super::activity::only_bucket;
 use super::differences::{cost_warning, counts_alike, is_billed};
 use crate::node::member::MemberDaemon;
-use quorate_pool::{Usage, UsageRow};
+use cohorts::{Cohorts, Sample, TopUps};
+use quorate_pool::Usage;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
-use quorate_quota::customers::{Book, Customer, CustomerId, Plan, starting_credit};
+use quorate_quota::customers::{Book, CustomerId, Plan, starting_credit};
 use quorate_quota::limit::{Amount, Limit};
 use quorate_quota::policy::{KeyMatch, Policy, ValueMatch};
 use quorate_quota::redaction::Redaction;
 use quorate_server::state::MoneyState;
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -59,27 +64,32 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
     let by_name: BTreeMap<&str, &Policy> = next.iter().map(|new| (&*new.name, &**new)).collect();
     let added_any = Vec::from_iter(next.iter().filter(|new| !known.contains(&*new.name)).map(|new| &**new));
     let added = Vec::from_iter(added_any.iter().copied().filter(|new| is_sold(new)));
+    let cohorts = &Cohorts::new(accounts, None, before.iter().chain(next));
+    let with_rows = LazyCell::new(|| accounts.usage.policies());
     let mut stakes = Vec::new();
     for old in before.iter().filter(|old| is_billed(old)) {
         let kept = by_name.get(&*old.name).copied();
         stakes.extend(kept.and_then(|new| other_cost(old, new)));
         stakes.extend(kept.and_then(|new| other_requests((old, new), (before, next))));
-        stakes.extend(kept.and_then(|new| lowered_limit(accounts, old, new)));
-        stakes.extend(unbilled(accounts, old, kept, &added_any));
+        stakes.extend(kept.and_then(|new| lowered_limit(cohorts, old, new)));
+        stakes.extend(unbilled(old, kept, &added_any).filter(|_| with_rows.contains(&*old.name)));
         if !is_sold(old) {
             continue;
         }
         let renamed = || added.iter().copied().find(|new| takes_the_place(old, new));
         match kept.or_else(renamed) {
             Some(new) if new.name == old.name && counts_alike(old, new) => {
-                stakes.extend(raised_start(accounts, old, new));
-                stakes.extend(lost_quota(accounts, old, (before, next)));
+                stakes.extend(raised_start(cohorts, old, new));
+                stakes.extend(lost_quota(cohorts, old, (before, next)));
             }
             new if old.is_prepaid() => {
-                stakes.extend(new_credit(accounts, old, new.filter(|new| is_sold(new))))
+                stakes.extend(new_credit(cohorts, old, new.filter(|new| is_sold(new))))
             }
-            Some(new) if is_sold(new) => stakes.extend(new_quota(accounts, old, new)),
-            _ => stakes.extend(lost_top_ups(&accounts.balances(old), old, None)),
+            Some(new) if is_sold(new) => stakes.extend(new_quota(cohorts, old, new)),
+            _ => {
+                let sample = cohorts.sample(&[old], TopUps::Count);
+                stakes.extend(lost_top_ups(&sample, &cohorts.balances(&sample, old), old, None));
+            }
         }
     }
     stakes.extend(added.iter().filter_map(|new| credit_beside_quota(accounts, new, next)));
@@ -88,14 +98,9 @@ pub(super) fn at_stake(accounts: &Accounts, before: &[Arc<Policy>], next: &[Arc<
     stakes
 }
 
-/// A policy that has rows of usage stops billing some requests, or drops rows. `kept` is its next
+/// A policy stops billing some requests, or drops rows, which matters if it has any. `kept` is its next
 /// version, and an `added` policy may take its place.
-fn unbilled(
-    accounts: &Accounts,
-    old: &Policy,
-    kept: Option<&Policy>,
-    added: &[&Policy],
-) -> Option<MoneyState> {
+fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<MoneyState> {
     let keep = old.keeps_usage?;
     let counts_the_same = |new: &&Policy| new.keeps_usage.is_some() && takes_the_place(old, new);
     let effect = match kept {
@@ -115,8 +120,7 @@ fn unbilled(
         Some(new) if new.keeps_usage < Some(keep) => "keeps usage for less time; export older rows first",
         Some(_) => return None,
     };
-    let has_rows = accounts.usage.periods().any(|period| period.policy == old.name);
-    has_rows.then(|| without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
+    Some(without_sum(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
 /// Whether the `new` version lacks requests of the `old`: it needs a further key, or other values.
@@ -160,12 +164,13 @@ fn takes_the_place(old: &Policy, new: &Policy) -> bool {
 }
 
 /// Credit whose buckets are given up for those of `new`, or for none.
-fn new_credit(accounts: &Accounts, old: &Policy, new: Option<&Policy>) -> Vec<MoneyState> {
-    let (before, after) = (accounts.balances(old), new.map(|new| accounts.balances(new)));
-    let after = |id| after.as_ref().and_then(|after| after.of.get(id)).copied().unwrap_or_default();
-    let voided = before.of.iter().map(|(id, was)| was.left.saturating_sub(after(id).left));
+fn new_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) -> Vec<MoneyState> {
+    let sample = &cohorts.sample(&[old, new.unwrap_or(old)], TopUps::Count);
+    let (before, after) = (cohorts.balances(sample, old), new.map(|new| cohorts.balances(sample, new)));
+    let after = |id| after.as_ref().and_then(|after| after.of.get(&id)).copied().unwrap_or_default();
+    let voided = before.amounts(sample, |id, was| was.left.saturating_sub(after(id).left));
     // What a customer has bought under `new` is its own.
-    let again = before.of.iter().map(|(id, was)| after(id).left.saturating_sub(was.left).min(after(id).base));
+    let again = before.amounts(sample, |id, was| after(id).left.saturating_sub(was.left).min(after(id).base));
     let fix = "keep its name, `match` keys and `customer_key` to keep the balances";
     let voided = before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("loses its balances: this voids {sum} of credit of {customers}; {fix}")
@@ -177,14 +182,15 @@ fn new_credit(accounts: &Accounts, old: &Policy, new: Option<&Policy>) -> Vec<Mo
 }
 
 /// A quota whose buckets are given up for those of `new`.
-fn new_quota(accounts: &Accounts, old: &Policy, new: &Policy) -> Vec<MoneyState> {
-    let (before, after) = (accounts.balances(old), accounts.balances(new));
-    let left = |id: &CustomerId| match after.of.get(id) {
+fn new_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<MoneyState> {
+    let sample = &cohorts.sample(&[old, new], TopUps::Count);
+    let (before, after) = (cohorts.balances(sample, old), cohorts.balances(sample, new));
+    let left = |id: CustomerId| match after.of.get(&id) {
         Some(balance) => balance.left,
-        None => size(&accounts.book.base_limit(new, *id)),
+        None => size(&cohorts.accounts.book.base_limit(new, id)),
     };
-    let again = before.of.iter().map(|(id, was)| was.used.min(left(id)));
-    let voided = lost_top_ups(&before, old, Some(&after));
+    let again = before.amounts(sample, |id, was| was.used.min(left(id)));
+    let voided = lost_top_ups(sample, &before, old, Some(&after));
     let again = before.stake(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
         format!("forgets what was used: this gives away {sum} to {customers}, who can spend it again")
     });
@@ -192,9 +198,14 @@ fn new_quota(accounts: &Accounts, old: &Policy, new: &Policy) -> Vec<MoneyState>
 }
 
 /// The top-ups of the balances `before` that those `after` lack.
-fn lost_top_ups(before: &Balances, old: &Policy, after: Option<&Balances>) -> Option<MoneyState> {
-    let kept = |id| after.and_then(|after| after.of.get(id)).map_or(0, |balance| balance.bought);
-    let voided = before.of.iter().map(|(id, was)| was.bought.saturating_sub(kept(id)));
+fn lost_top_ups(
+    sample: &Sample,
+    before: &Balances,
+    old: &Policy,
+    after: Option<&Balances>,
+) -> Option<MoneyState> {
+    let kept = |id| after.and_then(|after| after.of.get(&id)).map_or(0, |balance| balance.bought);
+    let voided = before.amounts(sample, |id, was| was.bought.saturating_sub(kept(id)));
     before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("loses its top-ups: this voids {sum} of {customers}; add them again afterwards")
     })
@@ -230,24 +241,25 @@ fn other_requests(
 }
 
 /// A lower limit applies at once. Only registered customers can have paid for theirs.
-fn lowered_limit(accounts: &Accounts, old: &Policy, new: &Policy) -> Option<MoneyState> {
-    let (book, offered, kept) = (&accounts.book, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
+fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
+    let (book, offered, kept) =
+        (&cohorts.accounts.book, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
     let is_resized = (&old.limit, offered) != (&new.limit, kept) && counts_alike(old, new);
     (is_resized && !new.shadow && !new.is_prepaid()).then_some(())?;
-    let is_lower = |id: &CustomerId| {
-        let [was, is] = [old, new].map(|policy| book.base_limit(policy, *id).amount());
+    let is_lower = |id: CustomerId| {
+        let [was, is] = [old, new].map(|policy| book.base_limit(policy, id).amount());
         is.zip(was).is_some_and(|(is, was)| is.is_below(was))
     };
-    let lowered = Vec::from_iter(book.after(None).map(|(id, _)| id).filter(is_lower));
-    let first = *lowered.first()?;
-    let mut plans = lowered.iter().filter_map(|id| book.get(*id)?.terms.as_ref()?.plan.as_ref());
+    let lowered = cohorts.sample(&[old, new], TopUps::CancelOut).filter(is_lower);
+    let first = *lowered.customers.keys().next()?;
+    let mut plans = lowered.customers.keys().filter_map(|id| book.get(*id)?.terms.as_ref()?.plan.as_ref());
     let cause = match plans.find(|plan| offered.contains_key(*plan) && !kept.contains_key(*plan)) {
         Some(plan) => format!("no longer has the plan `{plan}`"),
         None => "has a lower limit".into(),
     };
-    voided_quota(accounts, (old, new), &lowered, &cause).or_else(|| {
+    voided_quota(cohorts, (old, new), &lowered, &cause).or_else(|| {
         let [was, is] = [old, new].map(|policy| policy.text_of(&book.base_limit(policy, first)));
-        let (count, name) = (lowered.len() as u64, &book.get(first)?.name);
+        let (count, name) = (lowered.total(), &book.get(first)?.name);
         let text = format!(
             "`{}` {cause}: this lowers the limit of {}; {name:?} gets `{is}` in place of `{was}`",
             old.name,
@@ -259,14 +271,14 @@ fn lowered_limit(accounts: &Accounts, old: &Policy, new: &Policy) -> Option<Mone
 
 /// What the customers whose quota is `lowered` lose of their running windows.
 fn voided_quota(
-    accounts: &Accounts,
+    cohorts: &Cohorts<'_>,
     (old, new): (&Policy, &Policy),
-    lowered: &[CustomerId],
+    lowered: &Sample,
     cause: &str,
 ) -> Option<MoneyState> {
-    let buckets = is_sold(old).then(|| accounts.buckets(old))?;
-    let [before, after] = [old, new].map(|policy| accounts.balances_in(&buckets, policy));
-    let voided = lowered.iter().map(|id| before.left(*id).saturating_sub(after.left(*id)));
+    let buckets = is_sold(old).then(|| cohorts.buckets(lowered, old))?;
+    let [before, after] = [old, new].map(|policy| cohorts.accounts.balances_in(&buckets, policy));
+    let voided = lowered.amounts(|id| before.left(id).saturating_sub(after.left(id)));
     let instead = if new.then.is_some() { ", whose credit pays instead and is not returned" } else { "" };
     before.stake(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("{cause}: this voids {sum} in the running windows of {customers}{instead}")
@@ -283,16 +295,17 @@ fn customers_text(count: u64) -> String {
 }
 
 /// Existing customers get the difference of a higher starting credit too.
-fn raised_start(accounts: &Accounts, old: &Policy, new: &Policy) -> Option<MoneyState> {
+fn raised_start(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
     let plans =
         [old, new].into_iter().flat_map(|policy| &policy.plans).flat_map(|plans| plans.amounts.keys());
     let mut plans = plans.map(|plan| Some(Arc::clone(plan))).chain([Plan::None]);
     plans.find(|plan| starting_credit(old, plan) < starting_credit(new, plan))?;
     // A customer gets it once for each of its buckets.
     let (before, book) =
-        (Balances { of: BTreeMap::new(), are_exact: old.matches.len() == 1 }, &accounts.book);
-    let raises = |(id, _)| size(&book.base_limit(new, id)).saturating_sub(size(&book.base_limit(old, id)));
-    before.stake(old, MoneyState::GIVEN_AWAY, book.after(None).map(raises), |sum, customers| {
+        (Balances { of: BTreeMap::new(), are_exact: old.matches.len() == 1 }, &cohorts.accounts.book);
+    let sample = cohorts.sample(&[old, new], TopUps::CancelOut);
+    let raises = |id| size(&book.base_limit(new, id)).saturating_sub(size(&book.base_limit(old, id)));
+    before.stake(old, MoneyState::GIVEN_AWAY, sample.amounts(raises), |sum, customers| {
         format!(
             "has a higher starting credit: this gives away {sum} to {customers} who are registered already"
         )
@@ -301,14 +314,15 @@ fn raised_start(accounts: &Accounts, old: &Policy, new: &Policy) -> Option<Money
 
 /// Credit that no quota names in `then` any more applies to every request by itself.
 fn lost_quota(
-    accounts: &Accounts,
+    cohorts: &Cohorts<'_>,
     credit: &Policy,
     (before, next): (&[Arc<Policy>], &[Arc<Policy>]),
 ) -> Option<MoneyState> {
     let names_it = |quota: &&Arc<Policy>| quota.then.as_ref() == Some(&credit.name);
     let quota = before.iter().find(names_it).filter(|_| !next.iter().any(|quota| names_it(&quota)))?;
-    let (balances, quota) = (accounts.balances(credit), &quota.name);
-    let left = balances.of.values().map(|balance| balance.left);
+    let sample = cohorts.sample(&[credit], TopUps::Count);
+    let (balances, quota) = (cohorts.balances(&sample, credit), &quota.name);
+    let left = balances.amounts(&sample, |_, balance| balance.left);
     Some(balances.state(credit, MoneyState::DOUBLED, left, |sum, customers| {
         format!(
             "no longer follows `{quota}`, so it is charged for every request, also for those within the plan: \
@@ -323,40 +337,6 @@ impl Accounts {
         let (now, pool) = (core.time().now().unwrap_or_else(quorate_clock::wall), pool.read());
         let (book, usage) = (pool.customers().clone(), pool.usage().clone());
         Self { book, usage, redaction: core.redaction().clone(), now }
-    }
-
-    fn balances(&self, policy: &Policy) -> Balances {
-        self.balances_in(&self.buckets(policy), policy)
-    }
-
-    fn buckets(&self, policy: &Policy) -> Buckets {
-        self.buckets_among(policy, self.book.after(None), self.usage.rows(None, None))
-    }
-
-    fn buckets_among<'a>(
-        &self,
-        policy: &Policy,
-        customers: impl Iterator<Item = (CustomerId, &'a Customer)>,
-        rows: impl Iterator<Item = UsageRow<'a>>,
-    ) -> Buckets {
-        let running = |id: CustomerId| self.book.window_at(policy, id.mark(BucketId::default()), self.now);
-        let (mut buckets, mut are_exact) = (BTreeMap::new(), policy.keeps_usage.is_some());
-        for (id, customer) in customers {
-            let name = only_bucket(&self.redaction, policy, (&customer.name, id));
-            let bucket = name.zip(running(id)).and_then(|(name, at)| policy.window_bucket(name, at.start));
-            are_exact &= bucket.is_some();
-            buckets.extend(bucket.map(|bucket| (bucket, 0)));
-        }
-        for row in rows.filter(|row| row.period.policy == policy.name) {
-            // The policy may have had other keys or windows.
-            let keys = row.values.entries().map(|(key, _)| key);
-            if keys.eq(policy.matches.iter().map(|rule| &*rule.key))
-                && running(CustomerId::in_bucket(row.bucket)) == Some(row.period.window)
-            {
-                buckets.insert(row.bucket, row.used.max(0).unsigned_abs());
-            }
-        }
-        Buckets { used: buckets, are_exact }
     }
 
     /// The balances that these `buckets` have under the limits of a `policy`.
@@ -377,6 +357,35 @@ impl Accounts {
     }
 }
 
+impl Cohorts<'_> {
+    fn balances(&self, sample: &Sample, policy: &Policy) -> Balances {
+        self.accounts.balances_in(&self.buckets(sample, policy), policy)
+    }
+
+    /// The buckets of the `sample`, and all that have a row.
+    fn buckets(&self, sample: &Sample, policy: &Policy) -> Buckets {
+        let Accounts { book, usage, redaction, now } = self.accounts;
+        let running = |id: CustomerId| book.window_at(policy, id.mark(BucketId::default()), *now);
+        let bucket_of = |id: CustomerId| {
+            let name = only_bucket(redaction, policy, (&book.get(id)?.name, id))?;
+            policy.window_bucket(name, running(id)?.start)
+        };
+        let unused = sample.customers.keys().filter_map(|id| Some((bucket_of(*id)?, 0)));
+        let mut used = BTreeMap::from_iter(unused);
+        for row in self.rows(policy).iter().filter_map(|bucket| usage.row(*bucket)) {
+            // The policy may have had other keys or windows.
+            let keys = row.values.entries().map(|(key, _)| key);
+            if keys.eq(policy.matches.iter().map(|rule| &*rule.key))
+                && running(CustomerId::in_bucket(row.bucket)) == Some(row.period.window)
+            {
+                used.insert(row.bucket, row.used.max(0).unsigned_abs());
+            }
+        }
+        let are_exact = policy.keeps_usage.is_some() && self.examples().all(|id| bucket_of(id).is_some());
+        Buckets { used, are_exact }
+    }
+}
+
 fn size(limit: &Limit) -> u64 {
     if let Some(Amount::Quota(quota)) = limit.amount() { quota } else { 0 }
 }
@@ -386,28 +395,39 @@ impl Balances {
         self.of.get(&id).map_or(0, |balance| balance.left)
     }
 
+    /// The `amount` of each balance, and the number of customers that it stands for in the `sample`.
+    fn amounts(
+        &self,
+        sample: &Sample,
+        amount: impl Fn(CustomerId, &Balance) -> u64,
+    ) -> impl Iterator<Item = (u64, u64)> {
+        self.of.iter().map(move |(id, balance)| (amount(*id, balance), sample.count(*id)))
+    }
+
     /// Like [`Self::state`], if anything is at stake.
     fn stake(
         &self,
         policy: &Policy,
         effect: &str,
-        amounts: impl Iterator<Item = u64>,
+        amounts: impl Iterator<Item = (u64, u64)>,
         describe: impl FnOnce(&str, &str) -> String,
     ) -> Option<MoneyState> {
         Some(self.state(policy, effect, amounts, describe)).filter(|state| state.amount > 0)
     }
 
-    /// Adds up the customers' `amounts`. `describe` gets their sum and their number in words.
+    /// Adds up the `amounts`, each with the number of customers that have it. `describe` gets their sum and
+    /// their number in words.
     fn state(
         &self,
         policy: &Policy,
         effect: &str,
-        amounts: impl Iterator<Item = u64>,
+        amounts: impl Iterator<Item = (u64, u64)>,
         describe: impl FnOnce(&str, &str) -> String,
     ) -> MoneyState {
-        let add =
-            |(sum, count): (u64, u64), amount| (sum.saturating_add(amount), count + u64::from(amount > 0));
-        let (amount, customers) = amounts.fold((0, 0), add);
+        let add = |(sum, all): (u64, u64), (amount, count): (u64, u64)| {
+            (sum.saturating_add(amount.saturating_mul(count)), all + count)
+        };
+        let (amount, customers) = amounts.filter(|(amount, _)| *amount > 0).fold((0, 0), add);
         let sum = format!("{}{}", if self.are_exact { "" } else { "about " }, policy.amount_text(amount));
         let text = format!("`{}` {}", policy.name, describe(&sum, &customers_text(customers)));
         MoneyState {

@@ -47,6 +47,15 @@ impl Threshold {
     }
 }
 
+/// The buckets of the `rows`, in their order, for those who ask about one policy after another.
+pub(super) fn buckets_by_policy<'a>(
+    rows: impl Iterator<Item = UsageRow<'a>>,
+) -> BTreeMap<&'a str, Vec<BucketId>> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    rows.for_each(|row| all.entry(&*row.period.policy).or_default().push(row.bucket));
+    all
+}
+
 pub(super) struct Selection {
     usage: Usage,
     gaps: UsageGaps,

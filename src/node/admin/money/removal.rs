@@ -1,5 +1,6 @@
 //! What the removal of customers does to their money.
 
+use super::cohorts::{Cohorts, TopUps};
 use super::{Accounts, Balances, customers_text, is_sold, without_sum};
 use quorate_pool::UsageRow;
 use quorate_quota::customers::{CustomerId, limit_of};
@@ -20,8 +21,9 @@ pub(in crate::node::admin) fn of_removal(
         book.put(customer);
     }
     let (usage, redaction) = (accounts.usage.clone(), accounts.redaction.clone());
+    let after = Accounts { book, usage, redaction, now: accounts.now };
     let removal =
-        Removal { accounts, after: Accounts { book, usage, redaction, now: accounts.now }, customers };
+        Removal { accounts, after, customers, cohorts: Cohorts::new(accounts, Some(customers), policies) };
     let enforced = || policies.iter().filter(|policy| !policy.shadow && policy.meter.is_none());
     let mut stakes =
         Vec::from_iter(enforced().filter_map(|of| removal.voided(of).or_else(|| removal.lowered(of))));
@@ -35,17 +37,17 @@ struct Removal<'a> {
     accounts: &'a Accounts,
     after: Accounts,
     customers: &'a [CustomerId],
+    cohorts: Cohorts<'a>,
 }
 
 impl Removal<'_> {
     /// The credit that stops working, or what a quota's running windows lose.
     fn voided(&self, policy: &Policy) -> Option<MoneyState> {
-        let Self { accounts, after, customers } = self;
-        let known = customers.iter().filter_map(|id| Some((*id, accounts.book.get(*id)?)));
-        let rows = customers.iter().flat_map(|id| accounts.usage.rows(Some(*id), None));
-        let buckets = is_sold(policy).then(|| accounts.buckets_among(policy, known, rows))?;
+        let Self { accounts, after, cohorts, .. } = self;
+        let sample = is_sold(policy).then(|| cohorts.sample(&[policy], TopUps::CancelOut))?;
+        let buckets = cohorts.buckets(&sample, policy);
         let [before, after] = [*accounts, after].map(|accounts| accounts.balances_in(&buckets, policy));
-        let voided = customers.iter().map(|id| before.left(*id).saturating_sub(after.left(*id)));
+        let voided = sample.amounts(|id| before.left(id).saturating_sub(after.left(id)));
         before.stake(policy, MoneyState::VOIDED, voided, |sum, customers| match policy.is_prepaid() {
             true => format!("sets aside {sum} of credit of {customers}, until they are registered again"),
             false => format!("voids {sum} in the running windows of {customers}"),
@@ -54,9 +56,9 @@ impl Removal<'_> {
 
     fn lowered(&self, policy: &Policy) -> Option<MoneyState> {
         let free = limit_of(None, policy).amount().filter(|_| !policy.is_prepaid())?;
-        let amounts =
-            self.customers.iter().filter_map(|id| self.accounts.book.base_limit(policy, *id).amount());
-        let count = amounts.filter(|own| free.is_below(*own)).count() as u64;
+        let has_more =
+            |id| self.accounts.book.base_limit(policy, id).amount().is_some_and(|own| free.is_below(own));
+        let count = self.cohorts.sample(&[policy], TopUps::CancelOut).filter(has_more).total();
         let text = format!("`{}` lowers the limit of {}", policy.name, customers_text(count));
         (count > 0).then(|| without_sum(policy, MoneyState::LOWERED, count, text))
     }
@@ -66,13 +68,13 @@ impl Removal<'_> {
         let unpaid = |row: UsageRow<'_>| {
             row.used.max(0).unsigned_abs().saturating_sub(if policy.is_prepaid() { row.limit } else { 0 })
         };
-        let of_customer = |id: &CustomerId| {
-            let rows =
-                self.accounts.usage.rows(Some(*id), None).filter(|row| row.period.policy == policy.name);
-            rows.map(unpaid).fold(0, u64::saturating_add)
-        };
+        let mut sums = BTreeMap::<CustomerId, u64>::new();
+        for row in self.cohorts.rows(policy).iter().filter_map(|bucket| self.accounts.usage.row(*bucket)) {
+            let sum = sums.entry(CustomerId::in_bucket(row.bucket)).or_default();
+            *sum = sum.saturating_add(unpaid(row));
+        }
         let (counted, amounts) =
-            (Balances { of: BTreeMap::new(), are_exact: true }, self.customers.iter().map(of_customer));
+            (Balances { of: BTreeMap::new(), are_exact: true }, sums.into_values().map(|sum| (sum, 1)));
         counted.stake(policy, MoneyState::GIVEN_AWAY, amounts, |sum, customers| {
             let what = if policy.is_prepaid() { "debt" } else { "usage" };
             format!("has {sum} of {what} of {customers}, who would be free users")

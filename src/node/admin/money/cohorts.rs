@@ -1,0 +1,190 @@
+//! Groups the customers that a policy treats alike, so that the money of a group is worked out once.
+//!
+//! A *cohort* is the customers with the same plan whose names the same policies match. One member stands for
+//! all, except those with a row of usage, a limit or a top-up of their own. So a change of many policies
+//! reads each customer and each row once, and not once for each policy.
+
+use super::{Accounts, size};
+use crate::node::admin::usage::buckets_by_policy;
+use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::{Customer, CustomerId};
+use quorate_quota::limit::Amount;
+use quorate_quota::policy::{Policy, ValueMatch};
+use std::cell::OnceCell;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+/// The cohorts of some customers. They are read at the first question.
+pub(super) struct Cohorts<'a> {
+    pub(super) accounts: &'a Accounts,
+    /// `None` is all customers, and also the rows of free users.
+    only: Option<&'a [CustomerId]>,
+    /// What the policies ask of a customer's name.
+    rules: BTreeSet<&'a ValueMatch>,
+    index: OnceCell<Index<'a>>,
+}
+
+#[derive(Default)]
+struct Index<'a> {
+    /// Each cohort's members, sorted.
+    members: Vec<Vec<CustomerId>>,
+    /// Each customer's position in `members`.
+    cohort_of: BTreeMap<CustomerId, usize>,
+    /// The buckets with a row of usage, by policy.
+    rows: BTreeMap<&'a str, Vec<BucketId>>,
+    /// By policy.
+    own_limits: BTreeMap<&'a str, Vec<CustomerId>>,
+    /// The sum of each bucket's top-ups, largest first. Nothing tells of which policy a bucket is.
+    top_ups: Vec<(u64, CustomerId)>,
+    /// Those with a bucket whose quota a request has overridden.
+    overridden: Vec<CustomerId>,
+}
+
+/// Whether a question is about top-ups.
+#[derive(Clone, Copy)]
+pub(super) enum TopUps {
+    Count,
+    /// It compares the same buckets under two limits, to which a top-up adds the same.
+    CancelOut,
+}
+
+/// The customers that stand for all, under some policies.
+pub(super) struct Sample {
+    /// Each with the number that it stands for, itself included.
+    pub(super) customers: BTreeMap<CustomerId, u64>,
+}
+
+impl<'a> Cohorts<'a> {
+    /// Questions may be about these `policies`.
+    pub(super) fn new(
+        accounts: &'a Accounts,
+        only: Option<&'a [CustomerId]>,
+        policies: impl IntoIterator<Item = &'a Arc<Policy>>,
+    ) -> Self {
+        let rule = |policy: &'a Arc<Policy>| {
+            Some(&policy.matches.iter().find(|rule| Some(&*rule.key) == policy.customer_key())?.value)
+        };
+        Self {
+            accounts,
+            only,
+            rules: policies.into_iter().filter_map(rule).collect(),
+            index: OnceCell::new(),
+        }
+    }
+
+    /// The buckets that have a row of usage under a policy.
+    pub(super) fn rows(&self, policy: &Policy) -> &[BucketId] {
+        self.index().rows.get(&*policy.name).map_or(&[], Vec::as_slice)
+    }
+
+    /// One member of each cohort.
+    pub(super) fn examples(&self) -> impl Iterator<Item = CustomerId> {
+        self.index().members.iter().filter_map(|members| members.first().copied())
+    }
+
+    /// Whoever stands for others has a lower id than they do.
+    pub(super) fn sample(&self, policies: &[&Policy], top_ups: TopUps) -> Sample {
+        let index = self.index();
+        if policies.iter().any(|policy| policy.is_prepaid()) {
+            // Each may have kept another starting credit.
+            return Sample { customers: index.cohort_of.keys().map(|id| (*id, 1)).collect() };
+        }
+        let mut customers = BTreeMap::new();
+        let mut others = Vec::from_iter(index.members.iter().map(|members| members.len() as u64));
+        for id in policies.iter().flat_map(|policy| self.exceptions(policy, top_ups)) {
+            if let Some(cohort) = index.cohort_of.get(&id)
+                && customers.insert(id, 1).is_none()
+            {
+                others[*cohort] -= 1;
+            }
+        }
+        for (members, count) in index.members.iter().zip(others).filter(|(_, count)| *count > 0) {
+            let first = members.iter().find(|id| !customers.contains_key(*id));
+            customers.extend(first.map(|id| (*id, count)));
+        }
+        Sample { customers }
+    }
+
+    /// Those who may differ from their cohort under a policy.
+    fn exceptions(&self, policy: &Policy, top_ups: TopUps) -> impl Iterator<Item = CustomerId> {
+        let index = self.index();
+        let harmless = match top_ups {
+            TopUps::Count => 0,
+            TopUps::CancelOut => room_for_top_ups(policy),
+        };
+        let topped_up = index.top_ups.iter().take_while(move |(added, _)| *added > harmless);
+        let overridden = index.overridden.iter().take_while(|_| policy.takes_overrides());
+        let own_limits = index.own_limits.get(&*policy.name).into_iter().flatten();
+        let with_rows = self.rows(policy).iter().map(|bucket| CustomerId::in_bucket(*bucket));
+        with_rows.chain(topped_up.map(|(_, id)| id).chain(overridden).chain(own_limits).copied())
+    }
+
+    fn index(&self) -> &Index<'a> {
+        self.index.get_or_init(|| {
+            let (Accounts { book, usage, .. }, mut index) = (self.accounts, Index::default());
+            if let Some(only) = self.only {
+                let ids = BTreeSet::from_iter(only.iter().copied());
+                index.rows = buckets_by_policy(ids.iter().flat_map(|id| usage.rows(Some(*id), None)));
+                self.add(&mut index, ids.into_iter().filter_map(|id| Some((id, book.get(id)?))));
+            } else {
+                index.rows = buckets_by_policy(usage.rows(None, None));
+                self.add(&mut index, book.after(None));
+            }
+            index
+        })
+    }
+
+    /// The `customers` are sorted.
+    fn add(&self, index: &mut Index<'a>, customers: impl Iterator<Item = (CustomerId, &'a Customer)>) {
+        let (book, mut positions) = (&self.accounts.book, HashMap::new());
+        for (id, customer) in customers {
+            let plan = customer.terms.as_ref().map(|terms| &terms.plan);
+            let matched = Vec::from_iter(self.rules.iter().map(|rule| rule.accepts(&customer.name)));
+            let cohort = *positions.entry((plan, matched)).or_insert_with(|| {
+                index.members.push(Vec::new());
+                index.members.len() - 1
+            });
+            index.members[cohort].push(id);
+            index.cohort_of.insert(id, cohort);
+            for (policy, _) in customer.terms.iter().flat_map(|terms| &*terms.limits) {
+                index.own_limits.entry(policy).or_default().push(id);
+            }
+            for adjustment in book.adjusted_buckets(id).map(|bucket| book.adjustment(bucket)) {
+                index.top_ups.push((adjustment.added, id));
+                index.overridden.extend(adjustment.quota.map(|_| id));
+            }
+        }
+        index.top_ups.sort_unstable_by_key(|(added, _)| Reverse(*added));
+    }
+}
+
+impl Sample {
+    /// How many customers one stands for. A free user stands for itself.
+    pub(super) fn count(&self, id: CustomerId) -> u64 {
+        self.customers.get(&id).copied().unwrap_or(1)
+    }
+
+    /// The same sample with only the customers that are `wanted`.
+    pub(super) fn filter(mut self, wanted: impl Fn(CustomerId) -> bool) -> Self {
+        self.customers.retain(|id, _| wanted(*id));
+        self
+    }
+
+    /// Each customer's `amount`, and the number that have it.
+    pub(super) fn amounts(&self, amount: impl Fn(CustomerId) -> u64) -> impl Iterator<Item = (u64, u64)> {
+        self.customers.iter().map(move |(id, count)| (amount(*id), *count))
+    }
+
+    /// How many customers it stands for.
+    pub(super) fn total(&self) -> u64 {
+        self.customers.values().sum()
+    }
+}
+
+/// Top-ups up to this sum add in full to every plan of the policy.
+fn room_for_top_ups(policy: &Policy) -> u64 {
+    let of_plans = policy.plans.iter().flat_map(|plans| plans.amounts.values());
+    let quotas = of_plans.map(|amount| if let Amount::Quota(quota) = amount { *quota } else { 0 });
+    policy.limit.size_max(policy.mode).saturating_sub(quotas.fold(size(&policy.limit), u64::max))
+}
