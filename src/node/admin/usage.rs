@@ -26,7 +26,7 @@ use sums::{BY_WINDOW, Grouping};
 
 /// The rows that an export encodes at a time.
 const CHUNK_ROWS: usize = 10_000;
-/// Each chunk of sums takes a walk over all rows, so they are larger.
+/// Each chunk of sums may take a walk over all rows, so they are larger.
 const CHUNK_SUMS: usize = 50_000;
 
 /// A share of a limit, in hundredths of a percent.
@@ -368,25 +368,21 @@ impl Selection {
 
 impl UsageScan for Selection {
     fn page(&self, after: Option<&str>, limit: usize) -> Option<UsagePage> {
-        let after = match after {
-            Some(after) => Some(parse_bucket_id(after)?),
-            None => None,
-        };
         let (mut usage, next) = if let Some(grouping) = &self.grouping {
-            grouping.page(self.rows(None), (after, limit), |row| self.state(row))
+            let customer_key = |policy: &str| self.customer_key(policy);
+            grouping.page(|after| self.rows(after), (after, limit), customer_key, |row| self.state(row))?
         } else {
+            let after = match after {
+                Some(after) => Some(parse_bucket_id(after)?),
+                None => None,
+            };
             let mut rows = self.rows(after);
             let page: Vec<UsageRow<'_>> = rows.by_ref().take(limit).collect();
-            let next = rows.next().and(page.last()).map(|last| last.bucket);
+            let next = rows.next().and(page.last()).map(|last| last.bucket.to_string());
             (page.iter().map(|row| self.state(row)).collect(), next)
         };
         usage.sort_by(|a, b| (&a.values, &a.policy, &a.start).cmp(&(&b.values, &b.policy, &b.start)));
-        Some(UsagePage {
-            usage,
-            next: next.map(|last| last.to_string()),
-            gaps: self.listed_gaps.clone(),
-            stale: self.stale.clone(),
-        })
+        Some(UsagePage { usage, next, gaps: self.listed_gaps.clone(), stale: self.stale.clone() })
     }
 
     fn keys(&self) -> Vec<String> {

@@ -1,7 +1,9 @@
 //! Adds rows of usage up, by policy and by chosen keys.
 
+use crate::node::status::bucket::parse_bucket_id;
 use quorate_pool::UsageRow;
 use quorate_quota::bucket::BucketId;
+use quorate_quota::customers::CustomerId;
 use quorate_server::state::UsageState;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,6 +17,33 @@ const KEY_PREFIX: &str = "values.";
 pub struct Grouping {
     keys: Vec<String>,
     by_window: bool,
+}
+
+/// Names a sum, and orders the pages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Cursor {
+    /// Set if each sum belongs to one customer. Its rows are neighbours, so a page need not read all others.
+    customer: Option<CustomerId>,
+    hash: BucketId,
+}
+
+impl Cursor {
+    fn parse(text: &str) -> Option<Self> {
+        let (hash, customer) = match text.split_once('-') {
+            Some((hash, customer)) => (hash, Some(CustomerId(u64::from_str_radix(customer, 16).ok()?))),
+            None => (text, None),
+        };
+        Some(Self { customer, hash: parse_bucket_id(hash)? })
+    }
+
+    fn text(self) -> String {
+        self.customer.map_or_else(|| self.hash.to_string(), |id| format!("{}-{:016x}", self.hash, id.0))
+    }
+
+    /// The last bucket before the rows of its customer.
+    fn rows_after(self) -> Option<BucketId> {
+        Some(CustomerId(self.customer?.0.checked_sub(1)?).mark(BucketId([u8::MAX; 16])))
+    }
 }
 
 impl Grouping {
@@ -32,23 +61,37 @@ impl Grouping {
         &self.keys
     }
 
-    /// The first `limit` sums that follow the cursor `after`, and the next cursor. It walks all `rows`, but
-    /// holds only one page.
-    pub fn page<'a>(
+    /// The first `limit` sums that follow the cursor `after`, and the next cursor. `None` if that is invalid.
+    ///
+    /// `rows` gives those that follow a bucket, and `customer_key` that of a policy. It holds only one page.
+    /// The first walks all rows, and so do the others unless the sums are by customer.
+    pub fn page<'a, Rows: Iterator<Item = UsageRow<'a>>>(
         &self,
-        rows: impl Iterator<Item = UsageRow<'a>>,
-        (after, limit): (Option<BucketId>, usize),
+        rows: impl Fn(Option<BucketId>) -> Rows,
+        (after, limit): (Option<&str>, usize),
+        customer_key: impl Fn(&str) -> &'a str,
         state: impl Fn(&UsageRow<'a>) -> UsageState,
-    ) -> (Vec<UsageState>, Option<BucketId>) {
-        let (mut sums, mut has_more) = (BTreeMap::<[u8; 16], UsageState>::new(), false);
-        for row in rows {
-            let id = self.id(&row);
-            if after.is_some_and(|after| id <= after.0) {
+    ) -> Option<(Vec<UsageState>, Option<String>)> {
+        let after = after.map_or(Some(None), |after| Cursor::parse(after).map(Some))?;
+        let by_customer = match after {
+            Some(after) => after.customer.is_some(),
+            None => rows(None).all(|row| self.is_by_customer(&row, customer_key(&row.period.policy))),
+        };
+        let (mut sums, mut has_more) = (BTreeMap::<Cursor, UsageState>::new(), false);
+        for row in rows(after.and_then(Cursor::rows_after)) {
+            let customer = by_customer.then(|| CustomerId::in_bucket(row.bucket));
+            let id = Cursor { customer, hash: self.hash(&row) };
+            if after.is_some_and(|after| id <= after) {
                 continue;
             }
             // The last id of a full page only falls, so a sum that was left out never returns.
-            if sums.len() >= limit && sums.last_key_value().is_some_and(|(last, _)| *last < id) {
+            if let Some((last, _)) =
+                sums.last_key_value().filter(|(last, _)| sums.len() >= limit && **last < id)
+            {
                 has_more = true;
+                if last.customer < customer {
+                    break;
+                }
                 continue;
             }
             match sums.entry(id) {
@@ -59,12 +102,20 @@ impl Grouping {
             }
             has_more |= sums.len() > limit && sums.pop_last().is_some();
         }
-        let next = sums.last_key_value().filter(|_| has_more).map(|(last, _)| BucketId(*last));
-        (sums.into_values().collect(), next)
+        let next = sums.last_key_value().filter(|_| has_more).map(|(last, _)| last.text());
+        Some((sums.into_values().collect(), next))
+    }
+
+    /// Whether all rows of its sum are its customer's, if that holds for them too. A row from before its
+    /// policy had this `customer_key` belongs to no customer.
+    fn is_by_customer(&self, row: &UsageRow<'_>, customer_key: &str) -> bool {
+        let owns =
+            |(key, name)| key == customer_key && CustomerId::of(name) == CustomerId::in_bucket(row.bucket);
+        self.keys.iter().any(|key| key == customer_key) && row.values.entries().any(owns)
     }
 
     /// A hash of what the row shares with the others of its sum.
-    fn id(&self, row: &UsageRow<'_>) -> [u8; 16] {
+    fn hash(&self, row: &UsageRow<'_>) -> BucketId {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&if self.by_window { row.period.window.start.0 } else { 0 }.to_le_bytes());
         let value = |key: &String| row.values.entries().find(|(of, _)| of == key).map(|(_, value)| value);
@@ -74,7 +125,7 @@ impl Grouping {
         }
         let mut id = [0; 16];
         hasher.finalize_xof().fill(&mut id);
-        id
+        BucketId(id)
     }
 }
 
@@ -93,4 +144,69 @@ fn add(sum: &mut UsageState, row: UsageState) {
     sum.lost.extend(row.lost);
     sum.lost.sort_unstable();
     sum.lost.dedup();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_fixtures::cluster::{A, apply, live_cluster_of};
+    use quorate_pool::probes::take_work;
+    use quorate_pool::{FEATURE_LEVEL, Op, Usage, UsageCount, UsageReport};
+    use quorate_quota::amount::Micros;
+    use quorate_quota::calendar::Window;
+    use quorate_quota::usage::{UsagePeriod, Values};
+
+    const CUSTOMERS: u64 = 500;
+    const NOW: Micros = Micros::seconds(1_800_000_000);
+
+    /// Each customer has used 1 token with each of three users of two models. The first `strays` rows are
+    /// from before the policy had a `customer_key`.
+    fn usage(strays: u64) -> Usage {
+        let count = |n: u64| {
+            let (name, bucket) = (format!("c{}", n / 6), BucketId(u128::from(n).to_le_bytes()));
+            let values = Values::of([("c", name.clone()), ("model", (n % 2).to_string())].into_iter());
+            UsageCount {
+                bucket: if n < strays { bucket } else { CustomerId::of(&name).mark(bucket) },
+                values,
+                total: 1,
+            }
+        };
+        let window = Window { start: NOW, end: NOW + Micros::seconds(60) };
+        let period = UsagePeriod { policy: "p".into(), window, keep: Micros::seconds(60) };
+        let mut pool = live_cluster_of(Vec::new(), FEATURE_LEVEL, NOW);
+        let (periods, epoch) = (vec![(period, (0..6 * CUSTOMERS).map(count).collect())], pool.epoch(A).0);
+        let report = UsageReport { region: A, epoch, seq: 1, periods, complete_until: Micros::ZERO };
+        apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report))]);
+        pool.usage().clone()
+    }
+
+    /// The sums of all pages.
+    fn sums(usage: &Usage, keys: &str) -> Vec<i64> {
+        let state = |row: &UsageRow<'_>| UsageState { used: row.used, ..UsageState::default() };
+        let (grouping, mut all, mut after) = (Grouping::parse(keys), Vec::new(), None);
+        loop {
+            let page = grouping.page(|after| usage.rows(None, after), (after.as_deref(), 7), |_| "c", state);
+            let (sums, next) = page.unwrap();
+            all.extend(sums.iter().map(|sum| sum.used));
+            let Some(next) = next else { return all };
+            after = Some(next);
+        }
+    }
+
+    #[test]
+    fn each_sum_is_on_one_page_and_whole() {
+        for usage in [0, 3].map(usage) {
+            assert_eq!(sums(&usage, "c"), [6; 500]);
+            assert_eq!(sums(&usage, "model,c"), [3; 1_000]);
+            assert_eq!(sums(&usage, "model"), [1_500; 2]);
+        }
+    }
+
+    #[test]
+    fn only_the_first_page_of_sums_by_customer_reads_all_rows() {
+        let usage = usage(0);
+        _ = take_work();
+        sums(&usage, "c");
+        assert!(take_work() < 3 * usage.size());
+    }
 }
