@@ -43,6 +43,8 @@ struct Shop<'a> {
     book: Book,
     scheduled: AllScheduled,
     policies: Vec<Arc<Policy>>,
+    /// Their `customer_key`s, of which most clusters have one.
+    keys: BTreeSet<Arc<str>>,
     redaction: &'a Redaction,
 }
 
@@ -52,18 +54,21 @@ impl<'a> Shop<'a> {
         let pool = pool.read();
         let policies =
             pool.policies().filter(|view| view.policy.plans.is_some()).map(|view| Arc::clone(view.policy));
+        let policies = Vec::from_iter(policies);
+        let plans = policies.iter().filter_map(|policy| policy.plans.as_ref());
         Self {
+            keys: plans.map(|plans| Arc::clone(&plans.customer_key)).collect(),
             book: pool.customers().clone(),
             scheduled: pool.scheduled().clone(),
-            policies: policies.collect(),
+            policies,
             redaction: daemon.core().redaction(),
         }
     }
 
     /// The name under which a customer is stored, which hides a redacted one.
     fn stored_name(&self, name: &str) -> Result<String, ApplyError> {
-        let keys = self.policies.iter().filter_map(|policy| policy.customer_key());
-        let mut names: BTreeSet<_> = keys.map(|key| self.redaction.display_once(key, name)).collect();
+        let mut names: BTreeSet<_> =
+            self.keys.iter().map(|key| self.redaction.display_once(key, name)).collect();
         match (names.pop_first(), names.is_empty()) {
             (first, true) => Ok(first.map_or_else(|| name.to_owned(), Into::into)),
             _ => Err(ApplyError::Refused("a redacted `customer_key` differs from another policy's, so a customer would have two names; use the same key in all".into())),

@@ -18,6 +18,7 @@ use quorate_quota::customers::{
 };
 use quorate_quota::limit::{Limit, Period};
 use quorate_quota::policy::Policy;
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -142,12 +143,13 @@ impl Pool {
     ) -> Customer {
         let (id, unknown) = (CustomerId::of(name), Customer::unknown(name));
         // Only counted usage can show that a new customer has no running window to keep.
-        let is_running = |policy: &&Policy| {
-            let mut rows = self.usage.rows(Some(id), None);
-            policy.keeps_usage.is_none()
-                || self.customers().knows(id)
-                || rows.any(|row| row.period.policy == policy.name && now < row.period.window.end)
-        };
+        let is_known = LazyCell::new(|| self.customers().knows(id));
+        let counted = LazyCell::new(|| {
+            let running = self.usage.rows(Some(id), None).filter(|row| now < row.period.window.end);
+            BTreeSet::from_iter(running.map(|row| &row.period.policy))
+        });
+        let is_running =
+            |policy: &&Policy| policy.keeps_usage.is_none() || *is_known || counted.contains(&policy.name);
         let running = policies.iter().map(|policy| &**policy).filter(is_running);
         self.customers().get(id).unwrap_or(&unknown).changed(terms, running, now)
     }
