@@ -13,8 +13,8 @@ use quorate_clock as clock;
 use quorate_config as config;
 use quorate_gateway::blocking;
 use quorate_pool::{
-    ChangeNote, ChangePreview, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome, SetPolicies,
-    Withholding, compress,
+    ChangeNote, ChangePreview, HOLDS_ESTIMATES, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome,
+    SetPolicies, Withholding, compress,
 };
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Policy, RegionName};
@@ -139,8 +139,9 @@ async fn leave_unchanged(
         // Clients take the version before this one for their `If-Match`.
         return Ok(AppliedPolicies { version: version.saturating_add(1), ..answer });
     }
-    // Before it compares versions, the pool refuses a change that lacks what customers need.
-    let sold = in_force.policies.iter().filter(|policy| policy.plans.is_some());
+    // A leader of 0.7.0 refuses a change that lacks what customers need, before it compares versions.
+    let is_upgrading = daemon.raft().pool().read().cluster().feature_level() < HOLDS_ESTIMATES;
+    let sold = in_force.policies.iter().filter(|policy| is_upgrading && policy.plans.is_some());
     let probe =
         SetPolicies { expected: Some(u64::MAX), policies: sold.map(|policy| policy.as_written()).collect() };
     let probe = Op::ChangePolicies(probe, Box::default());

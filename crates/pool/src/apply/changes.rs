@@ -48,8 +48,9 @@ impl Pool {
         let list =
             |policies: &Policies| policies.iter().map(|(_, policy, _)| policy.clone()).collect::<Vec<_>>();
         let before = list(&self.limits.policies);
-        let outcome = match self.needed_by_customers(set.policies.iter()) {
-            Some(_) => PolicyOutcome::Refused,
+        let outcome = match self.conflict(set) {
+            Some(conflict) => conflict,
+            None if self.needed_by_customers(set.policies.iter()).is_some() => PolicyOutcome::Refused,
             None => self.set_policies(set, Returning::Resumes, applied),
         };
         if let PolicyOutcome::Set(version) = outcome
@@ -60,15 +61,20 @@ impl Pool {
         applied.policies = Some(outcome);
     }
 
+    /// The outcome of a change that expects another version than the one in force.
+    fn conflict(&self, set: &SetPolicies) -> Option<PolicyOutcome> {
+        let version = self.version();
+        set.expected.filter(|expected| *expected != version).map(|_| PolicyOutcome::Conflict(version))
+    }
+
     pub(crate) fn set_policies(
         &mut self,
         set: &SetPolicies,
         returning: Returning,
         applied: &mut Applied,
     ) -> PolicyOutcome {
-        let version = self.version();
-        if set.expected.is_some_and(|expected| expected != version) {
-            return PolicyOutcome::Conflict(version);
+        if let Some(conflict) = self.conflict(set) {
+            return conflict;
         }
         if self.cluster.members.names().is_empty() || !self.limits.policies.accepts(&set.policies) {
             return PolicyOutcome::Refused;

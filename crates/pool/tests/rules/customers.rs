@@ -45,6 +45,8 @@ fn a_plan_stays_while_a_customer_has_it() {
     at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
     apply(&mut pool, 1, set(vec![sold("")]));
     assert_eq!(pool.version(), version);
+    let late = Op::SetPolicies(SetPolicies { expected: Some(u64::MAX), policies: Vec::new() });
+    assert_eq!(apply(&mut pool, 1, vec![late]).policies, Some(PolicyOutcome::Conflict(version)));
     at(&mut pool, 12, [change([("acme", None, None)])]);
     apply(&mut pool, 1, set(vec![sold("")]));
     assert_eq!(pool.version(), version + 1);
