@@ -4,7 +4,7 @@ use crate::decode::{self, Mapping, ValueError, choice};
 use crate::error::Diagnostics;
 use crate::policies::policy_name;
 use crate::settings::{CallerLimits, LimitHeaders, Receipts};
-use crate::yaml::{Value, YamlNode};
+use crate::yaml::YamlNode;
 use quorate_quota::verdict::{HeaderFamilies, ResetFormat};
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,12 +90,9 @@ pub(super) fn limit_headers(top: &Mapping<'_>, errors: &mut Diagnostics) -> Opti
 
 /// Reads one family of headers, or a list of them.
 fn families(fields: &Mapping<'_>, key: &str, errors: &mut Diagnostics) -> Option<HeaderFamilies> {
-    let parse = |text: &str| choice(text, &FAMILIES);
-    let Some(Value::List(items)) = fields.get(key).map(|node| &node.value) else {
-        return fields.read_or(key, HeaderFamilies::default(), errors, parse);
-    };
-    let name = format!("limit_headers.{key}");
-    let each: Vec<_> = items.iter().map(|item| decode::read(item, &name, errors, parse)).collect();
+    let Some(node) = fields.get(key) else { return Some(HeaderFamilies::default()) };
+    let read = |item| decode::read(item, &fields.name(key), errors, |text| choice(text, &FAMILIES));
+    let each = Vec::from_iter(node.one_or_more().iter().map(read));
     each.into_iter().try_fold(HeaderFamilies::NONE, |all, one| Some(all.with(one?)))
 }
 
