@@ -10,7 +10,7 @@ use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::MatchedCharge;
 use quorate_quota::usage::PaidFor;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
@@ -125,6 +125,8 @@ pub struct PlanDebts {
 struct State {
     /// By their plans' ids.
     waiting: BTreeMap<BucketId, PlanDebt>,
+    /// The same ids, by the [ends](ChargedPlan::end) of their plans.
+    ends: BTreeSet<(Micros, BucketId)>,
     /// The first end of a window among those that are being moved.
     lent: Option<Micros>,
 }
@@ -140,20 +142,23 @@ impl PlanDebts {
     /// The first end of a window that has a debt.
     pub fn first_end(&self) -> Option<Micros> {
         let state = lock(&self.state);
-        state.waiting.values().map(|debt| debt.plan.end()).chain(state.lent).min()
+        state.ends.first().map(|(end, _)| *end).into_iter().chain(state.lent).min()
     }
 
     /// Adds a `debt` to the plan's earlier one. It is due once a lease has had the time to pay it.
     pub fn add(&self, mut debt: PlanDebt) {
-        let (id, debts) = (debt.plan.id(), &mut lock(&self.state).waiting);
+        let id = debt.plan.id();
+        let State { waiting: debts, ends, .. } = &mut *lock(&self.state);
         debt.due = clock::now() + LEASED_WITHIN;
         if let Some(earlier) = debts.remove(&id) {
+            ends.remove(&(earlier.plan.end(), id));
             debt.plan.join(&earlier.plan);
             (debt.charged, debt.peak) = (debt.charged + earlier.charged, debt.peak.max(earlier.peak));
             debt.is_deferred |= earlier.is_deferred;
             debt.noted = debt.noted.max(earlier.noted);
         }
         if debts.len() < DEBTS_MAX {
+            ends.insert((debt.plan.end(), id));
             debts.insert(id, debt);
             self.has_grown.notify_one();
         } else {
@@ -170,12 +175,16 @@ impl PlanDebts {
 
     /// Removes the debts that are due by `now`. They count for [`Self::first_end`] until [`Self::done`].
     pub fn lend(&self, now: Micros) -> Vec<PlanDebt> {
-        let (mut state, mut due) = (lock(&self.state), Vec::new());
-        state.waiting.retain(|_, debt| {
-            due.extend((debt.due <= now).then(|| debt.clone()));
+        let State { waiting, ends, lent } = &mut *lock(&self.state);
+        let mut due = Vec::new();
+        waiting.retain(|id, debt| {
+            if debt.due <= now {
+                ends.remove(&(debt.plan.end(), *id));
+                due.push(debt.clone());
+            }
             debt.due > now
         });
-        state.lent = due.iter().map(|debt| debt.plan.end()).min();
+        *lent = due.iter().map(|debt| debt.plan.end()).min();
         due
     }
 
