@@ -145,7 +145,7 @@ fn print_memory(regions: &Regions, when: &str) {
     );
 }
 
-async fn gauge(daemon: &Daemon, name: &str) -> f64 {
+pub async fn gauge(daemon: &Daemon, name: &str) -> f64 {
     let text = daemon.admin().get("/metrics").await.expect("metrics").text;
     text.lines().find_map(|line| line.strip_prefix(name)?.rsplit(' ').next()?.parse().ok()).expect(name)
 }
@@ -162,8 +162,7 @@ async fn timed(args: &[&str]) -> (String, Duration) {
 async fn p99_during<T>(home: &Daemon, work: impl Future<Output = T>) -> (T, f64) {
     let load = Load::start(home, "plain", 0, "--keys 10000 --rate 2000 --warm-up 0s --duration 1h");
     let done = work.await;
-    load.process.signal(Signal::INT);
-    (done, number(&load.report().await["total"]["latency_us"]["p99"]) / 1e3)
+    (done, number(&load.stop().await["total"]["latency_us"]["p99"]) / 1e3)
 }
 
 fn number(value: &Value) -> f64 {
@@ -171,19 +170,25 @@ fn number(value: &Value) -> f64 {
 }
 
 /// `quorate bench` for the customers of one region.
-struct Load {
+pub struct Load {
     process: Process,
     _folder: tempfile::TempDir,
 }
 
 impl Load {
-    fn start(daemon: &Daemon, domain: &str, region: u32, more: &str) -> Self {
+    pub fn start(daemon: &Daemon, domain: &str, region: u32, more: &str) -> Self {
         let (folder, address) = (tempfile::tempdir().expect("a temporary folder"), daemon.grpc_address());
         let args = format!(
             "bench --json -t grpc://{address} --domain {domain} --entries tenant=customer-{region}-{{key}} --timeout 10s {more}"
         );
         let process = Process::start("bench", folder.path(), Command::new(binary()).args(args.split(' ')));
         Self { process, _folder: folder }
+    }
+
+    /// Ends it early, and returns its report.
+    pub async fn stop(self) -> Value {
+        self.process.signal(Signal::INT);
+        self.report().await
     }
 
     async fn report(mut self) -> Value {

@@ -9,6 +9,7 @@
 //! | `-- faults [FAULT]` | how soon tenants are served after losing a region or its data | a minute |
 //! | `-- outages [OUTAGE]...` | what faults cost callers, by policy; `outages --help` has its flags | nine minutes |
 //! | `-- customers [CUSTOMERS]` | a million customers and their usage | a quarter of an hour |
+//! | `-- commands [CUSTOMERS]` | each admin command at 20,000 and 200,000 customers | three minutes |
 //! | `-- shards` | a plan on one Redis, and on three and six masters, beside the last release | three minutes |
 //! | `-- book [CUSTOMERS]` | how a million customers reach a replica, beside the last release | two minutes |
 //! | `-- size [CUSTOMERS]` | reports of usage, new addresses and a restart, beside the last release | five minutes |
@@ -21,6 +22,7 @@
 mod applications;
 mod book;
 mod cluster;
+mod commands;
 mod customers;
 mod decisions;
 mod faults;
@@ -62,6 +64,8 @@ async fn main() -> anyhow::Result<()> {
         ["outages", ..] => outages::measure(&outages::Args::parse_from(&args)).await?,
         ["customers"] => customers::measure(1_000_000).await,
         ["customers", customers] => customers::measure(number(customers)?).await,
+        ["commands"] => commands::measure(&[20_000, 200_000]).await,
+        ["commands", customers] => commands::measure(&[number(customers)?]).await,
         ["shards"] => shards::compare().await,
         ["book"] => book::compare(1_000_000).await,
         ["book", customers] => book::compare(number(customers)?).await,
@@ -70,7 +74,7 @@ async fn main() -> anyhow::Result<()> {
         ["turn"] => size::turn(1_500_000).await,
         ["turn", tenants] => size::turn(number(tenants)?).await,
         _ => bail!(
-            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `shards`, `book [CUSTOMERS]`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]`, `size [CUSTOMERS]`, `turn [TENANTS]` or `customers [CUSTOMERS]`"
+            "want nothing, `decisions [TENANTS]`, `applications`, `flood`, `shards`, `commands [CUSTOMERS]`, `book [CUSTOMERS]`, `idle [TENANTS]`, `faults [FAULT]`, `outages [OUTAGE]`, `size [CUSTOMERS]`, `turn [TENANTS]` or `customers [CUSTOMERS]`"
         ),
     }
     Ok(())
