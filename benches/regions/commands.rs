@@ -162,7 +162,7 @@ impl Office {
         let took = tokio::select! {
             took = measured => took,
             never = probe(&mut decision, async || api.post("/v1/check", &body).await.is_ok()) => match never {},
-            never = probe(&mut read, async || admin.get("/v1/customers?limit=1").await.is_ok()) => match never {},
+            never = probe(&mut read, async || admin.get("/v1/customers/nobody").await.is_ok()) => match never {},
         };
         let [took, daemon, commands] =
             [took, self.daemon.cpu() - daemon, commands_cpu() - commands].map(|time| time.as_secs_f64());
