@@ -4,6 +4,7 @@ mod alone;
 mod debts;
 mod deferred;
 mod numbers;
+mod plan_debts;
 mod reasons;
 mod settlements;
 mod shadow;
