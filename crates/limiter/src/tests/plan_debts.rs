@@ -52,6 +52,15 @@ fn in_debt(customers: &[&str]) -> Region {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_daemon_that_stops_writes_no_erased_name() {
+    let (folder, region) = (tempfile::tempdir().unwrap(), in_debt(&["acme", "globex"]));
+    change_book(&region, |book| book.erase(CustomerId::of("acme")));
+    DebtFile::open(&region.core, folder.path()).close(&region.core).await;
+    let saved = std::fs::read(folder.path().join("plan-debts")).unwrap();
+    assert_eq!(["acme", "globex"].map(|name| String::from_utf8_lossy(&saved).contains(name)), [false, true]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_debts_that_a_release_has_saved_are_read() {
     let folder = tempfile::tempdir().unwrap();
     let frozen = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/plan-debts-1.bin"));
