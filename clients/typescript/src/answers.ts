@@ -28,8 +28,9 @@ export function tightestHeaders(request: object, decision: Decision): Record<str
   const other = tightest.get(request);
   const tighter = other && isTighter(other, decision) ? other : decision;
   tightest.set(request, tighter);
+  if (!other) return decision.headers;
   const isDescribed = TIGHTEST.some((name) => name in tighter.headers);
-  const stale = other && isDescribed ? TIGHTEST.map((name) => [name, undefined]) : [];
+  const stale = isDescribed ? TIGHTEST.map((name) => [name, undefined]) : [];
   return { ...decision.headers, ...Object.fromEntries(stale), ...tighter.headers };
 }
 

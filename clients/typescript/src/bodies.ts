@@ -38,7 +38,9 @@ export function requestFor(domain: string, values: Values, { cost, costs, id, es
 }
 
 export function mapCosts(costs: Costs, change: (cost: number, name: string) => number): Costs {
-  return Object.fromEntries(Object.entries(costs).map(([name, cost]) => [name, change(cost, name)]));
+  const changed = { ...costs };
+  for (const name of Object.keys(costs)) changed[name] = change(costs[name], name);
+  return changed;
 }
 
 /** Gives a copy. */
@@ -58,10 +60,16 @@ export function pauseFor(domain: string, values: Values, forMs: number): Subject
 }
 
 function attributesOf(values: Values): Attributes {
-  const all = Object.entries(values);
-  const given = all.filter(([, value]) => value !== undefined && value !== null);
-  const texts = (given.length > 0 ? given : all).map(([name, value]) => [name, text(value ?? "")]);
-  return Object.fromEntries(texts);
+  // Unlike assignments to a new object, a copy keeps the key `__proto__`.
+  const attributes: Record<string, unknown> = { ...values };
+  const names = Object.keys(values);
+  const isMissing = (name: string): boolean => attributes[name] === undefined || attributes[name] === null;
+  const areAllMissing = names.every(isMissing);
+  for (const name of names) {
+    if (isMissing(name) && !areAllMissing) Reflect.deleteProperty(attributes, name);
+    else attributes[name] = text(attributes[name] ?? "");
+  }
+  return attributes as Attributes;
 }
 
 /** A check that needs what the request needs, and spends nothing. */

@@ -5,8 +5,9 @@ import { amountsOf, correct, throwIfRefused, type Correction } from "./correctio
 import { Report, type Means } from "./messages.js";
 import { Tally } from "./metering.js";
 import { Outbox } from "./outbox.js";
-import { Keeper } from "./permits.js";
+import { hasPermits, Keeper } from "./permits.js";
 import { Regions, whyNot, type Answer } from "./regions.js";
+import { Stop } from "./stop.js";
 import { checkWithinMs, Lines, sleep, Turn } from "./turns.js";
 import { Undecided, type Loss } from "./undecided.js";
 
@@ -368,9 +369,16 @@ export class Quorate {
     const answer = await this.#charge("acquire", request);
     const [decision, handle] = [this.#decision(request, answer), answer.body.lease];
     if (!decision.decided) this.#billLater("acquire", decision, answer, charge);
-    if (!handle) return { decision, lost: new AbortController().signal, release: async () => {} };
-    const keeper = new Keeper(this.#means, request, answer, askedAt);
-    return { decision, handle, lost: keeper.lost, release: () => keeper.release() };
+    const stop = new Stop();
+    const keeper = hasPermits(answer.body) && new Keeper(this.#means, request, answer, askedAt, () => stop.abort());
+    return {
+      decision,
+      handle,
+      get lost() {
+        return stop.signal;
+      },
+      release: async () => (keeper ? keeper.release() : undefined),
+    };
   }
 
   async #correct(decision: Decision, to: Correction): Promise<boolean> {
@@ -385,7 +393,7 @@ export class Quorate {
     const { request } = decision;
     const onAdmitted = (answer: Answer, askedAt: number): Decision => {
       // The caller has no handle, and so could not release these permits.
-      if (answer.body.lease) void new Keeper(this.#means, request, answer, askedAt).release();
+      if (hasPermits(answer.body)) void new Keeper(this.#means, request, answer, askedAt).release();
       return this.#decision(request, answer);
     };
     const [path, hasOwnId] = [endpoint + this.#query, id === request.id];

@@ -1,32 +1,31 @@
 /** When a client's attempts may begin. */
 
-/** More attempts than this begin in batches, between which the event loop reads answers. At once, all would time out. */
+/** More attempts than this begin in groups, between which the event loop reads answers. At once, all would time out. */
 const FEW = 100;
-const BATCH = 32;
+const GROUP = 32;
 
-interface Batch {
+interface Group {
   size: number;
   turn: Promise<void>;
 }
 
 export class Crowd {
   #attempts = 0;
-  /** The last of the batches that wait. */
-  #last?: Batch;
+  /** The last of the groups that wait. */
+  #last?: Group;
   /** Since when the first of them waits for the loop. */
   #waitsSince = 0;
   #stalledAt = -Infinity;
 
   constructor(readonly lossMaxMs: number) {}
 
-  /** Runs an attempt in its turn. Gives nothing if that does not come before the deadline. */
-  async run<T>(deadline: number, attempt: () => Promise<T>): Promise<T | undefined> {
-    try {
-      if (++this.#attempts > FEW && !(await this.#hasTurn(deadline))) return undefined;
-      return await attempt();
-    } finally {
-      this.#attempts--;
-    }
+  /** Counts an attempt until `leave`. Gives whether it must wait for its turn. */
+  enter(): boolean {
+    return ++this.#attempts > FEW;
+  }
+
+  leave(): void {
+    this.#attempts--;
   }
 
   /** Whether the crowd has kept the loop from its sockets for long. */
@@ -35,11 +34,12 @@ export class Crowd {
     return this.#stalledAt > time;
   }
 
-  #hasTurn(deadline: number): Promise<boolean> {
+  /** Gives false if the turn does not come before the deadline. */
+  hasTurn(deadline: number): Promise<boolean> {
     if (!this.#last) this.#waitsSince = performance.now();
-    if (!this.#last || this.#last.size === BATCH) this.#last = this.#batchAfter(this.#last);
-    const batch = this.#last;
-    batch.size++;
+    if (!this.#last || this.#last.size === GROUP) this.#last = this.#groupAfter(this.#last);
+    const group = this.#last;
+    group.size++;
     return new Promise((resolve) => {
       const giveUp = (): void => {
         // Workers drop the timers of a request whose caller has left, so a turn may never come.
@@ -48,20 +48,20 @@ export class Crowd {
         resolve(false);
       };
       const timer = setTimeout(giveUp, deadline - performance.now());
-      void batch.turn.then(() => (clearTimeout(timer), resolve(performance.now() < deadline)));
+      void group.turn.then(() => (clearTimeout(timer), resolve(performance.now() < deadline)));
     });
   }
 
-  #batchAfter(earlier?: Batch): Batch {
+  #groupAfter(earlier?: Group): Group {
     const letTheLoopTurn = async (): Promise<void> => {
       await earlier?.turn;
       await new Promise((resolve) => setTimeout(resolve));
       this.#noteStall();
       this.#waitsSince = performance.now();
-      if (this.#last === batch) this.#last = undefined;
+      if (this.#last === group) this.#last = undefined;
     };
-    const batch = { size: 0, turn: letTheLoopTurn() };
-    return batch;
+    const group = { size: 0, turn: letTheLoopTurn() };
+    return group;
   }
 
   #noteStall(): void {

@@ -6,6 +6,7 @@ import { denied, problem, PROBLEM_TYPE, tightestHeaders } from "./answers.js";
 import type { Decision, MeteredCall, Permit, Quorate, Values, ValuesOf } from "./client.js";
 import { whenEnded } from "./ending.js";
 import { begin, hold, type EstimateOf, type Pass } from "./passes.js";
+import { IS_WORKER } from "./transport.js";
 
 export type { AddressOptions };
 
@@ -60,7 +61,7 @@ export function clientIp(context: Context, options: AddressOptions = {}): string
   const { env, req } = context;
   const header = (name: string): string | undefined => req.header(name);
   // There Cloudflare writes this header. Elsewhere the caller could.
-  if (globalThis.navigator?.userAgent === "Cloudflare-Workers") {
+  if (IS_WORKER) {
     return addressOf(header("cf-connecting-ip"), header, { trustedProxies: options.trustedProxies ?? 0 });
   }
   const ofNode = env?.incoming?.socket?.remoteAddress;
@@ -73,11 +74,10 @@ function guard(
   { onDenied = deny, refundFailures }: LimitOptions,
 ): MiddlewareHandler {
   return async (context, next) => {
-    // On Node.js the signal misses what happened before it was first read.
-    const { signal } = context.req.raw;
+    watchForHangUp(context);
     // An outer timeout answers in the handler's place, and its caller has not left before that.
     let hasLeft: boolean | undefined;
-    if (refundFailures) whenOver(context, signal, () => (hasLeft ??= !context.finalized));
+    if (refundFailures) whenOver(context, () => (hasLeft ??= !context.finalized));
     const values = await attributes(context);
     if (!values) return next();
     const asking = ask(context, values);
@@ -94,7 +94,7 @@ function guard(
         return context.res;
       }
       context.set(pass.name, pass.value);
-      whenOver(context, signal, pass.abort);
+      if (pass.isOpen) whenOver(context, pass.abort);
       let hasFailed = true;
       try {
         await next();
@@ -104,8 +104,9 @@ function guard(
         if (refundFailures && (denied.has(context) || (hasFailed && !hasLeft))) await pass.refund();
       }
       if (!context.finalized) return;
-      isStreaming = pass.isOpen && (followUpgrade(context, end) || followBody(context, signal, end, mayFreeze));
-      isComplete = !context.res.body && context.res.status < 400;
+      isStreaming = pass.isOpen && (followUpgrade(context, end) || followBody(context, end, mayFreeze));
+      // On Node.js, to look at a body takes the answer off the adapter's fast path.
+      isComplete = pass.isOpen && !context.res.body && context.res.status < 400;
       addHeaders(context, pass.decision);
     } finally {
       if (!isStreaming) await end(isComplete);
@@ -129,11 +130,12 @@ function endOf(context: Context, asking: Promise<Pass>): { end: End; mayFreeze: 
   const ignore = (): void => {};
   const ended = isDue.then((isComplete) => asking.then((pass) => pass.end(isComplete), ignore));
   const end: End = (isComplete) => (tell(isComplete), ended);
+  if (isOnNode(context)) return { end, mayFreeze: false };
   try {
     context.executionCtx.waitUntil(ended.then(() => asking).then((pass) => pass.linger(), ignore));
     return { end, mayFreeze: false };
   } catch {
-    return { end, mayFreeze: !isOnNode(context) };
+    return { end, mayFreeze: true };
   }
 }
 
@@ -141,11 +143,28 @@ function isOnNode(context: Context): boolean {
   return Boolean(context.env?.outgoing?.req?.socket);
 }
 
+/**
+ * On Node.js a request's signal misses what happened before it was first read, such as a hang-up while Quorate was
+ * asked. It is costly to make, so this reads it only just before the adapter would abort it.
+ */
+function watchForHangUp(context: Context): void {
+  if (!isOnNode(context)) return void context.req.raw.signal;
+  const { incoming, outgoing } = context.env;
+  outgoing.prependListener("close", () => {
+    try {
+      if (incoming?.errored || !outgoing.writableFinished) void context.req.raw.signal;
+    } catch {
+      // The adapter cannot make a `Request` of it, so nobody has its signal.
+    }
+  });
+}
+
 /** Calls `then` when the caller leaves, and on Node.js also when the answer has been sent. Maybe more than once. */
-function whenOver(context: Context, signal: AbortSignal, then: () => unknown): void {
+function whenOver(context: Context, then: () => unknown): void {
+  if (isOnNode(context)) return whenEnded(context.env.outgoing, then);
+  const { signal } = context.req.raw;
   if (signal.aborted) then();
   signal.addEventListener("abort", then);
-  if (isOnNode(context)) whenEnded(context.env.outgoing, then);
 }
 
 /** Calls `end` when an upgraded connection of Node.js closes. Returns false for any other request. */
@@ -157,8 +176,8 @@ function followUpgrade({ env }: Context, end: End): boolean {
 }
 
 /** Calls `end` when the body ends, which then waits for it if `mayFreeze`. Returns false if there is no body. */
-function followBody(context: Context, signal: AbortSignal, end: End, mayFreeze: boolean): boolean {
-  const { body, status } = context.res;
+function followBody(context: Context, end: End, mayFreeze: boolean): boolean {
+  const [{ body, status }, { signal }] = [context.res, context.req.raw];
   // Nobody reads the body of an answer to HEAD, or to a caller that has left.
   if (!body || context.req.raw.method === "HEAD" || signal.aborted) return false;
   const { readable, writable } = new TransformStream({}, {}, { highWaterMark: CHUNKS_AHEAD });
@@ -172,7 +191,7 @@ function followBody(context: Context, signal: AbortSignal, end: End, mayFreeze: 
     () => finish(status < 400 && takesMore(writable), () => writable.close()),
     (error: unknown) => finish(false, () => writable.abort(error)),
   );
-  whenOver(context, signal, () => end(false));
+  whenOver(context, () => end(false));
   context.res = new Response(readable, context.res);
   return true;
 }

@@ -5,9 +5,10 @@ import type { Costs, Decision, MeteredCall } from "./client.js";
 import { amend, correct } from "./corrections.js";
 import { stopWatchingForExit, watchForExit, type Unfinished } from "./exit.js";
 import type { Means } from "./messages.js";
-import { Keeper } from "./permits.js";
+import { hasPermits, Keeper } from "./permits.js";
 import { Progress } from "./progress.js";
 import type { Answer } from "./regions.js";
+import { Stop } from "./stop.js";
 import { Undecided } from "./undecided.js";
 
 /** Between reports of late costs. */
@@ -27,7 +28,7 @@ export interface Admission {
 export class Tally implements MeteredCall, Unfinished {
   readonly decision: Decision;
   readonly #means: Means;
-  readonly #stop = new AbortController();
+  readonly #stop = new Stop();
   readonly #used: Map<string, number>;
   readonly #unlisten: () => void;
   /** Bills the call if its answer never came. */
@@ -131,9 +132,11 @@ export class Tally implements MeteredCall, Unfinished {
   /** Keeps an admission's permits and estimate until the end. The admission of a repeat may come after that. */
   #keep(decision: Decision, answer: Answer, askedAt: number): Decision {
     if (!answer.body.lease) return decision;
-    this.#keeper = new Keeper(this.#means, decision.request, answer, askedAt);
-    this.#keeper.lost.addEventListener("abort", () => this.abort(new Error("the call has lost its permits")));
-    if (this.#outcome) void this.#keeper.release();
+    if (hasPermits(answer.body)) {
+      const onLost = (): void => this.abort(new Error("the call has lost its permits"));
+      this.#keeper = new Keeper(this.#means, decision.request, answer, askedAt, onLost);
+    }
+    if (this.#outcome) void this.#keeper?.release();
     else this.#progress = new Progress(this.#means.regions, decision, askedAt, () => this.used);
     return decision;
   }

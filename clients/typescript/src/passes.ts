@@ -2,6 +2,7 @@
 
 import type { Decision, Estimate, MeteredCall, Permit, Quorate, Values } from "./client.js";
 import { Tally } from "./metering.js";
+import { hasPermits } from "./permits.js";
 
 /** How long after its end a metered call can still report a cost, where the runtime drops a request's work. */
 const LINGER_MS = 5000;
@@ -33,7 +34,7 @@ export async function hold(quorate: Quorate, domain: string, values: Values): Pr
   let refunded: Promise<boolean> | undefined;
   // The client warns of a refusal. After a conflict, the application's own settlement stands.
   const refund = (): Promise<boolean> => (refunded ??= quorate.refund(decision).catch(() => false));
-  const isOpen = permit.handle !== undefined;
+  const isOpen = hasPermits({ lease: permit.handle, limits: decision.limits });
   const [end, linger] = [() => permit.release(), () => quorate.flush({ withinMs: FLUSH_MS })];
   return { decision, name: "quorate", value: permit, isOpen, abort: () => {}, refund, end, linger };
 }

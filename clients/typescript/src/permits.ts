@@ -7,25 +7,21 @@ import type { Answer } from "./regions.js";
 import { inBackground, type Timer } from "./time.js";
 
 export class Keeper {
-  readonly #lost = new AbortController();
+  readonly #onLost?: () => void;
   readonly #means: Means;
   readonly #subject: Subject;
   readonly #admission: Answer;
   #endsAt: number;
+  #isLost = false;
   #renewal?: Timer;
   #expiry?: Timer;
   #released?: Promise<void>;
 
-  /** `admission` has a `lease`. */
-  constructor(means: Means, subject: Subject, admission: Answer, askedAt: number) {
-    [this.#means, this.#subject, this.#admission] = [means, subject, admission];
+  /** The admission must have permits, as `hasPermits` tells. */
+  constructor(means: Means, subject: Subject, admission: Answer, askedAt: number, onLost?: () => void) {
+    [this.#means, this.#subject, this.#admission, this.#onLost] = [means, subject, admission, onLost];
     this.#endsAt = askedAt + (admission.body.expires_ms ?? 0);
-    // Every admission has a handle. Work that holds no permits must not be stopped for losing them.
-    if (admission.body.limits?.some(mayBeConcurrent) ?? true) this.#keepUntil(this.#endsAt);
-  }
-
-  get lost(): AbortSignal {
-    return this.#lost.signal;
+    this.#keepUntil(this.#endsAt);
   }
 
   /** Never rejects, and is safe to repeat. If Quorate is away, the release is kept until the permits expire. */
@@ -40,7 +36,7 @@ export class Keeper {
 
   #keepUntil(endsAt: number): void {
     clearTimeout(this.#expiry);
-    if (this.#released || this.lost.aborted) return;
+    if (this.#released || this.#isLost) return;
     this.#endsAt = endsAt;
     const left = endsAt - performance.now();
     const renew = async (): Promise<void> => {
@@ -49,9 +45,14 @@ export class Keeper {
       const lasts = renewed.status === 404 ? 0 : renewed.body.expires_ms;
       this.#keepUntil(lasts === undefined ? endsAt : at + lasts);
     };
-    this.#expiry = inBackground(() => this.#lost.abort(), left);
+    this.#expiry = inBackground(() => ((this.#isLost = true), this.#onLost?.()), left);
     this.#renewal = inBackground(renew, Math.max(left / 3, 50));
   }
+}
+
+/** Every admission has a handle. Unless a `concurrent` limit matches, there is nothing to renew, lose or release. */
+export function hasPermits({ lease, limits }: Pick<Answer["body"], "lease" | "limits">): boolean {
+  return Boolean(lease) && (limits?.some(mayBeConcurrent) ?? true);
 }
 
 /** An answer does not name a limit's kind, but these fields and modes belong only to the other kinds. */

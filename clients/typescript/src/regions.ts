@@ -1,9 +1,10 @@
 /** Which region a call goes to, how often, and for how long. */
 
+import { Batcher, type Handback } from "./batches.js";
 import { bearer, probeFor, type Subject } from "./bodies.js";
-import type { Explanation, Limit, Options } from "./client.js";
+import type { Limit, Options } from "./client.js";
 import { Crowd } from "./crowd.js";
-import { isTimeout, post, type Reply, type Target } from "./transport.js";
+import { globalDispatcher, isTimeout, post, type Reply, type Target } from "./transport.js";
 
 export interface Answer extends Reply {
   url: string;
@@ -15,21 +16,8 @@ export interface Answer extends Reply {
   maybeChargedIn?: string;
   /** When the first attempt began, if all have failed. */
   askedAt?: number;
-  body: {
-    allowed?: boolean;
-    outcome?: string;
-    limits?: Limit[];
-    explanation?: Explanation;
-    receipt?: string;
-    remembered?: boolean;
-    settled?: boolean;
-    paused?: boolean;
-    lease?: string;
-    expires_ms?: number;
-    open_ms?: number;
-    /** Each of Quorate's own refusals has one. */
-    detail?: string;
-  };
+  /** None came because a batch has handed the call back. */
+  handback?: Handback;
 }
 
 /** Where a request goes that is sent again much later. It is up to date also while an attempt is on its way. */
@@ -56,6 +44,7 @@ interface Region extends Target {
   /** The last ends of attempts that had a fair chance. */
   answeredAt: number;
   failedAt: number;
+  batcher?: Batcher;
 }
 
 const WORKS = Number.MAX_SAFE_INTEGER;
@@ -90,6 +79,9 @@ export class Regions {
     this.#fetch = fetch;
     if (this.#all.length === 0) throw new TypeError("url is an empty list; give at least one");
     if (!(this.timeoutMs > 0)) throw new TypeError("timeoutMs must be a positive number");
+    // In Workers no request may wait for another's call. A user's `fetch` may depend on the context of its caller.
+    if (fetch || !globalDispatcher()) return;
+    for (const region of this.#all) region.batcher = new Batcher(region, Math.ceil(this.timeoutMs / 2));
   }
 
   postAnywhere(path: string, body: string, { charges = true } = {}): Promise<Answer> {
@@ -113,11 +105,15 @@ export class Regions {
 
   /** Sends a check that spends nothing to the regions that have failed. Nobody waits for it. */
   probe(subject: Subject): void {
-    const now = performance.now();
     for (const region of this.#all) {
+      if (region.workedUntil === WORKS) continue;
+      const now = performance.now();
       if (now < Math.max(region.workedUntil, region.probedAt) + PROBE_INTERVAL_MS) continue;
       region.probedAt = now;
-      void this.#send(region, "check", JSON.stringify(probeFor(subject)), this.timeoutMs / 2);
+      void this.#send(region, "check", JSON.stringify(probeFor(subject)), this.timeoutMs / 2).then(
+        (reply) => this.#noted(region, answerOf(region.url, reply)),
+        (cause: unknown) => this.#noted(region, missing(region.url, cause)),
+      );
     }
   }
 
@@ -141,13 +137,20 @@ export class Regions {
     // The lack is no matter if the attempts that had a connection have all failed meanwhile.
     const isHeldUp = (): boolean =>
       lackedConnection && !choices.every(({ answeredAt, failedAt }) => answeredAt < beganAt && beganAt <= failedAt);
-    for (const pause of pauses(isHeldUp)) {
-      if (performance.now() + pause >= deadline || (maybeChargedIn && !mayRepeat)) break;
+    for (let round = 0; round < PAUSES_MS.length || isHeldUp(); round++) {
+      const pause = PAUSES_MS[Math.min(round, PAUSES_MS.length - 1)];
+      if (failure && (performance.now() + pause >= deadline || (maybeChargedIn && !mayRepeat))) break;
       if (pause > 0) await new Promise((resolve) => setTimeout(resolve, pause));
       for (const region of choices) {
-        if (performance.now() >= deadline || !choices.includes(region)) break;
+        if (failure && (performance.now() >= deadline || !choices.includes(region))) break;
         if (route && !setsOut(route, region)) continue;
-        const answer = await this.#attempt(region, path, body, deadline);
+        // A retry goes alone, since its batch may have been the trouble.
+        let answer = await this.#attempt(region, path, body, deadline, mayRepeat && !failure);
+        if (answer.handback === "stalled") {
+          [choices, maybeChargedIn] = [[region], region.url];
+          if (route) route.arrivals++;
+        }
+        if (answer.handback) answer = await this.#attempt(region, path, body, deadline, false);
         if (route && (answer.status < 500 ? answer.status !== 200 : !mayHaveCharged(answer))) route.arrivals--;
         const now = performance.now();
         if (answer.status < 500) {
@@ -167,27 +170,37 @@ export class Regions {
     return { ...failure, maybeChargedIn, askedAt: beganAt, isOurFault: isHeldUp() };
   }
 
-  async #attempt(region: Region, path: string, body: string, deadline: number): Promise<Answer> {
+  async #attempt(region: Region, path: string, body: string, deadline: number, mayBatch: boolean): Promise<Answer> {
+    const crowd = this.#crowd;
     const askedAt = performance.now();
-    const answer = await this.#crowd.run(deadline, () => {
-      const beganAt = performance.now();
+    try {
+      const mustWait = crowd.enter();
+      if (mustWait && !(await crowd.hasTurn(deadline))) return { ...missing(region.url, NO_TURN), isOurFault: true };
+      const beganAt = mustWait ? performance.now() : askedAt;
       const timeoutMs = Math.max(Math.min(deadline - beganAt, this.timeoutMs / 2), 1);
-      const isCutShort = timeoutMs < this.timeoutMs / 2 && beganAt - askedAt > this.#crowd.lossMaxMs;
-      return this.#send(region, path, body, timeoutMs, () => isCutShort || this.#crowd.hasStalledSince(beganAt));
-    });
-    return answer ?? { ...missing(region.url, NO_TURN), isOurFault: true };
+      const hasAllTime = timeoutMs >= this.timeoutMs / 2;
+      const batcher = mayBatch && hasAllTime ? region.batcher : undefined;
+      try {
+        const reply = await (batcher?.post(path, body) ?? this.#send(region, path, body, timeoutMs));
+        return this.#noted(region, answerOf(region.url, reply));
+      } catch (cause) {
+        const answer = missing(region.url, cause);
+        const isCutShort = !hasAllTime && beganAt - askedAt > crowd.lossMaxMs;
+        // A timeout says nothing about the region if a crowd has held up the attempt.
+        if (isTimeout(cause) && (isCutShort || crowd.hasStalledSince(beganAt))) answer.isOurFault = true;
+        return this.#noted(region, answer);
+      }
+    } finally {
+      crowd.leave();
+    }
   }
 
-  /** A timeout says nothing about the region if the attempt `wasHeldUp` by a crowd. */
-  async #send(region: Region, path: string, body: string, timeoutMs: number, wasHeldUp = () => false): Promise<Answer> {
-    let answer: Answer;
-    try {
-      answer = read(region.url, await post(region, `/v1/${path}`, body, Math.ceil(timeoutMs), this.#fetch));
-    } catch (cause) {
-      answer = missing(region.url, cause);
-      if (isTimeout(cause) && wasHeldUp()) answer.isOurFault = true;
-    }
-    if (this.#all.length > 1 && !answer.isOurFault) note(region, answer);
+  #send(region: Region, path: string, body: string, timeoutMs: number): Promise<Reply> {
+    return post(region, path, body, Math.ceil(timeoutMs), this.#fetch);
+  }
+
+  #noted(region: Region, answer: Answer): Answer {
+    if (this.#all.length > 1 && !answer.isOurFault && !answer.handback) note(region, answer);
     return answer;
   }
 }
@@ -223,11 +236,6 @@ function setsOut(route: Route, { url }: Region): boolean {
   route.url = url;
   route.arrivals++;
   return true;
-}
-
-function* pauses(isHeldUp: () => boolean): Iterable<number> {
-  yield* PAUSES_MS;
-  while (isHeldUp()) yield Math.max(...PAUSES_MS);
 }
 
 function note(region: Region, { status, body: { limits } }: Answer): void {
@@ -272,10 +280,8 @@ function missing(url: string, cause: unknown): Answer {
   return { url, status: 503, headers: {}, text: "", cause, isOurFault, body: {} };
 }
 
-function read(url: string, { status, headers, text }: Reply): Answer {
-  try {
-    return { url, status, headers, text, body: JSON.parse(text) ?? {} };
-  } catch {
-    return { url, status, headers, text, body: {} };
-  }
+function answerOf(url: string, reply: Reply | Handback): Answer {
+  if (typeof reply === "string") return { ...missing(url, reply), handback: reply };
+  const { status, headers, text, body } = reply;
+  return { url, status, headers, text, body, maybeChargedIn: undefined };
 }

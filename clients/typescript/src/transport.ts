@@ -1,8 +1,10 @@
 /** One POST: through `fetch`, or on Node.js straight through the dispatcher behind it, for a fraction of the CPU. */
 
+import type { Explanation, Limit } from "./client.js";
+
 export interface Target {
   origin: string;
-  /** What comes before the API's own paths. */
+  /** What comes before `/v1/`. */
   prefix: string;
   headers: Record<string, string>;
 }
@@ -11,13 +13,38 @@ export interface Reply {
   status: number;
   /** Only the limit headers. */
   headers: Record<string, string>;
+  /** For messages about a failure. A success may lack it. */
   text: string;
+  /** Empty if it is no JSON. */
+  body: {
+    allowed?: boolean;
+    outcome?: string;
+    limits?: Limit[];
+    explanation?: Explanation;
+    receipt?: string;
+    remembered?: boolean;
+    settled?: boolean;
+    paused?: boolean;
+    lease?: string;
+    expires_ms?: number;
+    open_ms?: number;
+    /** Each of Quorate's own refusals has one. */
+    detail?: string;
+  };
 }
 
 /** The interface that undici has for `DISPATCHER`. */
 interface Dispatcher {
   dispatch(
-    request: { origin: string; path: string; method: "POST"; headers: Target["headers"]; body: string },
+    request: {
+      origin: string;
+      path: string;
+      method: "POST";
+      headers: Target["headers"];
+      body: string;
+      headersTimeout: number;
+      bodyTimeout: number;
+    },
     handler: {
       onConnect(abort: (reason: unknown) => void): void;
       onHeaders(status: number, namesAndValues: Buffer[]): boolean;
@@ -28,13 +55,22 @@ interface Dispatcher {
   ): unknown;
 }
 
-/** Where all copies of undici keep the dispatcher, which `setGlobalDispatcher` replaces. The first `fetch` makes it. */
+/** Where all copies of undici keep the dispatcher, which `setGlobalDispatcher` replaces. */
 const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
+export const IS_WORKER = globalThis.navigator?.userAgent === "Cloudflare-Workers";
 const LIMIT_HEADER = /^(ratelimit|x-ratelimit-|retry-after)/;
+
+/** Only Node.js has one. A copy of undici in a Worker does not count: its connections would belong to one request. */
+export function globalDispatcher(): Dispatcher | undefined {
+  if (IS_WORKER) return undefined;
+  // Node.js makes it when it loads `fetch` or one of its classes.
+  if (!(DISPATCHER in globalThis)) new Headers();
+  return Reflect.get(globalThis, DISPATCHER);
+}
 
 /** Rejects if no answer comes within `ms`. A refusal counts even if its body is cut off. */
 export function post(target: Target, path: string, body: string, ms: number, own?: typeof fetch): Promise<Reply> {
-  const dispatcher: Dispatcher | undefined = own ? undefined : Reflect.get(globalThis, DISPATCHER);
+  const dispatcher = own ? undefined : globalDispatcher();
   if (dispatcher) return dispatch(dispatcher, target, path, body, ms);
   return viaFetch(own ?? fetch, target, path, body, ms);
 }
@@ -43,11 +79,11 @@ async function viaFetch(send: typeof fetch, target: Target, path: string, body: 
   const signal = AbortSignal.timeout(ms);
   const request = { method: "POST", headers: new Headers(target.headers), body, signal, redirect: "manual" } as const;
   try {
-    const response = await send(target.origin + target.prefix + path, request);
+    const response = await send(`${target.origin}${target.prefix}/v1/${path}`, request);
     const { status } = response;
     const text = await (status >= 400 ? response.text().catch(() => "") : response.text());
     const headers = Object.fromEntries([...response.headers].filter(([name]) => LIMIT_HEADER.test(name)));
-    return { status, headers, text };
+    return { status, headers, text, body: parse(text) };
   } catch (error) {
     // A `fetch` of the user's may have an error of its own for this.
     throw signal.aborted ? signal.reason : error;
@@ -55,8 +91,9 @@ async function viaFetch(send: typeof fetch, target: Target, path: string, body: 
 }
 
 function dispatch(dispatcher: Dispatcher, target: Target, path: string, body: string, ms: number): Promise<Reply> {
+  const { origin, prefix, headers } = target;
   return new Promise((resolve, reject) => {
-    const [reply, parts]: [Reply, Buffer[]] = [{ status: 0, headers: {}, text: "" }, []];
+    const [reply, parts]: [Reply, Buffer[]] = [{ status: 0, headers: {}, text: "", body: {} }, []];
     let abort: ((reason: unknown) => void) | undefined;
     let timeout: DOMException | undefined;
     const onError = (error: unknown): void => {
@@ -71,7 +108,8 @@ function dispatch(dispatcher: Dispatcher, target: Target, path: string, body: st
       abort?.(timeout);
     }, ms);
     dispatcher.dispatch(
-      { origin: target.origin, path: target.prefix + path, method: "POST", headers: target.headers, body },
+      // The timer above takes the place of undici's.
+      { origin, path: `${prefix}/v1/${path}`, method: "POST", headers, body, headersTimeout: 0, bodyTimeout: 0 },
       {
         onConnect(stop) {
           // A request that has timed out while connecting is not sent.
@@ -86,6 +124,7 @@ function dispatch(dispatcher: Dispatcher, target: Target, path: string, body: st
         onComplete() {
           clearTimeout(timer);
           reply.text = (parts.length === 1 ? parts[0] : Buffer.concat(parts)).toString();
+          reply.body = parse(reply.text);
           resolve(reply);
         },
         onError,
@@ -103,6 +142,14 @@ function limitHeaders(namesAndValues: Buffer[]): Reply["headers"] {
     headers[name] = name in headers ? `${headers[name]}, ${value}` : value;
   }
   return headers;
+}
+
+function parse(text: string): Reply["body"] {
+  try {
+    return JSON.parse(text) ?? {};
+  } catch {
+    return {};
+  }
 }
 
 export function isTimeout(error: unknown): boolean {
