@@ -36,7 +36,7 @@ const STALLED = 425;
 /** How long calls go alone after a daemon or a proxy has not understood a batch. */
 const PAUSE_MS = 60_000;
 
-/** Unlike a microtask, it waits for all requests that a server has read together. Fake timers of tests do not get it. */
+/** Unlike a microtask, it waits for all requests that a server has read together. It is kept from fake timers. */
 const { setImmediate: afterThisTurn } = globalThis;
 
 /** The batches for one region. */
@@ -73,7 +73,8 @@ export class Batcher {
 
   async #send(name: string, query: string | undefined, calls: Call[]): Promise<void> {
     const path = `${name}?${query ? `${query}&` : ""}stall_ms=${STALL_MS}`;
-    const reply = await post(this.#target, path, `{"${name}":[${calls.map(({ body }) => body).join()}]}`, this.#timeoutMs);
+    const list = calls.map(({ body }) => body).join();
+    const reply = await post(this.#target, path, `{"${name}":[${list}]}`, this.#timeoutMs);
     if (reply.status >= 500) return calls.forEach(({ resolve }) => resolve(reply));
     const { answers } = reply.body as { answers?: unknown };
     if (reply.status === 200 && Array.isArray(answers) && answers.length === calls.length && answers.every(isAnswer)) {
@@ -88,7 +89,7 @@ export class Batcher {
 type Answer = Pick<Reply, "status" | "headers"> & Reply["body"];
 
 function isAnswer(answer?: Partial<Answer> | null): answer is Answer {
-  return typeof answer?.status === "number" && answer.headers instanceof Object;
+  return typeof answer?.status === "number" && Object(answer.headers) === answer.headers;
 }
 
 function replyOf(body: Answer): Reply | Handback {

@@ -39,7 +39,7 @@ export interface Options<Url = string> {
   /** How long a call may take, retries included. The default is 3,000. */
   timeoutMs?: number;
   token?: string;
-  /** For TLS with your own authority or certificate. */
+  /** For TLS with your own authority or certificate. It gets each call by itself, which costs more CPU than batches. */
   fetch?: typeof fetch;
   /** Which admissions get one. Those without take less of the region's memory. The default is `always`. */
   receipt?: "always" | "named_costs" | "never";

@@ -199,6 +199,7 @@ export class Regions {
     return post(region, path, body, Math.ceil(timeoutMs), this.#fetch);
   }
 
+  /** Notes what the answer says about the region, and passes it on. */
   #noted(region: Region, answer: Answer): Answer {
     if (this.#all.length > 1 && !answer.isOurFault && !answer.handback) note(region, answer);
     return answer;

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import type { AddressInfo } from "node:net";
+import { connect, type AddressInfo } from "node:net";
 import { Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
 import { test } from "node:test";
@@ -84,6 +84,24 @@ for (const framework of ["express", "hono"] as const) {
 }
 
 test("a function whose stream breaks is settled before it freezes", () => invoke("hono", "breaks", "1 50 0"));
+
+test("Hono's handler learns of a hang-up that came while Quorate was asked", async (context) => {
+  const stage = new Stage();
+  let tell: (hasLeft: boolean) => void = () => {};
+  const told = new Promise((resolve) => (tell = resolve));
+  const limiter = forHono.limit(stage.quorate, "outer", async ({ env }) => {
+    caller.destroy();
+    await once(env.outgoing, "close");
+    return stage.values;
+  });
+  const app = new Hono().get("/", limiter, (c) => (tell(c.req.raw.signal.aborted), c.text("")));
+  const server = serve({ fetch: app.fetch, port: 0, hostname: "127.0.0.1", overrideGlobalObjects: false });
+  context.after(() => server.close());
+  await once(server, "listening");
+  const caller = connect((server.address() as AddressInfo).port, "127.0.0.1");
+  caller.write("GET / HTTP/1.1\r\nhost: a\r\n\r\n");
+  assert.equal(await told, true);
+});
 
 async function invoke(framework: "express" | "hono", way: string, right: string): Promise<void> {
   const [stage, path] = [new Stage(), `/${way}`];
