@@ -78,7 +78,7 @@ for (const [name, fault] of Object.entries<typeof fetch>({
 })) {
   test(`if the first region ${name}, the second is charged, and keeps the charge`, async () => {
     const [{ client, first, paths }, customer] = [ofTwoRegions(fault), crypto.randomUUID()];
-    const permit = await client.hold("llm", { customer, model: "slow" }, { costs: { tokens: 600 } });
+    const permit = await client.hold("chat", { customer }, { costs: { tokens: 600 } });
     assert.deepEqual([permit.decision.allowed, permit.decision.url], [true, second]);
     first.fault = undefined;
     while ((await client.check("crowd", { customer })).url !== url) await sleep(100);
