@@ -35,6 +35,12 @@ interface Manner {
   route?: Route;
 }
 
+interface Time {
+  /** An attempt that a batch hands back keeps this, so the time that it has lost there counts as lost to a crowd. */
+  askedAt: number;
+  deadline: number;
+}
+
 interface Region extends Target {
   /** Without a login. */
   url: string;
@@ -144,13 +150,14 @@ export class Regions {
       for (const region of choices) {
         if (failure && (performance.now() >= deadline || !choices.includes(region))) break;
         if (route && !setsOut(route, region)) continue;
+        const time = { askedAt: performance.now(), deadline };
         // A retry goes alone, since its batch may have been the trouble.
-        let answer = await this.#attempt(region, path, body, deadline, mayRepeat && !failure);
+        let answer = await this.#attempt(region, path, body, time, mayRepeat && !failure);
         if (answer.handback === "stalled") {
           [choices, maybeChargedIn] = [[region], region.url];
           if (route) route.arrivals++;
         }
-        if (answer.handback) answer = await this.#attempt(region, path, body, deadline, false);
+        if (answer.handback) answer = await this.#attempt(region, path, body, time, false);
         if (route && (answer.status < 500 ? answer.status !== 200 : !mayHaveCharged(answer))) route.arrivals--;
         const now = performance.now();
         if (answer.status < 500) {
@@ -170,13 +177,11 @@ export class Regions {
     return { ...failure, maybeChargedIn, askedAt: beganAt, isOurFault: isHeldUp() };
   }
 
-  async #attempt(region: Region, path: string, body: string, deadline: number, mayBatch: boolean): Promise<Answer> {
-    const crowd = this.#crowd;
-    const askedAt = performance.now();
+  async #attempt(region: Region, path: string, body: string, time: Time, mayBatch: boolean): Promise<Answer> {
+    const [crowd, { askedAt, deadline }] = [this.#crowd, time];
     try {
-      const mustWait = crowd.enter();
-      if (mustWait && !(await crowd.hasTurn(deadline))) return { ...missing(region.url, NO_TURN), isOurFault: true };
-      const beganAt = mustWait ? performance.now() : askedAt;
+      if (crowd.enter() && !(await crowd.hasTurn(deadline))) return { ...missing(region.url, NO_TURN), isOurFault: true };
+      const beganAt = performance.now();
       const timeoutMs = Math.max(Math.min(deadline - beganAt, this.timeoutMs / 2), 1);
       const hasAllTime = timeoutMs >= this.timeoutMs / 2;
       const batcher = mayBatch && hasAllTime ? region.batcher : undefined;

@@ -169,6 +169,14 @@ for (const [name, answer] of Object.entries<() => ReturnType<Script>>({
   });
 }
 
+test("a crowd whose time is over when its batches are refused admits nobody undecided", async (context) => {
+  const { relay, check } = await stage(context, { onFailure: "open", timeoutMs: 2000 });
+  relay.script = async ({ isBatch }) => (isBatch ? new Response("no", { status: 404 }) : new Promise(() => {}));
+  const decisions = together(300, check);
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 2500);
+  assert.equal((await decisions).filter(({ allowed }) => allowed).length, 0);
+});
+
 test("the calls of a batch that cannot be sent go to the second region", async () => {
   const quorate = new Quorate({ url: [process.env.DEAD_URL ?? "", second], onFailure: "closed", timeoutMs: 60_000 });
   const decisions = await together(3, () => quorate.check("sold", { customer: crypto.randomUUID() }));
