@@ -10,7 +10,13 @@ Json = dict[str, Any]
 #: A status and a body, or `None` to close the connection without an answer.
 Answer = tuple[int, Json] | None
 #: By the name of a batch, the path of its items.
-BATCHES = {"checks": "check", "acquisitions": "acquire", "reports": "report", "settlements": "settle"}
+BATCHES = {
+    "checks": "check",
+    "acquisitions": "acquire",
+    "reports": "report",
+    "settlements": "settle",
+    "releases": "release",
+}
 
 
 class ScriptedRegion(ThreadingHTTPServer):

@@ -31,7 +31,7 @@ def test_a_call_ends_while_redis_is_frozen(region: tuple[str, int], customer: st
         eventually(lambda: tokens_used(client, customer) == 8, 40)
 
 
-def test_a_call_that_outlasts_its_receipt_reports_the_difference(region: tuple[str, int], customer: str) -> None:
+def test_a_call_that_outlasts_its_receipt_is_billed_its_cost(region: tuple[str, int], customer: str) -> None:
     url, other = region[0], f"{customer}-2"
     program = ["node", NODE_APPS / "outlasting.js", url, other]
     with (
@@ -45,7 +45,8 @@ def test_a_call_that_outlasts_its_receipt_reports_the_difference(region: tuple[s
         while HTTP.post(f"{url}/v1/settle", json={"receipt": later.pop(), "cost": 1}).json()["settled"]:
             time.sleep(3)
         assert call.end() and node.communicate(timeout=60)[0] == "true\n"
-        assert [tokens_used(client, name) for name in (customer, other)] == [8, 8]
+        # A late settlement goes through the Raft log, and reaches Redis from there.
+        eventually(lambda: [tokens_used(client, name) for name in (customer, other)] == [8, 8], 40)
 
 
 def test_a_call_that_is_left_to_lapse_is_billed_what_is_known(region: tuple[str, int], customer: str) -> None:

@@ -3,8 +3,8 @@
 import { post, type Reply, type Target } from "./transport.js";
 
 /**
- * Why a call must be sent again, alone. A `refused` one has not been looked at. A `stalled` one has been stopped so
- * that the others need not wait, and may have been charged.
+ * Why a call must be sent again, alone. A `refused` one has not been looked at. A `stalled` one waits for a lease
+ * in this region, and has been stopped so that the others need not wait too.
  */
 export type Handback = "refused" | "stalled";
 
@@ -26,6 +26,7 @@ const BATCH_NAMES = new Map([
   ["acquire", "acquisitions"],
   ["report", "reports"],
   ["settle", "settlements"],
+  ["release", "releases"],
 ]);
 const CALLS_MAX = 64;
 /** A daemon takes 1 MiB, and a character has at most three bytes. */

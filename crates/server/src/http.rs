@@ -206,6 +206,9 @@ impl<D: Decide> Endpoints<D> {
             ("/v1/settlements", &Method::POST) => {
                 self.traced_batch(request, Kind::Settlements, "POST /v1/settlements").await
             }
+            ("/v1/releases", &Method::POST) => {
+                self.traced_batch(request, Kind::Releases, "POST /v1/releases").await
+            }
             ("/v1/progress", &Method::POST) => Box::pin(self.progress(request)).await,
             ("/v1/renew", &Method::POST) => self.renew(request).await,
             ("/v1/release", &Method::POST) => self.release(request).await,
@@ -214,7 +217,7 @@ impl<D: Decide> Endpoints<D> {
             (
                 "/v1/check" | "/v1/report" | "/v1/progress" | "/v1/settle" | "/v1/acquire" | "/v1/renew"
                 | "/v1/release" | "/v1/pause" | "/v1/explain" | "/v1/checks" | "/v1/reports"
-                | "/v1/acquisitions" | "/v1/settlements",
+                | "/v1/acquisitions" | "/v1/settlements" | "/v1/releases",
                 _,
             ) => {
                 return not_allowed("POST", "use POST with a JSON body");
@@ -340,10 +343,12 @@ impl<D: Decide> Endpoints<D> {
 
     async fn release(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
         let bytes = self.read_body(request).await?;
-        let PermitBody { lease } = parse(&bytes)?;
-        let released =
-            async { self.decide.release(lease.as_str()).await.map_err(|error| permit_problem(&error)) };
-        self.with_timeout(released).await?;
+        self.with_timeout(self.released(&parse(&bytes)?)).await
+    }
+
+    /// Releases the permits of a handle, and renders that.
+    async fn released(&self, body: &PermitBody<'_>) -> Result<Response<Full<Bytes>>, Problem> {
+        self.decide.release(body.lease.as_str()).await.map_err(|error| permit_problem(&error))?;
         Ok(json(Response::default(), released_json()))
     }
 

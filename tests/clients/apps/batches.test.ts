@@ -69,12 +69,12 @@ test("a bad call spoils no other", async (context) => {
   assert.deepEqual([relay.take(), await billed()], [["checks 3"], [2, 20]]);
 });
 
-test("acquisitions, settlements and reports are merged, and billed exactly", async (context) => {
+test("acquisitions, settlements, reports and releases are merged, and billed exactly", async (context) => {
   const { relay, quorate, values, warnings, billed } = await stage(context);
   const calls = await together(20, () => quorate.begin("sold", values, { costs: { words: 50 } }));
   assert.ok((await together(20, (at) => (calls[at].add({ words: at }), calls[at].end()))).every(Boolean));
   assert.ok((await together(20, () => quorate.report("sold", values, { costs: { words: 1 } }))).every(Boolean));
-  assert.deepEqual(relay.take(), ["acquisitions 20", ...times(20, "release"), "reports 20", "settlements 20"]);
+  assert.deepEqual(relay.take(), ["acquisitions 20", "releases 20", "reports 20", "settlements 20"]);
   assert.deepEqual([await billed(), warnings], [[20, 190 + 20], []]);
 });
 

@@ -9,7 +9,13 @@ from .protocol import ENCODER, TEXT_MAX, Json, Reply
 from .regions import Attempt
 
 #: By the path of a single call: the name of its batch, both in the path and in the body.
-NAMES = {"/v1/check": "checks", "/v1/acquire": "acquisitions", "/v1/report": "reports", "/v1/settle": "settlements"}
+NAMES = {
+    "/v1/check": "checks",
+    "/v1/acquire": "acquisitions",
+    "/v1/report": "reports",
+    "/v1/settle": "settlements",
+    "/v1/release": "releases",
+}
 ITEMS_MAX = 64
 BYTES_MAX = 256 * 1024
 #: How long an item that waits, as for a lease, may hold up the answers that are ready.
@@ -34,8 +40,8 @@ def exist_for(path: str) -> bool:
 
 
 def may_carry(attempt: Attempt, path: str, body: Json) -> bool:
-    """Only what the region can hand back unfinished, because it is safe to repeat."""
-    is_repeatable = attempt.may_merge and ("id" in body or "receipt" in body)
+    """Only what is safe to repeat, since one lost answer would leave many calls in doubt."""
+    is_repeatable = attempt.may_merge and ("id" in body or "receipt" in body or "lease" in body)
     return is_repeatable and exist_for(path) and attempt.region.batches_from <= time.monotonic()
 
 

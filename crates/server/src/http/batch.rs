@@ -5,7 +5,9 @@
 mod schedule;
 
 use super::answer::AnswerJson;
-use super::request::{DecisionBody, Member, Members, SettleBody, parse, query_value, receipt_wanted};
+use super::request::{
+    DecisionBody, Member, Members, PermitBody, SettleBody, parse, query_value, receipt_wanted,
+};
 use super::response::{json, too_large};
 use super::{Endpoints, verdict_span};
 use crate::body_limits::{BATCH_BODY_MAX, BODY_MAX};
@@ -36,6 +38,7 @@ pub const STALL_MS_MAX: u64 = 10_000;
 pub enum Kind {
     Decisions(Operation),
     Settlements,
+    Releases,
 }
 
 impl Kind {
@@ -46,6 +49,7 @@ impl Kind {
             Self::Decisions(Operation::Report) => "reports",
             Self::Decisions(Operation::Acquire) => "acquisitions",
             Self::Settlements => "settlements",
+            Self::Releases => "releases",
         }
     }
 }
@@ -54,6 +58,7 @@ impl Kind {
 enum Call<'b> {
     Decision(DecisionBody<'b>, Operation, ReceiptWanted),
     Settlement(SettleBody<'b>),
+    Release(PermitBody<'b>),
     Invalid(Problem),
 }
 
@@ -64,6 +69,7 @@ impl<'b> Call<'b> {
             _ if bytes.len() > BODY_MAX => Err(too_large(BODY_MAX)),
             Kind::Decisions(operation) => parse(bytes).map(|body| Self::Decision(body, operation, receipt)),
             Kind::Settlements => parse(bytes).map(Self::Settlement),
+            Kind::Releases => parse(bytes).map(Self::Release),
         };
         parsed.unwrap_or_else(Self::Invalid)
     }
@@ -72,13 +78,14 @@ impl<'b> Call<'b> {
         match self {
             Self::Decision(body, ..) => body.buckets(decide),
             Self::Settlement(body) => body.buckets(decide),
-            Self::Invalid(_) => Buckets::new(),
+            // Releases have the same effect in any order.
+            Self::Release(_) | Self::Invalid(_) => Buckets::new(),
         }
     }
 }
 
 impl<D: Decide> Endpoints<D> {
-    /// `POST /v1/checks`, `/v1/reports`, `/v1/acquisitions` and `/v1/settlements`.
+    /// `POST /v1/checks`, `/v1/reports`, `/v1/acquisitions`, `/v1/settlements` and `/v1/releases`.
     pub(super) async fn batch(
         &self,
         request: http::Request<Incoming>,
@@ -115,6 +122,7 @@ impl<D: Decide> Endpoints<D> {
             }
             // Boxed, because it would enlarge the future of every check.
             Call::Settlement(body) => Ok(self.settled(&Box::pin(body.settle(&self.decide)).await?, began)),
+            Call::Release(body) => Box::pin(self.released(body)).await,
             Call::Invalid(problem) => Err(problem.clone()),
         }
     }
@@ -213,6 +221,8 @@ struct BatchAnswerJson<'a> {
     headers: BTreeMap<String, String>,
     #[serde(flatten)]
     decision: AnswerJson<'a>,
+    /// From `/v1/release`.
+    released: bool,
     /// For a problem: the error and how to fix it.
     detail: &'a str,
     /// For a problem. Each pointer begins at the call, and not at the batch.

@@ -129,6 +129,7 @@ fn batches(api: &mut Document) {
     }
     let settlement = json!({ "receipt": "from-the-check", "costs": { "tokens": 2650 } });
     batch::<SettleBody<'_>>(api, Kind::Settlements, "settle", &settlement);
+    batch::<PermitBody<'_>>(api, Kind::Releases, "release", &json!({ "lease": "from-the-acquisition" }));
 }
 
 /// A batch of calls to `/v1/{single}`, each of which is a `T`.

@@ -88,7 +88,7 @@ async fn a_batch_gets_the_answers_of_its_calls_made_one_by_one() {
 }
 
 #[tokio::test]
-async fn acquisitions_and_settlements_travel_in_batches() {
+async fn acquisitions_settlements_and_releases_travel_in_batches() {
     let region = Region::new([policies(), vec![permits("jobs", 2, 60)]].concat()).await;
     let mut call = check(7);
     (call["attributes"]["op"], call["costs"]) = ("export".into(), json!({"tokens": 20}));
@@ -104,7 +104,8 @@ async fn acquisitions_and_settlements_travel_in_batches() {
         limits.find(|limit| limit["policy"] == "tokens").unwrap()["remaining"].clone()
     };
     assert_eq!([0, 3].map(|at| left(&answers(&settled)[at])), [35, 54]);
-    assert_eq!(region.post("release", &json!({"lease": acquired[1]["lease"]})).await.status, 200);
+    let calls = [json!({"lease": acquired[1]["lease"]}), json!({"lease": "x"})];
+    assert_eq!(statuses(&region.post("releases", &json!({"releases": calls})).await), [200, 404]);
     let again = region.post("acquisitions?receipt=never", &json!({"acquisitions": [call]})).await;
     assert_eq!((statuses(&again), answers(&again)[0].get("receipt")), (vec![200], None));
 }
