@@ -33,7 +33,7 @@ impl PackedTakes {
         // Serializing to memory cannot fail.
         let mut bytes = postcard::to_extend(sent, room).unwrap_or_default();
         bytes.extend_from_slice(answer);
-        Self { compressed: lz4_flex::compress(&bytes).into(), serialized_len: bytes.len() }
+        Self { compressed: lz4_flex::block::compress(&bytes).into(), serialized_len: bytes.len() }
     }
 
     /// Its size before compression, so that the number of calls that a daemon remembers is predictable.
@@ -42,7 +42,7 @@ impl PackedTakes {
     }
 
     pub(super) fn unpack(&self) -> Option<(SentTakes, Bytes)> {
-        let bytes = lz4_flex::decompress(&self.compressed, self.serialized_len).ok()?;
+        let bytes = lz4_flex::block::decompress(&self.compressed, self.serialized_len).ok()?;
         let (sent, answer) = postcard::take_from_bytes(&bytes).ok()?;
         Some((sent, Bytes::copy_from_slice(answer)))
     }
