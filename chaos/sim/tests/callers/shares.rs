@@ -243,13 +243,8 @@ fn large_costs_pass_beside_floods_in_any_region() {
             let [passed, used] = large_beside_floods(&mut sim, floods, large, s(30));
             let case =
                 format!("wait {wait:?}, replicas: {has_replicas}, {regions} regions, {floods:?}, {large:?}");
-            // A known shortfall, which the design's rare cases list.
-            let is_alone_on_replicas = has_replicas && !floods.contains(&large.0);
-            let [least, least_used] = if is_alone_on_replicas { [85.0, 85.0] } else { [95.0, 90.0] };
-            cases.check(
-                passed >= least && used >= least_used,
-                format!("{case}: {passed:.0}% pass, {used:.0}% used"),
-            );
+            cases
+                .check(passed >= 95.0 && used >= 90.0, format!("{case}: {passed:.0}% pass, {used:.0}% used"));
         }
     }
     cases.assert_all_met();

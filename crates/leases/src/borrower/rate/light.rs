@@ -43,6 +43,11 @@ impl Planner<'_> {
         let is_worth_it = o.mix.is_some() && is_expected && for_one <= rate.percent(ONE_REQUEST_PERCENT);
         let floor =
             floor.min(rate.percent(CLUSTER_PERCENT)).max(if is_worth_it { for_one } else { Rate::ZERO });
+        // Such a lease is empty after each request and full before the next, so its level tells nothing. A
+        // trim would take what the request must leave, and replicas would go by the size before it.
+        if is_worth_it && for_one.percent(IF_HALF_PERCENT) >= o.steady_demand {
+            return floor.max(o.steady_demand);
+        }
         let [least, most, if_empty] = [IF_FULL_PERCENT, IF_HALF_PERCENT, IF_EMPTY_PERCENT]
             .map(|part| o.steady_demand.percent(part).max(floor));
         if s.level < self.half() {
