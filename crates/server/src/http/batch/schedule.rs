@@ -13,7 +13,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The most calls of one batch that run at once. That fills one call of Redis, and leaves its queue to others.
+/// The most calls of one batch that run at once. They fill one trip to Redis, and leave its queue to others.
 const RUNNING_MAX: usize = 128;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -27,8 +27,8 @@ pub enum Outcome<T> {
 
 /// Runs `start` for the index of each call, after all earlier calls that share one of its `buckets`.
 ///
-/// With `stall`, the batch ends early once some calls have, no other has for that time, and the rest only wait
-/// for leases.
+/// With `stall`, the batch ends early once some calls have, no other has for that time, and the rest only
+/// wait for leases.
 pub async fn run<F: Future>(
     buckets: &[Buckets],
     stall: Option<Duration>,
