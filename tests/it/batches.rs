@@ -16,7 +16,7 @@ policies:
   - { <<: *all, name: credit, domain: sold, limit: { quota: 3, per: never }, usage: { keep: 1d } }
   - { <<: *all, name: large, domain: large, limit: { quota: 1000, per: year } }
   - { <<: *all, name: costly, domain: tries, limit: { quota: 1000, per: year } }
-  - { <<: *all, name: tries, domain: tries, limit: { quota: 10000, per: year }, charge: always, mode: split }
+  - { name: tries, domain: tries, match: [{ key: customer }], limit: { quota: 10000, per: year }, charge: always, mode: split }
 ";
 
 fn check(domain: &str, customer: &str, cost: i64) -> Value {
