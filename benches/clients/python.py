@@ -153,10 +153,10 @@ def library_calls(redis_url: str) -> dict[str, Call]:
     other = limits.aio.strategies.FixedWindowRateLimiter(storage)
 
     def plan(tenant: str) -> bool:
-        return blocking.hit(rate, tenant) and blocking.hit(month, tenant, cost=ESTIMATE["tokens"])
+        return bool(blocking.hit(rate, tenant) and blocking.hit(month, tenant, cost=ESTIMATE["tokens"]))
 
     async def async_plan(tenant: str) -> bool:
-        return await other.hit(rate, tenant) and await other.hit(month, tenant, cost=ESTIMATE["tokens"])
+        return bool(await other.hit(rate, tenant) and await other.hit(month, tenant, cost=ESTIMATE["tokens"]))
 
     return {
         "check, blocking": partial(blocking.hit, month),
