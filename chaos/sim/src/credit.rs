@@ -5,6 +5,8 @@
 //!
 //! With `--plans` the credit pays past two quotas, and has promotions that [expire](expiries).
 //! With `--estimates` the callers are those of [open estimates](estimates).
+//!
+//! X10 is checked here: without a fault, no bucket's books need mending.
 
 mod books;
 mod caller;

@@ -1,4 +1,14 @@
 //! Plants a deliberate bug for one run.
+//!
+//! Three plausible mistakes have no deliberate bug:
+//!
+//! - Counting a lease from a resent request. A retry is a new request with a new number, and the pool ignores
+//!   a repeat.
+//! - A new member that uses its reserve at once. Adding a member creates a policy version, so `raise-at-once`
+//!   disables the rule for both.
+//! - Accepting a lease request of any age, which is harmless. If the record still exists, its sequence number
+//!   refuses the request. Otherwise the request returns nothing, and the pool counts a grant that no region
+//!   reads.
 
 use quorate_bugs::{Bug, plant};
 

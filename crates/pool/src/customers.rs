@@ -1,4 +1,8 @@
 //! The customers, and what keeps their table small, consistent and accountable.
+//!
+//! A bucket's id ends in a hash of its customer's name, so no lease request has to carry a limit. The ids
+//! under one `customer_key` cannot be derived from those under another, which is why a new key starts new
+//! counts.
 
 use super::entry::{ChangeNote, CustomerRefusal, Restart, TopUp};
 use super::trail;

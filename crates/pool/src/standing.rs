@@ -7,6 +7,15 @@
 //! A region uses one only in windows that start before its *cover*, a cluster time that each renewal of its
 //! liveness moves on. So the pool needs no consent to reduce one: it counts the former amount up to the
 //! current cover, and a region that reads a later cover has read the reduction too.
+//!
+//! A bucket's limit may fall without a change of the policy, with a customer's plan or an override. So a
+//! region takes at most the pool's part of the limit that it goes by, less what its local pool counts for the
+//! others. The region with the latest copy counts at least what each other takes, so together they stay
+//! within its limit.
+//!
+//! Leasing short windows as slots that free at the window's end would keep the bound too, but replace
+//! nothing. Top-ups, overrides, corrections and debts belong to one window, so each would still need its
+//! ledger.
 
 mod holders;
 mod kept;

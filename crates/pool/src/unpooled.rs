@@ -8,6 +8,9 @@
 //! | --- | --- |
 //! | its limit, a plan's or a customer's own becomes slow | [move](super::sole) with what they lack |
 //! | a region is added | keep what fits their new reserve. Their pools begin empty, which holds the bound. |
+//!
+//! In a cluster that has shrunk to one region, quick buckets keep their pool until the next change of
+//! policies.
 
 use super::Pool;
 use super::entry::{Applied, CustomerChange, SetPolicies};

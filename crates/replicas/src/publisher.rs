@@ -2,6 +2,10 @@
 //!
 //! A change takes three steps. The store admits the new edition beside the old. Replicas get [`ADOPT_WITHIN`]
 //! to read it. Then the gate excludes the old edition, and the lease loop may acknowledge the change.
+//!
+//! Cluster time reaches replicas in the bulletin, and runs on there without a member. It may then be ahead of
+//! what the next member learns. Member and replicas remember that, so that a window which replicas have
+//! entered does not start again.
 
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,9 @@
 //! - D2: no request passes once every region can know that a quota is overdrawn.
 //!
 //! Only one caller or spike is active at a time, with at least a second between them.
+//!
+//! The guarantees allow rare denials that D1 cannot tell from false ones. So the tests of this run use fixed
+//! seeds.
 
 use super::faults::{disturb, recover};
 use super::model::Model;

@@ -1,4 +1,7 @@
 //! Failovers and restarts of a store to a copy that lags, and what else happens around them.
+//!
+//! All checks keep their bounds, and count a call when it first runs. They leave out a charge whose answer is
+//! lost while a copy lags, since it admits nobody and the copy lacks it.
 
 use super::inject::{crash, restart, slow_store, stop_store};
 use crate::machine::sleep;

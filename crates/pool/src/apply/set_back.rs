@@ -2,6 +2,9 @@
 //!
 //! A window that had ended runs again. Its ledger is gone, so the pool is full until each region has said in
 //! a lease request what its store holds. That is why a quota can be spent twice.
+//!
+//! Clock reports, saved times and what a member publishes all carry the number of set-backs. A daemon that
+//! sees another number forgets the windows that it has entered, and the pool ignores older reports.
 
 use crate::Pool;
 use crate::entry::{

@@ -1,4 +1,7 @@
 //! What operators do to a pooled sliding limit: they correct a bucket, or give back what is withheld.
+//!
+//! The pool counts the slots of a correction at once. A lease request cannot lower that count until its
+//! region has taken the correction, so a region that is slow or away frees nothing for the others.
 
 use crate::Pool;
 use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, ResetBucket, ResetRefusal};

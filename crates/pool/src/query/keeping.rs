@@ -1,4 +1,6 @@
 //! How much of their leases regions keep when they reach no majority. The bound does not depend on it.
+//!
+//! A region whose store hides failovers keeps nothing, but the others still leave it its share.
 
 mod shares;
 

@@ -3,6 +3,10 @@
 //! The pool counts the larger of a region's lease and of its occupied slots beyond its reserve. So a region
 //! may give up slots that are occupied, and they are free for others once its forecast says so. A lease that
 //! ends unreturned may be fully occupied, so it counts for one more window.
+//!
+//! A forecast needs a log of slots in the store. The two counters that estimate a `split` sliding window
+//! would not do: with leases, stores whose windows are out of phase would admit one and a half times the
+//! limit for ever. Permits have no forecasts, because nobody knows when a holder releases.
 
 use super::LeaseRecord;
 use crate::capacity::PoolCapacity;

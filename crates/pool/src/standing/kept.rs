@@ -2,6 +2,16 @@
 //!
 //! So a reduced one would count at its former size for an hour. The region shortens that with an
 //! [acknowledgement](AckKept).
+//!
+//! The pool counts at least what the region can take:
+//!
+//! - Both compare a window's start with the region's cover, and the region's copy of that is never the later
+//!   one. No clock takes part.
+//! - A region reads a larger part in the log, after the ledgers that were opened without it.
+//! - A reduced part counts at its former size up to its cover at that time, or until the region acknowledges
+//!   the reduction. That names the latest time which the region has reached, and frees only later windows.
+//!
+//! A region acknowledges at most once a minute, so parts that must move twice take minutes to settle.
 
 use crate::entry::{AckKept, RegionId};
 use crate::ledger_map::LedgerMap;

@@ -2,6 +2,10 @@
 //!
 //! A replica has no disk, so it spends only what the member would count as lost after a loss of data: a
 //! bucket's [`advance`], or what the member has opened and then written to the store.
+//!
+//! Only the dataset that saw a window begin lets replicas spend the advance. Every later one counts it as
+//! lost, at the size of the region's largest share in that window. For a customer's quota that size is
+//! unknown, so after a reduction only the former quota is certain to hold.
 
 use super::account::{Dataset, OpenRequest, Opened, advance, is_overdue, still_needed};
 use super::request::{AccountBook, AccountedStore, accounted, take_with};

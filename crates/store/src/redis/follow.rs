@@ -3,6 +3,9 @@
 //! Only the member may declare data lost, or move it to another server. A replica answers its roll calls,
 //! and writes only while it is on the roll. If it doubts the data or the clock, it waits until the member
 //! vouches for them with a new publication, or replaces them.
+//!
+//! The member normally puts a replica on the roll. Where no second primary is possible, a replica puts itself
+//! there once the member has been silent for 3 s.
 
 use super::attach::{AttachedShard, inspect};
 use super::checkpoint::{ClockCheckpoint, MachineClocks};

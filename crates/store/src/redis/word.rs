@@ -2,6 +2,9 @@
 //!
 //! It has no calls to hand over. It says that it has never tried to end the member's session, and from then
 //! on takes over on no server with a lower term. Its disk has both facts before anything rests on them.
+//!
+//! The member does without this answer if no takeover can have happened: a shard has stored its heartbeat
+//! more recently than a standby waits, and the former primary cannot go on.
 
 use super::connection::Connection;
 use super::error::CallError;
