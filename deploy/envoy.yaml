@@ -24,6 +24,18 @@ static_resources:
                 normalize_path: true
                 merge_slashes: true
                 common_http_protocol_options: { headers_with_underscores_action: DROP_HEADER }
+                # `reason` is set if a denial's cause is in Quorate, and not the tenant's limit. `would_deny` names
+                # the shadow policies that would have denied.
+                access_log:
+                  - name: envoy.access_loggers.stdout
+                    typed_config:
+                      "@type": type.googleapis.com/envoy.extensions.access_loggers.stream.v3.StdoutAccessLog
+                      log_format:
+                        text_format_source:
+                          inline_string: >
+                            [%START_TIME%] %DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT% "%REQ(:METHOD)% %REQ(:PATH)%"
+                            %RESPONSE_CODE% %RESPONSE_FLAGS% reason=%RESP(X-RATELIMIT-REASON)%
+                            would_deny=%DYNAMIC_METADATA(envoy.filters.http.ratelimit:would_deny)%
                 http_filters:
                   # Envoy sends a header's first value, and your service may read its last. So refuse two that
                   # differ, as Quorate does behind other proxies. Name each header of `rate_limits` below.

@@ -45,6 +45,8 @@ local function ask(txn, url, timeout_ms)
     txn:set_priv(told)
     txn:set_var("txn.quorate_allowed", true)
   elseif answer.status and answer.status >= 400 then
+    local reason = told["x-ratelimit-reason"]
+    if reason then txn:set_var("txn.quorate_reason", reason[1]) end
     txn:done({ status = answer.status, headers = told, body = answer.body })
   end
 end

@@ -8,6 +8,11 @@
 #
 # Traefik relays any response other than 2xx: 429 with its headers, or 503. It cannot pass on the rate limit
 # headers of a request that is admitted.
+#
+# A denial has X-Ratelimit-Reason if its cause is in Quorate, and not the tenant's limit. The access log is static
+# configuration, so start Traefik with:
+#
+#   --accessLog.format=json --accessLog.fields.headers.names.X-Ratelimit-Reason=keep
 http:
   routers:
     service:
@@ -24,6 +29,8 @@ http:
           X-Forwarded-Uri: ""
           X-Original-Method: ""
           X-Original-URI: ""
+          # The access log would show a client's own.
+          X-Ratelimit-Reason: ""
           # CGI, PHP and WSGI services would read these as X-Tenant and X-API-Key.
           X_Tenant: ""
           X_API_Key: ""

@@ -4,6 +4,9 @@ use crate::support::client::{Answer, Api};
 use crate::support::daemon::{Daemon, Settings};
 use crate::support::envoy::Envoy;
 use crate::support::proxies::{Proxy, with_ports};
+use crate::support::redis::Redis;
+use crate::support::tools::file;
+use crate::support::{HANG, eventually, hold};
 use std::net::SocketAddr;
 
 const POLICIES: &str = "
@@ -73,6 +76,65 @@ async fn envoy_has_the_same_policies_as_forward_auth() {
     let envoy = Envoy::start(daemon.grpc_address()).await;
     limits_tenants(&envoy.api()).await;
     limits_addresses_whatever_the_client_says(&envoy.api()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn five_proxies_relay_and_log_the_reason_only_if_the_cause_is_ours() {
+    let policies = "policies:
+  - { name: once, domain: api, match: [ { key: tenant } ], limit: { rate: 1/d, burst: 2 }, mode: split }";
+    let (mut redis, more) = (Redis::start().await, FORWARD_AUTH.to_owned());
+    let daemon = Daemon::start(Settings { more, ..Settings::alone(&redis.url(), policies) }).await;
+    let (http, example) = (daemon.http_address(), file("deploy/traefik.yaml"));
+    let flags = Vec::from_iter(example.split_whitespace().filter(|word| word.starts_with("--accessLog.")));
+    let envoy = Envoy::start(daemon.grpc_address()).await;
+    let proxies = [
+        ("nginx", Proxy::nginx(http).await),
+        ("Caddy", Proxy::caddy(http, |config| config).await),
+        ("Traefik", Proxy::traefik(http, &flags, |config| config).await),
+        ("HAProxy", Proxy::haproxy(http).await),
+    ];
+
+    for _ in 0..3 {
+        daemon.api().check("api", &[("tenant", "42")], 1).await;
+    }
+    assert_eq!(daemon.api().check("api", &[("tenant", "42")], 1).await.reason(), "over_limit");
+    tells_the_reason("Envoy", &envoy.api(), || envoy.log(), 429, None).await;
+    for (name, proxy) in &proxies {
+        tells_the_reason(name, &proxy.api(), || proxy.log(), 429, None).await;
+    }
+
+    redis.kill();
+    let ours = Some("store_unavailable");
+    tells_the_reason("Envoy", &envoy.api(), || envoy.log(), 429, ours).await;
+    for (name, proxy) in &proxies {
+        tells_the_reason(name, &proxy.api(), || proxy.log(), 503, ours).await;
+    }
+}
+
+/// Checks a denial and its line in the access log. Without a `reason`, it asks for the spent tenant `42`.
+async fn tells_the_reason(
+    name: &str,
+    api: &Api,
+    log: impl Fn() -> String,
+    status: u16,
+    reason: Option<&str>,
+) {
+    let (path, tenant) = if reason.is_some() { ("/our-fault", "43") } else { ("/own-limit", "42") };
+    let headers = [("x-tenant", tenant), ("x-api-key", "secret"), ("x-ratelimit-reason", "forged")];
+    let answer = get(api, path, &headers).await;
+    assert_eq!((answer.status, answer.header("x-ratelimit-reason")), (status, reason), "{name}");
+    let line = eventually(&format!("{name} logs {path}"), HANG, || async {
+        let log = log();
+        // nginx' error log names the request too.
+        let is_access = |line: &&str| line.contains(path) && !line.contains("[error]");
+        let line = log.split_inclusive('\n').find(is_access).unwrap_or_default();
+        hold(line.ends_with('\n'), || log.clone()).map(|()| line.to_lowercase())
+    })
+    .await;
+    // A text log has an empty field, and a JSON log none.
+    let line = line.replace("reason=-", "").replace("reason=\n", "");
+    assert!(reason.map_or(!line.contains("reason"), |reason| line.contains(reason)), "{name}: {line}");
+    assert!(!line.contains("secret") && !line.contains("forged"), "{name}: {line}");
 }
 
 /// Traefik sends the request's own header fields, and with `trustForwardHeader: false` overwrites these.

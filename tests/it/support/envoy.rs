@@ -24,7 +24,7 @@ const PATIENT: [(&str, &str); 3] = [
 /// Envoy between its callers and a service that answers 200 to everything.
 pub struct Envoy {
     address: SocketAddr,
-    _process: Process,
+    process: Process,
     _folder: TempDir,
     service: tokio::task::JoinHandle<()>,
 }
@@ -86,9 +86,11 @@ impl Envoy {
             "1",
             "--use-dynamic-base-id",
             "--disable-hot-restart",
+            "--file-flush-interval-msec",
+            "100",
         ]);
         let process = Process::start("envoy", folder.path(), &mut command);
-        let envoy = Self { address, _process: process, _folder: folder, service };
+        let envoy = Self { address, process, _folder: folder, service };
         envoy.ready().await;
         envoy
     }
@@ -96,6 +98,11 @@ impl Envoy {
     /// Sends a request through Envoy.
     pub fn api(&self) -> Api {
         Api::new(self.address)
+    }
+
+    /// What it has logged, with its access log.
+    pub fn log(&self) -> String {
+        self.process.log()
     }
 
     /// A daemon that is not ready denies even a request without a tenant.

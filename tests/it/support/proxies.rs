@@ -20,7 +20,7 @@ const PATIENT: [(&str, &str); 3] = [
 /// A proxy between its callers and a service that answers 200 to everything.
 pub struct Proxy {
     address: SocketAddr,
-    _process: Process,
+    process: Process,
     _folder: TempDir,
     service: tokio::task::JoinHandle<()>,
 }
@@ -33,6 +33,7 @@ impl Proxy {
 
     /// nginx with an edited configuration.
     pub async fn nginx_with(quorate: SocketAddr, change: impl FnOnce(String) -> String) -> Self {
+        let change = |config: String| change(replaced(&config, "/var/log/nginx/access.log", "/dev/stdout"));
         Self::start("nginx", "nginx.conf", Some(8_090), quorate, change, |folder, file, _| {
             // The wrapper that a distribution's nginx.conf puts around included files.
             let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
@@ -109,7 +110,7 @@ impl Proxy {
             PATIENT.iter().fold(config.clone(), |config, (shipped, own)| config.replace(shipped, own));
         std::fs::write(&file, patient_or(longer, config)).expect("the configuration is written");
         let process = Process::start(name, folder.path(), &mut command(folder.path(), &file, address));
-        let proxy = Self { address, _process: process, _folder: folder, service };
+        let proxy = Self { address, process, _folder: folder, service };
         eventually(&format!("{name} answers"), HANG, || async {
             let answer = proxy.api().get("/").await?;
             hold(answer.status == 200, || format!("{} {}", answer.status, answer.text))
@@ -121,6 +122,11 @@ impl Proxy {
     /// Sends a request through the proxy.
     pub fn api(&self) -> Api {
         Api::new(self.address)
+    }
+
+    /// What it has logged, with its access log.
+    pub fn log(&self) -> String {
+        self.process.log()
     }
 }
 
